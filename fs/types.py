@@ -3,7 +3,7 @@
 A file handle is the inode number plus two flag bits. Any code that sees a handle, such as a worker that has just
 taken over, therefore knows the inode and the open mode without a table:
 
-    bit 62  RESIDENT  the contents are in the arena; the kernel (passthrough) or the session reads and writes them there
+    bit 62  CACHED    the contents are in the arena; the kernel (passthrough) or the session reads and writes them there
     bit 61  WRITABLE  opened with O_WRONLY or O_RDWR
 
 Inode numbers therefore stay below 2**61.
@@ -19,11 +19,11 @@ NAME_MAX_BYTES = 255
 SYMLINK_MAX_BYTES = 4095
 BLOCK_BYTES = 512
 
-FH_RESIDENT = 1 << 62
+FH_CACHED = 1 << 62
 FH_WRITABLE = 1 << 61
 FH_INO_MASK = FH_WRITABLE - 1
 
-PROVISIONAL = -1  # the generation of provisional attributes
+PROVISIONAL = -1  # the version of provisional attributes
 
 RENAME_NOREPLACE = 1
 RENAME_EXCHANGE = 2
@@ -32,7 +32,7 @@ RENAME_EXCHANGE = 2
 class Attr(NamedTuple):
     """The attributes of one inode. Times are in ns since the epoch, ``blocks`` in units of 512 bytes.
 
-    ``generation`` is the version of the file's contents. ``resident`` is 0 for a regular file whose contents are
+    ``version`` is the version of the file's contents. ``cached`` is 0 for a regular file whose contents are
     not completely in the arena; they are in the object store or on other nodes.
 
     Attributes from a listing of the object store are provisional: only inode number, file type and size are right.
@@ -49,13 +49,13 @@ class Attr(NamedTuple):
     atime_ns: int
     mtime_ns: int
     ctime_ns: int
-    generation: int
-    resident: int = 1
+    version: int
+    cached: int = 1
 
     @property
     def is_provisional(self) -> bool:
         """Whether the metadata of the object must be read before these attributes are used."""
-        return self.generation == PROVISIONAL
+        return self.version == PROVISIONAL
 
 
 class Op(NamedTuple):

@@ -25,7 +25,7 @@ from fs.metadata.store_identity import recorded_store
 from fs.policy.rules import Policy
 from fs.policy.series import UploadAction
 from fs.storage.base import ObjectMissing, StoreError
-from fs.storage.options import S3Options, open_tier
+from fs.storage.options import S3Options, open_store
 from fs.upload.scheduler import Schedule
 from mount.config import active
 from mount.config.settings import ConfigError
@@ -34,8 +34,8 @@ from mount.system.run_dir import RunDir
 from replicator.cluster_state import ClusterState, belongs_to_cluster
 
 _SQL_IN_MEMORY = f"""
-SELECT ino,size,mtime_ns,generation FROM inode
-WHERE nlink>0 AND resident=1 AND mode & {0o170000} = {stat.S_IFREG}"""
+SELECT ino,size,mtime_ns,version FROM inode
+WHERE nlink>0 AND cached=1 AND mode & {0o170000} = {stat.S_IFREG}"""
 
 
 class PendingUploads(NamedTuple):
@@ -100,9 +100,9 @@ def _only_here(
     run: RunDir, index: Index, is_elsewhere: Callable[[int, int], bool]
 ) -> Iterator[tuple[int, int, int]]:
     """Yields (inode, size, mtime in ns) of the files in memory whose current version is nowhere else."""
-    for ino, size, mtime_ns, generation in index.db.execute(_SQL_IN_MEMORY).fetchall():
+    for ino, size, mtime_ns, version in index.db.execute(_SQL_IN_MEMORY).fetchall():
         is_current = False
-        if is_elsewhere(ino, generation):
+        if is_elsewhere(ino, version):
             try:
                 status = os.stat(run.arena / "data" / str(ino))
                 is_current = (status.st_size, status.st_mtime_ns) == (size, mtime_ns)
@@ -155,8 +155,8 @@ def _unreplicated(
     }
     safe = replicated_versions(index, identity.number, others)
 
-    def is_elsewhere(ino: int, generation: int) -> bool:
-        return safe.get(ino) == generation or objects.is_durable(ino, generation)
+    def is_elsewhere(ino: int, version: int) -> bool:
+        return safe.get(ino) == version or objects.is_durable(ino, version)
 
     reason = "no other node has this version"
     return {
@@ -170,12 +170,12 @@ def _unreplicated(
 def _missing_objects(run: RunDir, index: Index, objects: ObjectTable) -> dict[str, UnsavedReport]:
     """Finds files in memory whose objects are missing from the store, and lets the next mount upload them again."""
     settings = active.read(run).settings
-    store = open_tier(settings.durable, S3Options(**settings.s3))
+    store = open_store(settings.durable, S3Options(**settings.s3))
     known = [
         found
-        for ino, _, _, generation in index.db.execute(_SQL_IN_MEMORY).fetchall()
+        for ino, _, _, version in index.db.execute(_SQL_IN_MEMORY).fetchall()
         for found in objects.of(ino)
-        if found.generation == generation
+        if found.version == version
     ]
     missing = {}
     for start in range(0, len(known), OBJECTS_AT_ONCE):

@@ -189,8 +189,8 @@ class Etcd:
 
     *prefix*: all keys begin with it in etcd. Callers neither pass nor get it.
     *certificates*: directory with the TLS certificates (replicator.transport.tls); None: no TLS. *is_checked*: after
-    each lost connection, `doubted` is set, and requests wait for `believe`. replicator.metadata.restoring calls it when
-    it has checked whether etcd has lost data.
+    each lost connection, `check_needed` is set, and requests wait for `trust`. replicator.metadata.restoring calls it
+    when it has checked whether etcd has lost data.
     """
 
     def __init__(
@@ -225,30 +225,30 @@ class Etcd:
         self.seen_revision = 0  # the latest one in any answer
         self.went_back = False  # an answer was older than an earlier one
         self._is_checked = is_checked
-        self.doubted = trio.Event()  # set: check whether etcd has lost data
-        self._believed = trio.Event()
-        self._believed.set()
-        self._doubt()
+        self.check_needed = trio.Event()  # set: check whether etcd has lost data
+        self._trusted = trio.Event()
+        self._trusted.set()
+        self._distrust()
 
     def untrusted(self) -> Etcd:
         """Returns a client that accepts all answers, to check whether etcd has lost data."""
         client = copy.copy(self)
         client.seen_revision = 0
         client._is_checked = client.went_back = False
-        client._believed = trio.Event()
-        client._believed.set()
+        client._trusted = trio.Event()
+        client._trusted.set()
         return client
 
-    def _doubt(self) -> None:
-        if self._is_checked and self._believed.is_set():
-            self._believed = trio.Event()
-            self.doubted.set()
+    def _distrust(self) -> None:
+        if self._is_checked and self._trusted.is_set():
+            self._trusted = trio.Event()
+            self.check_needed.set()
 
-    def believe(self) -> None:
+    def trust(self) -> None:
         """Lets requests continue, because etcd has lost nothing, or its data is restored."""
         self.went_back = False
-        self._believed.set()
-        self.doubted = trio.Event()
+        self._trusted.set()
+        self.check_needed = trio.Event()
 
     # requests
 
@@ -343,16 +343,16 @@ class Etcd:
     async def _ask_store(self, path: str, body: dict[str, Any]) -> dict[str, Any]:
         """Sends a linearizable request. Raises WentBack."""
         with trio.move_on_after(self._give_up_s):
-            if not self._believed.is_set():
-                await self._believed.wait()
-        if not self._believed.is_set():
+            if not self._trusted.is_set():
+                await self._trusted.wait()
+        if not self._trusted.is_set():
             raise Unavailable("etcd was unreachable, and may have lost data")
         seen = self.seen_revision
         answer = await self._ask(path, body)
         revision = int(answer["header"]["revision"])
         if revision < seen <= self.seen_revision:
             self.went_back = True
-            self._doubt()
+            self._distrust()
             raise WentBack
         self.seen_revision = max(self.seen_revision, revision)
         return answer
@@ -435,7 +435,7 @@ class Etcd:
             if str(error) == _TIMED_OUT:
                 return
             self._first = (number + 1) % len(self._urls)
-            self._doubt()
+            self._distrust()
             raise Unavailable(f"etcd ({self._names[number]}): {error}") from None
         finally:
             stop.set()

@@ -67,7 +67,7 @@ class StoredObjectRecord(msgspec.Struct, frozen=True, array_like=True, forbid_un
     """
 
     ino: Annotated[int, msgspec.Meta(ge=1, lt=1 << 61)]
-    generation: _Unsigned
+    version: _Unsigned
     size: _Unsigned
     etag: str
     at_ns: int
@@ -127,7 +127,7 @@ def decode(kind: type[T], key: bytes, value: bytes) -> T:
         ) from None
 
 
-FORMAT_KEY, MOUNTS_KEY, TIER_KEY, IMPORTED_KEY = b"_format", b"_mounts", b"_tier", b"_imported"
+FORMAT_KEY, MOUNTS_KEY, STORE_KEY, IMPORTED_KEY = b"_format", b"_mounts", b"_tier", b"_imported"
 WRITER_KEY, SUMMARY_KEY, ERA_KEY = b"writer", b"_summary", b"_era"
 # heads of keys
 NODES, UNSURE, FORCED = b"node/", b"_unsure/", b"_forced/"

@@ -11,7 +11,7 @@ from typing import Any
 
 SOURCE = {"type": "prometheus", "uid": "${source}"}
 CHOSEN = '{instance=~"$instance"}'
-TIER_SECONDS = f"rate(ckptfs_tier_request_seconds_bucket{CHOSEN}[5m])"
+STORE_SECONDS = f"rate(ckptfs_tier_request_seconds_bucket{CHOSEN}[5m])"
 RATE = "$__rate_interval"  # Grafana derives it from the scrape interval
 FIRING = 'ALERTS{alertname=~"Ckptfs.*", alertstate="firing"}'
 WIDTH, HEIGHT = 8, 7
@@ -131,7 +131,7 @@ ROWS: list[tuple[str, list[tuple[str, str, list[tuple[str, str]], str]]]] = [
                 [
                     (
                         "{{operation}}",
-                        f"histogram_quantile(0.99, sum by (le, operation) ({TIER_SECONDS}))",
+                        f"histogram_quantile(0.99, sum by (le, operation) ({STORE_SECONDS}))",
                     )
                 ],
                 "lines",

@@ -44,13 +44,13 @@ BATCH_FILES = 1000  # confirmed in one request
 ASKED_FILES = 600  # whose copies are looked up at once, if no file is known to be durable
 _NOT_DURABLE = "it is not durable yet"
 
-_SQL_RESIDENT = f"""
+_SQL_CACHED = f"""
 SELECT i.ino,i.blocks,max(i.mtime_ns,i.atime_ns) FROM inode i
-WHERE i.ino>? AND i.ino<=? AND i.resident=1 AND i.blocks>0 AND i.nlink>0
+WHERE i.ino>? AND i.ino<=? AND i.cached=1 AND i.blocks>0 AND i.nlink>0
   AND i.mode & {0o170000} = {stat.S_IFREG}
   AND NOT EXISTS(SELECT 1 FROM changed c WHERE c.ino=i.ino)"""
-_SQL_CANDIDATES = f"""{_SQL_RESIDENT}
-  AND EXISTS(SELECT 1 FROM object o WHERE o.ino=i.ino AND o.generation=i.generation)"""
+_SQL_CANDIDATES = f"""{_SQL_CACHED}
+  AND EXISTS(SELECT 1 FROM object o WHERE o.ino=i.ino AND o.version=i.version)"""
 
 
 class Evictor:
@@ -197,7 +197,7 @@ class Evictor:
         freed_bytes = 0
         for attr in files:
             now = self._index.attr(attr.ino)
-            is_same = now is not None and now.generation == attr.generation
+            is_same = now is not None and now.version == attr.version
             if attr.ino in confirmed and is_same and self.reason_to_keep(attr.ino) is None:
                 freed_bytes += await self._evict(attr.ino)
         return freed_bytes
@@ -208,7 +208,7 @@ class Evictor:
         found: list[Candidate] = []
         waiting: list[Candidate] = []
         in_table = self._objects.is_store_only
-        query = _SQL_CANDIDATES if in_table else _SQL_RESIDENT
+        query = _SQL_CANDIDATES if in_table else _SQL_CACHED
         after = 0
         while (upto := self._index.inos_upto(after, SCAN_INOS)) is not None:
             rows = self._index.db.execute(query, (after, upto)).fetchall()
@@ -240,11 +240,11 @@ class Evictor:
             return "it has been deleted"
         if not stat.S_ISREG(attr.mode):
             return "it is not a regular file"
-        if not attr.resident:
+        if not attr.cached:
             return "its contents are not in memory"
         if self._open_files.is_open(ino):
             return "it is open"
-        is_durable = self._objects.is_durable(ino, attr.generation)
+        is_durable = self._objects.is_durable(ino, attr.version)
         if not self._owner.is_clean(ino) or not is_durable:
             return _NOT_DURABLE
         if self._owner.eviction_class(ino) >= EvictionClass.PINNED:
@@ -259,7 +259,7 @@ class Evictor:
         await self._evict_confirmed(files)
         for ino in inos:
             attr = self._index.attr(ino)
-            if attr is None or not attr.resident:
+            if attr is None or not attr.cached:
                 if not self._open_files.is_open(ino):
                     self._fetcher.drop(ino)  # it may be partly cached
                 reasons[ino] = None
@@ -274,7 +274,7 @@ class Evictor:
     async def evict_replicated(self, ino: int) -> int:
         """Evicts a file that other nodes are known to have. Returns how many bytes that freed."""
         attr = self._index.attr(ino)
-        if attr is None or not attr.resident or self._open_files.is_open(ino):
+        if attr is None or not attr.cached or self._open_files.is_open(ino):
             return 0
         is_pinned = self._owner.eviction_class(ino) >= EvictionClass.PINNED
         return 0 if is_pinned else await self._evict(ino)
@@ -290,7 +290,7 @@ class Evictor:
         freed_bytes = os.fstat(fd).st_blocks * BLOCK_BYTES
         self._options.fault("evict:before_commit")
         with self._index.transaction():
-            self._index.set_resident(ino, 0, 0)
+            self._index.set_cached(ino, 0, 0)
         self._options.fault("evict:after_commit")
         self._arena.remove(ino)
         self._options.fault("evict:after_remove")
@@ -306,7 +306,7 @@ class Evictor:
         """Removes the backing files of files that are not cached. A killed worker may have left some."""
         for position, ino in enumerate(self._arena.inodes()):
             attr = self._index.attr(ino)
-            if attr is not None and not attr.resident and not self._fetcher.is_fetching(ino):
+            if attr is not None and not attr.cached and not self._fetcher.is_fetching(ino):
                 self._arena.remove(ino)
             if position % 256 == 0:
                 await trio.lowlevel.checkpoint()

@@ -88,7 +88,7 @@ class _File:
         arena_bytes: int,
     ) -> None:
         self.ino = attr.ino
-        self.generation = attr.generation
+        self.version = attr.version
         self.size = attr.size
         self.source = source
         self.digests = digests
@@ -235,7 +235,7 @@ class Fetcher:
         timeout_s = min(PEEK_S, self._options.read_timeout_s)
         return await source.call_with_retries(read, timeout_s=timeout_s, what="reading")
 
-    async def ensure_resident(self, ino: int, progress: Progress | None = None) -> None:
+    async def ensure_cached(self, ino: int, progress: Progress | None = None) -> None:
         """Downloads all missing blocks of a file. Calls *progress* with (cached bytes, total bytes).
 
         Raises FsError ESTALE, EIO, or ENOSPC if the file is larger than the arena or no space can be freed.
@@ -284,7 +284,7 @@ class Fetcher:
 
     async def _cache_unlinked(self, ino: int) -> None:
         try:
-            await self.ensure_resident(ino)
+            await self.ensure_cached(ino)
         except FsError as error:
             # too large, or the store is unreachable: `holds` keeps the object until the last close
             log.warning(
@@ -302,30 +302,30 @@ class Fetcher:
         if found is None or found.ino not in self._unlinked:
             return False
         attr = self._index.attr(found.ino)
-        held = attr is not None and not attr.resident and self._open_files.is_open(found.ino)
+        held = attr is not None and not attr.cached and self._open_files.is_open(found.ino)
         if not held:
             self._unlinked.discard(found.ino)
         return held
 
     # blocks for other nodes
 
-    async def await_block(self, ino: int, generation: int, offset: int) -> bool:
+    async def await_block(self, ino: int, version: int, offset: int) -> bool:
         """Waits while the block at *offset* is being downloaded. Returns whether it is cached."""
         file = self._files.get(ino)
-        if file is not None and file.generation == generation and offset < file.size:
+        if file is not None and file.version == version and offset < file.size:
             block = offset // file.block_bytes
             if block in file.downloads:
                 await file.downloads[block].wait()
             if not file.is_closed:
                 return bool(file.valid[block])
         attr = self._index.attr(ino)
-        return attr is not None and attr.generation == generation and bool(attr.resident)
+        return attr is not None and attr.version == version and bool(attr.cached)
 
     @contextlib.contextmanager
-    def lend(self, ino: int, generation: int, offset: int, size: int) -> Iterator[int | None]:
+    def lend(self, ino: int, version: int, offset: int, size: int) -> Iterator[int | None]:
         """Yields a descriptor of a partly cached file, whose range stays cached meanwhile. None if it is not cached."""
         file = self._files.get(ino)
-        if file is None or file.generation != generation or offset + size > file.size:
+        if file is None or file.version != version or offset + size > file.size:
             yield None
             return
         blocks = file.blocks(offset, size)
@@ -357,7 +357,7 @@ class Fetcher:
         """Returns the state of a partly cached file. None if it is completely cached."""
         while (file := self._files.get(ino)) is None:
             attr = self.attr(ino)
-            if attr.resident:
+            if attr.cached:
                 return None
             if ino in self._opening:
                 await self._opening[ino].wait()
@@ -394,7 +394,7 @@ class Fetcher:
             except Superseded:
                 return
         now = self._index.attr(attr.ino)
-        if now is None or now.resident or now.generation != attr.generation:
+        if now is None or now.cached or now.version != attr.version:
             return
         if digests is not None and digests.size != attr.size:
             raise Unreadable(
@@ -416,11 +416,11 @@ class Fetcher:
         """Records that a file is completely cached."""
         del self._files[file.ino]
         attr = self._index.attr(file.ino)
-        if attr is not None and not attr.resident and attr.generation == file.generation:
+        if attr is not None and not attr.cached and attr.version == file.version:
             self._arena.set_times(file.ino, attr.atime_ns, attr.mtime_ns)
             blocks = os.fstat(file.fd).st_blocks
             with self._index.transaction():
-                self._index.set_resident(file.ino, 1, blocks)
+                self._index.set_cached(file.ino, 1, blocks)
         file.close()
 
     # one block
@@ -503,7 +503,7 @@ class Fetcher:
         expected = None if file.digests is None else file.digests.block(block)
         first, finder = None, self._options.finder
         if finder is not None and expected is not None:
-            first = await finder.find(file.ino, file.generation, file.size, offset)
+            first = await finder.find(file.ino, file.version, file.size, offset)
         source = file.source.for_block(first, self._shared_limiter)
         for attempt in itertools.count(1):
             if not await self._make_room(length, file.is_small or file.full_requests > 0):

@@ -64,11 +64,11 @@ class ReplicaIndex(Protocol):
         """Finds copies of files that this node has not heard of. Returns False if there may be others."""
         ...
 
-    def is_durable(self, ino: int, generation: int) -> bool: ...
+    def is_durable(self, ino: int, version: int) -> bool: ...
 
-    def digests(self, ino: int, generation: int) -> Digests | None: ...
+    def digests(self, ino: int, version: int) -> Digests | None: ...
 
-    def set_digests(self, ino: int, generation: int, digests: Digests) -> None: ...
+    def set_digests(self, ino: int, version: int, digests: Digests) -> None: ...
 
     def failed(self, found: StoredObject, error: StoreError) -> None: ...
 
@@ -76,7 +76,7 @@ class ReplicaIndex(Protocol):
 class BlockFinder(Protocol):
     """Finds nodes that have cached a block, although they are not in the `ReplicaIndex`."""
 
-    async def find(self, ino: int, generation: int, size: int, offset: int) -> StoredObject | None:
+    async def find(self, ino: int, version: int, size: int, offset: int) -> StoredObject | None:
         """Returns a copy that has the block at *offset*, or None to use those of the `ReplicaIndex`.
 
         Waits for a limited time for a node that is just downloading the block.
@@ -121,7 +121,7 @@ class ReplicaReader:
         self._is_clean = is_clean
         self._on_corrupt = on_corrupt
         self._ino = attr.ino
-        self._generation = attr.generation
+        self._version = attr.version
         self._bad: Counter[str] = Counter()  # how often each copy was missing, replaced or corrupt
         self._last: StoredObject | None = None
         self._first: tuple[StoredObject, trio.CapacityLimiter] | None = None
@@ -138,13 +138,11 @@ class ReplicaReader:
 
     def is_current(self) -> bool:
         attr = self._index.attr(self._ino)
-        return attr is not None and attr.generation == self._generation
+        return attr is not None and attr.version == self._version
 
     def _choose_copy(self) -> StoredObject | None:
         """Returns the copy to read next, or None if no copy is known."""
-        copies = [
-            copy for copy in self._objects.of(self._ino) if copy.generation == self._generation
-        ]
+        copies = [copy for copy in self._objects.of(self._ino) if copy.version == self._version]
         return min(copies, key=lambda copy: self._bad[copy.key], default=None)
 
     def are_all_bad(self) -> bool:
@@ -163,7 +161,7 @@ class ReplicaReader:
             if not self.is_current():
                 raise Superseded
             if is_known or trio.current_time() > deadline_s:
-                what = f"no reachable copy of version {self._generation} of inode {self._ino}"
+                what = f"no reachable copy of version {self._version} of inode {self._ino}"
                 raise self._unreadable(what, final=is_known)
             await trio.sleep(LOOK_S)
 
@@ -237,7 +235,7 @@ class ReplicaReader:
 
     async def digests(self, timeout_s: float) -> Digests | None:
         """Returns the checksums of this version from the index, or else from the object's metadata."""
-        known = self._objects.digests(self._ino, self._generation)
+        known = self._objects.digests(self._ino, self._version)
         if known is not None:
             return known
         info = await self.call_with_retries(
@@ -246,7 +244,7 @@ class ReplicaReader:
         digests = parse_metadata(info.meta, info.size).digests
         if digests is not None:
             with self._index.transaction():
-                self._objects.set_digests(self._ino, self._generation, digests)
+                self._objects.set_digests(self._ino, self._version, digests)
         return digests
 
     def _head(self, found: StoredObject) -> ObjectInfo:

@@ -21,7 +21,7 @@ from fs.cache.arena import Arena
 from fs.fuse import protocol
 from fs.fuse.request_stats import RequestStats
 from fs.fuse.takeover import OpenTable
-from fs.types import FH_INO_MASK, FH_RESIDENT
+from fs.types import FH_CACHED, FH_INO_MASK
 
 log = logging.getLogger("ckptfs.backing")
 
@@ -74,7 +74,7 @@ class BackingFiles:
         backing_id = self._table.backing_id(ino)
         if backing_id is not None:
             return backing_id
-        if not fh & FH_RESIDENT:
+        if not fh & FH_CACHED:
             return 0
         if not self.passthrough or not may_use_passthrough:
             self.fd(ino)

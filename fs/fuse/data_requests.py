@@ -27,7 +27,7 @@ from fs.cache.manager import CacheManager
 from fs.fuse import protocol
 from fs.fuse.backing import BackingFiles
 from fs.threads import run_in_thread
-from fs.types import BLOCK_BYTES, FH_INO_MASK, FH_RESIDENT
+from fs.types import BLOCK_BYTES, FH_CACHED, FH_INO_MASK
 
 log = logging.getLogger("ckptfs.waiting")
 
@@ -81,7 +81,7 @@ class DataRequests:
     def serve(self, opcode: int, unique: int, request: memoryview) -> bool:
         """Executes and answers a request. Returns False if it is blocked and will be answered later."""
         try:
-            if not protocol.fh_of(request) & FH_RESIDENT:
+            if not protocol.fh_of(request) & FH_CACHED:
                 return self._serve_remote(opcode, unique, request)
             if opcode == protocol.READ:
                 self._read(unique, request)
@@ -114,7 +114,7 @@ class DataRequests:
         elif opcode != protocol.READ:
             # COPY_FILE_RANGE: the kernel then copies by reading and writing
             raise OSError(errno.EOPNOTSUPP, "copy_file_range needs the contents in the arena")
-        elif attr.resident:
+        elif attr.cached:
             self._read(unique, request)
         elif (found := fetcher.cached_range(attr.ino, offset, size)) is not None:
             self._send_bytes(unique, found.fd, offset, found.length)

@@ -32,14 +32,14 @@ from fs.fuse.protocol import (
     RESENT_UNIQUE,
     unanswered_request,
 )
-from fs.types import FH_INO_MASK, FH_RESIDENT, FH_WRITABLE
+from fs.types import FH_CACHED, FH_INO_MASK, FH_WRITABLE
 
 _U32, _U64 = struct.Struct("<I"), struct.Struct("<Q")
 _SUSPECT = struct.Struct("<QQ")  # unique deaths
 _REDO = struct.Struct("<QIII")  # fh count backing_id reply_length; the reply follows
 _SLOT = struct.Struct("<QII")  # fh count backing_id
 _COUNT_AT, _ID_AT = 8, 12
-_MODES = FH_RESIDENT | FH_WRITABLE, FH_RESIDENT, 0  # the flag bits of file handles
+_MODES = FH_CACHED | FH_WRITABLE, FH_CACHED, 0  # the flag bits of file handles
 _SUSPECT_AT, _LAST_ID, _CHARGED_AT, _INIT_AT = 8, 24, 32, 64
 _REDO_VALID, _REDO_AT = 2048, 2056
 _MAX_INIT_BYTES, _MAX_REPLY_BYTES = 1024, 1024

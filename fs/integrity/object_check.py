@@ -47,19 +47,19 @@ class CheckResult(NamedTuple):
 
 
 def find_changed(
-    tier: ObjectStore, objects: Sequence[StoredObject]
+    store: ObjectStore, objects: Sequence[StoredObject]
 ) -> dict[str, ObjectInfo | StoreError]:
     """Returns the store's answers for those *objects* that do not have the recorded ETag. Blocks."""
-    left = _not_confirmed_by_listing(tier, objects)
+    left = _not_confirmed_by_listing(store, objects)
     if not left:
         return {}
     is_unreachable = threading.Event()  # then the remaining requests are skipped
 
     def head(found: StoredObject) -> ObjectInfo | StoreError:
         if is_unreachable.is_set():
-            return StoreError(f"{tier.url(found.key)}: the store does not answer")
+            return StoreError(f"{store.url(found.key)}: the store does not answer")
         try:
-            return tier.head(found.key)
+            return store.head(found.key)
         except StoreError as error:
             if not isinstance(error, ObjectMissing | StoreRefused):
                 is_unreachable.set()
@@ -78,14 +78,14 @@ def find_changed(
 
 
 def _not_confirmed_by_listing(
-    tier: ObjectStore, objects: Iterable[StoredObject]
+    store: ObjectStore, objects: Iterable[StoredObject]
 ) -> list[StoredObject]:
     """Returns the objects that listings do not confirm. Makes no listings where HEAD requests are cheaper."""
     left = sorted(objects)
     unconfirmed: list[StoredObject] = []
-    while len(left) >= HEADS_PER_LISTING and not tier.limits.cheap_heads:
+    while len(left) >= HEADS_PER_LISTING and not store.limits.cheap_heads:
         try:
-            page = tier.list("", deep=True, after=left[0].key[:-1])
+            page = store.list("", deep=True, after=left[0].key[:-1])
         except StoreError:
             break  # the HEAD requests will return the error
         listed = {each.key: each.etag for each in page.objects}
@@ -104,15 +104,15 @@ def has_same_contents(
     objects: ObjectTable, found: StoredObject, answer: ObjectInfo | StoreError
 ) -> bool:
     """Returns whether an object has the recorded contents under a new ETag, as after a copy or re-encryption."""
-    digests = objects.digests(found.ino, found.generation)
+    digests = objects.digests(found.ino, found.version)
     if isinstance(answer, StoreError) or digests is None:
         return False
     known = parse_metadata(answer.meta, answer.size)
-    return (known.digests, known.generation) == (digests, found.generation)
+    return (known.digests, known.version) == (digests, found.version)
 
 
 class ObjectCheck:
-    """Checks the objects recorded in *store*.
+    """Checks the objects recorded in *transfer*.
 
     - *is_pending* returns whether a change of a key is in progress, which makes the store's answer meaningless.
     - *upload_again* is called for missing objects, *renew* for objects of which only the ETag changed.
@@ -124,18 +124,18 @@ class ObjectCheck:
 
     def __init__(
         self,
-        store: TransferContext,
+        transfer: TransferContext,
         *,
         is_pending: Callable[[str], bool],
         upload_again: Callable[[StoredObject], None],
         renew: Callable[[StoredObject], None],
-        is_elsewhere: Callable[[int, int], bool] = lambda ino, generation: False,
+        is_elsewhere: Callable[[int, int], bool] = lambda ino, version: False,
         refusals: Callable[[], int] = int,
         may_check: Callable[[], bool] = lambda: True,
     ) -> None:
-        self._tier = store.tier
-        self._store = store
-        self._objects = store.objects
+        self._store = transfer.store
+        self._transfer = transfer
+        self._objects = transfer.objects
         self._is_pending = is_pending
         self._upload_again = upload_again
         self._renew = renew
@@ -153,7 +153,7 @@ class ObjectCheck:
         wanted = [found for found in objects if found.etag and not self._is_pending(found.key)]
         for start in range(0, len(wanted), OBJECTS_AT_ONCE):
             some = wanted[start : start + OBJECTS_AT_ONCE]
-            answers = await run_in_thread(find_changed, self._tier, some, abandon_on_cancel=True)
+            answers = await run_in_thread(find_changed, self._store, some, abandon_on_cancel=True)
             for found in some:
                 await self._evaluate(found, answers.get(found.key), checked)
         return checked
@@ -177,9 +177,9 @@ class ObjectCheck:
             checked.unknown[found.key] = answer
 
     async def _restore(self, found: StoredObject) -> None:
-        url = self._tier.url(found.key)
-        attr, remote = self._store.index.attr(found.ino), self._store.remote
-        is_evicted = attr is not None and stat.S_ISREG(attr.mode) and not attr.resident
+        url = self._store.url(found.key)
+        attr, remote = self._transfer.index.attr(found.ino), self._transfer.remote
+        is_evicted = attr is not None and stat.S_ISREG(attr.mode) and not attr.cached
         if (
             is_evicted
             and (remote is None or not remote.has(found.ino))
@@ -199,11 +199,11 @@ class ObjectCheck:
         others = [
             each
             for each in self._objects.of(found.ino)
-            if each.key != found.key and each.generation == found.generation
+            if each.key != found.key and each.version == found.version
         ]
         if not others:
             return False
-        changed = await run_in_thread(find_changed, self._tier, others, abandon_on_cancel=True)
+        changed = await run_in_thread(find_changed, self._store, others, abandon_on_cancel=True)
         return len(changed) < len(others)
 
     def lost(self, keys: Iterable[str]) -> list[str]:
@@ -216,10 +216,10 @@ class ObjectCheck:
         """Returns the inodes of those *files* that may be evicted from this node."""
         objects = {
             attr.ino: [
-                found for found in self._objects.of(attr.ino) if found.generation == attr.generation
+                found for found in self._objects.of(attr.ino) if found.version == attr.version
             ]
             for attr in files
-            if not self._is_elsewhere(attr.ino, attr.generation)
+            if not self._is_elsewhere(attr.ino, attr.version)
         }
         inos = {attr.ino for attr in files}
         if not objects or trio.current_time() < self._trusts_until_s:
@@ -280,7 +280,7 @@ class ObjectCheck:
         """Returns warnings for `ckptfs status` about lost files."""
         if not self._lost:
             return []
-        first = self._tier.url(min(self._lost))
+        first = self._store.url(min(self._lost))
         text = (
             f"lost files: {len(self._lost)}, missing from the object store and from all nodes (the first: {first}); "
             "restore the objects, or delete the files"

@@ -53,12 +53,12 @@ class Repairer:
     """Repairs one file at a time. *timeout_s* limits how long it waits for an unreachable object store or node."""
 
     def __init__(
-        self, tier: RangeReader, objects: ReplicaIndex, fault: Fault, *, timeout_s: float
+        self, store: RangeReader, objects: ReplicaIndex, fault: Fault, *, timeout_s: float
     ) -> None:
-        self._tier = tier
+        self._store = store
         self._objects = objects
         self._fault = fault
-        self._client = RetryingClient(tier, concurrency=1, timeout_s=timeout_s)
+        self._client = RetryingClient(store, concurrency=1, timeout_s=timeout_s)
 
     def copies(self, attr: Attr) -> list[StoredObject]:
         """Returns the other copies of this version of a file."""
@@ -90,7 +90,7 @@ class Repairer:
             file.require()
             reason, is_lasting, is_moving = "there is no other copy", True, False
             for copy in self.copies(file.attr):
-                url = self._tier.url(copy.key)
+                url = self._store.url(copy.key)
                 try:
                     return await read(copy)
                 except (ObjectMissing, ObjectChanged) as error:
@@ -122,7 +122,7 @@ class Repairer:
     ) -> bytearray:
         def read() -> bytearray:
             data = bytearray(length)
-            self._tier.read_into(copy.key, offset, memoryview(data), copy.etag)
+            self._store.read_into(copy.key, offset, memoryview(data), copy.etag)
             if expected is not None and digest(data) != expected:
                 raise TransferDamaged(f"checksum mismatch at {offset}+{length}")
             return data

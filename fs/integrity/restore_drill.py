@@ -40,20 +40,20 @@ class ExpectedFile(NamedTuple):
 
     key: str
     size: int
-    generation: int
+    version: int
     rows: tuple[StoredObject, ...] = ()
     digests: Digests | None = None
 
 
 class DrillResult(NamedTuple):
-    """Result for one file. *format* and *generation* are None if unknown."""
+    """Result for one file. *format* and *version* are None if unknown."""
 
     key: str
     outcome: str
     text: str
     size: int
     format: Format | None = None
-    generation: int | None = None
+    version: int | None = None
 
 
 class RestoreDrill:
@@ -87,8 +87,8 @@ class RestoreDrill:
         if found_format is not None and found_format.problem:
             text = f"as {found_format.kind}: {found_format.problem}"
             found = CheckedCopy(DAMAGED, text)
-        generation = found.meta.generation
-        return DrillResult(key, found.outcome, found.text, info.size, found_format, generation)
+        version = found.meta.version
+        return DrillResult(key, found.outcome, found.text, info.size, found_format, version)
 
     def _examine(self, key: str, info: ObjectInfo) -> Format | None:
         """Checks the format of a file. Runs in a thread."""
@@ -101,12 +101,12 @@ class RestoreDrill:
         return examine(posixpath.basename(key), info.size, read)
 
 
-async def objects_below(tier: ObjectStore, client: RetryingClient, key: str) -> list[StoredObject]:
+async def objects_below(store: ObjectStore, client: RetryingClient, key: str) -> list[StoredObject]:
     """Lists the objects at or below a key in the object store ("" lists all). Raises FsError."""
     found: list[StoredObject] = []
     if key:
         try:
-            info = await client.ask("asking for", key, lambda: tier.head(key))
+            info = await client.ask("asking for", key, lambda: store.head(key))
             return [StoredObject(key, 0, 0, info.size, "", 0)]
         except ObjectMissing:
             pass
@@ -116,7 +116,7 @@ async def objects_below(tier: ObjectStore, client: RetryingClient, key: str) -> 
         page = await client.ask(
             "listing",
             prefix,
-            lambda at=token: tier.list(prefix, deep=True, token=at),  # type: ignore[misc]
+            lambda at=token: store.list(prefix, deep=True, token=at),  # type: ignore[misc]
         )
         found += [
             StoredObject(each.key, 0, 0, each.size, "", 0)

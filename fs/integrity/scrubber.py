@@ -59,8 +59,8 @@ MAX_REPORTED_FILES = 20
 NOTE = "scrub:state"
 
 _SQL_VERIFIABLE = f"""
-SELECT i.ino FROM inode i JOIN digest d ON d.ino=i.ino AND d.generation=i.generation
-WHERE i.ino>? AND i.ino<=? AND i.resident=1 AND i.nlink>0 AND i.size>0
+SELECT i.ino FROM inode i JOIN digest d ON d.ino=i.ino AND d.version=i.version
+WHERE i.ino>? AND i.ino<=? AND i.cached=1 AND i.nlink>0 AND i.size>0
   AND i.mode & {0o170000} = {stat.S_IFREG} ORDER BY i.ino"""
 
 
@@ -72,7 +72,7 @@ class Damage(msgspec.Struct):
 
     key: str
     ino: int
-    generation: int
+    version: int
     size_bytes: int
     since_ns: int
     reason: str
@@ -99,7 +99,7 @@ class ScrubState(msgspec.Struct):
 
 @dataclass(frozen=True)
 class ScrubContext:
-    """The files to verify, and the other copies for repairs (*objects*, read from *tier*).
+    """The files to verify, and the other copies for repairs (*objects*, read from *store*).
 
     *is_clean* returns whether an inode has no pending changes in the object store.
     """
@@ -107,7 +107,7 @@ class ScrubContext:
     index: Index
     content: OpenFiles
     objects: ReplicaIndex
-    tier: RangeReader
+    store: RangeReader
     paths: ObjectKeys
     is_clean: Callable[[int], bool]
     fault: Fault
@@ -123,7 +123,7 @@ class Scrubber:
 
     def __init__(
         self,
-        store: ScrubContext,
+        context: ScrubContext,
         *,
         rate_bytes_s: float,
         period_s: float,
@@ -131,17 +131,19 @@ class Scrubber:
         timeout_s: float = 60.0,
         on_repaired: Callable[[int], None] = lambda ino: None,
     ) -> None:
-        self._store = store
+        self._context = context
         self._rate_bytes_s = rate_bytes_s
         self._period_s = period_s
         self._busy = busy
         self._limiter = trio.CapacityLimiter(2)  # its own threads, so that uploads do not wait
-        self._repairer = Repairer(store.tier, store.objects, store.fault, timeout_s=timeout_s)
+        self._repairer = Repairer(
+            context.store, context.objects, context.fault, timeout_s=timeout_s
+        )
         self._repairing = trio.Lock()
         self._next_s = 0.0
         self._saved_s = float("-inf")
         query = "SELECT value FROM note WHERE key=?"
-        row = store.index.db.execute(query, (NOTE,)).fetchone()
+        row = context.index.db.execute(query, (NOTE,)).fetchone()
         self._state = ScrubState() if row is None else msgspec.json.decode(row[0], type=ScrubState)
         self._on_repaired = on_repaired
 
@@ -167,14 +169,14 @@ class Scrubber:
 
     async def _pass(self) -> None:
         """Finishes the current pass, or makes a new one."""
-        state, index = self._state, self._store.index
+        state, index = self._state, self._context.index
         if not state.began_ns:
             state.began_ns = time.time_ns()
             state.after_ino = state.pass_files = state.pass_bytes = 0
             self._save()
         while (end := index.inos_upto(state.after_ino, INODES_PER_QUERY)) is not None:
             for (ino,) in index.db.execute(_SQL_VERIFIABLE, (state.after_ino, end)).fetchall():
-                self._store.fault("scrub:file")
+                self._context.fault("scrub:file")
                 attr = index.attr(ino)
                 result = await self._scrub(ino, self._limit_rate)
                 if attr is not None and result.outcome not in (CHANGED, SKIPPED):
@@ -204,7 +206,7 @@ class Scrubber:
 
         Raises FsError ESTALE if the inode does not exist, and EINVAL if it is not a regular file.
         """
-        done, size = 0, regular_file(self._store.index, ino).size
+        done, size = 0, regular_file(self._context.index, ino).size
 
         async def report(count: int) -> None:
             nonlocal done
@@ -217,22 +219,22 @@ class Scrubber:
         return result
 
     async def _scrub(self, ino: int, before_read: BeforeRead) -> Finding:
-        store = self._store
+        context = self._context
         for attempt in range(READ_ATTEMPTS):
             if attempt:
                 await trio.sleep(RETRY_S)
-            attr = store.index.attr(ino)
+            attr = context.index.attr(ino)
             if attr is None or not attr.nlink:
                 return Finding(SKIPPED, "the file was deleted")
-            if not attr.resident:
+            if not attr.cached:
                 return Finding(SKIPPED, "the file is not in memory")
-            if store.content.has_writers(ino):
+            if context.content.has_writers(ino):
                 return Finding(CHANGED, "the file is open for writing")
-            digests = store.objects.digests(ino, attr.generation)
+            digests = context.objects.digests(ino, attr.version)
             if digests is None or digests.size != attr.size:
                 text = "no checksums yet: the file has been neither uploaded nor copied"
                 return Finding(SKIPPED, text)
-            file = StableFile(store.index, store.content, attr, self._limiter)
+            file = StableFile(context.index, context.content, attr, self._limiter)
             try:
                 return await self._verify(file, digests, before_read)
             except BackingFileMissing as error:
@@ -261,7 +263,7 @@ class Scrubber:
         if file.was_changed_outside():
             text += ": written by a process outside this mount; not repaired"
             return self._record_damage(attr, text, lasting=True)
-        self._store.fault("scrub:found")
+        self._context.fault("scrub:found")
         self._record_damage(attr, text, lasting=False)
         try:
             await self._repairer.repair(file, digests, wrong)
@@ -276,45 +278,45 @@ class Scrubber:
 
     def _restore_missing(self, attr: Attr, text: str) -> Finding:
         """Handles a backing file that is missing or unreadable: evicts the file if another copy exists."""
-        store = self._store
-        if not store.is_clean(attr.ino) or not self._repairer.copies(attr):
+        context = self._context
+        if not context.is_clean(attr.ino) or not self._repairer.copies(attr):
             return self._record_damage(attr, f"{text}, and there is no other copy", lasting=True)
-        if store.content.is_open(attr.ino):
+        if context.content.is_open(attr.ino):
             text += "; it will be repaired when the file is closed"
             return self._record_damage(attr, text, lasting=False)
         self._record_damage(attr, text, lasting=False)
-        self._store.fault("scrub:gone")
-        with store.index.transaction():
-            store.index.set_resident(attr.ino, 0, 0)
-        store.content.arena.remove(attr.ino)
+        self._context.fault("scrub:gone")
+        with context.index.transaction():
+            context.index.set_cached(attr.ino, 0, 0)
+        context.content.arena.remove(attr.ino)
         return self._record_repair(attr.ino, text)
 
     # records
 
     def _name(self, ino: int) -> str:
-        keys = self._store.paths.keys(ino)
+        keys = self._context.paths.keys(ino)
         return keys[0] if keys else f"inode {ino}"
 
     def _record_damage(self, attr: Attr, reason: str, *, lasting: bool) -> Finding:
         ino, state = attr.ino, self._state
         known = state.damaged.get(ino)
-        if known is None or known.generation != attr.generation:
+        if known is None or known.version != attr.version:
             known = None
             state.damaged_files += 1
         if known is None or known.reason != reason:
             log.error("%s is damaged in memory: %s", self._name(ino), reason)
         since_ns = time.time_ns() if known is None else known.since_ns
         state.damaged[ino] = Damage(
-            self._name(ino), ino, attr.generation, attr.size, since_ns, reason, lasting
+            self._name(ino), ino, attr.version, attr.size, since_ns, reason, lasting
         )
         self._save()
-        self._store.fault("scrub:listed")
+        self._context.fault("scrub:listed")
         return Finding(DAMAGED, reason)
 
     def _record_repair(self, ino: int, text: str) -> Finding:
-        self._store.fault("scrub:repaired")
+        self._context.fault("scrub:repaired")
         self._record_intact(ino)
-        self._store.fault("scrub:done")
+        self._context.fault("scrub:done")
         return Finding(REPAIRED, f"{text}: repaired from another copy")
 
     def _record_intact(self, ino: int) -> None:
@@ -329,7 +331,7 @@ class Scrubber:
 
     def _save(self) -> None:
         self._saved_s = trio.current_time()
-        index = self._store.index
+        index = self._context.index
         with index.transaction():
             value = msgspec.json.encode(self._state)
             index.db.execute("INSERT OR REPLACE INTO note VALUES(?,?)", (NOTE, value))
@@ -337,9 +339,9 @@ class Scrubber:
     def _damaged(self) -> list[Damage]:
         """Forgets files that were deleted, evicted or rewritten. Returns the others, with their current paths."""
         for ino, damage in list(self._state.damaged.items()):
-            attr = self._store.index.attr(ino)
-            is_current = attr is not None and attr.nlink and attr.resident
-            if attr is None or not is_current or attr.generation != damage.generation:
+            attr = self._context.index.attr(ino)
+            is_current = attr is not None and attr.nlink and attr.cached
+            if attr is None or not is_current or attr.version != damage.version:
                 del self._state.damaged[ino]
             damage.key = self._name(ino)
         return sorted(self._state.damaged.values(), key=lambda damage: damage.since_ns)

@@ -82,8 +82,7 @@ class StableFile:
         if (
             now is None
             or not now.nlink
-            or (now.generation, now.size, now.resident)
-            != (attr.generation, attr.size, attr.resident)
+            or (now.version, now.size, now.cached) != (attr.version, attr.size, attr.cached)
             or self._content.has_writers(attr.ino)
         ):
             raise FileChanged

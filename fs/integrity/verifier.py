@@ -52,16 +52,16 @@ class Verifier:
 
     def __init__(
         self,
-        store: TransferContext,
+        transfer: TransferContext,
         is_clean: Callable[[int], bool],
         is_remote: Callable[[int], bool] = lambda ino: False,
         *,
         timeout_s: float = 60.0,
     ) -> None:
-        self._store = store
+        self._transfer = transfer
         self._is_clean = is_clean
         self._is_remote = is_remote
-        self._client = RetryingClient(store.tier, concurrency=REQUESTS, timeout_s=timeout_s)
+        self._client = RetryingClient(transfer.store, concurrency=REQUESTS, timeout_s=timeout_s)
         self._hashing = trio.CapacityLimiter(2)
 
     async def verify(self, ino: int, progress: Progress | None = None) -> Finding:
@@ -71,8 +71,8 @@ class Verifier:
         ESTALE if the inode does not exist, and EINVAL if it is not a regular file.
         """
         for _ in range(READ_ATTEMPTS):
-            attr = regular_file(self._store.index, ino)
-            if self._store.content.has_writers(ino):
+            attr = regular_file(self._transfer.index, ino)
+            if self._transfer.content.has_writers(ino):
                 return Finding(CHANGED, "the file is open for writing")
             try:
                 return await self._verify(attr, progress)
@@ -82,7 +82,7 @@ class Verifier:
 
     async def _verify(self, attr: Attr, progress: Progress | None) -> Finding:
         """Reads and compares all copies. Returns the worst outcome. Raises FileChanged."""
-        file = StableFile(self._store.index, self._store.content, attr, self._hashing)
+        file = StableFile(self._transfer.index, self._transfer.content, attr, self._hashing)
         objects = self._current_objects(attr)
         read_bytes = 0
 
@@ -90,34 +90,34 @@ class Verifier:
             nonlocal read_bytes
             read_bytes += count
             if progress is not None:
-                per_copy = read_bytes // (len(objects) + attr.resident)
+                per_copy = read_bytes // (len(objects) + attr.cached)
                 progress(min(attr.size, per_copy), attr.size)
 
-        expected = self._store.objects.digests(attr.ino, attr.generation)
+        expected = self._transfer.objects.digests(attr.ino, attr.version)
         in_memory: Digests | None = None
         results: list[tuple[str, str]] = []  # outcome and explanation of each copy
-        if attr.resident:
+        if attr.cached:
             try:
                 in_memory = await self._hash_memory(file, on_read)
                 text = "" if expected is None else describe_difference(in_memory, expected)
             except (BackingFileMissing, EOFError) as error:
                 text = str(error)
             results.append((DAMAGED if text else OK, f"memory: {text}" if text else ""))
-        reader = CopyReader(self._store.tier, self._client, on_read)
+        reader = CopyReader(self._transfer.store, self._client, on_read)
         for each in objects:
             found = await reader.check(each, expected, in_memory)
             outcome = {MISSING: DAMAGED, UNCHECKED: OK}.get(found.outcome, found.outcome)
-            text = f"{self._store.tier.url(each.key)}: {found.text}" if found.text else ""
+            text = f"{self._transfer.store.url(each.key)}: {found.text}" if found.text else ""
             results.append((outcome, text))
         if not objects:
-            if attr.resident or not attr.size:
+            if attr.cached or not attr.size:
                 results.append((OK, "not uploaded"))
             elif self._is_remote(attr.ino):
                 results.append((REMOTE, "only other nodes have it"))
             else:
                 results.append((DAMAGED, "no copy exists"))
         file.require()
-        is_object_wrong = DAMAGED in (outcome for outcome, _ in results[attr.resident :])
+        is_object_wrong = DAMAGED in (outcome for outcome, _ in results[attr.cached :])
         if self._current_objects(attr) != objects:
             raise FileChanged
         if is_object_wrong and not self._is_clean(attr.ino):
@@ -127,7 +127,7 @@ class Verifier:
 
     def _current_objects(self, attr: Attr) -> list[StoredObject]:
         return sorted(
-            copy for copy in self._store.objects.of(attr.ino) if copy.has_contents_of(attr)
+            copy for copy in self._transfer.objects.of(attr.ino) if copy.has_contents_of(attr)
         )
 
     async def _hash_memory(self, file: StableFile, on_read: Callable[[int], None]) -> Digests:

@@ -26,7 +26,7 @@ from fs.types import PROVISIONAL, SYMLINK_MAX_BYTES, Attr
 FILE_MODE, DIRECTORY_MODE = stat.S_IFREG | 0o644, stat.S_IFDIR | 0o755
 SYMLINK_MODE = stat.S_IFLNK | 0o777
 MAX_ID = (1 << 32) - 2  # the next number means "do not change" in chown(2)
-MAX_GENERATION = 1 << 48  # no file reaches this version, and it leaves room to count on
+MAX_VERSION = 1 << 48  # no file reaches this version, and it leaves room to count on
 NO_ETAG = ""  # the ETag of a directory without an object of its own
 
 Entry = tuple[bytes, ListedObject]  # a name, and its object; the key of a directory ends in "/"
@@ -87,18 +87,18 @@ def attr_from_metadata(before: Attr, info: ObjectInfo, target: bytes | None) -> 
     )
     if stat.S_ISDIR(before.mode):
         mode = DIRECTORY_MODE if meta.mode is None else stat.S_IFDIR | meta.mode
-        return attr._replace(mode=mode, generation=0)
-    generation = meta.generation or 0
+        return attr._replace(mode=mode, version=0)
+    version = meta.version or 0
     if target is not None:
-        known = generation if generation < MAX_GENERATION else 0
-        return attr._replace(mode=SYMLINK_MODE, size=len(target), generation=known, resident=1)
+        known = version if version < MAX_VERSION else 0
+        return attr._replace(mode=SYMLINK_MODE, size=len(target), version=known, cached=1)
     return attr._replace(
         # the permission bits of an invalid symlink do not apply to the file shown in its place
         mode=stat.S_IFREG | meta.mode
         if meta.mode is not None and meta.kind in (None, FILE)
         else FILE_MODE,
         size=info.size,
-        generation=generation if 0 < generation < MAX_GENERATION else 1,
+        version=version if 0 < version < MAX_VERSION else 1,
     )
 
 

@@ -93,7 +93,7 @@ class BucketState:
         """Returns the inodes without metadata among the entries that a scan would return (*limit* -1: all)."""
         rows = self._db.execute(
             "SELECT ino FROM (SELECT ino FROM dentry WHERE parent=? AND cookie>? ORDER BY cookie LIMIT ?)"
-            " CROSS JOIN inode USING(ino) WHERE generation=?",
+            " CROSS JOIN inode USING(ino) WHERE version=?",
             (parent, after_cookie, limit, PROVISIONAL),
         )
         return [row[0] for row in rows]
@@ -112,7 +112,7 @@ class BucketState:
 
     def metadata_pending_below(self, ino: int) -> list[int]:
         """Returns the inodes without metadata at or below an inode."""
-        query = _TREE + " SELECT ino FROM tree CROSS JOIN inode USING(ino) WHERE generation=?"
+        query = _TREE + " SELECT ino FROM tree CROSS JOIN inode USING(ino) WHERE version=?"
         return [row[0] for row in self._db.execute(query, (ino, PROVISIONAL))]
 
     def is_removed(self, key: str) -> bool:
@@ -204,7 +204,7 @@ class BucketState:
             found = StoredObject.of_version(info.key, attr)
             self._objects.put(found._replace(etag=info.etag, at_ns=info.modified_ns))
             if digests is not None and stat.S_ISREG(attr.mode):
-                self._objects.set_digests(ino, attr.generation, digests)
+                self._objects.set_digests(ino, attr.version, digests)
 
     def resolve_missing_object(self, ino: int) -> None:
         """Handles an inode without an object in the store.
@@ -216,9 +216,9 @@ class BucketState:
             return
         with self._index.transaction():
             if stat.S_ISDIR(attr.mode):
-                self._index.set_attr(attr._replace(generation=0))
+                self._index.set_attr(attr._replace(version=0))
                 for found in self._objects.of(ino):
-                    self._objects.put(found._replace(generation=0))
+                    self._objects.put(found._replace(version=0))
                 return
             for parent, name in self._index.names(ino):
                 self._index.delete_dentry(parent, name)

@@ -31,7 +31,7 @@ from fs.types import ROOT_INO, Attr, DirEntry
 log = logging.getLogger("ckptfs.metadata")
 
 APPLICATION_ID = 0x636B7074  # "ckpt"
-SCHEMA_VERSION = 6
+SCHEMA_VERSION = 7
 FIRST_COOKIE = 16  # smaller cookies are for "." and ".."
 RESERVE_BLOCK = 4096
 MIN_RESERVED = 8  # numbers that a transaction may use without calling `reserve`
@@ -51,7 +51,7 @@ CREATE TABLE inode(
   ino INTEGER PRIMARY KEY, mode INTEGER NOT NULL, nlink INTEGER NOT NULL, uid INTEGER NOT NULL,
   gid INTEGER NOT NULL, rdev INTEGER NOT NULL, size INTEGER NOT NULL, blocks INTEGER NOT NULL,
   atime_ns INTEGER NOT NULL, mtime_ns INTEGER NOT NULL, ctime_ns INTEGER NOT NULL,
-  generation INTEGER NOT NULL, resident INTEGER NOT NULL, parent INTEGER NOT NULL, target BLOB);
+  version INTEGER NOT NULL, cached INTEGER NOT NULL, parent INTEGER NOT NULL, target BLOB);
 CREATE TABLE dentry(
   parent INTEGER NOT NULL, cookie INTEGER NOT NULL, name BLOB NOT NULL, ino INTEGER NOT NULL,
   PRIMARY KEY(parent, cookie)) WITHOUT ROWID;
@@ -62,19 +62,19 @@ CREATE TABLE usage(uid INTEGER PRIMARY KEY, files INTEGER NOT NULL, bytes INTEGE
 CREATE TABLE recent_op(slot INTEGER PRIMARY KEY, op_id INTEGER NOT NULL, ino INTEGER NOT NULL);
 CREATE TABLE meta(key TEXT PRIMARY KEY, value INTEGER NOT NULL) WITHOUT ROWID;
 CREATE TABLE object(
-  key TEXT PRIMARY KEY, ino INTEGER NOT NULL, generation INTEGER NOT NULL, size INTEGER NOT NULL,
+  key TEXT PRIMARY KEY, ino INTEGER NOT NULL, version INTEGER NOT NULL, size INTEGER NOT NULL,
   etag TEXT NOT NULL, at_ns INTEGER NOT NULL, mode INTEGER NOT NULL, uid INTEGER NOT NULL, gid INTEGER NOT NULL,
   mtime_ns INTEGER NOT NULL, names TEXT NOT NULL) WITHOUT ROWID;
 CREATE TABLE unsure(key TEXT PRIMARY KEY, wanted BLOB) WITHOUT ROWID;
 CREATE INDEX object_ino ON object(ino);
 CREATE TABLE digest(
-  ino INTEGER PRIMARY KEY, generation INTEGER NOT NULL, size INTEGER NOT NULL,
+  ino INTEGER PRIMARY KEY, version INTEGER NOT NULL, size INTEGER NOT NULL,
   block_bytes INTEGER NOT NULL, blocks BLOB NOT NULL);
 CREATE TABLE unlisted(ino INTEGER PRIMARY KEY);
 CREATE TABLE changed(
   ino INTEGER PRIMARY KEY, at_ns INTEGER NOT NULL, moved INTEGER NOT NULL, forced INTEGER NOT NULL);
 CREATE TABLE upload(
-  id INTEGER PRIMARY KEY, key TEXT NOT NULL, ino INTEGER NOT NULL, generation INTEGER NOT NULL,
+  id INTEGER PRIMARY KEY, key TEXT NOT NULL, ino INTEGER NOT NULL, version INTEGER NOT NULL,
   whole BLOB NOT NULL, part_bytes INTEGER NOT NULL, before TEXT NOT NULL, begun_ns INTEGER NOT NULL,
   upload_id TEXT);
 CREATE TABLE part(
@@ -114,7 +114,7 @@ CREATE TRIGGER xattr_changed AFTER UPDATE ON xattr BEGIN {less} {more} END;
 
 
 IS_DIRECTORY = f"mode & {0o170000} = {stat.S_IFDIR}"  # an SQL condition
-_COLUMNS = "ino,mode,nlink,uid,gid,rdev,size,blocks,atime_ns,mtime_ns,ctime_ns,generation,resident"
+_COLUMNS = "ino,mode,nlink,uid,gid,rdev,size,blocks,atime_ns,mtime_ns,ctime_ns,version,cached"
 _QUALIFIED = ",".join("i." + column for column in _COLUMNS.split(","))
 _SQL_ATTR = f"SELECT {_COLUMNS} FROM inode WHERE ino=?"
 _SQL_LOOKUP = "SELECT ino FROM dentry WHERE parent=? AND name=?"
@@ -366,7 +366,7 @@ class Index:
     def set_attr(self, attr: Attr) -> None:
         self.db.execute(
             "UPDATE inode SET mode=?,nlink=?,uid=?,gid=?,rdev=?,size=?,blocks=?,atime_ns=?,"
-            "mtime_ns=?,ctime_ns=?,generation=?,resident=? WHERE ino=?",
+            "mtime_ns=?,ctime_ns=?,version=?,cached=? WHERE ino=?",
             (*attr[1:], attr.ino),
         )
         self._cache_attr(attr)
@@ -394,9 +394,9 @@ class Index:
     def set_ctime(self, ino: int, now_ns: int) -> None:
         self._change(ino, ctime_ns=now_ns)
 
-    def set_resident(self, ino: int, resident: int, blocks: int) -> None:
+    def set_cached(self, ino: int, cached: int, blocks: int) -> None:
         """Records whether a file's contents are in the arena, and how many 512-byte blocks they use."""
-        self._change(ino, resident=resident, blocks=blocks)
+        self._change(ino, cached=cached, blocks=blocks)
 
     def target(self, ino: int) -> bytes | None:
         row = self.db.execute("SELECT target FROM inode WHERE ino=?", (ino,)).fetchone()

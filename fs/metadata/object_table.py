@@ -24,14 +24,14 @@ UNKNOWN_MTIME_NS = -1
 
 
 class StoredObject(NamedTuple):
-    """One object in the store. *generation*: version of the file. *at_ns*: upload or discovery, ns since the epoch.
+    """One object in the store. *version*: version of the file. *at_ns*: upload or discovery, ns since the epoch.
 
     Mode, owner and mtime are those in the object's metadata. *names*: the keys that a pointer names (`names_of`).
     """
 
     key: str
     ino: int
-    generation: int
+    version: int
     size: int
     etag: str
     at_ns: int
@@ -46,11 +46,11 @@ class StoredObject(NamedTuple):
         """Describes the object that a version of a file is to become."""
         size = attr.size if stat.S_ISREG(attr.mode) else 0
         attributes = attr.mode, attr.uid, attr.gid, attr.mtime_ns
-        return cls(key, attr.ino, attr.generation, size, "", 0, *attributes, SEPARATOR.join(names))
+        return cls(key, attr.ino, attr.version, size, "", 0, *attributes, SEPARATOR.join(names))
 
     def has_contents_of(self, attr: Attr) -> bool:
         """Returns whether the object holds the bytes of this version."""
-        return (self.ino, self.generation) == (attr.ino, attr.generation)
+        return (self.ino, self.version) == (attr.ino, attr.version)
 
     def has_attributes_of(self, attr: Attr) -> bool:
         """Returns whether the object's metadata have these attributes.
@@ -163,10 +163,10 @@ class ObjectTable:
         """Keeps objects whose files are deleted, which is the default."""
         self._db.execute("DROP TRIGGER IF EXISTS temp.object_vanishes")
 
-    def is_durable(self, ino: int, generation: int) -> bool:
+    def is_durable(self, ino: int, version: int) -> bool:
         """Returns whether an object holds this version of a file."""
-        query = "SELECT 1 FROM object WHERE ino=? AND generation=? LIMIT 1"
-        return self._db.execute(query, (ino, generation)).fetchone() is not None
+        query = "SELECT 1 FROM object WHERE ino=? AND version=? LIMIT 1"
+        return self._db.execute(query, (ino, version)).fetchone() is not None
 
     # requests whose answer is unknown
 
@@ -194,14 +194,14 @@ class ObjectTable:
 
     # checksums
 
-    def digests(self, ino: int, generation: int) -> Digests | None:
+    def digests(self, ino: int, version: int) -> Digests | None:
         """Returns the checksums of this version of a file, or None if unknown."""
-        query = "SELECT size,block_bytes,blocks FROM digest WHERE ino=? AND generation=?"
-        row = self._db.execute(query, (ino, generation)).fetchone()
+        query = "SELECT size,block_bytes,blocks FROM digest WHERE ino=? AND version=?"
+        row = self._db.execute(query, (ino, version)).fetchone()
         return None if row is None else Digests._make(row)
 
-    def set_digests(self, ino: int, generation: int, digests: Digests) -> None:
+    def set_digests(self, ino: int, version: int, digests: Digests) -> None:
         """Stores the checksums of a version, replacing those of an earlier one."""
         self._db.execute(
-            "INSERT OR REPLACE INTO digest VALUES(?,?,?,?,?)", (ino, generation, *digests)
+            "INSERT OR REPLACE INTO digest VALUES(?,?,?,?,?)", (ino, version, *digests)
         )

@@ -40,7 +40,7 @@ def require_recorded_store(index: Index, described: str | None) -> None:
     known = recorded_store(index)
     if known is None or known == described:
         return
-    query = "SELECT count(*) FROM inode WHERE resident=0 AND nlink>0"
+    query = "SELECT count(*) FROM inode WHERE cached=0 AND nlink>0"
     missing = int(index.db.execute(query).fetchone()[0])
     listed = index.db.execute("SELECT 1 FROM unlisted LIMIT 1").fetchone() is None
     if missing or not listed:

@@ -98,7 +98,7 @@ class PointerFiles:
     def _text(self, attr: Attr) -> str:
         if stat.S_ISLNK(attr.mode):
             return (self._index.target(attr.ino) or b"").decode(errors="replace")
-        if not is_small_file(attr) or not attr.resident:
+        if not is_small_file(attr) or not attr.cached:
             return ""
         try:
             return self._arena.read(attr.ino, attr.size).decode(errors="replace")

@@ -227,7 +227,7 @@ class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             raise InvalidRule("replicas = 0 and fsync = 'replicated' contradict each other")
 
     @property
-    def needs_tier(self) -> bool:
+    def needs_store(self) -> bool:
         """Whether the rule has settings that need an object store."""
         plain = Rule(self.path, fsync=self.fsync, replicas=self.replicas)
         return self != plain or self.fsync == "durable"

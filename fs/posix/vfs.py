@@ -28,8 +28,8 @@ from fs.posix.orphans import Orphans
 from fs.posix.xattrs import PREFIX as VIRTUAL_XATTRS
 from fs.posix.xattrs import VirtualXattrs
 from fs.types import (
+    FH_CACHED,
     FH_INO_MASK,
-    FH_RESIDENT,
     FH_WRITABLE,
     NAME_MAX_BYTES,
     SYMLINK_MAX_BYTES,
@@ -121,7 +121,7 @@ class Vfs:
         known = set()
         changed = []
         for attr in self.index.regular_files():
-            if not attr.resident:  # an existing backing file is an old, partial cache
+            if not attr.cached:  # an existing backing file is an old, partial cache
                 continue
             known.add(attr.ino)
             try:
@@ -135,7 +135,7 @@ class Vfs:
                 continue
             if now != attr:
                 bytes_changed = (now.size, now.mtime_ns) != (attr.size, attr.mtime_ns)
-                changed.append(now._replace(generation=attr.generation + bytes_changed))
+                changed.append(now._replace(version=attr.version + bytes_changed))
         with self.index.transaction():
             for attr in changed:
                 self.index.set_attr(attr)
@@ -164,7 +164,7 @@ class Vfs:
         return attr
 
     def _current(self, attr: Attr) -> Attr:
-        if not attr.resident or not self.open_files.has_writers(attr.ino):
+        if not attr.cached or not self.open_files.has_writers(attr.ino):
             return attr
         now = self.open_files.observe(attr)
         written = (now.size, now.mtime_ns) != (attr.size, attr.mtime_ns)
@@ -184,7 +184,7 @@ class Vfs:
         attr = self._attr_with_bytes(ino)
         self._notice_change(attr)
         if change.size is not None:
-            if change.size and not attr.resident:
+            if change.size and not attr.cached:
                 attr = await self._download(ino)
             self._save_version(attr, truncates=change.size == 0)
             attr = self._truncate(attr, change.size)
@@ -251,7 +251,7 @@ class Vfs:
     def _truncate(self, attr: Attr, size: int) -> Attr:
         if not stat.S_ISREG(attr.mode):
             raise FsError(errno.EINVAL)
-        if attr.resident:
+        if attr.cached:
             status = self.arena.truncate(attr.ino, size)
         else:
             assert size == 0  # setattr has downloaded the file otherwise
@@ -260,13 +260,13 @@ class Vfs:
             self.arena.remove(attr.ino)  # a dead worker may have left a partial backing file
             status = self.arena.create(attr.ino)
         return with_backing_status(attr, status)._replace(
-            generation=self._next_version(attr), resident=1
+            version=self._next_version(attr), cached=1
         )
 
     def _next_version(self, attr: Attr) -> int:
         if self.shared is not None:
-            return self.shared.next_version(attr.generation)
-        return attr.generation + 1
+            return self.shared.next_version(attr.version)
+        return attr.version + 1
 
     def _chown(self, attr: Attr, change: Change) -> Attr:
         uid = attr.uid if change.uid is None else change.uid
@@ -283,7 +283,7 @@ class Vfs:
     def _set_times(self, attr: Attr, change: Change) -> Attr:
         atime_ns = attr.atime_ns if change.atime_ns is None else change.atime_ns
         mtime_ns = attr.mtime_ns if change.mtime_ns is None else change.mtime_ns
-        if stat.S_ISREG(attr.mode) and attr.resident:
+        if stat.S_ISREG(attr.mode) and attr.cached:
             self.arena.set_times(attr.ino, atime_ns, mtime_ns)
         return attr._replace(atime_ns=atime_ns, mtime_ns=mtime_ns)
 
@@ -315,7 +315,7 @@ class Vfs:
         """Creates a regular file, FIFO, socket or (inert) device node."""
         new = self._new_attr(parent, mode, op, rdev)
         # no close will follow, so its first version is already complete
-        return await self._create_entry(parent, name, new._replace(generation=1), op)
+        return await self._create_entry(parent, name, new._replace(version=1), op)
 
     async def mkdir(self, parent: int, name: bytes, mode: int, op: Op) -> Attr:
         """Creates a directory. It inherits group and sgid from a parent that has sgid."""
@@ -366,7 +366,7 @@ class Vfs:
             return
         if not self.open_files.is_open(attr.ino):
             self._free(attr.ino)
-        elif self._cache is not None and not attr.resident:
+        elif self._cache is not None and not attr.cached:
             self._cache.fetcher.on_unlink(attr.ino)
 
     def _free(self, ino: int) -> None:
@@ -383,7 +383,7 @@ class Vfs:
             )
         self.open_files.note_open(ino, os.O_RDONLY)  # prevents eviction
         try:
-            await self._cache.fetcher.ensure_resident(ino)
+            await self._cache.fetcher.ensure_cached(ino)
         finally:
             if self.open_files.note_release(ino):
                 self._handle_last_close(ino)
@@ -413,11 +413,11 @@ class Vfs:
             # another node created it first: on ESTALE the kernel looks up the path again and opens that file
             raise FsError(errno.ESTALE) from None
         if (
-            not attr.resident
+            not attr.cached
         ):  # the request was sent again, and another node has written to the file since
             attr = await self._download(attr.ino)
         self.open_files.note_open(attr.ino, flags)
-        fh = await self._writable_handle(attr.ino) if writable else attr.ino | FH_RESIDENT
+        fh = await self._writable_handle(attr.ino) if writable else attr.ino | FH_CACHED
         return fh, self._current(self.index.attr(attr.ino) or attr)
 
     async def open(self, ino: int, flags: int, op: Op) -> int:
@@ -431,7 +431,7 @@ class Vfs:
             await self.shared.open_file(attr, op.op_id)
             attr = self._attr_with_bytes(ino)
         writable = flags & os.O_ACCMODE != os.O_RDONLY
-        if not attr.resident:
+        if not attr.cached:
             if not writable and attr.size:
                 self.open_files.note_open(ino, flags)
                 return ino
@@ -445,10 +445,10 @@ class Vfs:
             try:
                 await self._truncate_at_open(self._current(attr), op)
             except FsError:  # the kernel sends no release
-                if self.open_files.note_release(ino | FH_RESIDENT | FH_WRITABLE):
+                if self.open_files.note_release(ino | FH_CACHED | FH_WRITABLE):
                     self._handle_last_close(ino)
                 raise
-        return await self._writable_handle(ino) if writable else ino | FH_RESIDENT
+        return await self._writable_handle(ino) if writable else ino | FH_CACHED
 
     async def _writable_handle(self, ino: int) -> int:
         """Frees space for a file that was opened for writing, and returns its handle.
@@ -460,7 +460,7 @@ class Vfs:
                 await self._cache.admission.make_room_for_writer(ino)
             except Exception:
                 log.exception("cannot free space for writing to inode %d", ino)
-        return ino | FH_RESIDENT | FH_WRITABLE
+        return ino | FH_CACHED | FH_WRITABLE
 
     async def _truncate_at_open(self, attr: Attr, op: Op) -> None:
         attr = self._truncate(attr, 0)
@@ -507,7 +507,7 @@ class Vfs:
             return
         if attr.nlink == 0:
             self._free(ino)
-        elif not attr.resident and self._cache is not None:
+        elif not attr.cached and self._cache is not None:
             self._cache.fetcher.on_last_close(ino)
 
     async def _finish_version(self, ino: int, *, mapped: bool) -> None:
@@ -521,7 +521,7 @@ class Vfs:
         except FileNotFoundError:
             return
         changed = noticed or (attr.size, attr.mtime_ns) != (recorded.size, recorded.mtime_ns)
-        known = recorded.generation > 0  # version 0 is a file that was created but never closed
+        known = recorded.version > 0  # version 0 is a file that was created but never closed
         if (
             known
             and not changed
@@ -532,7 +532,7 @@ class Vfs:
             return
         if changed and self.open_files.drops_privileges(ino):
             attr = self._without_privileges(attr)
-        attr = attr._replace(generation=self._next_version(recorded))
+        attr = attr._replace(version=self._next_version(recorded))
         try:
             await self.catalog.set_attr(attr)
         except FsError:

@@ -106,7 +106,7 @@ class VirtualXattrs:
             if name == STATE:
                 text = self.state_of(attr)
             elif name == GENERATION:
-                text = str(attr.generation)
+                text = str(attr.version)
             elif not self._open_files.has_writers(attr.ino):
                 text = self.digest_of(attr)
         if not text:

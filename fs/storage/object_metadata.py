@@ -77,7 +77,7 @@ class ObjectMeta(NamedTuple):
     uid: int | None = None
     gid: int | None = None
     mtime_ns: int | None = None
-    generation: int | None = None
+    version: int | None = None
     target: bytes | None = None
     digests: Digests | None = None
 
@@ -91,7 +91,7 @@ def metadata_of(attr: Attr, digests: Digests | None, target: bytes | None = None
         "uid": str(attr.uid),
         "gid": str(attr.gid),
         "mtime-ns": str(attr.mtime_ns),
-        "generation": str(attr.generation),
+        "generation": str(attr.version),
     }
     if target is not None and len(target) <= TARGET_IN_META_BYTES:
         meta["target"] = quote(target, safe="/")
@@ -130,7 +130,7 @@ def parse_metadata(meta: dict[str, str], size: int) -> ObjectMeta:
         uid=_number(fields.get("uid")),
         gid=_number(fields.get("gid")),
         mtime_ns=_number(fields.get("mtime-ns")),
-        generation=_number(fields.get("generation")),
+        version=_number(fields.get("generation")),
         target=None if target is None else unquote_to_bytes(target),
         digests=_digests(fields, size),
     )

@@ -157,7 +157,7 @@ def check_url(url: str) -> None:
     parse_url(url)
 
 
-def open_tier(url: str, options: S3Options) -> ObjectStore:
+def open_store(url: str, options: S3Options) -> ObjectStore:
     """Opens the object store that *url* names, without connecting to it; `ObjectStore.check` does that.
 
     *options* apply to s3:// only. Raises InvalidStoreOption, StoreRefused.

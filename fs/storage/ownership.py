@@ -122,7 +122,7 @@ class Ownership:
 
     def __init__(
         self,
-        tier: ObjectStore,
+        store: ObjectStore,
         me: Owner,
         *,
         knows: bool = False,
@@ -130,7 +130,7 @@ class Ownership:
         is_active: Callable[[], bool] = lambda: True,
     ) -> None:
         self._is_active = is_active
-        self._tier = tier
+        self._store = store
         self._me = me
         self._knows = knows
         self._takes_over = takes_over
@@ -145,7 +145,7 @@ class Ownership:
         Raises StoreError if the store does not answer, and Owned if another mount has it. An owner that was replaced
         never claims the store again.
         """
-        found, store = self._read(), self._tier.describe()
+        found, store = self._read(), self._store.describe()
         if found is not None and found.id != self._me.id:
             if self._is_owner:
                 raise Owned(
@@ -169,7 +169,7 @@ class Ownership:
 
     def _read(self) -> Owner | None:
         try:
-            data, _ = self._tier.read(OWNER_KEY, RECORD_BYTES)
+            data, _ = self._store.read(OWNER_KEY, RECORD_BYTES)
             return msgspec.json.decode(data, type=Owner)
         except (ObjectMissing, TransferDamaged, msgspec.DecodeError):
             return None
@@ -177,7 +177,7 @@ class Ownership:
     def _write(self, *, released: bool) -> None:
         began_s = time.monotonic()
         record = msgspec.structs.replace(self._me, renewed_ns=time.time_ns(), released=released)
-        self._tier.put(OWNER_KEY, msgspec.json.encode(record), {})
+        self._store.put(OWNER_KEY, msgspec.json.encode(record), {})
         self._valid_until_s = float("-inf") if released else began_s + VALID_S
 
     async def run(self) -> None:
@@ -210,7 +210,7 @@ class Ownership:
         except StoreError as error:
             log.warning(
                 "cannot release the claim on %s: %s; other mounts must wait until it expires",
-                self._tier.describe(),
+                self._store.describe(),
                 error,
             )
 
@@ -222,7 +222,7 @@ class Ownership:
             if self._failure is not None:
                 raise type(self._failure)(str(self._failure))
             raise StoreError(
-                f"{self._tier.describe()} is not claimed yet: another mount may own it"
+                f"{self._store.describe()} is not claimed yet: another mount may own it"
             )
 
     def warnings(self) -> list[str]:
@@ -230,15 +230,15 @@ class Ownership:
         return [f"uploads stopped: {self._refusal}"] if self._refusal else []
 
 
-class OwnedTier:
-    """Wraps *tier* so that calls that change objects fail unless this mount owns the store."""
+class OwnedStore:
+    """Wraps *store* so that calls that change objects fail unless this mount owns the store."""
 
-    def __init__(self, tier: ObjectStore, ownership: Ownership) -> None:
-        self._tier = tier
+    def __init__(self, store: ObjectStore, ownership: Ownership) -> None:
+        self._store = store
         self._ownership = ownership
 
     def __getattr__(self, name: str) -> Any:
-        found = getattr(self._tier, name)
+        found = getattr(self._store, name)
         if name not in _OWNER_ONLY:
             return found
 

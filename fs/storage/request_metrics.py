@@ -74,10 +74,10 @@ class Outage(NamedTuple):
 
 
 class MeteredStore:
-    """Wraps *tier* and counts its calls in `calls` (by operation and outcome) and `seconds` (latencies)."""
+    """Wraps *store* and counts its calls in `calls` (by operation and outcome) and `seconds` (latencies)."""
 
-    def __init__(self, tier: ObjectStore) -> None:
-        self._tier = tier
+    def __init__(self, store: ObjectStore) -> None:
+        self._store = store
         self._lock = threading.Lock()
         self.calls: Counter[tuple[str, str]] = Counter()  # (operation, outcome)
         self.seconds: dict[str, Histogram] = {}  # by operation
@@ -92,7 +92,7 @@ class MeteredStore:
         return None if found is None or time.monotonic() - found.last_s > STALE_S else found
 
     def __getattr__(self, name: str) -> Any:
-        found = getattr(self._tier, name)
+        found = getattr(self._store, name)
         if name not in _CALLS:
             return found
 

@@ -43,8 +43,8 @@ class AccessDenied(FsError):
 class RetryingClient:
     """Calls an object store in threads, at most *concurrency* at once, and retries for up to *timeout_s* seconds."""
 
-    def __init__(self, tier: RangeReader, *, concurrency: int, timeout_s: float) -> None:
-        self._tier = tier
+    def __init__(self, store: RangeReader, *, concurrency: int, timeout_s: float) -> None:
+        self._store = store
         self._timeout_s = timeout_s
         self._limiter = trio.CapacityLimiter(concurrency)
         self.concurrency = concurrency
@@ -89,7 +89,7 @@ class RetryingClient:
 
     def _describe(self, what: str, key: str, error: str) -> str:
         """Adds the URL of the object to an error, unless the error names it already."""
-        url = self._tier.url(key)
+        url = self._store.url(key)
         return error if url in error else f"{what} {url}: {error}"
 
 

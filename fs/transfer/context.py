@@ -57,7 +57,7 @@ class RemotePart(NamedTuple):
     number: int
     part_bytes: int
     ino: int
-    generation: int
+    version: int
     whole: bytes
 
 
@@ -100,7 +100,7 @@ class TransferContext:
     objects: ObjectTable
     paths: ObjectKeys
     ledger: MultipartTable
-    tier: ObjectStore
+    store: ObjectStore
     caller: StoreCaller
     fault: Fault = no_fault
     sizes: TransferSizes = field(default_factory=TransferSizes)

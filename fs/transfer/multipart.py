@@ -102,7 +102,7 @@ class CompletedParts(NamedTuple):
 
 
 async def begin_upload(
-    store: TransferContext,
+    transfer: TransferContext,
     key: str,
     attr: Attr,
     start: Callable[[], str],
@@ -111,12 +111,14 @@ async def begin_upload(
     part_bytes: int = 0,
 ) -> tuple[int, Callable[[], str]]:
     """Records an upload before *start* begins it. Returns the ID of its table entry, and *start*, safe for retries."""
-    before = await store.caller.call(key, "listing uploads of", lambda: listed(store.tier, key))
-    entry = store.ledger.begin(
-        key, attr.ino, attr.generation, whole, part_bytes, before, store.now_ns()
+    before = await transfer.caller.call(
+        key, "listing uploads of", lambda: listed(transfer.store, key)
     )
-    store.fault("upload:intended")
-    return entry.id, start_once(store.tier, entry, start)
+    entry = transfer.ledger.begin(
+        key, attr.ino, attr.version, whole, part_bytes, before, transfer.now_ns()
+    )
+    transfer.fault("upload:intended")
+    return entry.id, start_once(transfer.store, entry, start)
 
 
 class MultipartUpload:
@@ -125,7 +127,7 @@ class MultipartUpload:
     *pin*: the contents, or None if other nodes have them.
     """
 
-    def __init__(self, store: TransferContext, key: str, attr: Attr, pin: Pin | None) -> None:
+    def __init__(self, transfer: TransferContext, key: str, attr: Attr, pin: Pin | None) -> None:
         self.key = key
         self.attr = attr
         self.size = attr.size
@@ -133,7 +135,7 @@ class MultipartUpload:
         self.done = trio.Event()
         self.sent_bytes = 0
         self.entry_id = 0
-        self._store = store
+        self._transfer = transfer
         self._pin = None if pin is None else pin.share()
         self._hashed: tuple[Digests, list[bytes]] | None = None
         self._scope = trio.CancelScope()
@@ -157,7 +159,7 @@ class MultipartUpload:
                         return
                     except UploadMissing as error:
                         log.info("restarting the upload of %s: %s", self.key, error)
-                        self._store.ledger.disown(self.entry_id)
+                        self._transfer.ledger.disown(self.entry_id)
                         self.entry_id = 0
                     except FsError as error:
                         log.warning("cannot upload %s: %s; retrying", self.key, error)
@@ -171,9 +173,9 @@ class MultipartUpload:
 
     async def _attempt(self) -> CompletedParts:
         """Uploads the parts that the store does not have yet. Raises VersionLost, UploadMissing."""
-        store, key, attr, pin = self._store, self.key, self.attr, self._pin
-        part_bytes = store.sizes.part_bytes
-        while self.size > part_bytes * store.tier.limits.max_parts:
+        transfer, key, attr, pin = self._transfer, self.key, self.attr, self._pin
+        part_bytes = transfer.sizes.part_bytes
+        while self.size > part_bytes * transfer.store.limits.max_parts:
             part_bytes *= 2
         digests, part_digests = await self._hash(part_bytes)
         upload_id, sent, is_resumed = await self._begin(digests, part_bytes)
@@ -187,21 +189,21 @@ class MultipartUpload:
                 if pin is not None and body is not None:
                     if pin.is_lost:
                         raise ObjectChanged("the contents are lost")
-                    return store.tier.put_part(key, upload_id, number, body)
-                assert store.remote is not None
-                version = attr.ino, attr.generation, digests.whole
-                return store.remote.put_part(
+                    return transfer.store.put_part(key, upload_id, number, body)
+                assert transfer.remote is not None
+                version = attr.ino, attr.version, digests.whole
+                return transfer.remote.put_part(
                     RemotePart(key, upload_id, number, part_bytes, *version)
                 )
 
             try:
-                etag = await store.caller.call(key, f"uploading part {number} of", put)
+                etag = await transfer.caller.call(key, f"uploading part {number} of", put)
             except ObjectChanged as error:
                 raise VersionLost(str(error)) from None
             if body is not None and body.digest() != part_digests[number - 1]:
                 raise VersionLost(f"part {number} has other bytes now")
-            store.ledger.sent(self.entry_id, number, etag)
-            store.fault("upload:part")
+            transfer.ledger.sent(self.entry_id, number, etag)
+            transfer.fault("upload:part")
             if pin is not None:
                 pin.free(offset, length)
             sent[number] = etag
@@ -210,26 +212,26 @@ class MultipartUpload:
         numbers = range(1, -(-self.size // part_bytes) + 1)
         self.sent_bytes = min(self.size, part_bytes * len(sent))
         missing = [number for number in numbers if number not in sent]
-        await for_each(missing, send, int(store.caller.limiter.total_tokens))
+        await for_each(missing, send, int(transfer.caller.limiter.total_tokens))
         return CompletedParts(self.entry_id, upload_id, sorted(sent.items()), digests, is_resumed)
 
     async def _hash(self, part_bytes: int) -> tuple[Digests, list[bytes]]:
         """Returns the checksums of the file, and of each part that this node is to send."""
-        store, pin = self._store, self._pin
+        transfer, pin = self._transfer, self._pin
         if pin is None:
-            if store.remote is None or not store.remote.has(self.attr.ino):
+            if transfer.remote is None or not transfer.remote.has(self.attr.ino):
                 raise VersionLost("no node has it")
-            return await store.remote.digests(self.attr), []
+            return await transfer.remote.digests(self.attr), []
         if self._hashed is None:
             self._hashed = await run_in_thread(
                 lambda: hash_file(
                     pin.fd, self.size, part_bytes=part_bytes, stop=lambda: self._stopping
                 ),
-                limiter=store.hashing,
+                limiter=transfer.hashing,
             )
         if pin.is_lost:
             raise VersionLost("the memory was needed for other files")
-        store.fault("upload:hashed")
+        transfer.fault("upload:hashed")
         return self._hashed
 
     async def _begin(self, digests: Digests, part_bytes: int) -> tuple[str, dict[int, str], bool]:
@@ -237,33 +239,33 @@ class MultipartUpload:
 
         Returns its ID, the ETags of the stored parts, and whether it is continued.
         """
-        store, key, attr = self._store, self.key, self.attr
-        wanted = key, attr.ino, attr.generation, digests.whole, part_bytes
-        for entry in store.ledger.entries():
-            known = entry.key, entry.ino, entry.generation, entry.whole, entry.part_bytes
+        transfer, key, attr = self._transfer, self.key, self.attr
+        wanted = key, attr.ino, attr.version, digests.whole, part_bytes
+        for entry in transfer.ledger.entries():
+            known = entry.key, entry.ino, entry.version, entry.whole, entry.part_bytes
             if known == wanted and entry.upload_id is not None:
                 self.entry_id = entry.id
                 return entry.upload_id, await self._stored_parts(entry.upload_id), True
         meta = metadata_of(attr, digests)
         self.entry_id, start = await begin_upload(
-            store,
+            transfer,
             key,
             attr,
-            lambda: store.tier.start(key, meta, part_bytes),
+            lambda: transfer.store.start(key, meta, part_bytes),
             whole=digests.whole,
             part_bytes=part_bytes,
         )
-        upload_id = await store.caller.call(key, "starting the upload of", start)
-        store.fault("upload:started")
-        store.ledger.named(self.entry_id, upload_id)
-        store.fault("upload:named")
+        upload_id = await transfer.caller.call(key, "starting the upload of", start)
+        transfer.fault("upload:started")
+        transfer.ledger.named(self.entry_id, upload_id)
+        transfer.fault("upload:named")
         return upload_id, {}, False
 
     async def _stored_parts(self, upload_id: str) -> dict[int, str]:
-        store = self._store
-        recorded = store.ledger.parts(self.entry_id)
-        listed = await store.caller.call(
-            self.key, "listing the parts of", lambda: store.tier.parts(self.key, upload_id)
+        transfer = self._transfer
+        recorded = transfer.ledger.parts(self.entry_id)
+        listed = await transfer.caller.call(
+            self.key, "listing the parts of", lambda: transfer.store.parts(self.key, upload_id)
         )
         sent = {part.number: part.etag for part in listed if recorded.get(part.number) == part.etag}
         log.info("resuming the upload of %s: %d parts are stored already", self.key, len(sent))
@@ -273,15 +275,15 @@ class MultipartUpload:
 class AbandonedUploads:
     """Aborts this node's uploads that are not needed any more. *is_wanted*: whether one will be continued."""
 
-    def __init__(self, store: TransferContext, is_wanted: Callable[[UploadEntry], bool]) -> None:
-        self._store = store
+    def __init__(self, transfer: TransferContext, is_wanted: Callable[[UploadEntry], bool]) -> None:
+        self._transfer = transfer
         self._is_wanted = is_wanted
         self.aborted = 0
 
     async def sweep(self, in_use: set[int]) -> None:
         """Checks all unfinished uploads once. *in_use*: IDs of the table entries of running uploads."""
-        store = self._store
-        for entry in store.ledger.entries():
+        transfer = self._transfer
+        for entry in transfer.ledger.entries():
             if entry.id in in_use:
                 continue
             if entry.upload_id is None:
@@ -291,24 +293,24 @@ class AbandonedUploads:
             if upload_ids is None:
                 continue
             for upload_id in upload_ids:
-                abort = functools.partial(store.tier.abort, entry.key, upload_id)
-                await store.caller.call(entry.key, "aborting the upload of", abort)
+                abort = functools.partial(transfer.store.abort, entry.key, upload_id)
+                await transfer.caller.call(entry.key, "aborting the upload of", abort)
                 self.aborted += 1
-                log.info("aborted an unused upload of %s (version %d)", entry.key, entry.generation)
-            store.fault("janitor:aborted")
-            with store.index.transaction():
-                store.ledger.over(entry.id)
+                log.info("aborted an unused upload of %s (version %d)", entry.key, entry.version)
+            transfer.fault("janitor:aborted")
+            with transfer.index.transaction():
+                transfer.ledger.over(entry.id)
 
     async def _find_unnamed(self, entry: UploadEntry) -> list[str] | None:
         """Returns the ID, if any, of an upload whose ID was never received.
 
         None: a newer upload to the same key is being started, and a listed upload may be that one.
         """
-        tier = self._store.tier
-        found = await self._store.caller.call(
-            entry.key, "listing uploads of", lambda: tier.uploads(entry.key)
+        store = self._transfer.store
+        found = await self._transfer.caller.call(
+            entry.key, "listing uploads of", lambda: store.uploads(entry.key)
         )
-        entries = self._store.ledger.entries()
+        entries = self._transfer.ledger.entries()
         if any(
             each.key == entry.key and each.upload_id is None and each.id > entry.id
             for each in entries

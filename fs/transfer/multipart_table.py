@@ -27,7 +27,7 @@ class UploadEntry(NamedTuple):
     id: int
     key: str
     ino: int
-    generation: int
+    version: int
     whole: bytes
     part_bytes: int
     before: list[str] | None
@@ -45,7 +45,7 @@ class MultipartTable:
     def entries(self) -> list[UploadEntry]:
         """Returns all unfinished uploads, oldest first."""
         rows = self._db.execute(
-            "SELECT id,key,ino,generation,whole,part_bytes,before,begun_ns,upload_id"
+            "SELECT id,key,ino,version,whole,part_bytes,before,begun_ns,upload_id"
             " FROM upload ORDER BY id"
         )
         return [UploadEntry._make((*row[:6], json.loads(row[6]), *row[7:])) for row in rows]
@@ -58,7 +58,7 @@ class MultipartTable:
         self,
         key: str,
         ino: int,
-        generation: int,
+        version: int,
         whole: bytes,
         part_bytes: int,
         before: list[str] | None,
@@ -67,13 +67,13 @@ class MultipartTable:
         """Adds an entry before an upload is started."""
         with self._index.transaction():
             done = self._db.execute(
-                "INSERT INTO upload(key,ino,generation,whole,part_bytes,before,begun_ns)"
+                "INSERT INTO upload(key,ino,version,whole,part_bytes,before,begun_ns)"
                 " VALUES(?,?,?,?,?,?,?)",
-                (key, ino, generation, whole, part_bytes, json.dumps(before), now_ns),
+                (key, ino, version, whole, part_bytes, json.dumps(before), now_ns),
             )
         assert done.lastrowid is not None
         return UploadEntry(
-            done.lastrowid, key, ino, generation, whole, part_bytes, before, now_ns, None
+            done.lastrowid, key, ino, version, whole, part_bytes, before, now_ns, None
         )
 
     def named(self, entry_id: int, upload_id: str) -> None:
@@ -120,16 +120,16 @@ def own_orphans(entry: UploadEntry, listed: Iterable[PendingUpload]) -> list[str
     return candidates if len(candidates) == 1 else []
 
 
-def listed(tier: ObjectStore, key: str) -> list[str] | None:
+def listed(store: ObjectStore, key: str) -> list[str] | None:
     """Returns the IDs of the unfinished uploads to *key*; None if listing them is not allowed."""
     try:
-        return [found.upload_id for found in tier.uploads(key)]
+        return [found.upload_id for found in store.uploads(key)]
     except StoreRefused:  # uploads may be allowed even if listing them is not
         return None
 
 
 def start_once(
-    tier: ObjectStore, entry: UploadEntry, begin: Callable[[], str]
+    store: ObjectStore, entry: UploadEntry, begin: Callable[[], str]
 ) -> Callable[[], str]:
     """Wraps *begin*, which starts an upload, for retries: first aborts the upload of an attempt without an answer."""
     asked = False
@@ -139,8 +139,8 @@ def start_once(
         if asked and entry.before is not None:
             # uploads may be allowed even if listing and aborting them is not
             with contextlib.suppress(StoreRefused):
-                for upload_id in own_orphans(entry, tier.uploads(entry.key)):
-                    tier.abort(entry.key, upload_id)
+                for upload_id in own_orphans(entry, store.uploads(entry.key)):
+                    store.abort(entry.key, upload_id)
                     log.info("the upload of %s was started twice; aborted the first one", entry.key)
         asked = True
         return begin()

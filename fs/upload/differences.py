@@ -127,7 +127,7 @@ def is_stored(mode: int) -> bool:
 def _has_same_contents(one: Version | None, other: Version | None) -> bool:
     if one is None or other is None:
         return False
-    return (one.attr.ino, one.attr.generation) == (other.attr.ino, other.attr.generation)
+    return (one.attr.ino, one.attr.version) == (other.attr.ino, other.attr.version)
 
 
 def _inodes(found: Difference) -> set[int]:
@@ -304,7 +304,7 @@ class Differences:
         self, key: str, old: StoredObject | None, attr: Attr | None, since_ns: int, forced: bool
     ) -> bool:
         """Records or removes the difference of a key. Returns whether there is one."""
-        if attr is not None and old is None and stat.S_ISREG(attr.mode) and not attr.generation:
+        if attr is not None and old is None and stat.S_ISREG(attr.mode) and not attr.version:
             attr = None  # its first version is not complete yet
         is_same = attr is not None and old is not None and old.has_contents_of(attr)
         if (attr is None and old is None) or (
@@ -382,7 +382,7 @@ class Differences:
 
     def _moved_names(self, key: str, attr: Attr) -> tuple[str, ...]:
         """Returns the keys that a renamed pointer names, from its old object, because its text is not in RAM."""
-        copies = () if attr.resident else self._objects.of(attr.ino)
+        copies = () if attr.cached else self._objects.of(attr.ino)
         copy = next((each for each in copies if each.has_contents_of(attr)), None)
         if copy is None:
             return ()

@@ -50,10 +50,10 @@ class Durable:
     """
 
     def __init__(
-        self, store: TransferContext, publisher: Publisher, *, refused_s: float = 60.0
+        self, transfer: TransferContext, publisher: Publisher, *, refused_s: float = 60.0
     ) -> None:
         self.refused_s = refused_s
-        self.store = store
+        self.transfer = transfer
         self.publisher = publisher
         self.differences = publisher.differences
 
@@ -67,13 +67,13 @@ class Durable:
         """
         if not stat.S_ISREG(attr.mode):
             return ""
-        if not attr.resident:
+        if not attr.cached:
             return REMOTE
-        return WRITING if self.store.content.has_writers(attr.ino) else self.upload_state(attr)
+        return WRITING if self.transfer.content.has_writers(attr.ino) else self.upload_state(attr)
 
     def upload_state(self, attr: Attr) -> str:
         """Returns the state of the upload of a regular file, whether or not this node has its contents."""
-        if self.store.content.has_writers(attr.ino):
+        if self.transfer.content.has_writers(attr.ino):
             return LOCAL
         if not self.differences.is_examined(attr.ino):
             self.differences.update_slice(SLICE_S)
@@ -83,7 +83,7 @@ class Durable:
             if found.new is not None and found.new.attr.ino == attr.ino
         ]
         if not mine and self.differences.is_examined(attr.ino):
-            is_durable = self.store.objects.is_durable(attr.ino, attr.generation)
+            is_durable = self.transfer.objects.is_durable(attr.ino, attr.version)
             return DURABLE if is_durable else LOCAL
         states = {self._state_of(found) for found in mine}
         return next(
@@ -98,14 +98,14 @@ class Durable:
 
     def _decision(self, found: Difference) -> UploadDecision:
         known = self.differences.decisions.get(found.key)
-        return known or self.publisher.schedule.decide(found, self.store.now_ns())
+        return known or self.publisher.schedule.decide(found, self.transfer.now_ns())
 
     async def look_up(self, inos: Sequence[int]) -> None:
         """Does nothing: this mount knows the states of all files."""
 
     def digest_of(self, attr: Attr) -> str | None:
         """Returns the XXH3-128 of the current version in hex, if it is known."""
-        digests = self.store.objects.digests(attr.ino, attr.generation)
+        digests = self.transfer.objects.digests(attr.ino, attr.version)
         return None if digests is None else digests.whole.hex()
 
     def since_ns(self, attr: Attr) -> int | None:
@@ -129,16 +129,16 @@ class Durable:
 
     def troubles(self) -> list[UploadProblem]:
         """Returns the failing requests, the oldest first."""
-        return sorted(self.store.caller.troubles.values(), key=lambda trouble: trouble.since_ns)
+        return sorted(self.transfer.caller.troubles.values(), key=lambda trouble: trouble.since_ns)
 
     def unsaved_written(self, prefix: str) -> Iterator[Unsaved]:
         """Yields the files at or below a path that are open for writing."""
-        store = self.store
-        for ino in sorted(store.content.writing_inodes()):
-            attr = store.index.attr(ino)
-            for key in store.paths.keys(ino) if attr is not None else ():
+        transfer = self.transfer
+        for ino in sorted(transfer.content.writing_inodes()):
+            attr = transfer.index.attr(ino)
+            for key in transfer.paths.keys(ino) if attr is not None else ():
                 if attr is not None and _is_below(key, prefix):
-                    size = store.content.observe(attr).size if attr.resident else attr.size
+                    size = transfer.content.observe(attr).size if attr.cached else attr.size
                     yield Unsaved(key, size, attr.mtime_ns, WRITING, "it is open for writing")
 
     async def unsaved_page(self, prefix: str, after: int, limit: int) -> list[tuple[int, Unsaved]]:
@@ -154,7 +154,7 @@ class Durable:
         return Unsaved(found.key, found.size, found.since_ns, state, reason)
 
     def _reason(self, found: Difference) -> str:
-        trouble = self.store.caller.troubles.get(found.key)
+        trouble = self.transfer.caller.troubles.get(found.key)
         if trouble is not None:
             return trouble.reason
         return self._decision(found).reason
@@ -170,7 +170,7 @@ class Durable:
         if not self.differences.count_skipped(prefix):
             return False
         # a user may have changed that since the last plan
-        schedule, now_ns = self.publisher.schedule, self.store.now_ns()
+        schedule, now_ns = self.publisher.schedule, self.transfer.now_ns()
         actions = {
             schedule.decide(each, now_ns).action async for each in self.differences.below(prefix)
         }
@@ -193,24 +193,24 @@ class Durable:
 
         Raises FsError EIO if the store has refused the upload for `refused_s`. Nothing is lost, and it is tried again.
         """
-        attr = self.store.index.attr(ino)
-        generation = attr.generation if attr is not None else 0
-        if not self._is_safe(ino, generation):
+        attr = self.transfer.index.attr(ino)
+        version = attr.version if attr is not None else 0
+        if not self._is_safe(ino, version):
             self.publisher.hurry()
-        while not self._is_safe(ino, generation):
-            keys = self.store.paths.keys(ino)
+        while not self._is_safe(ino, version):
+            keys = self.transfer.paths.keys(ino)
             if not all(found.forced for found in self.differences.of(ino)) or not keys:
                 for key in keys:
                     await self.persist(key)
             self._raise_refused({self.differences.unit_of(key) for key in keys})
             with trio.move_on_after(LOOK_S):
-                await self.publisher.wait_until(lambda: self._is_safe(ino, generation))
+                await self.publisher.wait_until(lambda: self._is_safe(ino, version))
 
-    def _is_safe(self, ino: int, generation: int) -> bool:
-        attr = self.store.index.attr(ino)
+    def _is_safe(self, ino: int, version: int) -> bool:
+        attr = self.transfer.index.attr(ino)
         if attr is None or not attr.nlink:
             return True
-        return any(found.generation >= generation for found in self.store.objects.of(ino))
+        return any(found.version >= version for found in self.transfer.objects.of(ino))
 
     def _raise_refused(self, units: set[str]) -> None:
         since_ns = time.time_ns() - int(self.refused_s * 1e9)

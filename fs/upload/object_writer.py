@@ -26,10 +26,10 @@ PERMISSION_POLL_S = 0.1
 
 
 class ObjectWriter:
-    """Writes the objects of *store*, and reports each change to *differences*."""
+    """Writes the objects of *transfer*, and reports each change to *differences*."""
 
-    def __init__(self, store: TransferContext, differences: Differences) -> None:
-        self._store = store
+    def __init__(self, transfer: TransferContext, differences: Differences) -> None:
+        self._transfer = transfer
         self._differences = differences
         self.copies: set[int] = set()  # table entries of running copies in several parts
         self.written_objects = 0
@@ -37,7 +37,7 @@ class ObjectWriter:
 
     async def put(self, key: str, version: Version, data: bytes) -> None:
         """Uploads a small file, a symlink or a directory."""
-        store, attr = self._store, version.attr
+        transfer, attr = self._transfer, version.attr
         digests, target = None, None
         if stat.S_ISREG(attr.mode):
             digests = Digests(len(data), MIN_BLOCK_BYTES, digest(data) if data else b"")
@@ -46,21 +46,21 @@ class ObjectWriter:
         meta = metadata_of(attr, digests, target)
         wanted = StoredObject.of_version(key, attr, version.names)
         await self._change(
-            key, wanted, "uploading", lambda: store.tier.put(key, data, meta), digests
+            key, wanted, "uploading", lambda: transfer.store.put(key, data, meta), digests
         )
 
     async def complete(self, key: str, version: Version, ready: CompletedParts) -> None:
         """Creates the object from its uploaded parts."""
-        store = self._store
+        transfer = self._transfer
         wanted = StoredObject.of_version(key, version.attr, version.names)
         if ready.is_resumed:
             wanted = wanted._replace(mtime_ns=UNKNOWN_MTIME_NS)
 
         def request() -> str:
             try:
-                return store.tier.complete(key, ready.upload_id, ready.parts)
+                return transfer.store.complete(key, ready.upload_id, ready.parts)
             except UploadMissing:
-                found = store.tier.head(key)  # an earlier attempt may have completed it
+                found = transfer.store.head(key)  # an earlier attempt may have completed it
                 if parse_metadata(found.meta, found.size).digests != ready.digests:
                     raise
                 return found.etag
@@ -70,26 +70,26 @@ class ObjectWriter:
                 key, wanted, "completing the upload of", request, ready.digests, ready.entry_id
             )
         except (UploadMissing, ObjectMissing):
-            with store.index.transaction():
-                store.ledger.over(ready.entry_id)
+            with transfer.index.transaction():
+                transfer.ledger.over(ready.entry_id)
             raise
 
     async def copy(self, key: str, version: Version, source: StoredObject) -> None:
         """Copies an object, or replaces its metadata if the key is the same. Raises ObjectMissing, ObjectChanged."""
-        store, attr = self._store, version.attr
-        digests = store.objects.digests(attr.ino, attr.generation)
+        transfer, attr = self._transfer, version.attr
+        digests = transfer.objects.digests(attr.ino, attr.version)
         meta = metadata_of(attr, digests)
         wanted = StoredObject.of_version(key, attr, version.names)
         if source.key == key:
             wanted = wanted._replace(at_ns=source.at_ns)  # only attributes change
 
         def request() -> str:
-            return store.tier.copy(source.key, key, meta, source.etag)
+            return transfer.store.copy(source.key, key, meta, source.etag)
 
-        if source.size <= store.tier.limits.max_copy_bytes:
+        if source.size <= transfer.store.limits.max_copy_bytes:
             await self._change(key, wanted, "copying to", request, digests)
             return
-        entry_id, start = await begin_upload(store, key, attr, request)
+        entry_id, start = await begin_upload(transfer, key, attr, request)
         self.copies.add(entry_id)
         try:
             await self._change(key, wanted, "copying to", start, digests, entry_id)
@@ -98,13 +98,13 @@ class ObjectWriter:
 
     async def delete(self, key: str) -> None:
         """Deletes an object."""
-        found = self._store.objects.get(key)
+        found = self._transfer.objects.get(key)
         if found is not None and not found.etag:
             self._record(key, None)  # a directory without an object of its own
             return
 
         def request() -> str:
-            self._store.tier.delete(key)
+            self._transfer.store.delete(key)
             return ""
 
         await self._change(key, None, "deleting", request)
@@ -119,24 +119,24 @@ class ObjectWriter:
         entry_id: int | None = None,
     ) -> None:
         """Sends a request that changes an object, and records the result. *entry_id*: its multipart upload, if any."""
-        store = self._store
-        while not store.may_commit():  # noqa: ASYNC110 (no event to wait for)
+        transfer = self._transfer
+        while not transfer.may_commit():  # noqa: ASYNC110 (no event to wait for)
             await trio.sleep(PERMISSION_POLL_S)
-        store.fault("commit:before_begin")
-        with store.index.transaction():
-            store.objects.mark_unsure(key, wanted)
+        transfer.fault("commit:before_begin")
+        with transfer.index.transaction():
+            transfer.objects.mark_unsure(key, wanted)
             if wanted is not None and digests is not None:
-                store.objects.set_digests(wanted.ino, wanted.generation, digests)
-        store.fault("commit:begun")
-        etag = await store.caller.call(key, what, request)
-        store.fault("commit:visible")
+                transfer.objects.set_digests(wanted.ino, wanted.version, digests)
+        transfer.fault("commit:begun")
+        etag = await transfer.caller.call(key, what, request)
+        transfer.fault("commit:visible")
         if wanted is not None:
-            wanted = wanted._replace(etag=etag, at_ns=wanted.at_ns or store.now_ns())
+            wanted = wanted._replace(etag=etag, at_ns=wanted.at_ns or transfer.now_ns())
         before = self._record(key, wanted, entry_id)
         self.written_objects += 1
         self.written_bytes += 0 if wanted is None else wanted.size
-        store.fault("commit:finished")
-        await store.announce(before, wanted)
+        transfer.fault("commit:finished")
+        await transfer.announce(before, wanted)
 
     def _record(
         self,
@@ -149,17 +149,17 @@ class ObjectWriter:
 
         *wanted*: the object that a request without an answer was to create.
         """
-        store = self._store
-        before = store.objects.get(key)
-        with store.index.transaction():
+        transfer = self._transfer
+        before = transfer.objects.get(key)
+        with transfer.index.transaction():
             if found is None:
-                store.objects.drop(key)
+                transfer.objects.drop(key)
             else:
                 self._differences.replace_checkpoint(key)
-                store.objects.put(found)
-            store.objects.mark_sure(key)
+                transfer.objects.put(found)
+            transfer.objects.mark_sure(key)
             if entry_id is not None:
-                store.ledger.over(entry_id)
+                transfer.ledger.over(entry_id)
             known = (each.ino for each in (before, found, wanted) if each is not None)
             self._differences.recheck(*known)
         return before
@@ -168,29 +168,31 @@ class ObjectWriter:
 
     async def settle(self, key: str, wanted: StoredObject | None) -> None:
         """Asks the store which object an unsure key has. *wanted*: the object that the lost request was to create."""
-        store = self._store
+        transfer = self._transfer
         found = None
         with contextlib.suppress(ObjectMissing):
-            info = await store.caller.call(key, "asking for", lambda: store.tier.head(key))
-            found = self._identify(info, store.objects.get(key), wanted)
+            info = await transfer.caller.call(key, "asking for", lambda: transfer.store.head(key))
+            found = self._identify(info, transfer.objects.get(key), wanted)
         before = self._record(key, found, wanted=wanted)
-        await store.announce(before, found)
+        await transfer.announce(before, found)
 
     def _identify(
         self, info: ObjectInfo, old: StoredObject | None, wanted: StoredObject | None
     ) -> StoredObject:
         """Returns which version an object has. Inode 0: it was written by another program."""
         meta = parse_metadata(info.meta, info.size)
-        found = StoredObject(info.key, 0, 0, info.size, info.etag, self._store.now_ns())
+        found = StoredObject(info.key, 0, 0, info.size, info.etag, self._transfer.now_ns())
         if old is not None and old.etag == info.etag:
             found = old
-        elif wanted is not None and (meta.generation, info.size) == (
-            wanted.generation,
+        elif wanted is not None and (meta.version, info.size) == (
+            wanted.version,
             wanted.size,
         ):
-            digests = self._store.objects.digests(wanted.ino, wanted.generation)
+            digests = self._transfer.objects.digests(wanted.ino, wanted.version)
             if meta.digests == digests or not stat.S_ISREG(wanted.mode):
-                found = wanted._replace(etag=info.etag, at_ns=wanted.at_ns or self._store.now_ns())
+                found = wanted._replace(
+                    etag=info.etag, at_ns=wanted.at_ns or self._transfer.now_ns()
+                )
         if None in (meta.mode, meta.uid, meta.gid, meta.mtime_ns) or not found.ino:
             return found._replace(mtime_ns=UNKNOWN_MTIME_NS)
         mode = stat.S_IFMT(found.mode) | (meta.mode or 0)

@@ -59,14 +59,14 @@ class UploadProgress(NamedTuple):
 class Publisher:
     """Publishes according to *schedule*. `run` must be running."""
 
-    def __init__(self, store: TransferContext, schedule: Schedule) -> None:
+    def __init__(self, transfer: TransferContext, schedule: Schedule) -> None:
         self.differences = schedule.differences
         self.schedule = schedule
-        self.store = store
-        self.writer = ObjectWriter(store, schedule.differences)
+        self.transfer = transfer
+        self.writer = ObjectWriter(transfer, schedule.differences)
         self.claimed: dict[str, trio.Event] = {}  # keys that are uploaded beside a round
-        self._uploads: dict[tuple[str, int, int], MultipartUpload] = {}  # by key, inode, generation
-        self._abandoned = AbandonedUploads(store, self._is_wanted)
+        self._uploads: dict[tuple[str, int, int], MultipartUpload] = {}  # by key, inode, version
+        self._abandoned = AbandonedUploads(transfer, self._is_wanted)
         self._rounds: set[str] = set()
         self._oldest_ns: dict[str, int | None] = {}  # unit -> since when its oldest change waits
         self._reviews: dict[str, tuple[int, float]] = {}  # unit -> its changes so far, next review
@@ -92,15 +92,15 @@ class Publisher:
 
     def hurry(self) -> None:
         """Retries failed requests now."""
-        self.store.caller.hurry()
+        self.transfer.caller.hurry()
         self.poke()
 
     async def force(self, keys: list[str]) -> None:
         """Uploads these differences, whatever the rules say."""
         checkpoints = await self.differences.force(keys)
-        with self.store.index.transaction():
+        with self.transfer.index.transaction():
             for key in checkpoints.values():
-                self.schedule.choose(key, self.store.now_ns())
+                self.schedule.choose(key, self.transfer.now_ns())
         self.reconsider()
 
     def report_progress(self) -> None:
@@ -160,7 +160,7 @@ class Publisher:
         return (
             found is not None
             and found.new is not None
-            and (found.new.attr.ino, found.new.attr.generation) == (entry.ino, entry.generation)
+            and (found.new.attr.ino, found.new.attr.version) == (entry.ino, entry.version)
         )
 
     # planning
@@ -181,12 +181,12 @@ class Publisher:
     ) -> dict[str, UploadDecision]:
         """Returns which differences must wait, and why."""
         held = self._held_by_pointers(unit, changes)
-        now_ns = self.store.now_ns()
+        now_ns = self.transfer.now_ns()
         async for found in in_slices(changes.values()):
             decision = self.schedule.decide(found, now_ns)
             if decision.action is not UploadAction.UPLOAD:
                 held[found.key] = decision
-            elif found.old is not None and self.store.holds(found.key):
+            elif found.old is not None and self.transfer.holds(found.key):
                 held[found.key] = _IN_USE
         return held
 
@@ -253,7 +253,7 @@ class Publisher:
     async def _start_rounds(self) -> None:
         assert self.nursery is not None
         await self._start_urgent(self.nursery)
-        unsure = map(self.differences.unit_of, self.store.objects.unsure())
+        unsure = map(self.differences.unit_of, self.transfer.objects.unsure())
         for unit in {*self.differences.units, *unsure} - self._rounds:
             if self._is_due(unit):
                 self._rounds.add(unit)
@@ -276,17 +276,17 @@ class Publisher:
 
     def start_upload(self, key: str, attr: Attr, pin: Pin | None) -> MultipartUpload:
         """Starts to upload the parts of a large file, or returns the running upload of this version."""
-        version = key, attr.ino, attr.generation
+        version = key, attr.ino, attr.version
         if version not in self._uploads:
             assert self.nursery is not None
-            self._uploads[version] = MultipartUpload(self.store, key, attr, pin)
+            self._uploads[version] = MultipartUpload(self.transfer, key, attr, pin)
             self.nursery.start_soon(self._uploads[version].run)
         return self._uploads[version]
 
     def end_upload(self, upload: MultipartUpload) -> None:
         """Forgets an upload whose object is complete or no longer wanted."""
         upload.stop()
-        version = upload.key, upload.attr.ino, upload.attr.generation
+        version = upload.key, upload.attr.ino, upload.attr.version
         if self._uploads.get(version) is upload:
             del self._uploads[version]
 
@@ -305,7 +305,7 @@ class Publisher:
                 may_upload = not self.is_path_taken(key)
             else:
                 if named is None:
-                    pointers = self.store.objects.pointers()
+                    pointers = self.transfer.objects.pointers()
                     named = {each for pointer in pointers for each in pointer.named_keys}
                 may_upload = named.isdisjoint(paths_above(key))
             if may_upload:
@@ -314,9 +314,9 @@ class Publisher:
 
     def is_path_taken(self, key: str) -> bool:
         """Returns whether the store has a file where a directory is needed, or the reverse, and cannot have both."""
-        if not self.store.tier.limits.names_are_paths:
+        if not self.transfer.store.limits.names_are_paths:
             return False
-        objects = self.store.objects
+        objects = self.transfer.objects
         above = (path for path in paths_above(key) if path != key)
         is_file = not key.endswith("/")
         return (is_file and objects.has_below(key + "/")) or any(map(objects.get, above))
@@ -352,6 +352,6 @@ class Publisher:
             self.writer.written_objects,
             self.writer.written_bytes,
             uploading,
-            self.store.caller.retries,
+            self.transfer.caller.retries,
             self._abandoned.aborted,
         )

@@ -117,13 +117,13 @@ class Recorder(ChangeRecorder):
 
 def _uploaded(attr: Attr) -> tuple[int, ...]:
     """Returns the attributes of a file that its object depends on."""
-    return attr.generation, attr.mode, attr.uid, attr.gid, attr.mtime_ns, attr.nlink > 0
+    return attr.version, attr.mode, attr.uid, attr.gid, attr.mtime_ns, attr.nlink > 0
 
 
 _UNRECORDED = f"""
-SELECT i.ino,i.mtime_ns FROM inode i WHERE i.nlink>0 AND i.resident=1 AND i.ino!={ROOT_INO}
+SELECT i.ino,i.mtime_ns FROM inode i WHERE i.nlink>0 AND i.cached=1 AND i.ino!={ROOT_INO}
   AND i.mode & {0o170000} IN ({stat.S_IFREG},{stat.S_IFDIR},{stat.S_IFLNK})
-  AND NOT EXISTS(SELECT 1 FROM object o WHERE o.ino=i.ino AND o.generation=i.generation)"""
+  AND NOT EXISTS(SELECT 1 FROM object o WHERE o.ino=i.ino AND o.version=i.version)"""
 _EVERYTHING = f"""
 SELECT ino,mtime_ns FROM inode WHERE nlink>0 AND ino!={ROOT_INO} UNION SELECT ino,at_ns FROM object"""
 
@@ -132,9 +132,9 @@ def find_unrecorded(index: Index, differences: Differences, open_files: OpenFile
     """Records changes that a crash, or a mount without the object store, left unrecorded. Returns how many."""
     with index.transaction():
         for attr in index.regular_files():
-            if not attr.generation and attr.nlink and not open_files.has_writers(attr.ino):
+            if not attr.version and attr.nlink and not open_files.has_writers(attr.ino):
                 # it was created, but close() never arrived
-                index.set_attr(attr._replace(generation=1))
+                index.set_attr(attr._replace(version=1))
         query = _EVERYTHING if forget_untracked_mount(index) else _UNRECORDED
         return _record(index, differences, query)
 

@@ -68,9 +68,9 @@ class Round:
     def __init__(self, publisher: Publisher, unit: str) -> None:
         self._publisher = publisher
         self._unit = unit
-        self._store = publisher.store
+        self._transfer = publisher.transfer
         self._writer = publisher.writer
-        self._objects = publisher.store.objects
+        self._objects = publisher.transfer.objects
         self._pins: dict[str, Pin] = {}
         self._remote: dict[str, Attr] = {}  # pinned files whose contents are on other nodes only
         self._renewal: trio.CancelScope | None = None
@@ -95,14 +95,14 @@ class Round:
             await self._writer.settle(key, wanted)
         if unsure:
             return True
-        publisher.schedule.review(self._store.now_ns())
+        publisher.schedule.review(self._transfer.now_ns())
         changes = dict(publisher.differences.units.get(self._unit, {}))
         for key in publisher.claimed:
             changes.pop(key, None)
         try:
-            await self._publish(await self._transfer(changes))
+            await self._publish(await self._plan_and_upload_parts(changes))
             if self._checkpoints:
-                self._store.content.pins.given_up_bytes = 0
+                self._transfer.content.pins.given_up_bytes = 0
         except SnapshotOutdated:
             await trio.sleep(RETRY_S)
             return True
@@ -115,9 +115,9 @@ class Round:
         self._is_alone = True
         try:
             if not await self._prepare([found]) and not await self._send_parts([found]):
-                await self._store.intend(found.key, [found.key])
+                await self._transfer.intend(found.key, [found.key])
                 await self._put(found)
-                await self._store.intend(found.key, [])
+                await self._transfer.intend(found.key, [])
         except SnapshotOutdated:
             return
         finally:
@@ -134,13 +134,13 @@ class Round:
 
     # contents
 
-    async def _transfer(self, changes: dict[str, Difference]) -> Plan:
+    async def _plan_and_upload_parts(self, changes: dict[str, Difference]) -> Plan:
         """Plans the round, pins the contents and uploads the parts of large files. No object changes yet."""
         publisher = self._publisher
         lost = await self._read_pointers(changes)
         held = await publisher.decide(self._unit, changes) | lost
         while True:
-            large_bytes = self._store.sizes.single_put_bytes
+            large_bytes = self._transfer.sizes.single_put_bytes
             plan = await run_in_thread(make_plan, changes, held, large_bytes)
             lost = await self._prepare(plan.uploads)
             if not lost:
@@ -170,19 +170,19 @@ class Round:
 
         unknown = [
             found
-            for found in (changes.values() if self._store.remote is not None else ())
+            for found in (changes.values() if self._transfer.remote is not None else ())
             if found.new is not None
             and not found.new.names
-            and not found.new.attr.resident
+            and not found.new.attr.cached
             and found.has_new_contents
             and is_small_file(found.new.attr)
         ]
-        await for_each(unknown, read, self._store.sizes.uploads)
+        await for_each(unknown, read, self._transfer.sizes.uploads)
         return lost
 
     async def _prepare(self, uploads: list[Difference]) -> dict[str, UploadDecision]:
         """Pins contents, here or on other nodes. Returns the files that cannot be uploaded."""
-        store, lost = self._store, {}
+        transfer, lost = self._transfer, {}
         elsewhere: dict[str, Attr] = {}
         self._to_copy.clear()
         async for found in in_slices(uploads):
@@ -192,20 +192,20 @@ class Round:
             if not stat.S_ISREG(attr.mode) or key in self._pins or key in self._remote:
                 continue
             if self._find_copy(attr) is not None:
-                self._to_copy[attr.ino, attr.generation] += 1
+                self._to_copy[attr.ino, attr.version] += 1
                 continue
-            now = store.index.attr(attr.ino)
+            now = transfer.index.attr(attr.ino)
             if (
                 now is None
-                or now.generation != attr.generation
-                or store.content.is_unfinished(attr.ino)
+                or now.version != attr.version
+                or transfer.content.is_unfinished(attr.ino)
             ):
                 lost[key] = _WRITTEN
-            elif not now.resident:
+            elif not now.cached:
                 elsewhere[key] = attr
-            elif len(self._pins) < MAX_PINS or attr.size > store.sizes.single_put_bytes:
-                writers = store.content.has_writers(attr.ino)
-                pin = store.content.pins.pin(attr, has_writers=writers)
+            elif len(self._pins) < MAX_PINS or attr.size > transfer.sizes.single_put_bytes:
+                writers = transfer.content.has_writers(attr.ino)
+                pin = transfer.content.pins.pin(attr, has_writers=writers)
                 if pin is None:
                     lost[key] = _WRITTEN
                 else:
@@ -214,7 +214,7 @@ class Round:
 
     async def _pin_remote(self, files: dict[str, Attr]) -> dict[str, UploadDecision]:
         """Lets other nodes keep the contents of files until the round ends. Returns the files that they lack."""
-        remote, lost = self._store.remote, {}
+        remote, lost = self._transfer.remote, {}
 
         async def pin(key: str) -> None:
             attr = files[key]
@@ -231,7 +231,7 @@ class Round:
         return lost
 
     async def _renew_remote(self, scope: trio.CancelScope) -> None:
-        remote = self._store.remote
+        remote = self._transfer.remote
         with scope:
             while remote is not None:
                 await trio.sleep(RENEW_S)
@@ -247,7 +247,7 @@ class Round:
         if found.new is None or not found.has_new_contents:
             return False
         attr = found.new.attr
-        is_large = stat.S_ISREG(attr.mode) and attr.size > self._store.sizes.single_put_bytes
+        is_large = stat.S_ISREG(attr.mode) and attr.size > self._transfer.sizes.single_put_bytes
         return is_large and self._find_copy(attr) is None
 
     async def _send_parts(self, uploads: list[Difference]) -> dict[str, UploadDecision]:
@@ -269,16 +269,16 @@ class Round:
                 lost[found.key] = _WRITTEN
 
         large = [found async for found in in_slices(uploads) if self._is_large(found)]
-        await for_each(large, send, self._store.sizes.uploads)
+        await for_each(large, send, self._transfer.sizes.uploads)
         return lost
 
     def _is_hopeless(self, upload: MultipartUpload) -> bool:
         """Returns whether the store has failed for long, and the file has been deleted or replaced meanwhile."""
-        trouble = self._store.caller.troubles.get(upload.key)
-        if trouble is None or self._store.now_ns() - trouble.since_ns < PATIENCE_NS:
+        trouble = self._transfer.caller.troubles.get(upload.key)
+        if trouble is None or self._transfer.now_ns() - trouble.since_ns < PATIENCE_NS:
             return False
-        now = self._store.index.attr(upload.attr.ino)
-        return now is None or not now.nlink or now.generation != upload.attr.generation
+        now = self._transfer.index.attr(upload.attr.ino)
+        return now is None or not now.nlink or now.version != upload.attr.version
 
     # visible changes
 
@@ -292,11 +292,11 @@ class Round:
         ]
         for start in range(0, len(steps), STEPS_RECORDED):
             some = steps[start : start + STEPS_RECORDED]
-            await self._store.intend(self._unit, sorted({found.key for found, _ in some}))
+            await self._transfer.intend(self._unit, sorted({found.key for found, _ in some}))
             for found, step in some:
                 await step(found)
         if steps:
-            await self._store.intend(self._unit, [])
+            await self._transfer.intend(self._unit, [])
 
     async def _require_expected(self, found: Difference) -> StoredObject | None:
         """Returns the object under a key. Raises SnapshotOutdated if it is not the expected one."""
@@ -323,13 +323,13 @@ class Round:
             await self._save_copy(now)
         try:
             if not stat.S_ISREG(attr.mode):
-                target = self._store.index.target(attr.ino) if stat.S_ISLNK(attr.mode) else b""
+                target = self._transfer.index.target(attr.ino) if stat.S_ISLNK(attr.mode) else b""
                 await self._writer.put(key, new, target or b"")
             elif now is not None and now.has_contents_of(attr):
                 await self._copy(key, new, now)
             elif (source := self._find_copy(attr)) is not None:
                 await self._copy(key, new, source)
-                self._to_copy[attr.ino, attr.generation] -= 1
+                self._to_copy[attr.ino, attr.version] -= 1
             elif self._is_large(found):
                 await self._complete(found, new)
             else:
@@ -338,13 +338,13 @@ class Round:
             raise SnapshotOutdated from error
         self._has_changed = True
         self._publisher.report_progress()
-        self._store.stored()
+        self._transfer.stored()
 
     async def _copy(self, key: str, new: Version, source: StoredObject) -> None:
         try:
             await self._writer.copy(key, new, source)
         except (ObjectMissing, ObjectChanged):
-            with self._store.index.transaction():  # the next round asks the store about it
+            with self._transfer.index.transaction():  # the next round asks the store about it
                 self._objects.mark_unsure(source.key, None)
             raise
         self._publisher.review(source.key)
@@ -361,30 +361,30 @@ class Round:
 
     async def _is_unchanged(self, pin: Pin, whole: bytes) -> bool:
         """Returns whether writers that have the file open, or mapped, left the contents as they were sent."""
-        content, ino = self._store.content, pin.attr.ino
+        content, ino = self._transfer.content, pin.attr.ino
         if pin.is_deleted or not (content.has_writers(ino) or content.may_be_mapped(ino)):
             return True
         digests, _ = await run_in_thread(
-            lambda: hash_file(pin.fd, pin.attr.size), limiter=self._store.hashing
+            lambda: hash_file(pin.fd, pin.attr.size), limiter=self._transfer.hashing
         )
         return digests.whole == whole
 
     async def _read(self, key: str, attr: Attr) -> bytes:
         """Returns the contents of a small file. Raises SnapshotOutdated if they are lost."""
-        store, pin = self._store, self._pins.get(key)
-        now = store.index.attr(attr.ino)
+        transfer, pin = self._transfer, self._pins.get(key)
+        now = transfer.index.attr(attr.ino)
         if not attr.size:
             return b""
         try:
             if pin is not None:
-                data = await run_in_thread(os.pread, pin.fd, attr.size, 0, limiter=store.hashing)
-            elif now is not None and now.resident and now.generation == attr.generation:
-                data = store.arena.read(attr.ino, attr.size)
+                data = await run_in_thread(os.pread, pin.fd, attr.size, 0, limiter=transfer.hashing)
+            elif now is not None and now.cached and now.version == attr.version:
+                data = transfer.arena.read(attr.ino, attr.size)
             elif (copy := self._find_copy(attr)) is not None:
-                read = functools.partial(store.tier.read, copy.key, attr.size)
-                data, _ = await store.caller.call(copy.key, "reading", read)
-            elif store.remote is not None:
-                data = await store.remote.read(attr)
+                read = functools.partial(transfer.store.read, copy.key, attr.size)
+                data, _ = await transfer.caller.call(copy.key, "reading", read)
+            elif transfer.remote is not None:
+                data = await transfer.remote.read(attr)
             else:
                 raise SnapshotOutdated
         except (FsError, StoreError) as error:
@@ -414,7 +414,7 @@ class Round:
         await self._writer.delete(found.key)
         self._deleted.add(found.key)
         self._has_changed = True
-        if self._store.tier.limits.names_are_paths:
+        if self._transfer.store.limits.names_are_paths:
             self._publisher.reconsider()
         self._publisher.report_progress()
 
@@ -424,16 +424,16 @@ class Round:
         """Returns whether an object is the only copy of a file, or is still to be copied to another key."""
         if stat.S_IFMT(found.mode) not in (0, stat.S_IFREG) or not found.ino:
             return False
-        version = found.ino, found.generation
+        version = found.ino, found.version
         others = (each for each in self._objects.of(found.ino) if each.key != found.key)
-        if any((each.ino, each.generation) == version for each in others):
+        if any((each.ino, each.version) == version for each in others):
             return False
         if self._to_copy[version] > 0:
             return True
-        attr = self._store.index.attr(found.ino)
-        if attr is None or not attr.nlink or not found.has_contents_of(attr) or attr.resident:
+        attr = self._transfer.index.attr(found.ino)
+        if attr is None or not attr.nlink or not found.has_contents_of(attr) or attr.cached:
             return False
-        return self._store.remote is None or not self._store.remote.has(found.ino)
+        return self._transfer.remote is None or not self._transfer.remote.has(found.ino)
 
     def _is_still_moving(self, found: StoredObject) -> bool:
         """Returns whether the file of an object was moved to another unit, which has not uploaded it yet."""
@@ -449,15 +449,15 @@ class Round:
 
     async def _save_copy(self, found: StoredObject) -> None:
         """Copies an object to a spare key, which is deleted when nothing needs it any more."""
-        key = f"{SPARE}{found.ino}-{found.generation}"
+        key = f"{SPARE}{found.ino}-{found.version}"
         times = (found.mtime_ns,) * 3
         attr = Attr(
             found.ino, found.mode or stat.S_IFREG | 0o600, 1, found.uid, found.gid, 0,
-            found.size, 0, *times, found.generation,
+            found.size, 0, *times, found.version,
         )  # fmt: skip
-        await self._store.intend(key, [key])
+        await self._transfer.intend(key, [key])
         try:
             await self._copy(key, Version(attr), found)
-            await self._store.intend(key, [])
+            await self._transfer.intend(key, [])
         except (ObjectMissing, ObjectChanged) as error:
             raise SnapshotOutdated from error

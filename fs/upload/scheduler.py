@@ -91,7 +91,7 @@ class Schedule:
     def _is_elsewhere(self, found: Difference) -> bool:
         """Returns whether the object store has the contents under another key."""
         new = found.new
-        return new is not None and self._objects.is_durable(new.attr.ino, new.attr.generation)
+        return new is not None and self._objects.is_durable(new.attr.ino, new.attr.version)
 
     def choose(self, key: str, now_ns: int) -> None:
         """Chooses the checkpoint that a key belongs to. Call it inside a transaction, and `review` afterwards."""

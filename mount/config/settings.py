@@ -343,7 +343,7 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
         set_durable = "set durable (--durable s3://BUCKET/PREFIX)"
         set_cluster = "set cluster (--cluster etcds://HOST:PORT)"
         for number, rule in enumerate(self.rules, 1):
-            if not self.durable and (rule.needs_tier or not self.cluster):
+            if not self.durable and (rule.needs_store or not self.cluster):
                 yield "durable", f"rule {number} needs a durable tier: {set_durable}"
                 break
         if self.s3 and not self.durable:

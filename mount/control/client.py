@@ -49,6 +49,7 @@ class Request(msgspec.Struct, omit_defaults=True):
 class FileReport(msgspec.Struct):
     """Where the copies of one file are.
 
+    generation: the version of its contents, named like the attribute user.ckptfs.generation
     since_ns: time of its oldest change that is not durable; 0 if there is none
     durable: whether the object store has the current version
     store: "durable", or the state of its upload: "local" (waiting), "uploading", "held", "skipped"; "" without an

@@ -61,9 +61,9 @@ class ClusterCommands(FileCommands):
             ExpectedFile(
                 key_of(path),
                 found.size,
-                found.generation,
+                found.version,
                 tuple(holdings.replicas(found.ino)),
-                holdings.digests(found.ino, found.generation),
+                holdings.digests(found.ino, found.version),
             )
             async for path, found in self._files(request.path, attr, ask=False)
         ]
@@ -84,11 +84,11 @@ class ClusterCommands(FileCommands):
         if self._vfs.open_files.has_writers(attr.ino):
             return WRITING
         standing = self._cluster.locations.state(attr.ino)
-        if not attr.resident and attr.size and not standing.live:
+        if not attr.cached and attr.size and not standing.live:
             return LOST
         if self._has_replicas(attr):
             return REPLICATED
-        return LOCAL if attr.resident else REMOTE
+        return LOCAL if attr.cached else REMOTE
 
     def _has_replicas(self, attr: Attr) -> bool:
         """Returns whether as many nodes as configured have the file."""
@@ -108,7 +108,7 @@ class ClusterCommands(FileCommands):
 
     def digest_of(self, attr: Attr) -> str | None:
         """Returns the XXH3-128 checksum of the current version in hex, if it is known."""
-        digests = self._cluster.locations.digests(attr.ino, attr.generation)
+        digests = self._cluster.locations.digests(attr.ino, attr.version)
         return None if digests is None else digests.whole.hex()
 
     # the cluster

@@ -118,7 +118,7 @@ class FileCommands(CommandHandlers):
         """Reads a few bytes of a file that is not in this node's memory. `timed_out`: no other copy can be read."""
         attr, _ = await walk(self._vfs, request.path)
         length = min(request.length, PEEK_BYTES, attr.size - request.offset)
-        if not stat.S_ISREG(attr.mode) or attr.resident or request.offset < 0 or length <= 0:
+        if not stat.S_ISREG(attr.mode) or attr.cached or request.offset < 0 or length <= 0:
             raise CkptfsError("peek: not a range of a file that is only elsewhere")
         try:
             return Answer(data=await self._fetcher.peek(attr.ino, request.offset, length))
@@ -136,7 +136,7 @@ class FileCommands(CommandHandlers):
             batch = wanted[start : start + EVICTED_AT_ONCE]
             reasons = await self._evictor.evict([found.ino for _, found in batch])
             for (path, found), reason in zip(batch, reasons, strict=True):
-                if not found.resident:
+                if not found.cached:
                     continue
                 if reason is None:
                     counts["evicted"] += 1
@@ -149,7 +149,7 @@ class FileCommands(CommandHandlers):
     async def do_prefetch(self, request: Request, job: Job) -> Answer:
         attr, _ = await walk(self._vfs, request.path)
         files = self._files(request.path, attr, ask=True)
-        wanted = [(path, found) async for path, found in files if not found.resident]
+        wanted = [(path, found) async for path, found in files if not found.cached]
         total_bytes = sum(found.size for _, found in wanted)
         size_bytes = self._vfs.space().size_bytes
         if total_bytes > size_bytes:
@@ -157,12 +157,12 @@ class FileCommands(CommandHandlers):
                 f"{total_bytes} bytes to download do not fit into the arena of {size_bytes} bytes; choose fewer files, "
                 "or remount with a larger --size"
             )
-        return await self._each(job, wanted, self._fetcher.ensure_resident)
+        return await self._each(job, wanted, self._fetcher.ensure_cached)
 
     async def do_scrub(self, request: Request, job: Job) -> Answer:
         attr, _ = await walk(self._vfs, request.path)
         files = self._files(request.path, attr, ask=False)
-        wanted = [(path, found) async for path, found in files if found.resident]
+        wanted = [(path, found) async for path, found in files if found.cached]
         return await self._each(job, wanted, self._scrubber.scrub)
 
     async def _each(self, job: Job, wanted: list[tuple[bytes, Attr]], work: FileWork) -> Answer:

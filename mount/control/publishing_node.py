@@ -128,7 +128,7 @@ class ClusterUploadCommands(ClusterCommands):
     def _why_waiting(self) -> str:
         if self._cluster.etcd_state() == "full":
             return "waits for etcd, which is out of space and keeps the order of uploads"
-        if self._cluster.catalog.is_away:
+        if self._cluster.catalog.is_offline:
             return "waits for etcd, which is unreachable and keeps the order of uploads"
         return "queued behind other uploads"
 
@@ -282,10 +282,10 @@ class ClusterUploadCommands(ClusterCommands):
         """
         if not stat.S_ISREG(attr.mode) or self._vfs.open_files.has_writers(attr.ino):
             return super().state_of(attr)
-        store = self._durable_node.transfer
-        if not store.objects.is_durable(attr.ino, attr.generation):
+        transfer = self._durable_node.transfer
+        if not transfer.objects.is_durable(attr.ino, attr.version):
             return super().state_of(attr)
-        if not attr.resident and not self._cluster.locations.live(attr.ino):
+        if not attr.cached and not self._cluster.locations.live(attr.ino):
             return REMOTE
         return DURABLE if self._durable_node.is_clean(attr.ino) else super().state_of(attr)
 
@@ -296,7 +296,7 @@ class ClusterUploadCommands(ClusterCommands):
         attr = self._vfs.index.attr(ino)
         if attr is None or self._vfs.open_files.has_writers(ino):
             return super()._is_replicated(ino)
-        is_durable = self._durable_node.transfer.objects.is_durable(ino, attr.generation)
+        is_durable = self._durable_node.transfer.objects.is_durable(ino, attr.version)
         return is_durable or super()._is_replicated(ino)
 
     async def do_drain(self, request: Request, job: Job) -> Answer:
@@ -311,7 +311,7 @@ class ClusterUploadCommands(ClusterCommands):
         def is_last(found: StoredObject) -> bool:
             attr = store.index.attr(found.ino)
             others = set(holdings.live(found.ino)) - {self._cluster.node}
-            return attr is not None and bool(attr.resident) and not others
+            return attr is not None and bool(attr.cached) and not others
 
         deadline_s = trio.current_time() + CONFIRM_S
         missing = await self._upload_commands.missing(

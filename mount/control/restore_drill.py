@@ -63,11 +63,9 @@ class RestoreDrillJob:
             found = await drill.read(row.key, row, fallback=None if mine is None else mine.digests)
             if found.outcome not in GOOD or mine is None:
                 return found
-            if found.generation in (None, mine.generation):
+            if found.version in (None, mine.version):
                 return found
-            text = (
-                f"the object store has version {found.generation}, the newest is {mine.generation}"
-            )
+            text = f"the object store has version {found.version}, the newest is {mine.version}"
             return found._replace(outcome=OLD, text=text)
 
         self._counts["files"] = len(stored | known.keys())

@@ -372,7 +372,7 @@ class ControlServer:
             ino=attr.ino,
             size_bytes=attr.size,
             memory_bytes=attr.blocks * BLOCK_BYTES,
-            generation=attr.generation,
+            generation=attr.version,
             mtime_ns=attr.mtime_ns,
             links=attr.nlink,
             state=self._vfs.virtual_xattrs.state_of(attr),

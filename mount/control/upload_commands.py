@@ -89,9 +89,9 @@ class UploadCommands(FileCommands):
             self.uploads()
             | self._cache_status()
             | {
-                "tier": self._durable.store.tier.describe(),
+                "tier": self._durable.transfer.store.describe(),
                 "draining": self._durable.publisher.schedule.draining,
-                "ledger_uploads": self._durable.store.ledger.count(),
+                "ledger_uploads": self._durable.transfer.ledger.count(),
             }
         )
 
@@ -114,12 +114,12 @@ class UploadCommands(FileCommands):
                 for each in troubles[:LISTED]
             ],
             "trouble_count": len(troubles),
-            "missing_ram_bytes": self._durable.store.content.pins.given_up_bytes,
+            "missing_ram_bytes": self._durable.transfer.content.pins.given_up_bytes,
         }
 
     def warnings(self) -> list[str]:
         found = [*self._ownership.warnings(), *self._check.warnings()]
-        if missing_bytes := self._durable.store.content.pins.given_up_bytes:
+        if missing_bytes := self._durable.transfer.content.pins.given_up_bytes:
             found.append(
                 f"checkpoints were deleted before they were uploaded, because {missing_bytes >> 20} MiB of RAM were "
                 "missing: mount with a larger --size, or save less often"
@@ -209,7 +209,7 @@ class UploadCommands(FileCommands):
         self._durable.publisher.hurry()
         timeout_s = math.inf if request.timeout_s is None else max(0.0, request.timeout_s)
         deadline_s = trio.current_time() + timeout_s
-        objects = self._durable.store.objects
+        objects = self._durable.transfer.objects
         while True:
             is_saved = False
             with trio.move_on_at(deadline_s):
@@ -272,7 +272,7 @@ class UploadCommands(FileCommands):
         job.report(self.uploads)
         deadline_s = trio.current_time() + timeout_s
         drained = await self._drained(deadline_s)
-        objects = self._durable.store.objects
+        objects = self._durable.transfer.objects
         if drained and request.until == "confirmed" and await self.missing(objects.all, deadline_s):
             drained = await self._drained(deadline_s)
         answer = await self._left("")
@@ -311,12 +311,12 @@ class UploadCommands(FileCommands):
 
     async def do_restore(self, request: Request, job: Job) -> Answer:
         """Brings back a deleted path, or its missing files. Its parent directory must exist."""
-        key, store = key_of(request.path), self._durable.store
+        key, transfer = key_of(request.path), self._durable.transfer
         differences = self._durable.differences
         await differences.update()
-        has_path = store.paths.find(key) is not None
-        found = in_slices(store.objects.at_or_below(key))
-        objects = [each async for each in found if store.paths.find(each.key) is None]
+        has_path = transfer.paths.find(key) is not None
+        found = in_slices(transfer.objects.at_or_below(key))
+        objects = [each async for each in found if transfer.paths.find(each.key) is None]
         if has_path and not objects:
             raise CkptfsError("exists already")
         if not key or not objects:
@@ -328,8 +328,8 @@ class UploadCommands(FileCommands):
             error = next(iter(checked.unknown.values()), "it was deleted or replaced there")
             raise CkptfsError(f"the object store does not have all of it: {error}")
         directory, name = posixpath.split(key)
-        parent = store.paths.find(directory) if directory else self._vfs.getattr(ROOT_INO)
-        if parent is None or (store.paths.find(key) is not None) != has_path:
+        parent = transfer.paths.find(directory) if directory else self._vfs.getattr(ROOT_INO)
+        if parent is None or (transfer.paths.find(key) is not None) != has_path:
             raise CkptfsError("its directory was changed in the meantime; try again")
         await self._restore(parent.ino, name_of_part(name))
         files = [found for found in objects if not found.key.endswith("/")]
@@ -349,11 +349,11 @@ class UploadCommands(FileCommands):
                 some = [each.ino for _, each in found[start : start + PAGE_ROWS]]
                 await self._vfs.virtual_xattrs.look_up(some)
             return await self._each(job, found, self._verifier.verify)
-        digests, tier = self._durable.store.objects.digests, self._durable.store.tier
+        digests, store = self._durable.transfer.objects.digests, self._durable.transfer.store
         wanted = [
             ExpectedFile(
-                key_of(path), each.size, each.generation, digests=digests(each.ino, each.generation)
+                key_of(path), each.size, each.version, digests=digests(each.ino, each.version)
             )
             for path, each in found
         ]
-        return await RestoreDrillJob(job).read_store(tier, key_of(request.path), wanted)
+        return await RestoreDrillJob(job).read_store(store, key_of(request.path), wanted)

@@ -57,7 +57,7 @@ from replicator.transport.part_upload import PartSender
 from replicator.transport.peer_client import PeerClient, PeerKey
 from replicator.transport.peer_server import PeerServer
 from replicator.transport.tls import InvalidCertificates, TlsContexts
-from replicator.uploads.leader import Leader, agree_on_tier
+from replicator.uploads.leader import Leader, agree_on_store
 from replicator.uploads.store_records import StoreRecords
 
 log = logging.getLogger("ckptfs.cluster")
@@ -138,7 +138,7 @@ class ClusterNode(CachedMount):
     async def _require_same_store(self, etcd: Etcd) -> None:
         mine = "" if self.store is None else self.store.describe()
         with contextlib.suppress(Unavailable):  # a previous member: its arena already has a store
-            await agree_on_tier(etcd, mine)
+            await agree_on_store(etcd, mine)
 
     async def restore_cluster(self, etcd: Etcd) -> None:
         """Creates the cluster in etcd again, which has lost its data."""
@@ -254,7 +254,7 @@ class ClusterNode(CachedMount):
 
     def _keeps_names(self) -> bool:
         """Returns whether to follow all names further. Without etcd, no other node can have taken over."""
-        is_connected = self.membership.has_valid_lease and not self.catalog.is_away
+        is_connected = self.membership.has_valid_lease and not self.catalog.is_offline
         return self.needs_names() or not is_connected
 
     def needs_names(self) -> bool:
@@ -377,7 +377,7 @@ class ClusterNode(CachedMount):
         return ReplicaCopier(
             self.metadata,
             self.locations,
-            self.cache.fetcher.ensure_resident,
+            self.cache.fetcher.ensure_cached,
             self.peers.describe,
             self.replica_space,
         )
@@ -460,7 +460,7 @@ class ClusterNode(CachedMount):
         """Returns the state of etcd: "reachable", "unreachable" or "full" (it refuses changes)."""
         if self.etcd_space.status is not None and self.etcd_space.status.is_full:
             return "full"
-        return "unreachable" if self.catalog.is_away else "reachable"
+        return "unreachable" if self.catalog.is_offline else "reachable"
 
     @cached_property
     def _certificate(self) -> tuple[float, str]:

@@ -51,7 +51,7 @@ class DurableClusterNode(ClusterNode, UploadingMount):
         await super().join()
         self.claim_store()
         importer = Importer(
-            self.connect_etcd(), self.transfer.tier, self._next_inos, self.on_progress
+            self.connect_etcd(), self.transfer.store, self._next_inos, self.on_progress
         )
         try:
             await importer.run()
@@ -94,17 +94,17 @@ class DurableClusterNode(ClusterNode, UploadingMount):
             self.records,
             self.publisher,
             self.metadata.catch_up,
-            lambda: self.catalog.is_away,
+            lambda: self.catalog.is_offline,
             self.settings.lease_s,
         )
 
     @cached_property
     def store_reader(self) -> RangeReader:
-        return self.transfer.tier
+        return self.transfer.store
 
     @cached_property
     def part_sender(self) -> PartSender:
-        return PartSender(self.transfer.tier, self.store_caller.limiter)
+        return PartSender(self.transfer.store, self.store_caller.limiter)
 
     @cached_property
     def transfer(self) -> TransferContext:
@@ -168,8 +168,8 @@ class DurableClusterNode(ClusterNode, UploadingMount):
 
     # Objects that are missing from the store: the publishing node decides, because all nodes rely on its records.
 
-    def is_elsewhere(self, ino: int, generation: int) -> bool:
-        return self.locations.is_elsewhere(ino, generation)
+    def is_elsewhere(self, ino: int, version: int) -> bool:
+        return self.locations.is_elsewhere(ino, version)
 
     def renew(self, found: StoredObject) -> None:
         if self.records.is_publisher:
@@ -216,8 +216,8 @@ class DurableClusterNode(ClusterNode, UploadingMount):
                 self.records.learn(records)
 
         old = {each.key: self.records.key_of(each) for each in self.objects.at_or_below(key)}
-        tier = self.transfer.tier
-        importer = Importer(self.etcd, tier, self._next_inos, on_objects=learn, old_records=old)
+        store = self.transfer.store
+        importer = Importer(self.etcd, store, self._next_inos, on_objects=learn, old_records=old)
         await importer.restore(key)
 
     # running

@@ -22,8 +22,8 @@ from fs.metadata.catalog import LocalCatalog
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.metadata.store_identity import adopt, arena_id, recorded_store
 from fs.storage.base import ObjectStore, StoreError, StoreRefused
-from fs.storage.options import S3Options, open_tier
-from fs.storage.ownership import OwnedTier, Owner, Ownership
+from fs.storage.options import S3Options, open_store
+from fs.storage.ownership import OwnedStore, Owner, Ownership
 from fs.storage.request_metrics import MeteredStore
 from fs.storage.retry import StoreCaller
 from fs.transfer.context import TransferContext, TransferSizes
@@ -50,7 +50,7 @@ class UploadingMount(CachedMount):
 
     @cached_property
     def store(self) -> MeteredStore:
-        return MeteredStore(open_tier(self.settings.durable, S3Options(**self.settings.s3)))
+        return MeteredStore(open_store(self.settings.durable, S3Options(**self.settings.s3)))
 
     def check_store(self) -> None:
         """Asks the object store whether a new mount can use it. Raises StoreRefused, as for wrong credentials."""
@@ -81,7 +81,7 @@ class UploadingMount(CachedMount):
 
     @cached_property
     def owned_store(self) -> ObjectStore:
-        return OwnedTier(self.store, self.ownership)
+        return OwnedStore(self.store, self.ownership)
 
     @cached_property
     def objects(self) -> ObjectTable:
@@ -196,7 +196,7 @@ class UploadingMount(CachedMount):
         """Returns whether this node uploads."""
         return True
 
-    def is_elsewhere(self, ino: int, generation: int) -> bool:
+    def is_elsewhere(self, ino: int, version: int) -> bool:
         """Returns whether another node has a complete copy of this version of a file."""
         return False
 
@@ -243,7 +243,7 @@ class DurableMount(UploadingMount):
             LocalCatalog(self.index, self.fault, self.recorder),
             self.objects,
             self.paths,
-            self.transfer.tier,
+            self.transfer.store,
             self.recorder.note,
             self.calls.creates,
             timeout_s=self.settings.read_timeout_s,
@@ -256,7 +256,7 @@ class DurableMount(UploadingMount):
 
     @cached_property
     def copy_reader(self) -> ObjectStore:
-        return self.transfer.tier
+        return self.transfer.store
 
     @cached_property
     def commands(self) -> UploadCommands:

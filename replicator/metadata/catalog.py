@@ -101,8 +101,8 @@ class ClusterCatalog:
         self.listing_timeout_s = cache_s
         self._guard = guard
         self._calls = calls
-        self.is_away = len(self._cache) > 0
-        self.went_away = trio.Event()
+        self.is_offline = len(self._cache) > 0
+        self.went_offline = trio.Event()
         self._read_s: dict[int, float] = {}  # inodes: when their attributes were read
         self._listed_s: dict[int, float] = {}  # directories: when all their names were read
         self.in_use_s: dict[int, float] = {}  # directories: when they were used last
@@ -112,20 +112,20 @@ class ClusterCatalog:
 
     # outages of etcd
 
-    def go_away(self, error: Exception) -> None:
+    def go_offline(self, error: Exception) -> None:
         """Makes changes only on this node from now on, because etcd is unreachable or full."""
-        if not self.is_away:
+        if not self.is_offline:
             state = "out of space" if isinstance(error, OutOfSpace) else "unreachable"
             log.error("etcd is %s; changes stay on this node until it is back: %s", state, error)
-            self.is_away = True
+            self.is_offline = True
             with self._index.transaction():
                 self._cache.forget_listings(MAX_LISTING_AGE_S)
-        self.went_away.set()
+        self.went_offline.set()
 
-    def come_back(self) -> None:
+    def go_online(self) -> None:
         """Uses etcd again after an outage."""
-        self.is_away = False
-        self.went_away = trio.Event()
+        self.is_offline = False
+        self.went_offline = trio.Event()
         self._read_s.clear()
         self._listed_s.clear()
 
@@ -135,7 +135,7 @@ class ClusterCatalog:
         try:
             yield
         except Unavailable as error:
-            self.go_away(error)
+            self.go_offline(error)
 
     async def _wait_for(self, keys: Iterable[bytes]) -> None:
         """Reads keys of which this node knows nothing. Raises FsError EIO if an outage lasts too long."""
@@ -157,7 +157,7 @@ class ClusterCatalog:
     async def change(self, decide: Callable[[View], T], op: Op = NO_OP) -> T:
         """Executes a change in etcd or, while it is unreachable, on this node."""
         while True:
-            if not self.is_away:
+            if not self.is_offline:
                 with self._noticing_outage():
                     return await self._transactions.change(self._inodes, decide, op)
                 # the change may have been executed; settling finds that out
@@ -203,7 +203,7 @@ class ClusterCatalog:
             elif self._inodes.is_unpublished(found.ino):
                 return found
         self._note_time(self.in_use_s, [directory], trio.current_time())
-        if not self.is_away:
+        if not self.is_offline:
             with self._noticing_outage():
                 return await self._look_up_in_etcd(parent, (directory, name), request)
         if self._cache.get(name_key((directory, name))) is None:
@@ -337,7 +337,7 @@ class ClusterCatalog:
         """Reads a directory that is being opened. Raises FsError ESTALE if the path leads elsewhere now."""
         directory = self._inodes.ino(node)
         self._note_time(self.in_use_s, [directory], trio.current_time())
-        if self.is_away:
+        if self.is_offline:
             return
         with self._noticing_outage():
             if await self._read(directory, lists=True):
@@ -373,7 +373,7 @@ class ClusterCatalog:
         if after_cookie < FIRST_COOKIE:
             await self.open_directory(ino)
         directory = self._inodes.ino(ino)
-        if self.is_away and not self._cache.is_listed(directory):
+        if self.is_offline and not self._cache.is_listed(directory):
             await self._wait_for([names_head(directory)])
 
     async def entries(self, parent: int, after_cookie: int, limit: int) -> list[DirEntry]:
@@ -405,7 +405,7 @@ class ClusterCatalog:
 
     async def open_file(self, attr: Attr, request: int = 0) -> None:
         """Raises FsError ESTALE if the kernel knows a file only from a listing: it then looks up the path."""
-        if self.is_away or not self._was_listed(attr.ino):
+        if self.is_offline or not self._was_listed(attr.ino):
             return
         listed_s, refused_pid = self._unchecked[attr.ino]
         pid = self._calls.pid_of(request)
@@ -416,7 +416,7 @@ class ClusterCatalog:
 
     async def refresh_listed(self, node: int) -> None:
         """Reads the attributes of an inode again if the kernel may know it only from a listing."""
-        if not self.is_away and self._was_listed(node):
+        if not self.is_offline and self._was_listed(node):
             with self._noticing_outage():
                 await self._refresh(self._inodes.ino(node))
 
@@ -425,7 +425,7 @@ class ClusterCatalog:
     async def refresh(self, node: int) -> None:
         """Reads the attributes of an inode again if they are older than `listing_timeout_s`."""
         ino = self._inodes.ino(node)
-        if self.is_away or self._is_recent(self._read_s, ino):
+        if self.is_offline or self._is_recent(self._read_s, ino):
             return
         if self._index.attr(node) is None or self._inodes.is_unpublished(node):
             return
@@ -542,9 +542,9 @@ class ClusterCatalog:
             raise exists()
         self._index.reserve(1)
         now_ns = self._open_files.arena.now_ns()
-        version = next_version(self._arena_number, 0) if new.generation else 0
+        version = next_version(self._arena_number, 0) if new.version else 0
         new = new._replace(
-            ino=self._index.next_ino(), ctime_ns=now_ns, mtime_ns=now_ns, generation=version
+            ino=self._index.next_ino(), ctime_ns=now_ns, mtime_ns=now_ns, version=version
         )
         writer = self._arena_number if stat.S_ISREG(new.mode) else 0
         record = replace(_record_of(new, writer), target=target)
@@ -644,20 +644,20 @@ class ClusterCatalog:
         before = now = self._index.attr(node)
         if before is None or now is None:
             return
-        is_written = stat.S_ISREG(attr.mode) and attr.generation != before.generation
-        if is_written and not self.is_away and not self._transactions.claimed.is_set():
+        is_written = stat.S_ISREG(attr.mode) and attr.version != before.version
+        if is_written and not self.is_offline and not self._transactions.claimed.is_set():
             with self._noticing_outage():  # an earlier worker may have published these contents
                 await self._transactions.require_claim()
             now = self._index.attr(node) or before
         is_unchanged = (before.size, before.mtime_ns) == (attr.size, attr.mtime_ns)
         ino = self._inodes.ino(node)
-        is_sent = now.generation == self._inodes.recovered.get(ino) and (
+        is_sent = now.version == self._inodes.recovered.get(ino) and (
             (now.size, now.mtime_ns) == (attr.size, attr.mtime_ns)
         )
         if is_written and (is_sent or (is_unchanged and self._inodes.node(ino) != node)):
             # an earlier worker has published this, or others have rewritten the file since
             known = self._cache.published(ino)
-            if not self.is_away and (known is None or known.version < now.generation):
+            if not self.is_offline and (known is None or known.version < now.version):
                 with self._noticing_outage():  # fsync waits for copies of the version that it knows
                     await self._refresh(ino)
             return
@@ -684,7 +684,7 @@ class ClusterCatalog:
         """Publishes a file that only this node knows. *place*: its first name, which must be free."""
         node, now_ns = attr.ino, self._open_files.arena.now_ns()
         at = place or self._index.names(node)[0]
-        attr = attr._replace(generation=max(attr.generation, next_version(self._arena_number, 0)))
+        attr = attr._replace(version=max(attr.version, next_version(self._arena_number, 0)))
         names = self._index.xattr_names(node)
         record = replace(
             _record_of(attr, self._arena_number),
@@ -714,9 +714,9 @@ class ClusterCatalog:
         }
         if is_written:
             if is_unchanged:
-                self._inodes.kept.note_unchanged(node, before.generation)
+                self._inodes.kept.note_unchanged(node, before.version)
             changed |= {
-                "version": attr.generation,
+                "version": attr.version,
                 "writer": self._arena_number,
                 "holders": self._choose_holders(node, attr.size),
             }
@@ -735,14 +735,14 @@ class ClusterCatalog:
             if is_written:
                 old, _ = self._namespace.find(view, place, ino)
                 now = self._index.attr(node)
-                is_dropped = before.resident and now is not None and not now.resident
-                if is_dropped or (is_unchanged and old and old.version > before.generation):
+                is_dropped = before.cached and now is not None and not now.cached
+                if is_dropped or (is_unchanged and old and old.version > before.version):
                     return old  # others have rewritten the file, and no contents from here are left
                 contents = self._inodes.observe(attr) or attr
                 changed.update(size=contents.size, mtime_ns=contents.mtime_ns)
             new = self._namespace.update(view, place, ino, change, now_ns)
             if is_written and new is not None:
-                view.attr = contents._replace(generation=new.version)
+                view.attr = contents._replace(version=new.version)
             return new
 
         if await self.change(decide) is None:
@@ -754,12 +754,12 @@ class ClusterCatalog:
         if self._inodes.is_unpublished(attr.ino):
             return False
         known = self._cache.published(self._inodes.ino(attr.ino))
-        return known is None or known.version >= attr.generation
+        return known is None or known.version >= attr.version
 
     def save_version(self, attr: Attr) -> None:
         """Saves the contents of a file that is about to be overwritten in place: other nodes may be reading them."""
         recorded = self._index.attr(attr.ino)
-        if recorded is None or not recorded.resident or self._inodes.is_unpublished(attr.ino):
+        if recorded is None or not recorded.cached or self._inodes.is_unpublished(attr.ino):
             return
         with contextlib.suppress(FileNotFoundError):
             now = self._open_files.observe(recorded)
@@ -808,5 +808,5 @@ def _record_of(attr: Attr, writer: int) -> Record:
     """Returns the record of a new inode."""
     return Record(
         attr.ino, attr.mode, attr.uid, attr.gid, ctime_ns=attr.ctime_ns, mtime_ns=attr.mtime_ns,
-        version=attr.generation, size=attr.size, writer=writer, rdev=attr.rdev,
+        version=attr.version, size=attr.size, writer=writer, rdev=attr.rdev,
     )  # fmt: skip

@@ -79,7 +79,7 @@ class ClusterMetadata:
         with self.index.transaction():
             for attr in self.index.regular_files():
                 known = self.cache.published(self.inodes.ino(attr.ino))
-                if attr.resident and known is not None and attr.generation > known.version:
+                if attr.cached and known is not None and attr.version > known.version:
                     self.inodes.note_ahead(attr.ino)
 
     def now_ns(self) -> int:
@@ -104,7 +104,7 @@ class ClusterMetadata:
                 if not is_started and self.cache.remembered(ROOT_INO) is not None:
                     is_started = True
                     task_status.started()
-                if not self.transactions.claimed.is_set() or self.catalog.is_away:
+                if not self.transactions.claimed.is_set() or self.catalog.is_offline:
                     await self._come_back(restorer, rejoin)
                     continue
                 try:
@@ -116,9 +116,9 @@ class ClusterMetadata:
                         continue
                     await self._until_disconnected()
                     if not await restorer.is_intact():
-                        self.catalog.go_away(WentBack())
+                        self.catalog.go_offline(WentBack())
                 except EtcdError as error:
-                    self.catalog.go_away(error)
+                    self.catalog.go_offline(error)
 
     async def _until_disconnected(self) -> None:
         async with trio.open_nursery() as nursery:
@@ -127,8 +127,8 @@ class ClusterMetadata:
                 await event.wait()
                 nursery.cancel_scope.cancel()
 
-            nursery.start_soon(wait, self.catalog.went_away)
-            nursery.start_soon(wait, self.etcd.doubted)
+            nursery.start_soon(wait, self.catalog.went_offline)
+            nursery.start_soon(wait, self.etcd.check_needed)
 
     async def follow_names(self, task_status: trio.TaskStatus[None]) -> None:
         """Keeps all names and attributes of the cluster in the database until cancelled: uploads need them."""
@@ -182,14 +182,14 @@ class ClusterMetadata:
             await rejoin()
             count = len(self.cache)
             await self.settle()
-            if self.catalog.is_away:  # nothing has changed since the cache was found empty
-                self.catalog.come_back()
+            if self.catalog.is_offline:  # nothing has changed since the cache was found empty
+                self.catalog.go_online()
                 log.warning("etcd is back; %d changes were settled", count)
             await self._publish_left()
         except (EtcdError, FsError) as error:
             if not isinstance(error, Unavailable):
                 log.error("changes made while etcd was unreachable wait: %s", error)
-            self.catalog.go_away(error)
+            self.catalog.go_offline(error)
             await trio.sleep(RETRY_S)
 
     async def settle(self) -> None:
@@ -204,9 +204,9 @@ class ClusterMetadata:
             attr = self.index.attr(node)
             if attr is not None and attr.nlink and not self.open_files.is_open(node):
                 now = self.open_files.observe(attr)
-                version = self.catalog.next_version(attr.generation)
+                version = self.catalog.next_version(attr.version)
                 try:
-                    await self.catalog.set_attr(now._replace(generation=version))
+                    await self.catalog.set_attr(now._replace(version=version))
                 except FsError as error:
                     log.error("cannot publish inode %d: %s", node, error)
 
@@ -233,7 +233,7 @@ class ClusterMetadata:
                 for directory in [each for each, s in table.items() if s < now_s - age_s]:
                     del table[directory]
             for directory in list(self.catalog.in_use_s)[:MAX_LISTED]:
-                if self.catalog.is_away:
+                if self.catalog.is_offline:
                     break
                 if directory in refreshed_s:
                     continue

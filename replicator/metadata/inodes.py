@@ -235,7 +235,7 @@ class Inodes(ChangeRecorder):
         node, attr = self.node(ino), self.index.attr(self.node(ino))
         if attr is None:
             return True
-        has_contents = stat.S_ISREG(attr.mode) and attr.resident
+        has_contents = stat.S_ISREG(attr.mode) and attr.cached
         if has_contents or self._node_ids.was_replaced(ino) or self.open_files.is_open(node):
             return False
         self.index.delete_dentry(*place)
@@ -306,12 +306,12 @@ class Inodes(ChangeRecorder):
                 for node in (self.node(record.ino), *self._node_ids.older(record.ino)):
                     attr = self.index.attr(node)
                     now = None if attr is None else self.observe(attr)
-                    if now is None or current is None or now.generation >= record.version:
+                    if now is None or current is None or now.version >= record.version:
                         continue
                     if (now.size, now.mtime_ns) == (record.size, record.mtime_ns):
-                        self.index.set_attr(now._replace(generation=record.version))
+                        self.index.set_attr(now._replace(version=record.version))
                         self.note_published(node)
-                        if current.generation < record.version:
+                        if current.version < record.version:
                             self.make_current(node, current.nlink)
 
     # records
@@ -410,15 +410,15 @@ class Inodes(ChangeRecorder):
         if local is None:
             self._insert(node, record)
             return node
-        if record.is_file and local.generation != record.version and not own:
-            is_newer = record.version > local.generation
+        if record.is_file and local.version != record.version and not own:
+            is_newer = record.version > local.version
             here = self.observe(local)
             if is_newer and here is not None and record.writer == self.me.arena:
                 # published here, but the answer is still on its way, or was lost
                 is_same = (here.size, here.mtime_ns) == (record.size, record.mtime_ns)
                 if not is_same or self.is_unpublished(node):
                     return node  # written again since, or new
-                here = here._replace(generation=record.version)
+                here = here._replace(version=record.version)
                 self.change_attr(local, here)
                 self.note_published(node)
                 local = here
@@ -434,10 +434,10 @@ class Inodes(ChangeRecorder):
         )  # fmt: skip
         if not record.is_file:
             attr = attr._replace(mtime_ns=record.mtime_ns)
-        elif local.generation == record.version:
+        elif local.version == record.version:
             attr = attr._replace(size=record.size, mtime_ns=record.mtime_ns)
             is_written = self.open_files.has_writers(local.ino)
-            if local.resident and record.mtime_ns != local.mtime_ns and not is_written:
+            if local.cached and record.mtime_ns != local.mtime_ns and not is_written:
                 with contextlib.suppress(FileNotFoundError):  # reads report it
                     self.open_files.arena.set_times(attr.ino, attr.atime_ns, attr.mtime_ns)
         self.change_attr(local, attr)
@@ -452,11 +452,11 @@ class Inodes(ChangeRecorder):
                 self.index.set_xattr(node, name, value)
 
     def _insert(self, node: int, record: Record) -> None:
-        resident = 1
+        cached = 1
         if record.is_file:
             arena = self.open_files.arena
-            resident = int(record.writer == self.me.arena and record.size == 0)
-            if resident:
+            cached = int(record.writer == self.me.arena and record.size == 0)
+            if cached:
                 arena.create(node)
                 arena.set_times(node, record.mtime_ns, record.mtime_ns)
             else:
@@ -464,7 +464,7 @@ class Inodes(ChangeRecorder):
         times_ns = record.mtime_ns, record.mtime_ns, record.ctime_ns
         attr = Attr(
             node, record.mode, 2 if record.is_dir else record.links, record.uid, record.gid,
-            record.rdev, record.size, 0, *times_ns, record.version, resident,
+            record.rdev, record.size, 0, *times_ns, record.version, cached,
         )  # fmt: skip
         self.index.insert_inode(attr, ROOT_INO, record.target)
         self._set_xattrs(node, record)
@@ -475,11 +475,11 @@ class Inodes(ChangeRecorder):
         is_written = self.open_files.is_unfinished(node) or (
             (now.size, now.mtime_ns) != (local.size, local.mtime_ns)
         )
-        if local.resident and not is_written:
+        if local.cached and not is_written:
             self.kept.keep(local)
         if not self.open_files.is_open(node):
             attr = local._replace(
-                generation=record.version, size=record.size, resident=0, blocks=0,
+                version=record.version, size=record.size, cached=0, blocks=0,
                 mtime_ns=record.mtime_ns,
             )  # fmt: skip
             self.change_attr(local, attr)
@@ -501,7 +501,7 @@ class Inodes(ChangeRecorder):
     def observe(self, attr: Attr) -> Attr | None:
         """Returns the present attributes of a file, or None if its contents are not here."""
         with contextlib.suppress(FileNotFoundError):
-            return self.open_files.observe(attr) if attr.resident else None
+            return self.open_files.observe(attr) if attr.cached else None
         return None
 
     def make_current(self, node: int, links: int) -> None:

@@ -68,7 +68,7 @@ class Restorer:
         if not is_same or not has_changes or self._etcd.went_back:
             return era, kv
         self._cache.set_history(era.name)
-        self._etcd.believe()
+        self._etcd.trust()
         return None
 
     async def check(self) -> None:
@@ -113,7 +113,7 @@ class Restorer:
     def _accept(self, name: str) -> None:
         """Believes etcd again, although its revisions are lower than before."""
         self._etcd.seen_revision = 0
-        self._etcd.believe()
+        self._etcd.trust()
         with self._index.transaction():
             self._cache.forget_revisions()
             self._cache.set_history(name)
@@ -140,5 +140,5 @@ class Restorer:
             count = self._cache.compare(there, after)
         log.warning("etcd had lost %d keys, which are restored now", count)
         self._etcd.seen_revision = 0
-        self._etcd.believe()
+        self._etcd.trust()
         await self._metadata.settle()

@@ -250,7 +250,7 @@ class Transactions:
         self._sequence += 1
         own_epoch, attr = self._epoch, view.attr
         attempt = f"{own_epoch.decode()}.{self._sequence}"
-        contents = () if attr is None else (attr.generation, attr.size, attr.mtime_ns)
+        contents = () if attr is None else (attr.version, attr.size, attr.mtime_ns)
         record = OpRecord(attempt, op.op_id, view.ino, *contents)
         slot_key, epoch_key = self._ops + b"%02x" % slot, self._epoch_key
         txn = self._build(view).require_revision(slot_key, self._slot_revisions[slot])

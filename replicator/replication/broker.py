@@ -26,7 +26,7 @@ class BlockKey(NamedTuple):
     """A block of a version of a file, by the offset at which it begins."""
 
     ino: int
-    generation: int
+    version: int
     offset: int
 
 

@@ -189,9 +189,9 @@ class ReplicaCopier:
         """Returns the version of a file that this node stores as one of its holders; 0: none."""
         record = self._metadata.cache.published(number)
         attr = self._index.attr(self._metadata.inodes.node(number))
-        if record is None or attr is None or not attr.resident or not record.links:
+        if record is None or attr is None or not attr.cached or not record.links:
             return 0
-        is_holder = self._me.arena in record.holders and attr.generation == record.version
+        is_holder = self._me.arena in record.holders and attr.version == record.version
         return record.version if is_holder else 0
 
     def publish_again(self) -> None:
@@ -212,7 +212,7 @@ class ReplicaCopier:
         if record is None or attr is None or self._me.arena not in record.holders:
             self._complete_note(number)
             return
-        is_complete = attr.resident and attr.generation == record.version
+        is_complete = attr.cached and attr.version == record.version
         if is_complete and self._me.arena not in self._locations.copies(record):
             self._notes.setdefault(number, (record, 0))
         if is_complete or not self._is_wanted(record):
@@ -266,8 +266,8 @@ class ReplicaCopier:
         attr, record = self._index.attr(ino), self._locations.record(ino)
         if attr is None or record is None:
             return
-        if attr.resident:
-            if attr.generation != record.version:
+        if attr.cached:
+            if attr.version != record.version:
                 raise CopyPostponed("this node has another version, which is being written")
             return
         if self._has_no_known_copy(number):
@@ -278,7 +278,7 @@ class ReplicaCopier:
                     await self._locations.refresh(together)
         if not self._is_wanted(record):
             return  # readers fetch it from the object store
-        await self._load_digests(ino, attr.generation)
+        await self._load_digests(ino, attr.version)
         if not await self._space.reserve(ino, attr.size):
             raise CopyPostponed("not enough free memory on this node")
         try:
@@ -290,13 +290,13 @@ class ReplicaCopier:
         record = self._metadata.cache.published(number)
         return record is not None and not self._locations.live_copies(record)
 
-    async def _load_digests(self, ino: int, generation: int) -> None:
+    async def _load_digests(self, ino: int, version: int) -> None:
         """Asks another node for the checksums of a file, unless they are known.
 
         Raises CopyPostponed if that node is writing the file or does not answer: fetching would block other copies.
         """
         replicas = self._locations.replicas(ino)
-        if not replicas or self._locations.digests(ino, generation) is not None:
+        if not replicas or self._locations.digests(ino, version) is not None:
             return
         best = replicas[0]
         try:
@@ -306,9 +306,9 @@ class ReplicaCopier:
         except StoreError as error:
             self._locations.failed(best, error)
             raise CopyPostponed(str(error)) from None
-        if best.generation == generation:
+        if best.version == version:
             with self._index.transaction():
-                self._locations.set_digests(ino, generation, digests)
+                self._locations.set_digests(ino, version, digests)
 
     async def _retry_later(self, job: CopyJob, error: Exception) -> None:
         backoff = self._backoffs.setdefault(job.ino, Backoff())

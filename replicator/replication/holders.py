@@ -143,8 +143,8 @@ class HolderManager:
         lost = []
         for attr in list(metadata.index.regular_files()):
             number = metadata.inodes.ino(attr.ino)
-            record = metadata.cache.published(number) if attr.resident and attr.nlink else None
-            if record is None or not record.size or record.version != attr.generation:
+            record = metadata.cache.published(number) if attr.cached and attr.nlink else None
+            if record is None or not record.size or record.version != attr.version:
                 continue
             if live & {*record.holders} or metadata.inodes.is_unpublished(attr.ino):
                 continue
@@ -208,7 +208,7 @@ class HolderManager:
         """
         attr = self._metadata.index.attr(ino)
         if attr is not None:
-            self._evicted[self._metadata.inodes.ino(ino)] = attr.generation
+            self._evicted[self._metadata.inodes.ino(ino)] = attr.version
             self._has_evicted.set()
 
     async def _resign(self) -> None:

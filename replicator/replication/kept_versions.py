@@ -48,8 +48,8 @@ class KeptVersions:
     def keep(self, attr: Attr) -> None:
         """Keeps a version that is about to be overwritten, if it is small."""
         number = self._number_of(attr.ino)
-        first = self._since.pop(number, attr.generation)
-        if not 0 < attr.size <= MAX_BYTES or self._find(attr.ino, attr.generation):
+        first = self._since.pop(number, attr.version)
+        if not 0 < attr.size <= MAX_BYTES or self._find(attr.ino, attr.version):
             return
         try:
             with open(self._arena.open(attr.ino, os.O_RDONLY), "rb") as file:
@@ -58,7 +58,7 @@ class KeptVersions:
             return
         copy = os.memfd_create("version", os.MFD_CLOEXEC)
         os.write(copy, data)
-        self._kept.append(_Kept(number, first, attr.generation, copy))
+        self._kept.append(_Kept(number, first, attr.version, copy))
         if len(self._kept) > MAX_KEPT:
             os.close(self._kept.popleft().fd)
 
@@ -68,7 +68,7 @@ class KeptVersions:
 
     def is_unchanged_since(self, version: int, attr: Attr) -> bool:
         """Returns whether the current contents of a file (*attr*) are also those of *version*."""
-        return self._since.get(self._number_of(attr.ino), attr.generation) <= version
+        return self._since.get(self._number_of(attr.ino), attr.version) <= version
 
     def has(self, ino: int, version: int) -> bool:
         """Returns whether a version was overwritten, and its bytes were kept."""

@@ -174,7 +174,7 @@ class ReplicaLocations:
     def live(self, ino: int) -> list[str]:
         """Returns the live nodes that hold the current version of a file, as far as this node knows."""
         record, attr = self.record(ino), self._index.attr(ino)
-        if record is None or (attr is not None and attr.generation > record.version):
+        if record is None or (attr is not None and attr.version > record.version):
             return [self._me.name]  # the change is not published yet
         return self.live_copies(record)
 
@@ -202,13 +202,13 @@ class ReplicaLocations:
             random.shuffle(holders)
             if age_s(record.version) < COPYING_S:
                 holders.sort(key=lambda arena: arena not in complete)
-        if record is None or record.version != attr.generation:
+        if record is None or record.version != attr.version:
             # an open file that was replaced or deleted: the node that wrote it has its bytes for a moment
-            holders.insert(0, arena_of(attr.generation))
+            holders.insert(0, arena_of(attr.version))
         number = self._metadata.inodes.ino(ino)
         names = [arenas[arena] for arena in dict.fromkeys(holders) if arena in arenas]
         # a descriptor may still read an older version (replicator.replication.kept_versions)
-        keys = [PeerKey(name, number, attr.generation) for name in names if name != self._me.name]
+        keys = [PeerKey(name, number, attr.version) for name in names if name != self._me.name]
         keys.sort(key=self._is_avoided)
         return [key.as_copy(ino, attr.size) for key in keys]
 
@@ -232,7 +232,7 @@ class ReplicaLocations:
 
     async def look_up(self, inos: Sequence[int]) -> bool:
         """Asks etcd which nodes have files, for a limited time. Returns False if more copies may be found later."""
-        if self._metadata.catalog.is_away:
+        if self._metadata.catalog.is_offline:
             return False
         with trio.move_on_after(LOOK_UP_S), contextlib.suppress(EtcdError):
             await self.refresh(map(self._metadata.inodes.ino, inos))
@@ -241,14 +241,14 @@ class ReplicaLocations:
             return self._members.is_known
         return False
 
-    def is_durable(self, ino: int, generation: int) -> bool:
+    def is_durable(self, ino: int, version: int) -> bool:
         """Returns whether this node may drop its copy."""
-        return self.is_uploaded(ino, generation) or self.is_elsewhere(ino, generation)
+        return self.is_uploaded(ino, version) or self.is_elsewhere(ino, version)
 
-    def is_elsewhere(self, ino: int, generation: int) -> bool:
+    def is_elsewhere(self, ino: int, version: int) -> bool:
         """Returns whether there is a complete copy on another node, and this node is not one of the holders."""
         record = self.record(ino)
-        if record is None or record.version != generation or self._me.arena in record.holders:
+        if record is None or record.version != version or self._me.arena in record.holders:
             return False
         return bool(self.live_copies(record))
 

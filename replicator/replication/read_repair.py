@@ -45,7 +45,7 @@ class ReadRepair:
         with contextlib.suppress(trio.WouldBlock):
             self._to_report[0].send_nowait(key)
 
-    def on_report(self, ino: int, generation: int) -> None:
+    def on_report(self, ino: int, version: int) -> None:
         """Queues a file because another node reported that the copy here is damaged."""
         if trio.current_time() > self._checked_s.get(ino, float("-inf")) + RECHECK_S:
             with contextlib.suppress(trio.WouldBlock):

@@ -143,7 +143,7 @@ class ReplicaSpace:
         while page := self._metadata.cache.stored(after, SCAN_ROWS):
             for record in page:
                 attr = self._metadata.index.attr(self._metadata.inodes.node(record.ino))
-                if record.writer != self._me.arena and attr is not None and attr.resident:
+                if record.writer != self._me.arena and attr is not None and attr.cached:
                     found.append(_Replica(attr.mtime_ns, attr.ino, attr.blocks * BLOCK_BYTES))
             after = page[-1].ino
             await trio.lowlevel.checkpoint()

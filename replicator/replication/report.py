@@ -64,7 +64,7 @@ def find_copies(
     uploaded = set()
     for kv in objects:
         stored = decode_record(StoredObjectRecord, kv.key, kv.value or b"")
-        uploaded.add((stored.ino, stored.generation))
+        uploaded.add((stored.ino, stored.version))
     complete: defaultdict[tuple[int, int], set[int]] = defaultdict(set)
     for kv in copies:
         version = int(kv.key.split(b"/")[1], 16), decode(kv.key, kv.value or b"")

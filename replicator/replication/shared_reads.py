@@ -50,19 +50,19 @@ class SharedReads:
         self._node_ids = node_ids
         self._limiter = trio.CapacityLimiter(MAX_QUESTIONS)
 
-    async def find(self, ino: int, generation: int, size: int, offset: int) -> StoredObject | None:
+    async def find(self, ino: int, version: int, size: int, offset: int) -> StoredObject | None:
         """Returns a copy on a node that has the block at *offset*. None: read it from the source."""
         members = _sorted(tuple(self._members()))
         if size < MIN_FILE_BYTES or len(members) <= len({self._node, *self._locations.live(ino)}):
             return None  # no other node can have read the file
         number = self._node_ids.ino(ino)
-        block = BlockKey(number, generation, offset)
+        block = BlockKey(number, version, offset)
         with trio.move_on_after(MAX_WAIT_S):
             try:
                 node = await self._ask_broker(block, broker_of(block, members))
                 if node is None:
                     return None
-                key = PeerKey(node, number, generation)
+                key = PeerKey(node, number, version)
                 found = key.as_copy(ino, size)
                 if not self._locations.is_good(found):
                     return None

@@ -39,7 +39,7 @@ MAX_GROUPS = 256
 MAX_KEY = 1024  # characters; object keys have at most so many bytes
 
 _Ino = Annotated[int, msgspec.Meta(ge=1, le=(1 << 63) - 1)]
-_Generation = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+_Version = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 _Size = Annotated[int, msgspec.Meta(ge=0, le=MAX_FILE_BYTES)]
 _ChunkSize = Annotated[int, msgspec.Meta(ge=1, le=MAX_CHUNK_BYTES)]
 _Text = Annotated[str, msgspec.Meta(max_length=MAX_TEXT)]
@@ -70,7 +70,7 @@ class FileRequest(Message, frozen=True):
     """Base class of requests about a version of a file."""
 
     ino: _Ino
-    generation: _Generation
+    version: _Version
 
 
 class Hello(Message, frozen=True, tag=1):

@@ -56,7 +56,7 @@ class PartSender:
         return PartUploaded(etag)
 
     async def _digests(self, fd: int, wanted: UploadPart, size: int) -> _Digests:
-        key = wanted.ino, wanted.generation, wanted.part_bytes
+        key = wanted.ino, wanted.version, wanted.part_bytes
         async with self._hashing:  # one task at a time: the next one finds the result in the cache
             if key not in self._cache:
                 digests, parts = await run_in_thread(

@@ -9,7 +9,7 @@ Invariants:
   not answer is then called by one reader at a time.
 - Messages from peers are validated (replicator.transport.messages). Callers verify file contents with checksums.
 
-Keys of replicas have the form NODE/INODE/GENERATION after a NUL byte, with which keys of objects never begin.
+Keys of replicas have the form NODE/INODE/VERSION after a NUL byte, with which keys of objects never begin.
 """
 
 from __future__ import annotations
@@ -61,13 +61,13 @@ class PeerKey(NamedTuple):
 
     node: str
     ino: int
-    generation: int
+    version: int
 
     @classmethod
     def parse(cls, key: str) -> PeerKey:
         """Parses a key that `text` made."""
-        node, ino, generation = key.removeprefix(_PEER).rsplit("/", 2)
-        return cls(node, int(ino), int(generation))
+        node, ino, version = key.removeprefix(_PEER).rsplit("/", 2)
+        return cls(node, int(ino), int(version))
 
     @staticmethod
     def is_peer_key(key: str) -> bool:
@@ -75,11 +75,11 @@ class PeerKey(NamedTuple):
         return key.startswith(_PEER)
 
     def text(self) -> str:
-        return f"{_PEER}{self.node}/{self.ino}/{self.generation}"
+        return f"{_PEER}{self.node}/{self.ino}/{self.version}"
 
     def as_copy(self, ino: int, size: int) -> StoredObject:
         """Describes the replica like an object in the store. *ino*: node id of the file on this node."""
-        return StoredObject(self.text(), ino, self.generation, size, str(self.generation), 0)
+        return StoredObject(self.text(), ino, self.version, size, str(self.version), 0)
 
 
 class PeerConnection:
@@ -224,8 +224,8 @@ class PeerClient:
     def url(self, key: str) -> str:
         if self._store is not None and not PeerKey.is_peer_key(key):
             return self._store.url(key)
-        node, ino, generation = PeerKey.parse(key)
-        return f"version {generation} of inode {ino} on node {node}"
+        node, ino, version = PeerKey.parse(key)
+        return f"version {version} of inode {ino} on node {node}"
 
     def head(self, key: str) -> ObjectInfo:
         if self._store is not None and not PeerKey.is_peer_key(key):
@@ -233,7 +233,7 @@ class PeerClient:
         wanted = PeerKey.parse(key)
         digests = self.describe(wanted)
         meta = digests_as_metadata(digests)
-        return ObjectInfo(key, digests.size, str(wanted.generation), 0, meta)
+        return ObjectInfo(key, digests.size, str(wanted.version), 0, meta)
 
     def read_into(self, key: str, offset: int, buffer: memoryview, etag: str | None) -> None:
         """Fills *buffer* with bytes of the file from *offset* on."""
@@ -269,7 +269,7 @@ class PeerClient:
         Raises UploadMissing; ObjectMissing: the node does not have the file.
         """
         request = messages.UploadPart(
-            part.ino, part.generation, part.whole, part.key, part.upload_id, part.number,
+            part.ino, part.version, part.whole, part.key, part.upload_id, part.number,
             part.part_bytes,
         )  # fmt: skip
         answer = self._ask(node, request, messages.PartUploaded, UPLOAD_S)
@@ -281,9 +281,9 @@ class PeerClient:
         """Tells a node that its copy of a file is damaged."""
         self._ask(wanted.node, messages.ReportDamage(*wanted[1:]), messages.Done)
 
-    def who_has(self, broker: str, ino: int, generation: int, offset: int) -> str | None:
+    def who_has(self, broker: str, ino: int, version: int, offset: int) -> str | None:
         """Asks the broker of a block which node has it. None: read it from the source."""
-        request = messages.WhoHas(ino, generation, offset)
+        request = messages.WhoHas(ino, version, offset)
         return self._ask(broker, request, messages.ReadFrom).node
 
     def await_block(self, wanted: PeerKey, offset: int) -> bool:

@@ -92,7 +92,7 @@ class PeerServer:
         sender: PartSender | None = None,
         *,
         rate_bytes_s: float = 0.0,
-        on_damage: Callable[[int, int], None] = lambda ino, generation: None,
+        on_damage: Callable[[int, int], None] = lambda ino, version: None,
         on_command: Callable[[messages.RunCommand], Awaitable[bytes | None]] = _refuse_command,
     ) -> None:
         self._on_command = on_command
@@ -198,7 +198,7 @@ class PeerServer:
         """Returns the answer to a request; None: it has been sent. Raises Refused."""
         if isinstance(message, messages.WhoHas):
             # the broker knows files by their number in the cluster
-            block = BlockKey(message.ino, message.generation, message.offset)
+            block = BlockKey(message.ino, message.version, message.offset)
             return messages.ReadFrom(self._broker.name_reader(block, link.peer))
         if isinstance(message, messages.RunCommand):
             output = await self._on_command(message)
@@ -208,47 +208,47 @@ class PeerServer:
             return None
         if not isinstance(message, messages.FileRequest):
             raise ProtocolError(f"unexpected request: {type(message).__name__}")
-        ino, generation = self._index.node_ids.node(message.ino), message.generation
+        ino, version = self._index.node_ids.node(message.ino), message.version
         if isinstance(message, messages.Fetch):
             await self._send_range(link, ino, message)
             return None
         if isinstance(message, messages.Describe):
-            return await self._describe(ino, generation)
+            return await self._describe(ino, version)
         if isinstance(message, messages.AwaitBlock):
-            return await self._await_block(ino, generation, message.offset)
+            return await self._await_block(ino, version, message.offset)
         if isinstance(message, messages.UploadPart):
             return await self._upload_part(ino, message)
         if isinstance(message, messages.PinVersion):
-            self._pin(ino, generation)
+            self._pin(ino, version)
         elif isinstance(message, messages.ReportDamage):
-            self._on_damage(ino, generation)
+            self._on_damage(ino, version)
         return messages.Done()
 
     @contextlib.contextmanager
-    def _open(self, ino: int, generation: int) -> Iterator[tuple[int, int]]:
+    def _open(self, ino: int, version: int) -> Iterator[tuple[int, int]]:
         """Opens a version of a file; yields the descriptor and the size. Raises Refused if it cannot be read now."""
-        fd, size = self._find(ino, generation)
+        fd, size = self._find(ino, version)
         try:
             yield fd, size
         finally:
             os.close(fd)
 
-    def _find(self, ino: int, generation: int) -> tuple[int, int]:
-        lease = self._pins.get((ino, generation))
+    def _find(self, ino: int, version: int) -> tuple[int, int]:
+        lease = self._pins.get((ino, version))
         if lease is not None and not lease.pin.is_lost:
             lease.until_s = trio.current_time() + PIN_S
             return os.dup(lease.pin.fd), lease.pin.attr.size
-        kept = self._kept.open(ino, generation)
+        kept = self._kept.open(ino, version)
         if kept is not None:
             return kept, os.fstat(kept).st_size
         attr = self._index.attr(ino)
-        if attr is None or attr.generation < generation:
-            is_coming = attr is not None or age_s(generation) < UNKNOWN_S
+        if attr is None or attr.version < version:
+            is_coming = attr is not None or age_s(version) < UNKNOWN_S
             raise Refused("this node does not know the file yet", retry=is_coming)
         if not stat.S_ISREG(attr.mode):
             raise Refused("not a regular file")
-        if not attr.resident or not self._kept.is_unchanged_since(generation, attr):
-            raise Refused(f"version {generation} of the file is not on this node")
+        if not attr.cached or not self._kept.is_unchanged_since(version, attr):
+            raise Refused(f"version {version} of the file is not on this node")
         if self._open_files.has_writers(ino) and self._is_changing(attr):
             raise Refused("the file is being written", retry=True)
         try:
@@ -256,19 +256,19 @@ class PeerServer:
         except FileNotFoundError:
             raise Refused("the file is no longer on this node") from None
 
-    def _is_saved(self, ino: int, generation: int) -> bool:
+    def _is_saved(self, ino: int, version: int) -> bool:
         """Returns whether the file has been overwritten, and the bytes of this version were kept."""
-        lease = self._pins.get((ino, generation))
-        return self._kept.has(ino, generation) or (lease is not None and lease.pin.is_deleted)
+        lease = self._pins.get((ino, version))
+        return self._kept.has(ino, version) or (lease is not None and lease.pin.is_deleted)
 
     def _is_changing(self, recorded: Attr) -> bool:
         """Returns whether the file was written since its version was recorded."""
         now = self._open_files.observe(recorded)
         return (now.size, now.mtime_ns) != (recorded.size, recorded.mtime_ns)
 
-    async def _await_block(self, ino: int, generation: int, offset: int) -> messages.Done:
+    async def _await_block(self, ino: int, version: int, offset: int) -> messages.Done:
         with trio.move_on_after(BLOCK_WAIT_S):
-            if await self._blocks.await_block(ino, generation, offset):
+            if await self._blocks.await_block(ino, version, offset):
                 return messages.Done()
             raise Refused("the block is not on this node")
         return messages.Done(is_complete=False)
@@ -276,20 +276,20 @@ class PeerServer:
     async def _upload_part(self, ino: int, message: messages.UploadPart) -> AnyMessage:
         if self._sender is None:
             raise Refused("this node has no object store")
-        with self._open(ino, message.generation) as (fd, size):
+        with self._open(ino, message.version) as (fd, size):
             answer = await self._sender.send(message, fd, size)
-        with self._open(ino, message.generation):
+        with self._open(ino, message.version):
             return answer  # the file has not changed meanwhile
 
-    def _pin(self, ino: int, generation: int) -> None:
-        with self._open(ino, generation):
+    def _pin(self, ino: int, version: int) -> None:
+        with self._open(ino, version):
             attr = self._index.attr(ino)
-        if attr is None or attr.generation != generation or (ino, generation) in self._pins:
+        if attr is None or attr.version != version or (ino, version) in self._pins:
             return  # the version is kept anyway
         pin = self._open_files.pins.pin(attr, has_writers=self._open_files.has_writers(ino))
         if pin is None:
             raise Refused("the file is being written", retry=True)
-        self._pins[ino, generation] = _Lease(pin, trio.current_time() + PIN_S)
+        self._pins[ino, version] = _Lease(pin, trio.current_time() + PIN_S)
 
     async def _end_pins(self) -> None:
         while True:
@@ -298,47 +298,47 @@ class PeerServer:
             for key in [key for key, lease in self._pins.items() if lease.until_s < now_s]:
                 self._pins.pop(key).pin.close()
 
-    async def _describe(self, ino: int, generation: int) -> messages.Description:
-        with self._open(ino, generation):
-            digests = self._digests.digests(ino, generation)
+    async def _describe(self, ino: int, version: int) -> messages.Description:
+        with self._open(ino, version):
+            digests = self._digests.digests(ino, version)
         if digests is None:
             with trio.move_on_after(HASH_WAIT_S):
-                await self._compute_digests(ino, generation)
-            digests = self._digests.digests(ino, generation)
+                await self._compute_digests(ino, version)
+            digests = self._digests.digests(ino, version)
         if digests is None:
             raise Refused("its checksums are not known yet", retry=True)
         return messages.Description(*digests)
 
-    async def _compute_digests(self, ino: int, generation: int) -> None:
+    async def _compute_digests(self, ino: int, version: int) -> None:
         """Waits until the checksums of a file are computed.
 
         This continues in the background if the wait is cancelled.
         """
-        key = ino, generation
+        key = ino, version
         if key not in self._hashing:
             if len(self._hashing) >= MAX_LINKS:
                 return
             self._hashing[key] = trio.Event()
-            self._nursery.start_soon(self._store_digests, ino, generation)
+            self._nursery.start_soon(self._store_digests, ino, version)
         await self._hashing[key].wait()
 
-    async def _store_digests(self, ino: int, generation: int) -> None:
-        was_saved = self._is_saved(ino, generation)
+    async def _store_digests(self, ino: int, version: int) -> None:
+        was_saved = self._is_saved(ino, version)
         try:
-            with self._open(ino, generation) as (fd, size):
+            with self._open(ino, version) as (fd, size):
                 digests, _ = await run_in_thread(
                     hash_file, fd, size, limiter=self._hash_limiter, abandon_on_cancel=True
                 )
-            if self._is_saved(ino, generation) and not was_saved:
+            if self._is_saved(ino, version) and not was_saved:
                 return  # the file has been overwritten meanwhile: these may be the checksums of other bytes
-            with self._open(ino, generation), self._index.transaction():  # it has not changed
-                self._digests.set_digests(ino, generation, digests)
+            with self._open(ino, version), self._index.transaction():  # it has not changed
+                self._digests.set_digests(ino, version, digests)
         except (OSError, EOFError, Refused) as error:
             log.info("cannot compute the checksums of inode %d: %s", ino, error)
         except Exception:
             log.exception("cannot compute the checksums of inode %d", ino)
         finally:
-            self._hashing.pop((ino, generation)).set()
+            self._hashing.pop((ino, version)).set()
 
     async def _send_range(self, link: Link, ino: int, wanted: messages.Fetch) -> None:
         """Sends a range of a file.
@@ -347,11 +347,11 @@ class PeerServer:
         the checksum.
         """
         offset, count = wanted.offset, wanted.size_bytes
-        with self._blocks.lend(ino, wanted.generation, offset, count) as partly_cached:
+        with self._blocks.lend(ino, wanted.version, offset, count) as partly_cached:
             if partly_cached is not None:
                 await self._send_file(link, partly_cached, offset, count)
                 return
-        with self._open(ino, wanted.generation) as (fd, size):
+        with self._open(ino, wanted.version) as (fd, size):
             if offset + count > size:
                 raise Refused("the range exceeds the end of the file")
             await self._send_file(link, fd, offset, count)

@@ -56,7 +56,7 @@ class _Found(NamedTuple):
 
 
 class Importer:
-    """Creates the files that the objects of *tier* describe.
+    """Creates the files that the objects of *store* describe.
 
     *next_inos* returns unused inode numbers. *on_progress* is called every PROGRESS_S: an import may take hours.
 
@@ -67,7 +67,7 @@ class Importer:
     def __init__(
         self,
         etcd: Etcd,
-        tier: ObjectStore,
+        store: ObjectStore,
         next_inos: Callable[[int], list[int]],
         on_progress: Callable[[], None] = lambda: None,
         on_objects: Callable[[Iterable[Kv]], None] = lambda found: None,
@@ -78,7 +78,7 @@ class Importer:
         self._on_objects = on_objects
         self._reported_s = 0.0
         self._etcd = etcd
-        self._tier = tier
+        self._store = store
         self._next_inos = next_inos
         self._limiter = trio.CapacityLimiter(CALLS_AT_ONCE)
         self._directories: dict[tuple[bytes, ...], int] = {(): ROOT_INO}
@@ -93,7 +93,7 @@ class Importer:
             await self._etcd.txn(Txn().put(IMPORTED_KEY, b"done"))
             if self.imported:
                 what = "imported %d files and directories from %s"
-                log.info(what, self.imported, self._tier.describe())
+                log.info(what, self.imported, self._store.describe())
 
     async def restore(self, key: str) -> None:
         """Creates the names of a deleted file or directory again, whose objects the store still has.
@@ -101,7 +101,7 @@ class Importer:
         Names that exist stay. Raises EtcdError, StoreError.
         """
         try:
-            info = await run_in_thread(self._tier.head, key)
+            info = await run_in_thread(self._store.head, key)
             await self._import_page([ListedObject(key, info.size, info.etag, info.modified_ns)])
         except ObjectMissing:
             await self._import(key + "/")
@@ -111,7 +111,7 @@ class Importer:
         token: str | None = ""
         while token is not None:
             page = await run_in_thread(
-                functools.partial(self._tier.list, prefix, deep=True, token=token or None)
+                functools.partial(self._store.list, prefix, deep=True, token=token or None)
             )
             await self._import_page(page.objects)
             token = page.next_token
@@ -140,19 +140,21 @@ class Importer:
         """Returns the inode that an object describes, or None. Runs in a thread."""
         parts = _parts(listed.key)
         if parts is None:
-            log.warning("not imported, because it cannot be a path: %s", self._tier.url(listed.key))
+            log.warning(
+                "not imported, because it cannot be a path: %s", self._store.url(listed.key)
+            )
             return None
         before = attr_from_listing(listed, self._owner, listed.modified_ns)
         try:
-            info, target = read_object(self._tier, listed.key)
+            info, target = read_object(self._store, listed.key)
         except ObjectMissing:
             return None
         except TransferDamaged:  # a symlink whose target cannot be read
-            info, target = self._tier.head(listed.key), None
+            info, target = self._store.head(listed.key), None
         attr = attr_from_metadata(before, info, target)
         digests = parse_metadata(info.meta, info.size).digests
         stored = StoredObject(
-            listed.key, 0, attr.generation, listed.size, info.etag, listed.modified_ns,
+            listed.key, 0, attr.version, listed.size, info.etag, listed.modified_ns,
             attr.mode, attr.uid, attr.gid, attr.mtime_ns,
         )  # fmt: skip
         return _Found(parts, attr, target, stored, digests)
@@ -183,7 +185,7 @@ class Importer:
                 if parts not in self._directories:
                     directory = ListedObject("/", 0, "", 0)
                     attr = attr_from_listing(directory, self._owner, each.attr.mtime_ns)
-                    yield _Found(parts, attr._replace(generation=0), None)
+                    yield _Found(parts, attr._replace(version=0), None)
 
     def _can_create(self, found: _Found) -> bool:
         has_parent = found.parts[:-1] in self._directories
@@ -223,7 +225,7 @@ class Importer:
         place = parent, each.parts[-1]
         record = records.Record(
             attr.ino, attr.mode, attr.uid, attr.gid, ctime_ns=attr.mtime_ns, mtime_ns=attr.mtime_ns,
-            version=attr.generation, size=attr.size, target=each.target,
+            version=attr.version, size=attr.size, target=each.target,
         )  # fmt: skip
         name = records.name_key(place)
         txn.require_absent(name).put(name, records.encode(record))

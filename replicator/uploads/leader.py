@@ -28,7 +28,7 @@ from replicator.etcd import RETRY_S, Etcd, EtcdError, Kv, Txn, Unavailable, belo
 from replicator.membership import Membership
 from replicator.metadata.records import object_key, object_of
 from replicator.schema import (
-    TIER_KEY,
+    STORE_KEY,
     UNSURE,
     WRITER_KEY,
     StoredObjectRecord,
@@ -50,8 +50,8 @@ PAGE_OBJECTS = 200  # applied at once
 class Leader:
     """Takes part in the election as the node *me* (replicator.schema.owner_name), and publishes if elected.
 
-    *know_names* returns when this node knows all names. It follows them while `needs_names` is true. *is_away*: whether
-    etcd is unreachable. *arena*: the number of this node's arena. `run` must be running.
+    *know_names* returns when this node knows all names. It follows them while `needs_names` is true. *is_offline*:
+    whether etcd is unreachable. *arena*: the number of this node's arena. `run` must be running.
     """
 
     def __init__(
@@ -63,7 +63,7 @@ class Leader:
         records: StoreRecords,
         publisher: Publisher,
         know_names: Callable[[], Awaitable[None]],
-        is_away: Callable[[], bool],
+        is_offline: Callable[[], bool],
         lease_s: float,
     ) -> None:
         self._etcd = etcd
@@ -71,11 +71,11 @@ class Leader:
         self._arena = arena
         self._membership = membership
         self._records = records
-        self._store = publisher.store
+        self._transfer = publisher.transfer
         self._publisher = publisher
         self.requests = UploadRequests(etcd, self._me, publisher)
         self._know_names = know_names
-        self._is_away = is_away
+        self._is_offline = is_offline
         self._lease_s = lease_s
         self._writer: bytes | None = None  # the publishing node, as far as known
         self._lease = 0  # the lease with which this node was last elected
@@ -146,12 +146,12 @@ class Leader:
 
     def _is_elected(self) -> bool:
         is_writer = self._writer == self._me and self._lease == self._membership.lease
-        return is_writer and not self._is_away()
+        return is_writer and not self._is_offline()
 
     async def _try_election(self) -> None:
         """Becomes the publishing node if there is none. Raises EtcdError."""
         writer, lease = self._writer, self._membership.lease
-        if self._is_away() or not self._membership.has_valid_lease:
+        if self._is_offline() or not self._membership.has_valid_lease:
             return
         if writer not in (None, NOBODY, self._me):
             await self._resolve_unsure()
@@ -166,21 +166,21 @@ class Leader:
 
     async def _resolve_unsure(self) -> None:
         """Accepts the new publishing node's records of objects that this node was changing when its term ended."""
-        objects = self._store.objects
+        objects = self._transfer.objects
         for key, wanted in objects.unsure().items():
             for found in (objects.get(key), wanted):
                 if found is not None:
                     kvs, _ = await self._etcd.get_range(*below(self._records.key_of(found)))
-                    with self._store.index.transaction():
+                    with self._transfer.index.transaction():
                         self._records.replace([found], kvs)
-            with self._store.index.transaction():
+            with self._transfer.index.transaction():
                 objects.mark_sure(key)
 
     # records of objects
 
     async def _replace_known(self, head: bytes, found: list[Kv]) -> None:
         """Replaces what is known of all objects whose keys begin with *head*."""
-        objects, records = self._store.objects, self._records
+        objects, records = self._transfer.objects, self._records
         there = {object_of(kv.key)[1] for kv in found}
         after = ""
         while page := objects.page(after, PAGE_OBJECTS):
@@ -190,11 +190,11 @@ class Leader:
                 for each in page
                 if each.key not in there and records.key_of(each).startswith(head)
             ]
-            with self._store.index.transaction():
+            with self._transfer.index.transaction():
                 records.replace(gone, [])
             await let_others_run()
         for start in range(0, len(found), PAGE_OBJECTS):
-            with self._store.index.transaction():
+            with self._transfer.index.transaction():
                 records.learn(found[start : start + PAGE_OBJECTS])
             await let_others_run()
 
@@ -205,7 +205,7 @@ class Leader:
             if all_at and not self._records.is_publisher:
                 await self._replace_known(head, kvs)
                 return
-            with self._store.index.transaction():
+            with self._transfer.index.transaction():
                 self._records.learn(kvs)
 
         await follow(self._etcd, head, on_objects, revision)
@@ -244,11 +244,11 @@ class Leader:
         self._records.begin()
         kvs, _ = await self._etcd.get_range(*below(UNSURE))
         unsure = [key for kv in kvs for key in _decode_keys(kv.value)]
-        known = self._store.objects.unsure()
-        with self._store.index.transaction():
+        known = self._transfer.objects.unsure()
+        with self._transfer.index.transaction():
             for key in unsure:
                 if key not in known:
-                    self._store.objects.mark_unsure(key, None)
+                    self._transfer.objects.mark_unsure(key, None)
         await self.requests.resume()
         return revision
 
@@ -277,7 +277,7 @@ class Leader:
 
     def records(self) -> Iterator[tuple[bytes, bytes]]:
         """Yields the key and the record of each object that this node knows."""
-        for found in self._store.objects.all():
+        for found in self._transfer.objects.all():
             if found.ino:
                 yield self._records.key_of(found), self._records.encode(found)
 
@@ -331,7 +331,7 @@ async def report_missing(etcd: Etcd, key: bytes, found: StoredObject) -> None:
     if kv.value is None:
         return
     record = decode(StoredObjectRecord, kv.key, kv.value)
-    if (record.generation, record.etag) == (found.generation, found.etag):
+    if (record.version, record.etag) == (found.version, found.etag):
         await etcd.txn(Txn().require_revision(kv.key, kv.revision).delete(kv.key))
 
 
@@ -339,13 +339,13 @@ class WrongClusterStore(CkptfsError):
     """The cluster uses another object store."""
 
 
-async def agree_on_tier(etcd: Etcd, mine: str) -> None:
+async def agree_on_store(etcd: Etcd, mine: str) -> None:
     """Makes sure that all nodes of a cluster use the same store ("": none). Raises WrongClusterStore, EtcdError."""
-    txn = Txn().require_absent(TIER_KEY).put(TIER_KEY, mine.encode())
+    txn = Txn().require_absent(STORE_KEY).put(STORE_KEY, mine.encode())
     if mine:
         txn.put(WRITER_KEY, NOBODY)
     await etcd.txn(txn)
-    kv, _ = await etcd.get(TIER_KEY)
+    kv, _ = await etcd.get(STORE_KEY)
     theirs = (kv.value or b"").decode(errors="replace")
     if theirs and theirs != mine:
         text = f"this cluster uses the durable tier {theirs}: mount with --durable {theirs}"

@@ -55,7 +55,7 @@ class RemoteCopies:
 
     async def pin(self, attr: Attr) -> bool:
         """Lets a node that has this version keep it for a minute. Returns whether there is one."""
-        found = self._find(attr.ino, attr.generation)
+        found = self._find(attr.ino, attr.version)
         if found is None:
             return False
         try:
@@ -63,7 +63,7 @@ class RemoteCopies:
         except StoreError as error:
             log.info("cannot upload inode %d now: %s", attr.ino, error)
             return False
-        self._pinned[attr.ino, attr.generation] = found
+        self._pinned[attr.ino, attr.version] = found
         while len(self._pinned) > MAX_PINNED:
             self._pinned.popitem(last=False)
         return True
@@ -73,7 +73,7 @@ class RemoteCopies:
         buffer = bytearray(attr.size)
 
         def read() -> None:
-            found = self._find_from_thread(attr.ino, attr.generation)
+            found = self._find_from_thread(attr.ino, attr.version)
             self._peers.read_into(found.key, 0, memoryview(buffer), found.etag)
 
         try:
@@ -84,7 +84,7 @@ class RemoteCopies:
 
     async def digests(self, attr: Attr) -> Digests:
         """Returns the checksums of the current version of a file. Raises FsError."""
-        known = self._objects.digests(attr.ino, attr.generation)
+        known = self._objects.digests(attr.ino, attr.version)
         if known is not None and known.size == attr.size:
             return known
         try:
@@ -96,11 +96,11 @@ class RemoteCopies:
         except ObjectMissing as error:
             raise FsError(errno.EIO, str(error)) from None
         with self._index.transaction():
-            self._objects.set_digests(attr.ino, attr.generation, found)
+            self._objects.set_digests(attr.ino, attr.version, found)
         return found
 
     def _describe(self, attr: Attr) -> Digests:
-        found = self._find_from_thread(attr.ino, attr.generation)
+        found = self._find_from_thread(attr.ino, attr.version)
         try:
             return self._peers.describe(PeerKey.parse(found.key))
         except ObjectMissing as error:
@@ -110,7 +110,7 @@ class RemoteCopies:
     def put_part(self, part: RemotePart) -> str:
         """Lets a node that has the file upload a part of it. Returns the ETag. Runs in a thread."""
         try:
-            found = self._find_from_thread(part.ino, part.generation)
+            found = self._find_from_thread(part.ino, part.version)
         except ObjectMissing as error:
             raise ObjectChanged(str(error)) from None
         try:
@@ -119,16 +119,16 @@ class RemoteCopies:
             self._on_failure(found, error)
             raise StoreError(str(error)) from None
 
-    def _find(self, ino: int, generation: int) -> StoredObject | None:
+    def _find(self, ino: int, version: int) -> StoredObject | None:
         """Returns the best replica of a version, or None."""
-        pinned = self._pinned.get((ino, generation))
+        pinned = self._pinned.get((ino, version))
         if pinned is not None and self._peers.is_member(PeerKey.parse(pinned.key).node):
             return pinned
-        return next((copy for copy in self._copies_of(ino) if copy.generation == generation), None)
+        return next((copy for copy in self._copies_of(ino) if copy.version == version), None)
 
-    def _find_from_thread(self, ino: int, generation: int) -> StoredObject:
+    def _find_from_thread(self, ino: int, version: int) -> StoredObject:
         """Like `_find`, but runs in a thread, and raises ObjectMissing if there is none."""
-        found = trio.from_thread.run_sync(self._find, ino, generation)
+        found = trio.from_thread.run_sync(self._find, ino, version)
         if found is None:
-            raise ObjectMissing(f"no node has version {generation}")
+            raise ObjectMissing(f"no node has version {version}")
         return found

@@ -24,7 +24,7 @@ from replicator.schema import StoredObjectRecord, decode, encode
 
 
 class StoreRecords:
-    """The records of the objects in *store*, as this node knows them.
+    """The records of the objects in *transfer*, as this node knows them.
 
     *compares*: whether this node knows all names, and compares them with the objects. *knows_all*: whether it has the
     records of all objects. *on_missing* is called on the publishing node if another node reports that an object is
@@ -33,7 +33,7 @@ class StoreRecords:
 
     def __init__(
         self,
-        store: TransferContext,
+        transfer: TransferContext,
         publisher: Publisher,
         recorder: Recorder,
         on_missing: Callable[[StoredObject], None],
@@ -41,8 +41,8 @@ class StoreRecords:
         self.is_publisher = False
         self.compares = self.knows_all = False
         self._on_missing = on_missing
-        self._store = store
-        self._node_ids = store.index.node_ids
+        self._transfer = transfer
+        self._node_ids = transfer.index.node_ids
         self._publisher = publisher
         self._recorder = recorder
 
@@ -51,24 +51,24 @@ class StoreRecords:
     def know_all(self) -> None:
         """Keeps the records of all objects from now on, also if their files are deleted."""
         self.knows_all = True
-        self._store.objects.outlive_files()
+        self._transfer.objects.outlive_files()
 
     def begin(self) -> None:
         """Compares all names with the objects, now that this node knows them, and follows their changes."""
         self.compares = True
-        record_everything(self._store.index, self._publisher.differences)
+        record_everything(self._transfer.index, self._publisher.differences)
 
     def end(self) -> None:
         """Stops comparing, because this node no longer follows the names."""
         self.compares = self.knows_all = False
-        with self._store.index.transaction():
+        with self._transfer.index.transaction():
             self._publisher.differences.clear()
-            self._store.objects.vanish_with_files()
+            self._transfer.objects.vanish_with_files()
 
     def note_name(self, attr: Attr) -> None:
         """Notes that an inode has gained or lost a name."""
         if stat.S_ISDIR(attr.mode):
-            self._store.paths.moved()
+            self._transfer.paths.moved()
         if self.compares:
             self._recorder.note(attr, moved=True)
             self._publisher.poke()
@@ -86,7 +86,7 @@ class StoreRecords:
         for key, value, _ in kvs:
             number, name = object_of(key)
             record = None if value is None else decode(StoredObjectRecord, key, value)
-            found = self._store.objects.get(name)
+            found = self._transfer.objects.get(name)
             is_known = found is not None and self._node_ids.ino(found.ino) == number
             if not self.is_publisher:
                 if record is not None or is_known:
@@ -110,47 +110,47 @@ class StoreRecords:
         self.learn(kvs)
 
     def _is_deleted(self, ino: int) -> bool:
-        attr = self._store.index.attr(ino)
+        attr = self._transfer.index.attr(ino)
         return attr is None or not attr.nlink
 
     def _set(self, name: str, record: StoredObjectRecord | None) -> None:
-        objects = self._store.objects
+        objects = self._transfer.objects
         before = objects.get(name)
         inos = [] if before is None else [before.ino]
         if record is None:
             objects.drop(name)
         else:
             ino = self._node_ids.node(record.ino)
-            if not self.knows_all and self._store.index.attr(ino) is None:
+            if not self.knows_all and self._transfer.index.attr(ino) is None:
                 return  # looked up again when the file is
             inos.append(ino)
             objects.put(
                 StoredObject(
-                    name, ino, record.generation, record.size, record.etag, record.at_ns,
+                    name, ino, record.version, record.size, record.etag, record.at_ns,
                     record.mode, record.uid, record.gid, record.mtime_ns, record.names,
                 )
             )  # fmt: skip
             if record.block_bytes:
                 digests = Digests(record.size, record.block_bytes, record.blocks)
-                objects.set_digests(ino, record.generation, digests)
-            self._store.stored()
+                objects.set_digests(ino, record.version, digests)
+            self._transfer.stored()
         objects.mark_sure(name)
         if self.compares:
             self._publisher.differences.recheck(*inos)
             self._publisher.poke()
 
     def key_of(self, found: StoredObject) -> bytes:
-        return object_key(found.generation, self._node_ids.ino(found.ino), found.key)
+        return object_key(found.version, self._node_ids.ino(found.ino), found.key)
 
     def encode(self, found: StoredObject) -> bytes:
-        digests = self._store.objects.digests(found.ino, found.generation)
+        digests = self._transfer.objects.digests(found.ino, found.version)
         return encode_object(found, self._node_ids.ino(found.ino), digests)[1]
 
 
 def encode_object(found: StoredObject, ino: int, digests: Digests | None) -> tuple[bytes, bytes]:
     """Returns the key and the value of an object's record. *ino*: the number of the inode in the cluster."""
     record = StoredObjectRecord(
-        ino, found.generation, found.size, found.etag, found.at_ns, found.mode, found.uid, found.gid,
+        ino, found.version, found.size, found.etag, found.at_ns, found.mode, found.uid, found.gid,
         found.mtime_ns, *(digests or Digests(0, 0, b""))[1:], found.names,
     )  # fmt: skip
-    return object_key(found.generation, ino, found.key), encode(record)
+    return object_key(found.version, ino, found.key), encode(record)

@@ -26,7 +26,7 @@ class UploadRequests:
         self._etcd = etcd
         self._me = me
         self._publisher = publisher
-        self._node_ids = publisher.store.index.node_ids
+        self._node_ids = publisher.transfer.index.node_ids
         self._recorded: set[str] = set()  # object keys
         self._writing = trio.Lock()
 

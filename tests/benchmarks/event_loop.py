@@ -19,7 +19,7 @@ import trio
 
 from mount.daemon.worker import GC_THRESHOLDS
 from tests.support.nodes.durable_node import DurableNode
-from tests.support.nodes.memory_store import MemoryTier
+from tests.support.nodes.memory_store import MemoryStore
 
 DIRECTORIES = 100
 
@@ -65,7 +65,7 @@ class Steps(trio.abc.Instrument):
 
 async def measure(directory: Path, files: int, upload_s: float, steps: Steps) -> None:
     """Writes *files* files, then uploads them for *upload_s* seconds, renames their directory, and lists them."""
-    node = DurableNode(directory, MemoryTier())
+    node = DurableNode(directory, MemoryStore())
     try:
         await node.mkdir("run")
         for number in range(DIRECTORIES):

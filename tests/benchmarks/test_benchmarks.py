@@ -19,7 +19,7 @@ from mount.system import mounts
 from replicator.etcd import Etcd
 from tests.benchmarks import object_store, one_mount, silent_store, two_nodes
 from tests.benchmarks.goals import Goal, check_goals, goals_table, percentile
-from tests.s3.store import Store
+from tests.s3.bucket import Bucket
 from tests.support import harness, shell_commands
 from tests.support.harness import Mount
 from tests.support.services.etcd import EtcdCluster
@@ -75,15 +75,15 @@ def test_goals_use_medians_or_the_99th_percentile() -> None:
 
 @pytest.mark.slow
 def test_object_store(rgw: Rgw, tmp_path: Path) -> None:
-    store = Store(rgw)
-    store.put("theirs")
+    bucket = Bucket(rgw)
+    bucket.put("theirs")
     config = tmp_path / "c.toml"
     config.write_text('part_size = "5MiB"\n[s3]\naddressing_style = "path"\n')
     run_dir = harness.session_base() / "bench-store"
     rows = run_benchmark(
         tmp_path,
         "object_store",
-        f"s3://{store.bucket}/ckpt",
+        f"s3://{bucket.name}/ckpt",
         *("--s3-endpoint", rgw.endpoint_url, "--config", str(config)),
         *("--large-mib", "0", "--pending-files", "20"),
         env={**rgw.credentials_env(), "TMPDIR": str(tmp_path), "CKPTFS_RUN_DIR": str(run_dir)},
@@ -91,8 +91,8 @@ def test_object_store(rgw: Rgw, tmp_path: Path) -> None:
     assert len(rows) == 10
     assert rows[object_store.CLOSE_TO_DURABLE].keys() == {MOUNT, object_store.BOTO3}
     assert rows[silent_store.SILENT_CYCLE].keys() == {MOUNT, silent_store.NO_STORE}
-    assert store.keys() == ["theirs"]
-    assert store.uploads() == []
+    assert bucket.keys() == ["theirs"]
+    assert bucket.uploads() == []
     assert not any(path.is_dir() for path in run_dir.iterdir())
     assert [name for name in os.listdir(tmp_path) if name.startswith(PREFIX)] == []
 

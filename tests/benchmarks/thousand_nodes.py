@@ -21,7 +21,7 @@ from replicator.metadata.records import copy_key, encode
 from replicator.schema import NodeRecord, node_key, prefix_of
 from replicator.schema import encode as encode_record
 from tests.cluster.conftest import NodeMaker
-from tests.support.nodes.etcd_model import Store
+from tests.support.nodes.etcd_model import EtcdModel
 from tests.support.nodes.offline_nodes import Node
 from tests.support.services.etcd import EtcdCluster
 
@@ -55,7 +55,7 @@ async def announce(client: Etcd, count: int) -> None:
 
 async def save(directory: Path, client: Etcd, number: int, files: int) -> None:
     """Saves the files of one node, and lets another node report that it has copied them."""
-    node = SavingNode(directory / f"{number}", Store(), f"s{number:04}", [], number)
+    node = SavingNode(directory / f"{number}", EtcdModel(), f"s{number:04}", [], number)
     node.client = client
     await node.begin()
     async with trio.open_nursery() as nursery:
@@ -65,7 +65,7 @@ async def save(directory: Path, client: Etcd, number: int, files: int) -> None:
             node.holders = node.number, holder
             await node.write_file(f"{DIRECTORY}/{number}-{rank}", b"shard")
             copy = copy_key(node.wrote.ino, holder)
-            await client.txn(Txn().put(copy, encode(node.wrote.generation)))
+            await client.txn(Txn().put(copy, encode(node.wrote.version)))
         nursery.cancel_scope.cancel()
     node.close()
 

@@ -65,11 +65,11 @@ def start(mount: Mount, manager: Manager, *options: str, **env: str) -> subproce
 
 
 def test_systemd_is_notified_and_stop_waits_for_uploads(prepared: Mount, tmp_path: Path) -> None:
-    tier = tmp_path / "tier"
-    tier.mkdir()
+    store = tmp_path / "tier"
+    store.mkdir()
     manager = Manager(prepared.base)
     watched = {"WATCHDOG_USEC": "2000000"}
-    process = start(prepared, manager, "--durable", f"file://{tier}", **watched)
+    process = start(prepared, manager, "--durable", f"file://{store}", **watched)
     try:
         manager.wait_for("READY=1")
         assert os.path.ismount(prepared.path)
@@ -83,15 +83,15 @@ def test_systemd_is_notified_and_stop_waits_for_uploads(prepared: Mount, tmp_pat
         process.send_signal(signal.SIGTERM)
         manager.wait_for("STOPPING=1")
         assert process.wait(20) == 0
-        assert (tier / "f").stat().st_size == 3_000_000
+        assert (store / "f").stat().st_size == 3_000_000
         assert not os.path.ismount(prepared.path)
         # after a crash, Restart= brings the files back
-        again = start(prepared, manager, "--durable", f"file://{tier}")
+        again = start(prepared, manager, "--durable", f"file://{store}")
         manager.received.clear()
         manager.wait_for("READY=1")
         again.kill()
         again.wait(20)
-        third = start(prepared, manager, "--durable", f"file://{tier}")
+        third = start(prepared, manager, "--durable", f"file://{store}")
         manager.received.clear()
         manager.wait_for("READY=1")
         assert (prepared.path / "f").stat().st_size == 3_000_000
@@ -116,8 +116,8 @@ class Slurm:
     """Runs Prolog and Epilog like slurmd, with Slurm's variables only and without PATH."""
 
     def __init__(self, directory: Path, run: Path) -> None:
-        self.tier = directory / "tier"
-        self.tier.mkdir()
+        self.store = directory / "tier"
+        self.store.mkdir()
         self.jobs = run / "ckpt"
         self.run_dir = run / "run"
         self._directory = directory
@@ -198,7 +198,7 @@ def slurm(tmp_path: Path) -> Iterator[Slurm]:
 
 
 def test_slurm_jobs_continue_the_same_run(slurm: Slurm) -> None:
-    slurm.settings["CKPTFS_JOB_TIER"] = f"file://{slurm.tier}"
+    slurm.settings["CKPTFS_JOB_TIER"] = f"file://{slurm.store}"
     first = slurm.prolog(4711, "night shift ckptfs=run-7")
     assert os.path.ismount(first)
     assert first.stat().st_uid == 65534
@@ -209,21 +209,21 @@ def test_slurm_jobs_continue_the_same_run(slurm: Slurm) -> None:
     assert "belongs to mount" in (other / "NOT-MOUNTED").read_text()
     slurm.epilog(4713)
     slurm.epilog(4711)
-    assert (slurm.tier / "alice/run-7/step_1").read_text() == "1"
+    assert (slurm.store / "alice/run-7/step_1").read_text() == "1"
     assert not (slurm.run_dir / "job-4711").exists()
     slurm.epilog(4711)  # the mount no longer exists
     # the follow-up job cannot save: its files stay in memory until it is requeued
     second = slurm.prolog(4712, "ckptfs=run-7")
     assert (second / "step_1").read_text() == "1"
-    slurm.tier.rename(slurm.tier.with_name("away"))
+    slurm.store.rename(slurm.store.with_name("away"))
     (second / "step_2").write_text("2")
     slurm.settings["CKPTFS_EPILOG_S"] = "1"
     slurm.epilog(4712)
-    slurm.tier.with_name("away").rename(slurm.tier)
+    slurm.store.with_name("away").rename(slurm.store)
     assert (slurm.prolog(4712, "ckptfs=run-7") / "step_2").read_text() == "2"
     slurm.settings["CKPTFS_EPILOG_S"] = "60"
     slurm.epilog(4712)
-    assert (slurm.tier / "alice/run-7/step_2").read_text() == "2"
+    assert (slurm.store / "alice/run-7/step_2").read_text() == "2"
 
 
 def test_slurm_jobs_need_a_store_or_an_explicit_request(slurm: Slurm) -> None:
@@ -244,7 +244,7 @@ def test_slurm_jobs_need_a_store_or_an_explicit_request(slurm: Slurm) -> None:
 def test_an_invalid_slurm_job_does_not_drain_the_node(
     slurm: Slurm, comment: str, nodes: int, reason: str
 ) -> None:
-    slurm.settings["CKPTFS_JOB_TIER"] = f"file://{slurm.tier}"
+    slurm.settings["CKPTFS_JOB_TIER"] = f"file://{slurm.store}"
     files = slurm.prolog(4711, comment, nodes)
     assert not os.path.ismount(files)
     assert reason in (files / "NOT-MOUNTED").read_text()
@@ -255,14 +255,14 @@ def test_an_invalid_slurm_job_does_not_drain_the_node(
 def test_slurm_jobs_on_several_nodes(slurm: Slurm, etcd: EtcdCluster) -> None:
     config = Path(slurm.settings["CKPTFS_JOB_CONFIG"])
     config.write_text('size = "256MiB"\ninsecure_loopback = true\n')
-    slurm.settings["CKPTFS_JOB_TIER"] = f"file://{slurm.tier}"
+    slurm.settings["CKPTFS_JOB_TIER"] = f"file://{slurm.store}"
     slurm.settings["CKPTFS_JOB_CLUSTER"] = etcd.url
     for job in (4711, 4712):  # each job has its own cluster
         files = slurm.prolog(job, "ckptfs=run-7", nodes=2)
         assert [path.name for path in files.iterdir()] == [str(n) for n in range(4711, job)]
         (files / str(job)).write_bytes(b"x" * 1_000_000)
         slurm.epilog(job)
-        assert (slurm.tier / f"alice/run-7/{job}").stat().st_size == 1_000_000
+        assert (slurm.store / f"alice/run-7/{job}").stat().st_size == 1_000_000
 
 
 @pytest.mark.frameworks

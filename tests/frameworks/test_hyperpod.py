@@ -14,8 +14,8 @@ import pytest
 from tests.cluster.conftest import NodeMaker
 from tests.frameworks import lib
 from tests.mount.gateway.test_hyperpod import Client
+from tests.s3.bucket import PREFIX
 from tests.s3.mounted.lib import mounted
-from tests.s3.store import PREFIX
 from tests.support.harness import Mount, wait_until
 from tests.support.services.etcd import EtcdCluster, free_ports
 from tests.support.services.fault_proxy import FaultProxy
@@ -97,7 +97,7 @@ def test_load_from_s3_when_the_gateway_is_unreachable(
     s3 = {
         **rgw.credentials_env(),
         "AWS_ENDPOINT_URL": rgw.endpoint_url,
-        "S3_TIER": f"s3://{node.store.bucket}/{PREFIX}/hyperpod",
+        "S3_TIER": f"s3://{node.bucket.name}/{PREFIX}/hyperpod",
         # not http_proxy, which the client's S3 library would use in spite of no_proxy
         "all_proxy": address,
         "no_proxy": "",

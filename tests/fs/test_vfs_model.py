@@ -64,7 +64,7 @@ class Node:
     parent: int = ROOT_INO
     xattrs: dict[bytes, bytes] = field(default_factory=dict)
     mtime_ns: int | None = None  # known only if it was set explicitly
-    generation: int = 0
+    version: int = 0
 
     @property
     def is_dir(self) -> bool:
@@ -416,7 +416,7 @@ class VfsAgainstModel(RuleBasedStateMachine):
             return
         result = self._run(lambda op: self.vfs.setattr(node.ino, Change(size=size), op), crash, uid)
         assert result.size == size
-        assert result.generation > node.generation
+        assert result.version > node.version
         if uid:
             self._drop_privileges(node)
         self._resize(node, size)
@@ -483,7 +483,7 @@ class VfsAgainstModel(RuleBasedStateMachine):
         if self._writable(fh):
             assert now.size == len(node.data)
             if recorded.size != len(node.data):
-                assert now.generation > recorded.generation
+                assert now.version > recorded.version
 
     def _writable(self, fh: int) -> bool:
         return fh != fh & FH_INO_MASK and bool(fh & (1 << 61))
@@ -586,8 +586,8 @@ class VfsAgainstModel(RuleBasedStateMachine):
             assert attr.size == len(node.target)
         if node.mtime_ns is not None:
             assert attr.mtime_ns == node.mtime_ns
-        assert attr.generation >= node.generation, "the version number decreased"
-        node.generation = attr.generation
+        assert attr.version >= node.version, "the version number decreased"
+        node.version = attr.version
 
     @invariant()
     def space_used_by_each_user_matches_the_inodes(self) -> None:

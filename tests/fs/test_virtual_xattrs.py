@@ -16,7 +16,7 @@ from fs.posix.vfs import Vfs
 from fs.types import Op
 from tests.support.nodes.command_node import CommandNode
 from tests.support.nodes.durable_node import OP, DurableNode, run
-from tests.support.nodes.memory_store import MemoryTier
+from tests.support.nodes.memory_store import MemoryStore
 
 STATE, GENERATION, DIGEST = (
     b"user.ckptfs." + name for name in (b"state", b"generation", b"digest")
@@ -51,10 +51,10 @@ async def missing(node: DurableNode, path: str, name: bytes) -> bool:
 
 
 def test_state_generation_and_digest_follow_a_file(tmp_path: Path) -> None:
-    tier = MemoryTier()
+    store = MemoryStore()
 
     async def main() -> None:
-        node = CommandNode(tmp_path, tier)
+        node = CommandNode(tmp_path, store)
         node.schedule.holds = lambda found: found.key == "held"
         async with node.serving():
             fh, attr = await node.vfs.create(1, b"f", 0o644, os.O_WRONLY, OP)
@@ -68,7 +68,7 @@ def test_state_generation_and_digest_follow_a_file(tmp_path: Path) -> None:
             assert node.vfs.getxattr(attr.ino, GENERATION, OP) == b"1"
             checksum = digest(b"content").hex().encode()
             assert node.vfs.getxattr(attr.ino, DIGEST, OP) == checksum
-            await node.residence.evictor.evict([attr.ino])
+            await node.cache.evictor.evict([attr.ino])
             assert node.vfs.getxattr(attr.ino, STATE, OP) == b"remote"
             assert node.vfs.getxattr(attr.ino, DIGEST, OP) == checksum
             await node.write("f", b"other")
@@ -92,7 +92,7 @@ async def wait_for_state(node: CommandNode, ino: int, state: bytes) -> None:
 
 def test_read_only_attributes_are_not_listed_or_set(tmp_path: Path) -> None:
     async def main() -> None:
-        node = CommandNode(tmp_path, MemoryTier())
+        node = CommandNode(tmp_path, MemoryStore())
         async with node.serving():
             await node.mkdir("d")
             ino = await node.write("f", b"f")
@@ -109,7 +109,7 @@ def test_read_only_attributes_are_not_listed_or_set(tmp_path: Path) -> None:
 
 def test_persist_overrides_policy_until_it_is_removed(tmp_path: Path) -> None:
     async def main() -> None:
-        node = CommandNode(tmp_path, MemoryTier())
+        node = CommandNode(tmp_path, MemoryStore())
         overrides = node.schedule.overrides
         reconsidered: list[None] = []
         node.publisher.reconsider = lambda: reconsidered.append(None)  # type: ignore[method-assign]
@@ -150,10 +150,10 @@ def test_persist_overrides_policy_until_it_is_removed(tmp_path: Path) -> None:
 
 
 def test_persist_now_uploads_at_once(tmp_path: Path) -> None:
-    tier = MemoryTier()
+    store = MemoryStore()
 
     async def main() -> None:
-        node = CommandNode(tmp_path, tier)
+        node = CommandNode(tmp_path, store)
         node.schedule.holds = lambda row: True
         async with node.serving():
             await node.mkdir("d")
@@ -161,12 +161,12 @@ def test_persist_now_uploads_at_once(tmp_path: Path) -> None:
             top = await node.write("top", b"t")
             await node.vfs.setxattr(await ino_of(node, "d"), PERSIST, b"now", OP)
             await node.ask("wait", "d", timeout_s=10.0)
-            assert tier.head("d/f").size == 1
+            assert store.head("d/f").size == 1
             assert node.vfs.getxattr(top, STATE, OP) == b"held"
             assert await missing(node, "d", PERSIST)
             await node.vfs.setxattr(1, PERSIST, b"now", Op(0, 0))
             await node.ask("wait", "top", timeout_s=10.0)
-            assert tier.head("top").size == 1
+            assert store.head("top").size == 1
 
     run(main)
 
@@ -174,7 +174,7 @@ def test_persist_now_uploads_at_once(tmp_path: Path) -> None:
 @pytest.mark.parametrize("value", [b"", b"Always", b"now please", b"1", b"\xff"])
 def test_unknown_persist_values_are_einval(tmp_path: Path, value: bytes) -> None:
     async def main() -> None:
-        node = CommandNode(tmp_path, MemoryTier())
+        node = CommandNode(tmp_path, MemoryStore())
         async with node.serving():
             await node.write("f", b"f")
             assert await refused(node, "f", PERSIST, value) == errno.EINVAL
@@ -185,8 +185,10 @@ def test_unknown_persist_values_are_einval(tmp_path: Path, value: bytes) -> None
 
 def test_commands_without_an_object_store_are_refused(tmp_path: Path) -> None:
     async def main() -> None:
-        node = DurableNode(tmp_path, MemoryTier())
-        node.vfs = Vfs(node.index, node.vfs.catalog, node.store.content)  # without an object store
+        node = DurableNode(tmp_path, MemoryStore())
+        node.vfs = Vfs(
+            node.index, node.vfs.catalog, node.transfer.content
+        )  # without an object store
         ino = await node.write("f", b"f")
         assert node.vfs.getxattr(ino, STATE, OP) == b"local"
         assert node.vfs.getxattr(ino, GENERATION, OP) == b"1"

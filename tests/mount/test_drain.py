@@ -22,17 +22,17 @@ from tests.support import harness
 from tests.support.disk import Disk, MakeMount, durable_mount
 from tests.support.harness import Mount, wait_until
 from tests.support.nodes.durable_node import OP, DurableNode, run
-from tests.support.nodes.memory_store import MemoryTier
+from tests.support.nodes.memory_store import MemoryStore
 
 # pending uploads of an unmounted arena
 
 
-def kept_arena(base: Path, tier: MemoryTier) -> RunDir:
+def kept_arena(base: Path, store: MemoryStore) -> RunDir:
     """Creates an arena with an uploaded, a pending, a skipped and an open file."""
 
     async def main() -> None:
-        node = DurableNode(base / "kept", tier)
-        adopt(node.index, tier.describe())
+        node = DurableNode(base / "kept", store)
+        adopt(node.index, store.describe())
         async with node.running():
             await node.write("durable", b"d")
             await node.drained()
@@ -51,7 +51,7 @@ def kept_arena(base: Path, tier: MemoryTier) -> RunDir:
 
 
 def test_pending_uploads_come_from_the_database(tmp_path: Path) -> None:
-    found = find_pending_uploads(kept_arena(tmp_path, MemoryTier()))
+    found = find_pending_uploads(kept_arena(tmp_path, MemoryStore()))
     assert found is not None
     assert found.store == "memory:"
     assert [(left.key, left.size_bytes) for left in found.skipped] == [("skipped", 20)]
@@ -63,7 +63,7 @@ def test_pending_uploads_come_from_the_database(tmp_path: Path) -> None:
 
 
 def test_pending_uploads_include_unrecorded_writes(tmp_path: Path) -> None:
-    kept = kept_arena(tmp_path, MemoryTier())
+    kept = kept_arena(tmp_path, MemoryStore())
     before = {left.key for left in (find_pending_uploads(kept) or pytest.fail("no store")).unsaved}
     assert "durable" not in before
     backing = next(p for p in (kept.arena / "data").iterdir() if p.read_bytes() == b"d")
@@ -75,7 +75,7 @@ def test_pending_uploads_include_unrecorded_writes(tmp_path: Path) -> None:
 
 def test_discard_of_a_kept_arena(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CKPTFS_RUN_DIR", str(tmp_path))
-    kept = kept_arena(tmp_path, MemoryTier())
+    kept = kept_arena(tmp_path, MemoryStore())
     with pytest.raises(lifecycle.NotDurable, match="memory:"):
         lifecycle.umount("kept", timeout_s=5, force=False, discard=True)
     assert kept.has_data()
@@ -145,7 +145,7 @@ def test_umount_lists_pending_files_and_next_mount_uploads(
     refused = mount.cli("umount", mount.name, "--discard", check=False)
     assert refused.returncode == 6
     assert "--discard --force" in refused.stderr
-    disk.come_back()
+    disk.go_online()
     mount.mount(size="128MiB", extra_args=disk.option)
     mount.cli("wait", str(mount.path), "--timeout", "20s")
     assert {p.name: p.stat().st_size for p in disk.path.iterdir() if p.name[0] == "f"} == {
@@ -176,7 +176,7 @@ def test_sigterm_drains_while_mounted(make_mount: MakeMount, disk: Disk) -> None
     mount.wait_new_worker(mount.kill_worker())
     wait_until(lambda: mount.log().count("draining for") == 2, 10, "the next worker's drain")
     (mount.path / "b").write_bytes(b"b")  # still works
-    disk.come_back()
+    disk.go_online()
     wait_for_end(mount, supervisor, 15)
     assert (disk.path / "a").read_bytes() == b"a"
     assert (disk.path / "b").read_bytes() == b"b"
@@ -247,7 +247,7 @@ def test_commands_on_a_mount(make_mount: MakeMount, disk: Disk) -> None:
     assert durable["tier"] == f"file://{disk.path}"
     assert durable["pending_bytes"] == 4
     assert "step_1/late" in mount.cli("status", str(mount.path)).stdout
-    disk.come_back()
+    disk.go_online()
     mount.cli("persist", str(step), "--wait", "--timeout", "20s")
     assert (disk.path / "step_1" / "late").read_bytes() == b"late"
 
@@ -265,7 +265,7 @@ def test_command_survives_a_worker_restart(make_mount: MakeMount, disk: Disk) ->
     waiting.start()
     time.sleep(1.0)  # until the command waits
     mount.wait_new_worker(mount.kill_worker())
-    disk.come_back()
+    disk.go_online()
     mount.cli("persist", str(mount.path), "--wait", "--timeout", "20s")  # uploads without delay
     waiting.join(25)
     assert done[0].returncode == 0, done[0].stderr

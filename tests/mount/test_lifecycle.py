@@ -635,14 +635,14 @@ def test_store_must_not_overlap_the_mountpoint(prepared: Mount) -> None:
     """The mount would wait for itself forever."""
     inside = prepared.path / "tier"
     inside.mkdir()
-    for tier in (inside, prepared.path, prepared.path.parent):
+    for store in (inside, prepared.path, prepared.path.parent):
         message = refused(
             prepared,
             "mount",
             str(prepared.path),
             "--nonempty",
             "--durable",
-            f"file://{tier}",
+            f"file://{store}",
             code=1,
         )
         assert "its durable tier" in message

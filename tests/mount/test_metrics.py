@@ -90,9 +90,9 @@ def test_log_rotation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.mount
 def test_saves_loads_and_uploads_are_counted(tmp_path: Path) -> None:
-    tier = tmp_path / "tier"
-    tier.mkdir()
-    mount = Mount.start(extra_args=("--durable", f"file://{tier}", "--metrics", "127.0.0.1:0"))
+    store = tmp_path / "tier"
+    store.mkdir()
+    mount = Mount.start(extra_args=("--durable", f"file://{store}", "--metrics", "127.0.0.1:0"))
     try:
         before = Scrape.of(mount)
         assert before.value("ckptfs_saved_bytes_total") == 0
@@ -119,7 +119,7 @@ def test_saves_loads_and_uploads_are_counted(tmp_path: Path) -> None:
                 ["promtool", "check", "metrics"], input=after.text, text=True, check=True
             )
         # the store becomes unreachable
-        tier.rename(tmp_path / "gone")
+        store.rename(tmp_path / "gone")
         (mount.path / "b").write_bytes(b"y" * 1_000_000)
 
         def refused() -> bool:
@@ -138,7 +138,7 @@ def test_saves_loads_and_uploads_are_counted(tmp_path: Path) -> None:
         shown = mount.cli("top", str(mount.path), "--once").stdout
         assert "ALARM: b: " in shown
         assert "1 change (976.6 KiB) left to upload" in shown
-        (tmp_path / "gone").rename(tier)
+        (tmp_path / "gone").rename(store)
         # a new worker
         mount.wait_new_worker(mount.kill_worker())
         assert Scrape.of(mount).value("ckptfs_worker_restarts_total") == 1
@@ -307,14 +307,14 @@ def test_error_counters_survive_worker_restarts(
     # and in the store
     assert it.ask("evict", b"model.pt").counts["evicted"] == 1
     assert value("evicted_bytes_total") == 3 * MIB
-    flip(it.tier / "model.pt", 7)
+    flip(it.store / "model.pt", 7)
     with pytest.raises(OSError, match="Input/output error"):
         path.read_bytes()
     assert value("wrong_answers_total") > 0
     assert value("operation_errors_total", errno="EIO") > 0
     # uploads fail, and the memory is full
     assert value("tier_up") == 1
-    it.tier.rename(tmp_path / "gone")
+    it.store.rename(tmp_path / "gone")
     for name in ("moved by the kernel", "held back"):
         with pytest.raises(OSError, match="No space left"):
             (it.path / name).write_bytes(bytes(160 * MIB))

@@ -119,7 +119,7 @@ def test_users_can_query_files_that_they_can_read(shared: tuple[Mount, Disk]) ->
         output = bob(command, top, *options)[1]
         assert "new.pt" not in output
         assert permissions.HIDDEN in output
-    disk.come_back()
+    disk.go_online()
 
 
 def test_only_the_mounts_owner_can_change_it(shared: tuple[Mount, Disk]) -> None:

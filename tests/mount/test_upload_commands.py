@@ -27,7 +27,7 @@ from mount.control.server import PAGE_ENTRIES, ControlServer
 from replicator.uploads.leader import Leader
 from tests.support.nodes.command_node import CommandNode
 from tests.support.nodes.durable_node import MIB, OP, run
-from tests.support.nodes.memory_store import MemoryTier
+from tests.support.nodes.memory_store import MemoryStore
 
 
 async def until(condition: object, timeout_s: float = 10.0) -> None:
@@ -41,12 +41,12 @@ def outcomes(answers: list[asking.Answer]) -> list[FileResult]:
 
 
 def test_wait_for_a_directory(tmp_path: Path) -> None:
-    tier = MemoryTier()
+    store = MemoryStore()
 
     async def main() -> None:
-        node = CommandNode(tmp_path, tier)
+        node = CommandNode(tmp_path, store)
         async with node.serving():
-            tier.plan.delay(0.7, "put", times=1)
+            store.plan.delay(0.7, "put", times=1)
             await node.mkdir("run")
             await node.write("run/a", b"a" * 1000)
             await node.write("run/b", b"b")
@@ -55,8 +55,8 @@ def test_wait_for_a_directory(tmp_path: Path) -> None:
             assert len(answers) > 1, "no progress reports"
             assert answers[0].progress["pending_objects"] >= 2
             assert not answers[-1].timed_out and not answers[-1].unsaved
-            assert tier.head("run/a").size == 1000
-            assert tier.head("run/b").size == 1
+            assert store.head("run/a").size == 1000
+            assert store.head("run/b").size == 1
             again = await node.ask("wait", "run/a", timeout_s=0.0)
             assert not again.timed_out
 
@@ -64,11 +64,11 @@ def test_wait_for_a_directory(tmp_path: Path) -> None:
 
 
 def test_wait_timeout_lists_files_and_reasons(tmp_path: Path) -> None:
-    tier = MemoryTier()
-    tier.plan.fail("put", times=-1, error=StoreRefused("memory:run/: AccessDenied"))
+    store = MemoryStore()
+    store.plan.fail("put", times=-1, error=StoreRefused("memory:run/: AccessDenied"))
 
     async def main() -> None:
-        node = CommandNode(tmp_path, tier)
+        node = CommandNode(tmp_path, store)
         async with node.serving():
             await node.mkdir("run")
             await node.write("run/a", b"aaaa")
@@ -87,10 +87,10 @@ def test_wait_timeout_lists_files_and_reasons(tmp_path: Path) -> None:
 
 
 def test_persist_uploads_files_that_rules_skip(tmp_path: Path) -> None:
-    tier = MemoryTier()
+    store = MemoryStore()
 
     async def main() -> None:
-        node = CommandNode(tmp_path, tier)
+        node = CommandNode(tmp_path, store)
         node.schedule.holds = lambda found: True
         async with node.serving():
             await node.mkdir("run")
@@ -106,7 +106,7 @@ def test_persist_uploads_files_that_rules_skip(tmp_path: Path) -> None:
             assert (await node.ask("persist", "run")).counts == {"changes": 2}
             answer = await node.ask("wait", "run", timeout_s=10.0)
             assert not answer.timed_out and not answer.unsaved
-            assert tier.head("run/a").size == 1
+            assert store.head("run/a").size == 1
             assert (await node.ask("persist", "run")).counts == {"changes": 0}
 
     run(main)
@@ -114,7 +114,7 @@ def test_persist_uploads_files_that_rules_skip(tmp_path: Path) -> None:
 
 def test_wait_waits_for_writers_to_close(tmp_path: Path) -> None:
     async def main() -> None:
-        node = CommandNode(tmp_path, MemoryTier())
+        node = CommandNode(tmp_path, MemoryStore())
         async with node.serving():
             fh, _ = await node.vfs.create(1, b"log", 0o644, os.O_WRONLY, OP)
             answer = await node.ask("wait", "log", timeout_s=0.3)
@@ -133,14 +133,14 @@ def test_wait_waits_for_writers_to_close(tmp_path: Path) -> None:
                 node.store_bytes(fh & FH_INO_MASK, b"x")
                 await node.vfs.flush(fh)
                 await node.vfs.release(fh)
-            assert node.tier.head("log").size == 1
+            assert node.store.head("log").size == 1
 
     run(main)
 
 
 def test_errors_name_the_cause(tmp_path: Path) -> None:
     async def main() -> None:
-        node = CommandNode(tmp_path, MemoryTier())
+        node = CommandNode(tmp_path, MemoryStore())
         node.schedule.holds = lambda found: True
         async with node.serving():
             await node.write("a", b"a")
@@ -154,11 +154,11 @@ def test_errors_name_the_cause(tmp_path: Path) -> None:
 
 
 def test_disconnect_cancels_the_command(tmp_path: Path) -> None:
-    tier = MemoryTier()
-    tier.plan.fail("put", times=-1)
+    store = MemoryStore()
+    store.plan.fail("put", times=-1)
 
     async def main() -> None:
-        node = CommandNode(tmp_path, tier)
+        node = CommandNode(tmp_path, store)
         async with node.serving():
             await node.write("a", b"a")
             client = await trio.open_unix_socket(node.socket_path)
@@ -172,10 +172,10 @@ def test_disconnect_cancels_the_command(tmp_path: Path) -> None:
 
 
 def test_drain_uploads_delayed_files(tmp_path: Path) -> None:
-    tier = MemoryTier()
+    store = MemoryStore()
 
     async def main() -> None:
-        node = CommandNode(tmp_path, tier)
+        node = CommandNode(tmp_path, store)
         node.schedule.holds = lambda found: True
         async with node.serving():
             await node.mkdir("run")
@@ -185,9 +185,9 @@ def test_drain_uploads_delayed_files(tmp_path: Path) -> None:
             answer = await node.ask("drain", timeout_s=10.0)
             assert not answer.timed_out
             assert answer.counts == {"unsaved": 0, "skipped": 1}
-            assert tier.head("run/a").size == 1
+            assert store.head("run/a").size == 1
             assert not node.schedule.draining
-            tier.plan.fail("put", times=-1, error=StoreError("memory: 503 SlowDown"))
+            store.plan.fail("put", times=-1, error=StoreError("memory: 503 SlowDown"))
             await node.write("run/b", b"b")
             answer = await node.ask("drain", timeout_s=2.0)
             assert answer.timed_out
@@ -201,10 +201,10 @@ def test_drain_uploads_delayed_files(tmp_path: Path) -> None:
 
 
 def test_evict_explains_what_it_keeps(tmp_path: Path) -> None:
-    tier = MemoryTier()
+    store = MemoryStore()
 
     async def main() -> None:
-        node = CommandNode(tmp_path, tier)
+        node = CommandNode(tmp_path, store)
         node.schedule.holds = lambda found: found.key == "run/held"
         async with node.serving():
             await node.mkdir("run")
@@ -237,10 +237,10 @@ def test_evict_explains_what_it_keeps(tmp_path: Path) -> None:
 
 
 def test_prefetch_restores_contents(tmp_path: Path) -> None:
-    tier = MemoryTier()
+    store = MemoryStore()
 
     async def main() -> None:
-        node = CommandNode(tmp_path, tier)
+        node = CommandNode(tmp_path, store)
         async with node.serving():
             await node.mkdir("run")
             files = {f"run/{n}": random.Random(n).randbytes(n * 300_000 + 1) for n in range(8)}
@@ -256,7 +256,7 @@ def test_prefetch_restores_contents(tmp_path: Path) -> None:
             }  # fmt: skip
             for path, data in files.items():
                 attr = await node.find(path)
-                assert attr is not None and attr.resident
+                assert attr is not None and attr.cached
                 assert (tmp_path / "arena" / "data" / str(attr.ino)).read_bytes() == data
             assert (await node.ask("prefetch", "run")).counts["files"] == 0
 
@@ -264,17 +264,17 @@ def test_prefetch_restores_contents(tmp_path: Path) -> None:
 
 
 def test_prefetch_lists_failed_files(tmp_path: Path) -> None:
-    tier = MemoryTier()
+    store = MemoryStore()
 
     async def main() -> None:
-        node = CommandNode(tmp_path, tier)
+        node = CommandNode(tmp_path, store)
         async with node.serving():
             await node.mkdir("run")
             for name in ("gone", "there"):
                 await node.write(f"run/{name}", name.encode() * 1000)
             await node.drained()
             await node.ask("evict", "run", recursive=True)
-            tier.delete("run/gone")
+            store.delete("run/gone")
             answers = await node.all_answers("prefetch", "run")
             assert (answers[-1].counts["done"], answers[-1].counts["failed"]) == (1, 1)
             [failed] = outcomes(answers)
@@ -294,7 +294,7 @@ class SimpleVerifier:
         attr = self.node.index.attr(ino)
         assert attr is not None
         kept = bytearray(attr.size)
-        self.node.tier.read_into(key, 0, memoryview(kept), None)
+        self.node.store.read_into(key, 0, memoryview(kept), None)
         here = (self.node.arena.root / "data" / str(ino)).read_bytes()
         return Compared("ok", "") if here == kept else Compared("damaged", "memory differs")
 
@@ -307,7 +307,7 @@ class Compared(NamedTuple):
 def test_verify_reports_each_file(tmp_path: Path) -> None:
     async def main() -> None:
         verifier = SimpleVerifier()
-        node = verifier.node = CommandNode(tmp_path, MemoryTier(), verifier=verifier)
+        node = verifier.node = CommandNode(tmp_path, MemoryStore(), verifier=verifier)
         async with node.serving():
             await node.mkdir("run")
             for number in range(105):
@@ -329,18 +329,18 @@ def test_verify_reports_each_file(tmp_path: Path) -> None:
 
 
 def test_status_and_ls_show_uploads(tmp_path: Path) -> None:
-    tier = MemoryTier()
-    refused = tier.plan.fail(
+    store = MemoryStore()
+    refused = store.plan.fail(
         "put", times=-1, key="bad", error=StoreRefused("memory:bad: no bucket")
     )
 
     async def main() -> None:
-        node = CommandNode(tmp_path, tier)
+        node = CommandNode(tmp_path, store)
         async with node.serving():
             await node.write("good", b"g" * 10)
             await node.drained()
             await node.write("bad", b"b" * 20)
-            await until(lambda: node.store.caller.troubles)
+            await until(lambda: node.transfer.caller.troubles)
             durable = (await node.ask("status")).status["durable"]
             assert durable["tier"] == "memory:"
             assert (durable["pending_objects"], durable["pending_bytes"]) == (1, 20)
@@ -366,7 +366,7 @@ def test_status_and_ls_show_uploads(tmp_path: Path) -> None:
 
 def test_unsaved_comes_in_pages(tmp_path: Path) -> None:
     async def main() -> None:
-        node = CommandNode(tmp_path, MemoryTier())
+        node = CommandNode(tmp_path, MemoryStore())
         node.schedule.holds = lambda found: True
         async with node.serving():
             await node.mkdir("d")
@@ -385,7 +385,7 @@ def test_unsaved_comes_in_pages(tmp_path: Path) -> None:
 
 def test_commands_without_a_store(tmp_path: Path) -> None:
     async def main() -> None:
-        node = CommandNode(tmp_path, MemoryTier())
+        node = CommandNode(tmp_path, MemoryStore())
         node.control = ControlServer(node.vfs)
         async with node.serving():
             await node.write("a", b"a")
@@ -416,7 +416,7 @@ def test_invalid_requests_do_not_stop_the_worker(
             return received
 
     async def main() -> None:
-        node = CommandNode(tmp_path, MemoryTier())
+        node = CommandNode(tmp_path, MemoryStore())
         async with node.serving():
             for data, expected in (
                 (b"\n", b"invalid request"),
@@ -436,8 +436,8 @@ def test_invalid_requests_do_not_stop_the_worker(
 
 def test_ls_shows_the_checksum(tmp_path: Path) -> None:
     async def main() -> None:
-        tier = MemoryTier()
-        node = CommandNode(tmp_path, tier)
+        store = MemoryStore()
+        node = CommandNode(tmp_path, store)
         async with node.serving():
             await node.write("a", b"content")
             await node.drained()
@@ -449,14 +449,14 @@ def test_ls_shows_the_checksum(tmp_path: Path) -> None:
 
 def test_drill_stops_if_the_store_does_not_answer(tmp_path: Path) -> None:
     async def main() -> None:
-        tier = MemoryTier()
-        node = CommandNode(tmp_path, tier)
+        store = MemoryStore()
+        node = CommandNode(tmp_path, store)
         async with node.serving():
             await node.mkdir("run")
             for number in range(30):
                 await node.write(f"run/{number}", b"x")
             await node.drained()
-            tier.plan.fail("read_into", times=-1, error=StoreRefused("AccessDenied"))
+            store.plan.fail("read_into", times=-1, error=StoreRefused("AccessDenied"))
             found = outcomes(await node.all_answers("verify", "run", source="durable"))
             assert {each.outcome for each in found} == {"unknown"}
             assert len(found) == 30

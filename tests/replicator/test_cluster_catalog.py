@@ -25,8 +25,8 @@ from replicator.metadata.records import (
     replace,
 )
 from replicator.metadata.transactions import SLOTS
-from tests.support.nodes.etcd_model import Store
-from tests.support.nodes.offline_nodes import OP, Node, Residence
+from tests.support.nodes.etcd_model import EtcdModel
+from tests.support.nodes.offline_nodes import OP, ModelCache, Node
 
 EXCLUSIVE = os.O_WRONLY | os.O_CREAT | os.O_EXCL
 
@@ -41,9 +41,9 @@ def run_nodes(
 
     async def main() -> None:
         nodes = list[Node]()
-        store = Store()
+        model = EtcdModel()
         for name in "abc"[:count]:
-            nodes.append(Node(directory / name, store, name, nodes, 0, cache_s))
+            nodes.append(Node(directory / name, model, name, nodes, 0, cache_s))
         async with trio.open_nursery() as nursery:
             for node in nodes:
                 await node.begin()
@@ -84,8 +84,8 @@ def test_late_request_of_a_replaced_worker_changes_nothing(tmp_path: Path) -> No
     """The request reaches etcd after the next worker has taken over."""
 
     async def scenario() -> None:
-        store = Store()
-        node = Node(tmp_path / "a", store, "a", [], 0)
+        model = EtcdModel()
+        node = Node(tmp_path / "a", model, "a", [], 0)
         in_flight: list[Txn] = []
         sent = trio.Event()
         execute = node.line.txn
@@ -107,9 +107,9 @@ def test_late_request_of_a_replaced_worker_changes_nothing(tmp_path: Path) -> No
             node.line.txn = execute  # type: ignore[method-assign]
             await nursery.start(node.run)
             await node.mkdir("after", 0o755)
-            before = store.all()
-            assert [store.execute(txn) for txn in in_flight] == [None]
-            assert store.all() == before
+            before = model.all()
+            assert [model.execute(txn) for txn in in_flight] == [None]
+            assert model.all() == before
             assert [path for path, _ in await node.walk()] == ["before", "after"]
             nursery.cancel_scope.cancel()
         node.close()
@@ -177,7 +177,7 @@ def test_old_listing_is_not_used_while_etcd_is_unreachable(tmp_path: Path) -> No
         assert two.metadata.cache.is_listed(ROOT_INO)
         with two.index.transaction():
             two.index.db.execute("UPDATE listed SET at_ns=at_ns-200*1000000000")
-        two.catalog.go_away(Unavailable("cut off"))
+        two.catalog.go_offline(Unavailable("cut off"))
         assert not two.metadata.cache.is_listed(ROOT_INO)
 
     in_cluster(tmp_path, scenario)
@@ -195,7 +195,7 @@ def test_open_file_keeps_contents_that_others_overwrite(tmp_path: Path) -> None:
             fh = await two.vfs.open(attr.ino, os.O_RDONLY, OP)
             await writer.write_file("f", data)
             await one.find("f")
-            await Residence(two).ensure_resident(fh & FH_INO_MASK)
+            await ModelCache(two).ensure_cached(fh & FH_INO_MASK)
             fd = two.arena.open(fh & FH_INO_MASK, os.O_RDONLY)
             assert os.read(fd, 100) == before
             os.close(fd)
@@ -212,7 +212,7 @@ def test_new_worker_is_not_offline_if_its_claim_is_sent_twice(tmp_path: Path) ->
         await one.kill()
         await nursery.start(one.run)
         await one.mkdir("d", 0o755)
-        assert not one.catalog.is_away
+        assert not one.catalog.is_offline
         assert [path for path, _ in await two.walk()] == ["d"]
 
     run_nodes(tmp_path, 2, scenario)

@@ -24,8 +24,8 @@ from fs.errors import FsError
 from fs.posix.vfs import Vfs
 from fs.types import FH_INO_MASK, ROOT_INO, Attr, DirEntry, Op
 from tests.support.linearisability import Call, History
-from tests.support.nodes.etcd_model import Store
-from tests.support.nodes.offline_nodes import Node, Residence
+from tests.support.nodes.etcd_model import EtcdModel
+from tests.support.nodes.offline_nodes import ModelCache, Node
 from tests.support.random_calls import FILES_ONLY, WITH_DIRECTORIES, Choice, RandomCalls
 
 T = TypeVar("T")
@@ -191,7 +191,7 @@ class Process:
         deadline_s = trio.current_time() + 1
         while True:
             try:
-                await Residence(self._node).ensure_resident(node)
+                await ModelCache(self._node).ensure_cached(node)
             except FsError as error:
                 if error.errno != errno.EIO or trio.current_time() > deadline_s:
                     raise
@@ -265,9 +265,9 @@ class Process:
 
 async def run_history(directory: Path, seed: int, choice: Choice, deaths: float) -> list[Call]:
     """Makes concurrent calls on three nodes. *deaths*: workers killed per second."""
-    store, nodes, chance = Store(), list[Node](), random.Random(seed)
+    model, nodes, chance = EtcdModel(), list[Node](), random.Random(seed)
     for name in "abc":
-        nodes.append(Node(directory / name, store, name, nodes, seed, cache_s=0.0))
+        nodes.append(Node(directory / name, model, name, nodes, seed, cache_s=0.0))
     processes = [Process(node, choice, seed) for node in nodes]
     async with trio.open_nursery() as nursery:
         for node in nodes:

@@ -22,15 +22,15 @@ from replicator.schema import WRITER_KEY, NodeRecord, node_key
 from replicator.uploads.leader import Leader
 from replicator.uploads.store_records import StoreRecords
 from tests.support.nodes.durable_node import DurableNode, contents, run
-from tests.support.nodes.etcd_model import Line, Store
-from tests.support.nodes.memory_store import MemoryTier
+from tests.support.nodes.etcd_model import EtcdModel, ModelClient
+from tests.support.nodes.memory_store import MemoryStore
 from tests.support.nodes.offline_nodes import Node
 
 ARENAS = {1: "a", 2: "b", 3: "c"}
 
 
-def connect_to(store: Store) -> Etcd:
-    return cast("Etcd", Line(store, random.Random(1)))
+def connect_to(model: EtcdModel) -> Etcd:
+    return cast("Etcd", ModelClient(model, random.Random(1)))
 
 
 def space_of(node: Node, arenas: dict[int, str]) -> ReplicaSpace:
@@ -49,9 +49,9 @@ def space_of(node: Node, arenas: dict[int, str]) -> ReplicaSpace:
 @pytest.mark.parametrize("lost", ["none", "writer", "writer-unnoticed"])
 def test_two_holders_never_both_drop_the_last_copies(tmp_path: Path, lost: str) -> None:
     """Both need the memory at the same time, and each of them relies on the other's copy."""
-    store, nodes = Store(), []
+    model, nodes = EtcdModel(), []
     for name in "abc":
-        nodes.append(Node(tmp_path / name, store, name, nodes, 1))
+        nodes.append(Node(tmp_path / name, model, name, nodes, 1))
 
     async def main() -> None:
         async with trio.open_nursery() as nursery:
@@ -62,16 +62,16 @@ def test_two_holders_never_both_drop_the_last_copies(tmp_path: Path, lost: str) 
             writer, *others = nodes
             await writer.write_file("f", b"contents")
             place = 1, b"f"
-            record = decode(b"name/", store.keys[name_key(place)][0])
+            record = decode(b"name/", model.keys[name_key(place)][0])
             arenas = {
                 number: name for number, name in ARENAS.items() if number > 1 or lost != "writer"
             }
             for number, name in ARENAS.items():
                 if number > 1 or lost == "none":
-                    store.txn(Txn().put(node_key(name), b""))
+                    model.txn(Txn().put(node_key(name), b""))
                 if number > 1:
                     copy = copy_key(record.ino, number)
-                    store.txn(Txn().put(copy, encode(record.version)))
+                    model.txn(Txn().put(copy, encode(record.version)))
             dropped = []
 
             async def drop(node: Node) -> None:
@@ -82,7 +82,7 @@ def test_two_holders_never_both_drop_the_last_copies(tmp_path: Path, lost: str) 
             async with trio.open_nursery() as both:
                 for node in others:
                     both.start_soon(drop, node)
-            left = decode(b"name/", store.keys[name_key(place)][0]).holders
+            left = decode(b"name/", model.keys[name_key(place)][0]).holders
             assert set(left) == {1, 2, 3} - {node.number for node in others if node.name in dropped}
             assert len(dropped) == {"none": 2, "writer": 1}.get(lost, 0)
             nursery.cancel_scope.cancel()
@@ -92,17 +92,17 @@ def test_two_holders_never_both_drop_the_last_copies(tmp_path: Path, lost: str) 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def recorded(store: Store) -> set[str]:
+def recorded(model: EtcdModel) -> set[str]:
     """Returns the objects that are recorded in etcd."""
-    return {object_of(key)[1] for key in store.keys if key.startswith(b"object/")}
+    return {object_of(key)[1] for key in model.keys if key.startswith(b"object/")}
 
 
 def test_only_the_elected_node_publishes(tmp_path: Path) -> None:
     async def main() -> None:
-        store, tier = Store(), MemoryTier()
-        node = DurableNode(tmp_path, tier)
-        records = StoreRecords(node.store, node.publisher, node.recorder, lambda found: None)
-        etcd = connect_to(store)
+        model, store = EtcdModel(), MemoryStore()
+        node = DurableNode(tmp_path, store)
+        records = StoreRecords(node.transfer, node.publisher, node.recorder, lambda found: None)
+        etcd = connect_to(model)
         membership = Membership(
             etcd, "a", ClusterState(node.index), lambda: NodeRecord("", "1"), lease_s=60.0
         )
@@ -110,26 +110,26 @@ def test_only_the_elected_node_publishes(tmp_path: Path) -> None:
             etcd, "a@1", 1, membership, records, node.publisher,
             trio.lowlevel.checkpoint, lambda: False, 60.0,
         )  # fmt: skip
-        node.store.may_commit, node.store.announce = leader.may_commit, leader.announce
-        node.store.intend = leader.intend
+        node.transfer.may_commit, node.transfer.announce = leader.may_commit, leader.announce
+        node.transfer.intend = leader.intend
         async with node.running():
             await node.write("early", b"1")
             await trio.sleep(0.3)
-            assert contents(tier) == {}  # it is not elected
+            assert contents(store) == {}  # it is not elected
             records.is_publisher = True
             await trio.sleep(0.3)
-            assert contents(tier) == {}  # its lease may have expired
+            assert contents(store) == {}  # its lease may have expired
             membership._valid_until_s = trio.current_time() + 60
-            store.txn(Txn().put(WRITER_KEY, b"a@1"))
+            model.txn(Txn().put(WRITER_KEY, b"a@1"))
             with trio.fail_after(10):
-                while "early" not in recorded(store):  # noqa: ASYNC110
+                while "early" not in recorded(model):  # noqa: ASYNC110
                     await trio.sleep(0.01)
             # another node is elected, and this one does not know it yet
-            store.txn(Txn().put(WRITER_KEY, b"b@1"))
+            model.txn(Txn().put(WRITER_KEY, b"b@1"))
             await node.write("late", b"2")
             await trio.sleep(0.5)
-            assert set(contents(tier)) == {"early"}
-            assert "late" not in recorded(store)
+            assert set(contents(store)) == {"early"}
+            assert "late" not in recorded(model)
         node.close()
 
     run(main)

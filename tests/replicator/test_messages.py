@@ -57,20 +57,20 @@ def receive(data: bytes, step: int = RECEIVE_BYTES) -> list[AnyMessage]:
 MESSAGES: list[AnyMessage] = [
     hello(),
     Done(),
-    Describe(ino=1, generation=0),
+    Describe(ino=1, version=0),
     Description(size_bytes=0, block_bytes=8 << 20, blocks=b""),
     Description(size_bytes=(8 << 20) + 1, block_bytes=8 << 20, blocks=2 * DIGEST),
     Refusal(reason="no room", retry=True),
     Chunk(size_bytes=30_000),
-    Fetch(ino=9, generation=3, offset=1 << 40, size_bytes=1 << 20),
+    Fetch(ino=9, version=3, offset=1 << 40, size_bytes=1 << 20),
     UploadPart(9, 3, DIGEST, key="a/b", upload_id="u", number=1, part_bytes=16 << 20),
     PartUploaded(etag="e"),
     PartUploaded(etag=None),
-    ReportDamage(ino=9, generation=3),
-    WhoHas(ino=9, generation=3, offset=8 << 20),
+    ReportDamage(ino=9, version=3),
+    WhoHas(ino=9, version=3, offset=8 << 20),
     ReadFrom(node="b"),
     ReadFrom(node=None),
-    AwaitBlock(ino=9, generation=3, offset=8 << 20),
+    AwaitBlock(ino=9, version=3, offset=8 << 20),
 ]
 
 
@@ -170,7 +170,7 @@ def test_random_bytes_raise_only_protocol_errors(data: bytes, inside: bool) -> N
 
 @given(st.integers(0, 200), st.integers(0, 255))
 def test_changed_byte_is_detected(at: int, value: int) -> None:
-    sent = [hello("b"), Done(), Describe(ino=1, generation=1)]
+    sent = [hello("b"), Done(), Describe(ino=1, version=1)]
     stream = bytearray(b"".join(map(encode, sent)))
     at %= len(stream)
     changed = stream[at] != value

@@ -18,7 +18,7 @@ from replicator.etcd import Txn, TxnResult, Unavailable
 from replicator.metadata.records import name_key, sub_key, time_key, where_key
 from replicator.schema import node_key
 from tests.replicator.test_offline_simulation import Cluster, until_online
-from tests.support.nodes.etcd_model import Store
+from tests.support.nodes.etcd_model import EtcdModel
 from tests.support.nodes.offline_nodes import OP, Node
 
 
@@ -338,7 +338,7 @@ async def test_truncation_and_rewriting_at_the_same_time_leave_one_size(
 
 async def write_foreign_keys(directory: Path) -> None:
     cluster = Cluster(directory, 1)
-    store = cluster.store
+    model = cluster.model
     foreign = {
         where_key(77): b"junk",
         name_key((ROOT_INO, b"x")): b"",
@@ -354,7 +354,7 @@ async def write_foreign_keys(directory: Path) -> None:
         await nursery.start(one.run)
         await one.write_file("before", b"1")
         for key, value in foreign.items():
-            store.txn(Txn().put(key, value))
+            model.txn(Txn().put(key, value))
             await trio.sleep(20)
             await one.write_file("after", key)
         await nursery.start(two.run)
@@ -373,10 +373,10 @@ def test_foreign_keys_in_etcd_are_ignored(tmp_path: Path) -> None:
 
 def test_a_new_node_answers_only_after_it_has_read_the_namespace(tmp_path: Path) -> None:
     """etcd stops answering between joining and the first read: an empty tree would hide every checkpoint."""
-    store = Store()
+    model = EtcdModel()
     nodes: list[Node] = []
     for name in "ab":
-        nodes.append(Node(tmp_path / name, store, name, nodes, 1))
+        nodes.append(Node(tmp_path / name, model, name, nodes, 1))
 
     async def main() -> None:
         first, late = nodes

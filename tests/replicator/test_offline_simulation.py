@@ -4,7 +4,7 @@ Each history is random: some or all nodes are disconnected from etcd, all of the
 answers are lost, and the nodes reconnect. Then all nodes and etcd must agree, every file must be readable, and nothing
 may be left over. The nodes are those of tests.support.nodes.offline_nodes.
 
-CKPTFS_AWAY_HISTORIES="7 8 9" repeats histories, "100-900" runs all of these.
+CKPTFS_OFFLINE_HISTORIES="7 8 9" repeats histories, "100-900" runs all of these.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from replicator.metadata.records import (
     place_of,
 )
 from tests.fs.test_side_by_side import Generator
-from tests.support.nodes.etcd_model import Store
+from tests.support.nodes.etcd_model import EtcdModel
 from tests.support.nodes.offline_nodes import Node
 
 pytestmark = pytest.mark.slow
@@ -43,7 +43,7 @@ TICK_NS = 10_000_000  # resolution of file times
 def chosen() -> list[int]:
     """Returns the seeds of the histories."""
     seeds: list[int] = []
-    for text in os.environ.get("CKPTFS_AWAY_HISTORIES", "1-12").split():
+    for text in os.environ.get("CKPTFS_OFFLINE_HISTORIES", "1-12").split():
         first, _, last = text.partition("-")
         seeds += range(int(first), int(last or first) + 1)
     return seeds
@@ -52,7 +52,7 @@ def chosen() -> list[int]:
 async def until_online(*nodes: Node) -> None:
     """Returns when the nodes use etcd again."""
     with trio.fail_after(SETTLED_S):
-        while any(node.catalog.is_away for node in nodes):  # noqa: ASYNC110 - trio's clock
+        while any(node.catalog.is_offline for node in nodes):  # noqa: ASYNC110 - trio's clock
             await trio.sleep(0.1)
 
 
@@ -62,10 +62,10 @@ class Cluster:
     def __init__(self, directory: Path, seed: int) -> None:
         self.chance = random.Random(seed)
         self._directory = directory
-        self.store = Store()
+        self.model = EtcdModel()
         self.nodes: list[Node] = []
         for name in "abc"[: self.chance.choice((2, 2, 3))]:
-            node = Node(directory / name, self.store, name, self.nodes, seed)
+            node = Node(directory / name, self.model, name, self.nodes, seed)
             self.nodes.append(node)
         self.generator = Generator(seed)
         self.history: list[str] = []
@@ -118,7 +118,7 @@ class Cluster:
 
     async def _run_one(self, node: Node, name: str, args: tuple[Any, ...]) -> None:
         outcome = await node.apply(name, args)
-        state = "offline" if node.catalog.is_away else "online"
+        state = "offline" if node.catalog.is_offline else "online"
         text = ", ".join(
             repr(arg) if len(repr(arg)) < 30 else f"{repr(arg)[:20]}..." for arg in args
         )
@@ -135,7 +135,7 @@ class Cluster:
         await self.close_all()
         await until_online(*self.nodes)
         await trio.sleep(10.0)
-        assert not any(node.catalog.is_away for node in self.nodes)
+        assert not any(node.catalog.is_offline for node in self.nodes)
 
     async def check(self) -> None:
         """Checks that all nodes and etcd agree, that every file is readable, and that nothing is left over."""
@@ -155,10 +155,10 @@ class Cluster:
                 assert nlink == 2 + count, f"{path}: {nlink} links, {count} subdirectories"
             else:
                 assert nlink == names[ino], f"{path}: {nlink} links"
-        check_keys(self.store, set(names))
+        check_keys(self.model, set(names))
         # a new node must see the same tree
         number = len(os.listdir(self._directory))
-        new = Node(self._directory / f"new{number}", self.store, f"new{number}", [], 1)
+        new = Node(self._directory / f"new{number}", self.model, f"new{number}", [], 1)
         await new.begin()
         async with trio.open_nursery() as nursery:
             await nursery.start(new.run)
@@ -166,7 +166,7 @@ class Cluster:
             nursery.cancel_scope.cancel()
         new.close()
         for path, (ino, *_) in trees[0].items():
-            if any(ino in node.removed_away for node in self.nodes):
+            if any(ino in node.removed_offline for node in self.nodes):
                 continue  # the node with the only copy deleted the file, while another one gave it a second name
             contents = [await node.read_file(path) for node in self.nodes]
             assert contents == contents[:1] * len(contents), (
@@ -174,12 +174,12 @@ class Cluster:
             )
 
 
-def check_keys(store: Store, inodes: set[int]) -> None:
+def check_keys(model: EtcdModel, inodes: set[int]) -> None:
     """Checks that etcd has names of exactly these inodes, and no keys of others."""
     found: dict[int, list[Place]] = {}
     where: dict[int, list[Place]] = {}
     others: dict[bytes, int] = {}
-    for kv in store.all():
+    for kv in model.all():
         key = kv.key
         kind = key.partition(b"/")[0]
         if kind == b"name":
@@ -322,7 +322,7 @@ async def run_history(kind: type[Cluster], directory: Path, seed: int) -> None:
         except BaseException:
             print("\n".join(cluster.history))
             for node in cluster.nodes:
-                state = "offline" if node.catalog.is_away else "online"
+                state = "offline" if node.catalog.is_offline else "online"
                 print(f"{node.name}: {state}, unpublished {node.metadata.cache.changed_keys()}")
             print(f"seed {seed}")
             raise
@@ -343,7 +343,7 @@ async def run_outage(cluster: Cluster) -> None:
         await trio.sleep(cluster.chance.choice((0.0, 0.003, 5.0)))
     await cluster.run_operations(cluster.chance.choice((3, 10, 30, 60)))
     if cluster.chance.random() < 0.3:
-        cluster.store.compacted = cluster.store.revision
+        cluster.model.compacted = cluster.model.revision
         cluster.history.append("etcd has compacted its history")
     for node in cluster.chance.sample(offline, len(offline)):
         node.line.heal()

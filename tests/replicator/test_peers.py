@@ -44,10 +44,10 @@ from replicator.transport.messages import VERSION, Fetch, Hello, ProtocolError, 
 from replicator.transport.peer_client import PeerClient, PeerKey
 from replicator.transport.peer_server import PeerServer
 from replicator.transport.tls import TlsContexts
-from tests.support.nodes.memory_store import MemoryTier
+from tests.support.nodes.memory_store import MemoryStore
 
 MIB = 1 << 20
-INO, GENERATION = 77, 3
+INO, FILE_VERSION = 77, 3
 pytestmark = pytest.mark.timeout(60)
 
 
@@ -72,7 +72,7 @@ class Holder:
             content,
             objects,
             ObjectKeys(self.index),
-            MemoryTier(),
+            MemoryStore(),
             CacheOwner(),
             CacheOptions(),
         ).fetcher
@@ -89,7 +89,7 @@ class Holder:
         os.write(fd, data)
         os.close(fd)
         mode = stat.S_IFREG | 0o600
-        attr = Attr(INO, mode, 1, 0, 0, 0, len(data), 0, 0, 0, 0, GENERATION, 1)
+        attr = Attr(INO, mode, 1, 0, 0, 0, len(data), 0, 0, 0, 0, FILE_VERSION, 1)
         with self.index.transaction():
             self.index.insert_inode(attr, ROOT_INO, None)
 
@@ -126,7 +126,7 @@ def holder(tmp_path: Path) -> Make:
 
 def read(peers: PeerClient, offset: int, size: int) -> bytes:
     buffer = bytearray(size)
-    peers.read_into(PeerKey("a", INO, GENERATION).text(), offset, memoryview(buffer), None)
+    peers.read_into(PeerKey("a", INO, FILE_VERSION).text(), offset, memoryview(buffer), None)
     return bytes(buffer)
 
 
@@ -224,7 +224,7 @@ def test_client_that_receives_nothing_is_disconnected(
     def test() -> None:
         with socket.create_connection(a.address) as taker:
             SECRET.check_server(taker)
-            taker.sendall(encode(hello("b")) + encode(Fetch(INO, GENERATION, 0, 16 * MIB)))
+            taker.sendall(encode(hello("b")) + encode(Fetch(INO, FILE_VERSION, 0, 16 * MIB)))
             time.sleep(1.5)
             taker.settimeout(5)
             got = 0
@@ -249,7 +249,7 @@ def test_client_asks_again_for_slow_checksums(
         refused = 0
         while True:
             try:
-                found = peers.describe(PeerKey("a", INO, GENERATION))
+                found = peers.describe(PeerKey("a", INO, FILE_VERSION))
                 break
             except StoreError as error:
                 assert "not known yet" in str(error)
@@ -310,7 +310,7 @@ def test_nodes_without_tls_need_the_loopback_secret(holder: Make) -> None:
             with pytest.raises(ProtocolError, match="does not know the loopback secret"):
                 other.check_server(thief)
             thief.sendall(bytes(PROOF_BYTES))
-            thief.sendall(encode(hello("b")) + encode(Fetch(INO, GENERATION, 0, 7)))
+            thief.sendall(encode(hello("b")) + encode(Fetch(INO, FILE_VERSION, 0, 7)))
             with contextlib.suppress(ConnectionResetError):
                 assert thief.recv(1000) == b""
 
@@ -369,7 +369,7 @@ def test_certificate_of_another_cluster_is_refused(
             contextlib.suppress(ssl.SSLError, ConnectionError),
             context.wrap_socket(thief) as encrypted,
         ):
-            encrypted.sendall(encode(hello("b")) + encode(Fetch(INO, GENERATION, 0, 7)))
+            encrypted.sendall(encode(hello("b")) + encode(Fetch(INO, FILE_VERSION, 0, 7)))
             assert encrypted.recv(1000) == b""
 
     a.serve(test)

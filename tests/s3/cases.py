@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from fs.storage.base import ObjectStore, UploadMissing
-from tests.s3.store import DATA, META, MIB, Store
+from tests.s3.bucket import DATA, META, MIB, Bucket
 from tests.support.services import s3_faults
 
 SMALL_PART = os.urandom(MIB // 4)
@@ -25,121 +25,121 @@ class Case(NamedTuple):
 
 
 ANY = object()
-Maker = Callable[[ObjectStore, Store], Case]
+Maker = Callable[[ObjectStore, Bucket], Case]
 
 
-def put(tier: ObjectStore, store: Store) -> Case:
-    etag = store.put("there")
+def put(store: ObjectStore, bucket: Bucket) -> Case:
+    etag = bucket.put("there")
     return Case(
         "put_object",
-        lambda tier: tier.put("new", DATA, META),
+        lambda store: store.put("new", DATA, META),
         etag,
-        lambda: store.objects().get("new") == DATA,
+        lambda: bucket.objects().get("new") == DATA,
     )
 
 
-def delete(tier: ObjectStore, store: Store) -> Case:
-    store.put("there")
+def delete(store: ObjectStore, bucket: Bucket) -> Case:
+    bucket.put("there")
     return Case(
-        "delete_object", lambda tier: tier.delete("there"), None, lambda: not store.objects()
+        "delete_object", lambda store: store.delete("there"), None, lambda: not bucket.objects()
     )
 
 
-def copy(tier: ObjectStore, store: Store) -> Case:
-    etag = store.put("there")
+def copy(store: ObjectStore, bucket: Bucket) -> Case:
+    etag = bucket.put("there")
     return Case(
         "copy_object",
-        lambda tier: tier.copy("there", "new", META, etag),
+        lambda store: store.copy("there", "new", META, etag),
         etag,
-        lambda: store.objects().get("new") == DATA,
+        lambda: bucket.objects().get("new") == DATA,
     )
 
 
-def head(tier: ObjectStore, store: Store) -> Case:
-    etag = store.put("there")
-    return Case("head_object", lambda tier: tier.head("there").etag, etag)
+def head(store: ObjectStore, bucket: Bucket) -> Case:
+    etag = bucket.put("there")
+    return Case("head_object", lambda store: store.head("there").etag, etag)
 
 
-def read(tier: ObjectStore, store: Store) -> Case:
-    store.put("there")
-    return Case("get_object", lambda tier: tier.read("there", MIB)[0], DATA)
+def read(store: ObjectStore, bucket: Bucket) -> Case:
+    bucket.put("there")
+    return Case("get_object", lambda store: store.read("there", MIB)[0], DATA)
 
 
-def read_into(tier: ObjectStore, store: Store) -> Case:
-    etag = store.put("there")
+def read_into(store: ObjectStore, bucket: Bucket) -> Case:
+    etag = bucket.put("there")
     return Case(
-        "get_object", lambda tier: filled(tier, "there", 5, MIB - 9, etag), DATA[5 : MIB - 4]
+        "get_object", lambda store: filled(store, "there", 5, MIB - 9, etag), DATA[5 : MIB - 4]
     )
 
 
-def list_page(tier: ObjectStore, store: Store) -> Case:
-    store.put("there")
+def list_page(store: ObjectStore, bucket: Bucket) -> Case:
+    bucket.put("there")
     return Case(
-        "list_objects_v2", lambda tier: [found.key for found in tier.list("").objects], ["there"]
+        "list_objects_v2", lambda store: [found.key for found in store.list("").objects], ["there"]
     )
 
 
-def check(tier: ObjectStore, store: Store) -> Case:
-    return Case("list_objects_v2", lambda tier: tier.check(), None)
+def check(store: ObjectStore, bucket: Bucket) -> Case:
+    return Case("list_objects_v2", lambda store: store.check(), None)
 
 
-def start(tier: ObjectStore, store: Store) -> Case:
+def start(store: ObjectStore, bucket: Bucket) -> Case:
     return Case(
         "create_multipart_upload",
-        lambda tier: tier.start("parts", META, 5 * MIB),
+        lambda store: store.start("parts", META, 5 * MIB),
         ANY,
-        lambda: bool(store.uploads()),
+        lambda: bool(bucket.uploads()),
     )
 
 
-def begin_upload(tier: ObjectStore) -> tuple[str, list[tuple[int, str]]]:
-    upload = tier.start("parts", META, 5 * MIB)
-    return upload, [(1, tier.put_part("parts", upload, 1, SMALL_PART))]
+def begin_upload(store: ObjectStore) -> tuple[str, list[tuple[int, str]]]:
+    upload = store.start("parts", META, 5 * MIB)
+    return upload, [(1, store.put_part("parts", upload, 1, SMALL_PART))]
 
 
-def put_part(tier: ObjectStore, store: Store) -> Case:
-    upload, _ = begin_upload(tier)
-    store_etag = store.put("same", SMALL_PART)
+def put_part(store: ObjectStore, bucket: Bucket) -> Case:
+    upload, _ = begin_upload(store)
+    store_etag = bucket.put("same", SMALL_PART)
     return Case(
-        "upload_part", lambda tier: tier.put_part("parts", upload, 2, SMALL_PART), store_etag
+        "upload_part", lambda store: store.put_part("parts", upload, 2, SMALL_PART), store_etag
     )
 
 
-def parts(tier: ObjectStore, store: Store) -> Case:
-    upload, sent = begin_upload(tier)
+def parts(store: ObjectStore, bucket: Bucket) -> Case:
+    upload, sent = begin_upload(store)
     return Case(
         "list_parts",
-        lambda tier: [(part.number, part.etag) for part in tier.parts("parts", upload)],
+        lambda store: [(part.number, part.etag) for part in store.parts("parts", upload)],
         sent,
     )
 
 
-def uploads(tier: ObjectStore, store: Store) -> Case:
-    upload, _ = begin_upload(tier)
+def uploads(store: ObjectStore, bucket: Bucket) -> Case:
+    upload, _ = begin_upload(store)
     return Case(
         "list_multipart_uploads",
-        lambda tier: [found.upload_id for found in tier.uploads("parts")],
+        lambda store: [found.upload_id for found in store.uploads("parts")],
         [upload],
     )
 
 
-def abort(tier: ObjectStore, store: Store) -> Case:
-    upload, _ = begin_upload(tier)
+def abort(store: ObjectStore, bucket: Bucket) -> Case:
+    upload, _ = begin_upload(store)
     return Case(
         "abort_multipart_upload",
-        lambda tier: tier.abort("parts", upload),
+        lambda store: store.abort("parts", upload),
         None,
-        lambda: not store.uploads(),
+        lambda: not bucket.uploads(),
     )
 
 
-def complete(tier: ObjectStore, store: Store) -> Case:
-    upload, sent = begin_upload(tier)
+def complete(store: ObjectStore, bucket: Bucket) -> Case:
+    upload, sent = begin_upload(store)
     return Case(
         "complete_multipart_upload",
-        lambda tier: tier.complete("parts", upload, sent),
+        lambda store: store.complete("parts", upload, sent),
         ANY,
-        lambda: store.objects().get("parts") == SMALL_PART,
+        lambda: bucket.objects().get("parts") == SMALL_PART,
     )
 
 
@@ -151,19 +151,19 @@ def is_expected(case: Case, result: Any) -> bool:
     return bool(result) if case.expected is ANY else bool(result == case.expected)
 
 
-def complete_again(tier: ObjectStore, case: Case) -> None:
+def complete_again(store: ObjectStore, case: Case) -> None:
     """Repeats a `complete` that took effect: it succeeds, or reports that the upload does not exist."""
-    info = tier.head("parts")
+    info = store.head("parts")
     assert (info.size, info.meta) == (len(SMALL_PART), META)
     try:
-        assert case.call(tier) == info.etag
+        assert case.call(store) == info.etag
     except UploadMissing:
-        assert tier.head("parts") == info
+        assert store.head("parts") == info
 
 
-def filled(tier: ObjectStore, key: str, offset: int, length: int, etag: str | None) -> bytes:
+def filled(store: ObjectStore, key: str, offset: int, length: int, etag: str | None) -> bytes:
     buffer = bytearray(length)
-    tier.read_into(key, offset, memoryview(buffer), etag)
+    store.read_into(key, offset, memoryview(buffer), etag)
     return bytes(buffer)
 
 

@@ -12,15 +12,15 @@ import pytest
 from fs.storage.options import S3Options
 from fs.storage.s3 import boto3_client
 from fs.storage.s3.store import S3Store
+from tests.s3.bucket import PREFIX, Bucket
 from tests.s3.cases import SHORT_S
-from tests.s3.store import PREFIX, Store
 from tests.support.services.fault_proxy import FaultProxy
 from tests.support.services.rgw import REGION, Rgw, User
 
 
 @pytest.fixture
-def store(rgw: Rgw) -> Store:
-    return Store(rgw)
+def bucket(rgw: Rgw) -> Bucket:
+    return Bucket(rgw)
 
 
 @pytest.fixture
@@ -34,29 +34,29 @@ def environment(monkeypatch: pytest.MonkeyPatch, rgw: Rgw) -> None:
 
 
 @pytest.fixture
-def make_tier(environment: None, proxy: FaultProxy, store: Store) -> Callable[..., S3Store]:
-    """Returns a function that creates object stores in the bucket of `store` (or *bucket*) behind `proxy`.
+def make_store(environment: None, proxy: FaultProxy, bucket: Bucket) -> Callable[..., S3Store]:
+    """Returns a function that creates object stores in the bucket of `bucket` (or *name*) behind `proxy`.
 
     Keywords are fields of S3Options. The default timeouts are long.
     """
 
-    def make(bucket: str = store.bucket, **changes: Any) -> S3Store:
+    def make(name: str = bucket.name, **changes: Any) -> S3Store:
         defaults = {"endpoint_url": proxy.url, "region": REGION}
         timeouts = {"connect_timeout_s": 20.0, "read_timeout_s": 20.0}
-        return S3Store(bucket, PREFIX, S3Options(**(defaults | timeouts | changes)))
+        return S3Store(name, PREFIX, S3Options(**(defaults | timeouts | changes)))
 
     return make
 
 
 @pytest.fixture
-def tier(make_tier: Callable[..., S3Store]) -> S3Store:
-    return make_tier()
+def store(make_store: Callable[..., S3Store]) -> S3Store:
+    return make_store()
 
 
 @pytest.fixture
-def hasty(make_tier: Callable[..., S3Store]) -> S3Store:
+def hasty(make_store: Callable[..., S3Store]) -> S3Store:
     """An object store with short timeouts."""
-    return make_tier(connect_timeout_s=SHORT_S, read_timeout_s=SHORT_S)
+    return make_store(connect_timeout_s=SHORT_S, read_timeout_s=SHORT_S)
 
 
 @pytest.fixture

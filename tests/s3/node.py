@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 
 from fs.transfer.context import TransferSizes
-from tests.s3.store import MIB, Store
+from tests.s3.bucket import MIB, Bucket
 from tests.support.nodes.durable_node import DurableNode
 
 # All S3 parts but the last need at least 5 MiB.
@@ -20,10 +20,10 @@ async def drained(node: DurableNode, timeout_s: float = 40.0) -> None:
             await trio.sleep(0.02)
 
 
-async def finished(node: DurableNode, store: Store) -> None:
+async def finished(node: DurableNode, bucket: Bucket) -> None:
     """Waits until everything is uploaded, and checks that the bucket has exactly the files of the node."""
     await drained(node)
     await node.tidied()
-    assert store.objects() == await node.tree()
-    assert store.uploads() == []
-    assert node.store.caller.troubles == {}
+    assert bucket.objects() == await node.tree()
+    assert bucket.uploads() == []
+    assert node.transfer.caller.troubles == {}

@@ -24,6 +24,7 @@ from fs.storage.base import (
     UploadMissing,
 )
 from fs.storage.s3.store import S3Store
+from tests.s3.bucket import DATA, META, MIB, PART, Bucket
 from tests.s3.cases import (
     CALLS,
     NOT_STORED,
@@ -40,7 +41,6 @@ from tests.s3.cases import (
     is_expected,
     start,
 )
-from tests.s3.store import DATA, META, MIB, PART, Store
 from tests.support import harness
 from tests.support.services import s3_faults
 from tests.support.services.exchange import Fault
@@ -50,42 +50,46 @@ from tests.support.services.rgw import Rgw
 
 @pytest.mark.parametrize("make", CALLS)
 def test_retry_after_temporary_error_gives_same_result(
-    tier: S3Store, store: Store, proxy: FaultProxy, subtests: pytest.Subtests, make: Maker
+    store: S3Store, bucket: Bucket, proxy: FaultProxy, subtests: pytest.Subtests, make: Maker
 ) -> None:
     for name, fault in (NOT_STORED | STORED).items():
-        store.clear()
-        case = make(tier, store)
+        bucket.clear()
+        case = make(store, bucket)
         with subtests.test(name):
             before = proxy.count(case.operation)
             rule = proxy.inject(fault, operation=case.operation)
             with pytest.raises(StoreError, match=r"s3://bucket-\d+/ckpt") as caught:
-                case.call(tier)
+                case.call(store)
             # no retries
             assert (rule.hits, proxy.count(case.operation)) == (1, before + 1)
-            check_next_try(tier, store, make, case, caught.value, name in STORED)
+            check_next_try(store, bucket, make, case, caught.value, name in STORED)
 
 
 @pytest.mark.parametrize("fault", SILENT)
 def test_calls_without_an_answer_time_out(
-    make_tier: Callable[..., S3Store],
+    make_store: Callable[..., S3Store],
     rgw: Rgw,
     proxy: FaultProxy,
     subtests: pytest.Subtests,
     fault: str,
 ) -> None:
     """All calls run concurrently, each in its own bucket."""
-    stores = [Store(rgw) for _ in CALLS]
-    tiers = [make_tier(store.bucket) for store in stores]
-    cases = [make(tier, store) for make, tier, store in zip(CALLS, tiers, stores, strict=True)]
-    waited_for = {(store.bucket, case.operation) for store, case in zip(stores, cases, strict=True)}
+    buckets = [Bucket(rgw) for _ in CALLS]
+    stores = [make_store(bucket.name) for bucket in buckets]
+    cases = [
+        make(store, bucket) for make, store, bucket in zip(CALLS, stores, buckets, strict=True)
+    ]
+    waited_for = {
+        (bucket.name, case.operation) for bucket, case in zip(buckets, cases, strict=True)
+    }
 
-    def fails_in_time(store: Store, tier: S3Store, case: Case) -> StoreError:
-        hasty = make_tier(store.bucket, connect_timeout_s=SHORT_S, read_timeout_s=SHORT_S)
+    def fails_in_time(bucket: Bucket, store: S3Store, case: Case) -> StoreError:
+        hasty = make_store(bucket.name, connect_timeout_s=SHORT_S, read_timeout_s=SHORT_S)
         # copy() and complete() also send requests without a fault, which a loaded machine may answer late
         if case.operation != "head_object":
-            hasty.head = tier.head  # type: ignore[method-assign]
+            hasty.head = store.head  # type: ignore[method-assign]
         if case.operation != "list_parts":
-            hasty.parts = tier.parts  # type: ignore[method-assign]
+            hasty.parts = store.parts  # type: ignore[method-assign]
         started_s = time.monotonic()
         with pytest.raises(StoreError, match=r"s3://bucket-\d+/ckpt") as caught:
             case.call(hasty)
@@ -98,7 +102,7 @@ def test_calls_without_an_answer_time_out(
         ) as rule,
         ThreadPoolExecutor(len(CALLS)) as pool,
     ):
-        errors = list(pool.map(fails_in_time, stores, tiers, cases))
+        errors = list(pool.map(fails_in_time, buckets, stores, cases))
     # on a loaded machine, the proxy may read a request only after its client has given up
     harness.wait_until(lambda: rule.hits == len(CALLS), 10, "the proxy to read all requests")
     if fault == "then-nothing":
@@ -106,33 +110,33 @@ def test_calls_without_an_answer_time_out(
         harness.wait_until(
             lambda: all(request.upstream_status for request in silent), 10, "the store's answers"
         )
-    for make, tier, store, case, error in zip(CALLS, tiers, stores, cases, errors, strict=True):
+    for make, store, bucket, case, error in zip(CALLS, stores, buckets, cases, errors, strict=True):
         with subtests.test(make.__name__):
-            check_next_try(tier, store, make, case, error, fault == "then-nothing")
+            check_next_try(store, bucket, make, case, error, fault == "then-nothing")
 
 
 def check_next_try(
-    tier: ObjectStore, store: Store, make: Maker, case: Case, error: StoreError, stored: bool
+    store: ObjectStore, bucket: Bucket, make: Maker, case: Case, error: StoreError, stored: bool
 ) -> None:
     if make is complete and stored:
         # the call has checked that the upload does not exist any more
         assert type(error) is UploadMissing
-        complete_again(tier, case)
+        complete_again(store, case)
     else:
         assert type(error) is StoreError
         if case.happened is not None:
             assert case.happened() is stored
-        assert is_expected(case, case.call(tier))
+        assert is_expected(case, case.call(store))
     if make is start and stored:
-        assert len(store.uploads()) == 2  # AbandonedUploads aborts the first one later
+        assert len(bucket.uploads()) == 2  # AbandonedUploads aborts the first one later
     assert case.happened is None or case.happened()
 
 
 @pytest.mark.parametrize("make", CALLS)
 def test_refused_call_succeeds_once_the_cause_is_fixed(
-    tier: S3Store, store: Store, proxy: FaultProxy, make: Maker
+    store: S3Store, bucket: Bucket, proxy: FaultProxy, make: Maker
 ) -> None:
-    case = make(tier, store)
+    case = make(store, bucket)
     for refusal, hint in (
         (s3_faults.access_denied(), "AccessDenied.*check the policies"),
         (s3_faults.no_such_bucket(), "NoSuchBucket.*create the bucket"),
@@ -140,8 +144,8 @@ def test_refused_call_succeeds_once_the_cause_is_fixed(
         with proxy.inject(refusal, times=None):
             for _ in range(2):
                 with pytest.raises(StoreRefused, match=rf"s3://bucket-\d+/ckpt.*{hint}"):
-                    case.call(tier)
-    assert is_expected(case, case.call(tier))
+                    case.call(store)
+    assert is_expected(case, case.call(store))
     assert case.happened is None or case.happened()
 
 
@@ -155,35 +159,35 @@ BODY_FAULTS = [
 
 @pytest.mark.parametrize(("fault", "kind"), BODY_FAULTS)
 def test_damaged_body_is_not_stored(
-    tier: S3Store, store: Store, proxy: FaultProxy, fault: Fault, kind: type[StoreError]
+    store: S3Store, bucket: Bucket, proxy: FaultProxy, fault: Fault, kind: type[StoreError]
 ) -> None:
-    etag = store.put("file", b"as it was")
+    etag = bucket.put("file", b"as it was")
     proxy.inject(fault, operation="put_object")
     with pytest.raises(StoreError) as caught:
-        tier.put("file", DATA, META)
+        store.put("file", DATA, META)
     assert type(caught.value) is kind
-    assert tier.head("file").etag == etag
-    tier.put("file", DATA, META)
-    assert store.objects() == {"file": DATA}
+    assert store.head("file").etag == etag
+    store.put("file", DATA, META)
+    assert bucket.objects() == {"file": DATA}
 
 
 @pytest.mark.parametrize(("fault", "kind"), BODY_FAULTS)
 def test_damaged_part_is_not_stored(
-    tier: S3Store, store: Store, proxy: FaultProxy, fault: Fault, kind: type[StoreError]
+    store: S3Store, bucket: Bucket, proxy: FaultProxy, fault: Fault, kind: type[StoreError]
 ) -> None:
-    upload, sent = begin_upload(tier)
+    upload, sent = begin_upload(store)
     proxy.inject(fault, operation="upload_part")
     with pytest.raises(StoreError) as caught:
-        tier.put_part("parts", upload, 1, os.urandom(len(SMALL_PART)))
+        store.put_part("parts", upload, 1, os.urandom(len(SMALL_PART)))
     assert type(caught.value) is kind
-    assert [(part.number, part.etag) for part in tier.parts("parts", upload)] == sent
-    tier.complete("parts", upload, sent)
-    assert store.objects() == {"parts": SMALL_PART}
+    assert [(part.number, part.etag) for part in store.parts("parts", upload)] == sent
+    store.complete("parts", upload, sent)
+    assert bucket.objects() == {"parts": SMALL_PART}
 
 
 @pytest.mark.parametrize("body_bytes", [0, 64 * MIB])
 def test_silent_store_times_out_during_upload(
-    hasty: S3Store, tier: S3Store, proxy: FaultProxy, body_bytes: int
+    hasty: S3Store, store: S3Store, proxy: FaultProxy, body_bytes: int
 ) -> None:
     """Also in the middle of a body that the service does not read: each chunk has the timeout of a connect."""
     rule = proxy.inject(s3_faults.black_hole(), times=None)
@@ -195,22 +199,22 @@ def test_silent_store_times_out_during_upload(
     assert time.monotonic() - started_s < 4
     assert [type(error) for error in errors] == [StoreError] * 3
     rule.remove()
-    tier.put("0", b"x", META)
+    store.put("0", b"x", META)
 
 
 def test_slow_answer_is_not_a_timeout(
-    make_tier: Callable[..., S3Store], store: Store, proxy: FaultProxy
+    make_store: Callable[..., S3Store], bucket: Bucket, proxy: FaultProxy
 ) -> None:
     """read_timeout_s bounds silence, not the whole transfer."""
-    etag = store.put("file")
+    etag = bucket.put("file")
     proxy.inject(s3_faults.slow(bytes_per_s=0.8 * MIB), times=None)
     started_s = time.monotonic()
-    assert filled(make_tier(read_timeout_s=0.7), "file", 0, MIB, etag) == DATA
+    assert filled(make_store(read_timeout_s=0.7), "file", 0, MIB, etag) == DATA
     assert time.monotonic() - started_s > 1.0
 
 
 def test_random_faults_do_not_change_results(
-    make_tier: Callable[..., S3Store], store: Store, proxy: FaultProxy
+    make_store: Callable[..., S3Store], bucket: Bucket, proxy: FaultProxy
 ) -> None:
     """Four threads with random faults: if each call is retried until it succeeds, the bucket is as without faults."""
     seed = random.randrange(1 << 32)
@@ -229,7 +233,7 @@ def test_random_faults_do_not_change_results(
     ]
     for fault in faults:
         proxy.inject(fault, when=lambda _: rng.random() < 0.025, times=None)
-    tier = make_tier(connect_timeout_s=0.7, read_timeout_s=0.7)
+    store = make_store(connect_timeout_s=0.7, read_timeout_s=0.7)
     part = PART
 
     def insist(function: Callable[[], Any]) -> Any:
@@ -244,25 +248,25 @@ def test_random_faults_do_not_change_results(
 
     def one(number: int) -> None:
         small, large = f"small-{number}", f"large-{number}"
-        insist(lambda: tier.put(small, DATA[number:], META))
+        insist(lambda: store.put(small, DATA[number:], META))
         with pytest.raises(ObjectMissing):
-            insist(lambda: tier.head(f"nothing-{number}"))
-        upload = insist(lambda: tier.start(large, META, 5 * MIB))
-        etags = [insist(lambda n=n: tier.put_part(large, upload, n, part)) for n in range(1, 3)]
+            insist(lambda: store.head(f"nothing-{number}"))
+        upload = insist(lambda: store.start(large, META, 5 * MIB))
+        etags = [insist(lambda n=n: store.put_part(large, upload, n, part)) for n in range(1, 3)]
         try:
-            insist(lambda: tier.complete(large, upload, list(enumerate(etags, 1))))
+            insist(lambda: store.complete(large, upload, list(enumerate(etags, 1))))
         except UploadMissing:
-            assert insist(lambda: tier.head(large)).size == 2 * len(part)
-        etag = insist(lambda: tier.head(large)).etag
-        found = insist(lambda: filled(tier, large, number, 2 * len(part) - number, etag))
+            assert insist(lambda: store.head(large)).size == 2 * len(part)
+        etag = insist(lambda: store.head(large)).etag
+        found = insist(lambda: filled(store, large, number, 2 * len(part) - number, etag))
         assert found == (part * 2)[number:]
-        insist(lambda: tier.copy(small, f"copy-{number}", META, None))
-        insist(lambda: tier.delete(small))
+        insist(lambda: store.copy(small, f"copy-{number}", META, None))
+        insist(lambda: store.delete(small))
 
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(one, range(8)))
     proxy.heal()
     expected = {f"copy-{n}": DATA[n:] for n in range(8)}
     expected |= {f"large-{n}": part * 2 for n in range(8)}
-    assert store.objects() == expected
+    assert bucket.objects() == expected
     assert len([request for request in proxy.requests if request.fault]) > 20

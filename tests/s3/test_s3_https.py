@@ -9,8 +9,8 @@ import pytest
 
 from fs.storage.base import StoreError, StoreRefused, TransferDamaged
 from fs.storage.s3.store import S3Store
+from tests.s3.bucket import DATA, META, MIB, PART, Bucket
 from tests.s3.cases import SHORT_S, filled
-from tests.s3.store import DATA, META, MIB, PART, Store
 from tests.support.services import s3_faults
 from tests.support.services.certificates import server_context, write_bundle
 from tests.support.services.fault_proxy import FaultProxy
@@ -27,50 +27,50 @@ def secure(rgw: Rgw) -> Iterator[FaultProxy]:
 
 @pytest.fixture
 def make_secure(
-    make_tier: Callable[..., S3Store], secure: FaultProxy, tmp_path: Path
+    make_store: Callable[..., S3Store], secure: FaultProxy, tmp_path: Path
 ) -> Callable[..., S3Store]:
     """Returns a function that creates object stores that trust the certificate of the proxy."""
 
     def make(**changes: object) -> S3Store:
         defaults = {"endpoint_url": secure.url, "ca_bundle": write_bundle(tmp_path)}
-        return make_tier(**(defaults | changes))
+        return make_store(**(defaults | changes))
 
     return make
 
 
 def test_all_calls_work_over_https(
-    make_secure: Callable[..., S3Store], secure: FaultProxy, store: Store
+    make_secure: Callable[..., S3Store], secure: FaultProxy, bucket: Bucket
 ) -> None:
-    tier = make_secure()
-    etag = tier.put("file", DATA, META)
-    upload = tier.start("parts", META, 5 * MIB)
-    sent = [(number, tier.put_part("parts", upload, number, PART)) for number in (1, 2)]
-    tier.complete("parts", upload, sent)
-    tier.copy("file", "copy", META, etag)
-    assert store.objects() == {"file": DATA, "copy": DATA, "parts": PART * 2}
-    assert filled(tier, "parts", 5, len(PART), None) == (PART * 2)[5 : len(PART) + 5]
+    store = make_secure()
+    etag = store.put("file", DATA, META)
+    upload = store.start("parts", META, 5 * MIB)
+    sent = [(number, store.put_part("parts", upload, number, PART)) for number in (1, 2)]
+    store.complete("parts", upload, sent)
+    store.copy("file", "copy", META, etag)
+    assert bucket.objects() == {"file": DATA, "copy": DATA, "parts": PART * 2}
+    assert filled(store, "parts", 5, len(PART), None) == (PART * 2)[5 : len(PART) + 5]
     assert secure.count("upload_part") == 2
 
 
 def test_unknown_certificate_is_refused(
     make_secure: Callable[..., S3Store], secure: FaultProxy
 ) -> None:
-    tier = make_secure(ca_bundle="")
-    for call in (tier.check, lambda: tier.put("file", DATA, META)):
+    store = make_secure(ca_bundle="")
+    for call in (store.check, lambda: store.put("file", DATA, META)):
         with pytest.raises(StoreRefused, match=r"(?i)certificate.*ca_bundle"):
             call()
     assert secure.requests == []
 
 
 def test_unsupported_checksums_error_names_the_option(
-    make_secure: Callable[..., S3Store], store: Store
+    make_secure: Callable[..., S3Store], bucket: Bucket
 ) -> None:
     """Trailing checksums are boto3's default, but Ceph needs the length first. The error names the option to set."""
-    tier = make_secure(request_checksum_calculation="when_supported")
+    store = make_secure(request_checksum_calculation="when_supported")
     with pytest.raises(StoreRefused, match=r"MissingContentLength.*when_required"):
-        tier.put("file", DATA, META)
+        store.put("file", DATA, META)
     assert make_secure().put("file", DATA, META)
-    assert store.objects() == {"file": DATA}
+    assert bucket.objects() == {"file": DATA}
 
 
 @pytest.mark.parametrize(
@@ -87,15 +87,15 @@ def test_unsupported_checksums_error_names_the_option(
     ],
 )
 def test_failed_upload_over_https_stores_nothing(
-    make_secure: Callable[..., S3Store], secure: FaultProxy, store: Store, fault: s3_faults.Fault
+    make_secure: Callable[..., S3Store], secure: FaultProxy, bucket: Bucket, fault: s3_faults.Fault
 ) -> None:
     secure.inject(fault)
     with pytest.raises(StoreError) as caught:
         make_secure(connect_timeout_s=SHORT_S, read_timeout_s=SHORT_S).put("file", DATA, META)
     assert type(caught.value) in (StoreError, TransferDamaged)
-    assert store.objects() == {}
+    assert bucket.objects() == {}
     make_secure().put("file", DATA, META)
-    assert store.objects() == {"file": DATA}
+    assert bucket.objects() == {"file": DATA}
 
 
 @pytest.mark.parametrize(
@@ -109,9 +109,9 @@ def test_failed_upload_over_https_stores_nothing(
     ],
 )
 def test_truncated_download_over_https_fails(
-    make_secure: Callable[..., S3Store], secure: FaultProxy, store: Store, fault: s3_faults.Fault
+    make_secure: Callable[..., S3Store], secure: FaultProxy, bucket: Bucket, fault: s3_faults.Fault
 ) -> None:
-    etag = store.put("file")
+    etag = bucket.put("file")
     secure.inject(fault)
     with pytest.raises(StoreError) as caught:
         hasty = make_secure(connect_timeout_s=SHORT_S, read_timeout_s=SHORT_S)

@@ -12,8 +12,8 @@ import pytest
 from fs.storage.base import StoreError
 from fs.storage.s3.store import S3Store
 from fs.upload.recorder import find_unrecorded
+from tests.s3.bucket import MIB, Bucket
 from tests.s3.node import SIZES, drained, finished
-from tests.s3.store import MIB, Store
 from tests.support.nodes.durable_node import DurableNode, run
 from tests.support.services.exchange import CHANGES, Exchange
 from tests.support.services.fault_proxy import FaultProxy
@@ -26,12 +26,12 @@ class Killed(BaseException):
 class Dying:
     """An object store whose process is killed when an answer is lost."""
 
-    def __init__(self, tier: S3Store) -> None:
-        self._tier = tier
+    def __init__(self, store: S3Store) -> None:
+        self._store = store
         self.dead = False
 
     def __getattr__(self, name: str) -> Any:
-        found = getattr(self._tier, name)
+        found = getattr(self._store, name)
         if not callable(found):
             return found
 
@@ -65,25 +65,25 @@ async def story(node: DurableNode) -> None:
 )
 def test_a_kill_between_request_and_answer_loses_no_file(
     tmp_path: Path,
-    make_tier: Callable[..., S3Store],
+    make_store: Callable[..., S3Store],
     proxy: FaultProxy,
-    store: Store,
+    bucket: Bucket,
     operation: str,
 ) -> None:
     """Kills the node after the n-th request of each kind, for every n."""
 
     def killed(nth: int) -> bool:
-        tier = Dying(make_tier())
+        store = Dying(make_store())
 
         def execute_and_kill(exchange: Exchange) -> None:
             for _ in exchange.answer_body(exchange.forward()):
                 pass
-            tier.dead = True
+            store.dead = True
             exchange.reset()
 
         rule = proxy.inject(execute_and_kill, operation=operation, nth=nth)
         directory = tmp_path / str(nth)
-        node = DurableNode(directory, tier, sizes=SIZES)  # type: ignore[arg-type]
+        node = DurableNode(directory, store, sizes=SIZES)  # type: ignore[arg-type]
 
         async def main() -> None:
             async with node.running():
@@ -92,26 +92,26 @@ def test_a_kill_between_request_and_answer_loses_no_file(
         try:
             run(main)
         except BaseException as error:
-            if not tier.dead or not _is_of(error, Killed):
+            if not store.dead or not _is_of(error, Killed):
                 raise
         rule.remove()
         node.index.db.rollback()
         node.close()
-        return tier.dead
+        return store.dead
 
     async def check_recovery(nth: int) -> None:
-        node = DurableNode(tmp_path / str(nth), make_tier(), sizes=SIZES)
+        node = DurableNode(tmp_path / str(nth), make_store(), sizes=SIZES)
         node.vfs.recover([], fresh_mount=False)
-        find_unrecorded(node.index, node.differences, node.store.content)
+        find_unrecorded(node.index, node.differences, node.transfer.content)
         async with node.running():
-            await finished(node, store)
+            await finished(node, bucket)
         for row in node.index.regular_files():
-            assert not row.nlink or node.objects.is_durable(row.ino, row.generation)
+            assert not row.nlink or node.objects.is_durable(row.ino, row.version)
         # empty the bucket for the next n
         async with node.running():
             for path in sorted(await node.tree(), reverse=True):
                 await (node.rmdir(path[:-1]) if path.endswith("/") else node.unlink(path))
-            await finished(node, store)
+            await finished(node, bucket)
         node.close()
 
     nth = 1

@@ -17,8 +17,8 @@ import trio
 
 from fs.storage.s3.store import S3Store
 from tests.fs.upload.test_publisher import Job, check_pointers
+from tests.s3.bucket import MIB, Bucket
 from tests.s3.node import SIZES, drained, finished
-from tests.s3.store import MIB, Store
 from tests.support.nodes.durable_node import DurableNode, run
 from tests.support.services import s3_faults
 from tests.support.services.exchange import Fault
@@ -54,9 +54,9 @@ def has_body(request: Request) -> bool:
 @pytest.mark.parametrize("attempt", range(2))
 def test_bucket_is_always_consistent_under_random_faults(
     tmp_path: Path,
-    make_tier: Callable[..., S3Store],
+    make_store: Callable[..., S3Store],
     proxy: FaultProxy,
-    store: Store,
+    bucket: Bucket,
     attempt: int,
 ) -> None:
     seed = random.randrange(1 << 32)
@@ -69,14 +69,14 @@ def test_bucket_is_always_consistent_under_random_faults(
         nonlocal changes
         changes += 1
         try:
-            check_pointers(store.markers())
+            check_pointers(bucket.markers())
         except AssertionError as error:
             wrong.append(f"after {request.operation} {request.key} ({request.fault}): {error}")
 
     async def main() -> None:
         # long enough for `look`, which delays answers
         node = DurableNode(
-            tmp_path, make_tier(connect_timeout_s=1.0, read_timeout_s=1.0), sizes=SIZES
+            tmp_path, make_store(connect_timeout_s=1.0, read_timeout_s=1.0), sizes=SIZES
         )
         await node.mkdir("run")
         job = Job(node, rng)
@@ -88,7 +88,7 @@ def test_bucket_is_always_consistent_under_random_faults(
                     node.publisher.hurry()
             await drained(node)
             proxy.heal()
-            await finished(node, store)
+            await finished(node, bucket)
         node.close()
 
     proxy.on_change = look
@@ -104,57 +104,57 @@ def test_bucket_is_always_consistent_under_random_faults(
 @pytest.mark.parametrize("fault", [s3_faults.reset_when_stored(), s3_faults.stored_then(500)])
 def test_upload_with_lost_id_is_aborted(
     tmp_path: Path,
-    make_tier: Callable[..., S3Store],
+    make_store: Callable[..., S3Store],
     proxy: FaultProxy,
-    store: Store,
+    bucket: Bucket,
     fault: Fault,
 ) -> None:
     """Otherwise its parts would cost money forever. Uploads of others to the same key remain."""
-    others = store.begin("file")
+    others = bucket.begin("file")
     proxy.inject(s3_faults.slow_down(), operation="list_multipart_uploads")
     proxy.inject(fault, operation="create_multipart_upload", times=3)
 
     async def main() -> None:
-        node = DurableNode(tmp_path, make_tier(), sizes=SIZES)
+        node = DurableNode(tmp_path, make_store(), sizes=SIZES)
         async with node.running():
             await node.write("file", b"f" * (2 * MIB))
             await drained(node)
             await node.tidied()
-        assert store.objects() == await node.tree()
+        assert bucket.objects() == await node.tree()
         node.close()
 
     run(main)
-    assert store.upload_ids() == [others]
+    assert bucket.upload_ids() == [others]
     assert proxy.count("create_multipart_upload") == 4
 
 
 def test_problem_of_a_cancelled_upload_is_cleared(
-    tmp_path: Path, make_tier: Callable[..., S3Store], proxy: FaultProxy, store: Store
+    tmp_path: Path, make_store: Callable[..., S3Store], proxy: FaultProxy, bucket: Bucket
 ) -> None:
     proxy.inject(s3_faults.slow_down(), operation="create_multipart_upload", times=None)
 
     async def main() -> None:
-        node = DurableNode(tmp_path, make_tier(), sizes=SIZES)
+        node = DurableNode(tmp_path, make_store(), sizes=SIZES)
         async with node.running():
             await node.write("file", b"f" * (2 * MIB))
             with trio.fail_after(10):
-                while not node.store.caller.troubles:  # noqa: ASYNC110 (there is no event to wait for)
+                while not node.transfer.caller.troubles:  # noqa: ASYNC110 (there is no event to wait for)
                     await trio.sleep(0.01)
             await node.write("file", b"small now")
-            await finished(node, store)
+            await finished(node, bucket)
         node.close()
 
     run(main)
 
 
 def test_local_writes_do_not_wait_for_s3(
-    tmp_path: Path, make_tier: Callable[..., S3Store], proxy: FaultProxy, store: Store
+    tmp_path: Path, make_store: Callable[..., S3Store], proxy: FaultProxy, bucket: Bucket
 ) -> None:
     proxy.inject(s3_faults.black_hole(), times=None)
 
     async def main() -> None:
         node = DurableNode(
-            tmp_path, make_tier(connect_timeout_s=1.0, read_timeout_s=1.0), sizes=SIZES
+            tmp_path, make_store(connect_timeout_s=1.0, read_timeout_s=1.0), sizes=SIZES
         )
         await node.mkdir("d")
         async with node.running():
@@ -167,14 +167,14 @@ def test_local_writes_do_not_wait_for_s3(
                 await trio.sleep(0.04)
             assert slowest_s < 0.5
             with trio.fail_after(10):
-                while not node.store.caller.troubles:  # noqa: ASYNC110 (there is no event to wait for)
+                while not node.transfer.caller.troubles:  # noqa: ASYNC110 (there is no event to wait for)
                     await trio.sleep(0.02)
-            (trouble, *_) = node.store.caller.troubles.values()
+            (trouble, *_) = node.transfer.caller.troubles.values()
             assert "timeout" in trouble.reason.lower()
             assert not trouble.permanent
-            assert store.keys() == []
+            assert bucket.keys() == []
             proxy.heal()
-            await finished(node, store)
+            await finished(node, bucket)
         node.close()
 
     run(main)
@@ -183,9 +183,9 @@ def test_local_writes_do_not_wait_for_s3(
 @pytest.mark.parametrize("refusal", [s3_faults.access_denied(), s3_faults.no_such_bucket()])
 def test_refusal_is_logged_and_keeps_the_data(
     tmp_path: Path,
-    make_tier: Callable[..., S3Store],
+    make_store: Callable[..., S3Store],
     proxy: FaultProxy,
-    store: Store,
+    bucket: Bucket,
     refusal: Fault,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -193,23 +193,23 @@ def test_refusal_is_logged_and_keeps_the_data(
     code = refusal.__qualname__
 
     async def main() -> None:
-        node = DurableNode(tmp_path, make_tier(), sizes=SIZES)
+        node = DurableNode(tmp_path, make_store(), sizes=SIZES)
         async with node.running():
             await node.write("small", b"s")
             await node.mkdir("d")
             await node.write("d/large", b"l" * (3 * MIB))
             with trio.fail_after(10):
-                while len(node.store.caller.troubles) < 2:  # noqa: ASYNC110 (there is no event to wait for)
+                while len(node.transfer.caller.troubles) < 2:  # noqa: ASYNC110 (there is no event to wait for)
                     await trio.sleep(0.02)
             for key in ("small", "d/large"):
-                trouble = node.store.caller.troubles[key]
+                trouble = node.transfer.caller.troubles[key]
                 assert trouble.permanent
                 assert code in trouble.reason
             before = len(proxy.requests)
             await trio.sleep(1.0)
             assert len(proxy.requests) - before <= 2  # refused calls are retried rarely
             rule.remove()
-            await finished(node, store)
+            await finished(node, bucket)
         node.close()
 
     run(main)
@@ -219,9 +219,9 @@ def test_refusal_is_logged_and_keeps_the_data(
 
 def test_credentials_expire_during_file_upload(
     tmp_path: Path,
-    make_tier: Callable[..., S3Store],
+    make_store: Callable[..., S3Store],
     proxy: FaultProxy,
-    store: Store,
+    bucket: Bucket,
     rgw: Rgw,
     credentials_file: Callable[[User], None],
 ) -> None:
@@ -237,10 +237,10 @@ def test_credentials_expire_during_file_upload(
     proxy.inject(s3_faults.expired_token(), when=is_over, times=None)
 
     async def main() -> None:
-        node = DurableNode(tmp_path, make_tier(), sizes=SIZES)
+        node = DurableNode(tmp_path, make_store(), sizes=SIZES)
 
         def has_expired() -> bool:
-            troubles = node.store.caller.troubles.values()
+            troubles = node.transfer.caller.troubles.values()
             return any("ExpiredToken" in trouble.reason for trouble in troubles)
 
         async with node.running():
@@ -249,9 +249,9 @@ def test_credentials_expire_during_file_upload(
                 while not has_expired():  # noqa: ASYNC110 (there is no event to wait for)
                     await trio.sleep(0.01)
             await trio.sleep(0.3)
-            assert not any(trouble.permanent for trouble in node.store.caller.troubles.values())
+            assert not any(trouble.permanent for trouble in node.transfer.caller.troubles.values())
             credentials_file(new)
-            await finished(node, store)
+            await finished(node, bucket)
         node.close()
 
     run(main)

@@ -23,11 +23,11 @@ class Disk:
     def leave(self) -> None:
         self.path.rename(self._away)
 
-    def come_back(self) -> None:
+    def go_online(self) -> None:
         self._away.rename(self.path)
 
     def come_back_later(self, delay_s: float) -> threading.Timer:
-        timer = threading.Timer(delay_s, self.come_back)
+        timer = threading.Timer(delay_s, self.go_online)
         timer.start()
         return timer
 

@@ -29,9 +29,9 @@ def install() -> None:
         local_mount.Session = functools.partial(local_mount.Session, resend=False)  # type: ignore
     if "CKPTFS_FAULTS" in os.environ:
         fault = _make_fault(json.loads(sys.argv[1]))
-        owned = durable_mount.OwnedTier
+        owned = durable_mount.OwnedStore
         worker.no_fault = fault
-        durable_mount.OwnedTier = lambda *args: CrashPointStore(owned(*args), fault)  # type: ignore
+        durable_mount.OwnedStore = lambda *args: CrashPointStore(owned(*args), fault)  # type: ignore
 
 
 def _make_fault(arguments: dict[str, Any]) -> Fault:
@@ -59,21 +59,21 @@ def _make_fault(arguments: dict[str, Any]) -> Fault:
 
 
 class CrashPointStore:
-    """Wraps *tier* and calls `fault("tier:CALL:before")` and `fault("tier:CALL:after")` around each call."""
+    """Wraps *store* and calls `fault("store:CALL:before")` and `fault("store:CALL:after")` around each call."""
 
-    def __init__(self, tier: ObjectStore, fault: Fault) -> None:
-        self._tier = tier
+    def __init__(self, store: ObjectStore, fault: Fault) -> None:
+        self._store = store
         self._fault = fault
 
     def __getattr__(self, name: str) -> Any:
-        found = getattr(self._tier, name)
+        found = getattr(self._store, name)
         if name not in _CALLS:
             return found
 
         def call_with_points(*args: Any, **kwargs: Any) -> Any:
-            self._fault(f"tier:{name}:before")
+            self._fault(f"store:{name}:before")
             result = found(*args, **kwargs)
-            self._fault(f"tier:{name}:after")
+            self._fault(f"store:{name}:after")
             return result
 
         return call_with_points

@@ -21,8 +21,8 @@ from tests.support.harness import wait_until
 
 pytestmark = pytest.mark.timeout(200)
 
-# CKPTFS_AWAY_SEEDS="3 4 5" tries other seeds
-SEEDS = [int(seed) for seed in os.environ.get("CKPTFS_AWAY_SEEDS", "1").split()]
+# CKPTFS_OFFLINE_SEEDS="3 4 5" tries other seeds
+SEEDS = [int(seed) for seed in os.environ.get("CKPTFS_OFFLINE_SEEDS", "1").split()]
 AGREEMENT_S = 10.0
 OUTAGE_S = 8.0  # until a node notices that etcd is unreachable
 

@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from fs.storage.object_metadata import parse_metadata
-from fs.storage.options import S3Options, open_tier
+from fs.storage.options import S3Options, open_store
 from tests.cluster.conftest import SHORT_LEASE, NodeMaker
 from tests.cluster.replication.test_copies import cluster_of, kill_node, state, wait_replicated
 from tests.support.harness import Mount, wait_until
@@ -466,7 +466,7 @@ def tree_of(root: Path) -> dict[str, tuple[str, int, bytes]]:
 
 def store_tree(store: Path) -> dict[str, tuple[str, int, bytes]]:
     """Returns the existing objects in the form of `tree_of`, read without a node."""
-    opened = open_tier(f"file://{store}", S3Options())
+    opened = open_store(f"file://{store}", S3Options())
     found = {}
     page = opened.list("", deep=True)
     for listed in page.objects:
@@ -480,7 +480,7 @@ def store_tree(store: Path) -> dict[str, tuple[str, int, bytes]]:
 
 
 @pytest.mark.parametrize(
-    "seed", [int(text) for text in os.environ.get("CKPTFS_TIER_SEEDS", "1").split()]
+    "seed", [int(text) for text in os.environ.get("CKPTFS_STORE_SEEDS", "1").split()]
 )
 def test_store_matches_the_namespace_after_random_kills(
     nodes: NodeMaker, store: Path, seed: int

@@ -153,7 +153,7 @@ def test_writers_get_enospc_after_full_wait_s(
     for path in whole:
         assert is_whole(str(path), SIZE_MIB // 4)
     sizes = {path: path.stat().st_size for path in paths}
-    disk.come_back()
+    disk.go_online()
     wait_until_durable(mount)
     for path in paths:  # incomplete files are uploaded like any other
         stored = disk.path / path.relative_to(mount.path)
@@ -177,7 +177,7 @@ def test_deleted_checkpoints_make_room_for_new_ones(
             (mount.path / f"step_{step - 1}.pt").unlink()
         time.sleep(0.5)  # then its upload has begun
     assert "MiB of RAM were missing" in mount.cli("status", str(mount.path)).stdout
-    disk.come_back()
+    disk.go_online()
     wait_until_durable(mount)
     assert [path.name for path in disk.path.glob("*.pt")] == ["step_3.pt"]
     assert "RAM were missing" not in mount.cli("status", str(mount.path)).stdout
@@ -214,7 +214,7 @@ def test_writers_wait_until_the_store_is_back(
     assert re.search(r"\d requests wait for free memory", status)
     assert "full of files that cannot be evicted" in status
 
-    disk.come_back()
+    disk.go_online()
     assert writers.codes() == [0] * 8
     for path in paths:
         assert is_whole(str(path), SIZE_MIB // 4), path
@@ -281,7 +281,7 @@ def test_blocked_writers_survive_a_worker_crash(
         mount.wait_new_worker(mount.kill_worker())
         time.sleep(0.3)
     assert writers.running()
-    disk.come_back()
+    disk.go_online()
     wait_until_durable(mount)  # retries the uploads now
     assert writers.codes() == [0] * 6
     for path in paths:

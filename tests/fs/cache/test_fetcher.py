@@ -21,8 +21,8 @@ from fs.cache.replica_reader import BAD_ATTEMPTS
 from fs.errors import FsError
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import ObjectMissing, StoreError
-from fs.types import FH_RESIDENT, FH_WRITABLE, ROOT_INO, Change
-from tests.support.nodes.fetch_node import MIB, OP, FetchNode, OddTier
+from fs.types import FH_CACHED, FH_WRITABLE, ROOT_INO, Change
+from tests.support.nodes.fetch_node import MIB, OP, FetchNode, OddStore
 
 Make = Callable[..., FetchNode]
 
@@ -55,27 +55,27 @@ def test_a_file_read_to_the_end_is_cached(make: Make) -> None:
     async def test(node: FetchNode) -> None:
         ino = await node.remote("f", DATA)
         before = node.attr(ino)
-        assert (before.resident, before.blocks) == (0, 0)
+        assert (before.cached, before.blocks) == (0, 0)
         fh = await node.open(ino)
-        assert not fh & FH_RESIDENT
+        assert not fh & FH_CACHED
         assert await node.read_all(fh, len(DATA)) == DATA
         after = node.attr(ino)
-        assert after.resident and after.blocks * 512 >= len(DATA)
-        assert after._replace(resident=0, blocks=0) == before, "other attributes have changed"
+        assert after.cached and after.blocks * 512 >= len(DATA)
+        assert after._replace(cached=0, blocks=0) == before, "other attributes have changed"
         status = node.arena.stat(ino)
         assert (status.st_mtime_ns, status.st_size) == (before.mtime_ns, len(DATA))
         # the old handle and a new one can both read
         assert await node.read(fh, 5, 10) == DATA[5:15]
         again = await node.open(ino)
-        assert again & FH_RESIDENT
+        assert again & FH_CACHED
         for each in (fh, again):
             await node.vfs.release(each)
-        assert node.attr(ino).generation == before.generation
+        assert node.attr(ino).version == before.version
         # opening for writing and closing without a write starts no new version
         writer = await node.open(ino, os.O_WRONLY)
         await node.vfs.flush(writer)
         await node.vfs.release(writer)
-        assert node.attr(ino).generation == before.generation
+        assert node.attr(ino).version == before.version
 
     run(make(), test)
 
@@ -90,8 +90,8 @@ def test_random_reads_download_few_blocks(make: Make, digests: bool) -> None:
         fh = await node.open(ino)
         for offset in (50 * MIB, 7 * MIB, 80 * MIB - 5, 99 * MIB):
             assert await node.read(fh, offset, 4096) == data[offset : offset + 4096]
-        assert sum(size for _, _, size in node.tier.reads) <= 6 * 8 * MIB
-        assert not node.attr(ino).resident
+        assert sum(size for _, _, size in node.store.reads) <= 6 * 8 * MIB
+        assert not node.attr(ino).cached
         assert await node.read(fh, len(data) - 10, 100) == data[-10:]
         assert await node.read(fh, len(data) + 5, 100) == b""
 
@@ -103,11 +103,11 @@ def test_sequential_reads_download_ahead_in_parallel(make: Make) -> None:
 
     async def test(node: FetchNode) -> None:
         ino = await node.remote("f", data)
-        node.tier.before = lambda offset, size: threading.Event().wait(0.1)
+        node.store.before = lambda offset, size: threading.Event().wait(0.1)
         fh = await node.open(ino)
         assert await node.read_all(fh, len(data)) == data
-        assert 4 <= node.tier.most_at_once <= 8
-        assert len(node.tier.reads) == 12, "each block once"
+        assert 4 <= node.store.most_at_once <= 8
+        assert len(node.store.reads) == 12, "each block once"
 
     run(make(), test)
 
@@ -126,7 +126,7 @@ def test_readahead_grows_only_for_sequential_reads() -> None:
 def test_a_block_is_downloaded_once_for_all_readers(make: Make) -> None:
     async def test(node: FetchNode) -> None:
         ino = await node.remote("f", DATA)
-        node.tier.before = lambda offset, size: threading.Event().wait(0.1)
+        node.store.before = lambda offset, size: threading.Event().wait(0.1)
         fh = await node.open(ino)
         got: list[bytes] = []
 
@@ -137,7 +137,7 @@ def test_a_block_is_downloaded_once_for_all_readers(make: Make) -> None:
             for number in range(20):
                 nursery.start_soon(one, number * 1000)
         assert sorted(got) == sorted(DATA[n * 1000 : n * 1000 + 1000] for n in range(20))
-        assert [read for read in node.tier.reads if read[1] == 0] == [("f", 0, 8 * MIB)]
+        assert [read for read in node.store.reads if read[1] == 0] == [("f", 0, 8 * MIB)]
 
     run(make(), test)
 
@@ -146,14 +146,14 @@ def test_a_cancelled_read_does_not_stop_the_download(make: Make) -> None:
     async def test(node: FetchNode) -> None:
         ino = await node.remote("f", DATA)
         go = threading.Event()
-        node.tier.before = lambda offset, size: go.wait(10) and None
+        node.store.before = lambda offset, size: go.wait(10) and None
         fh = await node.open(ino)
         with trio.move_on_after(0.1):
             await node.read(fh, 0, 10)
             raise AssertionError("the download should still be blocked")
         go.set()
         assert await node.read(fh, 0, 10) == DATA[:10]
-        assert [read[1] for read in node.tier.reads].count(0) == 1
+        assert [read[1] for read in node.store.reads].count(0) == 1
 
     run(make(), test)
 
@@ -167,10 +167,10 @@ def test_corrupt_blocks_are_downloaded_again(make: Make) -> None:
             if offset == 8 * MIB and next(spoilt, False):
                 view[77] ^= 1
 
-        node.tier.spoil = spoil
+        node.store.spoil = spoil
         fh = await node.open(ino)
         assert await node.read_all(fh, len(DATA)) == DATA
-        assert [read[1] for read in node.tier.reads].count(8 * MIB) == 3
+        assert [read[1] for read in node.store.reads].count(8 * MIB) == 3
 
     run(make(), test)
 
@@ -194,20 +194,20 @@ def test_permanently_corrupt_blocks_are_eio(
             if offset == 0:
                 view[5] = 1
 
-        node.tier.spoil = spoil
+        node.store.spoil = spoil
         fh = await node.open(ino)
         with pytest.raises(FsError) as error:
             await node.read(fh, 0, 10)
         assert error.value.errno == errno.EIO
-        tries = [read[1] for read in node.tier.reads].count(0)
+        tries = [read[1] for read in node.store.reads].count(0)
         assert tries == BAD_ATTEMPTS
         with pytest.raises(FsError):
             await node.read(fh, 100, 10)
-        assert [read[1] for read in node.tier.reads].count(0) == tries, (
+        assert [read[1] for read in node.store.reads].count(0) == tries, (
             "a later request downloaded it again"
         )
         assert await node.read(fh, len(data) - 10, 10) == bytes(10), "an intact block is damaged"
-        assert not node.attr(ino).resident
+        assert not node.attr(ino).cached
 
     with caplog.at_level(logging.ERROR):
         run(make(), test)
@@ -223,7 +223,7 @@ def test_reads_retry_while_the_store_is_unavailable(make: Make) -> None:
             if next(left, None) is not None:
                 raise StoreError("503 SlowDown")
 
-        node.tier.before = before
+        node.store.before = before
         fh = await node.open(ino)
         assert await node.read_all(fh, len(DATA)) == DATA
 
@@ -239,7 +239,7 @@ def test_reads_fail_with_eio_after_the_timeout(
         def before(offset: int, size: int) -> None:
             raise StoreError("503 SlowDown")
 
-        node.tier.before = before
+        node.store.before = before
         fh = await node.open(ino)
         began = trio.current_time()
         for call in (partial(node.read, fh, 0, 10), partial(node.open, ino, os.O_RDWR)):
@@ -247,7 +247,7 @@ def test_reads_fail_with_eio_after_the_timeout(
                 await call()
             assert error.value.errno == errno.EIO
         assert trio.current_time() - began < 6
-        node.tier.before = lambda offset, size: None
+        node.store.before = lambda offset, size: None
         await trio.sleep(2.1)
         assert await node.read(fh, 0, 10) == DATA[:10]
 
@@ -259,7 +259,7 @@ def test_reads_fail_with_eio_after_the_timeout(
 def test_a_missing_object_is_eio_not_enoent(make: Make) -> None:
     async def test(node: FetchNode) -> None:
         ino = await node.remote("f", DATA)
-        node.tier.delete("f")
+        node.store.delete("f")
         fh = await node.open(ino)
         with pytest.raises(FsError) as error:
             await node.read(fh, 0, 10)
@@ -276,11 +276,11 @@ def test_a_read_continues_after_a_rename(make: Make) -> None:
         fh = await node.open(ino)
         assert await node.read(fh, 0, 10) == DATA[:10]
         node.dirty.add(ino)
-        etag = node.tier.copy("old", "new", {}, None)
-        node.tier.delete("old")
+        etag = node.store.copy("old", "new", {}, None)
+        node.store.delete("old")
         with node.index.transaction():
-            generation = node.attr(ino).generation
-            node.objects.put(StoredObject("new", ino, generation, len(DATA), etag, 0))
+            version = node.attr(ino).version
+            node.objects.put(StoredObject("new", ino, version, len(DATA), etag, 0))
             node.objects.drop("old")
         assert await node.read_all(fh, len(DATA)) == DATA
 
@@ -292,7 +292,7 @@ def test_open_for_writing_downloads_the_whole_file(make: Make, flags: int) -> No
     async def test(node: FetchNode) -> None:
         ino = await node.remote("f", DATA)
         fh = await node.open(ino, flags)
-        assert fh & FH_RESIDENT and fh & FH_WRITABLE
+        assert fh & FH_CACHED and fh & FH_WRITABLE
         assert node.backing(ino) == DATA
 
     run(make(), test)
@@ -306,16 +306,16 @@ def test_truncating_to_zero_downloads_nothing(make: Make) -> None:
             reader = await node.open(ino)
             assert await node.read(reader, 0, 10) == DATA[:10]
             await node.idle()  # until readahead has finished
-            node.tier.reads.clear()
+            node.store.reads.clear()
             if how == "open":
                 fh = await node.open(ino, os.O_WRONLY | os.O_TRUNC)
-                assert fh & FH_RESIDENT
+                assert fh & FH_CACHED
             else:
                 await node.vfs.setattr(ino, Change(size=0), OP)
             after = node.vfs.getattr(ino)
-            assert (after.resident, after.size) == (1, 0)
-            assert after.generation > before.generation
-            assert node.tier.reads == []
+            assert (after.cached, after.size) == (1, 0)
+            assert after.version > before.version
+            assert node.store.reads == []
             assert await node.read(reader, 0, 10) == b"", "the reader sees old contents"
 
     run(make(), test)
@@ -330,7 +330,7 @@ def test_a_late_download_does_not_overwrite_new_data(make: Make) -> None:
             began.set()
             go.wait(10)
 
-        node.tier.before = before
+        node.store.before = before
         reader = await node.open(ino)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(node.read, reader, 0, 10)
@@ -352,7 +352,7 @@ def test_truncation_keeps_the_remaining_bytes(make: Make, size: int) -> None:
     async def test(node: FetchNode) -> None:
         ino = await node.remote("f", DATA)
         attr = await node.vfs.setattr(ino, Change(size=size), OP)
-        assert (attr.size, attr.resident) == (size, 1)
+        assert (attr.size, attr.cached) == (size, 1)
         assert node.backing(ino) == DATA[:size] + bytes(max(0, size - len(DATA)))
 
     run(make(), test)
@@ -367,8 +367,8 @@ def test_attributes_change_without_a_download(make: Make) -> None:
         attr = node.vfs.getattr(ino)
         assert stat.S_IMODE(attr.mode) == 0o600
         assert (attr.mtime_ns, attr.nlink, attr.size) == (123_456_789, 2, len(DATA))
-        assert node.tier.reads == []
-        await node.fetcher.ensure_resident(ino)
+        assert node.store.reads == []
+        await node.fetcher.ensure_cached(ino)
         assert node.arena.stat(ino).st_mtime_ns == 123_456_789
 
     run(make(), test)
@@ -378,8 +378,8 @@ def test_empty_files_need_no_object(make: Make) -> None:
     async def test(node: FetchNode) -> None:
         for flags in (os.O_RDONLY, os.O_RDWR):
             ino = await node.remote(f"f{flags}", b"")
-            node.tier.delete(f"f{flags}")
-            assert await node.open(ino, flags) & FH_RESIDENT
+            node.store.delete(f"f{flags}")
+            assert await node.open(ino, flags) & FH_CACHED
 
     run(make(), test)
 
@@ -388,8 +388,8 @@ def test_prefetch_reports_progress(make: Make) -> None:
     async def test(node: FetchNode) -> None:
         ino = await node.remote("f", DATA)
         reported: list[tuple[int, int]] = []
-        await node.fetcher.ensure_resident(ino, lambda *at: reported.append(at))
-        assert node.attr(ino).resident
+        await node.fetcher.ensure_cached(ino, lambda *at: reported.append(at))
+        assert node.attr(ino).cached
         assert node.backing(ino) == DATA
         assert reported == sorted(reported)
         assert reported[-1] == (len(DATA), len(DATA))
@@ -407,7 +407,7 @@ def test_a_file_larger_than_the_arena_can_be_read(make: Make) -> None:
             assert await node.read(fh, at, 256 << 10) == data[at : at + (256 << 10)]
             if at % (8 * MIB) == 0:
                 assert node.arena.space().used_bytes <= 48 * MIB
-        assert not node.attr(ino).resident
+        assert not node.attr(ino).cached
         with pytest.raises(FsError) as error:
             await node.open(ino, os.O_RDWR)
         assert error.value.errno == errno.ENOSPC
@@ -420,12 +420,12 @@ def test_a_deleted_open_file_can_be_read_to_the_end(make: Make) -> None:
         ino = await node.remote("f", DATA)
         fh = await node.open(ino)
         assert await node.read(fh, 0, 10) == DATA[:10]
-        node.tier.before = lambda offset, size: threading.Event().wait(0.1)
+        node.store.before = lambda offset, size: threading.Event().wait(0.1)
         await node.vfs.unlink(ROOT_INO, b"f", OP)
         assert node.fetcher.holds("f"), "the object must not be deleted yet"
         while node.fetcher.holds("f"):  # noqa: ASYNC110 (no event to wait for)
             await trio.sleep(0.01)
-        node.tier.delete("f")
+        node.store.delete("f")
         assert await node.read_all(fh, len(DATA)) == DATA
         await node.vfs.release(fh)
         assert ino not in node.arena.inodes()
@@ -435,8 +435,8 @@ def test_a_deleted_open_file_can_be_read_to_the_end(make: Make) -> None:
 
 def test_a_new_worker_discards_partial_files(make: Make, tmp_path: Path) -> None:
     """The list of cached blocks is lost with the worker, so a new worker does not trust partial files."""
-    tier = OddTier()
-    first = make(tier=tier)
+    store = OddStore()
+    first = make(store=store)
 
     async def begin(node: FetchNode) -> None:
         ino = await node.remote("f", DATA)
@@ -449,7 +449,7 @@ def test_a_new_worker_discards_partial_files(make: Make, tmp_path: Path) -> None
     run(first, begin)
     ino = first.arena.inodes()[0]
     first.index.close()
-    second = make(tier=tier)
+    second = make(store=store)
 
     async def go_on(node: FetchNode) -> None:
         node.vfs.recover([(ino, 1)], fresh_mount=False)
@@ -457,7 +457,7 @@ def test_a_new_worker_discards_partial_files(make: Make, tmp_path: Path) -> None
 
     run(second, go_on)
     second.index.close()
-    third = make(tier=tier)
+    third = make(store=store)
     third.evict(ino)
     third.arena.create(ino)
     third.vfs.recover([], fresh_mount=True)
@@ -474,10 +474,10 @@ def test_unknown_checksums_come_from_object_metadata(make: Make) -> None:
             if next(spoilt, False):
                 view[0] ^= 1
 
-        node.tier.spoil = spoil
+        node.store.spoil = spoil
         fh = await node.open(ino)
         assert await node.read_all(fh, len(DATA)) == DATA
-        assert node.objects.digests(ino, node.attr(ino).generation) is not None
+        assert node.objects.digests(ino, node.attr(ino).version) is not None
 
     run(make(), test)
 
@@ -489,7 +489,7 @@ def test_a_read_waits_for_an_object_during_a_rename(make: Make) -> None:
         def before(offset: int, size: int) -> None:
             raise ObjectMissing("not now")
 
-        node.tier.before = before
+        node.store.before = before
         node.dirty.add(ino)  # a rename is pending: the object will appear under its new key
         fh = await node.open(ino)
         with trio.move_on_after(0.5) as scope:
@@ -505,16 +505,16 @@ def test_a_read_waits_for_an_object_during_a_rename(make: Make) -> None:
 def test_a_missing_copy_does_not_end_retries_of_another(make: Make) -> None:
     async def test(node: FetchNode) -> None:
         ino = await node.remote("f", DATA)
-        generation = node.attr(ino).generation
+        version = node.attr(ino).version
         with node.index.transaction():
-            node.objects.put(StoredObject("missing copy", ino, generation, len(DATA), "", 0))
+            node.objects.put(StoredObject("missing copy", ino, version, len(DATA), "", 0))
         failures = iter(range(4))
 
         def before(offset: int, size: int) -> None:
-            if node.tier.reads[-1][0] == "f" and next(failures, None) is not None:
+            if node.store.reads[-1][0] == "f" and next(failures, None) is not None:
                 raise StoreError("too slow")
 
-        node.tier.before = before
+        node.store.before = before
         assert await node.read_all(await node.open(ino), len(DATA)) == DATA
 
     run(make(), test)
@@ -526,11 +526,11 @@ def test_a_missing_copy_does_not_end_retries_of_another(make: Make) -> None:
 def test_one_good_object_of_a_file_with_links_is_enough(make: Make, bad: bytes | None) -> None:
     async def test(node: FetchNode) -> None:
         ino = await node.remote("the last", DATA)
-        generation = node.attr(ino).generation
+        version = node.attr(ino).version
         for key in ("1", "2", "3", "4"):
-            etag = "" if bad is None else node.tier.put(key, bad, {})
+            etag = "" if bad is None else node.store.put(key, bad, {})
             with node.index.transaction():
-                node.objects.put(StoredObject(key, ino, generation, len(DATA), etag, 0))
+                node.objects.put(StoredObject(key, ino, version, len(DATA), etag, 0))
         assert await node.read_all(await node.open(ino), len(DATA)) == DATA
 
     run(make(), test)
@@ -539,8 +539,8 @@ def test_one_good_object_of_a_file_with_links_is_enough(make: Make, bad: bytes |
 class Finder:
     """Names the object "other" for every block."""
 
-    async def find(self, ino: int, generation: int, size: int, offset: int) -> StoredObject | None:
-        return StoredObject("other", ino, generation, size, "", 0)
+    async def find(self, ino: int, version: int, size: int, offset: int) -> StoredObject | None:
+        return StoredObject("other", ino, version, size, "", 0)
 
 
 @pytest.mark.parametrize("other", [None, bytes(len(DATA))], ids=["missing", "corrupt"])
@@ -548,10 +548,10 @@ def test_reads_fall_back_from_a_bad_copy_of_the_finder(make: Make, other: bytes 
     async def test(node: FetchNode) -> None:
         ino = await node.remote("f", DATA)
         if other is not None:
-            node.tier.put("other", other, {})
+            node.store.put("other", other, {})
         fh = await node.open(ino)
         assert await node.read_all(fh, len(DATA)) == DATA
-        assert {read[0] for read in node.tier.reads} == {"f", "other"}
+        assert {read[0] for read in node.store.reads} == {"f", "other"}
 
     run(make(finder=Finder()), test)
 
@@ -562,15 +562,15 @@ def test_the_corrupt_copy_is_reported(make: Make) -> None:
 
     async def test(node: FetchNode) -> None:
         ino = await node.remote("good", data)
-        etag = node.tier.put("corrupt", bytes(len(data)), {})
+        etag = node.store.put("corrupt", bytes(len(data)), {})
         with node.index.transaction():
-            generation = node.attr(ino).generation
-            node.objects.put(StoredObject("corrupt", ino, generation, len(data), etag, 0))
+            version = node.attr(ino).version
+            node.objects.put(StoredObject("corrupt", ino, version, len(data), etag, 0))
         copies, reported, rng = node.objects.of(ino), [], random.Random(1)
         node.objects.of = lambda _: copies[:1] if reported else rng.sample(copies, 2)
         node.objects.failed = lambda found, error: reported.append(found.key)
         copies.sort(key=lambda copy: copy.key == "corrupt")
-        await node.fetcher.ensure_resident(ino)
+        await node.fetcher.ensure_cached(ino)
         assert node.backing(ino) == data
         assert set(reported) == {"corrupt"}
 
@@ -580,17 +580,17 @@ def test_the_corrupt_copy_is_reported(make: Make) -> None:
 def test_blocks_lent_to_other_nodes_stay_cached(make: Make) -> None:
     async def test(node: FetchNode) -> None:
         ino = await node.remote("f", random.Random(3).randbytes(20 * MIB))
-        generation = node.attr(ino).generation
+        version = node.attr(ino).version
         fh = await node.open(ino)
         await node.read(fh, 17 * MIB, 10)
         await node.idle()
         fetcher = node.fetcher
-        assert await fetcher.await_block(ino, generation, 16 * MIB)
-        assert not await fetcher.await_block(ino, generation, 0)
-        assert not await fetcher.await_block(ino, generation + 1, 16 * MIB)
-        with fetcher.lend(ino, generation, 0, MIB) as fd:
+        assert await fetcher.await_block(ino, version, 16 * MIB)
+        assert not await fetcher.await_block(ino, version, 0)
+        assert not await fetcher.await_block(ino, version + 1, 16 * MIB)
+        with fetcher.lend(ino, version, 0, MIB) as fd:
             assert fd is None
-        with fetcher.lend(ino, generation, 17 * MIB, MIB) as fd:
+        with fetcher.lend(ino, version, 17 * MIB, MIB) as fd:
             assert fd is not None
             assert fetcher.drop_blocks(1, opened=True) == 0
         assert fetcher.drop_blocks(1, opened=True) == 4 * MIB

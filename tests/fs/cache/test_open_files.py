@@ -33,7 +33,7 @@ class Node(CloseListener):
         self.ended: list[tuple[int, int]] = []
 
     def on_new_version(self, attr: Attr, *, has_writers: bool) -> None:
-        self.ended.append((attr.ino, attr.generation))
+        self.ended.append((attr.ino, attr.version))
 
     def run(self, call: Coroutine[Any, Any, Any]) -> Any:
         """Runs a coroutine that never suspends: the local catalog does not wait for anything."""
@@ -72,7 +72,7 @@ def test_close_after_a_write_completes_a_version(node: Node) -> None:
     ino = fh & FH_INO_MASK
     assert node.ended == [(ino, 1)]
     assert node.vfs.getattr(ino).size == 5
-    assert node.vfs.getattr(ino).generation == 1
+    assert node.vfs.getattr(ino).version == 1
 
 
 def test_unchanged_contents_keep_their_version(node: Node) -> None:
@@ -102,7 +102,7 @@ def test_closing_a_duplicate_completes_a_version(node: Node) -> None:
     node.run(node.vfs.flush(fh))  # close of a dup
     node.write(fh, b"three")
     node.close(fh)
-    assert [generation for _, generation in node.ended] == [1, 2]
+    assert [version for _, version in node.ended] == [1, 2]
 
 
 def test_a_mapped_file_gets_a_new_version_at_release(node: Node) -> None:
@@ -111,7 +111,7 @@ def test_a_mapped_file_gets_a_new_version_at_release(node: Node) -> None:
     node.write(fh, b"before")
     node.run(node.vfs.flush(fh))  # close; the mapping lives on
     node.run(node.vfs.release(fh))  # munmap
-    assert [generation for _, generation in node.ended] == [1, 2]
+    assert [version for _, version in node.ended] == [1, 2]
 
 
 def test_truncate_by_path_completes_a_version(node: Node) -> None:
@@ -123,7 +123,7 @@ def test_truncate_by_path_completes_a_version(node: Node) -> None:
     assert node.ended[-1] == (ino, 2)
     node.close(node.run(node.vfs.open(ino, os.O_WRONLY | os.O_TRUNC, OP)))
     assert node.vfs.getattr(ino).size == 0
-    assert node.vfs.getattr(ino).generation > 2
+    assert node.vfs.getattr(ino).version > 2
 
 
 def test_writes_after_a_supervisor_crash_are_detected(node: Node, tmp_path: Path) -> None:
@@ -136,7 +136,7 @@ def test_writes_after_a_supervisor_crash_are_detected(node: Node, tmp_path: Path
     again = Node(tmp_path)
     again.vfs.recover([], fresh_mount=True)
     attr = again.vfs.getattr(fh & FH_INO_MASK)
-    assert (attr.size, attr.generation) == (17, 2)
+    assert (attr.size, attr.version) == (17, 2)
     node.index = again.index
 
 
@@ -172,7 +172,7 @@ def test_chmod_before_close_does_not_hide_a_write(node: Node, change: Change) ->
     node.run(node.vfs.setattr(ino, change, OP))
     node.close(again)
     assert len(node.ended) == before + 1
-    assert node.ended[-1] == (ino, node.vfs.getattr(ino).generation)
+    assert node.ended[-1] == (ino, node.vfs.getattr(ino).version)
     # another close without a write completes no version
     node.close(node.run(node.vfs.open(ino, os.O_WRONLY, OP)))
     assert len(node.ended) == before + 1

@@ -114,8 +114,8 @@ def test_readdir_size_is_limited() -> None:
 
 
 def test_entries_without_attributes_have_no_node_id() -> None:
-    def entry(ino: int, generation: int, name: bytes) -> bytes:
-        attributes = struct.pack("<QQ112x", ino, generation)
+    def entry(ino: int, version: int, name: bytes) -> bytes:
+        attributes = struct.pack("<QQ112x", ino, version)
         dirent = struct.pack("<QQII", ino, 0, len(name), 8) + name
         return attributes + dirent + bytes(-len(dirent) % 8)
 

@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 
 from fs.fuse import protocol, takeover
 from fs.fuse.takeover import OpenTable
-from fs.types import FH_RESIDENT, FH_WRITABLE
+from fs.types import FH_CACHED, FH_WRITABLE
 
-READ = FH_RESIDENT
-WRITE = FH_RESIDENT | FH_WRITABLE
+READ = FH_CACHED
+WRITE = FH_CACHED | FH_WRITABLE
 
 
 def reopened(directory: Path) -> OpenTable:

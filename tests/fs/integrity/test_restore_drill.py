@@ -17,14 +17,14 @@ pytestmark = pytest.mark.mount
 
 
 @pytest.fixture(scope="module")
-def tier(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def store(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("tier")
 
 
 @pytest.fixture(scope="module")
-def mount(tier: Path) -> Iterator[Mount]:
+def mount(store: Path) -> Iterator[Mount]:
     """One mount for all tests; each test uses its own directory."""
-    mount = Mount.start(extra_args=("--durable", f"file://{tier}"))
+    mount = Mount.start(extra_args=("--durable", f"file://{store}"))
     yield mount
     mount.close()
 
@@ -56,7 +56,7 @@ def drill(mount: Mount, path: Path) -> tuple[int, dict[str, object], dict[str, s
     return done.returncode, report, outcomes
 
 
-def test_drill_reads_everything_from_the_object_store(mount: Mount, tier: Path, run: Path) -> None:
+def test_drill_reads_everything_from_the_object_store(mount: Mount, store: Path, run: Path) -> None:
     save(run / "step-1")
     (run / "m.safetensors").write_bytes(safetensors([5000]))
     mount.cli("wait", str(run), "--timeout", "20s", "-q")
@@ -66,11 +66,11 @@ def test_drill_reads_everything_from_the_object_store(mount: Mount, tier: Path, 
     assert set(outcomes.values()) == {"ok"}
     assert len(outcomes) == 4
     # the intact copy in memory does not count
-    damaged = tier / run.name / "step-1/__1_0.distcp"
+    damaged = store / run.name / "step-1/__1_0.distcp"
     data = bytearray(damaged.read_bytes())
     data[50_000] ^= 1
     damaged.write_bytes(data)
-    (tier / run.name / "step-1/__0_0.distcp").unlink()
+    (store / run.name / "step-1/__0_0.distcp").unlink()
     code, report, outcomes = drill(mount, run)
     assert code == 1
     assert outcomes[f"{run.name}/step-1/__0_0.distcp"] == "missing"

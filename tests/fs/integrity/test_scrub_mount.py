@@ -28,10 +28,10 @@ class Scrubbed:
 
     def __init__(self, make_mount: MakeMount, base: Path, **settings: object) -> None:
         lane = str(settings.pop("lane", "passthrough"))
-        self.tier = base / "tier"
-        self.tier.mkdir()
+        self.store = base / "tier"
+        self.store.mkdir()
         config = base / "c.toml"
-        values = {"durable": f'"file://{self.tier}"', "scrub_mib_s": 0} | settings
+        values = {"durable": f'"file://{self.store}"', "scrub_mib_s": 0} | settings
         config.write_text("".join(f"{key} = {value}\n" for key, value in values.items()))
         options = {"lane": lane, "env": {"CKPTFS_FAULTS": "1"}}
         self.mount = make_mount(size="128MiB", extra_args=("--config", str(config)), **options)
@@ -120,7 +120,7 @@ def test_background_pass_repairs_despite_killed_workers(
     assert path.read_bytes() == data
     # repairs create no new versions
     assert node.ask("unsaved").unsaved == []
-    assert (node.tier / "model.pt").read_bytes() == data
+    assert (node.store / "model.pt").read_bytes() == data
 
 
 def test_damage_without_an_intact_copy_is_reported(make_mount: MakeMount, tmp_path: Path) -> None:
@@ -128,7 +128,7 @@ def test_damage_without_an_intact_copy_is_reported(make_mount: MakeMount, tmp_pa
     path = node.saved("model.pt", b"weights" * 1000)
     node.saved("whole.pt", b"whole")
     node.spoil(path, 100)
-    flip(node.tier / "model.pt", 200)
+    flip(node.store / "model.pt", 200)
     spoilt = node.backing(path).read_bytes()
     code, report = node.scrub()
     assert (code, report["outcomes"]) == (1, {"damaged": 1, "ok": 1})

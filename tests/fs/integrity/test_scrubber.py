@@ -26,7 +26,7 @@ from fs.storage.directory.store import DirectoryStore
 from fs.types import ROOT_INO
 from tests.fs.integrity.test_verifier import data_of, flip
 from tests.support.nodes.durable_node import MIB, OP, DurableNode, run
-from tests.support.nodes.memory_store import MemoryTier
+from tests.support.nodes.memory_store import MemoryStore
 from tests.support.nodes.store_faults import Call, FaultPlan
 
 BLOCK = 8 * MIB
@@ -42,14 +42,14 @@ class ScrubNode(DurableNode):
     def __init__(
         self,
         directory: Path,
-        tier: ObjectStore,
+        store: ObjectStore,
         *,
         rate_bytes_s: float = 1e12,
         period_s: float = 1e6,
     ) -> None:
         self.points: list[str] = []
         self.kill_at = ""
-        super().__init__(directory, tier, fault=self._fault)
+        super().__init__(directory, store, fault=self._fault)
         self.timeout_s = 10.0
         self.scrubber = self.scrubber_at(rate_bytes_s, period_s)
 
@@ -62,12 +62,12 @@ class ScrubNode(DurableNode):
         return Scrubber(
             ScrubContext(
                 self.index,
-                self.store.content,
+                self.transfer.content,
                 self.objects,
-                self.tier,
+                self.store,
                 self.paths,
                 self.differences.is_clean,
-                self.store.fault,
+                self.transfer.fault,
             ),
             rate_bytes_s=rate_bytes_s,
             period_s=period_s,
@@ -122,14 +122,14 @@ def ram() -> Iterator[Path]:
 
 
 @pytest.fixture
-def tier(tmp_path: Path) -> DirectoryStore:
+def store(tmp_path: Path) -> DirectoryStore:
     (tmp_path / "tier").mkdir()
     return DirectoryStore(str(tmp_path / "tier"))
 
 
 @pytest.fixture
-def node(ram: Path, tier: DirectoryStore) -> ScrubNode:
-    return ScrubNode(ram, tier)
+def node(ram: Path, store: DirectoryStore) -> ScrubNode:
+    return ScrubNode(ram, store)
 
 
 @pytest.mark.parametrize("offsets", [(0,), (BLOCK - 1, BLOCK), (2 * BLOCK + 99,)])
@@ -192,7 +192,7 @@ def test_only_wrong_ranges_of_a_large_block_are_replaced(
 
 
 def test_damage_of_all_copies_is_recorded_not_repaired(
-    node: ScrubNode, tier: DirectoryStore, tmp_path: Path
+    node: ScrubNode, store: DirectoryStore, tmp_path: Path
 ) -> None:
     async def main() -> None:
         ino = await node.saved("d", b"stored" * 1000)
@@ -217,7 +217,7 @@ def test_damage_of_all_copies_is_recorded_not_repaired(
 
 
 def test_repair_uses_the_object_of_another_name(
-    node: ScrubNode, tier: DirectoryStore, tmp_path: Path
+    node: ScrubNode, store: DirectoryStore, tmp_path: Path
 ) -> None:
     async def main() -> None:
         ino = await node.saved("a", b"stored" * 1000)
@@ -233,13 +233,13 @@ def test_repair_uses_the_object_of_another_name(
 
 
 def test_repair_is_retried_when_the_store_answers_again(ram: Path) -> None:
-    tier = MemoryTier()
-    node = ScrubNode(ram, tier)
+    store = MemoryStore()
+    node = ScrubNode(ram, store)
 
     async def main() -> None:
         ino = await node.saved("f", b"stored")
         node.spoil(ino, 2)
-        tier.plan.fail("read_into", times=-1, error=StoreError("503 SlowDown"))
+        store.plan.fail("read_into", times=-1, error=StoreError("503 SlowDown"))
         node.timeout_s = 0.2
         impatient = node.scrubber_at(1e12)
         found = await impatient.scrub(ino)
@@ -247,7 +247,7 @@ def test_repair_is_retried_when_the_store_answers_again(ram: Path) -> None:
         assert "503 SlowDown" in found.text
         [damage] = impatient.status()["damaged"]
         assert not damage["lasting"]
-        tier.plan.clear()
+        store.plan.clear()
         next_worker = node.scrubber_at(1e12)
         assert (await node.passed(next_worker))["repaired_files"] == 1
         assert node.backing(ino).read_bytes() == b"stored"
@@ -256,18 +256,18 @@ def test_repair_is_retried_when_the_store_answers_again(ram: Path) -> None:
 
 
 def test_corrupt_responses_are_never_written_to_memory(ram: Path) -> None:
-    tier = MemoryTier()
-    node = ScrubNode(ram, tier)
+    store = MemoryStore()
+    node = ScrubNode(ram, store)
 
     async def main() -> None:
         ino = await node.saved("f", b"stored")
         node.spoil(ino, 2)
         spoilt = node.backing(ino).read_bytes()
-        tier.plan.flip(4, key="f", times=-1)
+        store.plan.flip(4, key="f", times=-1)
         assert (await node.scrubber.scrub(ino)).outcome == "damaged"
         assert node.backing(ino).read_bytes() == spoilt
-        tier.plan.clear()
-        tier.plan.flip(4, key="f", times=1)
+        store.plan.clear()
+        store.plan.flip(4, key="f", times=1)
         assert (await node.scrubber.scrub(ino)).outcome == "repaired"
         assert node.backing(ino).read_bytes() == b"stored"
 
@@ -296,7 +296,7 @@ def test_scrub_skips_files_without_contents_or_checksums(node: ScrubNode) -> Non
 
 def evict(node: DurableNode, ino: int) -> None:
     with node.index.transaction():
-        node.index.set_resident(ino, 0, 0)
+        node.index.set_cached(ino, 0, 0)
     node.arena.remove(ino)
 
 
@@ -342,13 +342,13 @@ def test_repair_does_not_overwrite_concurrent_changes(
             held.set()
             assert go.wait(10)
 
-    tier = MemoryTier()
-    node = ScrubNode(ram, tier)
+    store = MemoryStore()
+    node = ScrubNode(ram, store)
 
     async def main() -> None:
         size = 3 * MIB
         ino = await node.saved("f", data_of(size))
-        tier.plan = FaultPlan(decide)
+        store.plan = FaultPlan(decide)
         node.spoil(ino, 2 * MIB)
         on_progress = held.set if at == "reading" else lambda: None
         found = []
@@ -408,7 +408,7 @@ def test_a_missing_backing_file_is_fetched_from_the_store(
         await node.vfs.release(fh)
         assert (await node.scrubber.scrub(ino)).outcome == "repaired"
         attr = node.index.attr(ino)
-        assert attr is not None and not attr.resident
+        assert attr is not None and not attr.cached
         assert not node.backing(ino).exists()
 
     run(main)
@@ -417,12 +417,12 @@ def test_a_missing_backing_file_is_fetched_from_the_store(
 def test_scrubbing_changes_no_timestamps(node: ScrubNode) -> None:
     async def main() -> None:
         ino = await node.saved("f", b"stored")
-        used_ns = node.store.content.last_used_ns(ino)
+        used_ns = node.transfer.content.last_used_ns(ino)
         before = node.backing(ino).stat()
         await node.passed()
         after = node.backing(ino).stat()
         assert (after.st_atime_ns, after.st_mtime_ns) == (before.st_atime_ns, before.st_mtime_ns)
-        assert node.store.content.last_used_ns(ino) == used_ns
+        assert node.transfer.content.last_used_ns(ino) == used_ns
 
     run(main)
 
@@ -444,7 +444,7 @@ def test_a_rate_of_zero_turns_passes_off(node: ScrubNode) -> None:
 
 
 def test_scrubbing_slows_down_during_transfers(ram: Path) -> None:
-    node = ScrubNode(ram, MemoryTier())
+    node = ScrubNode(ram, MemoryStore())
     least_s = {}
 
     async def main() -> None:
@@ -497,10 +497,10 @@ def test_a_new_worker_continues_the_pass(node: ScrubNode, monkeypatch: pytest.Mo
             if seen == 4:
                 raise Killed
 
-        node.store.fault = fault
+        node.transfer.fault = fault
         with pytest.raises(BaseExceptionGroup):
             await node.passed(node.scrubber_at(1e12))
-        node.store.fault = lambda point: None
+        node.transfer.fault = lambda point: None
         status = await node.passed(node.scrubber_at(1e12))
         assert status["last_files"] == 6
         assert status["scrubbed_files"] == 6
@@ -520,11 +520,11 @@ POINTS = [
 
 @pytest.mark.parametrize("point", POINTS)
 def test_a_new_worker_finishes_an_interrupted_repair(
-    ram: Path, tier: DirectoryStore, point: str
+    ram: Path, store: DirectoryStore, point: str
 ) -> None:
     async def main() -> None:
         data = data_of(BLOCK + 3 * MIB)
-        node = ScrubNode(ram, tier)
+        node = ScrubNode(ram, store)
         ino = await node.saved("f", data)
         node.spoil(ino, 2 * MIB, 3 * MIB, BLOCK + 1)
         before = node.times(ino)
@@ -532,7 +532,7 @@ def test_a_new_worker_finishes_an_interrupted_repair(
         with pytest.raises(Killed):
             await node.scrubber.scrub(ino)
         node.close()
-        after = ScrubNode(ram, tier)
+        after = ScrubNode(ram, store)
         after.vfs.recover([], fresh_mount=True)
         assert after.times(ino) == before
         status = await after.passed()

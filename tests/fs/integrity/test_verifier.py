@@ -21,14 +21,14 @@ from fs.storage.directory.store import DirectoryStore
 from fs.types import ROOT_INO
 from tests.support.nodes.discovery_node import DiscoveryNode, filled
 from tests.support.nodes.durable_node import MIB, OP, DurableNode, run
-from tests.support.nodes.memory_store import MemoryTier
+from tests.support.nodes.memory_store import MemoryStore
 from tests.support.nodes.store_faults import Call, FaultPlan
 
 BLOCK = 8 * MIB
 
 
 def verifier(node: DurableNode, timeout_s: float = 60.0) -> Verifier:
-    return Verifier(node.store, lambda ino: node.differences.is_clean(ino), timeout_s=timeout_s)
+    return Verifier(node.transfer, lambda ino: node.differences.is_clean(ino), timeout_s=timeout_s)
 
 
 def flip(path: Path, offset: int) -> None:
@@ -61,7 +61,7 @@ class NodeAndStore:
 
     def evict(self, ino: int) -> None:
         with self.node.index.transaction():
-            self.node.index.set_resident(ino, 0, 0)
+            self.node.index.set_cached(ino, 0, 0)
         self.node.arena.remove(ino)
 
     async def verify(self, ino: int) -> Finding:
@@ -136,11 +136,11 @@ def test_blocks_in_memory_are_hashed_once(
     assert len(calls) == 3
 
 
-@pytest.mark.parametrize("resident", [True, False])
-def test_a_flipped_bit_in_an_object_is_found(pair: NodeAndStore, resident: bool) -> None:
+@pytest.mark.parametrize("cached", [True, False])
+def test_a_flipped_bit_in_an_object_is_found(pair: NodeAndStore, cached: bool) -> None:
     async def main() -> None:
         ino = await pair.saved("f", data_of(2 * BLOCK + 100)[: 2 * BLOCK + 100])
-        if not resident:
+        if not cached:
             pair.evict(ino)
         flip(pair.store_path / "f", BLOCK + 7)
         finding = await pair.verify(ino)
@@ -249,14 +249,14 @@ def make_blocking_plan(operation: str) -> tuple[FaultPlan, threading.Event, thre
 @pytest.mark.parametrize("what", ["rename", "rewrite", "unlink", "chmod"])
 @pytest.mark.parametrize("at", ["head", "read_into"])
 def test_a_file_that_changes_meanwhile_is_not_damaged(tmp_path: Path, what: str, at: str) -> None:
-    tier = MemoryTier()
+    store = MemoryStore()
 
     async def main() -> None:
-        node = DurableNode(tmp_path, tier)
+        node = DurableNode(tmp_path, store)
         async with node.running():
             ino = await node.write("f", b"bytes")
             await node.drained()
-            tier.plan, held, go = make_blocking_plan(at)
+            store.plan, held, go = make_blocking_plan(at)
             findings: list[Finding | FsError] = []
 
             async def verify() -> None:
@@ -295,21 +295,21 @@ def test_an_attribute_update_in_progress_is_not_damage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The object already has a new ETag, but the node has not recorded it yet."""
-    tier = MemoryTier()
+    store = MemoryStore()
     copied, go = threading.Event(), threading.Event()
-    copy = tier.copy
+    copy = store.copy
 
     def copy_late(source: str, key: str, meta: Mapping[str, str], etag: str | None) -> str:
         copy(source, key, meta, etag)
-        tier._objects[key] = tier._objects[key]._replace(etag="another")
+        store._objects[key] = store._objects[key]._replace(etag="another")
         copied.set()
         assert go.wait(10)
         return "another"
 
-    monkeypatch.setattr(tier, "copy", copy_late)
+    monkeypatch.setattr(store, "copy", copy_late)
 
     async def main() -> None:
-        node = DurableNode(tmp_path, tier)
+        node = DurableNode(tmp_path, store)
         async with node.running():
             ino = await node.write("f", b"bytes")
             await node.drained()
@@ -325,17 +325,17 @@ def test_an_attribute_update_in_progress_is_not_damage(
 
 
 def test_an_unreachable_store_is_not_damage(tmp_path: Path) -> None:
-    tier = MemoryTier()
+    store = MemoryStore()
 
     async def main() -> None:
-        node = DurableNode(tmp_path, tier)
+        node = DurableNode(tmp_path, store)
         async with node.running():
             ino = await node.write("f", b"bytes")
             await node.drained()
-        tier.plan.fail("read_into", times=2)
-        tier.plan.fail("head", times=2)
+        store.plan.fail("read_into", times=2)
+        store.plan.fail("head", times=2)
         assert (await verifier(node).verify(ino)).outcome == "ok"
-        tier.plan.fail("", times=-1, error=StoreError("503 SlowDown"))
+        store.plan.fail("", times=-1, error=StoreError("503 SlowDown"))
         finding = await verifier(node, timeout_s=0.3).verify(ino)
         assert finding.outcome == "unknown"
         assert "503 SlowDown" in finding.text and "memory:f" in finding.text
@@ -345,16 +345,16 @@ def test_an_unreachable_store_is_not_damage(tmp_path: Path) -> None:
 
 
 def test_one_corrupt_transfer_is_not_damage(tmp_path: Path) -> None:
-    tier = MemoryTier()
+    store = MemoryStore()
 
     async def main() -> None:
-        node = DurableNode(tmp_path, tier)
+        node = DurableNode(tmp_path, store)
         async with node.running():
             ino = await node.write("f", b"bytes")
             await node.drained()
-        tier.plan.flip(2, key="f", times=1)
+        store.plan.flip(2, key="f", times=1)
         assert (await verifier(node).verify(ino)).outcome == "ok"
-        tier.plan.flip(2, key="f", times=-1)
+        store.plan.flip(2, key="f", times=-1)
         assert (await verifier(node).verify(ino)).outcome == "damaged"
         node.close()
 
@@ -362,10 +362,10 @@ def test_one_corrupt_transfer_is_not_damage(tmp_path: Path) -> None:
 
 
 def test_objects_of_other_programs_have_no_checksums(tmp_path: Path) -> None:
-    tier = filled({"f": b"by others"})
+    store = filled({"f": b"by others"})
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path, tier)
+        node = DiscoveryNode(tmp_path, store)
         async with node.running():
             found = await node.find("f")
             assert found is not None
@@ -386,11 +386,11 @@ def test_objects_of_other_programs_have_no_checksums(tmp_path: Path) -> None:
 
 def test_memory_is_bounded_and_ranges_are_read_in_parallel(tmp_path: Path) -> None:
     """40 MiB are read through a few buffers in parallel."""
-    tier: ObjectStore = MemoryTier()
+    store: ObjectStore = MemoryStore()
     size = 5 * BLOCK
     at_once = most = 0
     lock = threading.Lock()
-    read_into = tier.read_into
+    read_into = store.read_into
 
     def watched(key: str, offset: int, buffer: memoryview, etag: str | None) -> None:
         nonlocal at_once, most
@@ -404,11 +404,11 @@ def test_memory_is_bounded_and_ranges_are_read_in_parallel(tmp_path: Path) -> No
             at_once -= 1
 
     async def main() -> None:
-        node = DurableNode(tmp_path, tier)
+        node = DurableNode(tmp_path, store)
         async with node.running():
             ino = await node.write("f", data_of(size))
             await node.drained()
-        tier.read_into = watched  # type: ignore[method-assign]
+        store.read_into = watched  # type: ignore[method-assign]
         assert (await verifier(node).verify(ino)).outcome == "ok"
         assert 1 < most <= 3
         node.close()

@@ -22,10 +22,10 @@ from fs.storage.directory.store import DirectoryStore
 from fs.storage.object_metadata import key_part
 from fs.storage.s3.store import S3Store
 from fs.types import RENAME_EXCHANGE, RENAME_NOREPLACE, ROOT_INO, Change
-from tests.fs.storage.lib import s3_tier
+from tests.fs.storage.lib import s3_store
 from tests.support.nodes.discovery_node import DiscoveryNode, calls, facts, filled
 from tests.support.nodes.durable_node import OP, DurableNode, contents, run
-from tests.support.nodes.memory_store import MemoryTier
+from tests.support.nodes.memory_store import MemoryStore
 from tests.support.nodes.store_faults import Call, FaultPlan
 
 
@@ -34,9 +34,9 @@ def code_of(error: pytest.ExceptionInfo[FsError]) -> int | None:
 
 
 @pytest.fixture(params=["memory", "directory"])
-def tier(request: pytest.FixtureRequest, tmp_path: Path) -> ObjectStore:
+def store(request: pytest.FixtureRequest, tmp_path: Path) -> ObjectStore:
     if request.param == "memory":
-        return MemoryTier(page_size=3)
+        return MemoryStore(page_size=3)
     (tmp_path / "tier").mkdir()
     return DirectoryStore(str(tmp_path / "tier"))
 
@@ -44,9 +44,9 @@ def tier(request: pytest.FixtureRequest, tmp_path: Path) -> ObjectStore:
 # existing objects
 
 
-def test_restores_a_tree_from_the_store(tmp_path: Path, tier: ObjectStore) -> None:
+def test_restores_a_tree_from_the_store(tmp_path: Path, store: ObjectStore) -> None:
     async def main() -> None:
-        first = DurableNode(tmp_path / "first", tier)
+        first = DurableNode(tmp_path / "first", store)
         async with first.running():
             await first.mkdir("run")
             await first.mkdir("run/empty")
@@ -73,14 +73,14 @@ def test_restores_a_tree_from_the_store(tmp_path: Path, tier: ObjectStore) -> No
             before[path] = facts(attr)
         first.close()
 
-        second = DiscoveryNode(tmp_path / "second", tier)
+        second = DiscoveryNode(tmp_path / "second", store)
         async with second.running():
             assert second.begun
             after = await second.everything()
             assert {path: facts(attr) for path, attr in after.items()} == before
             for attr in after.values():
                 if stat.S_ISREG(attr.mode):
-                    assert not attr.resident and attr.blocks == 0
+                    assert not attr.cached and attr.blocks == 0
             assert await second.read("run/ckpt-1/shard-5") == b"rewritten"
             assert await second.read("run/two words é\udcff") == b"odd"
             assert await second.read("run/other name") == b"ckpt-1"
@@ -89,7 +89,7 @@ def test_restores_a_tree_from_the_store(tmp_path: Path, tier: ObjectStore) -> No
             assert await second.readlink("run/far") == b"/" + b"t" * 2000
             # nothing needs an upload, and checksums are restored
             assert second.durable.is_saved("")
-            assert second.objects.digests(after["latest"].ino, after["latest"].generation)
+            assert second.objects.digests(after["latest"].ino, after["latest"].version)
             assert second.root().nlink == 3
             assert after["run"].nlink == 2, "its subdirectories are not listed yet"
             assert (await second.entries())["run"].nlink == 4
@@ -103,23 +103,23 @@ async def tree_paths(node: DurableNode) -> list[str]:
 
 
 def test_lookups_do_not_list_the_directory(tmp_path: Path) -> None:
-    tier = filled({f"d/sub/f{number:04}": b"." for number in range(5000)} | {"top": b"abc"})
+    store = filled({f"d/sub/f{number:04}": b"." for number in range(5000)} | {"top": b"abc"})
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path, tier)
+        node = DiscoveryNode(tmp_path, store)
         found = await node.find("d/sub/f4321")
         assert found is not None
-        assert (found.size, found.mode, found.resident) == (1, stat.S_IFREG | 0o644, 0)
+        assert (found.size, found.mode, found.cached) == (1, stat.S_IFREG | 0o644, 0)
         assert (found.uid, found.gid) == (os.getuid(), os.getgid())
         assert abs(found.mtime_ns - time.time_ns()) < 60e9
         assert await node.find("top") is not None
         assert await node.find("nothing") is None
         assert await node.find("d/nothing") is None
-        counted = calls(tier)
+        counted = calls(store)
         assert counted["list"] <= 6, counted
         # missing names are remembered, too
         assert await node.find("nothing") is None
-        assert not calls(tier)
+        assert not calls(store)
         directory = await node.find("d/sub")
         assert directory is not None
         assert (directory.mode, directory.nlink) == (stat.S_IFDIR | 0o755, 2)
@@ -128,12 +128,12 @@ def test_lookups_do_not_list_the_directory(tmp_path: Path) -> None:
     run(main)
 
 
-def test_lookup_finds_every_file_type(tmp_path: Path, tier: ObjectStore) -> None:
-    tier.put("d/f", b"abc", {})
-    tier.put("d/sub/", b"", {})
+def test_lookup_finds_every_file_type(tmp_path: Path, store: ObjectStore) -> None:
+    store.put("d/f", b"abc", {})
+    store.put("d/sub/", b"", {})
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path / "node", tier)
+        node = DiscoveryNode(tmp_path / "node", store)
         for path, kind in (("d/f", stat.S_IFREG), ("d/sub", stat.S_IFDIR), ("d", stat.S_IFDIR)):
             found = await node.find(path)
             assert found is not None and stat.S_IFMT(found.mode) == kind, path
@@ -144,19 +144,19 @@ def test_lookup_finds_every_file_type(tmp_path: Path, tier: ObjectStore) -> None
 
 
 def test_many_lookups_list_the_directory(tmp_path: Path) -> None:
-    tier = filled({f"f{number:04}": b"." for number in range(1000)}, page_size=100)
+    store = filled({f"f{number:04}": b"." for number in range(1000)}, page_size=100)
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path, tier)
+        node = DiscoveryNode(tmp_path, store)
         for number in range(16):
             assert await node.find(f"absent{number}") is None
         for number in range(10):
             assert await node.find(f"absent2-{number}") is None
-        calls(tier)
+        calls(store)
         # the listing is complete
         assert await node.find("absent3") is None
         assert await node.find("f0999") is not None
-        assert calls(tier) == {"head": 1}
+        assert calls(store) == {"head": 1}
         node.close()
 
     run(main)
@@ -166,14 +166,14 @@ def test_many_lookups_list_the_directory(tmp_path: Path) -> None:
 def test_large_directory_is_listed_in_pages(tmp_path: Path) -> None:
     """With 100,000 objects in a directory, the number of requests depends only on the entries read."""
     count = 100_000
-    tier = filled({f"big/{number:06}": b"" for number in range(count)})
+    store = filled({f"big/{number:06}": b"" for number in range(count)})
 
     async def main() -> None:
         began_s = time.thread_time()
-        node = DiscoveryNode(tmp_path, tier)
+        node = DiscoveryNode(tmp_path, store)
         assert await node.names() == ["big"]
         assert time.thread_time() - began_s < 5
-        counted = calls(tier)
+        counted = calls(store)
         assert counted.total() <= 6, counted
 
         began_s = time.thread_time()
@@ -183,14 +183,14 @@ def test_large_directory_is_listed_in_pages(tmp_path: Path) -> None:
         assert rows
         assert [row.name for row in rows] == [b"%06d" % number for number in range(len(rows))]
         assert time.thread_time() - began_s < 5
-        counted = calls(tier)
+        counted = calls(store)
         assert counted["list"] <= 3, counted
         assert counted["head"] <= 1, counted
 
         began_s = time.thread_time()
         assert len(await node.names("big")) == count
         assert time.thread_time() - began_s < 20
-        assert calls(tier).keys() == {"list"}
+        assert calls(store).keys() == {"list"}
         assert node.index.counts() == (count, 2)
         node.close()
 
@@ -206,25 +206,25 @@ def test_metadata_is_prefetched_for_sequential_lookups(tmp_path: Path, removes: 
         if when == "before":
             time.sleep(0.01)
 
-    tier = filled({f"f{number:03}": b"" for number in range(200)})
-    tier.plan = FaultPlan(count_running)
+    store = filled({f"f{number:03}": b"" for number in range(200)})
+    store.plan = FaultPlan(count_running)
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path, tier)
+        node = DiscoveryNode(tmp_path, store)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(node.catalog.run)
             names = await node.names()
-            calls(tier)
+            calls(store)
             for name in ("f100", "f050", "f150"):
                 assert await node.find(name) is not None
             await wait_all_tasks_blocked(0.05)
-            assert calls(tier) == {"head": 3}, "nothing suggests which entries are needed next"
+            assert calls(store) == {"head": 3}, "nothing suggests which entries are needed next"
 
             for name in names:
                 assert await node.find(name) is not None
                 if removes:
                     await node.unlink(name)
-            assert calls(tier) == {"head": 197}
+            assert calls(store) == {"head": 197}
             assert max(running) > 8, "requests run in parallel"
             nursery.cancel_scope.cancel()
         node.close()
@@ -233,11 +233,11 @@ def test_metadata_is_prefetched_for_sequential_lookups(tmp_path: Path, removes: 
 
 
 def test_failed_read_ahead_affects_only_its_object(tmp_path: Path) -> None:
-    tier = filled({f"f{number}": b"" for number in range(10)})
-    tier.plan.fail("head", key="f7", times=-1, error=StoreRefused("403 AccessDenied"))
+    store = filled({f"f{number}": b"" for number in range(10)})
+    store.plan.fail("head", key="f7", times=-1, error=StoreRefused("403 AccessDenied"))
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path, tier)
+        node = DiscoveryNode(tmp_path, store)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(node.catalog.run)
             for name in await node.names():
@@ -257,7 +257,7 @@ def test_failed_read_ahead_affects_only_its_object(tmp_path: Path) -> None:
 def test_keys_that_are_not_valid_paths_are_hidden(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    tier = filled(
+    store = filled(
         {
             "d/good": b"good",
             "d//empty part": b"",
@@ -278,7 +278,7 @@ def test_keys_that_are_not_valid_paths_are_hidden(
     )
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path, tier)
+        node = DiscoveryNode(tmp_path, store)
         assert await node.names() == ["d", "marker"]
         expected = ["good", "l" * 255, "\udcff\udcfe", "both", "both-"]
         assert await node.names("d") == sorted(expected)
@@ -306,10 +306,10 @@ def test_keys_that_are_not_valid_paths_are_hidden(
 @pytest.mark.parametrize("asked_first", ["a", "listing", "listing by pages"])
 def test_object_with_objects_below_it_is_a_directory(tmp_path: Path, asked_first: str) -> None:
     objects = {"a": b"object"} | {f"a,{number:02}": b"" for number in range(50)} | {"a/b": b"below"}
-    tier = filled(objects, page_size=5)
+    store = filled(objects, page_size=5)
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path, tier)
+        node = DiscoveryNode(tmp_path, store)
         if asked_first == "a":
             assert await node.find("a") is not None
         elif asked_first == "listing by pages":
@@ -327,32 +327,32 @@ def test_object_with_objects_below_it_is_a_directory(tmp_path: Path, asked_first
 
 
 def test_invalid_metadata_are_ignored(tmp_path: Path) -> None:
-    tier = MemoryTier()
+    store = MemoryStore()
     huge = str((1 << 62) + 1)
-    tier.put("ids", b"1", {"ckptfs-uid": huge, "ckptfs-gid": str((1 << 32) - 1)})
-    tier.put("generation", b"1", {"ckptfs-generation": huge})
-    tier.put("mode", b"1", {"ckptfs-mode": "not octal", "ckptfs-kind": "door"})
-    tier.put("long link", b"t" * 5000, {"ckptfs-kind": "symlink", "ckptfs-mode": "0777"})
-    tier.put("empty link", b"", {"ckptfs-kind": "symlink", "ckptfs-target": ""})
-    tier.put("nul link", b"a\0b", {"ckptfs-kind": "symlink"})
-    tier.put("other link", b"as the body says", {"ckptfs-kind": "symlink", "ckptfs-target": "not"})
-    tier.put("no directory", b"file", {"ckptfs-kind": "directory", "ckptfs-mode": "0755"})
+    store.put("ids", b"1", {"ckptfs-uid": huge, "ckptfs-gid": str((1 << 32) - 1)})
+    store.put("generation", b"1", {"ckptfs-generation": huge})
+    store.put("mode", b"1", {"ckptfs-mode": "not octal", "ckptfs-kind": "door"})
+    store.put("long link", b"t" * 5000, {"ckptfs-kind": "symlink", "ckptfs-mode": "0777"})
+    store.put("empty link", b"", {"ckptfs-kind": "symlink", "ckptfs-target": ""})
+    store.put("nul link", b"a\0b", {"ckptfs-kind": "symlink"})
+    store.put("other link", b"as the body says", {"ckptfs-kind": "symlink", "ckptfs-target": "not"})
+    store.put("no directory", b"file", {"ckptfs-kind": "directory", "ckptfs-mode": "0755"})
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path, tier)
+        node = DiscoveryNode(tmp_path, store)
         found = await node.entries()
         assert (found["ids"].uid, found["ids"].gid) == (os.getuid(), os.getgid())
-        assert found["generation"].generation == 1
+        assert found["generation"].version == 1
         for name in ("ids", "generation", "mode", "no directory", "long link", "nul link"):
             assert found[name].mode == stat.S_IFREG | 0o644, name
-            assert found[name].size == len(tier.read(name, 5000)[0])
+            assert found[name].size == len(store.read(name, 5000)[0])
         assert stat.S_ISREG(found["empty link"].mode)
         assert await node.readlink("other link") == b"as the body says"
         async with node.running():
             assert await node.read("no directory") == b"file"
             await node.write("generation", b"22")
             await node.drained()
-        assert contents(tier)["generation"] == b"22"
+        assert contents(store)["generation"] == b"22"
         node.close()
 
     run(main)
@@ -368,10 +368,10 @@ async def ino_of(node: DurableNode, path: str) -> int:
 
 
 def test_create_fails_if_the_store_has_the_name(tmp_path: Path) -> None:
-    tier = filled({"f": b"old", "d/x": b""})
+    store = filled({"f": b"old", "d/x": b""})
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path, tier)
+        node = DiscoveryNode(tmp_path, store)
         for name in (b"f", b"d"):
             for call in (
                 lambda name=name: node.vfs.create(ROOT_INO, name, 0o644, os.O_WRONLY, OP),
@@ -399,10 +399,10 @@ def test_create_fails_if_the_store_has_the_name(tmp_path: Path) -> None:
 
 
 def test_unlisted_directory_does_not_count_as_empty(tmp_path: Path) -> None:
-    tier = filled({"d/x": b"", "e/": b"", "f/": b"", "g/h/i/j": b""})
+    store = filled({"d/x": b"", "e/": b"", "f/": b"", "g/h/i/j": b""})
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path, tier)
+        node = DiscoveryNode(tmp_path, store)
         await node.mkdir("mine")
         for path in ("d", "g", "g/h"):
             with pytest.raises(FsError) as error:
@@ -418,15 +418,15 @@ def test_unlisted_directory_does_not_count_as_empty(tmp_path: Path) -> None:
             await node.unlink("d/x")
             await node.rmdir("d")
             await node.drained()
-        assert set(contents(tier)) == {"f/", "g/h/i/j"}
+        assert set(contents(store)) == {"f/", "g/h/i/j"}
         node.close()
 
     run(main)
 
 
-def test_rename_moves_an_unlisted_directory(tmp_path: Path, tier: ObjectStore) -> None:
+def test_rename_moves_an_unlisted_directory(tmp_path: Path, store: ObjectStore) -> None:
     async def main() -> None:
-        first = DurableNode(tmp_path / "first", tier)
+        first = DurableNode(tmp_path / "first", store)
         async with first.running():
             for path in ("old", "old/sub", "old/sub/deep"):
                 await first.mkdir(path)
@@ -437,9 +437,9 @@ def test_rename_moves_an_unlisted_directory(tmp_path: Path, tier: ObjectStore) -
             await first.chmod("old/sub", 0o700)
             await first.drained()
         first.close()
-        tier.put("old/plain/dir/file", b"by others", {})
+        store.put("old/plain/dir/file", b"by others", {})
 
-        second = DiscoveryNode(tmp_path / "second", tier)
+        second = DiscoveryNode(tmp_path / "second", store)
         async with second.running():
             assert await second.find("old") is not None
             await second.rename("old", "new")
@@ -451,9 +451,9 @@ def test_rename_moves_an_unlisted_directory(tmp_path: Path, tier: ObjectStore) -
             assert await second.names("new") == ["link", "plain", "sub"]
             assert await second.read("new/sub/deep/6") == b"6"
         second.close()
-        assert not [key for key in contents(tier) if key.startswith("old")]
+        assert not [key for key in contents(store) if key.startswith("old")]
 
-        third = DiscoveryNode(tmp_path / "third", tier)
+        third = DiscoveryNode(tmp_path / "third", store)
         async with third.running():
             found = await third.everything()
             assert set(found) == {
@@ -475,10 +475,10 @@ def test_rename_moves_an_unlisted_directory(tmp_path: Path, tier: ObjectStore) -
 
 
 def test_exchange_moves_two_unlisted_directories(tmp_path: Path) -> None:
-    tier = filled({"a/1": b"", "a/sub/2": b"", "b/3": b"", "b/sub/4": b""})
+    store = filled({"a/1": b"", "a/sub/2": b"", "b/3": b"", "b/sub/4": b""})
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path, tier)
+        node = DiscoveryNode(tmp_path, store)
         await node.rename("a", "b", RENAME_EXCHANGE)
         expected = {"a", "a/3", "a/sub", "a/sub/4", "b", "b/1", "b/sub", "b/sub/2"}
         assert set(await node.everything()) == expected
@@ -488,16 +488,16 @@ def test_exchange_moves_two_unlisted_directories(tmp_path: Path) -> None:
 
 
 def test_rename_replaces_a_file_never_looked_up(tmp_path: Path) -> None:
-    tier = filled({"a": b"old a", "b": b"old b"})
+    store = filled({"a": b"old a", "b": b"old b"})
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path, tier)
+        node = DiscoveryNode(tmp_path, store)
         async with node.running():
             await node.write("tmp", b"new a")
             await node.rename("tmp", "a")
             await node.rename("b", "c")
             await node.drained()
-            assert contents(tier) == {"a": b"new a", "c": b"old b"}
+            assert contents(store) == {"a": b"new a", "c": b"old b"}
             assert await node.names() == ["a", "c"]
             assert await node.read("c") == b"old b"
         node.close()
@@ -506,10 +506,10 @@ def test_rename_replaces_a_file_never_looked_up(tmp_path: Path) -> None:
 
 
 def test_directory_without_object_survives_its_last_file(tmp_path: Path) -> None:
-    tier = filled({"d/x": b"", "e/y": b"", "e/z": b""})
+    store = filled({"d/x": b"", "e/y": b"", "e/z": b""})
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path / "one", tier)
+        node = DiscoveryNode(tmp_path / "one", store)
         async with node.running():
             await node.unlink("d/x")
             await node.rename("e/y", "top")
@@ -517,10 +517,10 @@ def test_directory_without_object_survives_its_last_file(tmp_path: Path) -> None
             await node.chmod("e", 0o711)
             await node.drained()
         # the directory exists at every moment
-        made = [(change.operation, change.key) for change in tier.history if change.key[0] in "de"]
+        made = [(change.operation, change.key) for change in store.history if change.key[0] in "de"]
         assert made.index(("put", "d/")) < made.index(("delete", "d/x"))
         node.close()
-        again = DiscoveryNode(tmp_path / "two", tier)
+        again = DiscoveryNode(tmp_path / "two", store)
         assert await again.names() == ["d", "e", "top"]
         assert await again.names("d") == []
         assert stat.S_IMODE((await again.entries())["e"].mode) == 0o711
@@ -530,16 +530,16 @@ def test_directory_without_object_survives_its_last_file(tmp_path: Path) -> None
 
 
 def test_chmod_creates_the_object_of_a_directory(tmp_path: Path) -> None:
-    tier = filled({"d/x": b"", "e/y": b""})
+    store = filled({"d/x": b"", "e/y": b""})
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path / "one", tier)
+        node = DiscoveryNode(tmp_path / "one", store)
         async with node.running():
             await node.chmod("d", 0o700)
             await node.drained()
         node.close()
-        assert set(contents(tier)) == {"d/", "d/x", "e/y"}, "chmod created another object"
-        again = DiscoveryNode(tmp_path / "two", tier)
+        assert set(contents(store)) == {"d/", "d/x", "e/y"}, "chmod created another object"
+        again = DiscoveryNode(tmp_path / "two", store)
         assert stat.S_IMODE((await again.entries())["d"].mode) == 0o700
         again.close()
 
@@ -550,25 +550,25 @@ def test_chmod_creates_the_object_of_a_directory(tmp_path: Path) -> None:
 
 
 def test_removed_names_do_not_reappear(tmp_path: Path) -> None:
-    tier = filled({"f": b"", "d/x": b"", "d/y/z": b"", "kept": b""})
+    store = filled({"f": b"", "d/x": b"", "d/y/z": b"", "kept": b""})
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path, tier)  # nothing is uploaded
+        node = DiscoveryNode(tmp_path, store)  # nothing is uploaded
         await node.unlink("f")
         await node.rename("d", "moved")
-        assert {"f", "d/x"} <= set(contents(tier))
+        assert {"f", "d/x"} <= set(contents(store))
         for _ in range(2):
             assert await node.find("f") is None
             assert await node.find("d") is None
             assert await node.names() == ["kept", "moved"]
             node.close()
-            node = DiscoveryNode(tmp_path, tier)  # a new worker
+            node = DiscoveryNode(tmp_path, store)  # a new worker
             assert not node.begun
         await node.mkdir("d")
         assert await node.names("d") == []
         async with node.running():
             await node.drained()
-        assert set(contents(tier)) == {"kept", "moved/", "moved/x", "moved/y/", "moved/y/z", "d/"}
+        assert set(contents(store)) == {"kept", "moved/", "moved/x", "moved/y/", "moved/y/z", "d/"}
         node.close()
 
     run(main)
@@ -582,11 +582,11 @@ def test_outdated_response_restores_no_removed_name(tmp_path: Path) -> None:
             held.set()
             assert go.wait(10)
 
-    tier = filled({f"f{number}": b"" for number in range(10)} | {"g/x": b""})
-    tier.plan = FaultPlan(decide)
+    store = filled({f"f{number}": b"" for number in range(10)} | {"g/x": b""})
+    store.plan = FaultPlan(decide)
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path, tier)
+        node = DiscoveryNode(tmp_path, store)
         async with node.running(), trio.open_nursery() as nursery:
             assert await node.find("f3") is not None
             assert await node.find("g/x") is not None
@@ -597,7 +597,7 @@ def test_outdated_response_restores_no_removed_name(tmp_path: Path) -> None:
             await node.unlink("f3")
             await node.rename("g", "h")
             await node.drained()
-            assert not {"f3", "g/x"} & set(contents(tier))
+            assert not {"f3", "g/x"} & set(contents(store))
             assert node.durable.is_saved("")
             go.set()
         assert await node.names() == [f"f{number}" for number in range(10) if number != 3] + ["h"]
@@ -611,10 +611,10 @@ def test_outdated_response_restores_no_removed_name(tmp_path: Path) -> None:
 
 
 def test_listing_resumes_after_a_killed_worker(tmp_path: Path) -> None:
-    tier = filled({f"{number:03}": b"" for number in range(100)}, page_size=10)
+    store = filled({f"{number:03}": b"" for number in range(100)}, page_size=10)
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path, tier)
+        node = DiscoveryNode(tmp_path, store)
         for _ in range(4):
             await node.catalog._listing.read_page(ROOT_INO)
         # the last one could still turn out to be a directory
@@ -622,31 +622,31 @@ def test_listing_resumes_after_a_killed_worker(tmp_path: Path) -> None:
         await node.unlink("005")
         node.close()
 
-        node = DiscoveryNode(tmp_path, tier)
+        node = DiscoveryNode(tmp_path, store)
         assert not node.begun
         await node.write("035 mine", b"")
         assert len(await node.names()) == 100
         node.close()
-        calls(tier)
-        node = DiscoveryNode(tmp_path, tier)
+        calls(store)
+        node = DiscoveryNode(tmp_path, store)
         assert len(await node.names()) == 100
         assert await node.find("nothing") is None
-        assert not calls(tier), "a kept arena lists nothing again"
+        assert not calls(store), "a kept arena lists nothing again"
         node.close()
 
     run(main)
 
 
 def test_existing_arena_is_merged_with_the_store(tmp_path: Path) -> None:
-    tier = filled({"both/theirs": b"theirs", "both/same": b"theirs", "theirs": b""})
+    store = filled({"both/theirs": b"theirs", "both/same": b"theirs", "theirs": b""})
 
     async def main() -> None:
-        node = DurableNode(tmp_path, MemoryTier())
+        node = DurableNode(tmp_path, MemoryStore())
         await node.mkdir("both")
         await node.write("both/ours", b"ours")
         await node.write("both/same", b"ours")
         node.close()
-        again = DiscoveryNode(tmp_path, tier)
+        again = DiscoveryNode(tmp_path, store)
         async with again.running():
             assert await again.names() == ["both", "theirs"]
             assert await again.names("both") == ["ours", "same", "theirs"]
@@ -662,15 +662,15 @@ def test_existing_arena_is_merged_with_the_store(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("operation", ["head", "list"])
 def test_temporary_errors_are_retried(tmp_path: Path, operation: str) -> None:
-    tier = filled({"f": b"", "d/x": b""})
-    tier.plan.fail(operation, times=3)
+    store = filled({"f": b"", "d/x": b""})
+    store.plan.fail(operation, times=3)
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path, tier)
+        node = DiscoveryNode(tmp_path, store)
         assert await node.find("f") is not None
-        tier.plan.fail(operation, times=2)
+        store.plan.fail(operation, times=2)
         assert await node.find("d/x") is not None
-        tier.plan.fail(operation, times=2)
+        store.plan.fail(operation, times=2)
         assert await node.names() == ["d", "f"]
         node.close()
 
@@ -680,11 +680,11 @@ def test_temporary_errors_are_retried(tmp_path: Path, operation: str) -> None:
 def test_permanent_error_is_eio_and_names_the_object(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    tier = filled({"f": b"", "d/x": b""})
-    failing = tier.plan.fail("", times=-1, error=StoreError("503 SlowDown"))
+    store = filled({"f": b"", "d/x": b""})
+    failing = store.plan.fail("", times=-1, error=StoreError("503 SlowDown"))
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path, tier, timeout_s=0.4)
+        node = DiscoveryNode(tmp_path, store, timeout_s=0.4)
         asked = (
             lambda: node.vfs.lookup(ROOT_INO, b"f"),
             lambda: node.vfs.lookup(ROOT_INO, b"not there"),
@@ -709,14 +709,14 @@ def test_permanent_error_is_eio_and_names_the_object(
 
 
 def test_listing_shows_objects_with_denied_metadata(tmp_path: Path) -> None:
-    tier = filled({"denied": b"12345", "open": b""})
-    tier.put("denied link", b"open", {"ckptfs-kind": "symlink"})
+    store = filled({"denied": b"12345", "open": b""})
+    store.put("denied link", b"open", {"ckptfs-kind": "symlink"})
     error = StoreRefused("403 AccessDenied")
-    refused = tier.plan.fail("head", times=-1, key="denied", error=error)
-    tier.plan.fail("head", times=-1, key="denied link", error=error)
+    refused = store.plan.fail("head", times=-1, key="denied", error=error)
+    store.plan.fail("head", times=-1, key="denied link", error=error)
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path, tier)
+        node = DiscoveryNode(tmp_path, store)
         assert await node.names() == ["denied", "denied link", "open"]
         await node.catalog.listed(ROOT_INO)
         # but operations on it fail, because its attributes are unknown
@@ -732,12 +732,12 @@ def test_listing_shows_objects_with_denied_metadata(tmp_path: Path) -> None:
 
 
 def test_object_deleted_after_listing_disappears(tmp_path: Path) -> None:
-    tier = filled({"f1": b"", "f2": b""})
+    store = filled({"f1": b"", "f2": b""})
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path, tier)
+        node = DiscoveryNode(tmp_path, store)
         assert await node.names() == ["f1", "f2"]
-        tier.delete("f1")
+        store.delete("f1")
         assert await node.find("f1") is None
         assert await node.names() == ["f2"]
         assert node.objects.get("f1") is None
@@ -747,13 +747,13 @@ def test_object_deleted_after_listing_disappears(tmp_path: Path) -> None:
 
 
 def test_full_database_is_enospc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    tier = filled({"f": b""})
+    store = filled({"f": b""})
 
     def full(uid: int | None = None) -> None:
         raise FsError(errno.ENOSPC)
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path, tier)
+        node = DiscoveryNode(tmp_path, store)
         monkeypatch.setattr(node.index, "require_space", full)
         with pytest.raises(FsError) as error:
             await node.names()
@@ -769,18 +769,18 @@ def test_full_database_is_enospc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 
 
 def test_parallel_readers_share_one_request(tmp_path: Path) -> None:
-    tier = filled({f"d/{number}": b"" for number in range(50)}, page_size=10)
-    tier.plan.delay(0.01)
+    store = filled({f"d/{number}": b"" for number in range(50)}, page_size=10)
+    store.plan.delay(0.01)
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path, tier)
+        node = DiscoveryNode(tmp_path, store)
         directory = await ino_of(node, "d")
-        calls(tier)
+        calls(store)
         async with trio.open_nursery() as nursery:
             for _ in range(20):
                 nursery.start_soon(node.catalog.listed, directory)
                 nursery.start_soon(node.vfs.lookup, directory, b"7")
-        counted = calls(tier)
+        counted = calls(store)
         assert counted["head"] <= 51
         assert counted["list"] <= 6
         node.close()
@@ -789,11 +789,11 @@ def test_parallel_readers_share_one_request(tmp_path: Path) -> None:
 
 
 def test_cancelled_reader_does_not_cancel_others(tmp_path: Path) -> None:
-    tier = filled({"f": b""})
-    slow = tier.plan.delay(0.3)
+    store = filled({"f": b""})
+    slow = store.plan.delay(0.3)
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path, tier)
+        node = DiscoveryNode(tmp_path, store)
         found = []
 
         async def look() -> None:
@@ -819,11 +819,11 @@ def test_cancelled_reader_does_not_cancel_others(tmp_path: Path) -> None:
 
 
 def test_only_one_of_parallel_creates_of_a_name_succeeds(tmp_path: Path) -> None:
-    tier = filled({"f": b""})
-    tier.plan.delay(0.01)
+    store = filled({"f": b""})
+    store.plan.delay(0.01)
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path, tier)
+        node = DiscoveryNode(tmp_path, store)
         outcomes: list[int] = []
 
         async def make() -> None:
@@ -843,16 +843,16 @@ def test_only_one_of_parallel_creates_of_a_name_succeeds(tmp_path: Path) -> None
 
 
 def test_root_is_listed_in_advance(tmp_path: Path) -> None:
-    tier = filled({"f": b"", "d/x": b""})
-    tier.plan.fail("list", times=2)
+    store = filled({"f": b"", "d/x": b""})
+    store.plan.fail("list", times=2)
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path, tier)
+        node = DiscoveryNode(tmp_path, store)
         await node.catalog.list_root()
-        calls(tier)
+        calls(store)
         await node.write("new", b"1")
         assert await node.find("nothing") is None
-        assert not calls(tier)
+        assert not calls(store)
         node.close()
 
     run(main)
@@ -868,15 +868,15 @@ def s3(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> S3Sto
         monkeypatch.delenv(name)
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", rgw.access_key)
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", rgw.secret_key)
-    return s3_tier(rgw)
+    return s3_store(rgw)
 
 
-def put_plainly(tier: S3Store, objects: dict[str, bytes]) -> None:
+def put_plainly(store: S3Store, objects: dict[str, bytes]) -> None:
     """Uploads files like other tools do: without metadata and without objects for directories."""
-    bucket, _, prefix = tier.describe().removeprefix("s3://").partition("/")
+    bucket, _, prefix = store.describe().removeprefix("s3://").partition("/")
     client = boto3.client(
         "s3",
-        endpoint_url=tier._client._options.endpoint_url,
+        endpoint_url=store._client._options.endpoint_url,
         region_name="us-east-1",
         config=Config(request_checksum_calculation="when_required"),
     )
@@ -919,7 +919,7 @@ def test_a_bucket_written_by_other_tools_can_be_used(tmp_path: Path, s3: S3Store
             await node.write("step_0/shard-000", b"mine")
             await node.unlink("step_0/shard-001")
             await node.drained()
-            assert not node.store.caller.troubles
+            assert not node.transfer.caller.troubles
         node.close()
 
         again = DiscoveryNode(tmp_path / "two", s3)

@@ -17,7 +17,7 @@ import trio
 from fs.errors import FsError
 from tests.support.nodes.discovery_node import DiscoveryNode, filled
 from tests.support.nodes.durable_node import run
-from tests.support.nodes.memory_store import MemoryTier
+from tests.support.nodes.memory_store import MemoryStore
 
 NAMES = ("a", "b", "c")
 OPERATIONS = 70
@@ -79,7 +79,7 @@ class Model:
         return 0
 
 
-def seeded(rng: random.Random, model: Model) -> MemoryTier:
+def seeded(rng: random.Random, model: Model) -> MemoryStore:
     """Creates a store filled by other tools, with directories that exist by an object or only by their contents."""
     objects: dict[str, bytes] = {}
     for _ in range(rng.randrange(4, 14)):
@@ -114,8 +114,8 @@ class Run:
         self.rng = rng
         self.directory = directory
         self.model = Model()
-        self.tier = seeded(rng, self.model)
-        self.node = DiscoveryNode(directory, self.tier)
+        self.store = seeded(rng, self.model)
+        self.node = DiscoveryNode(directory, self.store)
 
     def path(self) -> str:
         """Returns a random path whose parent is a directory."""
@@ -167,7 +167,7 @@ class Run:
                 async with node.running():  # stopped during uploads
                     await trio.sleep(rng.uniform(0, 0.1))
             node.close()
-            self.node = DiscoveryNode(self.directory, self.tier)
+            self.node = DiscoveryNode(self.directory, self.store)
             assert not self.node.begun
 
     async def evict(self) -> None:
@@ -175,11 +175,11 @@ class Run:
         node = self.node
         for path, file in list(self.model.nodes.items()):
             attr = await node.find(path) if file is not None else None
-            if attr is None or not attr.resident or not node.differences.is_clean(attr.ino):
+            if attr is None or not attr.cached or not node.differences.is_clean(attr.ino):
                 continue
-            if node.objects.is_durable(attr.ino, attr.generation):
+            if node.objects.is_durable(attr.ino, attr.version):
                 with node.index.transaction():
-                    node.index.set_resident(attr.ino, 0, 0)
+                    node.index.set_cached(attr.ino, 0, 0)
                 node.arena.remove(attr.ino)
 
     async def compare(self, node: DiscoveryNode) -> None:
@@ -213,7 +213,7 @@ def test_random_operations_match_the_model(tmp_path: Path, seed: int) -> None:
             await each.node.drained()
             await each.compare(each.node)
         each.node.close()
-        empty = DiscoveryNode(tmp_path / "two", each.tier)
+        empty = DiscoveryNode(tmp_path / "two", each.store)
         async with empty.running():
             await each.compare(empty)
         empty.close()

@@ -153,20 +153,20 @@ def test_changes_reach_the_store_and_a_new_arena(make_mount: MakeMount, kept: Pa
 
 
 def test_verify_reads_every_copy(make_mount: MakeMount, kept: Path) -> None:
-    tier = DirectoryStore(str(kept))
+    store = DirectoryStore(str(kept))
     mount = mounted(make_mount, kept)
     (mount.path / "mine").write_bytes(b"m" * 100_000)
     mount.cli("wait", str(mount.path), "--until", "durable", "--timeout", "30")
     done = mount.cli("verify", str(mount.path), "--json", "--all")
     results = {each["path"]: each for each in json.loads(done.stdout)["results"]}
     assert len(results) == 82
-    info = tier.head("mine")
+    info = store.head("mine")
     before = os.stat(kept / "mine")
     with open(kept / "mine", "r+b") as file:
         file.seek(500)
         file.write(b"x")
     os.utime(kept / "mine", ns=(before.st_atime_ns, before.st_mtime_ns))
-    assert tier.head("mine").etag == info.etag
+    assert store.head("mine").etag == info.etag
     done = mount.cli("verify", str(mount.path), check=False)
     assert done.returncode == 1
     assert "damaged" in done.stdout and "mine" in done.stdout

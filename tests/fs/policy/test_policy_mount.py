@@ -175,7 +175,7 @@ def test_only_fsync_waits_for_an_unreachable_store(mount: Mount, disk: Disk) -> 
         mount.wait_new_worker(mount.kill_worker())
         time.sleep(0.5)
         assert [child.poll() for child in waiting[1:]] == [None] * 11
-        disk.come_back()
+        disk.go_online()
         mount.cli("wait", str(mount.path), "--timeout", "30s")  # retries at once
         for child in waiting[1:]:
             assert child.wait(30) == 0
@@ -196,7 +196,7 @@ def test_fsync_fails_if_the_store_refuses_the_upload(make_mount: MakeMount, disk
     assert done.returncode == 1
     assert "fsync fails with EIO: safe/a" in mount.log()
     assert (mount.path / "safe" / "a").stat().st_size == 100000
-    disk.come_back()
+    disk.go_online()
     mount.cli("persist", str(mount.path), "--wait", "--timeout", "20s")
     assert (disk.path / "safe" / "a").stat().st_size == 100000
 

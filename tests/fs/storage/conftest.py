@@ -10,8 +10,8 @@ import pytest
 
 from fs.storage.base import ObjectStore
 from fs.storage.directory.store import DirectoryStore
-from tests.fs.storage.lib import s3_tier
-from tests.support.nodes.memory_store import MemoryTier
+from tests.fs.storage.lib import s3_store
+from tests.support.nodes.memory_store import MemoryStore
 
 KINDS = ("memory", "directory", "sidecars", "s3")
 
@@ -30,15 +30,15 @@ def credentials(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.fixture
-def make_tier(request: pytest.FixtureRequest, tmp_path: Path) -> Callable[[str], ObjectStore]:
+def make_store(request: pytest.FixtureRequest, tmp_path: Path) -> Callable[[str], ObjectStore]:
     """Returns a function that creates an empty store of a kind."""
 
     def make(kind: str) -> ObjectStore:
         if kind == "memory":
-            return MemoryTier(page_size=7)
+            return MemoryStore(page_size=7)
         if kind == "s3":
             request.getfixturevalue("credentials")
-            return s3_tier(request.getfixturevalue("rgw"))
+            return s3_store(request.getfixturevalue("rgw"))
         (tmp_path / "tier").mkdir(exist_ok=True)
         return DirectoryStore(str(tmp_path / "tier"), use_xattrs=kind == "directory")
 
@@ -50,6 +50,6 @@ def make_tier(request: pytest.FixtureRequest, tmp_path: Path) -> Callable[[str],
         pytest.param(kind, marks=[pytest.mark.services] if kind == "s3" else []) for kind in KINDS
     ]
 )
-def tier(request: pytest.FixtureRequest, make_tier: Callable[[str], ObjectStore]) -> ObjectStore:
+def store(request: pytest.FixtureRequest, make_store: Callable[[str], ObjectStore]) -> ObjectStore:
     """An empty store; each test runs once for each kind."""
-    return make_tier(request.param)
+    return make_store(request.param)

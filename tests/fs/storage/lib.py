@@ -17,36 +17,36 @@ def s3_options(rgw: object, **changes: object) -> S3Options:
     return S3Options(endpoint_url=rgw.endpoint_url, region="us-east-1", **changes)  # type: ignore
 
 
-def s3_tier(rgw: object, prefix: str = "ckpt/run 1", bucket: str | None = None) -> S3Store:
+def s3_store(rgw: object, prefix: str = "ckpt/run 1", bucket: str | None = None) -> S3Store:
     """Returns a store in a new bucket."""
     return S3Store(bucket or rgw.new_bucket(), prefix, s3_options(rgw))  # type: ignore
 
 
-def read(tier: ObjectStore, key: str, offset: int = 0, length: int | None = None) -> bytes:
+def read(store: ObjectStore, key: str, offset: int = 0, length: int | None = None) -> bytes:
     """Reads bytes of the current version of an object."""
-    info = tier.head(key)
+    info = store.head(key)
     buffer = bytearray(info.size - offset if length is None else length)
-    tier.read_into(key, offset, memoryview(buffer), info.etag)
+    store.read_into(key, offset, memoryview(buffer), info.etag)
     return bytes(buffer)
 
 
 def listed(
-    tier: ObjectStore, prefix: str = "", *, deep: bool = False
+    store: ObjectStore, prefix: str = "", *, deep: bool = False
 ) -> tuple[list[str], list[str]]:
     """Returns (keys, prefixes) of all pages. Fails if the listing does not end."""
     keys: list[str] = []
     prefixes: list[str] = []
-    for page in pages(tier, prefix, deep):
+    for page in pages(store, prefix, deep):
         keys += page[0]
         prefixes += page[1]
     return keys, prefixes
 
 
-def pages(tier: ObjectStore, prefix: str, deep: bool) -> Iterator[tuple[list[str], list[str]]]:
+def pages(store: ObjectStore, prefix: str, deep: bool) -> Iterator[tuple[list[str], list[str]]]:
     """Yields the pages of a listing as (keys, prefixes)."""
     token: str | None = None
     for _ in range(1000):
-        page = tier.list(prefix, deep=deep, token=token)
+        page = store.list(prefix, deep=deep, token=token)
         yield [found.key for found in page.objects], page.prefixes
         token = page.next_token
         if token is None:

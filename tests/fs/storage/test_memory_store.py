@@ -8,21 +8,21 @@ import pytest
 
 from fs.storage.base import ObjectMissing, StoreError, StoreRefused
 from tests.fs.storage.lib import MIB, read
-from tests.support.nodes.memory_store import Change, MemoryTier
+from tests.support.nodes.memory_store import Change, MemoryStore
 from tests.support.nodes.store_faults import Call, FaultError, FaultPlan
 
 
 def test_history_has_all_changes_in_order() -> None:
-    tier = MemoryTier(min_part_bytes=1)
-    first = tier.put("a", b"x", {})
-    upload_id = tier.start("b", {}, 5 * MIB)
-    part = tier.put_part("b", upload_id, 1, b"y")
-    second = tier.complete("b", upload_id, [(1, part)])
-    third = tier.copy("a", "c", {}, None)
-    tier.delete("a")
-    tier.delete("a")
-    tier.read("b", 10)
-    assert tier.history == [
+    store = MemoryStore(min_part_bytes=1)
+    first = store.put("a", b"x", {})
+    upload_id = store.start("b", {}, 5 * MIB)
+    part = store.put_part("b", upload_id, 1, b"y")
+    second = store.complete("b", upload_id, [(1, part)])
+    third = store.copy("a", "c", {}, None)
+    store.delete("a")
+    store.delete("a")
+    store.read("b", 10)
+    assert store.history == [
         Change("put", "a", first),
         Change("complete", "b", second),
         Change("copy", "c", third),
@@ -31,51 +31,51 @@ def test_history_has_all_changes_in_order() -> None:
 
 
 def test_calls_can_fail_before_or_after_the_change() -> None:
-    tier = MemoryTier()
-    tier.plan.fail("put", times=2)
+    store = MemoryStore()
+    store.plan.fail("put", times=2)
     for _ in range(2):
         with pytest.raises(FaultError):
-            tier.put("a", b"x", {})
-    assert tier.history == []
-    tier.plan.fail("put", when="after", error=StoreRefused("denied"))
+            store.put("a", b"x", {})
+    assert store.history == []
+    store.plan.fail("put", when="after", error=StoreRefused("denied"))
     with pytest.raises(StoreRefused, match="denied"):
-        tier.put("a", b"x", {})
-    assert read(tier, "a") == b"x"  # stored, although the call failed
-    tier.put("a", b"y", {})
+        store.put("a", b"x", {})
+    assert read(store, "a") == b"x"  # stored, although the call failed
+    store.put("a", b"y", {})
 
 
 def test_faults_can_match_a_key_or_the_nth_call() -> None:
-    tier = MemoryTier()
-    tier.plan.fail("put", key="b", times=-1)
-    tier.plan.fail("head", skip=2)
-    tier.put("a", b"x", {})
+    store = MemoryStore()
+    store.plan.fail("put", key="b", times=-1)
+    store.plan.fail("head", skip=2)
+    store.put("a", b"x", {})
     for _ in range(3):
         with pytest.raises(StoreError):
-            tier.put("b", b"x", {})
-    tier.head("a")
-    tier.head("a")
+            store.put("b", b"x", {})
+    store.head("a")
+    store.head("a")
     with pytest.raises(FaultError):
-        tier.head("a")
-    tier.head("a")
-    tier.plan.clear()
-    tier.put("b", b"x", {})
+        store.head("a")
+    store.head("a")
+    store.plan.clear()
+    store.put("b", b"x", {})
 
 
 def test_a_plan_can_corrupt_reads() -> None:
-    tier = MemoryTier()
-    tier.put("a", b"\x00\x01\x02", {})
-    tier.plan.flip(0, 2)
-    assert read(tier, "a") == b"\xff\x01\xfd"
-    assert read(tier, "a") == b"\x00\x01\x02"
+    store = MemoryStore()
+    store.put("a", b"\x00\x01\x02", {})
+    store.plan.flip(0, 2)
+    assert read(store, "a") == b"\xff\x01\xfd"
+    assert read(store, "a") == b"\x00\x01\x02"
 
 
 def test_a_plan_can_delay_calls() -> None:
-    tier = MemoryTier()
-    tier.plan.delay(0.05, "put", times=1)
+    store = MemoryStore()
+    store.plan.delay(0.05, "put", times=1)
     started_s = time.monotonic()
-    tier.put("a", b"x", {})
+    store.put("a", b"x", {})
     assert time.monotonic() - started_s >= 0.05
-    assert [call.operation for call in tier.plan.calls] == ["put"]
+    assert [call.operation for call in store.plan.calls] == ["put"]
 
 
 def test_a_function_can_decide_which_calls_fail() -> None:
@@ -86,13 +86,13 @@ def test_a_function_can_decide_which_calls_fail() -> None:
         if call.number == 2 and when == "before":
             raise StoreError("the second call")
 
-    tier = MemoryTier(FaultPlan(decide))
-    tier.put("a", b"x", {})
+    store = MemoryStore(FaultPlan(decide))
+    store.put("a", b"x", {})
     with pytest.raises(StoreError, match="second"):
-        tier.delete("a")
-    tier.delete("a")
+        store.delete("a")
+    store.delete("a")
     with pytest.raises(ObjectMissing):
-        tier.head("a")
+        store.head("a")
     assert [(call.operation, when) for call, when in seen] == [
         ("put", "before"),
         ("put", "after"),
@@ -104,16 +104,16 @@ def test_a_function_can_decide_which_calls_fail() -> None:
 
 
 def test_limits_are_those_of_s3() -> None:
-    tier = MemoryTier()
-    upload_id = tier.start("a", {}, 5 * MIB)
-    parts = [(n, tier.put_part("a", upload_id, n, b"too small")) for n in (1, 2)]
+    store = MemoryStore()
+    upload_id = store.start("a", {}, 5 * MIB)
+    parts = [(n, store.put_part("a", upload_id, n, b"too small")) for n in (1, 2)]
     for call in (
-        lambda: tier.complete("a", upload_id, parts),
-        lambda: tier.put("x" * 1025, b"", {}),
-        lambda: tier.put("a", b"", {"ckptfs-a": "x" * 2048}),
-        lambda: tier.put("a", b"", {"ckptfs-a": "ü"}),
-        lambda: tier.put_part("a", upload_id, 10_001, b""),
+        lambda: store.complete("a", upload_id, parts),
+        lambda: store.put("x" * 1025, b"", {}),
+        lambda: store.put("a", b"", {"ckptfs-a": "x" * 2048}),
+        lambda: store.put("a", b"", {"ckptfs-a": "ü"}),
+        lambda: store.put_part("a", upload_id, 10_001, b""),
     ):
         with pytest.raises(StoreRefused):
             call()
-    assert tier.history == []
+    assert store.history == []

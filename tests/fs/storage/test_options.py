@@ -18,7 +18,7 @@ from fs.storage.options import (
     S3Options,
     S3Url,
     check_url,
-    open_tier,
+    open_store,
     parse_url,
 )
 
@@ -125,12 +125,12 @@ def test_invalid_urls_are_refused(url: str, words: str) -> None:
 
 
 def test_directory_store_does_not_import_boto3(tmp_path: Path) -> None:
-    tier = open_tier(f"file://{tmp_path}", S3Options())
-    assert isinstance(tier, DirectoryStore)
-    assert tier.describe() == f"file://{tmp_path}"
+    store = open_store(f"file://{tmp_path}", S3Options())
+    assert isinstance(store, DirectoryStore)
+    assert store.describe() == f"file://{tmp_path}"
     script = (
-        "import sys; from fs.storage.options import open_tier; from fs.storage.options import S3Options;"
-        f"open_tier('file://{tmp_path}', S3Options()).put('a', b'x', {{}});"
+        "import sys; from fs.storage.options import open_store; from fs.storage.options import S3Options;"
+        f"open_store('file://{tmp_path}', S3Options()).put('a', b'x', {{}});"
         "assert not {m for m in sys.modules if m.startswith('boto')}"
     )
     root = Path(__file__).parents[3]

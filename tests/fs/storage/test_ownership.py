@@ -13,8 +13,8 @@ import trio
 
 from fs.storage import ownership
 from fs.storage.base import StoreError, StoreRefused
-from fs.storage.ownership import EXPIRED_S, Owned, OwnedTier, Owner, Ownership, Process
-from tests.support.nodes.memory_store import MemoryTier
+from fs.storage.ownership import EXPIRED_S, Owned, OwnedStore, Owner, Ownership, Process
+from tests.support.nodes.memory_store import MemoryStore
 
 
 @pytest.fixture
@@ -26,26 +26,26 @@ def process() -> Iterator[subprocess.Popen[bytes]]:
 
 
 def claimed(
-    tier: MemoryTier, me: Owner, *, knows: bool = False, take_over: bool = False
+    store: MemoryStore, me: Owner, *, knows: bool = False, take_over: bool = False
 ) -> Ownership:
-    made = Ownership(tier, me, knows=knows, takes_over=take_over)
+    made = Ownership(store, me, knows=knows, takes_over=take_over)
     made.claim()
     return made
 
 
 def test_store_can_be_taken_only_from_a_dead_owner(process: subprocess.Popen[bytes]) -> None:
-    tier = MemoryTier()
+    store = MemoryStore()
     me = Owner.of_mount("mine", "/run/a", os.getpid())
     other = Owner.of_mount("other", "/run/b", process.pid)
-    claimed(tier, other)
+    claimed(store, other)
     with pytest.raises(Owned, match=r"/run/b on .* --take-over"):
-        claimed(tier, me)
-    claimed(tier, other)  # the same mount after a restart
+        claimed(store, me)
+    claimed(store, other)  # the same mount after a restart
     process.kill()
     process.wait()
-    claimed(tier, me)
+    claimed(store, me)
     with pytest.raises(Owned, match="belongs to mount /run/a"):
-        claimed(tier, msgspec.structs.replace(other, process=Process.of(1)))
+        claimed(store, msgspec.structs.replace(other, process=Process.of(1)))
 
 
 def test_claim_of_another_machine_expires(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -67,21 +67,21 @@ def test_claim_of_another_machine_expires(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_arena_older_than_the_store_is_refused() -> None:
-    tier = MemoryTier()
+    store = MemoryStore()
     me = Owner.of_mount("mine", "/run/a", os.getpid())
-    trio.run(claimed(tier, me).release)
-    trio.run(claimed(tier, Owner("other", "mount /run/b on two")).release)
+    trio.run(claimed(store, me).release)
+    trio.run(claimed(store, Owner("other", "mount /run/b on two")).release)
     with pytest.raises(Owned, match=r"changed by mount /run/b .* --set-aside"):
-        claimed(tier, me, knows=True)
-    claimed(tier, me, knows=True, take_over=True)
+        claimed(store, me, knows=True)
+    claimed(store, me, knows=True, take_over=True)
 
 
 def test_replaced_owner_stops_uploading(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ownership, "RENEW_S", 0.01)
-    store = MemoryTier()
+    store = MemoryStore()
     first = claimed(store, Owner.of_mount("first", "/run/a", os.getpid()))
-    tier = OwnedTier(store, first)
-    tier.put("f", b"1", {})
+    owned = OwnedStore(store, first)
+    owned.put("f", b"1", {})
     claimed(store, Owner("second", "mount /run/b on two"), take_over=True)
 
     async def main() -> None:
@@ -94,17 +94,17 @@ def test_replaced_owner_stops_uploading(monkeypatch: pytest.MonkeyPatch) -> None
 
     trio.run(main)
     for call in (
-        lambda: tier.put("f", b"2", {}),
-        lambda: tier.delete("f"),
-        lambda: tier.copy("f", "g", {}, None),
-        lambda: tier.complete("f", "id", []),
+        lambda: owned.put("f", b"2", {}),
+        lambda: owned.delete("f"),
+        lambda: owned.copy("f", "g", {}, None),
+        lambda: owned.complete("f", "id", []),
     ):
         with pytest.raises(StoreRefused, match="taken over by mount /run/b"):
             call()
-    assert tier.read("f", 10)[0] == b"1"
+    assert owned.read("f", 10)[0] == b"1"
 
 
 def test_no_change_before_the_store_is_claimed() -> None:
-    made = Ownership(MemoryTier(), Owner("mine", "mount /run/a"))
+    made = Ownership(MemoryStore(), Owner("mine", "mount /run/a"))
     with pytest.raises(StoreError, match="not claimed yet"):
-        OwnedTier(MemoryTier(), made).put("f", b"1", {})
+        OwnedStore(MemoryStore(), made).put("f", b"1", {})

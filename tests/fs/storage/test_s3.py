@@ -14,33 +14,33 @@ import botocore.auth
 import pytest
 
 from fs.storage.base import ObjectMissing, StoreError, StoreRefused
-from fs.storage.options import S3Options, open_tier
+from fs.storage.options import S3Options, open_store
 from fs.storage.s3 import boto3_client
 from fs.storage.s3.store import S3Store
-from tests.fs.storage.lib import MIB, listed, random_bytes, read, s3_options, s3_tier
+from tests.fs.storage.lib import MIB, listed, random_bytes, read, s3_options, s3_store
 
 pytestmark = [pytest.mark.services, pytest.mark.usefixtures("credentials")]
 
 
-def calls(tier: S3Store) -> list[Any]:
+def calls(store: S3Store) -> list[Any]:
     """Returns one call of each kind."""
     return [
-        tier.check,
-        lambda: tier.put("a/file", b"x", {}),
-        lambda: tier.head("a/file"),
-        lambda: tier.read("a/file", 10),
-        lambda: tier.read_into("a/file", 0, memoryview(bytearray(1)), None),
-        lambda: tier.list("a/"),
-        lambda: tier.copy("a/file", "b", {}, None),
-        lambda: tier.delete("a/file"),
-        lambda: tier.start("a/file", {}, 5 * MIB),
-        lambda: tier.uploads("a/file"),
+        store.check,
+        lambda: store.put("a/file", b"x", {}),
+        lambda: store.head("a/file"),
+        lambda: store.read("a/file", 10),
+        lambda: store.read_into("a/file", 0, memoryview(bytearray(1)), None),
+        lambda: store.list("a/"),
+        lambda: store.copy("a/file", "b", {}, None),
+        lambda: store.delete("a/file"),
+        lambda: store.start("a/file", {}, 5 * MIB),
+        lambda: store.uploads("a/file"),
     ]
 
 
 def test_missing_bucket_is_not_a_missing_object(rgw: Any) -> None:
-    tier = s3_tier(rgw, bucket="no-such-bucket")
-    for call in calls(tier):
+    store = s3_store(rgw, bucket="no-such-bucket")
+    for call in calls(store):
         with pytest.raises(StoreRefused, match=r"s3://no-such-bucket/ckpt.*NoSuchBucket.*create"):
             call()
 
@@ -49,13 +49,13 @@ def test_wrong_credentials_are_refused_and_not_shown(
     rgw: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong-and-secret")
-    tier = s3_tier(rgw)
-    for call in calls(tier):
+    store = s3_store(rgw)
+    for call in calls(store):
         with pytest.raises(StoreRefused, match=r"SignatureDoesNotMatch.*credentials") as caught:
             call()
         assert "wrong-and-secret" not in str(caught.value)
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "AKIAUNKNOWN")
-    for call in calls(s3_tier(rgw)):
+    for call in calls(s3_store(rgw)):
         with pytest.raises(StoreRefused, match=r"InvalidAccessKeyId.*credentials"):
             call()
 
@@ -66,7 +66,7 @@ def test_missing_credentials_error_names_the_file(
     monkeypatch.delenv("AWS_ACCESS_KEY_ID")
     monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
     with pytest.raises(StoreRefused, match=r"~/\.aws/credentials"):
-        s3_tier(rgw).check()
+        s3_store(rgw).check()
 
 
 def test_replaced_credentials_are_loaded(
@@ -84,19 +84,19 @@ def test_replaced_credentials_are_loaded(
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(file))
     monkeypatch.setattr(boto3_client, "RENEW_EVERY_S", 0.0)
     write(rgw.secret_key)
-    tier = S3Store(rgw.new_bucket(), "", s3_options(rgw, profile="training"))
-    tier.put("file", b"x", {})
+    store = S3Store(rgw.new_bucket(), "", s3_options(rgw, profile="training"))
+    store.put("file", b"x", {})
     write("of-somebody-else")
-    tier.put("file", b"y", {})  # the old credentials are used until they are refused
-    tier = S3Store(rgw.new_bucket(), "", s3_options(rgw, profile="training"))
+    store.put("file", b"y", {})  # the old credentials are used until they are refused
+    store = S3Store(rgw.new_bucket(), "", s3_options(rgw, profile="training"))
     with pytest.raises(StoreRefused):
-        tier.put("file", b"z", {})
+        store.put("file", b"z", {})
     write(rgw.secret_key)
     with pytest.raises(StoreRefused):
-        tier.put("file", b"z", {})
-    tier.put("file", b"z", {})
+        store.put("file", b"z", {})
+    store.put("file", b"z", {})
     file.write_text("[training]\n")
-    assert read(tier, "file") == b"z"
+    assert read(store, "file") == b"z"
 
 
 def test_refused_calls_load_credentials_only_once(
@@ -104,7 +104,7 @@ def test_refused_calls_load_credentials_only_once(
 ) -> None:
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
     monkeypatch.setattr(boto3_client, "RENEW_EVERY_S", 0.2)
-    tier = s3_tier(rgw)
+    store = s3_store(rgw)
     made = []
     make = boto3_client.S3Client._make
     monkeypatch.setattr(
@@ -114,7 +114,7 @@ def test_refused_calls_load_credentials_only_once(
 
     def refused(_: int) -> None:
         with pytest.raises(StoreRefused):
-            tier.head("file")
+            store.head("file")
 
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(refused, range(8)))
@@ -125,8 +125,8 @@ def test_refused_calls_load_credentials_only_once(
 def test_requests_adapt_to_a_wrong_local_clock(
     rgw: Any, monkeypatch: pytest.MonkeyPatch, off_s: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    tier = s3_tier(rgw)
-    tier.put("before", b"x", {})
+    store = s3_store(rgw)
+    store.put("before", b"x", {})
 
     class Clock:
         def __getattr__(self, name: str) -> Any:
@@ -142,60 +142,60 @@ def test_requests_adapt_to_a_wrong_local_clock(
         lambda: datetime.datetime.now(datetime.UTC) + datetime.timedelta(seconds=off_s),
     )
     with caplog.at_level(logging.WARNING), pytest.raises(StoreError, match="clock") as caught:
-        tier.put("file", b"x", {})
+        store.put("file", b"x", {})
     assert type(caught.value) is StoreError
     warning = re.search(r"clock is ([+-]\d+) s off", caplog.text)
     assert warning and abs(int(warning[1]) - off_s) < 60
-    tier.put("file", random_bytes(MIB), {"ckptfs-a": "b"})
-    assert tier.head("file").meta == {"ckptfs-a": "b"}
-    assert listed(tier)[0] == ["before", "file"]
+    store.put("file", random_bytes(MIB), {"ckptfs-a": "b"})
+    assert store.head("file").meta == {"ckptfs-a": "b"}
+    assert listed(store)[0] == ["before", "file"]
     monkeypatch.undo()  # the clock is corrected: one call is refused
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", rgw.access_key)
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", rgw.secret_key)
     with pytest.raises(StoreError):
-        tier.head("file")
-    assert tier.head("file").size == MIB
+        store.head("file")
+    assert store.head("file").size == MIB
 
 
 def test_prefix_matches_whole_directory_names(rgw: Any) -> None:
     bucket = rgw.new_bucket()
-    tiers = {
-        prefix: s3_tier(rgw, prefix, bucket) for prefix in ("", "ckpt", "ckpt/", "ckpt2", "a b/c")
+    stores = {
+        prefix: s3_store(rgw, prefix, bucket) for prefix in ("", "ckpt", "ckpt/", "ckpt2", "a b/c")
     }
-    assert tiers["ckpt"].url("x") == tiers["ckpt/"].url("x") == f"s3://{bucket}/ckpt/x"
+    assert stores["ckpt"].url("x") == stores["ckpt/"].url("x") == f"s3://{bucket}/ckpt/x"
     for prefix in ("ckpt", "ckpt2", "a b/c"):
-        tiers[prefix].put("file", prefix.encode(), {})
-        started = tiers[prefix].start("upload", {}, 5 * MIB)
-        assert listed(tiers[prefix], deep=True) == (["file"], [])
-        assert [found.upload_id for found in tiers[prefix].uploads("upload")] == [started]
-    assert listed(tiers[""]) == ([], ["a b/", "ckpt/", "ckpt2/"])
-    assert len(tiers[""].uploads("ckpt/upload")) == 1
-    tiers[""].put("ckpt/", b"", {})  # web consoles create "folders" like this
-    assert listed(tiers["ckpt"]) == (["file"], [])
-    tiers["ckpt"].delete("file")
+        stores[prefix].put("file", prefix.encode(), {})
+        started = stores[prefix].start("upload", {}, 5 * MIB)
+        assert listed(stores[prefix], deep=True) == (["file"], [])
+        assert [found.upload_id for found in stores[prefix].uploads("upload")] == [started]
+    assert listed(stores[""]) == ([], ["a b/", "ckpt/", "ckpt2/"])
+    assert len(stores[""].uploads("ckpt/upload")) == 1
+    stores[""].put("ckpt/", b"", {})  # web consoles create "folders" like this
+    assert listed(stores["ckpt"]) == (["file"], [])
+    stores["ckpt"].delete("file")
     with pytest.raises(ObjectMissing):
-        tiers["ckpt"].head("file")
-    assert read(tiers["ckpt2"], "file") == b"ckpt2"
+        stores["ckpt"].head("file")
+    assert read(stores["ckpt2"], "file") == b"ckpt2"
 
 
 def test_symlink_markers_are_listed_and_deleted(rgw: Any) -> None:
     bucket = rgw.new_bucket()
     symlink = {"ckptfs-kind": "symlink"}
-    s3_tier(rgw, "ckpt", bucket).put("link", b"target", symlink)
-    tier = s3_tier(rgw, "ckpt", bucket)  # a new process
-    tier.put("other", b"target", symlink)
-    assert [found.maybe_symlink for found in tier.list("").objects] == [True, True]
+    s3_store(rgw, "ckpt", bucket).put("link", b"target", symlink)
+    store = s3_store(rgw, "ckpt", bucket)  # a new process
+    store.put("other", b"target", symlink)
+    assert [found.maybe_symlink for found in store.list("").objects] == [True, True]
     for _ in range(2):
-        tier.delete("link")
-        tier.delete("other")
+        store.delete("link")
+        store.delete("other")
     assert "Contents" not in rgw.owner.list_objects_v2(Bucket=bucket)
 
 
 def test_failed_copy_in_parts_aborts_its_upload(rgw: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    tier = s3_tier(rgw)
-    tier.limits = tier.limits._replace(max_copy_bytes=MIB)
-    tier.copy_part_bytes = 5 * MIB
-    etag = tier.put("file", random_bytes(12 * MIB), {})
+    store = s3_store(rgw)
+    store.limits = store.limits._replace(max_copy_bytes=MIB)
+    store.copy_part_bytes = 5 * MIB
+    etag = store.put("file", random_bytes(12 * MIB), {})
     call = boto3_client.S3Client.call
 
     def failing(self: Any, operation: str, key: str, **parameters: Any) -> Any:
@@ -205,10 +205,10 @@ def test_failed_copy_in_parts_aborts_its_upload(rgw: Any, monkeypatch: pytest.Mo
 
     monkeypatch.setattr(boto3_client.S3Client, "call", failing)
     with pytest.raises(StoreError, match="injected"):
-        tier.copy("file", "copy", {}, etag)
-    assert tier.uploads("copy") == []
+        store.copy("file", "copy", {}, etag)
+    assert store.uploads("copy") == []
     with pytest.raises(ObjectMissing):
-        tier.head("copy")
+        store.head("copy")
 
 
 def test_transfers_work_with_optional_checksums(rgw: Any) -> None:
@@ -217,21 +217,21 @@ def test_transfers_work_with_optional_checksums(rgw: Any) -> None:
         request_checksum_calculation="when_supported",
         response_checksum_validation="when_supported",
     )
-    tier = open_tier(f"s3://{rgw.new_bucket()}/a/b", options)
+    store = open_store(f"s3://{rgw.new_bucket()}/a/b", options)
     data = random_bytes(5 * MIB + 3)
-    tier.put("file", data, {})
-    assert read(tier, "file") == data
-    upload_id = tier.start("parts", {}, 5 * MIB)
-    parts = [(n, tier.put_part("parts", upload_id, n, data)) for n in (1, 2)]
-    tier.complete("parts", upload_id, parts)
-    assert read(tier, "parts") == data * 2
+    store.put("file", data, {})
+    assert read(store, "file") == data
+    upload_id = store.start("parts", {}, 5 * MIB)
+    parts = [(n, store.put_part("parts", upload_id, n, data)) for n in (1, 2)]
+    store.complete("parts", upload_id, parts)
+    assert read(store, "parts") == data * 2
 
 
 def test_refused_connection_fails_without_retries(rgw: Any) -> None:
-    tier = S3Store(
+    store = S3Store(
         "bucket", "", S3Options(endpoint_url="http://127.0.0.1:1", connect_timeout_s=1.0)
     )
-    for call in calls(tier):
+    for call in calls(store):
         started_s = time.monotonic()
         with pytest.raises(StoreError, match=r"s3://bucket.*127.0.0.1:1") as caught:
             call()

@@ -47,7 +47,7 @@ def body(data: bytes, **fields: Any) -> dict[str, Any]:
 
 
 def test_upload_listing_skips_foreign_and_broken_entries(answered: Callable[..., S3Store]) -> None:
-    tier = answered(
+    store = answered(
         lambda *_: {
             "Uploads": [
                 {"Key": "ckpt/a b"},
@@ -59,7 +59,7 @@ def test_upload_listing_skips_foreign_and_broken_entries(answered: Callable[...,
             ]
         }
     )
-    assert [tuple(found) for found in tier.uploads("a b")] == [
+    assert [tuple(found) for found in store.uploads("a b")] == [
         ("2", None),
         ("3", 1767225600_123000000),
     ]
@@ -90,8 +90,8 @@ def test_listing_skips_foreign_and_broken_entries(answered: Callable[..., S3Stor
 
 def test_endless_part_listing_ends(answered: Callable[..., S3Store]) -> None:
     part = {"PartNumber": 1, "Size": 5, "ETag": '"e"'}
-    tier = answered(lambda *_: {"IsTruncated": True, "Parts": [part, {"PartNumber": 2}]})
-    assert [tuple(found) for found in tier.parts("a", "1")] == [(1, 5, "e")]
+    store = answered(lambda *_: {"IsTruncated": True, "Parts": [part, {"PartNumber": 2}]})
+    assert [tuple(found) for found in store.parts("a", "1")] == [(1, 5, "e")]
 
 
 @pytest.mark.parametrize(
@@ -117,25 +117,25 @@ def test_endless_part_listing_ends(answered: Callable[..., S3Store]) -> None:
 def test_answer_with_other_bytes_than_requested_fails(
     answered: Callable[..., S3Store], answer: Any, error: type[StoreError]
 ) -> None:
-    tier = answered(lambda *_: answer)
+    store = answered(lambda *_: answer)
     with pytest.raises(error, match=r"s3://bucket/ckpt/file"):
-        tier.read_into("file", 10, memoryview(bytearray(5)), "e")
+        store.read_into("file", 10, memoryview(bytearray(5)), "e")
     assert answer["Body"].closed
 
 
 def test_answers_without_required_fields_fail(answered: Callable[..., S3Store]) -> None:
-    tier = answered(
+    store = answered(
         lambda operation, _: {"ContentLength": 1, "ETag": "e"} if "head" in operation else {}
     )
     for call in (
-        lambda: tier.put("file", b"x", {}),
-        lambda: tier.start("file", {}, 5 * MIB),
-        lambda: tier.put_part("file", "1", 1, b"x"),
-        lambda: tier.copy("file", "copy", {}, None),
+        lambda: store.put("file", b"x", {}),
+        lambda: store.start("file", {}, 5 * MIB),
+        lambda: store.put_part("file", "1", 1, b"x"),
+        lambda: store.copy("file", "copy", {}, None),
     ):
         with pytest.raises(StoreError, match=r"s3://bucket/ckpt/.* has no"):
             call()
-    assert tier.complete("file", "1", [(1, "e")]) == "e"  # from a HEAD request
+    assert store.complete("file", "1", [(1, "e")]) == "e"  # from a HEAD request
 
 
 def test_complete_maps_500_to_missing_upload(answered: Callable[..., S3Store]) -> None:
@@ -225,10 +225,10 @@ def test_new_objects_get_encryption_and_storage_class(
         sse_kms_key_id="key",
         storage_class="STANDARD_IA",
     )
-    tier = S3Store("bucket", "ckpt", options)
-    tier.put("file", b"x", {})
-    tier.copy("file", "copy", {}, None)
-    tier.start("file", {}, 5 * MIB)
+    store = S3Store("bucket", "ckpt", options)
+    store.put("file", b"x", {})
+    store.copy("file", "copy", {}, None)
+    store.start("file", {}, 5 * MIB)
     for operation in ("put_object", "copy_object", "create_multipart_upload"):
         kept = {n: v for n, v in sent[operation].items() if isinstance(v, str)}
         assert kept.items() >= {

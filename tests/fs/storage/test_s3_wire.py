@@ -89,7 +89,7 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[ReplyServer]:
 
 
 @pytest.fixture
-def tier(server: ReplyServer) -> S3Store:
+def store(server: ReplyServer) -> S3Store:
     options = S3Options(
         endpoint_url=server.url, addressing_style="path", connect_timeout_s=2, read_timeout_s=0.5
     )
@@ -102,49 +102,49 @@ INSIDE = error(200, "InternalError", "We encountered an internal error")
 
 @pytest.mark.parametrize("operation", ["complete", "copy", "part", "start"])
 def test_error_in_successful_answer_is_an_error(
-    server: ReplyServer, tier: S3Store, operation: str
+    server: ReplyServer, store: S3Store, operation: str
 ) -> None:
     with pytest.raises(StoreError, match="internal error") as caught:
         if operation == "complete":
             server.replies = [INSIDE, Reply(body=b"<ListPartsResult></ListPartsResult>")]
-            tier.complete("file", "1", [(1, "e")])
+            store.complete("file", "1", [(1, "e")])
         elif operation == "copy":
             server.replies = [HEAD, INSIDE]
-            tier.copy("file", "copy", {}, None)
+            store.copy("file", "copy", {}, None)
         elif operation == "start":
             server.replies = [INSIDE]
-            tier.start("file", {}, 5 * MIB)
+            store.start("file", {}, 5 * MIB)
         else:
-            tier.limits = tier.limits._replace(max_copy_bytes=0)
+            store.limits = store.limits._replace(max_copy_bytes=0)
             begun = b"<R><UploadId>1</UploadId></R>"
             server.replies = [HEAD, Reply(body=begun), INSIDE, Reply(204)]
-            tier.copy("file", "copy", {}, None)
+            store.copy("file", "copy", {}, None)
     assert type(caught.value) is StoreError
     if operation == "part":
         assert server.requests[-1][0] == "DELETE"  # the upload is aborted
 
 
 @pytest.mark.parametrize("body", [b"<CopyObjectResult><ETag>e</ET", b"   ", b""])
-def test_truncated_success_is_an_error(server: ReplyServer, tier: S3Store, body: bytes) -> None:
+def test_truncated_success_is_an_error(server: ReplyServer, store: S3Store, body: bytes) -> None:
     server.replies = [HEAD, Reply(body=body)]
     with pytest.raises(StoreError) as caught:
-        tier.copy("file", "copy", {}, None)
+        store.copy("file", "copy", {}, None)
     assert type(caught.value) is StoreError
 
 
 @pytest.mark.parametrize("sent", [0, 1, 70_000])
-def test_truncated_body_is_an_error(server: ReplyServer, tier: S3Store, sent: int) -> None:
+def test_truncated_body_is_an_error(server: ReplyServer, store: S3Store, sent: int) -> None:
     headers = {"ETag": '"e"', "Content-Range": "bytes 0-99999/100000"}
     server.replies = [Reply(206, b"x" * sent, headers, length=100_000)]
     with pytest.raises(StoreError, match=r"s3://bucket/ckpt/file"):
-        tier.read_into("file", 0, memoryview(bytearray(100_000)), "e")
+        store.read_into("file", 0, memoryview(bytearray(100_000)), "e")
 
 
-def test_silent_server_times_out(server: ReplyServer, tier: S3Store) -> None:
+def test_silent_server_times_out(server: ReplyServer, store: S3Store) -> None:
     server.replies = [Reply(delay_s=2.0)]
     started_s = time.monotonic()
     with pytest.raises(StoreError, match=r"[Tt]ime") as caught:
-        tier.list("")
+        store.list("")
     assert type(caught.value) is StoreError
     assert time.monotonic() - started_s < 1.5
     assert len(server.requests) == 1
@@ -152,30 +152,30 @@ def test_silent_server_times_out(server: ReplyServer, tier: S3Store) -> None:
 
 @pytest.mark.parametrize("status", [404, 403, 400])
 def test_404_page_of_a_proxy_is_not_a_missing_object(
-    server: ReplyServer, tier: S3Store, status: int
+    server: ReplyServer, store: S3Store, status: int
 ) -> None:
     server.replies = [Reply(status, b"<html><body>Not Found</body></html>")]
     for call in (
-        lambda: tier.head("file"),
-        lambda: tier.read("file", 10),
-        lambda: tier.read_into("file", 0, memoryview(bytearray(1)), None),
-        lambda: tier.copy("file", "copy", {}, None),
-        lambda: tier.list(""),
+        lambda: store.head("file"),
+        lambda: store.read("file", 10),
+        lambda: store.read_into("file", 0, memoryview(bytearray(1)), None),
+        lambda: store.copy("file", "copy", {}, None),
+        lambda: store.list(""),
     ):
         with pytest.raises(StoreRefused, match=f"HTTP {status}"):
             call()
 
 
 @pytest.mark.parametrize("status", [500, 502, 503, 504])
-def test_5xx_page_of_a_proxy_is_temporary(server: ReplyServer, tier: S3Store, status: int) -> None:
+def test_5xx_page_of_a_proxy_is_temporary(server: ReplyServer, store: S3Store, status: int) -> None:
     server.replies = [Reply(status, b"<html><body><hr>Bad Gateway</body></html>")]
     for call in (
-        lambda: tier.put("file", b"x", {}),
-        lambda: tier.head("file"),
-        lambda: tier.read("file", 10),
-        lambda: tier.delete("file"),
-        lambda: tier.list(""),
-        lambda: tier.uploads("file"),
+        lambda: store.put("file", b"x", {}),
+        lambda: store.head("file"),
+        lambda: store.read("file", 10),
+        lambda: store.delete("file"),
+        lambda: store.list(""),
+        lambda: store.uploads("file"),
     ):
         before = len(server.requests)
         with pytest.raises(StoreError, match=f"HTTP {status}") as caught:
@@ -184,57 +184,57 @@ def test_5xx_page_of_a_proxy_is_temporary(server: ReplyServer, tier: S3Store, st
         assert len(server.requests) == before + 1  # no retries
 
 
-def test_failed_head_is_followed_by_get(server: ReplyServer, tier: S3Store) -> None:
+def test_failed_head_is_followed_by_get(server: ReplyServer, store: S3Store) -> None:
     server.replies = [Reply(404), error(404, "NoSuchKey")]
     with pytest.raises(ObjectMissing):
-        tier.head("file")
+        store.head("file")
     server.replies = [Reply(404), error(404, "NoSuchBucket")]
     with pytest.raises(StoreRefused, match="NoSuchBucket"):
-        tier.head("file")
+        store.head("file")
     server.replies = [Reply(404), error(416, "InvalidRange"), HEAD]  # empty, and created just now
-    assert tier.head("file").etag == "e"
+    assert store.head("file").etag == "e"
 
 
 def test_expired_credentials_are_replaced(
-    server: ReplyServer, tier: S3Store, monkeypatch: pytest.MonkeyPatch
+    server: ReplyServer, store: S3Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(boto3_client, "RENEW_EVERY_S", 0.0)
     for code, status in (("ExpiredToken", 400), ("InvalidToken", 400), ("RequestExpired", 403)):
         monkeypatch.setenv("AWS_ACCESS_KEY_ID", f"AKIA{code}")
         server.replies = [error(status, code), Reply(headers={"ETag": '"e"'})]
         with pytest.raises(StoreError, match=code) as caught:
-            tier.put_part("file", "1", 1, b"x")
+            store.put_part("file", "1", 1, b"x")
         assert type(caught.value) is StoreError
-        assert tier.put_part("file", "1", 1, b"x") == "e"
+        assert store.put_part("file", "1", 1, b"x") == "e"
         assert f"Credential=AKIA{code}/" in server.requests[-1][2]["Authorization"]
 
 
 def test_expired_credentials_are_replaced_after_head(
-    server: ReplyServer, tier: S3Store, monkeypatch: pytest.MonkeyPatch
+    server: ReplyServer, store: S3Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(boto3_client, "RENEW_EVERY_S", 0.0)
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "AKIANEW")
     # botocore requests the region of the bucket in between
     server.replies = [Reply(400), Reply(400), error(400, "ExpiredToken"), HEAD]
     with pytest.raises(StoreError, match="ExpiredToken"):
-        tier.head("file")
-    assert tier.head("file").etag == "e"
+        store.head("file")
+    assert store.head("file").etag == "e"
     assert "Credential=AKIANEW/" in server.requests[-1][2]["Authorization"]
 
 
-def test_bad_digest_is_a_damaged_transfer(server: ReplyServer, tier: S3Store) -> None:
+def test_bad_digest_is_a_damaged_transfer(server: ReplyServer, store: S3Store) -> None:
     server.replies = [error(400, "BadDigest")]
     with pytest.raises(TransferDamaged, match="BadDigest"):
-        tier.put("file", b"x", {})
+        store.put("file", b"x", {})
 
 
 def test_errors_and_log_contain_no_secrets(
-    server: ReplyServer, tier: S3Store, caplog: pytest.LogCaptureFixture, tmp_path: Path
+    server: ReplyServer, store: S3Store, caplog: pytest.LogCaptureFixture, tmp_path: Path
 ) -> None:
     caplog.set_level("INFO")
     server.replies = [error(403, "SignatureDoesNotMatch"), error(403, "AccessDenied")]
     for _ in range(2):
         with pytest.raises(StoreRefused) as caught:
-            tier.put("file", b"x", {})
+            store.put("file", b"x", {})
         assert "secret" not in str(caught.value)
     assert "secret" not in caplog.text

@@ -23,7 +23,7 @@ from fs.policy.rules import Rule
 from fs.storage.base import ObjectStore
 from fs.storage.directory.store import DirectoryStore
 from tests.support.nodes.history import PART, History
-from tests.support.nodes.memory_store import MemoryTier
+from tests.support.nodes.memory_store import MemoryStore
 from tests.support.nodes.training_jobs import JOBS, save_dcp, shortcut
 
 REPOSITORY = Path(__file__).parents[3]
@@ -33,7 +33,7 @@ SEEDS = 10  # try thousands after a change of the publisher
 
 def make_store(kind: str, directory: Path) -> ObjectStore:
     if kind == "memory":
-        return MemoryTier(min_part_bytes=1)
+        return MemoryStore(min_part_bytes=1)
     (directory / "store").mkdir()
     return DirectoryStore(str(directory / "store"))
 
@@ -104,7 +104,7 @@ def test_the_newest_durable_checkpoint_advances(
     history = History(
         slowness,
         tmp_path,
-        MemoryTier(min_part_bytes=1),
+        MemoryStore(min_part_bytes=1),
         rule=Rule("**", persist),
         request_s=slowness * INTERVAL_S / requests,
     )

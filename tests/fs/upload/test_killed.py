@@ -23,17 +23,17 @@ from fs.errors import CkptfsError
 from mount.control import client
 from mount.control.client import Answer, Request
 from mount.system.run_dir import RunDir
-from tests.s3.store import PREFIX, Store
+from tests.s3.bucket import PREFIX, Bucket
 from tests.support import harness, training_story
 from tests.support.disk import Disk
 from tests.support.harness import Mount, pid_alive, wait_until
 from tests.support.services.rgw import Rgw
 from tests.support.training_story import Story, check_bucket
 
-POINTS = "upload: commit: janitor: tier: make: unlink: rename: setattr:"
+POINTS = "upload: commit: janitor: store: make: unlink: rename: setattr:"
 
 
-class Bucket(Protocol):
+class StoreAccess(Protocol):
     """Direct access to an object store, without ckptfs."""
 
     options: tuple[str, ...]
@@ -72,25 +72,25 @@ class S3:
     """An object store in an S3 bucket."""
 
     def __init__(self, rgw: Rgw) -> None:
-        self._store = Store(rgw)
-        self.options = ("--durable", f"s3://{self._store.bucket}/{PREFIX}")
+        self._bucket = Bucket(rgw)
+        self.options = ("--durable", f"s3://{self._bucket.name}/{PREFIX}")
         self.environment = rgw.credentials_env()
         self.config = f'[s3]\nendpoint_url = "{rgw.endpoint_url}"\naddressing_style = "path"\n'
         # so that renamed files are copied in parts
         self.config += f"max_copy_bytes = {5 * training_story.MIB}\n"
 
     def objects(self) -> dict[str, bytes]:
-        found = self._store.objects()
+        found = self._bucket.objects()
         return {key: data for key, data in found.items() if not key.endswith("/")}
 
     def uploads(self) -> list[str]:
-        return self._store.uploads()
+        return self._bucket.uploads()
 
 
 class Node:
     """A mount that is killed and mounted again."""
 
-    def __init__(self, bucket: Bucket, base: Path, lane: str) -> None:
+    def __init__(self, bucket: StoreAccess, base: Path, lane: str) -> None:
         config = base / "c.toml"
         config.write_text('part_size = "5MiB"\n' + bucket.config)
         self.bucket = bucket
@@ -125,7 +125,7 @@ class Node:
                 f"never durable: {answer.unsaved}\n{self.mount.log()}"
             )
 
-    def come_back(self) -> None:
+    def go_online(self) -> None:
         self.mount.mount(size="256MiB", extra_args=self._arguments)
 
 
@@ -240,7 +240,7 @@ def kill_node(node: Node, nth: int) -> bool:
     if died:
         wait_until(node.is_dead, 10, "the node is dead")
         check_bucket(node.bucket.objects(), top)
-        node.come_back()
+        node.go_online()
     check_recovered(node, top, story, f"killed at step {nth}")
     return died
 

@@ -34,7 +34,7 @@ async def apply(node: DurableNode, step: str) -> None:
 
 
 @pytest.fixture
-def tier(tmp_path: Path) -> DirectoryStore:
+def store(tmp_path: Path) -> DirectoryStore:
     (tmp_path / "tier").mkdir()
     return DirectoryStore(str(tmp_path / "tier"))
 
@@ -52,10 +52,10 @@ def tier(tmp_path: Path) -> DirectoryStore:
     ids="; ".join,
 )
 def test_files_and_directories_can_take_each_others_names(
-    tmp_path: Path, tier: DirectoryStore, steps: list[str]
+    tmp_path: Path, store: DirectoryStore, steps: list[str]
 ) -> None:
     async def main() -> None:
-        node = DurableNode(tmp_path, tier)
+        node = DurableNode(tmp_path, store)
         for step in ("write a old", "mkdir d", "write d/f deep"):
             await apply(node, step)
         async with node.running():
@@ -64,28 +64,28 @@ def test_files_and_directories_can_take_each_others_names(
             await apply(node, step)
         async with node.running():
             await node.drained(10)
-        assert contents(tier) == await node.tree()
+        assert contents(store) == await node.tree()
         node.close()
 
     run(main)
 
 
 def test_evicted_files_survive_a_swap_with_a_directory(
-    tmp_path: Path, tier: DirectoryStore
+    tmp_path: Path, store: DirectoryStore
 ) -> None:
     """Each object must be deleted before the other one can take its name, but no other copy exists."""
-    tier.put("a", b"old", {})
-    tier.put("d/f", b"deep", {})
+    store.put("a", b"old", {})
+    store.put("d/f", b"deep", {})
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path, tier)
+        node = DiscoveryNode(tmp_path, store)
         for step in ("mv a t", "mv d a", "mv t d"):
             await apply(node, step)
         async with node.running():
             await node.drained(10)
             assert await node.read("d") == b"old"
             assert await node.read("a/f") == b"deep"
-        assert contents(tier) == {"a/": b"", "a/f": b"deep", "d": b"old"}
+        assert contents(store) == {"a/": b"", "a/f": b"deep", "d": b"old"}
         node.close()
 
     run(main)
@@ -123,13 +123,13 @@ def random_step(rng: random.Random) -> str:
 
 @pytest.mark.parametrize("seed", range(12))
 def test_the_store_matches_after_random_changes_of_names(
-    tmp_path: Path, tier: DirectoryStore, seed: int
+    tmp_path: Path, store: DirectoryStore, seed: int
 ) -> None:
     rng = random.Random(seed)
     done: list[str] = []
 
     async def main() -> None:
-        node = DurableNode(tmp_path, tier)
+        node = DurableNode(tmp_path, store)
         async with node.running():
             for _ in range(60):
                 step = random_step(rng)
@@ -144,7 +144,7 @@ def test_the_store_matches_after_random_changes_of_names(
                     await node.drained(10)
                     done.append("drained")
             await node.drained(10)
-        assert contents(tier) == await node.tree(), done
+        assert contents(store) == await node.tree(), done
         node.close()
 
     try:

@@ -43,7 +43,7 @@ def change(
 def with_old_contents(found: Difference) -> Difference:
     """Returns a difference in which only attributes differ."""
     assert found.old is not None and found.new is not None
-    return found._replace(old=found.old._replace(generation=found.new.attr.generation))
+    return found._replace(old=found.old._replace(version=found.new.attr.version))
 
 
 def plan(*changes: Difference, held: dict[str, UploadDecision] | None = None) -> Plan:

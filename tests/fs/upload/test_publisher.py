@@ -31,7 +31,7 @@ from fs.types import RENAME_EXCHANGE, Change
 from fs.upload import round as upload_round
 from fs.upload.recorder import find_unrecorded
 from tests.support.nodes.durable_node import MIB, OP, DurableNode, contents, run
-from tests.support.nodes.memory_store import MemoryTier
+from tests.support.nodes.memory_store import MemoryStore
 
 SMALL = TransferSizes(part_bytes=1 * MIB, single_put_bytes=1 * MIB, uploads=3)
 
@@ -41,16 +41,16 @@ class WatchedStore:
 
     def __init__(
         self,
-        tier: MemoryTier,
+        store: MemoryStore,
         seen: Callable[[str, str], None] = lambda op, key: None,
         called: Callable[[str], None] = lambda point: None,
     ) -> None:
-        self._tier = tier
+        self._store = store
         self._seen = seen
         self._called = called
 
     def __getattr__(self, name: str) -> Any:
-        found = getattr(self._tier, name)
+        found = getattr(self._store, name)
         if name not in ("put", "start", "put_part", "complete", "abort", "copy", "delete"):
             return found
 
@@ -67,20 +67,20 @@ class WatchedStore:
         return watched
 
 
-def small_tier() -> MemoryTier:
-    tier = MemoryTier()
-    tier.limits = tier.limits._replace(min_part_bytes=1)
-    return tier
+def small_store() -> MemoryStore:
+    store = MemoryStore()
+    store.limits = store.limits._replace(min_part_bytes=1)
+    return store
 
 
 @pytest.fixture
-def tier() -> MemoryTier:
-    return small_tier()
+def store() -> MemoryStore:
+    return small_store()
 
 
-def test_all_types_of_files_are_uploaded(tmp_path: Path, tier: MemoryTier) -> None:
+def test_all_types_of_files_are_uploaded(tmp_path: Path, store: MemoryStore) -> None:
     async def main() -> None:
-        node = DurableNode(tmp_path, tier, sizes=SMALL)
+        node = DurableNode(tmp_path, store, sizes=SMALL)
         async with node.running():
             await node.mkdir("run")
             await node.mkdir("run/empty")
@@ -92,28 +92,28 @@ def test_all_types_of_files_are_uploaded(tmp_path: Path, tier: MemoryTier) -> No
             await node.link("run/small", "run/second")
             await node.chmod("run/small", 0o640)
             await node.drained()
-        assert contents(tier) == await node.tree()
-        info = tier.head("run/large")
+        assert contents(store) == await node.tree()
+        info = store.head("run/large")
         known = parse_metadata(info.meta, info.size)
         attr = await node.find("run/large")
         assert attr is not None and known.digests is not None
         assert (known.kind, known.mode, known.mtime_ns) == ("file", 0o644, attr.mtime_ns)
-        assert known.generation == attr.generation
+        assert known.version == attr.version
         assert known.digests.block(0) == digest(large[: known.digests.block_bytes])
-        small = tier.head("run/small")
+        small = store.head("run/small")
         assert parse_metadata(small.meta, small.size).mode == 0o640
-        assert parse_metadata(tier.head("run/").meta, 0).kind == "directory"
-        assert parse_metadata(tier.head("run/link").meta, 0).target == b"../elsewhere/\xff"
-        assert list(tier.uploads()) == []
-        assert node.store.ledger.entries() == []
+        assert parse_metadata(store.head("run/").meta, 0).kind == "directory"
+        assert parse_metadata(store.head("run/link").meta, 0).target == b"../elsewhere/\xff"
+        assert list(store.uploads()) == []
+        assert node.transfer.ledger.entries() == []
         node.close()
 
     run(main)
 
 
-def test_changed_attributes_are_uploaded(tmp_path: Path, tier: MemoryTier) -> None:
+def test_changed_attributes_are_uploaded(tmp_path: Path, store: MemoryStore) -> None:
     async def main() -> None:
-        node = DurableNode(tmp_path, tier, sizes=SMALL)
+        node = DurableNode(tmp_path, store, sizes=SMALL)
         async with node.running():
             await node.write("f", b"x" * (3 * MIB))
             await node.mkdir("d")
@@ -122,21 +122,21 @@ def test_changed_attributes_are_uploaded(tmp_path: Path, tier: MemoryTier) -> No
             await node.chmod("d", 0o700)
             await node.drained()
         for key, mode in (("f", 0o600), ("d/", 0o700)):
-            info = tier.head(key)
+            info = store.head(key)
             assert parse_metadata(info.meta, info.size).mode == mode
-        assert parse_metadata(tier.head("f").meta, 3 * MIB).digests is not None
+        assert parse_metadata(store.head("f").meta, 3 * MIB).digests is not None
         node.close()
 
     run(main)
 
 
-def test_only_the_final_name_appears(tmp_path: Path, tier: MemoryTier) -> None:
+def test_only_the_final_name_appears(tmp_path: Path, store: MemoryStore) -> None:
     keys: list[str] = []
 
     async def main() -> None:
         node = DurableNode(
             tmp_path,
-            WatchedStore(tier, lambda _, key: keys.append(key)),  # type: ignore[arg-type]
+            WatchedStore(store, lambda _, key: keys.append(key)),  # type: ignore[arg-type]
             sizes=SMALL,
         )
         await node.mkdir("ckpt.tmp")
@@ -149,20 +149,20 @@ def test_only_the_final_name_appears(tmp_path: Path, tier: MemoryTier) -> None:
         await node.unlink("gone")
         async with node.running():
             await node.drained()
-        assert contents(tier) == await node.tree()
+        assert contents(store) == await node.tree()
         node.close()
 
     run(main)
     assert keys == ["ckpt/b", "ckpt/a", "ckpt/", "latest"]
 
 
-def test_renamed_objects_are_copied(tmp_path: Path, tier: MemoryTier) -> None:
+def test_renamed_objects_are_copied(tmp_path: Path, store: MemoryStore) -> None:
     seen: list[tuple[str, str]] = []
 
     async def main() -> None:
         node = DurableNode(
             tmp_path,
-            WatchedStore(tier, lambda op, key: seen.append((op, key))),  # type: ignore[arg-type]
+            WatchedStore(store, lambda op, key: seen.append((op, key))),  # type: ignore[arg-type]
             sizes=SMALL,
         )
         async with node.running():
@@ -173,10 +173,10 @@ def test_renamed_objects_are_copied(tmp_path: Path, tier: MemoryTier) -> None:
             seen.clear()
             await node.rename("old", "new")
             await node.drained()
-        assert contents(tier) == await node.tree()
+        assert contents(store) == await node.tree()
         attr = await node.find("new/one")
         assert attr is not None
-        assert node.objects.is_durable(attr.ino, attr.generation)
+        assert node.objects.is_durable(attr.ino, attr.version)
         node.close()
 
     run(main)
@@ -184,13 +184,15 @@ def test_renamed_objects_are_copied(tmp_path: Path, tier: MemoryTier) -> None:
     assert {each for each, _ in seen[3:]} == {"delete"}
 
 
-def test_an_evicted_pointer_moves_after_the_file_it_names(tmp_path: Path, tier: MemoryTier) -> None:
+def test_an_evicted_pointer_moves_after_the_file_it_names(
+    tmp_path: Path, store: MemoryStore
+) -> None:
     seen: list[tuple[str, str]] = []
 
     async def main() -> None:
         node = DurableNode(
             tmp_path,
-            WatchedStore(tier, lambda op, key: seen.append((op, key))),  # type: ignore[arg-type]
+            WatchedStore(store, lambda op, key: seen.append((op, key))),  # type: ignore[arg-type]
             sizes=SMALL,
         )
         async with node.running():
@@ -203,7 +205,7 @@ def test_an_evicted_pointer_moves_after_the_file_it_names(tmp_path: Path, tier: 
             pointer = await node.find("old/latest")
             assert pointer is not None
             with node.index.transaction():
-                node.index.set_resident(pointer.ino, 0, 0)
+                node.index.set_cached(pointer.ino, 0, 0)
             node.arena.remove(pointer.ino)
             await node.rename("old", "new")
             await node.drained()
@@ -216,19 +218,19 @@ def test_an_evicted_pointer_moves_after_the_file_it_names(tmp_path: Path, tier: 
 
 @pytest.mark.parametrize("replaced", [True, False])
 def test_a_renamed_pointer_does_not_overtake_its_checkpoint(
-    tmp_path: Path, tier: MemoryTier, replaced: bool
+    tmp_path: Path, store: MemoryStore, replaced: bool
 ) -> None:
     """When the next checkpoint is saved, the store has the pointer only under its temporary name."""
     wrong: list[str] = []
 
     def seen(op: str, key: str) -> None:
         try:
-            check_pointers(contents(tier))
+            check_pointers(contents(store))
         except AssertionError as error:
             wrong.append(f"after {op} {key}: {error}")
 
     async def main() -> None:
-        node = DurableNode(tmp_path, WatchedStore(tier, seen), sizes=SMALL)  # type: ignore[arg-type]
+        node = DurableNode(tmp_path, WatchedStore(store, seen), sizes=SMALL)  # type: ignore[arg-type]
         await node.mkdir("run")
         async with node.running():
             await node.mkdir("run/1")
@@ -245,14 +247,16 @@ def test_a_renamed_pointer_does_not_overtake_its_checkpoint(
             await node.write("run/latest", b"2")
         async with node.running():
             await node.drained()
-        assert contents(tier) == await node.tree()
+        assert contents(store) == await node.tree()
         node.close()
 
     run(main)
     assert not wrong, wrong[0]
 
 
-def test_a_rewrite_during_an_upload_uploads_both_versions(tmp_path: Path, tier: MemoryTier) -> None:
+def test_a_rewrite_during_an_upload_uploads_both_versions(
+    tmp_path: Path, store: MemoryStore
+) -> None:
     """The contents of the first version are pinned, so its upload can finish."""
     seen: list[str] = []
     gate = trio.Event()
@@ -264,7 +268,7 @@ def test_a_rewrite_during_an_upload_uploads_both_versions(tmp_path: Path, tier: 
 
         node = DurableNode(
             tmp_path,
-            WatchedStore(tier, lambda _, key: seen.append(key), called),  # type: ignore[arg-type]
+            WatchedStore(store, lambda _, key: seen.append(key), called),  # type: ignore[arg-type]
             sizes=SMALL,
         )
         async with node.running():
@@ -273,8 +277,8 @@ def test_a_rewrite_during_an_upload_uploads_both_versions(tmp_path: Path, tier: 
             await node.write("f", b"2" * (2 * MIB))
             await node.drained()
             await node.tidied()
-        assert contents(tier) == {"f": b"2" * (2 * MIB)}
-        assert list(tier.uploads()) == []
+        assert contents(store) == {"f": b"2" * (2 * MIB)}
+        assert list(store.uploads()) == []
         node.close()
 
     run(main)
@@ -282,7 +286,7 @@ def test_a_rewrite_during_an_upload_uploads_both_versions(tmp_path: Path, tier: 
 
 
 def test_persist_does_not_abort_the_upload_of_an_old_version(
-    tmp_path: Path, tier: MemoryTier
+    tmp_path: Path, store: MemoryStore
 ) -> None:
     """An aborted upload would restart its round again and again."""
 
@@ -292,7 +296,7 @@ def test_persist_does_not_abort_the_upload_of_an_old_version(
             time.sleep(0.4)
 
     async def main() -> None:
-        node = DurableNode(tmp_path, WatchedStore(tier, called=called), sizes=SMALL)  # type: ignore[arg-type]
+        node = DurableNode(tmp_path, WatchedStore(store, called=called), sizes=SMALL)  # type: ignore[arg-type]
         async with node.running():
             await node.write("f", b"1" * (12 * MIB))
             await trio.sleep(0.5)
@@ -300,21 +304,23 @@ def test_persist_does_not_abort_the_upload_of_an_old_version(
             await node.durable.persist("f")
             await node.drained(15)
             assert node.publisher.progress().aborted_uploads == 0
-        assert contents(tier) == {"f": b"2" * (3 * MIB)}
+        assert contents(store) == {"f": b"2" * (3 * MIB)}
         node.close()
 
     run(main)
 
 
-def test_an_upload_keeps_the_contents_when_its_round_ends(tmp_path: Path, tier: MemoryTier) -> None:
+def test_an_upload_keeps_the_contents_when_its_round_ends(
+    tmp_path: Path, store: MemoryStore
+) -> None:
     async def main() -> None:
-        node = DurableNode(tmp_path, tier, sizes=SMALL)
+        node = DurableNode(tmp_path, store, sizes=SMALL)
         await node.write("f", b"1" * (2 * MIB))
         attr = await node.find("f")
         assert attr is not None
-        pin = node.store.content.pins.pin(attr, has_writers=False)
+        pin = node.transfer.content.pins.pin(attr, has_writers=False)
         assert pin is not None
-        upload = MultipartUpload(node.store, "f", attr, pin)
+        upload = MultipartUpload(node.transfer, "f", attr, pin)
         pin.close()
         await node.unlink("f")
         with trio.fail_after(10):
@@ -327,14 +333,14 @@ def test_an_upload_keeps_the_contents_when_its_round_ends(tmp_path: Path, tier: 
     run(main)
 
 
-def test_a_half_rewritten_file_is_not_uploaded(tmp_path: Path, tier: MemoryTier) -> None:
+def test_a_half_rewritten_file_is_not_uploaded(tmp_path: Path, store: MemoryStore) -> None:
     """The object store keeps the last saved version until the writer calls close or fsync."""
     seen: list[bytes] = []
 
     async def main() -> None:
         node = DurableNode(
             tmp_path,
-            WatchedStore(tier, lambda _, key: seen.append(contents(tier)[key])),  # type: ignore[arg-type]
+            WatchedStore(store, lambda _, key: seen.append(contents(store)[key])),  # type: ignore[arg-type]
             sizes=SMALL,
         )
         async with node.running():
@@ -345,27 +351,27 @@ def test_a_half_rewritten_file_is_not_uploaded(tmp_path: Path, tier: MemoryTier)
                 fh = await node.vfs.open(ino, os.O_WRONLY | os.O_TRUNC, OP)
                 node.store_bytes(ino, b"half")
                 await trio.sleep(0.2)
-                assert contents(tier) == {"f": before}
+                assert contents(store) == {"f": before}
                 node.store_bytes(ino, b"2" * size)
                 await node.vfs.fsync(fh)
                 await node.drained()
-                assert contents(tier) == {"f": b"2" * size}
+                assert contents(store) == {"f": b"2" * size}
                 await node.vfs.setattr(ino, Change(size=2 * size), OP)  # ftruncate
                 await trio.sleep(0.2)
-                assert contents(tier) == {"f": b"2" * size}
+                assert contents(store) == {"f": b"2" * size}
                 await node.vfs.flush(fh)
                 await node.vfs.release(fh)
                 await node.drained()
-                assert contents(tier) == {"f": b"2" * size + bytes(size)}
+                assert contents(store) == {"f": b"2" * size + bytes(size)}
         node.close()
 
     run(main)
     assert len(seen) == 6
 
 
-def test_exchanged_names_are_uploaded(tmp_path: Path, tier: MemoryTier) -> None:
+def test_exchanged_names_are_uploaded(tmp_path: Path, store: MemoryStore) -> None:
     async def main() -> None:
-        node = DurableNode(tmp_path, tier, sizes=SMALL)
+        node = DurableNode(tmp_path, store, sizes=SMALL)
         async with node.running():
             await node.write("a", b"a")
             await node.write("b", b"bb")
@@ -373,18 +379,18 @@ def test_exchanged_names_are_uploaded(tmp_path: Path, tier: MemoryTier) -> None:
             await node.drained()
             await node.rename("a", "b", RENAME_EXCHANGE)
             await node.drained()
-            assert contents(tier) == {"a": b"bb", "b": b"a", "d/": b""}
+            assert contents(store) == {"a": b"bb", "b": b"a", "d/": b""}
             await node.rename("a", "d", RENAME_EXCHANGE)
             await node.drained()
-        assert contents(tier) == {"a/": b"", "b": b"a", "d": b"bb"}
+        assert contents(store) == {"a/": b"", "b": b"a", "d": b"bb"}
         node.close()
 
     run(main)
 
 
-def test_a_path_too_long_for_an_object_key_is_refused(tmp_path: Path, tier: MemoryTier) -> None:
+def test_a_path_too_long_for_an_object_key_is_refused(tmp_path: Path, store: MemoryStore) -> None:
     async def main() -> None:
-        node = DurableNode(tmp_path, tier)
+        node = DurableNode(tmp_path, store)
         path = ""
         for _ in range(4):
             path += "d" * 250
@@ -404,7 +410,7 @@ def test_a_path_too_long_for_an_object_key_is_refused(tmp_path: Path, tier: Memo
 
 
 def test_failed_uploads_are_retried_until_they_succeed(tmp_path: Path) -> None:
-    tier = small_tier()
+    store = small_store()
     failures = itertools.count()
     rng = random.Random(7)
 
@@ -414,7 +420,7 @@ def test_failed_uploads_are_retried_until_they_succeed(tmp_path: Path) -> None:
                 next(failures)
                 raise StoreError("503 SlowDown (injected)")
 
-        node = DurableNode(tmp_path, WatchedStore(tier, called=called), sizes=SMALL)  # type: ignore[arg-type]
+        node = DurableNode(tmp_path, WatchedStore(store, called=called), sizes=SMALL)  # type: ignore[arg-type]
         async with node.running():
             await node.mkdir("d")
             for number in range(6):
@@ -424,8 +430,8 @@ def test_failed_uploads_are_retried_until_they_succeed(tmp_path: Path) -> None:
                 while not node.durable.is_saved(""):
                     node.publisher.hurry()
                     await trio.sleep(0.02)
-        assert contents(tier) == await node.tree()
-        assert node.store.caller.troubles == {}
+        assert contents(store) == await node.tree()
+        assert node.transfer.caller.troubles == {}
         node.close()
 
     run(main)
@@ -433,7 +439,7 @@ def test_failed_uploads_are_retried_until_they_succeed(tmp_path: Path) -> None:
 
 
 def test_a_deleted_file_frees_memory_while_its_upload_fails(
-    tmp_path: Path, tier: MemoryTier, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, store: MemoryStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(upload_round, "PATIENCE_NS", 10**8)
 
@@ -441,12 +447,12 @@ def test_a_deleted_file_frees_memory_while_its_upload_fails(
         raise StoreError("503 SlowDown (injected)")
 
     async def main() -> None:
-        node = DurableNode(tmp_path, WatchedStore(tier, called=called), sizes=SMALL)  # type: ignore[arg-type]
-        pins = node.store.content.pins
+        node = DurableNode(tmp_path, WatchedStore(store, called=called), sizes=SMALL)  # type: ignore[arg-type]
+        pins = node.transfer.content.pins
         async with node.running():
             await node.write("f", b"1" * (3 * MIB))
             with trio.fail_after(20):
-                while not node.store.caller.troubles:  # noqa: ASYNC110
+                while not node.transfer.caller.troubles:  # noqa: ASYNC110
                     await trio.sleep(0.01)
                 await node.unlink("f")
                 assert pins.deleted_bytes() >= 3 * MIB
@@ -457,7 +463,7 @@ def test_a_deleted_file_frees_memory_while_its_upload_fails(
     run(main)
 
 
-def test_local_errors_during_an_upload_are_retried(tmp_path: Path, tier: MemoryTier) -> None:
+def test_local_errors_during_an_upload_are_retried(tmp_path: Path, store: MemoryStore) -> None:
     """A full metadata tmpfs or a bug must not stop the worker, because it also serves the mount."""
     failing = {"upload:named", "upload:part", "commit:begun", "commit:visible", "commit:finished"}
 
@@ -467,14 +473,14 @@ def test_local_errors_during_an_upload_are_retried(tmp_path: Path, tier: MemoryT
             raise FsError(errno.ENOSPC, "the metadata tmpfs is full (injected)")
 
     async def main() -> None:
-        node = DurableNode(tmp_path, tier, sizes=SMALL)
-        node.store.fault = fault
+        node = DurableNode(tmp_path, store, sizes=SMALL)
+        node.transfer.fault = fault
         async with node.running():
             await node.write("small", b"s")
             await node.write("large", b"l" * (3 * MIB))
             await node.drained()
             await node.tidied()
-        assert contents(tier) == await node.tree()
+        assert contents(store) == await node.tree()
         node.close()
 
     run(main)
@@ -482,11 +488,11 @@ def test_local_errors_during_an_upload_are_retried(tmp_path: Path, tier: MemoryT
 
 
 def test_changes_made_without_an_object_store_are_uploaded(
-    tmp_path: Path, tier: MemoryTier
+    tmp_path: Path, store: MemoryStore
 ) -> None:
     async def main() -> None:
-        node = DurableNode(tmp_path, tier, sizes=SMALL)
-        adopt(node.index, tier.describe())
+        node = DurableNode(tmp_path, store, sizes=SMALL)
+        adopt(node.index, store.describe())
         await node.mkdir("d")
         for name in ("moved", "gone", "changed", "same"):
             await node.write(f"d/{name}", name.encode())
@@ -494,7 +500,7 @@ def test_changes_made_without_an_object_store_are_uploaded(
             await node.drained()
         await node.write("d/waiting", b"w")
         record_untracked_mount(node.index)
-        plain = Vfs(node.index, LocalCatalog(node.index), node.store.content)
+        plain = Vfs(node.index, LocalCatalog(node.index), node.transfer.content)
         node.vfs = plain
         await node.rename("d/moved", "d/elsewhere")
         await node.unlink("d/gone")
@@ -503,13 +509,13 @@ def test_changes_made_without_an_object_store_are_uploaded(
         await node.rename("d", "e")
         node.close()
 
-        node = DurableNode(tmp_path, tier, sizes=SMALL)
-        find_unrecorded(node.index, node.differences, node.store.content)
+        node = DurableNode(tmp_path, store, sizes=SMALL)
+        find_unrecorded(node.index, node.differences, node.transfer.content)
         async with node.running():
             await node.drained()
-        assert contents(tier) == await node.tree()
-        assert parse_metadata(tier.head("e/same").meta, 4).mode == 0o600
-        assert find_unrecorded(node.index, node.differences, node.store.content) == 0, (
+        assert contents(store) == await node.tree()
+        assert parse_metadata(store.head("e/same").meta, 4).mode == 0o600
+        assert find_unrecorded(node.index, node.differences, node.transfer.content) == 0, (
             "a change was not recorded"
         )
         assert node.durable.is_saved("")
@@ -518,7 +524,7 @@ def test_changes_made_without_an_object_store_are_uploaded(
     run(main)
 
 
-def test_a_large_upload_does_not_delay_others(tmp_path: Path, tier: MemoryTier) -> None:
+def test_a_large_upload_does_not_delay_others(tmp_path: Path, store: MemoryStore) -> None:
     """Other directories are uploaded meanwhile, and so is a file beside it that fsync or a user waits for."""
     may_finish = threading.Event()
 
@@ -527,7 +533,7 @@ def test_a_large_upload_does_not_delay_others(tmp_path: Path, tier: MemoryTier) 
             assert may_finish.wait(30)
 
     async def main() -> None:
-        node = DurableNode(tmp_path, WatchedStore(tier, called=called), sizes=SMALL)  # type: ignore[arg-type]
+        node = DurableNode(tmp_path, WatchedStore(store, called=called), sizes=SMALL)  # type: ignore[arg-type]
         for directory in ("one", "two"):
             await node.mkdir(directory)
         replaced = await node.write("one/log", b"1")
@@ -542,10 +548,10 @@ def test_a_large_upload_does_not_delay_others(tmp_path: Path, tier: MemoryTier) 
             with trio.fail_after(20):
                 for ino in (new, replaced):
                     await node.durable.until_durable(ino)
-                while "two/small" not in contents(tier):  # noqa: ASYNC110
+                while "two/small" not in contents(store):  # noqa: ASYNC110
                     await trio.sleep(0.01)
-            assert contents(tier)["one/log"] == b"2"
-            assert "one/large" not in contents(tier)
+            assert contents(store)["one/log"] == b"2"
+            assert "one/large" not in contents(store)
             may_finish.set()
             await node.drained()
         node.close()
@@ -555,23 +561,23 @@ def test_a_large_upload_does_not_delay_others(tmp_path: Path, tier: MemoryTier) 
 
 @pytest.mark.parametrize("top", ["", "run/"])
 def test_checkpoints_become_durable_despite_slow_uploads(
-    tmp_path: Path, tier: MemoryTier, top: str
+    tmp_path: Path, store: MemoryStore, top: str
 ) -> None:
     """Each upload takes four times as long as the interval between saves, and the job keeps one checkpoint."""
     pointed: list[str] = []
 
     def seen(op: str, key: str) -> None:
-        found = contents(tier)
+        found = contents(store)
         check_pointers(found)
         latest = found.get(f"{top}latest", b"").decode()
         if latest and latest not in pointed:
             pointed.append(latest)
 
     async def main() -> None:
-        node = DurableNode(tmp_path, WatchedStore(tier, seen), sizes=SMALL)  # type: ignore[arg-type]
+        node = DurableNode(tmp_path, WatchedStore(store, seen), sizes=SMALL)  # type: ignore[arg-type]
         if top:
             await node.mkdir(top.rstrip("/"))
-        tier.plan.delay(0.2, "put_part", times=-1)
+        store.plan.delay(0.2, "put_part", times=-1)
         async with node.running():
             for step in itertools.count():
                 if len(pointed) >= 4:
@@ -588,9 +594,9 @@ def test_checkpoints_become_durable_despite_slow_uploads(
                         await node.unlink(f"{top}step_{step - 1}/{each}")
                     await node.rmdir(f"{top}step_{step - 1}")
                 await trio.sleep(0.05)
-            tier.plan.clear()
+            store.plan.clear()
             await node.drained()
-        assert contents(tier) == await node.tree()
+        assert contents(store) == await node.tree()
         node.close()
 
     run(main)
@@ -677,7 +683,7 @@ class Job:
 
 @pytest.mark.parametrize("seed", range(8))
 def test_the_bucket_is_consistent_at_every_moment(tmp_path: Path, seed: int) -> None:
-    tier = small_tier()
+    store = small_store()
     rng = random.Random(seed)
 
     async def main() -> None:
@@ -685,11 +691,11 @@ def test_the_bucket_is_consistent_at_every_moment(tmp_path: Path, seed: int) -> 
 
         def seen(op: str, key: str) -> None:
             try:
-                check_pointers(contents(tier))
+                check_pointers(contents(store))
             except AssertionError as error:
                 wrong.append(f"after {op} {key}: {error}")
 
-        node = DurableNode(tmp_path, WatchedStore(tier, seen), sizes=SMALL)  # type: ignore[arg-type]
+        node = DurableNode(tmp_path, WatchedStore(store, seen), sizes=SMALL)  # type: ignore[arg-type]
         await node.mkdir("run")
         job = Job(node, rng)
         async with node.running():
@@ -701,7 +707,7 @@ def test_the_bucket_is_consistent_at_every_moment(tmp_path: Path, seed: int) -> 
                     await node.drained()
             await node.drained()
         assert not wrong, wrong[0]
-        assert contents(tier) == await node.tree()
+        assert contents(store) == await node.tree()
         node.close()
 
     run(main)
@@ -726,7 +732,7 @@ async def _story(node: DurableNode) -> None:
     await node.drained()
 
 
-def _run_and_kill(directory: Path, tier: MemoryTier, kill_at: int) -> bool:
+def _run_and_kill(directory: Path, store: MemoryStore, kill_at: int) -> bool:
     """Runs the story and kills the worker at the *kill_at*-th point. Returns whether there was such a point."""
     count = itertools.count()
     dead = False
@@ -739,7 +745,7 @@ def _run_and_kill(directory: Path, tier: MemoryTier, kill_at: int) -> bool:
             dead = True
             raise Killed
 
-    node = DurableNode(directory, WatchedStore(tier, called=point), sizes=SMALL, fault=point)  # type: ignore[arg-type]
+    node = DurableNode(directory, WatchedStore(store, called=point), sizes=SMALL, fault=point)  # type: ignore[arg-type]
 
     async def main() -> None:
         try:
@@ -756,17 +762,17 @@ def _run_and_kill(directory: Path, tier: MemoryTier, kill_at: int) -> bool:
     return dead
 
 
-async def _check_recovery(directory: Path, tier: MemoryTier, label: str) -> None:
-    node = DurableNode(directory, tier, sizes=SMALL)
+async def _check_recovery(directory: Path, store: MemoryStore, label: str) -> None:
+    node = DurableNode(directory, store, sizes=SMALL)
     node.vfs.recover([], fresh_mount=False)
-    find_unrecorded(node.index, node.differences, node.store.content)
+    find_unrecorded(node.index, node.differences, node.transfer.content)
     async with node.running():
         await node.drained()
         await node.tidied()
-    assert contents(tier) == await node.tree(), label
-    assert list(tier.uploads()) == [], label
+    assert contents(store) == await node.tree(), label
+    assert list(store.uploads()) == [], label
     for row in node.index.regular_files():
-        assert not row.nlink or node.objects.is_durable(row.ino, row.generation), label
+        assert not row.nlink or node.objects.is_durable(row.ino, row.version), label
     node.close()
 
 
@@ -775,9 +781,9 @@ def test_a_crash_at_any_step_of_an_upload_loses_no_file(tmp_path: Path) -> None:
     for kill_at in itertools.count():
         directory = tmp_path / str(kill_at)
         directory.mkdir()
-        tier = small_tier()
-        if not _run_and_kill(directory, tier, kill_at):
+        store = small_store()
+        if not _run_and_kill(directory, store, kill_at):
             break
-        label = f"killed at point {kill_at}, objects {sorted(contents(tier))}"
-        run(functools.partial(_check_recovery, directory, tier, label))
+        label = f"killed at point {kill_at}, objects {sorted(contents(store))}"
+        run(functools.partial(_check_recovery, directory, store, label))
     assert kill_at > 60

@@ -11,14 +11,14 @@ import trio
 
 from fs.transfer.context import TransferSizes
 from tests.support.nodes.durable_node import DurableNode, contents, run
-from tests.support.nodes.memory_store import MemoryTier
+from tests.support.nodes.memory_store import MemoryStore
 from tests.support.nodes.simulation import Simulation
 from tests.support.nodes.store_faults import Call, FaultPlan
 
 
 @pytest.fixture
-def tier() -> MemoryTier:
-    return MemoryTier(min_part_bytes=1)
+def store() -> MemoryStore:
+    return MemoryStore(min_part_bytes=1)
 
 
 def test_a_file_deleted_during_its_upload_leaves_no_object(tmp_path: Path) -> None:
@@ -28,7 +28,7 @@ def test_a_file_deleted_during_its_upload_leaves_no_object(tmp_path: Path) -> No
         await node.unlink("f")
         while not node.differences.is_current:  # noqa: ASYNC110 (no event for it)
             await trio.sleep(0.01)
-        node.store.may_commit = lambda: False
+        node.transfer.may_commit = lambda: False
 
     def decide(call: Call, when: str) -> None:
         if (call.operation, when) == ("put", "after"):
@@ -41,20 +41,20 @@ def test_a_file_deleted_during_its_upload_leaves_no_object(tmp_path: Path) -> No
             while not node.objects.get("f"):  # noqa: ASYNC110
                 await trio.sleep(0.01)
         node.close()
-        node = DurableNode(tmp_path, tier)
+        node = DurableNode(tmp_path, store)
         async with node.running():
             await node.drained()
         node.close()
 
-    tier = MemoryTier(FaultPlan(decide))
-    node = DurableNode(tmp_path, tier)
+    store = MemoryStore(FaultPlan(decide))
+    node = DurableNode(tmp_path, store)
     run(main)
-    assert contents(tier) == {}
+    assert contents(store) == {}
 
 
-def test_chmod_does_not_change_the_order_of_uploads(tmp_path: Path, tier: MemoryTier) -> None:
+def test_chmod_does_not_change_the_order_of_uploads(tmp_path: Path, store: MemoryStore) -> None:
     async def main() -> None:
-        node = DurableNode(tmp_path, tier)
+        node = DurableNode(tmp_path, store)
         await node.write("a", b"data")
         await node.write("b", b"data")
         await node.chmod("a", 0o600)
@@ -69,36 +69,38 @@ def test_chmod_does_not_change_the_order_of_uploads(tmp_path: Path, tier: Memory
         node.close()
 
     run(main)
-    assert [(change.operation, change.key) for change in tier.history] == [
+    assert [(change.operation, change.key) for change in store.history] == [
         ("put", "a"), ("put", "b"), ("copy", "a"), ("delete", "b"), ("delete", "a"),
     ]  # fmt: skip
 
 
-def test_a_rewritten_pointer_waits_for_another_directory(tmp_path: Path, tier: MemoryTier) -> None:
+def test_a_rewritten_pointer_waits_for_another_directory(
+    tmp_path: Path, store: MemoryStore
+) -> None:
     """The pointer was first written before the file that it names now."""
 
     async def main() -> None:
-        node = DurableNode(tmp_path, tier)
+        node = DurableNode(tmp_path, store)
         await node.mkdir("run")
         await node.write("best", b"nothing yet")
         await node.write("run/step_1", b"data")
         await node.write("best", b"run/step_1")
-        tier.plan.fail("put", key="run/step_1", times=-1)
+        store.plan.fail("put", key="run/step_1", times=-1)
         async with node.running():
             await node.settled()
-            assert "best" not in contents(tier)
-            tier.plan.clear()
+            assert "best" not in contents(store)
+            store.plan.clear()
             node.publisher.hurry()
             await node.drained()
-        assert contents(tier) == await node.tree()
+        assert contents(store) == await node.tree()
         node.close()
 
     run(main)
 
 
-def test_files_stay_until_the_pointer_to_them_has_moved(tmp_path: Path, tier: MemoryTier) -> None:
+def test_files_stay_until_the_pointer_to_them_has_moved(tmp_path: Path, store: MemoryStore) -> None:
     async def main() -> None:
-        node = DurableNode(tmp_path, tier)
+        node = DurableNode(tmp_path, store)
         await node.mkdir("old")
         await node.mkdir("new")
         await node.write("old/data", b"data")
@@ -107,27 +109,27 @@ def test_files_stay_until_the_pointer_to_them_has_moved(tmp_path: Path, tier: Me
             await node.drained()
         await node.rename("old/index", "new/index")
         await node.unlink("old/data")
-        tier.plan.fail("copy", key="new/index", times=-1)
+        store.plan.fail("copy", key="new/index", times=-1)
         async with node.running():
             await node.settled()
-            assert {"old/index", "old/data"} <= contents(tier).keys()
-            tier.plan.clear()
+            assert {"old/index", "old/data"} <= contents(store).keys()
+            store.plan.clear()
             node.publisher.hurry()
             await node.drained()
-        assert contents(tier) == await node.tree()
+        assert contents(store) == await node.tree()
         node.close()
 
     run(main)
 
 
 def test_a_cancelled_upload_reports_no_error(
-    tmp_path: Path, tier: MemoryTier, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, store: MemoryStore, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A node can lose the role of the publisher at any moment, which cancels its uploads."""
 
     async def main(seed: int, steps: int) -> None:
         sizes = TransferSizes(single_put_bytes=1)
-        node = DurableNode(tmp_path / f"{seed}-{steps}", tier, sizes=sizes)
+        node = DurableNode(tmp_path / f"{seed}-{steps}", store, sizes=sizes)
         await node.write("f", b"data")
         async with node.running():
             for _ in range(steps):

@@ -33,10 +33,10 @@ OBJECTS = {"x": b"x", "d/f": b"d/f"}
 def test_repeated_renames_lose_no_file(
     tmp_path: Path, steps: list[str], expected: dict[str, bytes], restarts: bool
 ) -> None:
-    tier = filled(OBJECTS)
+    store = filled(OBJECTS)
 
     async def main() -> None:
-        node = DiscoveryNode(tmp_path, tier)
+        node = DiscoveryNode(tmp_path, store)
         for step in steps:
             command, *paths = step.split()
             if command == "write":
@@ -51,10 +51,10 @@ def test_repeated_renames_lose_no_file(
                 await call(*paths)  # type: ignore[operator]
             if restarts:
                 node.close()
-                node = DiscoveryNode(tmp_path, tier)
+                node = DiscoveryNode(tmp_path, store)
         async with node.running():
             await node.drained()
-            assert contents(tier) == expected
+            assert contents(store) == expected
             for path in expected:
                 if not path.endswith("/"):
                     assert await node.read(path) == expected[path]

@@ -10,19 +10,19 @@ import trio
 
 from fs.policy.rules import Policy, Rule
 from tests.support.nodes.durable_node import DurableNode, contents, run
-from tests.support.nodes.memory_store import MemoryTier
+from tests.support.nodes.memory_store import MemoryStore
 
 Body = Callable[[DurableNode], Awaitable[None]]
 
 
 @pytest.fixture
-def tier() -> MemoryTier:
-    return MemoryTier()
+def store() -> MemoryStore:
+    return MemoryStore()
 
 
-def with_node(directory: Path, tier: MemoryTier, rules: list[Rule], body: Body) -> None:
+def with_node(directory: Path, store: MemoryStore, rules: list[Rule], body: Body) -> None:
     async def main() -> None:
-        node = DurableNode(directory, tier, policy=Policy(rules))
+        node = DurableNode(directory, store, policy=Policy(rules))
         try:
             node.vfs.recover([], fresh_mount=node.fresh)
             async with node.running():
@@ -45,9 +45,9 @@ async def remove(node: DurableNode, name: str, parts: int = 2) -> None:
     await node.rmdir(name)
 
 
-def has_steps(tier: MemoryTier, *steps: int) -> bool:
+def has_steps(store: MemoryStore, *steps: int) -> bool:
     """Returns whether the store has these checkpoints, complete, and nothing else."""
-    return set(contents(tier)) == {
+    return set(contents(store)) == {
         f"step_{step}/{name}" for step in steps for name in ("", "part0", "part1")
     }
 
@@ -68,79 +68,79 @@ async def rotate(node: DurableNode, last: int, keep: int = 1) -> None:
     await node.drained()
 
 
-def test_deleted_checkpoints_stay_in_the_store(tmp_path: Path, tier: MemoryTier) -> None:
+def test_deleted_checkpoints_stay_in_the_store(tmp_path: Path, store: MemoryStore) -> None:
     async def body(node: DurableNode) -> None:
         await rotate(node, 4)
-        assert has_steps(tier, 1, 2, 3, 4)
+        assert has_steps(store, 1, 2, 3, 4)
         assert node.durable.is_saved("") and not node.publisher.progress().pending_objects
         await node.write("notes", b"not a checkpoint")
         await node.drained()
         await node.unlink("notes")
         await node.drained()
-        assert "notes" not in contents(tier)
+        assert "notes" not in contents(store)
 
     async def later(node: DurableNode) -> None:
         await node.differences.update()
         assert node.durable.is_saved("")
         await trio.sleep(1.2)  # a review
-        assert has_steps(tier, 1, 2, 3, 4)
+        assert has_steps(store, 1, 2, 3, 4)
 
-    with_node(tmp_path, tier, [Rule("**", retain="all")], body)
-    with_node(tmp_path, tier, [Rule("**", retain="all")], later)
+    with_node(tmp_path, store, [Rule("**", retain="all")], body)
+    with_node(tmp_path, store, [Rule("**", retain="all")], later)
 
 
-def test_the_last_checkpoints_stay_in_the_store(tmp_path: Path, tier: MemoryTier) -> None:
+def test_the_last_checkpoints_stay_in_the_store(tmp_path: Path, store: MemoryStore) -> None:
     async def body(node: DurableNode) -> None:
         await rotate(node, 5)
-        await until(lambda: has_steps(tier, 3, 4, 5))
+        await until(lambda: has_steps(store, 3, 4, 5))
         await trio.sleep(1.2)
-        assert has_steps(tier, 3, 4, 5)
+        assert has_steps(store, 3, 4, 5)
 
-    with_node(tmp_path, tier, [Rule("step_*", retain="last 3")], body)
+    with_node(tmp_path, store, [Rule("step_*", retain="last 3")], body)
 
 
-def test_checkpoints_stay_in_the_store_for_a_time(tmp_path: Path, tier: MemoryTier) -> None:
+def test_checkpoints_stay_in_the_store_for_a_time(tmp_path: Path, store: MemoryStore) -> None:
     async def body(node: DurableNode) -> None:
         await rotate(node, 2)
-        assert has_steps(tier, 1, 2)
-        await until(lambda: has_steps(tier, 2))
+        assert has_steps(store, 1, 2)
+        await until(lambda: has_steps(store, 2))
 
-    with_node(tmp_path, tier, [Rule("**", retain="3s")], body)
+    with_node(tmp_path, store, [Rule("**", retain="3s")], body)
 
 
-def test_changed_retention_applies_at_the_next_mount(tmp_path: Path, tier: MemoryTier) -> None:
+def test_changed_retention_applies_at_the_next_mount(tmp_path: Path, store: MemoryStore) -> None:
     async def fewer(node: DurableNode) -> None:
-        await until(lambda: has_steps(tier, 3, 4))
+        await until(lambda: has_steps(store, 3, 4))
 
     async def none(node: DurableNode) -> None:
-        await until(lambda: has_steps(tier, 4))
+        await until(lambda: has_steps(store, 4))
 
-    with_node(tmp_path, tier, [Rule("**", retain="all")], lambda node: rotate(node, 4))
-    with_node(tmp_path, tier, [Rule("**", retain="last 2")], fewer)
-    with_node(tmp_path, tier, [], none)
+    with_node(tmp_path, store, [Rule("**", retain="all")], lambda node: rotate(node, 4))
+    with_node(tmp_path, store, [Rule("**", retain="last 2")], fewer)
+    with_node(tmp_path, store, [], none)
 
 
 def test_a_checkpoint_saved_again_replaces_the_retained_one(
-    tmp_path: Path, tier: MemoryTier
+    tmp_path: Path, store: MemoryStore
 ) -> None:
     async def body(node: DurableNode) -> None:
         await save(node, "step_1", parts=4)
         await node.drained()
         await remove(node, "step_1", parts=4)
         await node.drained()
-        assert len(contents(tier)) == 5
+        assert len(contents(store)) == 5
         await node.mkdir("step_1")
         await node.drained()
-        assert len(contents(tier)) == 5, "nothing has been saved yet"
+        assert len(contents(store)) == 5, "nothing has been saved yet"
         await node.write("step_1/part0", b"again")
         await node.drained()
-        assert contents(tier) == {"step_1/": b"", "step_1/part0": b"again"}
+        assert contents(store) == {"step_1/": b"", "step_1/part0": b"again"}
 
-    with_node(tmp_path, tier, [Rule("**", retain="all")], body)
+    with_node(tmp_path, store, [Rule("**", retain="all")], body)
 
 
 def test_a_crash_leaves_no_mixture_with_a_retained_checkpoint(
-    tmp_path: Path, tier: MemoryTier
+    tmp_path: Path, store: MemoryStore
 ) -> None:
     rules = [Rule("**", retain="all")]
 
@@ -149,21 +149,21 @@ def test_a_crash_leaves_no_mixture_with_a_retained_checkpoint(
         await node.drained()
         await remove(node, "step_1", parts=4)
         await node.drained()
-        tier.plan.fail("delete", times=-1)
+        store.plan.fail("delete", times=-1)
         await save(node, "step_1", parts=1, text="again")
-        await until(lambda: contents(tier)["step_1/part0"].endswith(b"again"))
-        assert "step_1/part3" in contents(tier)
+        await until(lambda: contents(store)["step_1/part0"].endswith(b"again"))
+        assert "step_1/part3" in contents(store)
 
     async def recover(node: DurableNode) -> None:
         await node.drained()
-        assert set(contents(tier)) == {"step_1/", "step_1/part0"}
+        assert set(contents(store)) == {"step_1/", "step_1/part0"}
 
-    with_node(tmp_path, tier, rules, crash)
-    tier.plan.clear()
-    with_node(tmp_path, tier, rules, recover)
+    with_node(tmp_path, store, rules, crash)
+    store.plan.clear()
+    with_node(tmp_path, store, rules, recover)
 
 
-def test_a_renamed_checkpoint_is_not_retained(tmp_path: Path, tier: MemoryTier) -> None:
+def test_a_renamed_checkpoint_is_not_retained(tmp_path: Path, store: MemoryStore) -> None:
     async def body(node: DurableNode) -> None:
         await node.mkdir("run")
         for step in (1, 2):
@@ -173,26 +173,26 @@ def test_a_renamed_checkpoint_is_not_retained(tmp_path: Path, tier: MemoryTier) 
         await node.drained()
         await node.rename("run/step_2", "run/best")
         await node.drained()
-        assert {key.rpartition("/")[0] for key in contents(tier)} == {
+        assert {key.rpartition("/")[0] for key in contents(store)} == {
             "run",
             "run/step_1",
             "run/best",
         }
         await node.rename("run", "old")
         await node.drained()
-        found = {key.rpartition("/")[0] for key in contents(tier)}
+        found = {key.rpartition("/")[0] for key in contents(store)}
         assert found == {"old", "old/best", "run/step_1"}
 
-    with_node(tmp_path, tier, [Rule("**", retain="all")], body)
+    with_node(tmp_path, store, [Rule("**", retain="all")], body)
 
 
-def test_a_new_file_replaces_a_retained_directory(tmp_path: Path, tier: MemoryTier) -> None:
+def test_a_new_file_replaces_a_retained_directory(tmp_path: Path, store: MemoryStore) -> None:
     async def body(node: DurableNode) -> None:
         await save(node, "step_1")
         await node.drained()
         await remove(node, "step_1")
         await node.drained()
         await node.write("step_1", b"a file")
-        await until(lambda: contents(tier) == {"step_1": b"a file"})
+        await until(lambda: contents(store) == {"step_1": b"a file"})
 
-    with_node(tmp_path, tier, [Rule("**", retain="all")], body)
+    with_node(tmp_path, store, [Rule("**", retain="all")], body)

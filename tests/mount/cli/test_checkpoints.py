@@ -18,14 +18,14 @@ pytestmark = pytest.mark.mount
 
 
 @pytest.fixture(scope="module")
-def tier(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def store(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("tier")
 
 
 @pytest.fixture(scope="module")
-def mount(tier: Path) -> Iterator[Mount]:
+def mount(store: Path) -> Iterator[Mount]:
     """One mount for all tests. Each test uses its own directory."""
-    mount = Mount.start(extra_args=("--durable", f"file://{tier}"))
+    mount = Mount.start(extra_args=("--durable", f"file://{store}"))
     yield mount
     mount.close()
 
@@ -135,14 +135,14 @@ def test_latest_follows_a_symlink_to_the_directory(mount: Mount, run: Path, tmp_
     assert mount.cli("verify", str(tmp_path / "home")).stdout.startswith("verified 3 files")
 
 
-def test_latest_skips_checkpoints_that_are_less_safe(mount: Mount, tier: Path, run: Path) -> None:
+def test_latest_skips_checkpoints_that_are_less_safe(mount: Mount, store: Path, run: Path) -> None:
     save(run / "step-1")
     mount.cli("wait", str(run), "--timeout", "20s", "-q")
     mount.cli("evict", "-r", str(run))  # evicted files are durable too
     shown = mount.cli("latest", str(run), "--tier", "durable").stdout
     assert shown.startswith(f"{run}/step-1 (durable")
     mount.cli("prefetch", str(run))  # to examine it while the store is unreachable
-    moved = tier.rename(tier.with_name("away"))
+    moved = store.rename(store.with_name("away"))
     try:
         save(run / "step-2")
         done = mount.cli("latest", str(run), "--tier", "durable")
@@ -150,7 +150,7 @@ def test_latest_skips_checkpoints_that_are_less_safe(mount: Mount, tier: Path, r
         assert "step-2: skipped: not durable yet, only memory" in done.stderr
         assert mount.cli("latest", str(run)).stdout.startswith(f"{run}/step-2 (memory")
     finally:
-        moved.rename(tier)
+        moved.rename(store)
 
 
 def test_unfinished_files_are_never_the_latest(mount: Mount, run: Path) -> None:

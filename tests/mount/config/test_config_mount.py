@@ -15,9 +15,9 @@ pytestmark = pytest.mark.mount
 
 
 def test_show_and_reload_under_load(tmp_path: Path) -> None:
-    path, tier = tmp_path / "c.toml", tmp_path / "tier"
-    tier.mkdir()
-    path.write_text(f'durable = "file://{tier}"\nscrub_mib_s = 10.0\n')
+    path, store = tmp_path / "c.toml", tmp_path / "tier"
+    store.mkdir()
+    path.write_text(f'durable = "file://{store}"\nscrub_mib_s = 10.0\n')
     errors: list[OSError] = []
     stopped = threading.Event()
     mount = Mount.start(extra_args=("--config", str(path), "--log-format", "json"))
@@ -42,7 +42,7 @@ def test_show_and_reload_under_load(tmp_path: Path) -> None:
             assert shown["reserve"] == ("5%", "default")
             before = mount.status()["worker_pid"]
             rule = f'[[rules]]\npath = "{mount.path}/scratch"\npersist = "never"\n'
-            path.write_text(f'durable = "file://{tier}"\nscrub_mib_s = 20.0\n{rule}')
+            path.write_text(f'durable = "file://{store}"\nscrub_mib_s = 20.0\n{rule}')
             done = mount.cli("config", "reload", str(mount.path))
             assert done.stdout == "changed: rules, scrub_mib_s\n"
             status = mount.status()

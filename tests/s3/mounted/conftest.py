@@ -63,8 +63,8 @@ def directory(node: S3Mount) -> Iterator[Path]:
     node.proxy.heal()
     shutil.rmtree(path)
     node.wait_durable()
-    harness.wait_until(lambda: node.store.uploads() == [], 20, "no upload is left over")
-    assert node.store.keys() == []
+    harness.wait_until(lambda: node.bucket.uploads() == [], 20, "no upload is left over")
+    assert node.bucket.keys() == []
     assert node.durable_status()["troubles"] == []
     assert node.proxy.errors == []
 

@@ -14,7 +14,7 @@ import msgspec
 from mount.control import client
 from mount.control.client import Answer, Request
 from mount.system.run_dir import RunDir
-from tests.s3.store import PREFIX, Store
+from tests.s3.bucket import PREFIX, Bucket
 from tests.support.harness import Mount, wait_until
 from tests.support.services.fault_proxy import FaultProxy
 from tests.support.services.rgw import REGION, Rgw, User
@@ -82,14 +82,14 @@ class S3Mount:
         self,
         mount: Mount,
         proxy: FaultProxy,
-        store: Store,
+        bucket: Bucket,
         credentials: Credentials,
         mount_args: tuple[str, ...],
     ) -> None:
         self.mount = mount
         self.path = mount.path
         self.proxy = proxy
-        self.store = store
+        self.bucket = bucket
         self.credentials = credentials
         self.mount_args = mount_args
         self._run = RunDir(mount.name, mount.run_dir)
@@ -162,8 +162,8 @@ class S3Mount:
     def stored(self, path: Path) -> bytes | None:
         """Returns the contents of the object of a file; None if it does not exist."""
         try:
-            return self.store.get(self.key(path))
-        except self.store.client.exceptions.NoSuchKey:
+            return self.bucket.get(self.key(path))
+        except self.bucket.client.exceptions.NoSuchKey:
             return None
 
     def log(self) -> str:
@@ -192,19 +192,19 @@ def mounted(
     proxy: FaultProxy,
     base: Path,
     *,
-    store: Store | None = None,
+    bucket: Bucket | None = None,
     size: str = "256MiB",
     **settings: object,
 ) -> S3Mount:
-    """Creates a mount on a new bucket (or that of *store*) behind *proxy*. *settings* go into its config file."""
-    store = store or Store(rgw)
+    """Creates a mount on a new bucket (or that of *bucket*) behind *proxy*. *settings* go into its config file."""
+    bucket = bucket or Bucket(rgw)
     credentials = Credentials(base)
     credentials.write_keys(User(rgw.access_key, rgw.secret_key))
     defaults: dict[str, object] = {"part_size": "5MiB", "read_timeout_s": READ_TIMEOUT_S}
     write_config(base / "c.toml", proxy, **(defaults | settings))
-    arguments = ("--durable", f"s3://{store.bucket}/{PREFIX}", "--config", str(base / "c.toml"))
+    arguments = ("--durable", f"s3://{bucket.name}/{PREFIX}", "--config", str(base / "c.toml"))
     made = make(size=size, extra_args=arguments, env=credentials.environment())
-    return S3Mount(made, proxy, store, credentials, arguments)
+    return S3Mount(made, proxy, bucket, credentials, arguments)
 
 
 # local operations

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from tests.s3.bucket import PREFIX
 from tests.s3.mounted.lib import S3Mount
-from tests.s3.store import PREFIX
 from tests.support.harness import wait_until
 
 
@@ -17,10 +17,10 @@ def test_files_are_not_evicted_if_their_objects_are_missing(node: S3Mount, direc
     node.wait_durable()
     gone = [name for name in files if name.endswith("7")]
     for name in gone:
-        node.store.client.delete_object(
-            Bucket=node.store.bucket, Key=f"{PREFIX}/{node.key(directory / name)}"
+        node.bucket.client.delete_object(
+            Bucket=node.bucket.name, Key=f"{PREFIX}/{node.key(directory / name)}"
         )
-    node.store.put(node.key(directory / "f08"), b"somebody else's")
+    node.bucket.put(node.key(directory / "f08"), b"somebody else's")
     node.proxy.requests.clear()
     counts = node.ask("evict", directory, recursive=True).counts
     assert counts["kept"] == len(gone) + 1 and counts["evicted"] == len(files) - len(gone) - 1
@@ -28,8 +28,8 @@ def test_files_are_not_evicted_if_their_objects_are_missing(node: S3Mount, direc
     node.wait_durable(directory)
     assert all(node.stored(directory / name) == data for name, data in files.items())
     # `ckptfs wait` notices a missing object
-    node.store.client.delete_object(
-        Bucket=node.store.bucket, Key=f"{PREFIX}/{node.key(directory / 'f07')}"
+    node.bucket.client.delete_object(
+        Bucket=node.bucket.name, Key=f"{PREFIX}/{node.key(directory / 'f07')}"
     )
     node.wait_durable(directory)
     assert node.stored(directory / "f07") == files["f07"]
@@ -41,11 +41,11 @@ def test_cached_files_are_uploaded_to_a_recreated_bucket(node: S3Mount, director
     (directory / "lost").write_bytes(b"lost")
     node.wait_durable()
     node.evict(directory / "lost")
-    node.store.clear()
-    node.store.client.delete_bucket(Bucket=node.store.bucket)
+    node.bucket.clear()
+    node.bucket.client.delete_bucket(Bucket=node.bucket.name)
     (directory / "new").write_bytes(b"new")
     node.trouble("NoSuchBucket")
-    node.store.client.create_bucket(Bucket=node.store.bucket)
+    node.bucket.client.create_bucket(Bucket=node.bucket.name)
     wait_until(lambda: node.stored(directory / "kept") == b"kept", 60, "uploaded again")
     node.wait_durable(directory / "new")
     status = node.cli_status()

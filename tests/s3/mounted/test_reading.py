@@ -78,8 +78,8 @@ def test_one_blocked_read_does_not_block_others(node: S3Mount, directory: Path) 
     """While a read waits for the store, other calls return at once, and the worker uses little CPU time."""
     path = directory / "model"
     remote(node, path)
-    resident = os.urandom(SMALL_BYTES)
-    (directory / "resident").write_bytes(resident)
+    cached = os.urandom(SMALL_BYTES)
+    (directory / "cached").write_bytes(cached)
     node.wait_durable()
     node.proxy.inject(s3_faults.black_hole(), times=None)
     seen: list[int | None] = []
@@ -97,11 +97,11 @@ def test_one_blocked_read_does_not_block_others(node: S3Mount, directory: Path) 
         before, began_s = _cpu_s(node), time.monotonic()
         rounds = 0
         while time.monotonic() - began_s < 2:
-            assert (directory / "resident").read_bytes() == resident
-            (directory / "new").write_bytes(resident)
+            assert (directory / "cached").read_bytes() == cached
+            (directory / "new").write_bytes(cached)
             (directory / "new").unlink()
             assert path.stat().st_size == SMALL_BYTES
-            assert sorted(os.listdir(directory)) == ["model", "resident"]
+            assert sorted(os.listdir(directory)) == ["model", "cached"]
             rounds += 1
             time.sleep(0.1)
         assert rounds >= 10  # none of the calls waited

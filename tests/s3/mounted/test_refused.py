@@ -59,10 +59,10 @@ def test_umount_keeps_its_deadline_if_the_store_hangs(own: Callable[..., S3Mount
     assert time.monotonic() - began_s < 15
     assert "run/model" in done.stdout + done.stderr
     assert not os.path.ismount(node.path)
-    assert node.store.keys() == []
+    assert node.bucket.keys() == []
     node.proxy.heal()
     node.mount.mount(size="256MiB", extra_args=node.mount_args)
     assert (node.path / "run" / "model").read_bytes() == data
     node.wait_durable()
-    assert node.store.objects()["run/model"] == data
-    assert node.store.uploads() == []
+    assert node.bucket.objects()["run/model"] == data
+    assert node.bucket.uploads() == []

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.s3.bucket import Bucket
 from tests.s3.mounted.lib import LARGE_BYTES, MIB, SMALL_BYTES, S3Mount, below, files, use
-from tests.s3.store import Store
 from tests.support.harness import wait_until
 from tests.support.services import s3_faults
 from tests.support.services.exchange import Fault
@@ -96,7 +96,7 @@ def test_failing_upload_is_reported_and_loses_nothing(
     node.proxy.heal()
     node.wait_durable()
     assert {
-        key: node.stored(directory / key) for key in below(node.store.keys(), directory.name)
+        key: node.stored(directory / key) for key in below(node.bucket.keys(), directory.name)
     } == ({"model": data} | kept)
     assert os.getxattr(model, "user.ckptfs.state") == b"durable"
 
@@ -199,11 +199,11 @@ def test_credentials_expire_during_a_multipart_upload(
 def test_node_can_save_while_the_store_is_unreachable(
     own: Callable[..., S3Mount], rgw: Rgw, proxy: FaultProxy
 ) -> None:
-    store = Store(rgw)
-    store.put("latest", b"run/step_1")
-    store.put("run/step_1/model", b"older")
+    bucket = Bucket(rgw)
+    bucket.put("latest", b"run/step_1")
+    bucket.put("run/step_1/model", b"older")
     proxy.refuse()
-    node = own(store=store, read_timeout_s=1.0)
+    node = own(bucket=bucket, read_timeout_s=1.0)
     step, data = node.path / "run" / "step_2", os.urandom(SMALL_BYTES)
     began_s = time.monotonic()
     (node.path / "run").mkdir()

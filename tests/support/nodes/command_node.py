@@ -57,21 +57,21 @@ class CommandNode(DurableNode, CacheOwner):
     make_schedule = Holding
     schedule: Holding
 
-    def __init__(self, directory: Path, tier: ObjectStore, *, verifier: object = None) -> None:
-        super().__init__(directory, tier)
-        self.residence = CacheManager(
+    def __init__(self, directory: Path, store: ObjectStore, *, verifier: object = None) -> None:
+        super().__init__(directory, store)
+        self.cache = CacheManager(
             self.index,
-            self.store.content,
+            self.transfer.content,
             self.objects,
             self.paths,
-            tier,
+            store,
             self,
             CacheOptions(),
         )
-        self.vfs._cache = self.residence
+        self.vfs._cache = self.cache
         mount = SimpleNamespace(
             vfs=self.vfs,
-            cache=self.residence,
+            cache=self.cache,
             scrubber=SimpleNamespace(status=dict),
             durability=self.durable,
             object_check=TrustingCheck(),
@@ -95,7 +95,7 @@ class CommandNode(DurableNode, CacheOwner):
             listener.listen(16)
             listener.setblocking(False)
             async with trio.open_nursery() as nursery:
-                await nursery.start(self.residence.run)
+                await nursery.start(self.cache.run)
                 nursery.start_soon(self.publisher.run)
                 nursery.start_soon(self.control.serve, listener)
                 yield

@@ -19,7 +19,7 @@ from fs.metadata.bucket_catalog import BucketCatalog
 from fs.storage.base import ObjectStore
 from fs.types import ROOT_INO, Attr
 from tests.support.nodes.durable_node import OP, DurableNode
-from tests.support.nodes.memory_store import MemoryTier
+from tests.support.nodes.memory_store import MemoryStore
 
 PAGE_ROWS = 1024
 
@@ -27,13 +27,13 @@ PAGE_ROWS = 1024
 class DiscoveryNode(DurableNode, CacheOwner):
     """Assembles the parts like the worker does at mount."""
 
-    def __init__(self, directory: Path, tier: ObjectStore, *, timeout_s: float = 60.0) -> None:
-        super().__init__(directory, tier)
+    def __init__(self, directory: Path, store: ObjectStore, *, timeout_s: float = 60.0) -> None:
+        super().__init__(directory, store)
         self.catalog = BucketCatalog(
             self.vfs.catalog,  # type: ignore[arg-type]
             self.objects,
             self.paths,
-            tier,
+            store,
             self.recorder.note,
             PendingCalls().creates,
             timeout_s=timeout_s,
@@ -42,10 +42,10 @@ class DiscoveryNode(DurableNode, CacheOwner):
         self.vfs.catalog = self.catalog
         cache = CacheManager(
             self.index,
-            self.store.content,
+            self.transfer.content,
             self.objects,
             self.paths,
-            tier,
+            store,
             self,
             CacheOptions(),
         )
@@ -107,7 +107,7 @@ class DiscoveryNode(DurableNode, CacheOwner):
         assert attr is not None, path
         fh = await self.vfs.open(attr.ino, os.O_RDONLY, OP)
         try:
-            await self.fetcher.ensure_resident(attr.ino)
+            await self.fetcher.ensure_cached(attr.ino)
             fd = self.arena.open(attr.ino, os.O_RDONLY)
             try:
                 return os.pread(fd, attr.size, 0) if attr.size else b""
@@ -133,26 +133,26 @@ class Facts(NamedTuple):
     gid: int
     size: int
     mtime_ns: int
-    generation: int
+    version: int
 
 
 def facts(attr: Attr) -> Facts:
-    """Returns the properties of an inode. A directory has no meaningful generation."""
-    generation = 0 if stat.S_ISDIR(attr.mode) else attr.generation
-    return Facts(attr.mode, attr.uid, attr.gid, attr.size, attr.mtime_ns, generation)
+    """Returns the properties of an inode. A directory has no meaningful version."""
+    version = 0 if stat.S_ISDIR(attr.mode) else attr.version
+    return Facts(attr.mode, attr.uid, attr.gid, attr.size, attr.mtime_ns, version)
 
 
-def calls(tier: MemoryTier) -> Counter[str]:
+def calls(store: MemoryStore) -> Counter[str]:
     """Returns how often each store operation was called since the last call of this function."""
-    counted = Counter(call.operation for call in tier.plan.calls)
-    tier.plan.calls.clear()
+    counted = Counter(call.operation for call in store.plan.calls)
+    store.plan.calls.clear()
     return counted
 
 
-def filled(objects: dict[str, bytes], *, page_size: int = 1000) -> MemoryTier:
+def filled(objects: dict[str, bytes], *, page_size: int = 1000) -> MemoryStore:
     """Returns a store with plain objects, as other tools write them."""
-    tier = MemoryTier(page_size=page_size)
+    store = MemoryStore(page_size=page_size)
     for key, data in objects.items():
-        tier.put(key, data, {})
-    tier.plan.calls.clear()
-    return tier
+        store.put(key, data, {})
+    store.plan.calls.clear()
+    return store

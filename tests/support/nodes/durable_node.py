@@ -43,7 +43,7 @@ class DurableNode:
     def __init__(
         self,
         directory: Path,
-        tier: ObjectStore,
+        store: ObjectStore,
         *,
         fault: Fault = no_fault,
         sizes: TransferSizes | None = None,
@@ -52,7 +52,7 @@ class DurableNode:
         for name in ("arena", "index"):
             (directory / name).mkdir(exist_ok=True, parents=True)
         fresh = not (directory / "index" / "index.sqlite").exists()
-        self.tier = tier
+        self.store = store
         self.index = Index(directory / "index" / "index.sqlite")
         self.index.index_names()
         self.arena = self.make_arena(directory / "arena")
@@ -63,25 +63,25 @@ class DurableNode:
             self.index, content, self.objects, self.paths, policy or Policy()
         )
         self.differences = self.schedule.differences
-        self.store = TransferContext(
+        self.transfer = TransferContext(
             self.index,
             content,
             self.objects,
             self.paths,
             MultipartTable(self.index),
-            tier,
+            store,
             StoreCaller(trio.CapacityLimiter(8)),
             fault,
             sizes or TransferSizes(),
         )
-        self.publisher = Publisher(self.store, self.schedule)
-        self.durable = Durable(self.store, self.publisher)
+        self.publisher = Publisher(self.transfer, self.schedule)
+        self.durable = Durable(self.transfer, self.publisher)
         self.recorder = recorder = Recorder(
             self.index,
             self.differences,
             self.paths,
             self.arena.now_ns,
-            tier.limits.max_key_bytes,
+            store.limits.max_key_bytes,
             self.publisher.poke,
         )
         catalog = LocalCatalog(self.index, fault, recorder)
@@ -128,7 +128,7 @@ class DurableNode:
     async def tidied(self, timeout_s: float = 10.0) -> None:
         """Waits until no multipart upload is pending."""
         with trio.fail_after(timeout_s):
-            while self.store.ledger.entries():  # noqa: ASYNC110 (no event to wait for)
+            while self.transfer.ledger.entries():  # noqa: ASYNC110 (no event to wait for)
                 await trio.sleep(0.01)
 
     # filesystem operations by path
@@ -220,16 +220,16 @@ class DurableNode:
         return found
 
 
-def contents(tier: ObjectStore) -> dict[str, bytes]:
+def contents(store: ObjectStore) -> dict[str, bytes]:
     """Returns all objects of a store: key -> contents."""
     found: dict[str, bytes] = {}
     token = None
     while True:
-        page = tier.list("", deep=True, token=token)
+        page = store.list("", deep=True, token=token)
         for listed in page.objects:
             data = bytearray(listed.size)
             if data:
-                tier.read_into(listed.key, 0, memoryview(data), None)
+                store.read_into(listed.key, 0, memoryview(data), None)
             found[listed.key] = bytes(data)
         token = page.next_token
         if token is None:

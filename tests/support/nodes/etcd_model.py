@@ -18,7 +18,7 @@ MAX_OPERATIONS = 128
 MAX_REQUEST_BYTES = 3 << 19  # 1.5 MiB
 
 
-class Store:
+class EtcdModel:
     """Executes transactions like etcd and keeps their history."""
 
     def __init__(self) -> None:
@@ -121,7 +121,7 @@ def assert_written_once(operations: list[dict[str, Any]]) -> None:
             assert not any(start <= key < end for key in puts), f"put and deleted: {start!r}"
 
 
-class Line:
+class ModelClient:
     """One node's connection to the model (like replicator.etcd.Etcd), with trio's clock. Cut while `is_up` is False.
 
     *lost*: percentage of transactions that are executed, now or later, but not answered.
@@ -129,22 +129,22 @@ class Line:
 
     names = "a model"
 
-    def __init__(self, store: Store, chance: random.Random, lost: float = 0.0) -> None:
-        self._store = store
+    def __init__(self, model: EtcdModel, chance: random.Random, lost: float = 0.0) -> None:
+        self._model = model
         self._chance = chance
         self._lost = lost
         self.is_up = True
         self.seen_revision = 0
         self.went_back = False
-        self.doubted = trio.Event()
+        self.check_needed = trio.Event()
         self._cut = trio.Event()
         self._late: list[Txn] = []
 
-    def untrusted(self) -> Line:
+    def untrusted(self) -> ModelClient:
         """Returns this connection: the model never goes back."""
         return self
 
-    def believe(self) -> None:
+    def trust(self) -> None:
         """Does nothing: the model loses no data."""
 
     def cut(self) -> None:
@@ -158,7 +158,7 @@ class Line:
         self.is_up = True
         late, self._late = self._late, []
         for txn in late:
-            self._store.txn(txn)
+            self._model.txn(txn)
 
     async def _go(self) -> None:
         await trio.sleep(self._chance.choice((0.0, 0.001, 0.002, 0.01)))
@@ -174,24 +174,24 @@ class Line:
             if self._chance.random() < 0.2:
                 self._late.append(txn)
             raise
-        result = self._store.txn(txn)
+        result = self._model.txn(txn)
         if self._chance.random() * 100 < self._lost:
-            result = self._store.txn(txn)  # the client sent it again, as to another member
+            result = self._model.txn(txn)  # the client sent it again, as to another member
         await self._go()
         return result
 
     async def get(self, key: bytes) -> tuple[Kv, int]:
         """Returns the current value of a key."""
         await self._go()
-        found = self._store.between(key, key + b"\0")
-        revision = self._store.revision
+        found = self._model.between(key, key + b"\0")
+        revision = self._model.revision
         await self._go()
         return (found[0] if found else Kv(key, None, 0)), revision
 
     async def get_range(self, start: bytes, end: bytes, revision: int = 0) -> tuple[list[Kv], int]:
         """Returns all keys of a range."""
         await self._go()
-        found = self._store.between(start, end), self._store.revision
+        found = self._model.between(start, end), self._model.revision
         await self._go()
         return found
 
@@ -205,19 +205,19 @@ class Line:
         """Calls *seen* for each change, sometimes with several changes at once."""
         await self._go()
         while True:
-            if from_revision <= self._store.compacted:
-                raise Compacted(self._store.compacted)
-            moved, cut = self._store.moved, self._cut
-            if from_revision > self._store.revision:
+            if from_revision <= self._model.compacted:
+                raise Compacted(self._model.compacted)
+            moved, cut = self._model.moved, self._cut
+            if from_revision > self._model.revision:
                 async with trio.open_nursery() as nursery:
                     for event in (moved, cut):
                         nursery.start_soon(_first, event, nursery.cancel_scope)
             await trio.sleep(self._chance.choice((0.0, 0.0, 0.001, 0.02)))
             if not self.is_up:
                 raise Unavailable("the watch is cut off")
-            upto = min(self._store.revision, from_revision + self._chance.choice((0, 1, 5, 50)))
+            upto = min(self._model.revision, from_revision + self._chance.choice((0, 1, 5, 50)))
             events = [
-                kv for changes in self._store.history[from_revision : upto + 1] for kv in changes
+                kv for changes in self._model.history[from_revision : upto + 1] for kv in changes
             ]
             from_revision = upto + 1
             if events:

@@ -22,14 +22,14 @@ from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys
 from fs.posix.vfs import Vfs
 from fs.storage.object_metadata import metadata_of
-from fs.types import FH_INO_MASK, FH_RESIDENT, ROOT_INO, Attr, Op
-from tests.support.nodes.memory_store import MemoryTier
+from fs.types import FH_CACHED, FH_INO_MASK, ROOT_INO, Attr, Op
+from tests.support.nodes.memory_store import MemoryStore
 
 MIB = 1 << 20
 OP = Op(0, 0)
 
 
-class OddTier(MemoryTier):
+class OddStore(MemoryStore):
     """An in-memory store whose reads the test can watch, delay, corrupt and refuse."""
 
     def __init__(self) -> None:
@@ -62,12 +62,12 @@ class FetchNode(CacheOwner):
         directory: Path,
         *,
         size_bytes: int = 1 << 30,
-        tier: OddTier | None = None,
+        store: OddStore | None = None,
         **options: Any,
     ) -> None:
         for name in ("arena", "index"):
             (directory / name).mkdir(exist_ok=True)
-        self.tier = tier or OddTier()
+        self.store = store or OddStore()
         self.arena = Arena(directory / "arena", size_bytes=size_bytes)
         self.index = Index(directory / "index" / "index.sqlite")
         self.content = OpenFiles(self.arena)
@@ -78,7 +78,7 @@ class FetchNode(CacheOwner):
             self.content,
             self.objects,
             ObjectKeys(self.index),
-            self.tier,
+            self.store,
             self,
             CacheOptions(**options),
         )
@@ -108,7 +108,7 @@ class FetchNode(CacheOwner):
             await trio.sleep(0.005)
         raise AssertionError("a download does not end")
 
-    async def store(self, name: str, data: bytes, *, digests: bool = True) -> int:
+    async def add_durable(self, name: str, data: bytes, *, digests: bool = True) -> int:
         """Creates a file that is also in the store; returns its inode number."""
         fh, _ = await self.vfs.create(ROOT_INO, name.encode(), 0o640, os.O_WRONLY, OP)
         ino = fh & FH_INO_MASK
@@ -119,21 +119,21 @@ class FetchNode(CacheOwner):
         attr = self.attr(ino)
         known = hash_file(fd, len(data))[0]
         os.close(fd)
-        etag = self.tier.put(name, data, metadata_of(attr, known) if digests else {})
+        etag = self.store.put(name, data, metadata_of(attr, known) if digests else {})
         with self.index.transaction():
-            self.objects.put(StoredObject(name, ino, attr.generation, len(data), etag, 0))
+            self.objects.put(StoredObject(name, ino, attr.version, len(data), etag, 0))
             if digests:
-                self.objects.set_digests(ino, attr.generation, known)
+                self.objects.set_digests(ino, attr.version, known)
         return ino
 
     def evict(self, ino: int) -> None:
         with self.index.transaction():
-            self.index.set_resident(ino, 0, 0)
+            self.index.set_cached(ino, 0, 0)
         self.arena.remove(ino)
 
     async def remote(self, name: str, data: bytes, *, digests: bool = True) -> int:
         """Creates a file whose contents are only in the store; returns its inode number."""
-        ino = await self.store(name, data, digests=digests)
+        ino = await self.add_durable(name, data, digests=digests)
         self.evict(ino)
         return ino
 
@@ -148,13 +148,13 @@ class FetchNode(CacheOwner):
     async def read(self, fh: int, offset: int, size: int) -> bytes:
         """Reads a range like the FUSE session does."""
         ino = fh & FH_INO_MASK
-        if not fh & FH_RESIDENT:
+        if not fh & FH_CACHED:
             found = self.fetcher.cached_range(ino, offset, size)
             if found is None:
                 found = await self.fetcher.fetch_range(ino, offset, size)
             if found is not None:
                 return os.pread(found.fd, found.length, offset)
-        assert self.attr(ino).resident
+        assert self.attr(ino).cached
         return self.backing(ino, offset, size)
 
     def backing(self, ino: int, offset: int = 0, size: int = 1 << 30) -> bytes:

@@ -56,15 +56,15 @@ class Inode:
 
 
 class WatchedStore:
-    """Passes requests on to *tier*, and reports them to *history*."""
+    """Passes requests on to *store*, and reports them to *history*."""
 
-    def __init__(self, tier: ObjectStore, history: History) -> None:
-        self.limits = tier.limits
-        self.tier = tier
+    def __init__(self, store: ObjectStore, history: History) -> None:
+        self.limits = store.limits
+        self.store = store
         self._history = history
 
     def __getattr__(self, name: str) -> Any:
-        found = getattr(self.tier, name)
+        found = getattr(self.store, name)
         if name not in _REQUESTS:
             return found
 
@@ -89,7 +89,9 @@ class SimulatedNode(DurableNode):
     def __init__(self, history: History) -> None:
         self._history = history
         sizes = TransferSizes(part_bytes=PART, single_put_bytes=PART, uploads=3)
-        super().__init__(history.directory, history.store, sizes=sizes, policy=history.policy)  # type: ignore[arg-type]
+        super().__init__(
+            history.directory, history.watched_store, sizes=sizes, policy=history.policy
+        )  # type: ignore[arg-type]
 
     def make_arena(self, root: Path) -> SimulatedArena:  # type: ignore[override]
         return SimulatedArena(root, self._history.simulation, self._history.times_ns)
@@ -118,7 +120,7 @@ class History:
         self,
         seed: int,
         directory: Path,
-        tier: ObjectStore,
+        store: ObjectStore,
         *,
         rule: Rule | None = None,
         room_bytes: int = 1 << 60,
@@ -130,8 +132,8 @@ class History:
         self.simulation.travel = self._travel
         self.rng = self.simulation.rng
         self.directory = directory
-        self.tier = tier
-        self.store = WatchedStore(tier, self)
+        self.store = store
+        self.watched_store = WatchedStore(store, self)
         self.policy = Policy([] if rule is None else [rule])
         self._uploads_all = rule is None or rule.persist == "always"
         self.room_bytes = room_bytes
@@ -193,7 +195,7 @@ class History:
         node = SimulatedNode(self)
         counts = Counter(self._handles)
         node.vfs.recover(counts.items(), fresh_mount=False)
-        find_unrecorded(node.index, node.differences, node.store.content)
+        find_unrecorded(node.index, node.differences, node.transfer.content)
         return node
 
     async def _publish(self) -> None:
@@ -223,7 +225,7 @@ class History:
 
     async def _travel(self, limiter: object) -> None:
         """Lets time pass before and after a request. Threads cannot be cancelled, except by SIGKILL."""
-        is_request = limiter is self.node.store.caller.limiter
+        is_request = limiter is self.node.transfer.caller.limiter
         if is_request and not self.is_dying and self.rng.random() < self.crashes:
             self._kill()
         with trio.CancelScope(shield=not self.is_dying) as scope:
@@ -251,7 +253,7 @@ class History:
         if scope.cancelled_caught:
             self.fail(f"the uploads do not end: {left}, unconfirmed: {self.node.objects.unsure()}")
             return
-        for key, held in contents(self.tier).items():
+        for key, held in contents(self.store).items():
             found = self.objects.get(key)
             if found is None or found.data != held:
                 self.fail(f"{key} differs from the uploaded contents")
@@ -278,12 +280,12 @@ class History:
         """Reads a changed object, and checks all invariants."""
         self.steps.append(f"    {name} {key}")
         try:
-            info = self.tier.head(key)
+            info = self.store.head(key)
         except StoreError:
             self.objects.pop(key, None)
         else:
             data = bytearray(info.size)
-            self.tier.read_into(key, 0, memoryview(data), None)
+            self.store.read_into(key, 0, memoryview(data), None)
             found = self._known.get(bytes(data))
             if found is None:
                 self.fail(f"{key} has bytes that no file ever had")
@@ -311,16 +313,16 @@ class History:
             assert found.key in self.objects, (
                 f"{found.key} counts as durable, but is not in the object store"
             )
-            held = self._versions.get((found.ino, found.generation))
+            held = self._versions.get((found.ino, found.version))
             assert held in (None, self.objects[found.key]), f"{found.key} has other bytes"
         stored = {held.number for held in self.objects.values()}
         for path, inode in self.tree.items():
-            if not inode.is_link and not self._is_resident(inode):
+            if not inode.is_link and not self._is_cached(inode):
                 assert inode.held.number in stored, f"the contents of {path} are lost"
 
-    def _is_resident(self, inode: Inode) -> bool:
+    def _is_cached(self, inode: Inode) -> bool:
         attr = self.node.index.attr(inode.ino)
-        return attr is not None and bool(attr.resident)
+        return attr is not None and bool(attr.cached)
 
     def _named(self, files: Files, pointer: str, held: Contents) -> frozenset[tuple[str, int]]:
         place = dirname(pointer)
@@ -396,29 +398,29 @@ class History:
     async def scribble(self, path: str) -> None:
         """Writes into a file without O_TRUNC, and takes some time."""
         inode = self.tree[path]
-        if not self._is_resident(inode):
+        if not self._is_cached(inode):
             return
         held = self._new_data(len(inode.held.data))
         fh = await self.node.vfs.open(inode.ino, os.O_WRONLY, OP)
         self._handles.append(fh)
-        self._store(inode.ino, held.data[: len(held.data) // 2])
+        self._write_contents(inode.ino, held.data[: len(held.data) // 2])
         self.steps.append(f"scribble {path}")
         await self.pause()
         self._handles.remove(fh)
         await self._save(fh, path, held)
 
-    def _store(self, ino: int, data: bytes) -> None:
+    def _write_contents(self, ino: int, data: bytes) -> None:
         self.node.store_bytes(ino, data)
         self.node.arena.touch(ino)  # type: ignore[attr-defined]
 
     async def _save(self, fh: int, path: str, held: Contents) -> None:
         ino = fh & FH_INO_MASK
-        self._store(ino, held.data)
+        self._write_contents(ino, held.data)
         await self.node.vfs.flush(fh)
         await self.node.vfs.release(fh)
         attr = self.node.index.attr(ino)
         assert attr is not None
-        self._versions[ino, attr.generation] = held
+        self._versions[ino, attr.version] = held
         inode = self.tree.get(path)
         if inode is None:
             inode = self.tree[path] = Inode(ino, held)
@@ -481,16 +483,16 @@ class History:
         if (
             attr is None
             or inode.is_link
-            or not attr.resident
-            or node.store.content.is_open(attr.ino)
+            or not attr.cached
+            or node.transfer.content.is_open(attr.ino)
         ):
             return False
         if not node.differences.is_clean(attr.ino):
             return False
-        if not node.objects.is_durable(attr.ino, attr.generation):
+        if not node.objects.is_durable(attr.ino, attr.version):
             return False
         with node.index.transaction():
-            node.index.set_resident(attr.ino, 0, 0)
+            node.index.set_cached(attr.ino, 0, 0)
         node.arena.remove(attr.ino)
         self.steps.append(f"evict {path}")
         self.counts["evictions"] += 1
@@ -502,7 +504,7 @@ class History:
         while self._used_bytes() + size > self.room_bytes:
             if any(self.evict(path) for path in sorted(self.tree)):
                 continue
-            pins = self.node.store.content.pins
+            pins = self.node.transfer.content.pins
             if waits < 10:
                 waits += 1
                 await self.pause()
@@ -515,5 +517,5 @@ class History:
 
     def _used_bytes(self) -> int:
         inodes = {inode.ino: inode for inode in self.tree.values() if not inode.is_link}
-        live = sum(len(each.held.data) for each in inodes.values() if self._is_resident(each))
-        return live + self.node.store.content.pins.deleted_bytes()
+        live = sum(len(each.held.data) for each in inodes.values() if self._is_cached(each))
+        return live + self.node.transfer.content.pins.deleted_bytes()

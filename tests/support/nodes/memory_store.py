@@ -70,7 +70,7 @@ def _with_faults(method: Method) -> Method:
     """Lets the fault plan see each call of a method, and executes one call at a time."""
 
     @functools.wraps(method)
-    def call(self: MemoryTier, key: str = "", *args: Any, **options: Any) -> Any:
+    def call(self: MemoryStore, key: str = "", *args: Any, **options: Any) -> Any:
         changed = args[0] if method.__name__ == "copy" else key
         made = Call(method.__name__, changed, next(self._calls))
         self.plan.before(made)
@@ -82,7 +82,7 @@ def _with_faults(method: Method) -> Method:
     return call  # type: ignore[return-value]
 
 
-class MemoryTier:
+class MemoryStore:
     """Stores objects in a dictionary. Tests can lower *limits* and *page_size* to reach them with little data."""
 
     def __init__(

@@ -32,31 +32,31 @@ from replicator.metadata.inodes import Inodes
 from replicator.metadata.restoring import Restorer
 from replicator.replication.kept_versions import KeptVersions
 from replicator.schema import NodeId
-from tests.support.nodes.etcd_model import Line, Store
+from tests.support.nodes.etcd_model import EtcdModel, ModelClient
 
 T = TypeVar("T")
 OP = Op(0, 0)
 
 
-class Residence:
+class ModelCache:
     """Replaces fs.cache.manager.CacheManager: copies from the other nodes' arenas."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self.fetcher = self.admission = self
 
-    async def ensure_resident(self, ino: int) -> None:
+    async def ensure_cached(self, ino: int) -> None:
         """Copies a file from a node that has the current version. Raises FsError ESTALE, EIO."""
         await trio.sleep(0.001)
         node = self._node
         attr = node.index.attr(ino)
         if attr is None:
             raise FsError(errno.ESTALE)
-        if attr.resident:
+        if attr.cached:
             return
         for other in node.others:
             number = node.metadata.inodes.ino(ino)
-            data = other.served(number, attr.generation) if attr.size else b""
+            data = other.served(number, attr.version) if attr.size else b""
             if data is None:
                 continue
             node.arena.remove(ino)
@@ -67,15 +67,15 @@ class Residence:
             os.close(fd)
             if len(data) != attr.size:
                 node.wrong.append(
-                    f"{node.name} has {attr.size} bytes of version {attr.generation} of inode {ino}, "
+                    f"{node.name} has {attr.size} bytes of version {attr.version} of inode {ino}, "
                     f"and {other.name} gives {len(data)}"
                 )
                 raise FsError(errno.EIO, node.wrong[-1])
             node.arena.set_times(ino, attr.atime_ns, attr.mtime_ns)
             with node.index.transaction():
-                node.index.set_resident(ino, 1, blocks)
+                node.index.set_cached(ino, 1, blocks)
             return
-        raise FsError(errno.EIO, f"no node has version {attr.generation} of inode {ino}")
+        raise FsError(errno.EIO, f"no node has version {attr.version} of inode {ino}")
 
     async def make_room_for_writer(self, ino: int) -> None:
         pass
@@ -104,13 +104,13 @@ class AllVersions(KeptVersions):
     def keep(self, attr: Attr) -> None:
         node = self._node
         fd = node.arena.open(attr.ino, os.O_RDONLY)
-        node.kept[node.index.node_ids.ino(attr.ino), attr.generation] = os.pread(fd, attr.size, 0)
+        node.kept[node.index.node_ids.ino(attr.ino), attr.version] = os.pread(fd, attr.size, 0)
         os.close(fd)
 
     def note_unchanged(self, ino: int, version: int) -> None:
         attr = self._node.index.attr(ino)
         if attr is not None:
-            self.keep(attr._replace(generation=version))
+            self.keep(attr._replace(version=version))
 
 
 class Node:
@@ -122,7 +122,7 @@ class Node:
     def __init__(
         self,
         path: Path,
-        store: Store,
+        model: EtcdModel,
         name: str,
         all_of_them: list[Node],
         seed: int,
@@ -133,7 +133,7 @@ class Node:
         self._path = path
         self.name = name
         self._all = all_of_them
-        self.line = Line(store, random.Random(seed), lost=2.0)
+        self.line = ModelClient(model, random.Random(seed), lost=2.0)
         self.arena = Arena(path)
         self.index = Index(path / "index.sqlite")
         self.handles: dict[int, int] = {}  # open file handles by slot
@@ -144,7 +144,7 @@ class Node:
         self._is_fresh = True
         self.number = 0
         self.holders: tuple[int, ...] = ()  # of the files written here; default: this node alone
-        self.removed_away: set[int] = set()  # files removed here while etcd was unreachable
+        self.removed_offline: set[int] = set()  # files removed here while etcd was unreachable
 
     @property
     def is_up(self) -> bool:
@@ -156,13 +156,13 @@ class Node:
         """The other nodes."""
         return [node for node in self._all if node is not self]
 
-    def served(self, number: int, generation: int) -> bytes | None:
+    def served(self, number: int, version: int) -> bytes | None:
         """Returns a file's contents like replicator.transport.peer_server, or None if this node has no copy."""
         ino = self.metadata.inodes.node(number)
-        if (number, generation) in self.kept:
-            return self.kept[number, generation]
+        if (number, version) in self.kept:
+            return self.kept[number, version]
         attr = self.index.attr(ino)
-        if attr is None or not attr.resident or attr.generation != generation:
+        if attr is None or not attr.cached or attr.version != version:
             return None
         if self.content.has_writers(ino):
             now = self.content.observe(attr)
@@ -205,7 +205,7 @@ class Node:
             fresh=self._is_fresh, cache_s=self._cache_s,
         )  # fmt: skip
         self.catalog = self.metadata.catalog
-        self.vfs = vfs = Vfs(index, self.catalog, self.content, cache=Residence(self))
+        self.vfs = vfs = Vfs(index, self.catalog, self.content, cache=ModelCache(self))
         held = {handle: 1 for handle in self.handles.values() if handle}
         vfs.recover(held.items(), fresh_mount=self._is_fresh)
         self._is_fresh = False
@@ -220,8 +220,8 @@ class Node:
         self._ended.set()
 
     def _on_freed(self, ino: int) -> None:
-        if self.catalog.is_away:
-            self.removed_away.add(self.metadata.inodes.ino(ino))
+        if self.catalog.is_offline:
+            self.removed_offline.add(self.metadata.inodes.ino(ino))
         self.vfs.on_name_removed(self.index.attr(ino))
 
     async def kill(self) -> None:
@@ -391,7 +391,7 @@ class Node:
             return b""
         fh = await self.vfs.open(attr.ino, os.O_RDONLY, OP)
         try:
-            await Residence(self).ensure_resident(attr.ino)
+            await ModelCache(self).ensure_cached(attr.ino)
             fd = self.arena.open(attr.ino, os.O_RDONLY)
             try:
                 return os.pread(fd, 1 << 20, 0)
@@ -431,7 +431,7 @@ class Node:
             xattrs = {
                 name: self.index.xattr(attr.ino, name) for name in self.index.xattr_names(attr.ino)
             }
-            times = () if stat.S_ISDIR(attr.mode) else (attr.size, attr.mtime_ns, attr.generation)
+            times = () if stat.S_ISDIR(attr.mode) else (attr.size, attr.mtime_ns, attr.version)
             found[path] = (
                 self.metadata.inodes.ino(attr.ino), oct(attr.mode), attr.nlink, attr.uid, attr.gid,
                 times, self.index.target(attr.ino), tuple(sorted(xattrs.items())),

@@ -48,7 +48,7 @@ from replicator.transport.peer_client import PeerClient
 from replicator.transport.peer_server import PeerServer
 
 PORT = 7117
-FIRST_INO, GENERATION = 100, 1
+FIRST_INO, FILE_VERSION = 100, 1
 READ_BYTES = 1 << 20
 
 
@@ -127,23 +127,23 @@ class ReadingNode:
             for ino in range(FIRST_INO, FIRST_INO + spec.files):
                 mode = stat.S_IFREG | 0o600
                 attr = Attr(
-                    ino, mode, 1, 0, 0, 0, spec.digests.size, 0, 0, 0, 0, GENERATION, has_contents
+                    ino, mode, 1, 0, 0, 0, spec.digests.size, 0, 0, 0, 0, FILE_VERSION, has_contents
                 )
                 index.insert_inode(attr, ROOT_INO, None)
                 record = Record(
                     ino,
                     mode,
-                    version=GENERATION,
+                    version=FILE_VERSION,
                     size=spec.digests.size,
                     writer=holder,
                     holders=(holder,),
                 )
                 place = ROOT_INO, str(ino).encode()
                 metadata.cache.learn([Found(name_key(place), encode(record), 1, 1)])
-                objects.set_digests(ino, GENERATION, spec.digests)
+                objects.set_digests(ino, FILE_VERSION, spec.digests)
                 if spec.endpoint:
                     size = spec.digests.size
-                    objects.put(StoredObject(str(ino), ino, GENERATION, size, spec.etag, 0))
+                    objects.put(StoredObject(str(ino), ino, FILE_VERSION, size, spec.etag, 0))
                 if has_contents:
                     os.link(spec.data, directory / "arena" / "data" / str(ino))
 
@@ -151,7 +151,7 @@ class ReadingNode:
         """Removes a file from the cache."""
         self.fetcher.drop(ino)
         with self.index.transaction():
-            self.index.set_resident(ino, 0, 0)
+            self.index.set_cached(ino, 0, 0)
         self.arena.remove(ino)
 
     async def read(self, ino: int) -> Result:

@@ -1,4 +1,4 @@
-"""The fault plan of `MemoryTier`: which calls fail, and how.
+"""The fault plan of `MemoryStore`: which calls fail, and how.
 
 Invariants: a rule matches calls by their properties and applies a fixed number of times. Any thread can add rules while
 calls run. Faults are deterministic unless the test's own *decide* function is random.

@@ -15,28 +15,28 @@ META = {"ckptfs-kind": "file"}
 PREFIX = "ckpt"
 
 
-class Store:
+class Bucket:
     """A new bucket. Keys are relative to PREFIX."""
 
     def __init__(self, rgw: Rgw) -> None:
         self.client = rgw.owner
-        self.bucket = rgw.new_bucket()
+        self.name = rgw.new_bucket()
 
     def put(self, key: str, data: bytes = DATA) -> str:
         """Creates an object as another program would. Returns its ETag."""
         answer = self.client.put_object(
-            Bucket=self.bucket, Key=f"{PREFIX}/{key}", Body=data, Metadata=META
+            Bucket=self.name, Key=f"{PREFIX}/{key}", Body=data, Metadata=META
         )
         return str(answer["ETag"]).strip('"')
 
     def get(self, key: str) -> bytes:
         """Returns the contents of an object."""
-        answer = self.client.get_object(Bucket=self.bucket, Key=f"{PREFIX}/{key}")
+        answer = self.client.get_object(Bucket=self.name, Key=f"{PREFIX}/{key}")
         return bytes(answer["Body"].read())
 
     def keys(self) -> list[str]:
         """Returns all keys in order."""
-        listed = self.client.list_objects_v2(Bucket=self.bucket)
+        listed = self.client.list_objects_v2(Bucket=self.name)
         assert not listed["IsTruncated"]
         keys = [entry["Key"].removeprefix(f"{PREFIX}/") for entry in listed.get("Contents", [])]
         return [key for key in keys if key != OWNER_KEY]
@@ -56,7 +56,7 @@ class Store:
 
     def begin(self, key: str) -> str:
         """Starts a multipart upload as another program would. Returns its ID."""
-        answer = self.client.create_multipart_upload(Bucket=self.bucket, Key=f"{PREFIX}/{key}")
+        answer = self.client.create_multipart_upload(Bucket=self.name, Key=f"{PREFIX}/{key}")
         return str(answer["UploadId"])
 
     def upload_ids(self) -> list[str]:
@@ -67,10 +67,10 @@ class Store:
         """Removes all objects and unfinished uploads."""
         for upload in self._uploads():
             self.client.abort_multipart_upload(
-                Bucket=self.bucket, Key=upload["Key"], UploadId=upload["UploadId"]
+                Bucket=self.name, Key=upload["Key"], UploadId=upload["UploadId"]
             )
         for key in [*self.keys(), OWNER_KEY]:
-            self.client.delete_object(Bucket=self.bucket, Key=f"{PREFIX}/{key}")
+            self.client.delete_object(Bucket=self.name, Key=f"{PREFIX}/{key}")
 
     def _uploads(self) -> list[Any]:
-        return list(self.client.list_multipart_uploads(Bucket=self.bucket).get("Uploads", []))
+        return list(self.client.list_multipart_uploads(Bucket=self.name).get("Uploads", []))
