@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from tests.posix.lib import end_children
+from tests.fs.posix.lib import end_children
 from tests.support import harness
 from tests.support.disk import Disk
 from tests.support.harness import Mount

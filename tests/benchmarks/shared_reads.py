@@ -12,8 +12,8 @@ from pathlib import Path
 import click
 
 from fs.integrity.checksums import block_bytes_for
-from tests.cluster.net import Net
-from tests.cluster.reading_nodes import ReadingNodes
+from tests.cluster.network.net import Net
+from tests.cluster.network.reading_nodes import ReadingNodes
 
 HOLDER, READERS = "h", "abcdefgi"
 

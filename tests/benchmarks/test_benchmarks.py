@@ -20,7 +20,8 @@ from replicator.etcd import Etcd
 from tests.benchmarks import object_store, one_mount, silent_store, two_nodes
 from tests.benchmarks.goals import Goal, check_goals, goals_table, percentile
 from tests.s3.bucket import Bucket
-from tests.support import harness, shell_commands
+from tests.support import harness
+from tests.support.forking import shell_commands
 from tests.support.harness import Mount
 from tests.support.services.etcd import EtcdCluster
 from tests.support.services.rgw import Rgw

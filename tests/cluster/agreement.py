@@ -20,7 +20,7 @@ from mount.config.settings import parse_cluster, wants_tls
 from replicator.etcd import Etcd, Kv
 from replicator.metadata.records import decode, object_of
 from replicator.schema import prefix_of
-from tests.fs.test_side_by_side import World
+from tests.fs.posix.test_side_by_side import World
 from tests.support.harness import Mount
 
 CLEAN_S = 20.0
@@ -36,7 +36,8 @@ def agree(
     certificates: Path | None = None,
     within_s: float = 0,
 ) -> Tree:
-    """Checks the cluster at *url*. Returns the tree that all *mounts* show, as tests.fs.test_side_by_side describes it.
+    """Checks the cluster at *url*. Returns the tree that all *mounts* show, as tests.fs.posix.test_side_by_side
+    describes it.
 
     *saved*: the contents of acknowledged files by path. *within_s*: time in which the nodes have to agree; 0: at once.
     *certificates*: the directory of any node's certificate, for an etcd with TLS.

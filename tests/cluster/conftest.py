@@ -13,11 +13,11 @@ import pytest
 from mount.cli.cluster import make_authority, make_node
 from tests.cluster import agreement
 from tests.support import harness
+from tests.support.forking.warm_python import Script
 from tests.support.harness import Mount
 from tests.support.services.etcd import EtcdCluster
-from tests.support.warm_python import Script
 
-RUN_IN_NETWORK = str(Path(__file__).with_name("run_in_network.py"))
+RUN_IN_NETWORK = str(harness.REPO_ROOT / "tests/support/forking/run_in_network.py")
 _names = itertools.count(1)
 SHORT_LEASE = "lease_s = 2.0\n"  # the other nodes soon notice that a node is dead
 

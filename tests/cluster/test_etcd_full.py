@@ -14,8 +14,8 @@ import trio
 from replicator.etcd import Etcd, OutOfSpace, Txn
 from replicator.etcd_space import CHECK_INTERVAL_S, REMEDY
 from tests.cluster.conftest import NodeMaker
+from tests.fs.posix.lib import NOBODY, OTHER, in_child
 from tests.mount.test_user_share import save
-from tests.posix.lib import NOBODY, OTHER, in_child
 from tests.replicator.test_etcd_space import follow_remedy
 from tests.support.harness import wait_until
 from tests.support.services.etcd import EtcdCluster

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from mount.cli.cluster import make_authority
-from tests.cluster.net import Net, why_not
+from tests.cluster.network.net import Net, why_not
 from tests.deploy.api_server import ApiServer
 from tests.deploy.pods import Pod, documents
 from tests.frameworks.lib import need_command

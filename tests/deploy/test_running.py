@@ -16,7 +16,8 @@ from pathlib import Path
 import pytest
 
 from tests.frameworks import lib
-from tests.support import harness, shell_commands
+from tests.support import harness
+from tests.support.forking import shell_commands
 from tests.support.harness import REPO_ROOT, Mount
 from tests.support.services.etcd import EtcdCluster
 from tests.support.services.rgw import free_ports

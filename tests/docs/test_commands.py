@@ -18,7 +18,8 @@ from mount.cli.cluster import make_authority, make_node
 from mount.cli.main import cli
 from tests.docs.blocks import Block, blocks_of
 from tests.frameworks.lib import ENVIRONMENT, need_command
-from tests.support import harness, shell_commands
+from tests.support import harness
+from tests.support.forking import shell_commands
 from tests.support.harness import REPO_ROOT, Mount
 from tests.support.services.etcd import EtcdCluster
 

@@ -33,7 +33,8 @@ def test_every_named_test_exists():
 
 
 def test_every_posix_test_is_named():
-    missing = names_below(TESTS / "posix") - documented_names()
+    folders = (TESTS / "fs/posix" / name for name in ("attributes", "contents", "names"))
+    missing = set().union(*map(names_below, folders)) - documented_names()
     assert not missing, f"SEMANTICS.md does not name these tests: {sorted(missing)}"
 
 

@@ -23,7 +23,7 @@ from typing import IO, Any
 import pytest
 
 from tests.support import harness
-from tests.support.warm_python import Script
+from tests.support.forking.warm_python import Script
 
 Process = subprocess.Popen[bytes] | Script
 JOBS = Path(__file__).parent / "jobs"

@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from tests.frameworks import lib
-from tests.support import harness, shell_commands
+from tests.support import harness
+from tests.support.forking import shell_commands
 from tests.support.services import etcd
 
 EXAMPLES = harness.REPO_ROOT / "examples"

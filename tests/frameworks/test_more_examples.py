@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.frameworks import lib
-from tests.support import harness, shell_commands
+from tests.support import harness
+from tests.support.forking import shell_commands
 from tests.support.harness import Mount
 
 pytestmark = [pytest.mark.mount, pytest.mark.frameworks]

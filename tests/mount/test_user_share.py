@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.posix.lib import NOBODY, OTHER, in_child, outcome
+from tests.fs.posix.lib import NOBODY, OTHER, in_child, outcome
 from tests.support.harness import Mount, wait_until
 from tests.support.scrape import Scrape
 

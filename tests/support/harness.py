@@ -27,9 +27,9 @@ from mount.cli.status import report_of
 from mount.control import client
 from mount.control.client import Request
 from mount.system.run_dir import RunDir
-from tests.support.warm_python import REPO_ROOT, Script
+from tests.support.forking.warm_python import REPO_ROOT, Script
 
-RUN_CKPTFS = str(REPO_ROOT / "tests/support/run_ckptfs.py")
+RUN_CKPTFS = str(REPO_ROOT / "tests/support/forking/run_ckptfs.py")
 LANES = ("passthrough", "plain")
 LANE_ARGS = {"passthrough": ("--require-passthrough",), "plain": ("--force-plain",)}
 BASE_PREFIX = "cfs-"

@@ -24,8 +24,14 @@ from tests.cluster.conftest import NodeMaker
 from tests.support import harness
 from tests.support.harness import Mount
 from tests.support.linearisability import Call, History, Unexplained
-from tests.support.random_calls import FILES_ONLY, IN_PLACE, WITH_DIRECTORIES, Choice, RandomCalls
 from tests.support.services.etcd import EtcdCluster
+from tests.support.workloads.random_calls import (
+    FILES_ONLY,
+    IN_PLACE,
+    WITH_DIRECTORIES,
+    Choice,
+    RandomCalls,
+)
 
 DURATION_S = 5.0
 TEMPORARY = "new"

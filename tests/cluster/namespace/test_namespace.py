@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from tests.cluster.conftest import NodeMaker
-from tests.fs.test_side_by_side import Generator, World, compare_trees, run, short
+from tests.fs.posix.test_side_by_side import Generator, World, compare_trees, run, short
 
 pytestmark = pytest.mark.timeout(300)
 

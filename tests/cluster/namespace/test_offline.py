@@ -16,7 +16,7 @@ import pytest
 from tests.cluster.conftest import NodeMaker
 from tests.cluster.namespace.test_namespace import CLOSED_FILE_OPERATIONS, make_start_tree
 from tests.cluster.replication.test_copies import cluster_of
-from tests.fs.test_side_by_side import Generator, World
+from tests.fs.posix.test_side_by_side import Generator, World
 from tests.support.harness import wait_until
 
 pytestmark = pytest.mark.timeout(200)

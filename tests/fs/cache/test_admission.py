@@ -18,9 +18,9 @@ import pytest
 
 from tests.support.disk import Disk, MakeMount, durable_mount
 from tests.support.harness import LANES, Mount, wait_until
-from tests.support.held_writer import MIB, block, is_whole
+from tests.support.workloads.held_writer import MIB, block, is_whole
 
-PROGRAM = Path(__file__).parents[3] / "tests/support/held_writer.py"
+PROGRAM = Path(__file__).parents[3] / "tests/support/workloads/held_writer.py"
 SIZE_MIB = 96
 RESENDS = {"resend": {}, "no-resend": {"CKPTFS_NO_RESEND": "1"}}
 

@@ -24,11 +24,12 @@ from mount.control import client
 from mount.control.client import Answer, Request
 from mount.system.run_dir import RunDir
 from tests.s3.bucket import PREFIX, Bucket
-from tests.support import harness, training_story
+from tests.support import harness
 from tests.support.disk import Disk
 from tests.support.harness import Mount, pid_alive, wait_until
 from tests.support.services.rgw import Rgw
-from tests.support.training_story import Story, check_bucket
+from tests.support.workloads import training_story
+from tests.support.workloads.training_story import Story, check_bucket
 
 POINTS = "upload: commit: janitor: store: make: unlink: rename: setattr:"
 

@@ -1,0 +1,1 @@
+"""Connections between nodes: slow and broken links, shared reads, certificates."""

@@ -1,0 +1,147 @@
+"""Many nodes read one file at the same time: they get most of it from each other, not from its source."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import signal
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.conftest import NodeMaker
+from tests.cluster.network import net
+from tests.cluster.network.net import Net
+from tests.cluster.network.reading_nodes import ReadingNodes
+from tests.cluster.replication.test_copies import cluster_of, kill_node, members_of
+from tests.support.harness import wait_until
+from tests.support.services.fault_proxy import FaultProxy
+from tests.support.services.rgw import Rgw
+
+pytestmark = [pytest.mark.timeout(200), pytest.mark.services]
+MIB = 1 << 20
+HOLDER, READERS = "h", "abcdefgi"
+# small blocks, so that the file has as many as a large one
+SIZE, BLOCK_BYTES = 32 * MIB, MIB // 2
+
+
+@pytest.fixture
+def network(_nothing_left: None) -> Iterator[Net]:
+    reason = net.why_not()
+    if reason is not None:
+        pytest.skip(reason)
+    found = Net(HOLDER + READERS)
+    yield found
+    found.close()
+
+
+@pytest.fixture
+def start(tmp_path: Path, network: Net) -> Iterator[Callable[..., ReadingNodes]]:
+    """Starts nodes with links of *mbit_s* in each direction."""
+    made: list[ReadingNodes] = []
+
+    def make(names: str, mbit_s: int, **options: str) -> ReadingNodes:
+        made.append(
+            ReadingNodes(
+                tmp_path,
+                network,
+                names,
+                size=SIZE,
+                block_bytes=BLOCK_BYTES,
+                mbit_s=mbit_s,
+                **options,
+            )
+        )
+        return made[-1]
+
+    yield make
+    for nodes in made:
+        nodes.close()
+
+
+def test_concurrent_readers_get_a_file_from_each_other(start: Callable[..., ReadingNodes]) -> None:
+    nodes = start(HOLDER + READERS, 40, holder=HOLDER)
+    alone_s = nodes.read(READERS[0], nodes.new_file())
+    before = nodes.sent_files(HOLDER)
+    all_s = nodes.read(READERS, nodes.new_file())
+    sent = nodes.sent_files(HOLDER) - before
+    print(f"{all_s / alone_s:.2f} times as long as one reader; the holder sent {sent:.2f} files")
+    assert sent <= 2
+    # Without sharing, eight readers take 8 times as long as one. The goal is 2.5, which tests.benchmarks.shared_reads
+    # measures. Here, nine nodes share a busy machine and wait for its processors, not for the links.
+    assert all_s <= 5 * alone_s
+
+
+def test_concurrent_readers_download_an_object_about_once(
+    start: Callable[..., ReadingNodes], network: Net, rgw: Rgw, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", rgw.access_key)
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", rgw.secret_key)
+    bucket = rgw.new_bucket()
+    with FaultProxy(rgw.port, host=network.hub) as proxy:
+        nodes = start(READERS, 80, endpoint=proxy.url, bucket=bucket)
+        ino = nodes.new_file()
+        rgw.owner.put_object(Bucket=bucket, Key=str(ino), Body=nodes.data)
+        nodes.read(READERS, ino)
+        ranges = [
+            re.fullmatch(r"bytes=(\d+)-(\d+)", request.headers["range"])
+            for request in proxy.requests
+            if request.operation == "get_object"
+        ]
+    sent = sum(int(found[2]) - int(found[1]) + 1 for found in ranges if found) / SIZE
+    assert 1 <= sent <= 1.5
+
+
+@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP], ids=["dead", "silent"])
+def test_read_succeeds_if_its_broker_fails(
+    start: Callable[..., ReadingNodes], how: signal.Signals
+) -> None:
+    """Node b reads nothing, but is the broker of a third of the blocks."""
+    nodes = start(HOLDER + "ab", 160, holder=HOLDER)
+    nodes.start("a", f"read {nodes.new_file()}")
+    time.sleep(0.5)
+    nodes.processes["b"].send_signal(how)
+    assert nodes.result("a").seconds < 40
+
+
+@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP], ids=["dead", "silent"])
+def test_reads_succeed_if_a_node_that_serves_them_fails(
+    start: Callable[..., ReadingNodes], how: signal.Signals
+) -> None:
+    nodes = start(HOLDER + "abc", 80, holder=HOLDER)
+    ino = nodes.new_file()
+    for name in "abc":
+        nodes.start(name, f"read {ino}")
+        time.sleep(0.25)
+    time.sleep(0.5)
+    nodes.processes["a"].send_signal(how)
+    for name in "bc":
+        assert nodes.result(name).seconds < 60
+    assert nodes.sent_files(HOLDER) < 2.5
+
+
+@pytest.mark.usefixtures("short_lease")
+def test_cached_file_of_a_reader_becomes_a_replica(nodes: NodeMaker) -> None:
+    """With real mounts."""
+    mounts = {name: nodes.add(name, "--replicas", "0") for name in "abc"}
+    wait_until(lambda: len(members_of(mounts["c"])) == 3, 10, "all nodes")
+    data = os.urandom(40 * MIB)
+    (mounts["a"].path / "f").write_bytes(data)
+    for name in "bc":
+        assert (mounts[name].path / "f").read_bytes() == data
+    by_holder, by_reader = (cluster_of(mounts[name])["peer_sent_bytes"] for name in "ab")
+    assert by_holder < 1.5 * len(data)
+    assert by_reader > 0.5 * len(data)
+    # a complete cached copy counts as a replica if there are too few
+    kill_node(mounts["a"], mounts["b"], "a")
+    file = nodes.add("d").path / "f"
+
+    def is_readable() -> bool:  # only after the other nodes have noticed the loss
+        with contextlib.suppress(OSError):
+            return file.read_bytes() == data
+        return False
+
+    wait_until(is_readable, 20, "a new replica")

@@ -1,0 +1,36 @@
+"""Tests that folders stay small, that class names are unique, and that documents name existing paths."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+
+from tests.support.harness import REPO_ROOT
+
+PACKAGES = ("fs", "replicator", "mount")
+MAX_ENTRIES = 12
+
+
+def test_no_package_has_more_than_twelve_entries() -> None:
+    for top in (*PACKAGES, "tests"):
+        for folder in (path.parent for path in (REPO_ROOT / top).rglob("__init__.py")):
+            entries = [*folder.glob("[!_]*.py"), *folder.glob("*/__init__.py")]
+            assert len(entries) <= MAX_ENTRIES, f"{folder} is too large: create a subfolder"
+
+
+def test_class_names_are_unique() -> None:
+    counts = Counter(
+        name
+        for package in PACKAGES
+        for path in (REPO_ROOT / package).rglob("*.py")
+        for name in re.findall(r"^class (\w+)", path.read_text(), re.MULTILINE)
+    )
+    assert [name for name, count in counts.items() if count > 1] == []
+
+
+def test_documents_name_only_existing_paths() -> None:
+    for page in (*REPO_ROOT.glob("*.md"), *REPO_ROOT.glob("docs/*.md")):
+        for path in re.findall(
+            r"`((?:fs|replicator|mount|tests|examples)/[\w./-]+)`", page.read_text()
+        ):
+            assert (REPO_ROOT / path).exists(), f"{page.name} names {path}, which does not exist"

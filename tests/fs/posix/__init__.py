@@ -1,0 +1,1 @@
+"""Mirrors fs/posix/. The subfolders compare single operations on a real mount with tmpfs."""

@@ -1,1 +1,0 @@
-"""Single operations on a real mount, compared with tmpfs."""

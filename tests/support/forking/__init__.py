@@ -1,0 +1,1 @@
+"""Starts commands and daemons as forks, which saves the time of their imports."""

@@ -1,0 +1,33 @@
+"""The command `ckptfs`, or with `-m MODULE` another program that mounts, for tests.support.forking.warm_python."""
+
+from __future__ import annotations
+
+import runpy
+import subprocess
+import sys
+
+from mount import pending_uploads
+from mount.cli import files, main, mount, status
+from mount.cli.checkpoints import latest, ls
+from mount.daemon import durable_cluster_node, supervisor, worker
+from tests.support.forking import forked_daemons
+
+# imported before the fork
+_ = (
+    files,
+    latest,
+    ls,
+    mount,
+    pending_uploads,
+    status,
+    durable_cluster_node,
+    supervisor,
+    worker,
+)
+
+subprocess.Popen = forked_daemons.Popen  # type: ignore[misc]
+if sys.argv[1:2] == ["-m"]:
+    del sys.argv[:2]
+    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+else:
+    main.main()

@@ -1,0 +1,27 @@
+"""The command `ckptfs` in the network namespace of a node, for tests.support.forking.warm_python.
+
+Usage: run_in_network.py NAMESPACE ARGUMENTS
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import runpy
+import sys
+
+from mount.cli import mount, status
+from mount.daemon import durable_cluster_node, supervisor, worker
+from tests.support.forking import forked_daemons
+from tests.support.harness import RUN_CKPTFS
+
+# imported before the fork
+_ = mount, status, durable_cluster_node, supervisor, worker, forked_daemons
+
+CLONE_NEWNET = 0x40000000
+
+fd = os.open(sys.argv.pop(1), os.O_RDONLY)
+if ctypes.CDLL(None, use_errno=True).setns(fd, CLONE_NEWNET):
+    raise OSError(ctypes.get_errno(), "cannot enter the network namespace")
+os.close(fd)
+runpy.run_path(RUN_CKPTFS, run_name="__main__")

@@ -1,0 +1,1 @@
+"""Programs and sequences of calls that tests run on a mount."""
