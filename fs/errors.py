@@ -20,15 +20,15 @@ class IndexDamaged(CkptfsError):
 
 
 class FsError(OSError):
-    """A filesystem operation failed; ``errno`` is what the application sees."""
+    """A filesystem operation failed; the application gets ``errno``."""
 
-    def __init__(self, code: int, what: str = "") -> None:
-        super().__init__(code, what or os.strerror(code))
-
-
-def not_found(what: str = "") -> FsError:
-    return FsError(errno.ENOENT, what)
+    def __init__(self, code: int, message: str = "") -> None:
+        super().__init__(code, message or os.strerror(code))
 
 
-def exists(what: str = "") -> FsError:
-    return FsError(errno.EEXIST, what)
+def not_found(message: str = "") -> FsError:
+    return FsError(errno.ENOENT, message)
+
+
+def exists(message: str = "") -> FsError:
+    return FsError(errno.EEXIST, message)

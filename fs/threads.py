@@ -47,8 +47,8 @@ async def in_slices(items: Iterable[T]) -> AsyncIterator[T]:
 
 async def for_each(items: Iterable[T], work: Callable[[T], Awaitable[None]], at_once: int) -> None:
     """Does *work* for each item, for up to *at_once* at the same time. Ends at the first error, and raises it."""
-    wanted = list(items)
-    remaining = iter(wanted)  # shared by the tasks
+    all_items = list(items)
+    remaining = iter(all_items)  # shared by the tasks
     errors: list[Exception] = []
 
     async def work_through_rest() -> None:
@@ -60,7 +60,7 @@ async def for_each(items: Iterable[T], work: Callable[[T], Awaitable[None]], at_
             nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:
-        for _ in range(min(at_once, len(wanted))):
+        for _ in range(min(at_once, len(all_items))):
             nursery.start_soon(work_through_rest)
     if errors:
         raise errors[0]

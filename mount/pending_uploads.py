@@ -86,17 +86,17 @@ def _read(run: RunDir, index: Index, *, confirm: bool) -> PendingUploads | None:
         unsaved = _unreplicated(run, index, objects, paths)
     else:
         unsaved, skipped = _differences(run, index, objects, paths)
-        for ino, size, mtime_ns in _only_here(run, index, objects.is_durable):
+        for ino, size, mtime_ns in _without_other_copy(run, index, objects.is_durable):
             for key in set(paths.keys(ino)) - skipped.keys():
                 reason = "open when the mount ended"
                 unsaved.setdefault(key, UnsavedReport(key, size, mtime_ns, "writing", reason))
     if confirm and store is not None and not unsaved:
         unsaved = _missing_objects(run, index, objects)
-    named = "" if in_cluster else store or ""
-    return PendingUploads(named, list(unsaved.values()), list(skipped.values()))
+    store_name = "" if in_cluster else store or ""
+    return PendingUploads(store_name, list(unsaved.values()), list(skipped.values()))
 
 
-def _only_here(
+def _without_other_copy(
     run: RunDir, index: Index, is_elsewhere: Callable[[int, int], bool]
 ) -> Iterator[tuple[int, int, int]]:
     """Yields (inode, size, mtime in ns) of the files in memory whose current version is nowhere else."""
@@ -161,7 +161,7 @@ def _unreplicated(
     reason = "no other node has this version"
     return {
         key: UnsavedReport(key, size, mtime_ns, "local", reason)
-        for ino, size, mtime_ns in _only_here(run, index, is_elsewhere)
+        for ino, size, mtime_ns in _without_other_copy(run, index, is_elsewhere)
         if size
         for key in paths.keys(ino)[:1]
     }

@@ -21,7 +21,7 @@ class WrongCluster(CkptfsError):
 class Identity(NamedTuple):
     """The cluster and node that an arena belongs to.
 
-    *cluster_id* and *incarnation* are random ids of the cluster and of the arena. *number* begins its inode numbers.
+    *cluster_id* and *incarnation* are random ids of the cluster and of the arena. *number*: prefix of inode numbers.
     """
 
     cluster: str

@@ -65,7 +65,7 @@ class WentBack(Unavailable):
     """etcd answers with an older revision than before: it was restored from a backup, or has lost its data."""
 
     def __init__(self) -> None:
-        super().__init__("etcd has gone back to an earlier state")
+        super().__init__("etcd has reverted to an earlier state")
 
 
 class Compacted(EtcdError):
@@ -102,7 +102,7 @@ class TxnResult(NamedTuple):
 
 
 class Txn:
-    """Builds a transaction: requirements, and what to do if all of them hold."""
+    """Builds a transaction: requirements, and operations that run if all of them hold."""
 
     def __init__(self) -> None:
         self._compare: list[dict[str, Any]] = []
@@ -161,7 +161,7 @@ class Txn:
     ) -> Txn:
         """Reads a key or a range if all requirements hold; with *on_failure*, if one does not.
 
-        *limit*: return so many keys at most (0: all). *count_only*: return only how many there are. *after_revision*:
+        *limit*: maximum number of keys (0: all). *count_only*: return only how many there are. *after_revision*:
         return only keys that were changed later. The count is always that of the whole range.
         """
         request = _range(key, range_end)
@@ -217,7 +217,7 @@ class Etcd:
                 cert_file=str(certificates / CERTIFICATE),
                 key_file=str(certificates / KEY),
             )
-        self._first = 0  # index of the endpoint that answered last
+        self._preferred = 0  # index of the endpoint that answered last
         self._give_up_s = give_up_s
         self._limiter = trio.CapacityLimiter(THREADS)
         self.requests = self.transactions = self.sent_bytes = 0
@@ -258,7 +258,7 @@ class Etcd:
         A retry can execute it a second time, unless its requirements prevent that.
         """
         self.transactions += 1
-        answer = await self._ask_store("/kv/txn", txn.as_request(self._prefix))
+        answer = await self._ask_linearizable("/kv/txn", txn.as_request(self._prefix))
         reads = [
             each["response_range"]
             for each in answer.get("responses", [])
@@ -287,7 +287,7 @@ class Etcd:
             body = _range(self._prefix + start, self._prefix + end) | {"limit": str(PAGE_KEYS)}
             if revision:
                 body["revision"] = str(revision)
-            answer = await self._ask_store("/kv/range", body)
+            answer = await self._ask_linearizable("/kv/range", body)
             revision = revision or int(answer["header"]["revision"])
             found += map(self._kv, answer.get("kvs", []))
             if not answer.get("more"):
@@ -327,7 +327,7 @@ class Etcd:
 
         Returns None if etcd does not report it.
         """
-        url = self._urls[self._first] + "/metrics"
+        url = self._urls[self._preferred] + "/metrics"
 
         def read() -> bytes:
             with contextlib.suppress(urllib3.exceptions.HTTPError, OSError):
@@ -340,7 +340,7 @@ class Etcd:
         found = re.search(rb"^etcd_server_quota_backend_bytes (\S+)$", text, re.MULTILINE)
         return None if found is None else int(float(found[1]))
 
-    async def _ask_store(self, path: str, body: dict[str, Any]) -> dict[str, Any]:
+    async def _ask_linearizable(self, path: str, body: dict[str, Any]) -> dict[str, Any]:
         """Sends a linearizable request. Raises WentBack."""
         with trio.move_on_after(self._give_up_s):
             if not self._trusted.is_set():
@@ -362,7 +362,7 @@ class Etcd:
         data = msgspec.json.encode(body)
         tried = 0
         while True:
-            number = (self._first + tried) % len(self._urls)
+            number = (self._preferred + tried) % len(self._urls)
             timeout_s = max(0.05, min(REQUEST_S, deadline_s - trio.current_time()))
             reason = _TIMED_OUT
             try:
@@ -372,7 +372,7 @@ class Etcd:
                         self._post, number, path, data, timeout_s,
                         limiter=self._limiter, abandon_on_cancel=True,
                     )  # fmt: skip
-                    self._first = number
+                    self._preferred = number
                     return answer
             except _EndpointFailed as error:
                 reason = str(error)
@@ -388,7 +388,7 @@ class Etcd:
         """Sends one request to one endpoint. Runs in a thread. Raises _EndpointFailed, EtcdError."""
         self.requests += 1
         self.sent_bytes += len(data)
-        with _explained():
+        with _converting_errors():
             response = self._http.request(
                 "POST",
                 f"{self._urls[number]}/v3{path}",
@@ -412,7 +412,7 @@ class Etcd:
         Nothing more is read until *on_change* returns. Returns after a long time without changes.
         Raises Compacted, Unavailable.
         """
-        number = self._first
+        number = self._preferred
         wanted = _range(self._prefix + start, self._prefix + end)
         body = {"create_request": wanted | {"start_revision": str(from_revision)}}
         stop = threading.Event()
@@ -434,7 +434,7 @@ class Etcd:
         except _EndpointFailed as error:
             if str(error) == _TIMED_OUT:
                 return
-            self._first = (number + 1) % len(self._urls)
+            self._preferred = (number + 1) % len(self._urls)
             self._distrust()
             raise Unavailable(f"etcd ({self._names[number]}): {error}") from None
         finally:
@@ -443,7 +443,7 @@ class Etcd:
     def _stream(self, number: int, data: bytes) -> Iterator[list[Kv]]:
         """Yields the changes that a watch reports. Runs in a thread."""
         timeout = urllib3.Timeout(connect=2, read=random.uniform(*WATCH_IDLE_S))
-        with _explained():
+        with _converting_errors():
             response = self._http.request(
                 "POST", f"{self._urls[number]}/v3/watch", body=data, timeout=timeout, retries=False,
                 preload_content=False,
@@ -554,7 +554,7 @@ _REASONS = {
 
 
 @contextlib.contextmanager
-def _explained() -> Iterator[None]:
+def _converting_errors() -> Iterator[None]:
     """Converts the errors of urllib3 to _EndpointFailed."""
     try:
         yield

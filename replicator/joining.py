@@ -23,9 +23,9 @@ from replicator.etcd import Etcd, EtcdError, Txn, Unavailable
 from replicator.metadata.changes import root_record
 from replicator.metadata.versions import ARENA_BITS
 from replicator.schema import (
-    ERA_KEY,
     FORMAT,
     FORMAT_KEY,
+    HISTORY_KEY,
     IMPORTED_KEY,
     MOUNTS_KEY,
     HistoryRecord,
@@ -115,7 +115,7 @@ async def _find_or_create(etcd: Etcd, cluster_id: str | None) -> ClusterRecord:
     for key, value in root_record(os.getuid(), os.getgid(), time.time_ns()).items():
         txn.put(key, encode(value))
     if cluster_id is None:  # otherwise replicator.metadata.restoring writes it
-        txn.put(ERA_KEY, encode(HistoryRecord(uuid.uuid4().hex[:12])))
+        txn.put(HISTORY_KEY, encode(HistoryRecord(uuid.uuid4().hex[:12])))
     else:  # the nodes restore the namespace, without files that were deleted
         txn.put(IMPORTED_KEY, b"done")
     txn.get(FORMAT_KEY, on_failure=True)
@@ -152,7 +152,7 @@ async def _require_free_name(etcd: Etcd, node: str, incarnation: str) -> None:
         where = f" (at {record.address})" if record.address else ""
         raise WrongCluster(
             f"the cluster already has a node {node}{where}: choose another name with --node; "
-            "if that node is dead, try again in some seconds"
+            "if that node is dead, try again in a few seconds"
         )
 
 

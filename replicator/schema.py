@@ -128,8 +128,8 @@ def decode(kind: type[T], key: bytes, value: bytes) -> T:
 
 
 FORMAT_KEY, MOUNTS_KEY, STORE_KEY, IMPORTED_KEY = b"_format", b"_mounts", b"_tier", b"_imported"
-WRITER_KEY, SUMMARY_KEY, ERA_KEY = b"writer", b"_summary", b"_era"
-# heads of keys
+WRITER_KEY, SUMMARY_KEY, HISTORY_KEY = b"writer", b"_summary", b"_era"
+# key prefixes
 NODES, UNSURE, FORCED = b"node/", b"_unsure/", b"_forced/"
 
 

@@ -33,15 +33,15 @@ from fs.types import FH_INO_MASK, FH_WRITABLE
 log = logging.getLogger("ckptfs.admission")
 
 SHAPES_KEPT, SIZES_KEPT = 1 << 14, 3
-MARGIN = 1.05  # a file may be so much larger than the largest similar one
+MARGIN = 1.05  # a file may exceed the largest similar one by this factor
 UNKNOWN_SHARE = 4  # a passthrough writer without a prediction is expected to take 1/4 of the arena
 ADMISSION_WAIT_S = 1.0
 # how long a measurement of free space is used; the latter if every file has to be checked for it
 FRESH_S, SLOW_FRESH_S = 0.05, 0.5
-YOUNG_S = 3.0  # UNKNOWN_SHARE applies for this long after the open
+NEW_WRITER_S = 3.0  # UNKNOWN_SHARE applies for this long after the open
 # a writer that has been idle for this long has probably finished; the latter if its size is predicted
-QUIET_S, QUIET_KNOWN_S = 5.0, 30.0
-ASK_AGAIN_S = 0.1
+IDLE_S, IDLE_PREDICTED_S = 5.0, 30.0
+RECHECK_S = 0.1
 
 
 @dataclass(slots=True)
@@ -113,7 +113,7 @@ class Admission:
         own_bytes = self._expected_of(ino, writer, uses_passthrough=True)
         if writer.predicted is None:
             own_bytes *= 2
-        return own_bytes + self._expected(others_than=ino) + self._arena.incoming_bytes()
+        return own_bytes + self._expected(except_ino=ino) + self._arena.incoming_bytes()
 
     def may_use_passthrough(self, fh: int) -> bool:
         """Returns whether the kernel may write to an open file directly. Such writes cannot be delayed."""
@@ -128,7 +128,7 @@ class Admission:
         if self._free_bytes - self._reserved_bytes < size:
             if not self._arena.has_size_limit:
                 self._free_bytes = self._arena.space().free_bytes
-            if self._free_bytes - self._expected(others_than=ino, in_turn=True) < size:
+            if self._free_bytes - self._expected(except_ino=ino, earlier_only=True) < size:
                 return False
         self._free_bytes -= size
         writer = self._writers.get(ino)
@@ -153,7 +153,7 @@ class Admission:
                     is_freed = self._open_files.pins.give_up() > 0
                     self._update()
                     return is_freed and self.try_reserve(ino, size)
-                await self._evictor.wait_freed(min(left_s, ASK_AGAIN_S))
+                await self._evictor.wait_freed(min(left_s, RECHECK_S))
             return True
         finally:
             self._evictor.space_requests.remove((ino, size))
@@ -212,35 +212,35 @@ class Admission:
     def _sum_expected(self) -> None:
         self._expected_write_bytes = self._reserved_bytes = self._expected()
 
-    def _expected(self, *, others_than: int = 0, in_turn: bool = False) -> int:
-        """Returns how much the writers may still write, except the file *others_than*.
+    def _expected(self, *, except_ino: int = 0, earlier_only: bool = False) -> int:
+        """Returns how much the writers may still write, except the file *except_ino*.
 
-        *in_turn*: count only passthrough writers, and writers that opened their files before that one.
+        *earlier_only*: count only passthrough writers, and writers that opened their files before that one.
         """
         total = 0
         came_before = True
         for ino, writer in self._writers.items():
-            if ino == others_than:
+            if ino == except_ino:
                 came_before = False
                 continue
             is_moved_by_kernel = self._moved_by_kernel(ino)
             uses_passthrough = (
                 writer.uses_passthrough if is_moved_by_kernel is None else is_moved_by_kernel
             )
-            if uses_passthrough or came_before or not in_turn:
+            if uses_passthrough or came_before or not earlier_only:
                 total += self._expected_of(ino, writer, uses_passthrough=uses_passthrough)
         return total
 
     def _expected_of(self, ino: int, writer: _Writer, *, uses_passthrough: bool) -> int:
         """Returns how much a writer may still write. The estimate is high for passthrough, which cannot be delayed."""
         now_s, predicted, written = time.monotonic(), writer.predicted, writer.written
-        quiet_s = QUIET_S if predicted is None else QUIET_KNOWN_S
-        if now_s - writer.grew_s > quiet_s and not any(
+        idle_s = IDLE_S if predicted is None else IDLE_PREDICTED_S
+        if now_s - writer.grew_s > idle_s and not any(
             each == ino for each, _ in self._evictor.space_requests
         ):
             return 0
         if predicted is not None and written <= predicted:
             return predicted - written
-        if uses_passthrough and predicted is None and now_s - writer.opened_s < YOUNG_S:
+        if uses_passthrough and predicted is None and now_s - writer.opened_s < NEW_WRITER_S:
             return max(self._size_bytes // UNKNOWN_SHARE - written, written)
         return written  # it is expected to double

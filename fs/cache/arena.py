@@ -4,7 +4,7 @@ Invariants:
 - The backing file of a cached file exists from the commit of its inode until its last link is deleted and its last
   open is closed. Removing the backing file frees the memory at once.
 - The size limit is the size of the tmpfs. It therefore also applies to writes that the kernel makes directly
-  (passthrough). statfs reports the free space minus what is reserved for data that is still arriving. If the arena
+  (passthrough). statfs reports the free space minus the reservations for data that is still arriving. If the arena
   is a directory without its own tmpfs, all writes go through the worker, which asks `admit`.
 - All timestamps come from the filesystem that stamps the backing files. Directories, links and files therefore sort
   by mtime in the order in which they were changed.

@@ -37,11 +37,11 @@ SLOW_CHECK_S = 0.5  # if free space is measured by checking every file
 SCAN_INOS = 4096  # inodes in one query
 RESCAN_S = 0.25
 SCAN_SHARE = 0.1  # share of the time that may be spent on scans for candidates
-RATE_KEEPS = 0.7  # of the last rate, if less is written now
+RATE_DECAY = 0.7  # per check, while the write rate falls
 AHEAD_S = 3.0  # space is kept free for the writes of the next seconds
 ROOM_WAIT_S = 30.0
 BATCH_FILES = 1000  # confirmed in one request
-ASKED_FILES = 600  # whose copies are looked up at once, if no file is known to be durable
+LOOKUP_FILES = 600  # whose copies are looked up at once, if no file is known to be durable
 _NOT_DURABLE = "it is not durable yet"
 
 _SQL_CACHED = f"""
@@ -123,7 +123,7 @@ class Evictor:
         self._last = now_s, written_bytes
         if then_s and now_s > then_s:
             rate = (written_bytes - then_bytes) / (now_s - then_s)
-            self._rate_bytes_s = max(rate, self._rate_bytes_s * RATE_KEEPS)
+            self._rate_bytes_s = max(rate, self._rate_bytes_s * RATE_DECAY)
         return int(self._rate_bytes_s * AHEAD_S)
 
     # space
@@ -192,7 +192,7 @@ class Evictor:
         return files
 
     async def _evict_confirmed(self, files: Sequence[Attr]) -> int:
-        """Evicts those files that the object store confirms to have. Returns how many bytes that freed."""
+        """Evicts the files whose other copies are confirmed. Returns how many bytes that freed."""
         confirmed = await self._owner.confirm(files) if files else set()
         freed_bytes = 0
         for attr in files:
@@ -206,7 +206,7 @@ class Evictor:
         """Searches the index for candidates, a limited number of rows at a time."""
         began_s = trio.current_time()
         found: list[Candidate] = []
-        waiting: list[Candidate] = []
+        not_durable: list[Candidate] = []
         in_table = self._objects.is_store_only
         query = _SQL_CANDIDATES if in_table else _SQL_CACHED
         after = 0
@@ -214,17 +214,17 @@ class Evictor:
             rows = self._index.db.execute(query, (after, upto)).fetchall()
             after = upto
             for ino, blocks, changed_ns in rows:
-                is_free = in_table and not self._open_files.is_open(ino)
-                reason = None if is_free else self.reason_to_keep(ino)
+                is_evictable = in_table and not self._open_files.is_open(ino)
+                reason = None if is_evictable else self.reason_to_keep(ino)
                 if reason in (None, _NOT_DURABLE):
                     used_ns = max(changed_ns, self._open_files.last_used_ns(ino))
                     eviction_class = self._owner.eviction_class(ino)
                     candidate = Candidate(ino, blocks * BLOCK_BYTES, used_ns, eviction_class)
-                    (found if reason is None else waiting).append(candidate)
+                    (found if reason is None else not_durable).append(candidate)
             await trio.lowlevel.checkpoint()
-        if waiting and not found:
+        if not_durable and not found:
             # other nodes may have copies of them, or have uploaded them
-            oldest = eviction_order(waiting)[:ASKED_FILES]
+            oldest = eviction_order(not_durable)[:LOOKUP_FILES]
             await self._objects.look_up([each.ino for each in oldest])
             found = [each for each in oldest if self.reason_to_keep(each.ino) is None]
         self._candidates = deque(eviction_order(found))

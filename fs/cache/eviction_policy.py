@@ -34,5 +34,5 @@ class Candidate(NamedTuple):
 
 def eviction_order(candidates: Iterable[Candidate]) -> list[Candidate]:
     """Returns the files that may be evicted, the first to evict first."""
-    may_go = [each for each in candidates if each.eviction_class < EvictionClass.PINNED]
-    return sorted(may_go, key=lambda each: (each.eviction_class, each.used_ns, each.ino))
+    evictable = [each for each in candidates if each.eviction_class < EvictionClass.PINNED]
+    return sorted(evictable, key=lambda each: (each.eviction_class, each.used_ns, each.ino))

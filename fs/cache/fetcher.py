@@ -136,7 +136,7 @@ class _File:
 class Fetcher:
     """Downloads files from the object store or from other nodes. `run` must be running.
 
-    *make_room*: waits until so many bytes are free, and returns False if that takes too long. Its second argument is
+    *make_room*: waits until that many bytes are free, and returns False if that takes too long. Its second argument is
     False for files so large that they should replace their own blocks first.
     """
 
@@ -507,10 +507,10 @@ class Fetcher:
         source = file.source.for_block(first, self._shared_limiter)
         for attempt in itertools.count(1):
             if not await self._make_room(length, file.is_small or file.full_requests > 0):
-                what = f"no space in the arena for {length} bytes of inode {file.ino}"
-                log.error("%s: the other files cannot be evicted", what)
+                message = f"no space in the arena for {length} bytes of inode {file.ino}"
+                log.error("%s: the other files cannot be evicted", message)
                 code = errno.ENOSPC if file.full_requests else errno.EIO
-                raise Unreadable(what, final=True, code=code)
+                raise Unreadable(message, final=True, code=code)
             # reserved without a wait since the check, so that concurrent downloads do not count on the same space
             self._arena.reserved_bytes += length
             try:
@@ -520,13 +520,13 @@ class Fetcher:
             if file.is_closed or expected is None or checksum.digest() == expected:
                 return
             url = await source.report_corrupt()
-            what = f"{url}: wrong checksum at offset {offset}, length {length}"
-            log.warning("%s (attempt %d)", what, attempt)
+            message = f"{url}: wrong checksum at offset {offset}, length {length}"
+            log.warning("%s (attempt %d)", message, attempt)
             if not source.are_all_bad():
                 continue
             if attempt >= BAD_ATTEMPTS:
-                log.error("%s; reads fail with EIO", what)
-                raise Unreadable(what, final=True)
+                log.error("%s; reads fail with EIO", message)
+                raise Unreadable(message, final=True)
             await trio.sleep(attempt * CORRUPT_WAIT_S)
 
     async def _download_ranges(
@@ -587,18 +587,18 @@ class Fetcher:
             for block in range(file.count)
             if file.valid[block] and file.pins[block] <= 0
         ]
-        done = 0
+        freed_bytes = 0
         for _, ino, block in sorted(blocks):
-            if done >= need_bytes:
+            if freed_bytes >= need_bytes:
                 break
             file = self._files[ino]  # exists as long as it has blocks
             offset, length = file.extent(block)
             self._arena.punch(file.fd, offset, length)
             file.valid[block] = 0
-            done += length
+            freed_bytes += length
             if 1 not in file.valid and not self._is_in_use(file):
                 self.drop(ino)
-        return done
+        return freed_bytes
 
 
 def _pwrite_all(fd: int, view: memoryview, offset: int) -> None:
@@ -607,5 +607,5 @@ def _pwrite_all(fd: int, view: memoryview, offset: int) -> None:
             count = os.pwrite(fd, view, offset)
             view, offset = view[count:], offset + count
     except OSError as error:  # another writer took the space
-        what = f"cannot write to the arena: {error}"
-        raise Unreadable(what, final=False, code=error.errno or errno.EIO) from None
+        message = f"cannot write to the arena: {error}"
+        raise Unreadable(message, final=False, code=error.errno or errno.EIO) from None

@@ -1,4 +1,4 @@
-"""Counts the opens of each inode, and remembers what has changed since the last flush.
+"""Counts the opens of each inode, and tracks its changes since the last flush.
 
 Invariants:
 - While a file is open for writing, its size and times come from the backing file, because the kernel writes there
@@ -184,7 +184,7 @@ class OpenFiles:
         return self.has_writers(ino) and self._opens[ino].unfinished
 
     def is_left_unfinished(self, ino: int) -> bool:
-        """Returns whether the last writer must finish the file: it was truncated after that one's last flush."""
+        """Returns whether the last writer must finish the file: it was truncated after its last flush."""
         return self.is_unfinished(ino) and self._opens[ino].writers == 1
 
     def drops_privileges(self, ino: int) -> bool:

@@ -1,4 +1,4 @@
-"""Settings of the cache, and what it asks the other parts of the node."""
+"""Settings of the cache, and its interface to the rest of the node."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class CacheOwner:
         return {attr.ino for attr in files}
 
     def eviction_class(self, ino: int) -> EvictionClass:
-        """Returns what the policy says about keeping a file in RAM."""
+        """Returns the eviction class that the policy gives a file."""
         return EvictionClass.PLAIN
 
     async def drop_replicas(self, need_bytes: int) -> int:

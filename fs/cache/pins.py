@@ -138,9 +138,9 @@ class Pins:
         for pin in self._deleted():
             freed += _memory_bytes(pin)
             pin.is_lost = True
-            nothing = os.open(os.devnull, os.O_RDWR)
-            os.dup2(nothing, pin.fd, inheritable=False)
-            os.close(nothing)
+            null_fd = os.open(os.devnull, os.O_RDWR)
+            os.dup2(null_fd, pin.fd, inheritable=False)
+            os.close(null_fd)
         self.given_up_bytes += freed
         return freed
 

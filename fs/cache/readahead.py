@@ -21,7 +21,7 @@ class ReadaheadStreams:
         self._runs: dict[int, int] = {}  # bytes read in sequence, by position; last: read last
 
     def note(self, offset: int, size: int, depth_bytes: int) -> int:
-        """Records a read. Returns how many bytes behind it to fetch ahead, at most *depth_bytes*."""
+        """Records a read. Returns how many bytes after it to fetch ahead, at most *depth_bytes*."""
         position = next((at for at in self._runs if abs(offset - at) <= NEAR_BYTES), offset)
         run = self._runs.pop(position, 0)
         end = max(position, offset + size)

@@ -42,14 +42,14 @@ from fs.types import Attr
 log = logging.getLogger("ckptfs.fetch")
 
 T = TypeVar("T")
-BAD_ATTEMPTS = 3  # at least so many reads of missing, replaced or corrupt copies before an error
+BAD_ATTEMPTS = 3  # minimum reads of missing, replaced or corrupt copies before an error
 BAD_WAIT_S = 0.2
 MAX_WAIT_S = 5.0
-LOOK_S = 0.5  # between checks whether a copy still exists, while waiting for the next attempt
+POLL_S = 0.5  # between checks whether a copy still exists, while waiting for the next attempt
 
 
 class ReplicaIndex(Protocol):
-    """Tells which copies of a file exist (for example fs.metadata.object_table.ObjectTable).
+    """Lists the copies of a file (for example fs.metadata.object_table.ObjectTable).
 
     *is_store_only*: whether all of them are in the object store, where a renamed file appears under another key.
     """
@@ -61,7 +61,7 @@ class ReplicaIndex(Protocol):
     def of(self, ino: int) -> list[StoredObject]: ...
 
     async def look_up(self, inos: Sequence[int]) -> bool:
-        """Finds copies of files that this node has not heard of. Returns False if there may be others."""
+        """Finds copies that are unknown to this node. Returns False if there may be others."""
         ...
 
     def is_durable(self, ino: int, version: int) -> bool: ...
@@ -87,8 +87,8 @@ class BlockFinder(Protocol):
 class Unreadable(FsError):
     """The contents cannot be read. *final*: a retry will not help."""
 
-    def __init__(self, what: str, *, final: bool, code: int = errno.EIO) -> None:
-        super().__init__(code, what)
+    def __init__(self, message: str, *, final: bool, code: int = errno.EIO) -> None:
+        super().__init__(code, message)
         self.final = final
 
 
@@ -100,7 +100,7 @@ class Superseded(Unreadable):
 class ReplicaReader:
     """Reads the copies of one version of an inode.
 
-    - *is_clean*: whether the object store has everything of the inode.
+    - *is_clean*: whether all changes of an inode are uploaded.
     - *on_corrupt*: called when a copy returned corrupt data.
     """
 
@@ -151,7 +151,7 @@ class ReplicaReader:
         return found is not None and self._bad[found.key] > 0
 
     async def _find_copy(self, deadline_s: float) -> StoredObject:
-        """Returns the best copy, and waits for one if there may be copies that this node has not heard of."""
+        """Returns the best copy, and waits for one if there may be copies unknown to this node."""
         while True:
             found = self._choose_copy()
             is_known = found is not None or await self._objects.look_up([self._ino])
@@ -161,9 +161,9 @@ class ReplicaReader:
             if not self.is_current():
                 raise Superseded
             if is_known or trio.current_time() > deadline_s:
-                what = f"no reachable copy of version {self._version} of inode {self._ino}"
-                raise self._unreadable(what, final=is_known)
-            await trio.sleep(LOOK_S)
+                message = f"no reachable copy of version {self._version} of inode {self._ino}"
+                raise self._unreadable(message, final=is_known)
+            await trio.sleep(POLL_S)
 
     async def report_corrupt(self) -> str:
         """Reports that the copy which was read last has returned corrupt data. Returns its URL.
@@ -227,11 +227,11 @@ class ReplicaReader:
                 raise self._unreadable(failed, final=is_final)
             # a node with a copy may die during the wait, and no event reports that
             while self._choose_copy() and trio.current_time() < end_s:  # noqa: ASYNC110
-                await trio.sleep(min(LOOK_S, end_s - trio.current_time()))
+                await trio.sleep(min(POLL_S, end_s - trio.current_time()))
 
-    def _unreadable(self, what: str, *, final: bool) -> Unreadable:
-        log.error("%s; reads fail with EIO", what)
-        return Unreadable(what, final=final)
+    def _unreadable(self, message: str, *, final: bool) -> Unreadable:
+        log.error("%s; reads fail with EIO", message)
+        return Unreadable(message, final=final)
 
     async def digests(self, timeout_s: float) -> Digests | None:
         """Returns the checksums of this version from the index, or else from the object's metadata."""

@@ -70,7 +70,7 @@ def creates(pid: int, name: bytes) -> bool:
         with open(f"/proc/{pid}/mem", "rb", buffering=0) as memory:
             if not _makes_new(memory.fileno(), call, arguments):
                 return False
-            path = _text(memory.fileno(), arguments[call.path])
+            path = _read_string(memory.fileno(), arguments[call.path])
     except (OSError, ValueError, OverflowError, struct.error):
         return False  # the thread is running, or tracing it is not permitted
     return path.rstrip(b"/").rpartition(b"/")[2] == name
@@ -86,7 +86,7 @@ def _makes_new(memory: int, call: _Call, arguments: list[int]) -> bool:
     return bool(flags & os.O_CREAT and flags & (os.O_TRUNC | os.O_EXCL))
 
 
-def _text(memory: int, address: int) -> bytes:
+def _read_string(memory: int, address: int) -> bytes:
     """Reads a string from the process's memory page by page, since the page after its end may not be mapped."""
     text = b""
     while len(text) < PATH_BYTES and b"\0" not in text:

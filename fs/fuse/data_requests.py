@@ -230,7 +230,7 @@ class DataRequests:
             return b""
 
         needed = 0 if mode & FALLOC_FL_PUNCH_HOLE else length
-        await self._change(unique, ino, offset, needed, allocate)
+        await self._run_with_space(unique, ino, offset, needed, allocate)
 
     async def _copy(self, unique: int, request: bytes) -> None:
         from_fh, from_offset, _, to_fh, offset, length = struct.unpack_from(
@@ -245,9 +245,9 @@ class DataRequests:
             return struct.pack("<II", done, 0)
 
         needed = min(length, max(0, self._arena.stat(from_ino).st_size - from_offset))
-        await self._change(unique, ino, offset, needed, copy)
+        await self._run_with_space(unique, ino, offset, needed, copy)
 
-    async def _change(
+    async def _run_with_space(
         self, unique: int, ino: int, offset: int, length: int, call: Callable[[], bytes]
     ) -> None:
         """Answers with the result of *call*, which runs in a thread when there is space for the range it writes."""
@@ -255,10 +255,10 @@ class DataRequests:
             size = 0 if length == 0 or _is_allocated(fd, offset, length) else length
         admission = self._admission
         deadline_s = trio.current_time() + (0.0 if admission is None else admission.full_wait_s)
-        in_time = admission is not None and not admission.exceeds_arena(ino, size)
+        may_wait = admission is not None and not admission.exceeds_arena(ino, size)
         while True:
-            if size and in_time and admission is not None:
-                in_time = await admission.wait_for_space(ino, size, deadline_s)
+            if size and may_wait and admission is not None:
+                may_wait = await admission.wait_for_space(ino, size, deadline_s)
             try:
                 if not self._arena.admit(size):
                     raise OSError(errno.ENOSPC, "the arena is full")
@@ -267,7 +267,7 @@ class DataRequests:
             except OSError as error:
                 if error.errno != errno.ENOSPC:
                     raise
-                if not in_time:
+                if not may_wait:
                     if admission is not None:
                         admission.log_refusal(ino, size)
                     raise

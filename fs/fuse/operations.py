@@ -234,7 +234,7 @@ class FuseOps(pyfuse3.Operations):
             last = row.cookie
 
     def _timeout_of(self, attr: Attr) -> float:
-        """How long the kernel may cache an entry of a listing. The catalog has to see every path that is used."""
+        """Returns how long the kernel may cache a listed entry. The catalog must see every path that is used."""
         return self._timeout_s if stat.S_ISDIR(attr.mode) else self._listing_timeout_s
 
     def _reply_dots(self, fh: int, start_id: int, token: pyfuse3.ReaddirToken) -> bool:

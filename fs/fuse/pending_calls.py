@@ -1,6 +1,6 @@
 """The requests that libfuse has not answered yet, and the inodes that their system calls have looked up.
 
-The kernel does not say to which system call a lookup belongs. Catalogs find it out here.
+A LOOKUP request does not identify its system call, so catalogs get that from this module.
 """
 
 from __future__ import annotations

@@ -210,20 +210,20 @@ def node_of(reply: Buffer) -> int:
 def show_inodes(opcode: int, reply: Buffer, st_ino: Callable[[int], int]) -> None:
     """Replaces node ids by inode numbers where applications see them. libfuse puts the same number into both places."""
 
-    def show(offset: int) -> None:
+    def translate(offset: int) -> None:
         _U64.pack_into(reply, offset, st_ino(_U64.unpack_from(reply, offset)[0]))
 
     start = REPLY_HEADER_BYTES
     if opcode in _ENTRY_REPLIES:
         if len(reply) >= start + _ENTRY_BYTES and node_of(reply):
-            show(start + 40)
+            translate(start + 40)
     elif opcode in (GETATTR, SETATTR):
-        show(start + 16)
+        translate(start + 16)
     elif opcode == READDIRPLUS:
         for offset in _entries(reply):
             if _U64.unpack_from(reply, offset)[0]:
-                show(offset + 40)
-            show(offset + _ENTRY_BYTES)
+                translate(offset + 40)
+            translate(offset + _ENTRY_BYTES)
 
 
 def reply(unique: int, body: bytes = b"") -> bytes:

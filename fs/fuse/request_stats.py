@@ -43,7 +43,7 @@ class RequestStats:
             self.listeners.remove(listener)
 
     def report(self, operation: str, arguments: tuple[Any, ...], began_s: float, code: int) -> None:
-        """Tells the listeners that a request has ended, which began at *began_s*."""
+        """Calls the listeners for a finished request that began at *began_s*."""
         took_s = time.perf_counter() - began_s
         for listener in self.listeners:
             listener(operation, arguments, took_s, code)

@@ -103,7 +103,7 @@ class Session:
     # start
 
     def take_over(self) -> None:
-        """Completes the unfinished work of the last worker, and replay INIT for libfuse."""
+        """Completes the unfinished work of the last worker, and replays INIT for libfuse."""
         table = self._table
         init = table.init_request
         last_id = table.last_backing_id
@@ -187,7 +187,7 @@ class Session:
         return False
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Runs the tasks of blocked requests, and forward libfuse's messages while no task waits for a request."""
+        """Runs the tasks of blocked requests, and forwards libfuse's messages while no task waits for a request."""
         async with trio.open_nursery() as nursery:
             await nursery.start(self._data.run)
             nursery.start_soon(self._answer_dying_callers)
@@ -350,8 +350,8 @@ class Session:
             protocol.omit_attributes(reply)
             self._backings.send(reply)
         elif pending.opcode == protocol.INIT and not error:
-            may = self._passthrough and self._features.passthrough
-            protocol.patch_init_reply(reply, self._features, passthrough=may)
+            passthrough = self._passthrough and self._features.passthrough
+            protocol.patch_init_reply(reply, self._features, passthrough=passthrough)
             self._backings.send(reply)
             self._probe()
             self.serving.set()

@@ -122,7 +122,7 @@ class CopyReader:
 
 
 def wrong_blocks(found: Digests, expected: Digests) -> list[int]:
-    """Returns the numbers of the blocks that differ; none if the block sizes differ."""
+    """Returns the numbers of the blocks that differ; none if file or block sizes differ."""
     if (found.size, found.block_bytes) != (expected.size, expected.block_bytes):
         return []
     return [n for n in range(found.block_count) if found.block(n) != expected.block(n)]
@@ -139,9 +139,9 @@ def describe_difference(found: Digests, expected: Digests) -> str:
 
 def describe_blocks(digests: Digests, numbers: list[int]) -> str:
     """Returns where some blocks are, as " at OFFSET+LENGTH, ...", or "" for none."""
-    places = ["{}+{}".format(*digests.extent(number)) for number in numbers[:MAX_REPORTED_BLOCKS]]
-    more = len(numbers) - len(places)
-    return (f" at {', '.join(places)}" if places else "") + (f" and {more} more" if more else "")
+    extents = ["{}+{}".format(*digests.extent(number)) for number in numbers[:MAX_REPORTED_BLOCKS]]
+    more = len(numbers) - len(extents)
+    return (f" at {', '.join(extents)}" if extents else "") + (f" and {more} more" if more else "")
 
 
 def result_of(error: FsError | StoreError) -> CheckedCopy:

@@ -90,12 +90,12 @@ def _not_confirmed_by_listing(
             break  # the HEAD requests will return the error
         listed = {each.key: each.etag for each in page.objects}
         last = max(listed, default="")
-        behind = [found for found in left if found.key > last]
-        passed = left[: len(left) - len(behind)]
-        wrong = [found for found in passed if listed.get(found.key) != found.etag]
+        after_page = [found for found in left if found.key > last]
+        on_page = left[: len(left) - len(after_page)]
+        wrong = [found for found in on_page if listed.get(found.key) != found.etag]
         unconfirmed += wrong
-        left = behind
-        if len(passed) - len(wrong) < HEADS_PER_LISTING:
+        left = after_page
+        if len(on_page) - len(wrong) < HEADS_PER_LISTING:
             break  # too few of the objects are on one page
     return unconfirmed + left
 
@@ -107,8 +107,8 @@ def has_same_contents(
     digests = objects.digests(found.ino, found.version)
     if isinstance(answer, StoreError) or digests is None:
         return False
-    known = parse_metadata(answer.meta, answer.size)
-    return (known.digests, known.version) == (digests, found.version)
+    meta = parse_metadata(answer.meta, answer.size)
+    return (meta.digests, meta.version) == (digests, found.version)
 
 
 class ObjectCheck:
@@ -152,9 +152,9 @@ class ObjectCheck:
         checked = CheckResult(set(), {})
         wanted = [found for found in objects if found.etag and not self._is_pending(found.key)]
         for start in range(0, len(wanted), OBJECTS_AT_ONCE):
-            some = wanted[start : start + OBJECTS_AT_ONCE]
-            answers = await run_in_thread(find_changed, self._store, some, abandon_on_cancel=True)
-            for found in some:
+            batch = wanted[start : start + OBJECTS_AT_ONCE]
+            answers = await run_in_thread(find_changed, self._store, batch, abandon_on_cancel=True)
+            for found in batch:
                 await self._evaluate(found, answers.get(found.key), checked)
         return checked
 
@@ -225,16 +225,18 @@ class ObjectCheck:
         if not objects or trio.current_time() < self._trusts_until_s:
             return inos
         left = [each for found in objects.values() for each in found]
-        stays: set[str] = set()
+        unconfirmed_keys: set[str] = set()
         reason = "no answer"
         with trio.move_on_after(self._timeout_s):
             while left:
                 checked = await self.check(left)
-                stays |= checked.missing
-                stays |= {
+                unconfirmed_keys |= checked.missing
+                unconfirmed_keys |= {
                     key for key, error in checked.unknown.items() if isinstance(error, StoreRefused)
                 }
-                left = [each for each in left if each.key in checked.unknown.keys() - stays]
+                left = [
+                    each for each in left if each.key in checked.unknown.keys() - unconfirmed_keys
+                ]
                 if left:
                     reason = str(checked.unknown[left[0].key])
                     await trio.sleep(RETRY_S)
@@ -245,7 +247,9 @@ class ObjectCheck:
             )
             self._trusts_until_s = trio.current_time() + TRUST_S
         return inos - {
-            ino for ino, found in objects.items() if any(each.key in stays for each in found)
+            ino
+            for ino, found in objects.items()
+            if any(each.key in unconfirmed_keys for each in found)
         }
 
     # all objects

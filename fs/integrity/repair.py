@@ -36,7 +36,7 @@ from fs.types import Attr, Fault
 
 T = TypeVar("T")
 RANGE_BYTES = MIN_BLOCK_BYTES
-STORE_BYTES = 1 << 20  # written at a time, because each write blocks the event loop
+WRITE_BYTES = 1 << 20  # written at a time, because each write blocks the event loop
 MOVING_ATTEMPTS, MOVING_S = 4, 0.3  # for objects that are being renamed
 MADV_POPULATE_READ = 22
 
@@ -131,8 +131,8 @@ class Repairer:
 
     async def _write(self, file: StableFile, offset: int, data: memoryview) -> None:
         """Writes data where it differs. Raises FileChanged, BackingFileMissing, RepairFailed."""
-        for at in range(0, len(data), STORE_BYTES):
-            chunk = data[at : at + STORE_BYTES]
+        for at in range(0, len(data), WRITE_BYTES):
+            chunk = data[at : at + WRITE_BYTES]
             file.require()
             with file.opened(os.O_RDWR) as fd:
                 try:

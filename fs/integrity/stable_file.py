@@ -61,7 +61,7 @@ def regular_file(index: Index, ino: int) -> Attr:
     return attr
 
 
-async def read_at_once(count: int) -> None:
+async def no_rate_limit(count: int) -> None:
     """A `BeforeRead` without a rate limit."""
 
 
@@ -117,7 +117,7 @@ class StableFile:
     async def wrong_blocks(
         self,
         digests: Digests,
-        before_read: BeforeRead = read_at_once,
+        before_read: BeforeRead = no_rate_limit,
         blocks: list[int] | None = None,
     ) -> list[int]:
         """Returns those of *blocks* (None: all) that do not match *digests*. Raises FileChanged, BackingFileMissing."""
@@ -128,7 +128,7 @@ class StableFile:
         ]
 
     async def digest(
-        self, offset: int, length: int, before_read: BeforeRead = read_at_once
+        self, offset: int, length: int, before_read: BeforeRead = no_rate_limit
     ) -> bytes:
         """Returns the checksum of a range. Raises FileChanged, BackingFileMissing."""
         sums = xxhash.xxh3_128()

@@ -134,12 +134,12 @@ class Verifier:
         """Returns the checksums of the backing file. Raises BackingFileMissing, EOFError."""
         size, token = file.attr.size, trio.lowlevel.current_trio_token()
 
-        def stop() -> bool:
+        def report_block() -> bool:
             token.run_sync_soon(on_read, block_bytes_for(size))
             return False
 
         with file.opened() as fd:
             found, _ = await run_in_thread(
-                lambda: hash_file(fd, size, stop=stop), limiter=self._hashing
+                lambda: hash_file(fd, size, stop=report_block), limiter=self._hashing
             )
         return found

@@ -43,7 +43,7 @@ RETRY_S = 5.0
 CONCURRENCY = 16  # boto3 needs 1 to 3 ms of CPU time for each request, so more do not help
 NAMELESS = b"/"
 READ_AHEAD = 32  # entries whose metadata are read in advance
-MAX_WALKS = 64
+MAX_READ_AHEAD_DIRECTORIES = 64
 NEW_NAME_WAIT_S = 2.0
 
 
@@ -136,11 +136,11 @@ class BucketCatalog:
         return await self._local.lookup(parent, name)
 
     def _read_ahead(self, parent: int, name: bytes) -> None:
-        """If a program looks up one entry after another, start to read the metadata of the next ones."""
+        """If a program looks up one entry after another, starts to read the metadata of the next ones."""
         attr = self._index.lookup(parent, name)
         if self._nursery is None or attr is None or not attr.is_provisional:
             return
-        if len(self._last_cookies) >= MAX_WALKS:
+        if len(self._last_cookies) >= MAX_READ_AHEAD_DIRECTORIES:
             self._last_cookies.clear()
         cookie, last = self._state.cookie(parent, name), self._last_cookies.get(parent)
         self._last_cookies[parent] = cookie
@@ -185,7 +185,7 @@ class BucketCatalog:
             if not rows and self._needs_listing(ino):
                 await self._listing.read_page(ino)
                 continue
-            # only the metadata tell for certain whether an object is a symlink
+            # only the metadata show for certain whether an object is a symlink
             symlinks = self._readable(
                 row.attr.ino
                 for row in rows
@@ -222,7 +222,7 @@ class BucketCatalog:
 
     async def rmdir(self, parent: int, name: bytes, now_ns: int, op: Op) -> Attr | None:
         if not self._was_executed(op):
-            await self._resolve(parent, name, whether_empty=True)
+            await self._resolve(parent, name, check_empty=True)
             removed = self._index.lookup(parent, name)
             if removed is not None and self._index.is_empty(removed.ino):
                 self._keep_parent(parent, name)
@@ -239,7 +239,7 @@ class BucketCatalog:
             is_new = False
             while not (
                 self._is_resolved(*source)
-                and (is_new or self._is_resolved(*destination, whether_empty=True))
+                and (is_new or self._is_resolved(*destination, check_empty=True))
                 and all(map(self._is_tree_resolved, moved))
             ):
                 await self._resolve(*source)
@@ -266,9 +266,9 @@ class BucketCatalog:
 
     # reading from the store
 
-    async def _resolve(self, parent: int, name: bytes, *, whether_empty: bool = False) -> None:
-        """Reads from the store until a name is known and, with *whether_empty*, whether that directory is empty."""
-        while not self._is_resolved(parent, name, whether_empty=whether_empty):
+    async def _resolve(self, parent: int, name: bytes, *, check_empty: bool = False) -> None:
+        """Reads from the store until a name is known and, with *check_empty*, whether that directory is empty."""
+        while not self._is_resolved(parent, name, check_empty=check_empty):
             attr = self._index.lookup(parent, name)
             if attr is None:
                 await self._listing.find_name(parent, name)
@@ -280,13 +280,13 @@ class BucketCatalog:
     async def _resolve_new_name(self, parent: int, name: bytes) -> bool:
         """Resolves a name before it is created; returns False if the store does not answer and the name is new."""
         if self._index.lookup(parent, name) is not None:
-            await self._resolve(parent, name, whether_empty=True)
+            await self._resolve(parent, name, check_empty=True)
         if self._is_resolved(parent, name):
             return True
         if not self._is_offline():
             with trio.move_on_after(NEW_NAME_WAIT_S):
                 try:
-                    await self._resolve(parent, name, whether_empty=True)
+                    await self._resolve(parent, name, check_empty=True)
                     return True
                 except FsError as error:
                     if error.errno != errno.EIO:
@@ -299,14 +299,14 @@ class BucketCatalog:
             self._is_offline() and self._state.was_made_offline(ino)
         )
 
-    def _is_resolved(self, parent: int, name: bytes, *, whether_empty: bool = False) -> bool:
+    def _is_resolved(self, parent: int, name: bytes, *, check_empty: bool = False) -> bool:
         attr = self._index.lookup(parent, name)
         if attr is None:
             return not self._needs_listing(parent) or self._listing.is_absent(parent, name)
         if attr.is_provisional:
             return False
         return not (
-            whether_empty
+            check_empty
             and stat.S_ISDIR(attr.mode)
             and self._needs_listing(attr.ino)
             and self._index.is_empty(attr.ino)

@@ -1,7 +1,7 @@
 """Sends the LIST and HEAD requests for the bucket catalog and stores the results.
 
 Invariants:
-- A response only adds what is still unknown. Names that were created or removed while the request ran stay as they are.
+- A response only adds unknown entries. Names that were created or removed while the request ran stay as they are.
 - The next reader of a directory continues its listing with the next page. After a restart of the worker, the listing
   starts again.
 """
@@ -127,14 +127,14 @@ class BucketListing:
             self._state.mark_listed(ino)
             return
         token, _ = self._progress.get(ino, (None, []))
-        await self._take_page(ino, prefix, await self._list(prefix, token))
+        await self._store_page(ino, prefix, await self._list(prefix, token))
 
     async def _list(self, prefix: str, token: str | None) -> Page:
         return await self._client.ask(
             "listing", prefix, lambda: self._store.list(prefix, token=token)
         )
 
-    async def _take_page(self, ino: int, prefix: str, page: Page) -> None:
+    async def _store_page(self, ino: int, prefix: str, page: Page) -> None:
         """Stores the names of a page."""
         if not self._state.is_listing_pending(ino):
             return
@@ -182,14 +182,14 @@ class BucketListing:
         found: list[tuple[ObjectInfo | None, bytes | None]] = []
         pages: list[Page] = []
 
-        async def ask_object() -> None:
-            found.append(await self._ask_object(key))
+        async def head_object() -> None:
+            found.append(await self._head_object(key))
 
-        async def ask_below() -> None:
+        async def list_below() -> None:
             below = key_bytes(key) + 1 < self._store.limits.max_key_bytes
             pages.append(await self._list(key + "/", None) if below else Page([], [], None))
 
-        calls: list[Call] = [ask_object, ask_below]
+        calls: list[Call] = [head_object, list_below]
         self._probes[parent] += 1
         if self._probes[parent] > MAX_LONE_PROBES:
             calls.append(partial(self.read_page, parent))
@@ -201,13 +201,13 @@ class BucketListing:
         if info is not None:
             entries.append((name, ListedObject(key, info.size, info.etag, info.modified_ns)))
         self._insert(parent, entries)
-        made = self._index.lookup(parent, name)
-        if made is None:
+        attr = self._index.lookup(parent, name)
+        if attr is None:
             self.note_absent(parent, name)
-        elif stat.S_ISDIR(made.mode):
-            await self._take_page(made.ino, key + "/", page)
+        elif stat.S_ISDIR(attr.mode):
+            await self._store_page(attr.ino, key + "/", page)
         elif info is not None:
-            self._state.set_metadata(made.ino, info, target)
+            self._state.set_metadata(attr.ino, info, target)
 
     # metadata
 
@@ -216,13 +216,13 @@ class BucketListing:
         if attr is None or not attr.is_provisional:
             return  # read meanwhile
         found = self._state.object_of(ino)
-        info, target = (None, None) if found is None else await self._ask_object(found.key)
+        info, target = (None, None) if found is None else await self._head_object(found.key)
         if info is None:
             self._state.resolve_missing_object(ino)
         else:
             self._state.set_metadata(ino, info, target)
 
-    async def _ask_object(self, key: str) -> tuple[ObjectInfo | None, bytes | None]:
+    async def _head_object(self, key: str) -> tuple[ObjectInfo | None, bytes | None]:
         """Returns an object's metadata (None: no such object) and, if it is a symlink, its target."""
         try:
             return await self._client.ask("asking for", key, lambda: read_object(self._store, key))

@@ -227,7 +227,7 @@ class BucketState:
             self._index.delete_inodes([ino])
 
     def keep_directory(self, ino: int) -> None:
-        """Lets an object be created for a directory that has none, so that it still exists when it is empty.
+        """Schedules an object for a directory that has none, so that it still exists when it is empty.
 
         Called before an entry of the directory is removed.
         """

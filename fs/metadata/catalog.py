@@ -179,7 +179,7 @@ class LocalCatalog:
         """Returns the inode that a resent request changed (0: none), or None if it was not executed yet."""
         return self.index.recorded_op(op.op_id) if op.resent else None
 
-    def _present(self, ino: int) -> Attr:
+    def _require_inode(self, ino: int) -> Attr:
         """Returns the attributes of an inode that a resent request has changed. Raises FsError ENOENT."""
         attr = self.index.attr(ino)
         if attr is None:
@@ -196,7 +196,7 @@ class LocalCatalog:
         kernel) creates an inode without a name. The caller ensures that *parent* is a directory that still exists.
         """
         if (done := self._executed(op)) is not None:
-            return self._present(done)
+            return self._require_inode(done)
         index = self.index
         index.require_space(new.uid)
         self._fault("make:before_commit")
@@ -233,7 +233,7 @@ class LocalCatalog:
 
     async def link(self, ino: int, parent: int, name: bytes, now_ns: int, op: Op) -> Attr:
         if (done := self._executed(op)) is not None:
-            return self._present(done)
+            return self._require_inode(done)
         index = self.index
         known = index.attr(ino)
         if known is not None:

@@ -461,7 +461,7 @@ class Index:
             raise exists() from None
 
     def move_dentry(self, source: tuple[int, bytes], destination: tuple[int, bytes]) -> None:
-        """Renames an entry and gives it a new cookie, so that a running readdir does not return it twice."""
+        """Renames an entry and gives it a new cookie. A running readdir may return both names."""
         self.db.execute(
             "UPDATE dentry SET parent=?,name=?,cookie=? WHERE parent=? AND name=?",
             (*destination, self._next_dentry_cookie(), *source),

@@ -72,7 +72,7 @@ class NodeIds:
             self._db.execute("INSERT OR REPLACE INTO node VALUES(?,?,1)", (node, ino))
             self._ino_of[node], self._node_of[ino] = ino, node
 
-    def merge(self, gone: int, ino: int) -> None:
-        """Makes the number *gone* of a deleted inode refer to the inode *ino*."""
-        self._db.execute("INSERT OR REPLACE INTO node VALUES(?,?,0)", (gone, ino))
-        self._ino_of[gone] = ino
+    def merge(self, deleted_ino: int, ino: int) -> None:
+        """Makes the number of a deleted inode refer to the inode *ino*."""
+        self._db.execute("INSERT OR REPLACE INTO node VALUES(?,?,0)", (deleted_ino, ino))
+        self._ino_of[deleted_ino] = ino

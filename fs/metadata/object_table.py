@@ -26,7 +26,7 @@ UNKNOWN_MTIME_NS = -1
 class StoredObject(NamedTuple):
     """One object in the store. *version*: version of the file. *at_ns*: upload or discovery, ns since the epoch.
 
-    Mode, owner and mtime are those in the object's metadata. *names*: the keys that a pointer names (`names_of`).
+    Mode, owner and mtime are those in the object's metadata. *names*: the keys that a pointer names (`named_keys`).
     """
 
     key: str
@@ -55,7 +55,7 @@ class StoredObject(NamedTuple):
     def has_attributes_of(self, attr: Attr) -> bool:
         """Returns whether the object's metadata have these attributes.
 
-        The mtime of a directory changes with each entry, so it is uploaded only together with something else.
+        The mtime of a directory changes with each entry, so it is uploaded only with another change.
         """
         is_current = stat.S_ISDIR(attr.mode) or self.mtime_ns == attr.mtime_ns
         return is_current and (self.mode, self.uid, self.gid) == (attr.mode, attr.uid, attr.gid)

@@ -44,10 +44,12 @@ def require_recorded_store(index: Index, described: str | None) -> None:
     missing = int(index.db.execute(query).fetchone()[0])
     listed = index.db.execute("SELECT 1 FROM unlisted LIMIT 1").fetchone() is None
     if missing or not listed:
-        what = f"{missing} file{'s' * (missing != 1)}" if missing else "directories not listed yet"
+        contents = (
+            f"{missing} file{'s' * (missing != 1)}" if missing else "directories not listed yet"
+        )
         raise WrongStore(
-            f"this arena has {what} in {known} only; mount it with --durable {known}, or start with "
-            "an empty arena by --set-aside"
+            f"this arena has {contents} in {known} only; mount it with --durable {known}, "
+            "or start with an empty arena (--set-aside)"
         )
 
 

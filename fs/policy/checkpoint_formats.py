@@ -43,7 +43,7 @@ ZIP_TAIL_BYTES = 22 + (1 << 16)  # end record with the longest possible comment
 NEMO_UNFINISHED = "-unfinished"
 PROTO, FRAME, STOP = b"\x80", b"\x95", b"."  # opcodes of pickles
 _DCP_FILE = re.compile(rb"__\d+_\d+\.distcp")
-_TRAINERS = re.compile(r"checkpoint-\d+")
+_TRAINER_DIRECTORY = re.compile(r"checkpoint-\d+")
 _SHARD = re.compile(r"(?P<before>.+)-(?P<number>\d{1,9})-of-(?P<of>\d{1,9})(?P<after>\..+)")
 _ELEMENT_BYTES = {
     **dict.fromkeys(("Double", "Long", "ComplexFloat"), 8),
@@ -109,18 +109,18 @@ def _kind_of(name: str, start: bytes) -> str:
     if start[:1] == PROTO and start[1:2] in (b"\2", b"\3", b"\4", b"\5"):
         return PICKLE
     # truncated inside the magic number, or the first bytes were never written
-    is_cut = len(start) < 4 or HDF5_MAGIC.startswith(start) or not start.strip(b"\0")
-    return TORCH if name.endswith(TORCH_SUFFIXES) or (is_cut and has_format(name)) else ""
+    is_truncated = len(start) < 4 or HDF5_MAGIC.startswith(start) or not start.strip(b"\0")
+    return TORCH if name.endswith(TORCH_SUFFIXES) or (is_truncated and has_format(name)) else ""
 
 
 def unfinished(names: Collection[str], directory: str = "") -> str:
     """Returns why the file names in one *directory* show an unfinished save, or "" if they do not."""
     if ".metadata" not in names and any(name.endswith(".distcp") for name in names):
         return "there are .distcp files and no .metadata, which DCP writes last"
-    is_trainers = "training_args.bin" in names and _TRAINERS.fullmatch(
+    is_from_trainer = "training_args.bin" in names and _TRAINER_DIRECTORY.fullmatch(
         posixpath.basename(directory)
     )
-    if is_trainers and "trainer_state.json" not in names:
+    if is_from_trainer and "trainer_state.json" not in names:
         return "there is no trainer_state.json, which the Trainer writes last"
     if "optimizer.bin" in names and not any(name.startswith("random_states_") for name in names):
         return "there is no random_states_0.pkl, which Accelerate writes last"
@@ -180,7 +180,7 @@ def _pickle(size: int, read: Read) -> None:
 
 
 def _dcp(size: int, read: Read) -> Iterable[str]:
-    data = _whole(size, read)
+    data = _read_all(size, read)
     at = 2  # after the protocol number
     while data[at : at + 1] == FRAME:
         at += 9 + int.from_bytes(data[at + 1 : at + 9], "little")
@@ -240,9 +240,9 @@ def _check_tensors(records: dict[bytes, tuple[int, int]], read: Read) -> None:
         raise _Damaged(
             "it has no data.pkl: torch.save did not finish, or another program wrote the file"
         )
-    place = pickled.removesuffix(b"data.pkl") + b"data/"
+    prefix = pickled.removesuffix(b"data.pkl") + b"data/"
     # tensors are numbered from 0 and written in order
-    missing = str(sum(name.startswith(place) for name in records))
+    missing = str(sum(name.startswith(prefix) for name in records))
     at, length = records[pickled]
     at += 30 + sum(struct.unpack("<HH", read(at + 26, 4)))
     data = read(at, min(length, MAX_INDEX_BYTES))
@@ -288,7 +288,7 @@ def _safetensors(size: int, read: Read) -> None:
     length = int.from_bytes(read(0, 8), "little")
     if length > min(MAX_HEADER_BYTES, size - 8):
         raise _Damaged(f"its header should have {length} bytes, but the file has {size}")
-    header = _parsed(read(8, length), "its header")
+    header = _parse_json(read(8, length), "its header")
     ends = [
         int(tensor["data_offsets"][1]) for name, tensor in header.items() if name != "__metadata__"
     ]
@@ -319,23 +319,23 @@ def _json(size: int, read: Read) -> None:
             return
         except (ValueError, RecursionError):
             pass  # one document on several lines
-    _parsed(data, "it")
+    _parse_json(data, "it")
 
 
 def _index(size: int, read: Read) -> Iterable[str]:
-    found = _parsed(_whole(size, read), "it")
+    found = _parse_json(_read_all(size, read), "it")
     weights = found.get("weight_map") if isinstance(found, dict) else None
     return dict.fromkeys(map(str, weights.values())) if isinstance(weights, dict) else ()
 
 
-def _parsed(data: bytes, what: str) -> Any:
+def _parse_json(data: bytes, subject: str) -> Any:
     try:
         return json.loads(data)
     except (ValueError, RecursionError) as error:
-        raise _Damaged(f"{what} is damaged: {error}") from error
+        raise _Damaged(f"{subject} is damaged: {error}") from error
 
 
-def _whole(size: int, read: Read) -> bytes:
+def _read_all(size: int, read: Read) -> bytes:
     if size > MAX_INDEX_BYTES:
         raise _Damaged(f"it has {size} bytes, too many for an index")
     return read(0, size)

@@ -72,9 +72,9 @@ def recognise(
 
 
 def _group(directory: str, text: str) -> Group:
-    place = directory + "/" if directory else ""
+    prefix = directory + "/" if directory else ""
     last = _DIGITS.findall(text)[-1]
-    return Group(place + _DIGITS.sub("#", text), place + text, directory, last)
+    return Group(prefix + _DIGITS.sub("#", text), prefix + text, directory, last)
 
 
 def _by_pattern(key: str, pattern: re.Pattern[str]) -> Group | None:

@@ -1,4 +1,4 @@
-"""Explains in words what the upload rules do with a path. Pure.
+"""Explains in words the effect of the upload rules on a path. Pure.
 
 Invariant: the explanation covers every setting of the rule that applies, and nothing else.
 """
@@ -28,17 +28,17 @@ class Explanation(msgspec.Struct):
     now: str = ""
 
 
-def explain(key: str, known: NumberedRule, group: Group | None) -> Explanation:
-    """Explains what the rule *known* does with a file that belongs to the checkpoint *group*."""
-    explanation = Explanation(key, known.number, known.label(), known.rule.text())
+def explain(key: str, numbered: NumberedRule, group: Group | None) -> Explanation:
+    """Explains the effect of a rule on a file that belongs to the checkpoint *group*."""
+    explanation = Explanation(key, numbered.number, numbered.label(), numbered.rule.text())
     if group is not None:
         explanation.checkpoint, explanation.series = group.name, group.series
-    explanation.will = [_explain_upload(known, group, key), *_explain_settings(known, group)]
+    explanation.will = [_explain_upload(numbered, group, key), *_explain_settings(numbered, group)]
     return explanation
 
 
-def _explain_upload(known: NumberedRule, group: Group | None, key: str) -> str:
-    persist = known.persist
+def _explain_upload(numbered: NumberedRule, group: Group | None, key: str) -> str:
+    persist = numbered.persist
     if persist.mode is PersistMode.NEVER:
         return "never uploaded"
     if persist.mode is PersistMode.ALWAYS:
@@ -47,13 +47,13 @@ def _explain_upload(known: NumberedRule, group: Group | None, key: str) -> str:
         if has_temporary(key):
             return "temporary name: uploaded after it is renamed to its final name"
         if persist.mode is PersistMode.INTERVAL:
-            return f"not part of a checkpoint: uploaded, at most {known.rule.persist}"
+            return f"not part of a checkpoint: uploaded, at most {numbered.rule.persist}"
         return "not part of a checkpoint: uploaded as soon as it is closed"
     whole = "the checkpoint is uploaded as a whole"
     if persist.mode is PersistMode.LATEST:
         return f"{whole} if it is still the newest when the previous upload is complete"
     if persist.mode is PersistMode.INTERVAL:
-        return f"{whole} if it is the newest of its series when an upload is due ({known.rule.persist})"
+        return f"{whole} if it is the newest of its series when an upload is due ({numbered.rule.persist})"
     first, second = _ordinal(persist.nth), _ordinal(2 * persist.nth)
     return f"{whole} if it is the {first}, {second}, ... saved in its series"
 
@@ -63,20 +63,20 @@ def _ordinal(number: int) -> str:
     return f"{number}{'th' if teens else _ENDINGS.get(number % 10, 'th')}"
 
 
-def _explain_settings(known: NumberedRule, group: Group | None) -> list[str]:
-    rule = known.rule
+def _explain_settings(numbered: NumberedRule, group: Group | None) -> list[str]:
+    rule = numbered.rule
     lines = []
-    if known.by_group and group is not None:
-        if known.persist.mode is PersistMode.NTH:
+    if numbered.by_group and group is not None:
+        if numbered.persist.mode is PersistMode.NTH:
             lines.append("the other checkpoints of the series are not uploaded")
         else:
             lines.append("skipped if a newer checkpoint replaces it before that")
-    if rule.max_age and known.by_group:
+    if rule.max_age and numbered.by_group:
         lines.append(
             f"the newest checkpoint is uploaded at the latest when data is {rule.max_age} old"
         )
-    if known.retain.mode is not RetainMode.MIRROR and group is not None:
-        lines.append(f"after it is deleted here, it {_explain_retention(known)}")
+    if numbered.retain.mode is not RetainMode.MIRROR and group is not None:
+        lines.append(f"after it is deleted here, it {_explain_retention(numbered)}")
     if rule.pin:
         lines.append("never evicted from memory")
     elif rule.keep and group is not None:
@@ -89,10 +89,10 @@ def _explain_settings(known: NumberedRule, group: Group | None) -> list[str]:
     return lines
 
 
-def _explain_retention(known: NumberedRule) -> str:
-    retain = known.retain
+def _explain_retention(numbered: NumberedRule) -> str:
+    retain = numbered.retain
     if retain.mode is RetainMode.ALL:
         return "stays in the object store"
     if retain.mode is RetainMode.LAST:
         return f"stays in the object store while it is one of the newest {retain.newest} there"
-    return f"stays in the object store until {known.rule.retain} after its upload"
+    return f"stays in the object store until {numbered.rule.retain} after its upload"

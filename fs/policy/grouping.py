@@ -25,15 +25,15 @@ class Grouping:
 
     def place(self, key: str) -> tuple[NumberedRule, Group | None]:
         """Returns the rule that applies to a key, and the checkpoint that it belongs to."""
-        known = self.policy.rule_for(key)
+        rule = self.policy.rule_for(key)
         group = self._groups.get(key)
         if group is None:
-            group = recognise(key, known.pattern, self._is_dcp)
+            group = recognise(key, rule.pattern, self._is_dcp)
             if group is not None:
                 if len(self._groups) >= MAX_CACHED:
                     self._groups.clear()
                 self._groups[key] = group
-        return known, group
+        return rule, group
 
     def _is_dcp(self, key: str) -> bool:
         index = key + "/.metadata"

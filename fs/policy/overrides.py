@@ -29,11 +29,11 @@ class Overrides:
 
     def set(self, ino: int, value: bytes | None) -> None:
         """Notes that the attribute of an inode was set, or removed (*value* is None)."""
-        known = None if value is None else _parse(value)
-        if known is None:
+        override = None if value is None else _parse(value)
+        if override is None:
             self._overrides.pop(ino, None)
         else:
-            self._overrides[ino] = known
+            self._overrides[ino] = override
 
     def of(self, ino: int) -> Override | None:
         """Returns the nearest override: that of the file, or of a directory above it."""

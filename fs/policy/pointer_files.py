@@ -74,13 +74,13 @@ class PointerFiles:
         Absolute paths contain the mountpoint, which is unknown here. So a path is also tried from each of its parts.
         """
         parts = [part for part in path.rstrip(".").split("/") if part not in ("", ".")]
-        place = directory.split("/") if directory else []
+        base = directory.split("/") if directory else []
         while parts and parts[0] == "..":
-            if not place:
+            if not base:
                 return ""
-            place.pop()
+            base.pop()
             parts = parts[1:]
-        parent = self._find_directory("/".join(place))
+        parent = self._find_directory("/".join(base))
         if parent is None:
             return ""
         for start in range(len(parts)):
@@ -92,7 +92,7 @@ class PointerFiles:
                 above = self._index.node_ids.ino(attr.ino)
                 found.append(part)
             if found:
-                return "/".join([*place, *found])
+                return "/".join([*base, *found])
         return ""
 
     def _text(self, attr: Attr) -> str:

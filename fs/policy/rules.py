@@ -39,7 +39,7 @@ RETAIN_FORMS = (
 
 
 class InvalidRule(CkptfsError, ValueError):
-    """A rule is invalid. The message names the value and what is allowed."""
+    """A rule is invalid. The message names the value and the allowed ones."""
 
 
 class PersistMode(enum.Enum):
@@ -75,7 +75,7 @@ class Retain(NamedTuple):
     for_ns: int = 0
 
 
-def _means(description: str) -> msgspec.Meta:
+def _doc(description: str) -> msgspec.Meta:
     return msgspec.Meta(description=description)
 
 
@@ -163,7 +163,7 @@ class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     path: Annotated[
         str,
-        _means(
+        _doc(
             "files that the rule applies to, relative to the mount or absolute (`/ckpt/scratch`); `*` and `?` do "
             "not match `/`, `**` does; a path without `/` matches in any directory; a directory includes everything "
             "below it"
@@ -171,40 +171,40 @@ class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ]
     persist: Annotated[
         str,
-        _means(
+        _doc(
             "which checkpoints are uploaded: `always` (all), `never`, `latest`, `every 30m`, `every 5th`"
         ),
     ] = "always"
     retain: Annotated[
         str,
-        _means(
+        _doc(
             "which checkpoints stay in the object store after they are deleted here: `mirror` (none), `last 5` (the "
             "newest 5 of each series), `30d` (for 30 days after the upload), `all`"
         ),
     ] = "mirror"
     keep: Annotated[
         int,
-        _means("evict this many of the newest checkpoints last, and older ones first; 0 to 10000"),
+        _doc("evict this many of the newest checkpoints last, and older ones first; 0 to 10000"),
     ] = 0
     fsync: Annotated[
         Literal["local", "replicated", "durable"],
-        _means(
+        _doc(
             "what fsync(2) waits for: nothing (`local`), replicas on other nodes (`replicated`), the upload (`durable`)"
         ),
     ] = "local"
-    pin: Annotated[bool, _means("never evict these files from memory")] = False
+    pin: Annotated[bool, _doc("never evict these files from memory")] = False
     max_age: Annotated[
-        str, _means("longest delay before the upload, regardless of `persist`: `2h`")
+        str, _doc("longest delay before the upload, regardless of `persist`: `2h`")
     ] = ""
     group: Annotated[
         str,
-        _means(
+        _doc(
             "regular expression for checkpoint names that ckptfs does not recognise; its capture group is the number"
         ),
     ] = ""
     replicas: Annotated[
         int | None,
-        _means("replicas on other nodes, 0 to 16; default: the setting of the mount"),
+        _doc("replicas on other nodes, 0 to 16; default: the setting of the mount"),
     ] = None
 
     def __post_init__(self) -> None:
@@ -298,18 +298,18 @@ class Policy:
 
     def __init__(self, rules: list[Rule] | None = None) -> None:
         self.rules = [_numbered(number, rule) for number, rule in enumerate(rules or [], 1)]
-        self._matchers = [(_regex_of(known.rule.path), known) for known in self.rules]
+        self._matchers = [(_regex_of(numbered.rule.path), numbered) for numbered in self.rules]
         self.rule_for = functools.lru_cache(maxsize=1 << 14)(self._rule_for)
 
     @property
     def retains(self) -> bool:
         """Whether any rule keeps deleted checkpoints in the object store."""
-        return any(known.retain.mode is not RetainMode.MIRROR for known in self.rules)
+        return any(numbered.retain.mode is not RetainMode.MIRROR for numbered in self.rules)
 
     def _rule_for(self, key: str) -> NumberedRule:
         """Returns the rule that applies to a key. Keys of directories end in "/"."""
         plain = key.rstrip("/")
-        for matcher, known in self._matchers:
+        for matcher, numbered in self._matchers:
             if matcher.fullmatch(plain):
-                return known
+                return numbered
         return DEFAULT

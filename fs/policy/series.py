@@ -69,24 +69,24 @@ class Series(msgspec.Struct):
 
     # events
 
-    def came(self, known: NumberedRule, name: str, now_ns: int) -> None:
+    def record_save(self, rule: NumberedRule, name: str, now_ns: int) -> None:
         """Records that the first files of a checkpoint were saved, or that a finished one is being rewritten."""
         seen = self.find(name)
         if seen is not None:
             self.groups.remove(seen)
             self.groups.append(seen)
         else:
-            self._forget_old(known)
+            self._forget_old(rule)
             self.groups.append(SeenCheckpoint(name))
             self.count += 1
-            if known.persist.mode is PersistMode.NTH and self.count % known.persist.nth == 0:
+            if rule.persist.mode is PersistMode.NTH and self.count % rule.persist.nth == 0:
                 self._choose(self.groups[-1], now_ns)
         if not self.groups[-1].chosen and not self.waiting_ns:
             self.waiting_ns = now_ns
 
-    def _forget_old(self, known: NumberedRule) -> None:
+    def _forget_old(self, rule: NumberedRule) -> None:
         """Makes room for one more checkpoint, but remembers those that are still to be uploaded."""
-        may_skip = known.persist.mode is not PersistMode.ALWAYS
+        may_skip = rule.persist.mode is not PersistMode.ALWAYS
         old = [seen for seen in self.groups if seen.chosen or may_skip]
         for seen in old[: max(0, len(self.groups) - MAX_REMEMBERED + 1)]:
             self.groups.remove(seen)
@@ -116,7 +116,7 @@ class Series(msgspec.Struct):
 
     def review(
         self,
-        known: NumberedRule,
+        rule: NumberedRule,
         now_ns: int,
         *,
         hurry: bool,
@@ -128,7 +128,7 @@ class Series(msgspec.Struct):
         *hurry* makes an upload due at once. *is_busy* returns whether files of a checkpoint are not uploaded yet,
         *is_whole* whether all its files have been saved.
         """
-        mode = known.persist.mode
+        mode = rule.persist.mode
         chosen = [seen.name for seen in self.groups if seen.chosen]
         # a checkpoint that is older than a chosen one stays skipped
         may_skip = chosen and mode is not PersistMode.ALWAYS
@@ -138,11 +138,11 @@ class Series(msgspec.Struct):
             return False
         due = hurry
         if mode is PersistMode.INTERVAL:
-            due = due or now_ns - self.chosen_ns >= known.persist.every_ns
+            due = due or now_ns - self.chosen_ns >= rule.persist.every_ns
         if mode in (PersistMode.LATEST, PersistMode.ALWAYS):
             due = due or not any(seen.chosen and is_busy(seen.name) for seen in self.groups)
-        if known.max_age_ns and self.waiting_ns:
-            due = due or now_ns - self.waiting_ns >= known.max_age_ns
+        if rule.max_age_ns and self.waiting_ns:
+            due = due or now_ns - self.waiting_ns >= rule.max_age_ns
         if due:
             is_behind = len(waiting) > 1 and not is_whole(waiting[-1].name)
             self._choose(waiting[-2 if is_behind else -1], now_ns)
@@ -150,22 +150,24 @@ class Series(msgspec.Struct):
 
     # decisions
 
-    def verdict(self, known: NumberedRule, name: str, now_ns: int) -> UploadDecision:
+    def decide(self, rule: NumberedRule, name: str, now_ns: int) -> UploadDecision:
         """Decides whether the files of a checkpoint are uploaded now."""
         seen = self.find(name)
         if seen is not None and seen.chosen:
             return UPLOAD
-        if known.persist.mode is PersistMode.ALWAYS:
+        if rule.persist.mode is PersistMode.ALWAYS:
             return UploadDecision(UploadAction.HOLD, "other checkpoints are uploaded first")
         if seen is not None and seen is not self.groups[-1]:
             newer = self.groups[-1].name
             return UploadDecision(
-                UploadAction.SKIP, f"{known.label()}: replaced by the newer {newer}"
+                UploadAction.SKIP, f"{rule.label()}: replaced by the newer {newer}"
             )
-        return UploadDecision(UploadAction.HOLD, f"{known.label()}: {self._when(known, now_ns)}")
+        return UploadDecision(
+            UploadAction.HOLD, f"{rule.label()}: {self._describe_wait(rule, now_ns)}"
+        )
 
-    def _when(self, known: NumberedRule, now_ns: int) -> str:
-        persist = known.persist
+    def _describe_wait(self, rule: NumberedRule, now_ns: int) -> str:
+        persist = rule.persist
         if persist.mode is PersistMode.INTERVAL:
             left_s = (self.chosen_ns + persist.every_ns - now_ns) / 1e9
             text = f"the next upload is due in {max(0, left_s):.0f} s"
@@ -174,7 +176,7 @@ class Series(msgspec.Struct):
             text = f"the next checkpoint to be uploaded is {more} later"
         else:
             text = "an earlier checkpoint is being uploaded"
-        if known.max_age_ns and self.waiting_ns:
-            left_s = (self.waiting_ns + known.max_age_ns - now_ns) / 1e9
+        if rule.max_age_ns and self.waiting_ns:
+            left_s = (self.waiting_ns + rule.max_age_ns - now_ns) / 1e9
             text += f", at the latest in {max(0, left_s):.0f} s (max_age)"
         return text

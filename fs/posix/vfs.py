@@ -50,7 +50,7 @@ LISTING_ENTRIES = 1024  # as many as fit into one readdir buffer
 LISTINGS_KEPT = 64
 
 
-def _require_known(xattr: bytes) -> None:
+def _require_xattr_namespace(xattr: bytes) -> None:
     """Raises FsError if the namespace of an extended attribute is not supported.
 
     The kernel passes on every name. tmpfs supports these namespaces, and ACLs, which ckptfs does not.
@@ -152,7 +152,7 @@ class Vfs:
             raise FsError(errno.ESTALE)  # the kernel then looks up the path again
         return self._current(attr)
 
-    def _attr_with_bytes(self, ino: int) -> Attr:
+    def _attr_with_contents(self, ino: int) -> Attr:
         """Returns the attributes like getattr, but raises ESTALE for a file whose contents were freed.
 
         The file was deleted or replaced between the kernel's path lookup and this request. On ESTALE the kernel
@@ -181,7 +181,7 @@ class Vfs:
 
     async def setattr(self, ino: int, change: Change, op: Op) -> Attr:
         """Implements chmod, chown, truncate and utimens, in any combination."""
-        attr = self._attr_with_bytes(ino)
+        attr = self._attr_with_contents(ino)
         self._notice_change(attr)
         if change.size is not None:
             if change.size and not attr.cached:
@@ -387,7 +387,7 @@ class Vfs:
         finally:
             if self.open_files.note_release(ino):
                 self._handle_last_close(ino)
-        return self._attr_with_bytes(ino)
+        return self._attr_with_contents(ino)
 
     def sweep(self) -> None:
         self._orphans.sweep()
@@ -412,9 +412,7 @@ class Vfs:
                 raise
             # another node created it first: on ESTALE the kernel looks up the path again and opens that file
             raise FsError(errno.ESTALE) from None
-        if (
-            not attr.cached
-        ):  # the request was sent again, and another node has written to the file since
+        if not attr.cached:  # a resent request; another node has written to the file since
             attr = await self._download(attr.ino)
         self.open_files.note_open(attr.ino, flags)
         fh = await self._writable_handle(attr.ino) if writable else attr.ino | FH_CACHED
@@ -426,10 +424,10 @@ class Vfs:
         A file that is not in the arena is downloaded now if it is opened for writing. For reading, blocks are
         downloaded on demand.
         """
-        attr = self._attr_with_bytes(ino)
+        attr = self._attr_with_contents(ino)
         if self.shared is not None:
             await self.shared.open_file(attr, op.op_id)
-            attr = self._attr_with_bytes(ino)
+            attr = self._attr_with_contents(ino)
         writable = flags & os.O_ACCMODE != os.O_RDONLY
         if not attr.cached:
             if not writable and attr.size:
@@ -437,10 +435,10 @@ class Vfs:
                 return ino
             if not flags & os.O_TRUNC:
                 attr = await self._download(ino)
-        drops = writable and self._has_privileges(attr, op)
+        drops_privileges = writable and self._has_privileges(attr, op)
         if writable:
             self._save_version(attr, truncates=bool(flags & os.O_TRUNC))
-        self.open_files.note_open(ino, flags, drop_privileges=drops)
+        self.open_files.note_open(ino, flags, drop_privileges=drops_privileges)
         if flags & os.O_TRUNC and writable:
             try:
                 await self._truncate_at_open(self._current(attr), op)
@@ -497,7 +495,7 @@ class Vfs:
             self._handle_last_close(ino)
 
     async def _finish_truncation(self, ino: int) -> None:
-        """Gives a file that was truncated while its last writer closed it a new version."""
+        """Starts a new version if the file was truncated during its last writer's close."""
         while self.open_files.is_left_unfinished(ino):
             await self._finish_version(ino, mapped=False)
 
@@ -594,7 +592,7 @@ class Vfs:
         executed before and is sent again, the result is the same as the first time: the attribute exists only if it
         was replaced.
         """
-        _require_known(name)
+        _require_xattr_namespace(name)
         if name.startswith(VIRTUAL_XATTRS):
             virtual = self.virtual_xattrs.get(self.getattr(ino), name)
             if virtual is not None:
@@ -614,7 +612,7 @@ class Vfs:
         return [name for name in names if op.uid == 0 or not name.startswith(b"trusted.")]
 
     async def setxattr(self, ino: int, name: bytes, value: bytes, op: Op) -> None:
-        _require_known(name)
+        _require_xattr_namespace(name)
         if name.startswith(VIRTUAL_XATTRS) and not await self.virtual_xattrs.before_set(
             self.getattr(ino), name, value
         ):
@@ -624,7 +622,7 @@ class Vfs:
 
     async def removexattr(self, ino: int, name: bytes, op: Op) -> None:
         """Removes an extended attribute; ENODATA if there is none."""
-        _require_known(name)
+        _require_xattr_namespace(name)
         self.virtual_xattrs.before_remove(name)
         await self.catalog.set_xattr(ino, name, None, self.arena.now_ns(), op)
         self.virtual_xattrs.after_change(ino, name, None)

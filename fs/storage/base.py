@@ -65,8 +65,7 @@ class ObjectInfo(NamedTuple):
 class ListedObject(NamedTuple):
     """One object in a listing, which has no metadata.
 
-    *maybe_symlink*: only if this is true, the metadata can say that the object is a symlink (exception: other programs
-    have copied it).
+    *maybe_symlink*: false means that the object is not a symlink, unless another program has copied it.
     """
 
     key: str

@@ -40,12 +40,12 @@ _RANGES = {
 }
 
 
-def _means(description: str) -> msgspec.Meta:
+def _doc(description: str) -> msgspec.Meta:
     return msgspec.Meta(description=description)
 
 
 class InvalidStoreOption(CkptfsError, ValueError):
-    """An invalid URL or option of an object store. The message says what is allowed."""
+    """An invalid URL or option of an object store. The message names the allowed values."""
 
 
 class S3Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -53,48 +53,48 @@ class S3Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     endpoint_url: Annotated[
         str,
-        _means(
+        _doc(
             "URL of an S3 service other than AWS: `https://HOST[:PORT]`, without user or password"
         ),
     ] = ""
-    region: Annotated[str, _means("region of the bucket")] = ""
-    profile: Annotated[str, _means("profile in `~/.aws/config`")] = ""
+    region: Annotated[str, _doc("region of the bucket")] = ""
+    profile: Annotated[str, _doc("profile in `~/.aws/config`")] = ""
     ca_bundle: Annotated[
-        str, _means("file with the CA certificates that sign the certificate of the service")
+        str, _doc("file with the CA certificates that sign the certificate of the service")
     ] = ""
     addressing_style: Annotated[
-        str, _means("position of the bucket name in URLs: `auto`, `path` or `virtual`")
+        str, _doc("position of the bucket name in URLs: `auto`, `path` or `virtual`")
     ] = "auto"
     sse: Annotated[
         str,
-        _means("server-side encryption: `AES256`, `aws:kms` or `aws:kms:dsse`"),
+        _doc("server-side encryption: `AES256`, `aws:kms` or `aws:kms:dsse`"),
     ] = ""
-    sse_kms_key_id: Annotated[str, _means("ID of the key for `aws:kms`")] = ""
+    sse_kms_key_id: Annotated[str, _doc("ID of the key for `aws:kms`")] = ""
     storage_class: Annotated[
-        str, _means("storage class of uploaded objects, for example `STANDARD_IA`")
+        str, _doc("storage class of uploaded objects, for example `STANDARD_IA`")
     ] = ""
     request_checksum_calculation: Annotated[
         str,
-        _means(
+        _doc(
             "`when_required` works with every service; `when_supported` adds a CRC to uploads, which some "
             "S3-compatible services refuse"
         ),
     ] = "when_required"
-    response_checksum_validation: Annotated[str, _means("the same for downloads")] = "when_required"
+    response_checksum_validation: Annotated[str, _doc("the same for downloads")] = "when_required"
     connect_timeout_s: Annotated[
         float,
-        _means("timeout for connecting and for sending one chunk (128 KiB to 1 MiB); 0.1 to 3600"),
+        _doc("timeout for connecting and for sending one chunk (128 KiB to 1 MiB); 0.1 to 3600"),
     ] = 10.0
-    read_timeout_s: Annotated[float, _means("timeout for an answer; 0.1 to 3600")] = 60.0
+    read_timeout_s: Annotated[float, _doc("timeout for an answer; 0.1 to 3600")] = 60.0
     max_connections: Annotated[
         int,
-        _means(
+        _doc(
             "size of the connection pool; further concurrent requests open extra connections; 1 to 512"
         ),
     ] = 32
     max_copy_bytes: Annotated[
         int,
-        _means("copy larger objects in parts; 5 MiB to 5 GiB"),
+        _doc("copy larger objects in parts; 5 MiB to 5 GiB"),
     ] = MAX_COPY_BYTES
 
     def __post_init__(self) -> None:
@@ -162,14 +162,14 @@ def open_store(url: str, options: S3Options) -> ObjectStore:
 
     *options* apply to s3:// only. Raises InvalidStoreOption, StoreRefused.
     """
-    place = parse_url(url)
-    if isinstance(place, S3Url):
+    parsed = parse_url(url)
+    if isinstance(parsed, S3Url):
         from fs.storage.s3.store import S3Store
 
-        return S3Store(place.bucket, place.prefix, options)
+        return S3Store(parsed.bucket, parsed.prefix, options)
     from fs.storage.directory.store import DirectoryStore
 
-    return DirectoryStore(place.path)
+    return DirectoryStore(parsed.path)
 
 
 def _s3(url: str, rest: str) -> S3Url:
@@ -184,7 +184,7 @@ def _s3(url: str, rest: str) -> S3Url:
             f"{url!r}: {bucket!r} is not a valid bucket name"
             f" (3 to 255 letters, digits, '.', '_' and '-'): {ALLOWED}"
         )
-    return S3Url(bucket, _clean(url, prefix.strip("/")) if prefix.strip("/") else "")
+    return S3Url(bucket, _check_path(url, prefix.strip("/")) if prefix.strip("/") else "")
 
 
 def _directory(url: str, rest: str) -> DirectoryUrl:
@@ -197,10 +197,10 @@ def _directory(url: str, rest: str) -> DirectoryUrl:
         raise InvalidStoreOption(
             f"{url!r}: the root directory cannot be an object store: choose a directory below it"
         )
-    return DirectoryUrl("/" + _clean(url, path))
+    return DirectoryUrl("/" + _check_path(url, path))
 
 
-def _clean(url: str, path: str) -> str:
+def _check_path(url: str, path: str) -> str:
     if any(part in ("", ".", "..") for part in path.split("/")):
         raise InvalidStoreOption(f"{url!r}: the path must not contain empty parts, '.' or '..'")
     return path

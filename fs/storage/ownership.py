@@ -57,7 +57,7 @@ class Process(msgspec.Struct, frozen=True):
         """Describes the running process *pid*."""
         with open("/proc/sys/kernel/random/boot_id") as file:
             boot_id = file.read().strip()
-        return cls(boot_id, os.readlink("/proc/self/ns/pid"), pid, _started(pid))
+        return cls(boot_id, os.readlink("/proc/self/ns/pid"), pid, _start_time(pid))
 
     def is_visible_from(self, other: Process) -> bool:
         """Returns whether *other* is on the same machine and in the same PID namespace."""
@@ -65,10 +65,10 @@ class Process(msgspec.Struct, frozen=True):
 
     def is_running(self) -> bool:
         """Returns whether it still runs. Only valid if `is_visible_from` this process."""
-        return _started(self.pid) == self.started
+        return _start_time(self.pid) == self.started
 
 
-def _started(pid: int) -> str:
+def _start_time(pid: int) -> str:
     """Returns the start time of a process in ticks since boot; "" if it does not exist or is a zombie."""
     try:
         with open(f"/proc/{pid}/stat") as file:
@@ -132,7 +132,7 @@ class Ownership:
         self._is_active = is_active
         self._store = store
         self._me = me
-        self._knows = knows
+        self._was_last_owner = knows
         self._takes_over = takes_over
         self._is_owner = False
         self._valid_until_s = float("-inf")
@@ -158,7 +158,7 @@ class Ownership:
                     f"{store} belongs to {found.name}, which renewed its claim {age_s:.0f} s ago: unmount that one or "
                     f"choose another prefix; if it is dead, wait {EXPIRED_S:.0f} s or mount with --take-over"
                 )
-            if not self._takes_over and self._knows:
+            if not self._takes_over and self._was_last_owner:
                 raise Owned(
                     f"{store} was changed by {found.name} since this arena was last mounted: mount with --set-aside to "
                     "start with an empty arena, or with --take-over to overwrite the changes"

@@ -81,19 +81,19 @@ class StoreCaller:
         self._hurry_refused.set()
         self._hurry_refused = trio.Event()
 
-    async def call(self, key: str, what: str, function: Callable[[], T]) -> T:
+    async def call(self, key: str, action: str, function: Callable[[], T]) -> T:
         """Returns the result of *function*. Raises only ObjectMissing, ObjectChanged and UploadMissing."""
         backoff = Backoff()
         since_ns = 0
         refused = False
-        trouble = None
+        problem = None
         try:
             while True:
                 try:
-                    done = await run_in_thread(function, limiter=self.limiter)
+                    result = await run_in_thread(function, limiter=self.limiter)
                     if refused:
                         self._retry_refused()
-                    return done
+                    return result
                 except (ObjectMissing, ObjectChanged, UploadMissing):
                     raise
                 except StoreError as error:
@@ -101,23 +101,23 @@ class StoreCaller:
                     self.retries += 1
                     refused = isinstance(error, StoreRefused)
                     wait_s = backoff.next_s(refused=refused)
-                    trouble = UploadProblem(key, str(error), since_ns, backoff.attempts, refused)
-                    self.troubles[key] = trouble
-                    self._log(what, trouble)
+                    problem = UploadProblem(key, str(error), since_ns, backoff.attempts, refused)
+                    self.troubles[key] = problem
+                    self._log(action, problem)
                 with trio.move_on_after(wait_s):
                     await (self._hurry_refused if refused else self._hurry).wait()
         finally:  # also after a cancellation
-            if self.troubles.get(key) is trouble:  # another part of the same object may still fail
+            if self.troubles.get(key) is problem:  # another part of the same object may still fail
                 self.troubles.pop(key, None)
 
-    def _log(self, what: str, trouble: UploadProblem) -> None:
+    def _log(self, action: str, problem: UploadProblem) -> None:
         now_s = time.monotonic()
-        if now_s - self._logged_s.get(trouble.reason, -LOG_EVERY_S) < LOG_EVERY_S:
+        if now_s - self._logged_s.get(problem.reason, -LOG_EVERY_S) < LOG_EVERY_S:
             return
         if len(self._logged_s) > 64:
             self._logged_s.clear()
-        self._logged_s[trouble.reason] = now_s
-        level = logging.ERROR if trouble.permanent else logging.WARNING
-        again = "retrying about once a minute" if trouble.permanent else "retrying"
-        text = f"{what} {trouble.key}: {trouble.reason} (attempt {trouble.attempts}; {again})"
+        self._logged_s[problem.reason] = now_s
+        level = logging.ERROR if problem.permanent else logging.WARNING
+        again = "retrying about once a minute" if problem.permanent else "retrying"
+        text = f"{action} {problem.key}: {problem.reason} (attempt {problem.attempts}; {again})"
         log.log(level, text)

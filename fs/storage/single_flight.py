@@ -49,14 +49,14 @@ class RetryingClient:
         self._limiter = trio.CapacityLimiter(concurrency)
         self.concurrency = concurrency
 
-    async def ask(self, what: str, key: str, call: Callable[[], T]) -> T:
-        """Returns the result of *call*. *what* and *key* are for messages.
+    async def ask(self, action: str, key: str, call: Callable[[], T]) -> T:
+        """Returns the result of *call*. *action* and *key* are for messages.
 
         Raises ObjectMissing, ObjectChanged, TransferDamaged (after BAD_ATTEMPTS), AccessDenied, and FsError EIO after
         the deadline.
         """
         backoff = Backoff()
-        failed = "no answer"
+        reason = "no answer"
         refused = bad = 0
         with trio.move_on_after(self._timeout_s):
             while True:
@@ -66,31 +66,31 @@ class RetryingClient:
                     raise
                 except TransferDamaged as error:
                     bad += 1
-                    failed = str(error)
+                    reason = str(error)
                     if bad == BAD_ATTEMPTS:
                         raise
                     wait_s = REFUSED_WAIT_S
                 except StoreRefused as error:
                     refused += 1
                     if refused == REFUSED_ATTEMPTS:
-                        message = self._describe(what, key, str(error))
+                        message = self._describe(action, key, str(error))
                         log.error("%s; not retrying", message)
                         raise AccessDenied(errno.EIO, message) from None
                     wait_s = REFUSED_WAIT_S
                 except StoreError as error:
-                    failed = str(error)
+                    reason = str(error)
                     wait_s = min(backoff.next_s(), WAIT_CAP_S)
                     if backoff.attempts == 1:
-                        log.warning("%s; retrying", self._describe(what, key, failed))
+                        log.warning("%s; retrying", self._describe(action, key, reason))
                 await trio.sleep(wait_s)
-        message = self._describe(what, key, failed)
+        message = self._describe(action, key, reason)
         log.error("%s; giving up after %.0f s (EIO)", message, self._timeout_s)
         raise FsError(errno.EIO, message)
 
-    def _describe(self, what: str, key: str, error: str) -> str:
+    def _describe(self, action: str, key: str, error: str) -> str:
         """Adds the URL of the object to an error, unless the error names it already."""
         url = self._store.url(key)
-        return error if url in error else f"{what} {url}: {error}"
+        return error if url in error else f"{action} {url}: {error}"
 
 
 class _Flight:

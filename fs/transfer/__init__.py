@@ -1,1 +1,1 @@
-"""Bytes on their way to the object store."""
+"""Multipart uploads of large files."""

@@ -30,7 +30,7 @@ class RemoteFiles(Protocol):
         ...
 
     async def pin(self, attr: Attr) -> bool:
-        """Lets a node that has this version keep it for a minute, even if it is deleted. Returns whether one does."""
+        """Pins this version on another node for a minute, even if it is deleted. Returns whether that succeeded."""
         ...
 
     async def read(self, attr: Attr) -> bytes:
@@ -42,7 +42,7 @@ class RemoteFiles(Protocol):
         ...
 
     def put_part(self, part: RemotePart) -> str:
-        """Lets a node that has the file upload a part of it. Returns the ETag. Call it in a thread.
+        """Asks a node that has the file to upload a part of it. Returns the ETag. Call it in a thread.
 
         Raises StoreError, UploadMissing, and ObjectChanged if no node has this version any more.
         """
@@ -90,7 +90,7 @@ class TransferContext:
 
     Only in a cluster:
     - *may_commit*: whether this node may change objects.
-    - *announce*: tells the other nodes about a change: the previous object, and the new one.
+    - *announce*: notifies the other nodes of a change: the previous object, and the new one.
     - *intend*: records which keys of a unit are about to change, for the node that takes over after a crash.
     - *remote*: the replicas of other nodes.
     """

@@ -26,7 +26,7 @@ from fs.storage.base import ObjectChanged, UploadMissing
 from fs.storage.object_metadata import metadata_of
 from fs.threads import for_each, run_in_thread
 from fs.transfer.context import RemotePart, TransferContext
-from fs.transfer.multipart_table import UploadEntry, listed, own_orphans, start_once
+from fs.transfer.multipart_table import UploadEntry, list_upload_ids, own_orphans, start_once
 from fs.types import Attr
 
 READ_BYTES = 256 << 10  # small enough to stay in the CPU cache between reading, hashing and sending
@@ -112,7 +112,7 @@ async def begin_upload(
 ) -> tuple[int, Callable[[], str]]:
     """Records an upload before *start* begins it. Returns the ID of its table entry, and *start*, safe for retries."""
     before = await transfer.caller.call(
-        key, "listing uploads of", lambda: listed(transfer.store, key)
+        key, "listing uploads of", lambda: list_upload_ids(transfer.store, key)
     )
     entry = transfer.ledger.begin(
         key, attr.ino, attr.version, whole, part_bytes, before, transfer.now_ns()
@@ -159,7 +159,7 @@ class MultipartUpload:
                         return
                     except UploadMissing as error:
                         log.info("restarting the upload of %s: %s", self.key, error)
-                        self._transfer.ledger.disown(self.entry_id)
+                        self._transfer.ledger.abandon(self.entry_id)
                         self.entry_id = 0
                     except FsError as error:
                         log.warning("cannot upload %s: %s; retrying", self.key, error)
@@ -201,8 +201,8 @@ class MultipartUpload:
             except ObjectChanged as error:
                 raise VersionLost(str(error)) from None
             if body is not None and body.digest() != part_digests[number - 1]:
-                raise VersionLost(f"part {number} has other bytes now")
-            transfer.ledger.sent(self.entry_id, number, etag)
+                raise VersionLost(f"part {number} has changed")
+            transfer.ledger.record_part(self.entry_id, number, etag)
             transfer.fault("upload:part")
             if pin is not None:
                 pin.free(offset, length)
@@ -257,7 +257,7 @@ class MultipartUpload:
         )
         upload_id = await transfer.caller.call(key, "starting the upload of", start)
         transfer.fault("upload:started")
-        transfer.ledger.named(self.entry_id, upload_id)
+        transfer.ledger.set_upload_id(self.entry_id, upload_id)
         transfer.fault("upload:named")
         return upload_id, {}, False
 
@@ -287,7 +287,7 @@ class AbandonedUploads:
             if entry.id in in_use:
                 continue
             if entry.upload_id is None:
-                upload_ids = await self._find_unnamed(entry)
+                upload_ids = await self._find_orphans(entry)
             else:
                 upload_ids = None if self._is_wanted(entry) else [entry.upload_id]
             if upload_ids is None:
@@ -299,9 +299,9 @@ class AbandonedUploads:
                 log.info("aborted an unused upload of %s (version %d)", entry.key, entry.version)
             transfer.fault("janitor:aborted")
             with transfer.index.transaction():
-                transfer.ledger.over(entry.id)
+                transfer.ledger.remove(entry.id)
 
-    async def _find_unnamed(self, entry: UploadEntry) -> list[str] | None:
+    async def _find_orphans(self, entry: UploadEntry) -> list[str] | None:
         """Returns the ID, if any, of an upload whose ID was never received.
 
         None: a newer upload to the same key is being started, and a listed upload may be that one.

@@ -18,7 +18,7 @@ from fs.storage.base import ObjectStore, PendingUpload, StoreRefused
 
 log = logging.getLogger("ckptfs.ledger")
 
-CLOCKS_APART_NS = 15 * 60 * 10**9  # more than S3 lets a client's clock differ
+MAX_CLOCK_SKEW_NS = 15 * 60 * 10**9  # the most that S3 accepts
 
 
 class UploadEntry(NamedTuple):
@@ -66,27 +66,27 @@ class MultipartTable:
     ) -> UploadEntry:
         """Adds an entry before an upload is started."""
         with self._index.transaction():
-            done = self._db.execute(
+            cursor = self._db.execute(
                 "INSERT INTO upload(key,ino,version,whole,part_bytes,before,begun_ns)"
                 " VALUES(?,?,?,?,?,?,?)",
                 (key, ino, version, whole, part_bytes, json.dumps(before), now_ns),
             )
-        assert done.lastrowid is not None
+        assert cursor.lastrowid is not None
         return UploadEntry(
-            done.lastrowid, key, ino, version, whole, part_bytes, before, now_ns, None
+            cursor.lastrowid, key, ino, version, whole, part_bytes, before, now_ns, None
         )
 
-    def named(self, entry_id: int, upload_id: str) -> None:
+    def set_upload_id(self, entry_id: int, upload_id: str) -> None:
         """Records the upload ID that the store returned."""
         with self._index.transaction():
             self._db.execute("UPDATE upload SET upload_id=? WHERE id=?", (upload_id, entry_id))
 
-    def disown(self, entry_id: int) -> None:
+    def abandon(self, entry_id: int) -> None:
         """Lets `AbandonedUploads` abort an upload: no file has inode 0."""
         with self._index.transaction():
             self._db.execute("UPDATE upload SET ino=0 WHERE id=?", (entry_id,))
 
-    def sent(self, entry_id: int, number: int, etag: str) -> None:
+    def record_part(self, entry_id: int, number: int, etag: str) -> None:
         """Records an uploaded part."""
         with self._index.transaction():
             self._db.execute("INSERT OR REPLACE INTO part VALUES(?,?,?)", (entry_id, number, etag))
@@ -96,7 +96,7 @@ class MultipartTable:
         rows = self._db.execute("SELECT number,etag FROM part WHERE upload=?", (entry_id,))
         return dict(rows.fetchall())
 
-    def over(self, entry_id: int) -> None:
+    def remove(self, entry_id: int) -> None:
         """Removes the entry of a completed or aborted upload. Call inside a transaction."""
         self._db.execute("DELETE FROM part WHERE upload=?", (entry_id,))
         self._db.execute("DELETE FROM upload WHERE id=?", (entry_id,))
@@ -115,12 +115,12 @@ def own_orphans(entry: UploadEntry, listed: Iterable[PendingUpload]) -> list[str
         for found in listed
         if found.upload_id not in entry.before
         and found.started_ns is not None
-        and found.started_ns >= entry.begun_ns - CLOCKS_APART_NS
+        and found.started_ns >= entry.begun_ns - MAX_CLOCK_SKEW_NS
     ]
     return candidates if len(candidates) == 1 else []
 
 
-def listed(store: ObjectStore, key: str) -> list[str] | None:
+def list_upload_ids(store: ObjectStore, key: str) -> list[str] | None:
     """Returns the IDs of the unfinished uploads to *key*; None if listing them is not allowed."""
     try:
         return [found.upload_id for found in store.uploads(key)]

@@ -4,7 +4,7 @@ Invariants:
 - Each transaction that changes a name, a version or attributes also writes the inode to the table `changed`. The row
   stays until the object store matches the filesystem. So the differences can be computed again after a crash.
 - A renamed directory is one row, until the files below it are examined in the background.
-- An object that a rule retains after its file was deleted is no difference (fs.upload.retention).
+- An object that a rule retains after its file was deleted is not a difference (fs.upload.retention).
 - After `update`, the differences are those of one moment: nothing was changed between the last comparison and its
   return.
 """
@@ -184,7 +184,7 @@ class Differences:
     # changes of the filesystem
 
     def load(self) -> None:
-        """Examines everything in the table `changed`."""
+        """Queues all inodes in the table `changed`."""
         for ino, moved in self._db.execute("SELECT ino,moved FROM changed ORDER BY at_ns,ino"):
             self._enqueue(ino, moved=bool(moved))
 
@@ -213,7 +213,7 @@ class Differences:
             self._moved[ino] = 0
 
     def recheck(self, *inos: int) -> None:
-        """Compares all names and objects of some inodes again, because an object has changed.
+        """Queues inodes for another comparison, because an object has changed.
 
         Call it inside the transaction that records the object: the file may have been deleted during its upload.
         """
@@ -252,7 +252,7 @@ class Differences:
                     self._descend(next(iter(self._moved)))
 
     def _descend(self, directory: int) -> None:
-        """Examines a page of the entries of a moved directory."""
+        """Queues a page of the entries of a moved directory."""
         entries = self._db.execute(
             "SELECT d.cookie,d.ino,i.mode FROM dentry d JOIN inode i ON i.ino=d.ino"
             " WHERE d.parent=? AND d.cookie>? ORDER BY d.cookie LIMIT ?",
@@ -424,7 +424,7 @@ class Differences:
         return [each for each in found if each is not None]
 
     def is_clean(self, ino: int) -> bool:
-        """Returns whether the object store has everything of an inode."""
+        """Returns whether all changes of an inode are uploaded."""
         query = "SELECT 1 FROM changed WHERE ino=?"
         return self._db.execute(query, (ino,)).fetchone() is None
 

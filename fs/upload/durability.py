@@ -1,4 +1,4 @@
-"""Tells the rest of the node which files are uploaded, waits for uploads, and starts them on request.
+"""Reports which files are uploaded, waits for uploads, and starts them on request.
 
 Invariant: the answers come from the differences between the filesystem and the object store, so they are the same after
 the worker was killed.
@@ -28,7 +28,7 @@ from fs.upload.publisher import Publisher, UploadProgress
 # states of a file, as users see them
 WRITING, LOCAL, UPLOADING, HELD, SKIPPED = "writing", "local", "uploading", "held", "skipped"
 DURABLE, REMOTE = "durable", "remote"
-LOOK_S = 0.5
+POLL_S = 0.5
 
 log = logging.getLogger("ckptfs.upload")
 
@@ -44,7 +44,7 @@ class Unsaved(NamedTuple):
 
 
 class Durable:
-    """Answers questions about the uploads of *publisher*.
+    """Reports the state of the uploads of *publisher*.
 
     *refused_s*: how long the object store may refuse an upload before fsync(2) fails.
     """
@@ -77,15 +77,15 @@ class Durable:
             return LOCAL
         if not self.differences.is_examined(attr.ino):
             self.differences.update_slice(SLICE_S)
-        mine = [
+        pending = [
             found
             for found in self.differences.of(attr.ino)
             if found.new is not None and found.new.attr.ino == attr.ino
         ]
-        if not mine and self.differences.is_examined(attr.ino):
+        if not pending and self.differences.is_examined(attr.ino):
             is_durable = self.transfer.objects.is_durable(attr.ino, attr.version)
             return DURABLE if is_durable else LOCAL
-        states = {self._state_of(found) for found in mine}
+        states = {self._state_of(found) for found in pending}
         return next(
             (state for state in (UPLOADING, HELD, LOCAL, SKIPPED) if state in states), LOCAL
         )
@@ -113,7 +113,7 @@ class Durable:
         return min((found.since_ns for found in self.differences.of(attr.ino)), default=None)
 
     def outlook(self, key: str, attr: Attr | None) -> Explanation:
-        """Explains what the rules do with a path. *attr*: its attributes, if it exists."""
+        """Explains the effect of the rules on a path. *attr*: its attributes, if it exists."""
         explanation = explain(key, *self.publisher.schedule.place(key))
         if attr is not None:
             explanation.state = self.state_of(attr)
@@ -121,7 +121,7 @@ class Durable:
             explanation.now = "" if found is None else self._reason(found)
         return explanation
 
-    # everything
+    # all files
 
     def progress(self) -> UploadProgress:
         """Returns the progress of all uploads, without files that rules exclude."""
@@ -129,7 +129,7 @@ class Durable:
 
     def troubles(self) -> list[UploadProblem]:
         """Returns the failing requests, the oldest first."""
-        return sorted(self.transfer.caller.troubles.values(), key=lambda trouble: trouble.since_ns)
+        return sorted(self.transfer.caller.troubles.values(), key=lambda problem: problem.since_ns)
 
     def unsaved_written(self, prefix: str) -> Iterator[Unsaved]:
         """Yields the files at or below a path that are open for writing."""
@@ -154,9 +154,9 @@ class Durable:
         return Unsaved(found.key, found.size, found.since_ns, state, reason)
 
     def _reason(self, found: Difference) -> str:
-        trouble = self.transfer.caller.troubles.get(found.key)
-        if trouble is not None:
-            return trouble.reason
+        problem = self.transfer.caller.troubles.get(found.key)
+        if problem is not None:
+            return problem.reason
         return self._decision(found).reason
 
     # waiting
@@ -195,18 +195,18 @@ class Durable:
         """
         attr = self.transfer.index.attr(ino)
         version = attr.version if attr is not None else 0
-        if not self._is_safe(ino, version):
+        if not self._is_uploaded_or_deleted(ino, version):
             self.publisher.hurry()
-        while not self._is_safe(ino, version):
+        while not self._is_uploaded_or_deleted(ino, version):
             keys = self.transfer.paths.keys(ino)
             if not all(found.forced for found in self.differences.of(ino)) or not keys:
                 for key in keys:
                     await self.persist(key)
             self._raise_refused({self.differences.unit_of(key) for key in keys})
-            with trio.move_on_after(LOOK_S):
-                await self.publisher.wait_until(lambda: self._is_safe(ino, version))
+            with trio.move_on_after(POLL_S):
+                await self.publisher.wait_until(lambda: self._is_uploaded_or_deleted(ino, version))
 
-    def _is_safe(self, ino: int, version: int) -> bool:
+    def _is_uploaded_or_deleted(self, ino: int, version: int) -> bool:
         attr = self.transfer.index.attr(ino)
         if attr is None or not attr.nlink:
             return True
@@ -214,12 +214,12 @@ class Durable:
 
     def _raise_refused(self, units: set[str]) -> None:
         since_ns = time.time_ns() - int(self.refused_s * 1e9)
-        for trouble in self.troubles():
-            if trouble.since_ns > since_ns:
+        for problem in self.troubles():
+            if problem.since_ns > since_ns:
                 continue
-            if trouble.permanent and self.differences.unit_of(trouble.key) in units:
-                log.error("fsync fails with EIO: %s: %s", trouble.key, trouble.reason)
-                raise FsError(errno.EIO, f"{trouble.key}: {trouble.reason}")
+            if problem.permanent and self.differences.unit_of(problem.key) in units:
+                log.error("fsync fails with EIO: %s: %s", problem.key, problem.reason)
+                raise FsError(errno.EIO, f"{problem.key}: {problem.reason}")
 
 
 def _is_below(key: str, prefix: str) -> bool:

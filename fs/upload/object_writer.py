@@ -71,7 +71,7 @@ class ObjectWriter:
             )
         except (UploadMissing, ObjectMissing):
             with transfer.index.transaction():
-                transfer.ledger.over(ready.entry_id)
+                transfer.ledger.remove(ready.entry_id)
             raise
 
     async def copy(self, key: str, version: Version, source: StoredObject) -> None:
@@ -113,7 +113,7 @@ class ObjectWriter:
         self,
         key: str,
         wanted: StoredObject | None,
-        what: str,
+        action: str,
         request: Callable[[], str],
         digests: Digests | None = None,
         entry_id: int | None = None,
@@ -128,7 +128,7 @@ class ObjectWriter:
             if wanted is not None and digests is not None:
                 transfer.objects.set_digests(wanted.ino, wanted.version, digests)
         transfer.fault("commit:begun")
-        etag = await transfer.caller.call(key, what, request)
+        etag = await transfer.caller.call(key, action, request)
         transfer.fault("commit:visible")
         if wanted is not None:
             wanted = wanted._replace(etag=etag, at_ns=wanted.at_ns or transfer.now_ns())
@@ -159,7 +159,7 @@ class ObjectWriter:
                 transfer.objects.put(found)
             transfer.objects.mark_sure(key)
             if entry_id is not None:
-                transfer.ledger.over(entry_id)
+                transfer.ledger.remove(entry_id)
             known = (each.ino for each in (before, found, wanted) if each is not None)
             self._differences.recheck(*known)
         return before

@@ -42,17 +42,17 @@ class PathSet:
         return path in self._above or any(above in self._keys for above in paths_above(path))
 
     def overlaps_file(self, key: str) -> bool:
-        """Returns whether a file is at or below a path, or a path below it. The objects of directories do not count."""
+        """Returns whether *key* is a file and overlaps one of the keys."""
         return not key.endswith("/") and self.overlaps(key)
 
 
 def make_plan(
     changes: Mapping[str, Difference], held: Mapping[str, UploadDecision], large_bytes: int
 ) -> Plan:
-    """Plans a round for *changes*. *held*: why some of them must wait. Larger files than *large_bytes* come first."""
+    """Plans a round for *changes*. *held*: why some of them must wait. Files larger than *large_bytes* come first."""
     groups = _find_staying(changes, held)
     stays = {key: groups[found.group] for key, found in changes.items() if found.group in groups}
-    going = [found for key, found in changes.items() if key not in stays]
+    published = [found for key, found in changes.items() if key not in stays]
 
     def order(
         size: int, key: str, at_ns: int, names: tuple[str, ...]
@@ -69,11 +69,11 @@ def make_plan(
         assert found.old is not None
         return order(found.old.size, found.key, found.old.at_ns, found.old_names)
 
-    uploads = _sort([found for found in going if found.new is not None], order_new)
-    vanishing = _sort([found for found in going if found.old is not None], order_old)[::-1]
-    first = _find_first(uploads, vanishing)
-    last = [found for found in vanishing if found.new is None and found.key not in first]
-    return Plan([found for found in vanishing if found.key in first], uploads, last, stays)
+    uploads = _sort([found for found in published if found.new is not None], order_new)
+    obsolete = _sort([found for found in published if found.old is not None], order_old)[::-1]
+    first = _find_first(uploads, obsolete)
+    last = [found for found in obsolete if found.new is None and found.key not in first]
+    return Plan([found for found in obsolete if found.key in first], uploads, last, stays)
 
 
 def _sort(items: list[Difference], key: Callable[[Difference], Any]) -> list[Difference]:
@@ -83,22 +83,22 @@ def _sort(items: list[Difference], key: Callable[[Difference], Any]) -> list[Dif
     return list(heapq.merge(*pages, key=key))
 
 
-def _find_first(uploads: list[Difference], vanishing: list[Difference]) -> set[str]:
+def _find_first(uploads: list[Difference], obsolete: list[Difference]) -> set[str]:
     """Returns the keys that must disappear before anything is created."""
     new = [found for found in uploads if found.has_new_contents]
     new_files = {found.key for found in new if not found.key.endswith("/")}
     new_above = {above for found in new for above in paths_above(found.key)} - new_files
     replaced = {found.key for found in new if found.old is not None}
-    in_the_way = set()
-    for found in vanishing:
+    blocking = set()
+    for found in obsolete:
         above = (path for path in paths_above(found.key) if path != found.key)
         if found.key in new_above or any(path in new_files for path in above):
-            in_the_way.add(found.key)
-    first = set(in_the_way)
-    if not replaced | in_the_way:
+            blocking.add(found.key)
+    first = set(blocking)
+    if not replaced | blocking:
         return first
-    changing = PathSet(replaced | in_the_way)
-    for found in vanishing:
+    changing = PathSet(replaced | blocking)
+    for found in obsolete:
         if (found.new is None or found.has_new_contents) and any(
             map(changing.overlaps, found.old_names)
         ):
@@ -140,7 +140,7 @@ def _find_staying(
 def _explain(
     named: str, live: Mapping[str, Difference], stays: Mapping[str, UploadDecision]
 ) -> UploadDecision:
-    """Returns why a pointer stays that names *named*: it waits or is skipped like that."""
+    """Returns why a pointer to *named* stays: it is held or skipped like its target."""
     cause = next(found for key, found in live.items() if PathSet([key]).overlaps(named))
     action = stays[cause.group].action
     return UploadDecision(action, f"it names {named}, which is not uploaded")

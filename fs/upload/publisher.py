@@ -70,7 +70,7 @@ class Publisher:
         self._rounds: set[str] = set()
         self._oldest_ns: dict[str, int | None] = {}  # unit -> since when its oldest change waits
         self._reviews: dict[str, tuple[int, float]] = {}  # unit -> its changes so far, next review
-        self._poked = trio.Event()
+        self._wakeup = trio.Event()
         self._progress = trio.Event()
         self.nursery: trio.Nursery | None = None
 
@@ -78,10 +78,10 @@ class Publisher:
 
     def poke(self) -> None:
         """Looks for new changes now."""
-        self._poked.set()
+        self._wakeup.set()
 
     def reconsider(self) -> None:
-        """Looks again at everything that waits, because rules or memory have changed."""
+        """Plans all waiting differences again, because rules or memory have changed."""
         self._reviews.clear()
         self.poke()
 
@@ -135,9 +135,9 @@ class Publisher:
             await self._guarded(self._start_rounds)
             self.report_progress()
             with trio.move_on_after(REVIEW_S):
-                await self._poked.wait()
+                await self._wakeup.wait()
             await trio.sleep(SETTLE_S)
-            self._poked = trio.Event()
+            self._wakeup = trio.Event()
 
     async def _guarded(self, step: Callable[[], Awaitable[T]]) -> T | None:
         """Returns the result of a step. An error (a full database, a bug) must not end the worker of the mount."""
@@ -233,7 +233,7 @@ class Publisher:
     async def record_decisions(
         self, unit: str, changes: Mapping[str, Difference], stays: Mapping[str, UploadDecision]
     ) -> None:
-        """Lets users see why differences wait."""
+        """Records for users why differences wait."""
         staying: dict[str, Difference | None] = {}  # one file of each checkpoint that stays
         oldest_ns = None
         async for found in in_slices(changes.values()):
@@ -331,7 +331,7 @@ class Publisher:
     # status
 
     def is_uploading(self, found: Difference) -> bool:
-        """Returns whether the contents of a difference are on their way."""
+        """Returns whether the contents of a difference are being uploaded."""
         return found.key in self.claimed or any(key == found.key for key, _, _ in self._uploads)
 
     def progress(self) -> UploadProgress:

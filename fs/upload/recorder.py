@@ -1,8 +1,8 @@
 """Records changes of the filesystem, so that they are published in the object store.
 
 Invariants:
-- Each change is recorded in its own transaction.
-- A name that the object store cannot store is refused, so nothing is acknowledged that could never be uploaded.
+- Each change is recorded in the transaction that makes it.
+- A name that cannot be an object key is refused, so nothing is acknowledged that could never be uploaded.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from fs.types import ROOT_INO, Attr
 from fs.upload.differences import Differences, is_stored
 
 # A rename must not hold up other operations: this visits directories one by one, but not files.
-_LONGEST = f"""
+_LONGEST_PATH = f"""
 WITH RECURSIVE directory(ino,length) AS (VALUES(?,0) UNION ALL
   SELECT i.ino,t.length+length(d.name)+1 FROM directory t JOIN inode i ON i.parent=t.ino JOIN dentry d ON d.ino=i.ino
   WHERE i.{IS_DIRECTORY})
@@ -81,10 +81,10 @@ class Recorder(ChangeRecorder):
 
     def compare(self, before: Attr, now: Attr) -> None:
         """Records that an inode has changed, if its object must change."""
-        if now.nlink and _uploaded(before) != _uploaded(now):
+        if now.nlink and _object_attributes(before) != _object_attributes(now):
             self.note(now)
 
-    # names that the object store cannot store
+    # names that cannot be object keys
 
     def check_name(self, place: Place, *, is_directory: bool) -> None:
         """Raises FsError ENAMETOOLONG or EPERM if a name cannot be a key."""
@@ -93,20 +93,20 @@ class Recorder(ChangeRecorder):
             self._check_key(key + "/" if is_directory else key, 0)
 
     def check_rename(self, source: Place, destination: Place, moved: Attr) -> None:
-        """Raises FsError ENAMETOOLONG or EPERM if something could not be a key after a rename."""
+        """Raises FsError ENAMETOOLONG or EPERM if a path could not be a key after a rename."""
         before, after = self._paths.key(*source), self._paths.key(*destination)
         if before is None or after is None:
             return
         below = 0
         if stat.S_ISDIR(moved.mode) and key_bytes(after) > key_bytes(before):
             below = self._index.db.execute(
-                _LONGEST, (self._index.node_ids.ino(moved.ino),)
+                _LONGEST_PATH, (self._index.node_ids.ino(moved.ino),)
             ).fetchone()[0]
         self._check_key(after, below)
 
     def _check_key(self, key: str, below_bytes: int) -> None:
         if key.partition("/")[0] == HIDDEN:
-            raise FsError(errno.EPERM, f"{HIDDEN} is a name that the object store needs itself")
+            raise FsError(errno.EPERM, f"{HIDDEN} is reserved for the object store")
         size = key_bytes(key) + below_bytes
         if size > self._max_key_bytes:
             raise FsError(
@@ -115,7 +115,7 @@ class Recorder(ChangeRecorder):
             )
 
 
-def _uploaded(attr: Attr) -> tuple[int, ...]:
+def _object_attributes(attr: Attr) -> tuple[int, ...]:
     """Returns the attributes of a file that its object depends on."""
     return attr.version, attr.mode, attr.uid, attr.gid, attr.mtime_ns, attr.nlink > 0
 
@@ -140,12 +140,12 @@ def find_unrecorded(index: Index, differences: Differences, open_files: OpenFile
 
 
 def record_everything(index: Index, differences: Differences) -> None:
-    """Records all inodes and objects, because it is not known what has changed."""
+    """Records all inodes and objects, because the changes are unknown."""
     with index.transaction():
         _record(index, differences, _EVERYTHING)
 
 
 def _record(index: Index, differences: Differences, query: str) -> int:
-    done = index.db.execute(f"INSERT OR IGNORE INTO changed SELECT *,0,0 FROM ({query})")
+    cursor = index.db.execute(f"INSERT OR IGNORE INTO changed SELECT *,0,0 FROM ({query})")
     differences.load()
-    return done.rowcount
+    return cursor.rowcount

@@ -34,7 +34,7 @@ CACHE_FACTOR = 50  # a directory is read again after this multiple of the time t
 LAST = "\U0010ffff"  # sorts after all names
 
 
-class _Seen(NamedTuple):
+class _StoredCheckpoint(NamedTuple):
     """A checkpoint in the object store. *at_ns*: time of its upload."""
 
     series: str
@@ -73,10 +73,10 @@ class Retention:
         self._grouping = grouping
         self._is_saving = is_saving
         self._is_pending = is_pending
-        self._known: dict[str, tuple[float, dict[str, _Seen]]] = {}  # by directory
+        self._cache: dict[str, tuple[float, dict[str, _StoredCheckpoint]]] = {}  # by directory
         self._position = ""  # of the review
         self._next_s = 0.0
-        self._is_over = False
+        self._has_reviewed_all = False
 
     @property
     def is_used(self) -> bool:
@@ -87,12 +87,12 @@ class Retention:
         """Returns whether an object stays although the filesystem has no file under its key."""
         if not self.is_used or found.key.startswith(SPARE):
             return False
-        known, group = self._grouping.place(found.key)
-        if group is None or known.retain.mode is RetainMode.MIRROR or self._is_saving(group.name):
+        rule, group = self._grouping.place(found.key)
+        if group is None or rule.retain.mode is RetainMode.MIRROR or self._is_saving(group.name):
             return False
         if self._is_path_taken(found.key) or self._is_moved(found, group):
             return False
-        return self._is_wanted(known.retain, group)
+        return self._is_wanted(rule.retain, group)
 
     def _is_wanted(self, retain: Retain, group: Group) -> bool:
         """Returns whether the setting *retain* keeps a checkpoint."""
@@ -109,10 +109,10 @@ class Retention:
         )
         return retain.mode is RetainMode.ALL or sum(1 for _ in newer) < retain.newest
 
-    def _stored(self, group: Group) -> dict[str, _Seen]:
+    def _stored(self, group: Group) -> dict[str, _StoredCheckpoint]:
         """Returns the checkpoints that the object store has in the same directory, by name."""
         now_s = time.perf_counter()
-        until_s, stored = self._known.get(group.directory, (0.0, {}))
+        until_s, stored = self._cache.get(group.directory, (0.0, {}))
         if now_s < until_s and group.name in stored:
             return stored
         stored = {}
@@ -121,9 +121,9 @@ class Retention:
             if each is not None:
                 before = stored.get(each.name)
                 at_ns = max(found.at_ns, 0 if before is None else before.at_ns)
-                stored[each.name] = _Seen(each.series, at_ns)
+                stored[each.name] = _StoredCheckpoint(each.series, at_ns)
         end_s = time.perf_counter()
-        self._known[group.directory] = end_s + CACHE_FACTOR * (end_s - now_s), stored
+        self._cache[group.directory] = end_s + CACHE_FACTOR * (end_s - now_s), stored
         return stored
 
     def _is_path_taken(self, key: str) -> bool:
@@ -161,10 +161,10 @@ class Retention:
     def expired(self) -> Iterator[StoredObject]:
         """Examines some deleted files, and yields the objects of checkpoints that do not stay any longer.
 
-        Without such rules, all objects are examined once: there may have been some at the last mount.
+        Without `retain` rules, all objects are examined once: there may have been some at the last mount.
         """
         now_s = time.perf_counter()
-        if now_s < self._next_s or (self._is_over and not self.is_used):
+        if now_s < self._next_s or (self._has_reviewed_all and not self.is_used):
             return
         self._next_s = now_s + REVIEW_S
         while time.perf_counter() < now_s + SLICE_S:
@@ -180,7 +180,7 @@ class Retention:
                     self._position = f"{entry}/{LAST}"  # the rest of the checkpoint is no different
                     break
             if not self._position:
-                self._is_over = True
+                self._has_reviewed_all = True
                 return
 
     async def checkpoints(self, prefix: str) -> list[RetainedCheckpoint]:

@@ -9,7 +9,6 @@ Invariants:
 from __future__ import annotations
 
 import functools
-import logging
 import os
 import resource
 import stat
@@ -43,7 +42,7 @@ PATIENCE_NS = 10 * 10**9
 STEPS_RECORDED = 1000  # at once, for the node that takes over
 # each pin is a descriptor; small files beyond that are read when it is their turn
 MAX_PINS = min(10_000, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4)
-_WRITTEN = UploadDecision(UploadAction.HOLD, "it is being written")
+_BEING_WRITTEN = UploadDecision(UploadAction.HOLD, "it is being written")
 _LOST = UploadDecision(UploadAction.HOLD, "neither a node nor the object store has its contents")
 _MOVING = UploadDecision(UploadAction.HOLD, "files are still to be copied to their new names")
 _PATH_TAKEN = UploadDecision(
@@ -55,15 +54,12 @@ _ONLY_COPY = UploadDecision(UploadAction.HOLD, "it is the only copy of a file th
 Step = Callable[[Difference], Awaitable[None]]
 
 
-log = logging.getLogger("ckptfs.upload")
-
-
 class SnapshotOutdated(Exception):
     """The object store is not as the plan expects."""
 
 
 class Round:
-    """Publishes the unit *unit* once."""
+    """Publishes one snapshot of *unit*."""
 
     def __init__(self, publisher: Publisher, unit: str) -> None:
         self._publisher = publisher
@@ -78,7 +74,7 @@ class Round:
         self._checkpoints: set[str] = set()
         self._is_alone = False
         self._has_changed = False
-        self._in_the_way: set[str] = set()  # keys that are deleted before new objects appear
+        self._blocking: set[str] = set()  # keys that are deleted before new objects appear
         self._deleted: set[str] = set()
         self._is_moving = False  # then other objects stay until files have reached their new names
         self._to_copy: Counter[tuple[int, int]] = Counter()  # versions that are copied in the store
@@ -200,20 +196,20 @@ class Round:
                 or now.version != attr.version
                 or transfer.content.is_unfinished(attr.ino)
             ):
-                lost[key] = _WRITTEN
+                lost[key] = _BEING_WRITTEN
             elif not now.cached:
                 elsewhere[key] = attr
             elif len(self._pins) < MAX_PINS or attr.size > transfer.sizes.single_put_bytes:
                 writers = transfer.content.has_writers(attr.ino)
                 pin = transfer.content.pins.pin(attr, has_writers=writers)
                 if pin is None:
-                    lost[key] = _WRITTEN
+                    lost[key] = _BEING_WRITTEN
                 else:
                     self._pins[key] = pin
         return lost | await self._pin_remote(elsewhere)
 
     async def _pin_remote(self, files: dict[str, Attr]) -> dict[str, UploadDecision]:
-        """Lets other nodes keep the contents of files until the round ends. Returns the files that they lack."""
+        """Pins the contents of files on other nodes until the round ends. Returns the files that they lack."""
         remote, lost = self._transfer.remote, {}
 
         async def pin(key: str) -> None:
@@ -261,21 +257,21 @@ class Round:
                 pin = self._pins.get(found.key)
                 upload = self._publisher.start_upload(found.key, found.new.attr, pin)
                 self._uploads[found.key] = upload
-            while not upload.done.is_set() and not self._is_hopeless(upload):
+            while not upload.done.is_set() and not self._should_abandon(upload):
                 with trio.move_on_after(LOOK_S):
                     await upload.done.wait()
             if upload.ready is None:
                 self._publisher.end_upload(upload)
-                lost[found.key] = _WRITTEN
+                lost[found.key] = _BEING_WRITTEN
 
         large = [found async for found in in_slices(uploads) if self._is_large(found)]
         await for_each(large, send, self._transfer.sizes.uploads)
         return lost
 
-    def _is_hopeless(self, upload: MultipartUpload) -> bool:
+    def _should_abandon(self, upload: MultipartUpload) -> bool:
         """Returns whether the store has failed for long, and the file has been deleted or replaced meanwhile."""
-        trouble = self._transfer.caller.troubles.get(upload.key)
-        if trouble is None or self._transfer.now_ns() - trouble.since_ns < PATIENCE_NS:
+        problem = self._transfer.caller.troubles.get(upload.key)
+        if problem is None or self._transfer.now_ns() - problem.since_ns < PATIENCE_NS:
             return False
         now = self._transfer.index.attr(upload.attr.ino)
         return now is None or not now.nlink or now.version != upload.attr.version
@@ -284,16 +280,16 @@ class Round:
 
     async def _publish(self, plan: Plan) -> None:
         """Creates and deletes the objects in the order of the plan."""
-        self._in_the_way = {found.key for found in plan.first}
+        self._blocking = {found.key for found in plan.first}
         steps: list[tuple[Difference, Step]] = [
             *((found, self._delete) for found in plan.first),
             *((found, self._put) for found in plan.uploads),
             *((found, self._delete) for found in plan.last),
         ]
         for start in range(0, len(steps), STEPS_RECORDED):
-            some = steps[start : start + STEPS_RECORDED]
-            await self._transfer.intend(self._unit, sorted({found.key for found, _ in some}))
-            for found, step in some:
+            batch = steps[start : start + STEPS_RECORDED]
+            await self._transfer.intend(self._unit, sorted({found.key for found, _ in batch}))
+            for found, step in batch:
                 await step(found)
         if steps:
             await self._transfer.intend(self._unit, [])
@@ -401,13 +397,13 @@ class Round:
         if now is None:
             return
         differences = self._publisher.differences
-        is_in_the_way = found.key in self._in_the_way or differences.is_blocking(found.key)
-        self._is_moving |= not is_in_the_way and self._is_still_moving(now)
-        if self._is_moving and not is_in_the_way:
+        must_delete = found.key in self._blocking or differences.is_blocking(found.key)
+        self._is_moving |= not must_delete and self._is_still_moving(now)
+        if self._is_moving and not must_delete:
             differences.decide(found, _MOVING)
             return
         if self._is_needed(now):
-            if not is_in_the_way and not now.names:
+            if not must_delete and not now.names:
                 differences.decide(found, _ONLY_COPY)
                 return
             await self._save_copy(now)

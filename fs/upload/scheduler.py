@@ -26,7 +26,7 @@ from fs.policy.series_table import SeriesTable
 from fs.storage.base import SPARE
 from fs.upload.differences import Difference, Differences, paths_above
 
-REST_NS = 10**9  # a checkpoint in which nothing was saved for this long may be complete
+QUIET_NS = 10**9  # a checkpoint in which nothing was saved for this long may be complete
 TEMPORARY_NS = 600 * 10**9  # how long a file with a temporary name waits for its final one
 
 
@@ -75,38 +75,38 @@ class Schedule:
                 self._review_series(name, now_ns)
 
     def _note_saved(self, key: str, now_ns: int) -> None:
-        """Adds the checkpoint that a saved file belongs to, to its series."""
-        known, group = self.place(key)
+        """Adds the checkpoint of a saved file to its series."""
+        numbered, group = self.place(key)
         found = self.differences.at(key)
-        if group is None or known.persist.mode is PersistMode.NEVER:
+        if group is None or numbered.persist.mode is PersistMode.NEVER:
             return
-        self._rules[group.series] = known
+        self._rules[group.series] = numbered
         series = self._series.get(group.series)
         if not series.groups or series.groups[-1].name != group.name:
-            series.came(known, group.name, now_ns)
+            series.record_save(numbered, group.name, now_ns)
             self._series.save(group.series)
-        if found is not None and (found.forced or self._is_elsewhere(found)):
+        if found is not None and (found.forced or self._has_stored_copy(found)):
             self.choose(key, now_ns)  # a part of it is uploaded in any case
 
-    def _is_elsewhere(self, found: Difference) -> bool:
+    def _has_stored_copy(self, found: Difference) -> bool:
         """Returns whether the object store has the contents under another key."""
         new = found.new
         return new is not None and self._objects.is_durable(new.attr.ino, new.attr.version)
 
     def choose(self, key: str, now_ns: int) -> None:
         """Chooses the checkpoint that a key belongs to. Call it inside a transaction, and `review` afterwards."""
-        known, group = self.place(key)
+        numbered, group = self.place(key)
         if group is not None and self._series.get(group.series).choose(group.name, now_ns):
-            self._rules[group.series] = known
+            self._rules[group.series] = numbered
             self._series.save(group.series)
 
     def _review_series(self, name: str, now_ns: int) -> None:
         """Chooses a checkpoint of one series if an upload is due."""
         series = self._series.get(name)
-        known = self._rules[name]
+        numbered = self._rules[name]
         changed = series.forget_deleted(self._is_busy)
         changed |= series.review(
-            known,
+            numbered,
             now_ns,
             hurry=self.draining,
             is_busy=self._is_uploadable,
@@ -146,12 +146,12 @@ class Schedule:
         return seen is not None and seen.chosen
 
     def _is_whole(self, name: str) -> bool:
-        """Returns whether a checkpoint is probably complete: a pointer names it, or it is unchanged for `REST_NS`."""
+        """Returns whether a checkpoint is probably complete: a pointer names it, or it is unchanged for `QUIET_NS`."""
         pointers = self.differences.pointers.values()
         if any(name in paths_above(named) for each in pointers for named in each.new_names):
             return True
         saved_at_ns = self.differences.saved_at_ns.get(name, 0)
-        return time.time_ns() - saved_at_ns > REST_NS and not any(
+        return time.time_ns() - saved_at_ns > QUIET_NS and not any(
             name in paths_above(key)
             for ino in self._open_files.writing_inodes()
             for key in self._paths.keys(ino)
@@ -165,29 +165,31 @@ class Schedule:
             return UPLOAD
         if found.new is None:
             return self._decide_deletion(found)
-        known, group = self.place(found.key)
+        numbered, group = self.place(found.key)
         override = self.overrides.of(found.new.attr.ino)
         if found.forced or override == "always":
             return UPLOAD
         if override == "never":
             return UploadDecision(UploadAction.SKIP, "user.ckptfs.persist says never")
-        if known.persist.mode is PersistMode.NEVER:
-            return UploadDecision(UploadAction.SKIP, f"{known.label()}: not uploaded")
-        if not found.has_new_contents or self._is_elsewhere(found):
+        if numbered.persist.mode is PersistMode.NEVER:
+            return UploadDecision(UploadAction.SKIP, f"{numbered.label()}: not uploaded")
+        if not found.has_new_contents or self._has_stored_copy(found):
             return UPLOAD
         if group is None:
-            return self._decide_file(found, known, now_ns)
-        return self._series.get(group.series).verdict(known, group.name, now_ns)
+            return self._decide_file(found, numbered, now_ns)
+        return self._series.get(group.series).decide(numbered, group.name, now_ns)
 
     def _decide_deletion(self, found: Difference) -> UploadDecision:
-        known, group = self.place(found.key)
+        numbered, group = self.place(found.key)
         if (
             found.old is not None
             and not found.forced
             and self.differences.retention.keeps(found.old)
         ):
             self.differences.recheck(found.old.ino)
-            return UploadDecision(UploadAction.HOLD, f"{known.label()}: retain {known.rule.retain}")
+            return UploadDecision(
+                UploadAction.HOLD, f"{numbered.label()}: retain {numbered.rule.retain}"
+            )
         if group is None or self.differences.saving[group.name]:
             return UPLOAD  # the checkpoint is being changed, not deleted
         newer = self._series.get(group.series).after(group.name)
@@ -196,25 +198,28 @@ class Schedule:
         if not any(self._is_busy(seen.name) for seen in newer):
             return UPLOAD
         return UploadDecision(
-            UploadAction.HOLD, f"{known.label()}: stays until a newer checkpoint is uploaded"
+            UploadAction.HOLD, f"{numbered.label()}: stays until a newer checkpoint is uploaded"
         )
 
-    def _decide_file(self, found: Difference, known: NumberedRule, now_ns: int) -> UploadDecision:
+    def _decide_file(
+        self, found: Difference, numbered: NumberedRule, now_ns: int
+    ) -> UploadDecision:
         """Decides about a file that belongs to no checkpoint."""
         waited_ns = now_ns - found.since_ns
-        is_due = known.max_age_ns and waited_ns >= known.max_age_ns
-        if not known.by_group or self.draining or self.pressed or is_due:
+        is_due = numbered.max_age_ns and waited_ns >= numbered.max_age_ns
+        if not numbered.by_group or self.draining or self.pressed or is_due:
             return UPLOAD
         if has_temporary(found.key) and waited_ns < TEMPORARY_NS:
-            return UploadDecision(UploadAction.HOLD, "its name is a temporary one")
-        is_interval = known.persist.mode is PersistMode.INTERVAL and not found.key.endswith("/")
+            return UploadDecision(UploadAction.HOLD, "it has a temporary name")
+        is_interval = numbered.persist.mode is PersistMode.INTERVAL and not found.key.endswith("/")
         if not is_interval or found.old is None:
             return UPLOAD
-        left_ns = found.old.at_ns + known.persist.every_ns - now_ns
+        left_ns = found.old.at_ns + numbered.persist.every_ns - now_ns
         if left_ns <= 0:
             return UPLOAD
         return UploadDecision(
-            UploadAction.HOLD, f"{known.label()}: the next upload is due in {left_ns / 1e9:.0f} s"
+            UploadAction.HOLD,
+            f"{numbered.label()}: the next upload is due in {left_ns / 1e9:.0f} s",
         )
 
     # memory
@@ -226,13 +231,13 @@ class Schedule:
         return max(map(self._eviction_class_of, self._paths.keys(ino)), default=EvictionClass.PLAIN)
 
     def _eviction_class_of(self, key: str) -> EvictionClass:
-        known, group = self.place(key)
-        if known.rule.pin:
+        numbered, group = self.place(key)
+        if numbered.rule.pin:
             return EvictionClass.PINNED
-        if group is None or not known.rule.keep:
+        if group is None or not numbered.rule.keep:
             return EvictionClass.PLAIN
         newer = self._series.get(group.series).after(group.name)
-        return EvictionClass.KEPT if len(newer) < known.rule.keep else EvictionClass.OUTSIDE
+        return EvictionClass.KEPT if len(newer) < numbered.rule.keep else EvictionClass.OUTSIDE
 
     def waits_for_durable(self, ino: int) -> bool:
         """Returns whether fsync(2) of a file waits until it is durable."""

@@ -34,7 +34,7 @@ WARM_FACTOR = 3  # the allocator may return other pages than those that were tou
 
 
 class BenchOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """What to measure: the options of the command."""
+    """The options of `ckptfs bench`."""
 
     mountpoint: str
     directories: tuple[str, ...] = ()

@@ -96,7 +96,7 @@ def _write_and_read(
 
 
 def find_torch_python(wanted: str | None) -> str | None:
-    """Returns the interpreter *wanted*, or this one (None if it lacks torch). Raises CkptfsError if *wanted* does."""
+    """Returns *wanted*, or this interpreter (None without torch). Raises CkptfsError if *wanted* lacks torch."""
     python = os.path.abspath(shutil.which(wanted) or wanted) if wanted else sys.executable
     code = "import importlib.util as u, sys; sys.exit(u.find_spec('torch') is None)"
     try:

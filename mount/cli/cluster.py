@@ -38,8 +38,8 @@ from mount.system.exit_status import EXIT_NOT_DURABLE
 from replicator.transport.tls import CA, CERTIFICATE, KEY
 
 CA_KEY = "ca.key"
-OPENSSL_S = 60.0
-UMOUNT_S = 10.0
+OPENSSL_TIMEOUT_S = 60.0
+UMOUNT_TIMEOUT_S = 10.0
 _NEW_KEY = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes")
 
 
@@ -54,7 +54,7 @@ def _openssl(*arguments: str) -> None:
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=OPENSSL_S,
+        timeout=OPENSSL_TIMEOUT_S,
         check=False,
         umask=0o077,
     )
@@ -96,8 +96,8 @@ def make_node(directory: Path, node: str, days: int) -> Path:
         raise CkptfsError(f"{target}: exists; remove it to make new certificates for {node}")
     with tempfile.TemporaryDirectory(
         prefix=f".{node}-", dir=directory, ignore_cleanup_errors=True
-    ) as made:
-        work = Path(made)
+    ) as temporary:
+        work = Path(temporary)
         request = str(work / "request")
         subject = ("-subj", f"/CN={node}", "-addext", f"subjectAltName={_subject_alt_name(node)}")
         _openssl("req", *_NEW_KEY, *subject, "-keyout", str(work / KEY), "-out", request)
@@ -196,13 +196,13 @@ def drain(mountpoint: str, timeout_s: float | None, stay: bool, as_json: bool) -
     if client.ask(run.control, client.Request("status")).status["cluster"] is None:
         raise CkptfsError(
             f"{mountpoint}: not part of a cluster, so there is no other node to copy to; use `ckptfs umount`, which "
-            "uploads what is left if the mount has an object store"
+            "uploads remaining files if the mount has an object store"
         )
     *_, answer = answers(run, client.Request("drain", timeout_s=timeout_s))
     left = answer.counts.get("unsaved", 0)
     if not (left or stay):
         lifecycle.umount(
-            mountpoint, timeout_s=UMOUNT_S, force=False, discard=False, check_pending=False
+            mountpoint, timeout_s=UMOUNT_TIMEOUT_S, force=False, discard=False, check_pending=False
         )
     if as_json:
         files = [unsaved_row(each) for each in answer.unsaved]
@@ -212,6 +212,6 @@ def drain(mountpoint: str, timeout_s: float | None, stay: bool, as_json: bool) -
         say_some([unsaved_line(each) for each in answer.unsaved], left)
         return EXIT_NOT_DURABLE
     if not as_json:
-        done = f"{run.mountpoint()}: " if stay else f"unmounted {mountpoint}: "
-        say(f"{done}all files are on other nodes")
+        prefix = f"{run.mountpoint()}: " if stay else f"unmounted {mountpoint}: "
+        say(f"{prefix}all files are on other nodes")
     return 0

@@ -19,7 +19,7 @@ from fs.policy.explain import Explanation, explain
 from fs.policy.rules import Policy, Rule
 from fs.storage.object_metadata import key_part
 from mount import lifecycle
-from mount.cli.files import asked
+from mount.cli.files import send_path_command
 from mount.cli.output import (
     CommandGroup,
     json_option,
@@ -86,10 +86,10 @@ def show(mountpoint: str, as_json: bool) -> None:
     Example: ckptfs config show /ckpt
     """
     run = run_dir.find(mountpoint).require_own()
-    kept = active.read(run)
-    values = active.list_values(kept, run.name)
+    in_use = active.read(run)
+    values = active.list_values(in_use, run.name)
     if as_json:
-        print_json({"file": kept.path, "settings": [each._asdict() for each in values]})
+        print_json({"file": in_use.path, "settings": [each._asdict() for each in values]})
         return
     rows = []
     for each in values:
@@ -97,9 +97,9 @@ def show(mountpoint: str, as_json: bool) -> None:
         rows.append((each.key, lines[0], each.origin, "reload" if each.can_reload else "remount"))
         rows += [("", line, "", "") for line in lines[1:]]
     print_table(("key", "value", "from", "change"), rows)
-    if kept.path:
+    if in_use.path:
         name = run.mountpoint() or run.name
-        say(f"to apply changes of {kept.path}: ckptfs config reload {name}")
+        say(f"to apply changes of {in_use.path}: ckptfs config reload {name}")
 
 
 def _value_lines(value: Any) -> list[str]:
@@ -176,9 +176,11 @@ def policy(
                 f"{config_path} has rules with absolute paths: pass --mountpoint"
             )
         rules = Policy(settings.rules)
-        found = [_explain_by_name(rules, _key(_path_in_mount(mountpoint, path))) for path in paths]
+        found = [
+            _explain_by_name(rules, _object_key(_path_in_mount(mountpoint, path))) for path in paths
+        ]
     else:
-        found = [_ask(path) for path in paths]
+        found = [_explain_by_mount(path) for path in paths]
     if as_json:
         both = zip(paths, found, strict=True)
         rows = [{"path": path} | msgspec.to_builtins(each) for path, each in both]
@@ -189,8 +191,8 @@ def policy(
 
 
 def _explain_by_name(rules: Policy, key: str) -> Explanation:
-    known = rules.rule_for(key)
-    return explain(key, known, recognise(key, known.pattern))
+    rule = rules.rule_for(key)
+    return explain(key, rule, recognise(key, rule.pattern))
 
 
 def _path_in_mount(mountpoint: str | None, path: str) -> str:
@@ -204,14 +206,14 @@ def _path_in_mount(mountpoint: str | None, path: str) -> str:
     return inside
 
 
-def _key(path: str) -> str:
+def _object_key(path: str) -> str:
     parts = (part for part in os.fsencode(path).split(b"/") if part not in (b"", b"."))
     return "/".join(key_part(part) for part in parts)
 
 
-def _ask(path: str) -> Explanation:
+def _explain_by_mount(path: str) -> Explanation:
     """Asks the mount that *path* is in."""
-    *_, answer = asked(path, "policy")
+    *_, answer = send_path_command(path, "policy")
     return msgspec.convert(answer.status, Explanation)
 
 

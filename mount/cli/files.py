@@ -43,18 +43,18 @@ from mount.control.client import Answer, FileResult, Request, UnsavedReport
 from mount.system import run_dir
 from mount.system.exit_status import EXIT_FAILED, EXIT_TIMED_OUT
 
-SILENCE_S = 30.0  # the supervisor replaces a worker that hangs sooner
-AGAIN_S = 0.2
-AGAIN_TRIES = 150  # 30 s; the supervisor replaces a worker that died much sooner
+ANSWER_TIMEOUT_S = 30.0  # the supervisor replaces a worker that hangs sooner
+RETRY_DELAY_S = 0.2
+MAX_ATTEMPTS = 150  # 30 s; the supervisor replaces a worker that died much sooner
 # by command: the verb of its summary, and the fields of its answer that count files and bytes
-DONE = {
+SUMMARY_FIELDS = {
     "evict": ("evicted", "evicted", "evicted_bytes"),
     "prefetch": ("fetched", "done", "done_bytes"),
     "verify": ("verified", "files", "bytes"),
     "scrub": ("scrubbed", "files", "bytes"),
 }
-# results for a file that need no attention, and what they mean
-FINE = {
+# results for a file that need no attention, with their descriptions
+HARMLESS_OUTCOMES = {
     "ok": "intact",
     "changed": "changed during the check",
     "remote": "not checked (only on other nodes; see --from peers)",
@@ -63,7 +63,7 @@ FINE = {
 }
 
 
-def with_targets(paths: tuple[str, ...]) -> list[str]:
+def _with_link_targets(paths: tuple[str, ...]) -> list[str]:
     """Returns these paths, and the targets of symlinks if they are on the same mount. Raises NoSuchMount."""
     found = []
     for path in paths:
@@ -80,16 +80,16 @@ def with_targets(paths: tuple[str, ...]) -> list[str]:
 def answers(run: run_dir.RunDir, request: Request) -> Iterator[Answer]:
     """Sends a request and yields the answers, up to the final one, which has all results.
 
-    If the worker dies, ask its successor, which starts again.
+    If the worker dies, asks its successor, which starts again.
     """
     began_s = time.monotonic()
     timeout_s = request.timeout_s
-    for _ in range(AGAIN_TRIES):
+    for _ in range(MAX_ATTEMPTS):
         if timeout_s is not None:
             request.timeout_s = max(0.0, timeout_s - (time.monotonic() - began_s))
         try:
             results: list[FileResult] = []
-            for answer in client.stream(run.control, request, SILENCE_S):
+            for answer in client.stream(run.control, request, ANSWER_TIMEOUT_S):
                 results += answer.results
                 answer.results = results if answer.final else []
                 yield answer
@@ -97,12 +97,12 @@ def answers(run: run_dir.RunDir, request: Request) -> Iterator[Answer]:
         except client.ConnectionLost:
             if not run.is_live():
                 raise
-        time.sleep(AGAIN_S)
+        time.sleep(RETRY_DELAY_S)
     raise CkptfsError(f"{run.mountpoint()}: the daemon does not answer; see {run.log}")
 
 
-def asked(path: str, command: str, **fields: Any) -> Iterator[Answer]:
-    """Sends a command about a path, which need not exist, and yields the answers. *fields*: more of the request.
+def send_path_command(path: str, command: str, **fields: Any) -> Iterator[Answer]:
+    """Sends a command about a path, which need not exist, and yields the answers. *fields*: other request fields.
 
     Raises CkptfsError with the path as the user wrote it.
     """
@@ -158,28 +158,28 @@ def wait_for(
 ) -> int:
     """Runs `ckptfs wait` and returns its exit status."""
     deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
-    late: list[tuple[str, Answer]] = []
+    timed_out: list[tuple[str, Answer]] = []
     skipped: list[tuple[str, Answer]] = []
     # "local" only checks that the path exists
     command = "ls" if until == "local" else "wait"
     with ProgressBar("waiting", quiet=quiet or as_json) as bar:
-        for path in with_targets(paths):
+        for path in _with_link_targets(paths):
             left_s = None if deadline_s is None else max(0.0, deadline_s - time.monotonic())
-            for answer in asked(path, command, timeout_s=left_s, until=until):
+            for answer in send_path_command(path, command, timeout_s=left_s, until=until):
                 bar.show_uploads(answer.progress)
             if answer.counts.get("skipped"):
                 skipped.append((path, answer))
             elif answer.timed_out:
-                late.append((path, answer))
-    status = EXIT_FAILED if skipped else EXIT_TIMED_OUT if late else 0
+                timed_out.append((path, answer))
+    status = EXIT_FAILED if skipped else EXIT_TIMED_OUT if timed_out else 0
     if as_json:
-        both = [answer for _, answer in late + skipped]
+        failed = [answer for _, answer in timed_out + skipped]
         waited = {
-            "reached": not both,
-            "timed_out": bool(late),
-            "unsaved_count": sum(answer.counts["unsaved"] for answer in both),
-            "skipped_count": sum(answer.counts["skipped"] for answer in both),
-            "unsaved": [unsaved_row(each) for answer in both for each in answer.unsaved],
+            "reached": not failed,
+            "timed_out": bool(timed_out),
+            "unsaved_count": sum(answer.counts["unsaved"] for answer in failed),
+            "skipped_count": sum(answer.counts["skipped"] for answer in failed),
+            "unsaved": [unsaved_row(each) for answer in failed for each in answer.unsaved],
         }
         print_json(waited)
         return status
@@ -190,7 +190,7 @@ def wait_for(
             f"{path}: a rule keeps {first.key}{f', and {more} more' if more else ''} from being uploaded "
             f"({first.reason}); to upload anyway: ckptfs persist {path}"
         )
-    for path, answer in late:
+    for path, answer in timed_out:
         count = answer.counts["unsaved"]
         say_error(f"{path}: timed out; {count_text(count, 'file', 'is')} not {until}:")
         say_some([unsaved_line(each) for each in answer.unsaved], count)
@@ -215,8 +215,8 @@ def persist(
     Example: ckptfs persist /ckpt/step_100 --wait
     """
     changes = 0
-    for path in with_targets(paths):
-        for answer in asked(path, "persist"):
+    for path in _with_link_targets(paths):
+        for answer in send_path_command(path, "persist"):
             changes += answer.counts.get("changes", 0)
     status = 0
     if and_wait:
@@ -316,15 +316,15 @@ def _run(
     source: str = "",
     recursive: bool = False,
 ) -> int:
-    """Runs a command for the files at or below each path. Print those that need attention, or all, and a summary."""
+    """Runs a command for the files at or below each path. Prints those that need attention, or all, and a summary."""
     counts: Counter[str] = Counter()
     formats: Counter[str] = Counter()
     results: list[FileResult] = []
-    done, files, size = DONE[command]
+    verb, files, size = SUMMARY_FIELDS[command]
     with ProgressBar(command, quiet=quiet or as_json) as bar:
-        for path in with_targets(paths):
+        for path in _with_link_targets(paths):
             mountpoint = os.fsencode(run_dir.find_by_path(path)[0].mountpoint())
-            for answer in asked(path, command, source=source, recursive=recursive):
+            for answer in send_path_command(path, command, source=source, recursive=recursive):
                 for each in answer.results:
                     each.path = os.path.join(mountpoint, each.path)
                 results += answer.results
@@ -336,25 +336,29 @@ def _run(
     if source and not results:
         raise CkptfsError(f"{', '.join(paths)}: no files to verify")
     outcomes = Counter(each.outcome for each in results)
-    bad = sum(n for name, n in outcomes.items() if name not in FINE and name != "repaired")
+    bad = sum(
+        n for name, n in outcomes.items() if name not in HARMLESS_OUTCOMES and name != "repaired"
+    )
     status = EXIT_FAILED if bad else 0
     if as_json:
         found = {"bad": bad, "outcomes": outcomes, "formats": formats, "results": results}
         print_json(counts | found)
         return status
-    if listed := [each for each in results if all_files or each.outcome not in FINE]:
+    if listed := [each for each in results if all_files or each.outcome not in HARMLESS_OUTCOMES]:
         rows = [
             (each.outcome, size_text(each.size_bytes), os.fsdecode(each.path), each.text)
             for each in listed
         ]
         print_table(("result", "size", "path", "details"), rows, right=(1,))
     if not quiet:
-        what = [f"{n} {FINE.get(name, name)}" for name, n in sorted(outcomes.items())]
+        details = [
+            f"{n} {HARMLESS_OUTCOMES.get(name, name)}" for name, n in sorted(outcomes.items())
+        ]
         if source:
             known = f", with the formats {', '.join(sorted(formats))}" if formats else ""
-            what.append(f"read from {source} alone{known}")
+            details.append(f"read from {source} alone{known}")
         total = f"{count_text(counts[files], 'file')} ({size_text(counts[size])})"
-        say(f"{done} {total}" + (f": {', '.join(what)}" if what else ""))
+        say(f"{verb} {total}" + (f": {', '.join(details)}" if details else ""))
     return status
 
 
@@ -369,7 +373,7 @@ def unsaved(path: str, as_json: bool) -> int:
     by_key: dict[str, UnsavedReport] = {}  # a file can have several changes that are not uploaded
     cookie = -1
     while cookie:
-        for answer in asked(path, "unsaved", after_cookie=max(0, cookie)):
+        for answer in send_path_command(path, "unsaved", after_cookie=max(0, cookie)):
             for report in answer.unsaved:
                 by_key.setdefault(report.key, report)
         cookie = answer.next_cookie

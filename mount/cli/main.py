@@ -3,7 +3,7 @@
 Invariants:
 - A failure is one line on stderr and a documented exit status, never a traceback. With --json it is also
   {"error", "exit_status"} on stdout.
-- Each command imports only what it needs, because scripts call commands often.
+- Each command imports only the modules that it needs, because scripts call commands often.
 """
 
 from __future__ import annotations

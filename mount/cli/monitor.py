@@ -37,10 +37,10 @@ from mount.control import client
 from mount.system import run_dir
 from mount.system.run_dir import RunDir
 
-LISTED = 12
+MAX_ROWS = 12
 BAR_COLUMNS = 30
 PIPE_COLUMNS = 1000  # nothing is shortened
-MIN_NAME_COLUMNS, OTHER_COLUMNS = 24, 50  # of the tables: a name's width, and what is beside it
+MIN_NAME_COLUMNS, OTHER_COLUMNS = 24, 50  # widths in tables: a name, and the rest of its row
 
 
 class MountSnapshot(NamedTuple):
@@ -98,45 +98,45 @@ def render(now: MountSnapshot, before: MountSnapshot | None, width: int) -> Line
     for columns, rows, right in _tables(now, before, max(MIN_NAME_COLUMNS, width - OTHER_COLUMNS)):
         if rows:
             yield "", ""
-            for line in table_lines(columns, rows[:LISTED], right):
+            for line in table_lines(columns, rows[:MAX_ROWS], right):
                 yield line, ""
-            if len(rows) > LISTED:
-                yield f"... and {len(rows) - LISTED} more", ""
+            if len(rows) > MAX_ROWS:
+                yield f"... and {len(rows) - MAX_ROWS} more", ""
 
 
 def _rates(now: MountSnapshot, before: MountSnapshot) -> str:
-    passed_s = max(0.001, now.at_s - before.at_s)
+    elapsed_s = max(0.001, now.at_s - before.at_s)
     found = []
-    for what, side, field in (
+    for label, section, field in (
         ("saved", "activity", "saved_bytes"),
         ("loaded", "activity", "loaded_bytes"),
         ("to the object store", "durable", "written_bytes"),
         ("to nodes", "cluster", "peer_sent_bytes"),
         ("from nodes", "cluster", "peer_received_bytes"),
     ):
-        if now.status[side] is not None:
-            count = now.status[side][field] - before.status[side][field]
+        if now.status[section] is not None:
+            count = now.status[section][field] - before.status[section][field]
             # a new worker counts from zero
-            found.append(f"{what} {size_text(int(max(0, count) / passed_s))}/s")
+            found.append(f"{label} {size_text(int(max(0, count) / elapsed_s))}/s")
     return ", ".join(found)
 
 
 def _tables(
-    now: MountSnapshot, before: MountSnapshot | None, room: int
+    now: MountSnapshot, before: MountSnapshot | None, name_width: int
 ) -> list[tuple[tuple[str, ...], list[list[str]], tuple[int, ...]]]:
-    """Returns columns, rows, and numbers of the columns aligned to the right. *room*: width of names."""
+    """Returns columns, rows, and numbers of the columns aligned to the right."""
     old_sizes = {} if before is None else before.sizes()
-    passed_s = 0.0 if before is None else max(0.001, now.at_s - before.at_s)
+    elapsed_s = 0.0 if before is None else max(0.001, now.at_s - before.at_s)
     saving = []
     for each in now.status["saving"]:
         name, size, rate = each["path"], each["size_bytes"], ""
         if name in old_sizes:
-            rate = f"{size_text(int(max(0, size - old_sizes[name]) / passed_s))}/s"
+            rate = f"{size_text(int(max(0, size - old_sizes[name]) / elapsed_s))}/s"
         age = "" if each["for_s"] is None else duration_text(each["for_s"])
-        saving.append([short(name, room), size_text(size), rate, age])
+        saving.append([short(name, name_width), size_text(size), rate, age])
     uploading = [
         [
-            short(each["key"], room),
+            short(each["key"], name_width),
             size_text(each["sent_bytes"]),
             size_text(each["size_bytes"]),
             f"{each['sent_bytes'] / max(1, each['size_bytes']):.0%}",
@@ -146,13 +146,13 @@ def _tables(
     unsafe = []
     for report in now.unsafe:
         size_and_age = size_text(report.size_bytes), age_text(report.since_ns)
-        unsafe.append([short(report.key, room), *size_and_age, report.state, report.reason])
-    what = "not durable yet" if now.status["durable"] else "on too few nodes"
+        unsafe.append([short(report.key, name_width), *size_and_age, report.state, report.reason])
+    label = "not durable yet" if now.status["durable"] else "on too few nodes"
     return [
         (NODE_COLUMNS, list(node_rows(now.nodes)), (3, 4, 5)),
         (("being saved", "so far", "rate", "for"), saving, (1, 2, 3)),
         (("being uploaded", "sent", "of", ""), uploading, (1, 2)),
-        ((what, "size", "for", "state", "reason"), unsafe, (1, 2)),
+        ((label, "size", "for", "state", "reason"), unsafe, (1, 2)),
     ]
 
 
@@ -224,14 +224,14 @@ def access_log(mountpoint: str, for_s: float | None, slower_s: float | None, as_
                     if as_json:
                         print_json(access, indent=None)
                     else:
-                        say(_text(access))
+                        say(_access_line(access))
             if missed := answer.counts.get("missed"):
                 say_error(f"{missed} operations left out: too many to print")
     except KeyboardInterrupt:
         return
 
 
-def _text(access: client.AccessRecord) -> str:
+def _access_line(access: client.AccessRecord) -> str:
     when = datetime.datetime.fromtimestamp(access.at_ns / 1e9).strftime("%H:%M:%S.%f")
     took = f"{access.took_s * 1e3:9.3f} ms" if access.took_s < 100 else duration_text(access.took_s)
     return (

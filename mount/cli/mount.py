@@ -296,7 +296,7 @@ def _print_unmounted(
 
 
 def _drain(run: run_dir.RunDir, drain_s: float | None, until: str, quiet: bool) -> Answer:
-    """Uploads what is left. The answer is not *final* if the worker did not report the result."""
+    """Uploads remaining files. The answer is not *final* if the worker did not report the result."""
     answer = Answer(final=False)
     try:
         with ProgressBar("draining", quiet=quiet) as bar:
@@ -308,7 +308,7 @@ def _drain(run: run_dir.RunDir, drain_s: float | None, until: str, quiet: bool) 
                 f"{run.mountpoint()}: still mounted: {error}; unmount without --discard, or pass --force to erase "
                 "files that exist nowhere else"
             ) from error
-        say_error(f"{run.mountpoint()}: cannot upload what is left: {error}")
+        say_error(f"{run.mountpoint()}: cannot upload remaining files: {error}")
     # otherwise lifecycle.umount reads the numbers from the index
     return answer if answer.final else Answer(final=False)
 

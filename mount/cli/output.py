@@ -102,13 +102,13 @@ def age_text(since_ns: int | None) -> str:
     return duration_text((time.time_ns() - since_ns) / 1e9) if since_ns else ""
 
 
-def count_text(count: int, what: str, verb: str = "") -> str:
+def count_text(count: int, noun: str, verb: str = "") -> str:
     """Formats a count: "1 file", "2 files", "2 copies"; with the verb "is": "1 file is", "2 files are"."""
     if count == 1:
-        return f"1 {what} {verb}".rstrip()
-    many = f"{what.removesuffix('y')}ies" if what.endswith("y") else f"{what}s"
+        return f"1 {noun} {verb}".rstrip()
+    plural = f"{noun.removesuffix('y')}ies" if noun.endswith("y") else f"{noun}s"
     verbs = {"": "", "is": " are", "has": " have"}
-    return f"{count} {many}{verbs.get(verb) or ' ' + verb.removesuffix('s')}".rstrip()
+    return f"{count} {plural}{verbs.get(verb) or ' ' + verb.removesuffix('s')}".rstrip()
 
 
 def skipped_text(files: int, size_bytes: int) -> str:
@@ -118,9 +118,9 @@ def skipped_text(files: int, size_bytes: int) -> str:
 
 def trouble_text(trouble: dict[str, Any]) -> str:
     """Describes an upload error: the reason, since when, and whether retries can help."""
-    lasting = "; retrying will not help: fix the cause" if trouble["permanent"] else ""
+    advice = "; retrying will not help: fix the cause" if trouble["permanent"] else ""
     age, tries = duration_text(trouble["age_s"]), count_text(trouble["attempts"], "attempt")
-    return f"{trouble['reason']} (for {age}, {tries}{lasting})"
+    return f"{trouble['reason']} (for {age}, {tries}{advice})"
 
 
 def outage_text(outage: dict[str, Any]) -> str:
@@ -132,7 +132,7 @@ def outage_text(outage: dict[str, Any]) -> str:
 
 
 def plain_text(text: str) -> str:
-    """Escapes what is not printable or not valid Unicode."""
+    """Escapes unprintable characters and invalid Unicode."""
     text = text.encode("utf-8", "backslashreplace").decode()
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
 
@@ -159,7 +159,7 @@ def say_error(text: str) -> None:
 def say_some(
     lines: Sequence[str], count: int = 0, *, err: bool = True, limit: int = LISTED
 ) -> None:
-    """Prints the first of *lines*, and how many more there are. *count*: how many there are, if *lines* lacks some."""
+    """Prints the first of *lines*, and how many more there are. *count*: the total, if *lines* lacks some."""
     for line in lines[:limit]:
         say(f"  {line}", err=err)
     if (more := max(count, len(lines)) - len(lines[:limit])) > 0:
@@ -167,7 +167,7 @@ def say_some(
 
 
 def print_json(value: object, *, indent: int | None = 2) -> None:
-    """Prints JSON on stdout. In file names (bytes), what is not UTF-8 is escaped."""
+    """Prints JSON on stdout. In file names (bytes), invalid UTF-8 is escaped."""
     click.echo(json.dumps(value, indent=indent, default=_to_json))
 
 
@@ -208,7 +208,7 @@ class ProgressBar:
         self._quiet = quiet
         self._progress: Progress | None = None
         self._first_bytes: int | None = None
-        self._said: set[str] = set()
+        self._printed: set[str] = set()
         if not quiet and sys.stderr.isatty():
             from rich import progress
             from rich.console import Console
@@ -244,9 +244,9 @@ class ProgressBar:
 
     def _say_once(self, problem: str, text: str) -> None:
         """Prints a line that stays, above the bar if there is one."""
-        if problem in self._said or self._quiet:
+        if problem in self._printed or self._quiet:
             return
-        self._said.add(problem)
+        self._printed.add(problem)
         if self._progress is None:
             say(text, "red", err=True)
         else:
@@ -278,7 +278,7 @@ class ProgressBar:
 # arguments and options
 
 
-def _mounts(
+def _complete_mountpoint(
     context: click.Context, parameter: click.Parameter, incomplete: str
 ) -> list[CompletionItem]:
     """Completes a mountpoint: this user's mounts, or else directories."""
@@ -290,8 +290,10 @@ def _mounts(
     ]
 
 
-mountpoint_argument = click.argument("mountpoint", shell_complete=_mounts)
-optional_mountpoint = click.argument("mountpoint", required=False, shell_complete=_mounts)
+mountpoint_argument = click.argument("mountpoint", shell_complete=_complete_mountpoint)
+optional_mountpoint = click.argument(
+    "mountpoint", required=False, shell_complete=_complete_mountpoint
+)
 path_argument = click.argument("path", type=click.Path())
 paths_argument = click.argument("paths", nargs=-1, required=True, type=click.Path())
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON.")

@@ -119,39 +119,39 @@ def _durable_lines(durable: dict[str, Any]) -> Lines:
     skipped = ""
     if durable["skipped_files"]:
         skipped = skipped_text(durable["skipped_files"], durable["skipped_bytes"])
-    what = f"every {'other ' if skipped else ''}closed file is uploaded"
+    summary = f"every {'other ' if skipped else ''}closed file is uploaded"
     if durable["pending_objects"]:
         size, age = size_text(durable["pending_bytes"]), duration_text(durable["oldest_age_s"] or 0)
         changes = count_text(durable["pending_objects"], "change")
-        what = f"{changes} ({size}) left to upload, the oldest waits for {age}"
+        summary = f"{changes} ({size}) left to upload, the oldest waits for {age}"
     if durable["draining"]:
-        what += ", draining"
+        summary += ", draining"
     if durable["uploading"]:
-        what += f", {len(durable['uploading'])} being uploaded"
-    yield f"object store {durable['tier']}: {what}", ""
+        summary += f", {len(durable['uploading'])} being uploaded"
+    yield f"object store {durable['tier']}: {summary}", ""
     if skipped:
         yield f"{skipped} (`ckptfs unsaved` lists them)", ""
     if durable.get("outage") is not None:
         yield outage_text(durable["outage"]), "red"
     if waiting := durable["waiting_for_room"]:
-        who = count_text(waiting, "request", "waits")
+        requests = count_text(waiting, "request", "waits")
         text = "for free memory: the arena is full of files that are not durable, open or pinned"
-        yield f"{who} {text}", "yellow"
+        yield f"{requests} {text}", "yellow"
     yield from _scrub_lines(durable["scrub"])
     for trouble in durable["troubles"]:
-        what, colour = ("ALARM:", "red") if trouble["permanent"] else ("retrying", "yellow")
-        yield f"{what} {trouble['key']}: {trouble_text(trouble)}", colour
+        prefix, colour = ("ALARM:", "red") if trouble["permanent"] else ("retrying", "yellow")
+        yield f"{prefix} {trouble['key']}: {trouble_text(trouble)}", colour
     if (more := durable["trouble_count"] - len(durable["troubles"])) > 0:
         yield f"... and {more} more", "red"
 
 
 def _scrub_lines(scrub: dict[str, Any]) -> Lines:
-    what = "first pass not finished yet" if scrub["rate_mib_s"] else "off (scrub_mib_s = 0)"
+    summary = "first pass not finished yet" if scrub["rate_mib_s"] else "off (scrub_mib_s = 0)"
     if scrub["last_ended_ns"]:
         read = f"{count_text(scrub['last_files'], 'file')}, {size_text(scrub['last_bytes'])}"
-        what = f"last pass {age_text(scrub['last_ended_ns'])} ago ({read})"
+        summary = f"last pass {age_text(scrub['last_ended_ns'])} ago ({read})"
     damaged, repaired = scrub["damaged_files"], scrub["repaired_files"]
-    yield f"scrub: {what}; {damaged} damaged so far, {repaired} repaired", ""
+    yield f"scrub: {summary}; {damaged} damaged so far, {repaired} repaired", ""
     for damage in scrub["damaged"]:
         retry = "" if damage["lasting"] else "; retrying the repair"
         yield f"damaged in memory: {damage['key']}: {damage['reason']}{retry}", "red"
@@ -169,14 +169,14 @@ def cluster_lines(cluster: dict[str, Any]) -> Lines:
         state = "out of space" if cluster["etcd"] == "full" else cluster["etcd"]
         text = f"etcd is {state} ({cluster['endpoints']}): {waiting} not published yet"
         yield f"{text}, the oldest for {since}", "yellow"
-    for what, kind, colour in (
+    for label, kind, colour in (
         ("copying from other nodes", "to_copy", ""),
         ("on fewer nodes than configured", "under_replicated", "yellow"),
         ("lost, no live node has them", "lost", "red"),
     ):
         if count := cluster[f"{kind}_files"]:
             size = size_text(cluster[f"{kind}_bytes"])
-            yield f"{what}: {count_text(count, 'file')} ({size})", colour
+            yield f"{label}: {count_text(count, 'file')} ({size})", colour
     for path in cluster["lost"][:LISTED]:
         yield f"  {path}", "red"
     if (more := cluster["lost_files"] - len(cluster["lost"][:LISTED])) > 0:

@@ -54,10 +54,10 @@ def _save(run: RunDir, loaded: LoadedSettings) -> None:
 
 
 def _write(path: Path, data: bytes) -> None:
-    fresh = path.with_name(path.name + ".new")
-    fresh.touch(mode=0o600)
-    fresh.write_bytes(data)
-    fresh.rename(path)
+    temporary = path.with_name(path.name + ".new")
+    temporary.touch(mode=0o600)
+    temporary.write_bytes(data)
+    temporary.rename(path)
 
 
 def read(run: RunDir) -> ActiveSettings:

@@ -100,7 +100,7 @@ def load_all(
 
 
 def load_again(path: Path | None, given: list[GivenValue]) -> LoadedSettings:
-    """Loads settings from a file, and override them with the values in *given*. Raises ConfigError."""
+    """Loads settings from a file, and overrides them with the values in *given*. Raises ConfigError."""
     values: dict[str, Any] = {}
     origins: dict[str, str] = {}
     for key, value, origin in map(msgspec.structs.astuple, [*_read(path), *given]):
@@ -142,14 +142,14 @@ def _read(path: Path | None) -> Iterator[GivenValue]:
         raise ConfigError(f"{path}: {error}") from error
     for key, value in values.items():
         if key not in Settings.__struct_fields__:
-            raise ConfigError(f"{path}: {_unknown(key, Settings.__struct_fields__)}")
+            raise ConfigError(f"{path}: {_unknown_key_text(key, Settings.__struct_fields__)}")
         table = value if key == "s3" and isinstance(value, dict) else {}
         yield GivenValue(key, {} if table else value, str(path))
         for inner in table:
             yield GivenValue(f"{key}.{inner}", table[inner], str(path))
 
 
-def _unknown(key: str, known: Iterable[str]) -> str:
+def _unknown_key_text(key: str, known: Iterable[str]) -> str:
     similar = difflib.get_close_matches(key, list(known), 1, KEY_SIMILARITY)
     hint = f"did you mean {similar[0]}? " if similar else ""
     return f"unknown key {key!r}; {hint}known keys: {', '.join(known)}"
@@ -187,7 +187,7 @@ def _read_environment(environ: Mapping[str, str]) -> list[GivenValue]:
 def _parse_value(variable: str, key: str, text: str) -> object:
     if key == "domain":
         return parse_domains((text,) if text else (), variable) or {}
-    kind = kind_of(key)
+    kind = _type_of(key)
     if kind is bool:
         if text.lower() not in _TRUE + _FALSE:
             raise ConfigError(f"{variable} = {text!r}: must be true or false")
@@ -196,12 +196,12 @@ def _parse_value(variable: str, key: str, text: str) -> object:
         try:
             return int(text) if kind is int else float(text)
         except ValueError:
-            what = "a whole number" if kind is int else "a number"
-            raise ConfigError(f"{variable} = {text!r}: {key} must be {what}") from None
+            expected = "a whole number" if kind is int else "a number"
+            raise ConfigError(f"{variable} = {text!r}: {key} must be {expected}") from None
     return text
 
 
-def kind_of(key: str) -> object:
+def _type_of(key: str) -> object:
     """Returns the type of a key, such as "size" or "s3.region"."""
     table, _, inner = key.rpartition(".")
     hints = typing.get_type_hints(S3Options if table else Settings)
@@ -225,25 +225,25 @@ _CHOICES = {
 
 def _explain(error: str) -> str:
     """Translates an error message of msgspec to the terms of a TOML file."""
-    text, at, place = error.partition(" - at `$.")
+    text, at, location = error.partition(" - at `$.")
     if not at:
         return error
-    key = re.split(r"\W+", place.rstrip("`"))[-1]
-    place = re.sub(
-        r"rules\[(\d+)\]\.?", lambda found: f"rule {int(found[1]) + 1} ", place.rstrip("`")
+    key = re.split(r"\W+", location.rstrip("`"))[-1]
+    location = re.sub(
+        r"rules\[(\d+)\]\.?", lambda found: f"rule {int(found[1]) + 1} ", location.rstrip("`")
     )
     for name, words in _TYPES.items():
         text = text.replace(name, words)
     if missing := re.fullmatch(r"Object missing required field `(\w+)`", text):
         text = f"{missing[1]} is required"
     if unknown := re.fullmatch(r"Object contains unknown field `(.+)`", text):
-        text = _unknown(unknown[1], Rule.__struct_fields__)
-    allowed = _CHOICES.get(place.split(" ")[-1])
+        text = _unknown_key_text(unknown[1], Rule.__struct_fields__)
+    allowed = _CHOICES.get(location.split(" ")[-1])
     if text.startswith("Invalid enum value") and allowed:
         text = f"{text.removeprefix('Invalid enum value ')}: must be {allowed}"
     if text.startswith("Expected") and (meaning := _meaning(key)):
         text = f"{text.replace('Expected', 'expected')} ({meaning})"
-    return f"{place.strip()}: {text}"
+    return f"{location.strip()}: {text}"
 
 
 def _meaning(key: str) -> str:

@@ -47,8 +47,8 @@ def parse_cluster(url: str) -> tuple[list[tuple[str, int]], str]:
         raise ConfigError(
             f"cluster {url!r}: the name {name!r} must be 1-64 letters, digits, '.', '_' or '-'"
         )
-    what = f"cluster {url!r}"
-    endpoints = [parse_address(what, host, DEFAULT_PORT, _FORM) for host in hosts.split(",")]
+    setting = f"cluster {url!r}"
+    endpoints = [parse_address(setting, host, DEFAULT_PORT, _FORM) for host in hosts.split(",")]
     return endpoints, name or DEFAULT_NAME
 
 
@@ -57,12 +57,12 @@ def wants_tls(url: str) -> bool:
     return url.startswith("etcds://")
 
 
-def parse_address(what: str, text: str, default_port: int, form: str) -> tuple[str, int]:
-    """Parses HOST[:PORT], with an IPv6 address in brackets. Raises ConfigError about *what*, with a hint (*form*)."""
+def parse_address(setting: str, text: str, default_port: int, form: str) -> tuple[str, int]:
+    """Parses HOST[:PORT], with IPv6 in brackets. Raises ConfigError about *setting*, with a hint (*form*)."""
     match = re.fullmatch(r"(\[[0-9A-Fa-f:.]+\]|[^:\[\]\s]+)(?::(\d{1,5}))?", text)
     port = default_port if match is None or match[2] is None else int(match[2])
     if match is None or port > 65535 or match[1].isdigit():  # "9469" is a port without its host
-        raise ConfigError(f"{what}: {text!r} is not an address: {form}")
+        raise ConfigError(f"{setting}: {text!r} is not an address: {form}")
     return match[1].strip("[]"), port
 
 
@@ -79,14 +79,14 @@ def check_node(node: str, domain: dict[str, str]) -> None:
             )
 
 
-def parse_domains(texts: tuple[str, ...], what: str = "--domain") -> dict[str, str] | None:
-    """Parses texts of the form LEVEL=LABEL[,LEVEL=LABEL]. None if there are none. Raises ConfigError about *what*."""
+def parse_domains(texts: tuple[str, ...], setting: str = "--domain") -> dict[str, str] | None:
+    """Parses texts like LEVEL=LABEL[,LEVEL=LABEL]. None if there are none. Raises ConfigError about *setting*."""
     domain = {}
     for text in texts:
         for pair in text.split(","):
             level, equals, label = pair.partition("=")
             if not equals:
-                raise ConfigError(f"{what} {pair!r}: write LEVEL=LABEL, such as rack=r1")
+                raise ConfigError(f"{setting} {pair!r}: write LEVEL=LABEL, such as rack=r1")
             domain[level] = label
     return domain or None
 
@@ -277,7 +277,7 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     def part_bytes(self) -> int:
         """Returns the size of a multipart-upload part. Raises ConfigError."""
         text = self.part_size
-        part_bytes = parse_size(text, 0, what="part_size", least_bytes=MIN_PART_BYTES)
+        part_bytes = parse_size(text, 0, setting="part_size", least_bytes=MIN_PART_BYTES)
         if part_bytes > MAX_PART_BYTES or text.strip().endswith("%"):
             raise ConfigError(f"part_size {text!r}: write 5MiB to 64MiB")
         return part_bytes
@@ -361,8 +361,8 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
         if not self.node:
             yield "node", "a cluster needs a name for this node: set node (--node NAME)"
         if wants_tls(self.cluster) and not self.tls:
-            what = f"cluster {self.cluster!r}"
-            yield "tls", f"{what}: etcd needs this node's certificate: set tls (--tls DIR)"
+            setting = f"cluster {self.cluster!r}"
+            yield "tls", f"{setting}: etcd needs this node's certificate: set tls (--tls DIR)"
         if not self.tls and not self.insecure_loopback:
             text = (
                 "nodes need certificates to identify each other: set tls to a directory with ca.pem, node.pem and "
@@ -412,23 +412,23 @@ def path_below(mountpoint: str, path: str) -> str | None:
 
 
 def parse_size(
-    text: str, whole_bytes: int, *, what: str = "size", least_bytes: int = MIN_SIZE_BYTES
+    text: str, whole_bytes: int, *, setting: str = "size", least_bytes: int = MIN_SIZE_BYTES
 ) -> int:
     """Parses "8GiB", "512M", "1073741824" or "50%" (of *whole_bytes*). Units are powers of 1024.
 
-    Raises ConfigError about *what*.
+    Raises ConfigError about *setting*.
     """
     if match := _PERCENT.fullmatch(text.strip()):
         percent = float(match["number"])
         if not 0 < percent <= 100:
-            raise ConfigError(f"{what} {text!r}: must be more than 0% and at most 100%")
+            raise ConfigError(f"{setting} {text!r}: must be more than 0% and at most 100%")
         return int(whole_bytes * percent / 100)
     match = _SIZE.fullmatch(text.strip())
     if match is None:
         raise ConfigError(
-            f"{what} {text!r}: write a size such as 8GiB, 512MiB or 50% (of this node's RAM)"
+            f"{setting} {text!r}: write a size such as 8GiB, 512MiB or 50% (of this node's RAM)"
         )
     size_bytes = int(float(match["number"]) * _UNITS[match["unit"].upper()])
     if size_bytes < least_bytes:
-        raise ConfigError(f"{what} {text!r}: must be at least {least_bytes >> 20}MiB")
+        raise ConfigError(f"{setting} {text!r}: must be at least {least_bytes >> 20}MiB")
     return size_bytes

@@ -47,7 +47,7 @@ class Request(msgspec.Struct, omit_defaults=True):
 
 
 class FileReport(msgspec.Struct):
-    """Where the copies of one file are.
+    """The state and the copies of one file.
 
     generation: the version of its contents, named like the attribute user.ckptfs.generation
     since_ns: time of its oldest change that is not durable; 0 if there is none

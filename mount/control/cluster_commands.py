@@ -29,17 +29,17 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("ckptfs.cluster")
 
-LISTED = 20  # files, or warnings, in an answer
+MAX_LISTED = 20  # files, or warnings, in an answer
 WHATIF_LISTED = 1000
-LOOK_S = 0.1
-FEW = 16  # up to this many files are checked more often
+POLL_S = 0.1
+FEW_FILES = 16  # up to this many files are checked more often
 REPLICATED, LOST = "replicated", "lost"
 
 
 class ClusterCommands(FileCommands):
     """Handlers for a node of a cluster without an object store."""
 
-    safe = "on other nodes"
+    drained_state = "on other nodes"
 
     def __init__(self, vfs: Vfs, cluster: ClusterNode) -> None:
         super().__init__(vfs, cluster.cache, cluster.scrubber)
@@ -56,16 +56,16 @@ class ClusterCommands(FileCommands):
                 "this mount has no object store to compare with; to check copies on other nodes, pass --from peers"
             )
         attr, _ = await walk(self._vfs, request.path)
-        holdings = self._cluster.locations
+        locations = self._cluster.locations
         wanted = [
             ExpectedFile(
                 key_of(path),
                 found.size,
                 found.version,
-                tuple(holdings.replicas(found.ino)),
-                holdings.digests(found.ino, found.version),
+                tuple(locations.replicas(found.ino)),
+                locations.digests(found.ino, found.version),
             )
-            async for path, found in self._files(request.path, attr, ask=False)
+            async for path, found in self._files(request.path, attr, list_store=False)
         ]
         return await RestoreDrillJob(job).read_peers(
             self._cluster.peers, key_of(request.path), wanted
@@ -83,8 +83,8 @@ class ClusterCommands(FileCommands):
             return ""
         if self._vfs.open_files.has_writers(attr.ino):
             return WRITING
-        standing = self._cluster.locations.state(attr.ino)
-        if not attr.cached and attr.size and not standing.live:
+        replication = self._cluster.locations.state(attr.ino)
+        if not attr.cached and attr.size and not replication.live:
             return LOST
         if self._has_replicas(attr):
             return REPLICATED
@@ -157,7 +157,7 @@ class ClusterCommands(FileCommands):
             for name, record in sorted(self._cluster.membership.members.items())
             for holder, reason in sorted(record.unreachable.items())
             if holders is None or holder in holders
-        ][:LISTED]
+        ][:MAX_LISTED]
 
     def _paths(self, inos: list[int]) -> list[str]:
         self._cluster.paths.moved()
@@ -179,30 +179,36 @@ class ClusterCommands(FileCommands):
             }
             for name, record in sorted(self._cluster.membership.members.items())
         }
-        few: list[int] = []
+        unreplicated: list[int] = []
         if self._cluster.store is None and self._cluster.report.summary.few_files:
             metadata, after = self._cluster.metadata, 0
-            while len(few) < LISTED and (page := metadata.cache.stored(after, PAGE_ENTRIES)):
-                nodes_of_page = [metadata.inodes.node(record.ino) for record in page]
-                few += [ino for ino in nodes_of_page if not self._is_replicated(ino)]
+            while len(unreplicated) < MAX_LISTED and (
+                page := metadata.cache.stored(after, PAGE_ENTRIES)
+            ):
+                inos = [metadata.inodes.node(record.ino) for record in page]
+                unreplicated += [ino for ino in inos if not self._is_replicated(ino)]
                 after = page[-1].ino
                 await trio.lowlevel.checkpoint()
             with contextlib.suppress(EtcdError):  # other nodes may have copied them in the meantime
-                few = await self._find_unreplicated(few)
+                unreplicated = await self._find_unreplicated(unreplicated)
         status = {"nodes": nodes, "warnings": self.warnings()} | (self.cluster_status() or {})
-        return Answer(status=status, unsaved=[self._report_of(ino) for ino in few[:LISTED]])
+        return Answer(
+            status=status, unsaved=[self._report_of(ino) for ino in unreplicated[:MAX_LISTED]]
+        )
 
     async def do_whatif(self, request: Request, job: Job) -> Answer:
         """Lists the files that would be lost without some nodes; the path holds their names, separated by commas."""
-        gone = set(request.path.decode(errors="replace").split(","))
+        excluded = set(request.path.decode(errors="replace").split(","))
         cluster = self._cluster
-        unknown = gone - set(cluster.membership.members)
+        unknown = excluded - set(cluster.membership.members)
         if unknown:
             names = ", ".join(sorted(unknown))
             raise CkptfsError(f"no such node: {names} (`ckptfs nodes` lists them)")
         sizes: dict[str, int] = {}
         try:
-            left = {arena for arena, name in cluster.membership.arenas.items() if name not in gone}
+            left = {
+                arena for arena, name in cluster.membership.arenas.items() if name not in excluded
+            }
             files, _ = await cluster.report.read()
             live = set(cluster.membership.arenas)
             sizes = {
@@ -212,9 +218,9 @@ class ClusterCommands(FileCommands):
             }
         except EtcdError as error:
             log.info("whatif knows only this node's files: %s", error)
-        if cluster.node in gone:
-            await self.look_up(cluster.handover.stored_only_on(gone))
-            for ino in cluster.handover.stored_only_on(gone):
+        if cluster.node in excluded:
+            await self.look_up(cluster.handover.stored_only_on(excluded))
+            for ino in cluster.handover.stored_only_on(excluded):
                 attr = self._vfs.index.attr(ino)
                 for path in self._paths([ino]):
                     sizes[path] = 0 if attr is None else attr.size
@@ -228,21 +234,21 @@ class ClusterCommands(FileCommands):
             if request.timeout_s is None
             else request.timeout_s
         )
-        return self._left(await self._cluster.drain(max(0.0, timeout_s)))
+        return self._unreplicated_answer(await self._cluster.drain(max(0.0, timeout_s)))
 
-    def _left(self, inos: list[int]) -> Answer:
+    def _unreplicated_answer(self, inos: list[int]) -> Answer:
         """Reports files that are on no other node, or on too few."""
-        reports = [self._report_of(ino) for ino in inos[:LISTED]]
+        reports = [self._report_of(ino) for ino in inos[:MAX_LISTED]]
         counts = {"unsaved": len(inos), "skipped": 0}
         return Answer(unsaved=reports, counts=counts, timed_out=bool(inos))
 
     # waiting
 
-    async def _below(self, attr: Attr) -> list[int]:
+    async def _inodes_below(self, attr: Attr) -> list[int]:
         """Returns the inodes of the regular files at or below an inode."""
         if not stat.S_ISDIR(attr.mode):
             return [attr.ino] if stat.S_ISREG(attr.mode) else []
-        return [found.ino async for _, found in self._files(b"", attr, ask=True)]
+        return [found.ino async for _, found in self._files(b"", attr, list_store=True)]
 
     async def _find_unreplicated(self, inos: list[int]) -> list[int]:
         """Returns those files that are on fewer nodes than configured."""
@@ -263,20 +269,22 @@ class ClusterCommands(FileCommands):
         timeout_s = math.inf if request.timeout_s is None else max(0.0, request.timeout_s)
         job.report(lambda: {"errors": self._copy_errors()})
         with trio.move_on_after(timeout_s) as scope:
-            left = await self._below(attr)
+            left = await self._inodes_below(attr)
             # polling, because it depends on members, replicas and files: there is no single event
             while left := await self._find_unreplicated(left):  # noqa: ASYNC110
-                await trio.sleep(LOOK_S if len(left) > FEW else LOOK_S / 20)
+                await trio.sleep(POLL_S if len(left) > FEW_FILES else POLL_S / 20)
         if not scope.cancelled_caught:
             return Answer()
-        return self._left([ino for ino in await self._below(attr) if not self._is_replicated(ino)])
+        return self._unreplicated_answer(
+            [ino for ino in await self._inodes_below(attr) if not self._is_replicated(ino)]
+        )
 
     def _report_of(self, ino: int) -> UnsavedReport:
-        attr, standing = self._vfs.getattr(ino), self._cluster.locations.state(ino)
+        attr, replication = self._vfs.getattr(ino), self._cluster.locations.state(ino)
         path = next(iter(self._paths([ino])), "")
-        where = ", ".join(standing.live) or "no live node"
-        reason = f"on {len(standing.live)} of {standing.wanted} nodes ({where})"
-        if errors := self._copy_errors(standing.live):
+        where = ", ".join(replication.live) or "no live node"
+        reason = f"on {len(replication.live)} of {replication.wanted} nodes ({where})"
+        if errors := self._copy_errors(replication.live):
             reason += f"; {errors[0]}"
         if self._vfs.open_files.has_writers(ino):
             reason = "open for writing"

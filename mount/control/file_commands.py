@@ -31,7 +31,7 @@ PARALLEL_FILES = 4
 EVICTED_AT_ONCE = 500
 PEEK_BYTES = 1 << 20
 
-GONE_ERRNOS = (errno.ENOENT, errno.ESTALE)  # removed in the meantime
+DELETED_ERRNOS = (errno.ENOENT, errno.ESTALE)  # removed in the meantime
 
 Item = TypeVar("Item")
 # processes the file with an inode number, and reports progress to a function: bytes done, bytes in total
@@ -41,10 +41,10 @@ FileWork = Callable[[int, Callable[[int, int], None]], Awaitable[Finding | None]
 class FileCommands(CommandHandlers):
     """Handlers for a mount whose files can be evicted and downloaded again.
 
-    safe: the state of files after a drain, for log messages
+    drained_state: the state of files after a drain, for log messages
     """
 
-    safe = "durable"
+    drained_state = "durable"
 
     def __init__(self, vfs: Vfs, cache: CacheManager, scrubber: Scrubber) -> None:
         self._vfs = vfs
@@ -76,21 +76,21 @@ class FileCommands(CommandHandlers):
         left = answer.counts["unsaved"]
         for each in answer.unsaved:
             if each.state != "skipped":
-                log.warning("not %s: %s (%s)", self.safe, each.key, each.reason)
+                log.warning("not %s: %s (%s)", self.drained_state, each.key, each.reason)
         if left:
             log.warning("changes that exist only here: %d; the next mount has them", left)
         else:
             excluded = answer.counts["skipped"]
             text = f", except files that rules exclude: {excluded}" if excluded else ""
-            log.log(level, "everything is %s%s", self.safe, text)
+            log.log(level, "everything is %s%s", self.drained_state, text)
         return left
 
     async def _files(
-        self, path: bytes, attr: Attr, *, ask: bool
+        self, path: bytes, attr: Attr, *, list_store: bool
     ) -> AsyncIterator[tuple[bytes, Attr]]:
         """Yields the regular files at or below a path.
 
-        *ask*: list directories in the object store first, if necessary. A cluster's names are always read from etcd.
+        *list_store*: list directories in the object store first, if necessary. A cluster's names always come from etcd.
         Raises NotPermitted at the first file that the caller may not read.
         """
         if stat.S_ISREG(attr.mode):
@@ -100,7 +100,7 @@ class FileCommands(CommandHandlers):
         while waiting:
             directory, ino = waiting.pop()
             require_read(self._vfs.getattr(ino), directory)
-            if ask or self._vfs.shared is not None:
+            if list_store or self._vfs.shared is not None:
                 await catalog.listed(ino)
             cookie = 0
             while rows := catalog.scan(ino, cookie, PAGE_ENTRIES):
@@ -119,7 +119,7 @@ class FileCommands(CommandHandlers):
         attr, _ = await walk(self._vfs, request.path)
         length = min(request.length, PEEK_BYTES, attr.size - request.offset)
         if not stat.S_ISREG(attr.mode) or attr.cached or request.offset < 0 or length <= 0:
-            raise CkptfsError("peek: not a range of a file that is only elsewhere")
+            raise CkptfsError("peek: invalid range, or not an uncached regular file")
         try:
             return Answer(data=await self._fetcher.peek(attr.ino, request.offset, length))
         except FsError:
@@ -131,7 +131,7 @@ class FileCommands(CommandHandlers):
             raise CkptfsError("is a directory; pass -r to evict all files below it")
         counts = {"evicted": 0, "evicted_bytes": 0, "kept": 0}
         job.report(lambda: dict(counts))
-        wanted = [each async for each in self._files(request.path, attr, ask=False)]
+        wanted = [each async for each in self._files(request.path, attr, list_store=False)]
         for start in range(0, len(wanted), EVICTED_AT_ONCE):
             batch = wanted[start : start + EVICTED_AT_ONCE]
             reasons = await self._evictor.evict([found.ino for _, found in batch])
@@ -148,7 +148,7 @@ class FileCommands(CommandHandlers):
 
     async def do_prefetch(self, request: Request, job: Job) -> Answer:
         attr, _ = await walk(self._vfs, request.path)
-        files = self._files(request.path, attr, ask=True)
+        files = self._files(request.path, attr, list_store=True)
         wanted = [(path, found) async for path, found in files if not found.cached]
         total_bytes = sum(found.size for _, found in wanted)
         size_bytes = self._vfs.space().size_bytes
@@ -157,39 +157,43 @@ class FileCommands(CommandHandlers):
                 f"{total_bytes} bytes to download do not fit into the arena of {size_bytes} bytes; choose fewer files, "
                 "or remount with a larger --size"
             )
-        return await self._each(job, wanted, self._fetcher.ensure_cached)
+        return await self._process_files(job, wanted, self._fetcher.ensure_cached)
 
     async def do_scrub(self, request: Request, job: Job) -> Answer:
         attr, _ = await walk(self._vfs, request.path)
-        files = self._files(request.path, attr, ask=False)
+        files = self._files(request.path, attr, list_store=False)
         wanted = [(path, found) async for path, found in files if found.cached]
-        return await self._each(job, wanted, self._scrubber.scrub)
+        return await self._process_files(job, wanted, self._scrubber.scrub)
 
-    async def _each(self, job: Job, wanted: list[tuple[bytes, Attr]], work: FileWork) -> Answer:
-        """Calls *work* for each file, several at once. Returns the counts; send findings and errors to the client."""
+    async def _process_files(
+        self, job: Job, wanted: list[tuple[bytes, Attr]], work: FileWork
+    ) -> Answer:
+        """Calls *work* for each file, several at once. Returns the counts; sends findings and errors to the client."""
         counts = new_counts(len(wanted), sum(found.size for _, found in wanted))
-        under_way: dict[int, int] = {}
-        job.report(lambda: counts | {"done_bytes": counts["done_bytes"] + sum(under_way.values())})
+        in_progress: dict[int, int] = {}
+        job.report(
+            lambda: counts | {"done_bytes": counts["done_bytes"] + sum(in_progress.values())}
+        )
 
         async def work_on(each: tuple[bytes, Attr]) -> None:
             path, found = each
 
-            def tell(done_bytes: int, _: int) -> None:
-                under_way[found.ino] = done_bytes
+            def on_progress(done_bytes: int, _: int) -> None:
+                in_progress[found.ino] = done_bytes
 
             try:
-                finding = await work(found.ino, tell)
+                finding = await work(found.ino, on_progress)
                 if finding is not None:
                     await job.add(FileResult(path, finding.outcome, finding.text, found.size))
                 counts["done"] += 1
             except (FsError, CkptfsError) as error:
-                if isinstance(error, FsError) and error.errno in GONE_ERRNOS:
+                if isinstance(error, FsError) and error.errno in DELETED_ERRNOS:
                     counts["done"] += 1
                 else:
                     counts["failed"] += 1
                     await job.add(FileResult(path, "failed", text_of(error), found.size))
             finally:
-                under_way.pop(found.ino, None)
+                in_progress.pop(found.ino, None)
             counts["done_bytes"] += found.size
 
         await in_parallel(wanted, work_on)

@@ -23,7 +23,7 @@ from fs.threads import run_in_thread
 from fs.types import Attr
 from fs.upload.durability import DURABLE, LOCAL, REMOTE
 from mount.control.client import Answer, FileReport, Request
-from mount.control.cluster_commands import LOOK_S, ClusterCommands
+from mount.control.cluster_commands import POLL_S, ClusterCommands
 from mount.control.file_commands import key_of
 from mount.control.permissions import MOUNT_OWNER, Caller, caller
 from mount.control.server import Job, answer_to, encoded, walk
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 FORWARDED = frozenset("unsaved persist policy retained restore wait fsync uploads states".split())
 ANSWER_S = 60.0  # then another node may have been elected
 RESTORE_S = 86_400.0  # creates all names of a checkpoint
-CALLS = 8  # forwarded at the same time
+MAX_FORWARDED = 8  # commands at the same time
 WAIT_S = 2.0  # ask the publishing node again after this long: it may be another one
 ELECTION_S = 5.0  # commands wait this long for a publishing node, for example in a new cluster
 STATUS_S = 5.0  # `ckptfs status` waits at most this long for the publishing node
@@ -63,7 +63,7 @@ class ClusterUploadCommands(ClusterCommands):
         self._leader = cluster.leader
         self._problem = ""  # why the last status lacks the uploads of other nodes
         self._upload_commands = cluster.make_upload_commands(self._why_waiting)
-        self._limiter = trio.CapacityLimiter(CALLS)
+        self._limiter = trio.CapacityLimiter(MAX_FORWARDED)
         self._restoring = trio.Lock()
 
     # running commands on the publishing node
@@ -76,9 +76,9 @@ class ClusterUploadCommands(ClusterCommands):
             answer = await (self._run_here(request) if here else self._ask(request, user))
         if answer is None:
             node = self._leader.node
-            what = f"node {node} does not answer" if node else "there is none"
+            reason = f"node {node} does not answer" if node else "there is none"
             raise NotPublishing(
-                f"only the node that publishes to the object store knows this, and {what}; try again"
+                f"only the node that publishes to the object store knows this, and {reason}; try again"
             )
         return answer
 
@@ -209,18 +209,18 @@ class ClusterUploadCommands(ClusterCommands):
     async def do_unsaved(self, request: Request, job: Job) -> Answer:
         answer = await self._ask_publisher(request, job)
         if request.after_cookie <= 0:
-            self._add_written(key_of(request.path), answer)
+            self._add_open_files(key_of(request.path), answer)
         return answer
 
-    def _add_written(self, key: str, answer: Answer) -> str:
+    def _add_open_files(self, key: str, answer: Answer) -> str:
         """Adds the files that are open for writing here, which other nodes do not know. Returns the first, or ""."""
-        written = [] if self._leader.is_here else self._upload_commands.written_reports(key)
-        if written and not answer.error:
+        reports = [] if self._leader.is_here else self._upload_commands.open_file_reports(key)
+        if reports and not answer.error:
             answer.timed_out = True
-            answer.unsaved = written + answer.unsaved
+            answer.unsaved = reports + answer.unsaved
             counts = {"unsaved": 0, "skipped": 0} | answer.counts
-            answer.counts = counts | {"unsaved": counts["unsaved"] + len(written)}
-        return written[0].key if written else ""
+            answer.counts = counts | {"unsaved": counts["unsaved"] + len(reports)}
+        return reports[0].key if reports else ""
 
     async def _run_until(self, deadline_s: float, request: Request, user: Caller) -> Answer:
         """Like `_run`, but tries again if no node publishes, until the deadline."""
@@ -230,7 +230,7 @@ class ClusterUploadCommands(ClusterCommands):
             except NotPublishing:
                 if trio.current_time() >= deadline_s:
                     raise
-                await trio.sleep(LOOK_S)
+                await trio.sleep(POLL_S)
 
     async def do_wait(self, request: Request, job: Job) -> Answer:
         """Waits until everything at or below a path is durable, whichever nodes publish meanwhile."""
@@ -244,14 +244,14 @@ class ClusterUploadCommands(ClusterCommands):
             left_s = max(0.0, deadline_s - trio.current_time())
             part = msgspec.structs.replace(request, timeout_s=min(left_s, WAIT_S))
             answer = await self._run_until(deadline_s, part, user)
-            writing = self._add_written(key, answer)
+            writing = self._add_open_files(key, answer)
             if not answer.timed_out or not left_s:
                 caller.set(MOUNT_OWNER)  # the answer names nothing that the user may not see
                 return answer
             progress = answer.progress | ({"writing": writing} if writing else {})
             job.report(lambda found=progress: found)  # type: ignore[misc]
             if writing:
-                await trio.sleep(LOOK_S)
+                await trio.sleep(POLL_S)
 
     async def until_durable(self, ino: int) -> None:
         """Waits in fsync(2) until a file is durable. Raises FsError EIO."""
@@ -268,7 +268,7 @@ class ClusterUploadCommands(ClusterCommands):
                 return
 
     async def publish_fsync(self, request: Request, job: Job) -> Answer:
-        """Waits for a moment until a file is durable. The path holds its inode number."""
+        """Waits at most WAIT_S until a file is durable. The path holds its inode number."""
         ino = self._cluster.metadata.inodes.node(int(request.path))
         with trio.move_on_after(WAIT_S) as scope:
             await self._durable_node.durability.until_durable(ino)
@@ -306,18 +306,18 @@ class ClusterUploadCommands(ClusterCommands):
 
     async def _confirm_last_copies(self) -> None:
         """Asks the object store if it has the files that no other node has. Raises Unconfirmed without an answer."""
-        store, holdings = self._durable_node.transfer, self._cluster.locations
+        transfer, locations = self._durable_node.transfer, self._cluster.locations
 
         def is_last(found: StoredObject) -> bool:
-            attr = store.index.attr(found.ino)
-            others = set(holdings.live(found.ino)) - {self._cluster.node}
+            attr = transfer.index.attr(found.ino)
+            others = set(locations.live(found.ino)) - {self._cluster.node}
             return attr is not None and bool(attr.cached) and not others
 
         deadline_s = trio.current_time() + CONFIRM_S
         missing = await self._upload_commands.missing(
-            lambda: [found for found in store.objects.all() if is_last(found)], deadline_s
+            lambda: [found for found in transfer.objects.all() if is_last(found)], deadline_s
         )
         with trio.move_on_at(deadline_s):
             # the check reports missing objects to the publishing node, then deletes this node's records of them
-            while any(store.objects.get(key) for key in missing):  # noqa: ASYNC110
-                await trio.sleep(LOOK_S)
+            while any(transfer.objects.get(key) for key in missing):  # noqa: ASYNC110
+                await trio.sleep(POLL_S)

@@ -1,7 +1,7 @@
-"""Handler of `verify --from`: tests whether files could be restored from one place alone.
+"""Handler of `verify --from`: tests whether files could be restored from one source alone.
 
 Invariants: several files are read at once, and each is reported when it is done. A file that exists in the mount but
-not in that place is reported as missing. If PATH is a single file, the files that it refers to are not checked.
+not in that source is reported as missing. If PATH is a single file, the files that it refers to are not checked.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ STORE_TIMEOUT_S = 60.0
 PEER_TIMEOUT_S = 10.0  # a node that died does not come back during the drill
 MAX_UNANSWERED = 2 * PARALLEL_FILES  # unreadable files in a row, after which the rest are skipped
 CONCURRENCY = 8
-GIVEN_UP = "skipped, because the files before it could not be read either"
+SKIPPED_TEXT = "skipped, because the files before it could not be read either"
 
 File = TypeVar("File", StoredObject, ExpectedFile)
 
@@ -59,13 +59,15 @@ class RestoreDrillJob:
         known = {each.key: each for each in wanted}
 
         async def read(row: StoredObject) -> DrillResult:
-            mine = known.get(row.key)
-            found = await drill.read(row.key, row, fallback=None if mine is None else mine.digests)
-            if found.outcome not in GOOD or mine is None:
+            expected = known.get(row.key)
+            found = await drill.read(
+                row.key, row, fallback=None if expected is None else expected.digests
+            )
+            if found.outcome not in GOOD or expected is None:
                 return found
-            if found.version in (None, mine.version):
+            if found.version in (None, expected.version):
                 return found
-            text = f"the object store has version {found.version}, the newest is {mine.version}"
+            text = f"the object store has version {found.version}, the newest is {expected.version}"
             return found._replace(outcome=OLD, text=text)
 
         self._counts["files"] = len(stored | known.keys())
@@ -100,7 +102,7 @@ class RestoreDrillJob:
         self._counts["bytes"] = sum(each.size for each in files)
 
         async def work(each: File) -> None:
-            found = DrillResult(each.key, UNKNOWN, GIVEN_UP, each.size)
+            found = DrillResult(each.key, UNKNOWN, SKIPPED_TEXT, each.size)
             if self._unanswered < MAX_UNANSWERED:
                 found = await read(each)
             self._unanswered = self._unanswered + 1 if found.outcome == UNKNOWN else 0

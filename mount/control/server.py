@@ -5,7 +5,7 @@ Invariants:
   sent in pages, and the client asks for the next page with a cookie.
 - A client that sends no request, or does not read its answer, is disconnected after `CLIENT_S`.
 - A command reports progress every `TICK_S`, and is cancelled when its client disconnects.
-- Every user can connect; mount.control.permissions decides what each may do. Only root and the owner of the mount can
+- Every user can connect; mount.control.permissions checks each command. Only root and the owner of the mount can
   run more than `USER_CLIENTS` commands at once.
 """
 
@@ -60,7 +60,7 @@ _DISCONNECTED = (trio.TooSlowError, trio.BrokenResourceError, trio.ClosedResourc
 
 
 class Job:
-    """A running command. Its client learns every `TICK_S` how far it is.
+    """A running command. Its client gets a progress report every `TICK_S`.
 
     stream: the connection; None if there is no client here, such as for a command that another node forwards
     """
@@ -69,7 +69,7 @@ class Job:
         self._progress: Callable[[], dict[str, Any]] = dict
         self._stream = stream
         self._index = index
-        self._one_at_a_time = trio.Lock()
+        self._send_lock = trio.Lock()
         self._results: list[FileResult] = []
 
     def report(self, progress: Callable[[], dict[str, Any]]) -> None:
@@ -77,14 +77,14 @@ class Job:
         self._progress = progress
 
     def progress(self) -> dict[str, Any]:
-        """Returns how far the command is."""
+        """Returns the command's progress."""
         return self._progress()
 
     async def send(self, answer: Answer) -> None:
         """Sends an answer. Raises trio.TooSlowError if the client does not read it."""
         if self._stream is None:
             return
-        async with self._one_at_a_time:
+        async with self._send_lock:
             with trio.fail_after(CLIENT_S):
                 await self._stream.send_all(encoded(answer, self._index) + b"\n")
 
@@ -186,8 +186,8 @@ class ControlServer:
     """Serves the control socket of one mount.
 
     handlers: of the commands that need an object store or a cluster
-    metrics_at: returns the URL of the metrics
-    counted: the object store, which knows since when its requests fail
+    metrics_url: returns the URL of the metrics
+    store: the object store, which knows since when its requests fail
     access_log: the handler of `access`
     """
 
@@ -196,9 +196,9 @@ class ControlServer:
         vfs: Vfs,
         handlers: CommandHandlers | None = None,
         *,
-        metrics_at: Callable[[], str] = str,
+        metrics_url: Callable[[], str] = str,
         activity: FileStats | None = None,
-        counted: MeteredStore | None = None,
+        store: MeteredStore | None = None,
         evictor: Evictor | None = None,
         access_log: object = None,
     ) -> None:
@@ -206,8 +206,8 @@ class ControlServer:
         self._handlers = handlers or CommandHandlers()
         self._clients: Counter[int] = Counter()  # by uid
         self._access_log = access_log
-        self._metrics_at = metrics_at
-        self._counted = counted
+        self._metrics_url = metrics_url
+        self._store = store
         self._evictor = evictor
         self._activity = activity
 
@@ -217,9 +217,9 @@ class ControlServer:
             accepting = trio.socket.from_stdlib_socket(listener)
             while True:
                 client, _ = await accepting.accept()
-                nursery.start_soon(self._client, trio.SocketStream(client))
+                nursery.start_soon(self._serve_client, trio.SocketStream(client))
 
-    async def _client(self, stream: trio.SocketStream) -> None:
+    async def _serve_client(self, stream: trio.SocketStream) -> None:
         user = caller_of(stream.socket)
         caller.set(user)
         job = Job(self._vfs.index, stream)
@@ -275,7 +275,7 @@ class ControlServer:
             raise NotPermitted(f"permission denied: only {managers} may use this command")
         if not user.may(self._vfs.getattr(ROOT_INO), SEARCH):
             raise NotPermitted(
-                "permission denied: the root directory of the mount is closed to you"
+                "permission denied: no search permission on the mount's root directory"
             )
 
     async def do_status(self, request: Request, job: Job) -> Answer:
@@ -283,7 +283,7 @@ class ControlServer:
         files, directories = self._vfs.index.counts()
         durable = await self._handlers.upload_status()
         if durable is not None:
-            failing = None if self._counted is None else self._counted.failing()
+            failing = None if self._store is None else self._store.failing()
             durable["outage"] = failing and {
                 "for_s": time.monotonic() - failing.first_s,
                 "reason": failing.reason,
@@ -295,7 +295,7 @@ class ControlServer:
                 **space._asdict(),
                 "free_bytes": space.free_bytes,
             },
-            "metrics": self._metrics_at(),
+            "metrics": self._metrics_url(),
             "warnings": warnings + self._handlers.warnings(),
             "files": files,
             "directories": directories,
@@ -337,14 +337,14 @@ class ControlServer:
     async def do_top(self, request: Request, job: Job) -> Answer:
         """Returns the status, and the files being saved."""
         status = (await self.do_status(request, job)).status
-        content = self._vfs.open_files
+        open_files = self._vfs.open_files
         saving = []
-        if writing := content.writing_inodes():
+        if writing := open_files.writing_inodes():
             self._vfs.index.index_names()  # finding paths is slow without it
         for ino in writing[:PAGE_ENTRIES]:
             path = path_of_inode(self._vfs.index, ino)
             text = path.decode(errors="replace")
-            size_bytes, for_s = self._vfs.getattr(ino).size, content.writing_for_s(ino)
+            size_bytes, for_s = self._vfs.getattr(ino).size, open_files.writing_for_s(ino)
             saving.append({"path": text, "size_bytes": size_bytes, "for_s": for_s})
         activity = {
             name: 0 if self._activity is None else getattr(self._activity, name)

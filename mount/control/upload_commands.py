@@ -35,12 +35,12 @@ from mount.control.server import PAGE_ENTRIES, Job, refuse, walk
 if TYPE_CHECKING:
     from mount.daemon.durable_mount import UploadingMount
 
-LISTED = 20  # files, problems or uploads in an answer
-HURRY_S = 2.0  # during a drain, failed uploads are retried this often
+MAX_LISTED = 20  # files, problems or uploads in an answer
+DRAIN_RETRY_S = 2.0  # during a drain, failed uploads are retried this often
 PAGE_ROWS = 256
-LOOK_S = 1.0
+POLL_S = 1.0
 CONFIRM_S = 10.0  # the store gets this long to answer, even if the client's timeout is shorter
-WRITERS_LOOK_S = 0.1
+WRITERS_POLL_S = 0.1
 
 
 class Unconfirmed(StoreError):
@@ -57,7 +57,7 @@ class Unconfirmed(StoreError):
             for key, error in found.items()
         ]
         counts = {"unsaved": len(unsaved), "skipped": 0}
-        self.answer = Answer(timed_out=True, unsaved=unsaved[:LISTED], counts=counts)
+        self.answer = Answer(timed_out=True, unsaved=unsaved[:MAX_LISTED], counts=counts)
         super().__init__(unsaved[0].reason)
 
 
@@ -105,13 +105,13 @@ class UploadCommands(FileCommands):
             "oldest_age_s": None if oldest_ns is None else max(0, now_ns - oldest_ns) / 1e9,
             "uploading": [
                 {"key": key, "sent_bytes": sent, "size_bytes": size}
-                for key, sent, size in progress.uploading[:LISTED]
+                for key, sent, size in progress.uploading[:MAX_LISTED]
             ],
             "skipped_files": differences.skipped_files,
             "skipped_bytes": differences.skipped_bytes,
             "troubles": [
                 each._asdict() | {"age_s": max(0, now_ns - each.since_ns) / 1e9}
-                for each in troubles[:LISTED]
+                for each in troubles[:MAX_LISTED]
             ],
             "trouble_count": len(troubles),
             "missing_ram_bytes": self._durable.transfer.content.pins.given_up_bytes,
@@ -131,7 +131,7 @@ class UploadCommands(FileCommands):
         since_ns = self._durable.since_ns(attr) or 0
         return {"store": store, "durable": store == DURABLE, "since_ns": since_ns}
 
-    # what is not durable
+    # unsaved changes
 
     async def _key(self, path: bytes) -> str:
         """Returns the object key of an existing path that the caller may read."""
@@ -143,10 +143,10 @@ class UploadCommands(FileCommands):
         key = await self._key(request.path)
         await self._durable.differences.update()
         after = max(0, request.after_cookie)
-        written = [] if after else self.written_reports(key)
+        writing = [] if after else self.open_file_reports(key)
         page = await self._durable.unsaved_page(key, after, PAGE_ENTRIES)
         return Answer(
-            unsaved=written + [self._report(unsaved) for _, unsaved in page],
+            unsaved=writing + [self._report(unsaved) for _, unsaved in page],
             next_cookie=page[-1][0] if len(page) == PAGE_ENTRIES else 0,
         )
 
@@ -159,12 +159,12 @@ class UploadCommands(FileCommands):
                 reason = f"queued behind {troubles[0].key}: {troubles[0].reason}"
         return UnsavedReport(*unsaved[:4], reason or self._why_waiting())
 
-    def written_reports(self, key: str) -> list[UnsavedReport]:
+    def open_file_reports(self, key: str) -> list[UnsavedReport]:
         """Returns the files at or below a key that are open for writing on this node."""
         return [self._report(unsaved) for unsaved in self._durable.unsaved_written(key)]
 
-    async def _left(self, key: str) -> Answer:
-        """Counts the files at or below a key that are not durable, and lists the first. Counts excluded files apart."""
+    async def _summarize_unsaved(self, key: str) -> Answer:
+        """Counts the unsaved and the skipped files at or below a key, and lists the first of each."""
         listed: list[UnsavedReport] = []
         counts = {"unsaved": 0, "skipped": 0}
         seen: set[tuple[str, bool]] = set()  # a file can have several changes
@@ -179,7 +179,7 @@ class UploadCommands(FileCommands):
                 seen.add((unsaved.key, is_skipped))
                 kind = "skipped" if is_skipped else "unsaved"
                 counts[kind] += 1
-                if counts[kind] <= LISTED:
+                if counts[kind] <= MAX_LISTED:
                     listed.append(self._report(unsaved))
             await trio.lowlevel.checkpoint()
             page = await self._durable.unsaved_page(key, after_seq, PAGE_ROWS)
@@ -205,7 +205,7 @@ class UploadCommands(FileCommands):
         if request.until != "durable":
             return await refuse(request, job)
         key = await self._key(request.path)
-        job.report(lambda: self.uploads() | {"writing": self._written(key)})
+        job.report(lambda: self.uploads() | {"writing": self._first_open_file(key)})
         self._durable.publisher.hurry()
         timeout_s = math.inf if request.timeout_s is None else max(0.0, request.timeout_s)
         deadline_s = trio.current_time() + timeout_s
@@ -213,9 +213,9 @@ class UploadCommands(FileCommands):
         while True:
             is_saved = False
             with trio.move_on_at(deadline_s):
-                is_saved = await self._saved_or_skipped(key)
+                is_saved = await self._wait_durable(key)
             if not is_saved:
-                answer = await self._left(key)
+                answer = await self._summarize_unsaved(key)
                 answer.timed_out = not answer.counts["skipped"]
                 return answer
             try:
@@ -227,7 +227,7 @@ class UploadCommands(FileCommands):
                 raise StoreError(f"{lost[0]}: {text}")
             if not missing:
                 return Answer()
-            await trio.sleep(WRITERS_LOOK_S)  # in a cluster, the publishing node queues them again
+            await trio.sleep(WRITERS_POLL_S)  # in a cluster, the publishing node queues them again
 
     async def missing(
         self, objects: Callable[[], list[StoredObject]], deadline_s: float
@@ -244,19 +244,19 @@ class UploadCommands(FileCommands):
                 return checked.missing
             if trio.current_time() >= deadline_s:
                 raise Unconfirmed({} if checked is None else checked.unknown)
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
 
-    async def _saved_or_skipped(self, key: str) -> bool:
+    async def _wait_durable(self, key: str) -> bool:
         """Waits until everything at or below a key is durable; returns False if a rule excludes a part of it."""
         while not await self._durable.has_skipped(key):
-            with trio.move_on_after(LOOK_S):
+            with trio.move_on_after(POLL_S):
                 await self._durable.publisher.wait_until(lambda: self._durable.is_saved(key))
-                if not self._written(key):
+                if not self._first_open_file(key):
                     return True
-                await trio.sleep(WRITERS_LOOK_S)
+                await trio.sleep(WRITERS_POLL_S)
         return False
 
-    def _written(self, key: str) -> str:
+    def _first_open_file(self, key: str) -> str:
         """Returns a file at or below *key* that is open for writing, or ""."""
         return next((each.key for each in self._durable.unsaved_written(key)), "")
 
@@ -271,16 +271,16 @@ class UploadCommands(FileCommands):
         timeout_s = self._drain_s if request.timeout_s is None else max(0.0, request.timeout_s)
         job.report(self.uploads)
         deadline_s = trio.current_time() + timeout_s
-        drained = await self._drained(deadline_s)
+        drained = await self._drain_until(deadline_s)
         objects = self._durable.transfer.objects
         if drained and request.until == "confirmed" and await self.missing(objects.all, deadline_s):
-            drained = await self._drained(deadline_s)
-        answer = await self._left("")
+            drained = await self._drain_until(deadline_s)
+        answer = await self._summarize_unsaved("")
         answer.status = self.uploads()
         answer.timed_out = not drained
         return answer
 
-    async def _drained(self, deadline_s: float) -> bool:
+    async def _drain_until(self, deadline_s: float) -> bool:
         """Uploads until everything that rules allow is durable; returns whether it is."""
         publisher, differences = self._durable.publisher, self._durable.differences
 
@@ -293,7 +293,7 @@ class UploadCommands(FileCommands):
             with trio.move_on_at(deadline_s):
                 while not is_done():
                     publisher.hurry()
-                    with trio.move_on_after(HURRY_S):
+                    with trio.move_on_after(DRAIN_RETRY_S):
                         await publisher.wait_until(is_done)
         finally:
             self._drains -= 1
@@ -310,7 +310,7 @@ class UploadCommands(FileCommands):
         return Answer(retained=[RetainedReport(*each) for each in found])
 
     async def do_restore(self, request: Request, job: Job) -> Answer:
-        """Brings back a deleted path, or its missing files. Its parent directory must exist."""
+        """Restores a deleted path, or its missing files. Its parent directory must exist."""
         key, transfer = key_of(request.path), self._durable.transfer
         differences = self._durable.differences
         await differences.update()
@@ -342,13 +342,13 @@ class UploadCommands(FileCommands):
         if request.source == "peers":
             return await refuse(request, job)
         attr, _ = await walk(self._vfs, request.path)
-        files = self._files(request.path, attr, ask=not request.source)
+        files = self._files(request.path, attr, list_store=not request.source)
         found = [each async for each in files]
         if not request.source:
             for start in range(0, len(found), PAGE_ROWS):
                 some = [each.ino for _, each in found[start : start + PAGE_ROWS]]
                 await self._vfs.virtual_xattrs.look_up(some)
-            return await self._each(job, found, self._verifier.verify)
+            return await self._process_files(job, found, self._verifier.verify)
         digests, store = self._durable.transfer.objects.digests, self._durable.transfer.store
         wanted = [
             ExpectedFile(

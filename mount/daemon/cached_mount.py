@@ -100,7 +100,7 @@ class CachedMount(LocalMount, CacheOwner):
             on_repaired=lambda ino: self.session.forget_pages(ino),
         )
 
-    # questions of the parts above; subclasses override the answers
+    # callbacks of the parts above; subclasses override them
 
     def is_busy(self) -> bool:
         """Returns whether transfers are running, so that scrubbing should be slow."""

@@ -109,7 +109,7 @@ class ClusterNode(CachedMount):
     # joining
 
     def open(self) -> None:
-        """Joins the cluster and recover from a crash. Raises CkptfsError, also if a new node cannot reach etcd."""
+        """Joins the cluster and recovers from a crash. Raises CkptfsError, also if a new node cannot reach etcd."""
         self.check_arena()
         is_loopback = not self.settings.tls
         self._listening = _listen(self.settings.listen, self.endpoints, loopback=is_loopback)
@@ -136,12 +136,12 @@ class ClusterNode(CachedMount):
         await self._require_same_store(etcd)
 
     async def _require_same_store(self, etcd: Etcd) -> None:
-        mine = "" if self.store is None else self.store.describe()
+        store_url = "" if self.store is None else self.store.describe()
         with contextlib.suppress(Unavailable):  # a previous member: its arena already has a store
-            await agree_on_store(etcd, mine)
+            await agree_on_store(etcd, store_url)
 
     async def restore_cluster(self, etcd: Etcd) -> None:
-        """Creates the cluster in etcd again, which has lost its data."""
+        """Recreates the cluster after etcd has lost its data."""
         last = max([self.identity.number, *self.membership.arenas])
         await restore_cluster(etcd, self.identity, last)
         await self._require_same_store(etcd)
@@ -171,7 +171,11 @@ class ClusterNode(CachedMount):
     @cached_property
     def peers(self) -> PeerClient:
         return PeerClient(
-            self.hello, self.credentials, self._address_of, self._has_other, self.store_reader
+            self.hello,
+            self.credentials,
+            self._address_of,
+            self._has_other_replica,
+            self.store_reader,
         )
 
     def _address_of(self, name: str) -> tuple[str, int] | None:
@@ -180,7 +184,7 @@ class ClusterNode(CachedMount):
             return None
         return parse_address("address", record.address, 0, "HOST:PORT")
 
-    def _has_other(self, key: PeerKey) -> bool:
+    def _has_other_replica(self, key: PeerKey) -> bool:
         """Returns whether another replica exists. Runs in a thread of trio."""
         return trio.from_thread.run_sync(self.locations.has_other, key)
 
@@ -207,8 +211,8 @@ class ClusterNode(CachedMount):
             self.index,
             self.content,
             KeptVersions(self.content.arena, self.index.node_ids),
-            self._drop,
-            self._free,
+            self._drop_contents,
+            self._free_inode,
             self.records,
         )
         return ClusterMetadata(
@@ -223,12 +227,12 @@ class ClusterNode(CachedMount):
             cache_s=self.settings.directory_cache_s,
         )
 
-    def _drop(self, ino: int) -> None:
+    def _drop_contents(self, ino: int) -> None:
         """Deletes the local contents of a file, which are those of another version."""
         self.cache.fetcher.drop(ino)
         self.content.arena.remove(ino)
 
-    def _free(self, ino: int) -> None:
+    def _free_inode(self, ino: int) -> None:
         """Deletes an inode that another node has deleted, unless it is open."""
         self.vfs.on_name_removed(self.index.attr(ino))
 
@@ -253,7 +257,7 @@ class ClusterNode(CachedMount):
                 nursery.cancel_scope.cancel()
 
     def _keeps_names(self) -> bool:
-        """Returns whether to follow all names further. Without etcd, no other node can have taken over."""
+        """Returns whether to keep following all names. Without etcd, no other node can have taken over."""
         is_connected = self.membership.has_valid_lease and not self.catalog.is_offline
         return self.needs_names() or not is_connected
 
@@ -269,12 +273,12 @@ class ClusterNode(CachedMount):
             self.etcd,
             self.node,
             self.state,
-            self._describe,
+            self._node_record,
             self.settings.lease_s,
             self._on_members_changed,
         )
 
-    def _describe(self) -> NodeRecord:
+    def _node_record(self) -> NodeRecord:
         """Returns the record that this node publishes about itself."""
         host, port = self._listening.getsockname()[:2]
         space = self.content.arena.space()
@@ -525,7 +529,7 @@ class ClusterNode(CachedMount):
         return await self.handover.drain(self.nursery, timeout_s)
 
     async def leave(self) -> None:
-        """Tells the other nodes that this one leaves. Later calls wait for the first, which cannot be cancelled."""
+        """Leaves the cluster. Later calls wait for the first, which cannot be cancelled."""
         if self._is_leaving:
             await self._has_left.wait()
             return

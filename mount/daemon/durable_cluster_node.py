@@ -174,20 +174,20 @@ class DurableClusterNode(ClusterNode, UploadingMount):
     def renew(self, found: StoredObject) -> None:
         if self.records.is_publisher:
             super().renew(found)
-        self._publish(found)
+        self._announce_or_report(found)
 
     def upload_again(self, found: StoredObject) -> None:
         if self.records.is_publisher:
             super().upload_again(found)
-        self._publish(found)
+        self._announce_or_report(found)
 
-    def _publish(self, found: StoredObject) -> None:
+    def _announce_or_report(self, found: StoredObject) -> None:
         if self.records.is_publisher:
             self.nursery.start_soon(self.leader.announce, found, self.objects.get(found.key))
         else:
-            self.nursery.start_soon(self._report, found)
+            self.nursery.start_soon(self._report_missing, found)
 
-    async def _report(self, found: StoredObject) -> None:
+    async def _report_missing(self, found: StoredObject) -> None:
         try:
             await report_missing(self.etcd, self.records.key_of(found), found)
             with self.index.transaction():
@@ -198,7 +198,7 @@ class DurableClusterNode(ClusterNode, UploadingMount):
             )
 
     def _on_missing(self, found: StoredObject) -> None:
-        """Checks an object that another node has reported as missing to this node, which publishes."""
+        """Checks an object that another node has reported as missing. Runs on the publishing node."""
         self.nursery.start_soon(self._check_reported, found)
 
     async def _check_reported(self, found: StoredObject) -> None:

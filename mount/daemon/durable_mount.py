@@ -46,7 +46,7 @@ SETTLE_S, MAX_SETTLE_S = 0.1, 5.0
 class UploadingMount(CachedMount):
     """The parts that every mount with an object store has, also in a cluster."""
 
-    _has_answered = False  # whether the object store was reachable when this mount was created
+    _was_reachable = False  # whether the object store was reachable when this mount was created
 
     @cached_property
     def store(self) -> MeteredStore:
@@ -58,7 +58,7 @@ class UploadingMount(CachedMount):
             return
         try:
             self.store.check()
-            self._has_answered = True
+            self._was_reachable = True
         except StoreRefused:
             raise
         except StoreError as error:
@@ -66,7 +66,7 @@ class UploadingMount(CachedMount):
 
     def claim_store(self) -> None:
         """Becomes the owner of the object store. Raises Owned if another mount or cluster owns it."""
-        if self._has_answered:  # otherwise claimed later, before the first upload
+        if self._was_reachable:  # otherwise claimed later, before the first upload
             with contextlib.suppress(StoreError):
                 self.ownership.claim()
 
@@ -187,7 +187,7 @@ class UploadingMount(CachedMount):
             await trio.sleep(SETTLE_S)
 
     async def restore(self, parent: int, name: bytes) -> None:
-        """Creates the names of deleted files again, whose objects the store still has."""
+        """Recreates the names of deleted files whose objects the store still has."""
         raise NotImplementedError
 
     # overridden in a cluster
@@ -268,7 +268,7 @@ class DurableMount(UploadingMount):
         await self.catalog.restore(parent, name)
 
     def on_pressure(self, is_pressed: bool) -> None:
-        """When memory is short, upload delayed files too, so that they can be evicted."""
+        """Uploads delayed files too when memory is short, so that they can be evicted."""
         self.schedule.pressed = is_pressed
         self.publisher.reconsider()
 

@@ -67,12 +67,12 @@ class Handover:
     def stored_only_on(self, nodes: set[str]) -> list[int]:
         """Returns the files (node ids) of this node that only *nodes* have, as far as this node knows."""
         metadata, arenas = self._metadata, self._membership.arenas
-        gone = {arena for arena, name in arenas.items() if name in nodes} | {self._me.arena}
+        excluded = {arena for arena, name in arenas.items() if name in nodes} | {self._me.arena}
         found = [
             metadata.inodes.node(record.ino)
             for record in metadata.cache.stored()
             if record.size
-            and not (self._locations.copies(record) & arenas.keys()) - gone
+            and not (self._locations.copies(record) & arenas.keys()) - excluded
             and not self._locations.is_uploaded(metadata.inodes.node(record.ino), record.version)
         ]
         for ino in metadata.inodes.unpublished():
@@ -84,11 +84,11 @@ class Handover:
     async def find_unsafe(self) -> list[int]:
         """Returns the files (node ids) of this node that no staying node has."""
         members = self._membership.members
-        gone = {name for name, record in members.items() if record.leaving} | {self._me.name}
-        unsafe = self.stored_only_on(gone)
+        leaving = {name for name, record in members.items() if record.leaving} | {self._me.name}
+        unsafe = self.stored_only_on(leaving)
         inodes = self._metadata.inodes
         await self._locations.refresh([inodes.ino(ino) for ino in unsafe])
-        return self.stored_only_on(gone)
+        return self.stored_only_on(leaving)
 
     async def drain(self, nursery: trio.Nursery, timeout_s: float) -> list[int]:
         """Waits until other nodes have copied this node's files. Returns those that are left (node ids)."""

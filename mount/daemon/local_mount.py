@@ -8,7 +8,7 @@
           DurableClusterNode   both; it is also an UploadingMount
 
 Each part of a mount is a property of one of these classes, which creates it from other parts when it is first used. So
-the code states every dependency, and nobody has to know an order. Where two parts need each other, one gets a function
+the code states every dependency, and the order follows from them. Where two parts need each other, one gets a function
 that finds the other later. A subclass overrides only the parts that differ.
 """
 
@@ -77,13 +77,13 @@ class LocalMount:
         self.calls = PendingCalls()
 
     def open(self) -> None:
-        """Checks that the arena belongs to this kind of mount, and recover from a crash. Raises CkptfsError."""
+        """Checks that the arena belongs to this kind of mount, and recovers from a crash. Raises CkptfsError."""
         require_no_cluster(self.index)
         record_untracked_mount(self.index)
         self.recover()
 
     def recover(self) -> None:
-        """Takes over the open files of a dead worker. After a new mount, check all backing files."""
+        """Takes over the open files of a dead worker. After a new mount, checks all backing files."""
         self.vfs.recover(self.table.opens(), fresh_mount=self.fresh)
 
     @cached_property
@@ -129,7 +129,7 @@ class LocalMount:
         """Starts background tasks. Raises CkptfsError if the mount cannot serve."""
 
     async def leave(self) -> None:
-        """Tells other nodes and mounts that this one ends."""
+        """Leaves the cluster and releases the object store."""
 
     def count_changes(self) -> int:
         """Returns how many files differ from the object store."""

@@ -47,7 +47,7 @@ TICK_S = 0.5
 START_TIMEOUT_S = 120.0  # a new mount checks every backing file
 READ_AHEAD_KIB = 4096
 TAKEOVER_TIMEOUT_S = 20.0
-LEAVE_TIMEOUT_S = 2.0  # to tell other nodes; otherwise they notice when the lease expires
+LEAVE_TIMEOUT_S = 2.0  # to notify other nodes; otherwise they notice when the lease expires
 RETRY_DELAYS_S = (0.0, 0.1, 0.5, 1.0, 2.0, 5.0)
 DRAIN_MARGIN_S = 0.5  # end of the grace period, for the worker to report
 DRAIN_AGAIN_S = 1.0  # while the mount is still in use: when to drain newly written files
@@ -63,7 +63,7 @@ class Supervisor:
 
     def __init__(self, settings: dict[str, Any]) -> None:
         self.settings = settings
-        self.config = settings["worker"]["settings"]  # those of the user
+        self.config = settings["worker"]["settings"]  # the user's settings
         self.run_dir = Path(settings["run_dir"])
         self.name, self.target = self.run_dir.name, settings["mountpoint"]
         self.epoll = select.epoll()
@@ -88,7 +88,7 @@ class Supervisor:
         self.stop_until_s: float | None = None  # unmounted, but maybe still in use
         self.ready_fd: int | None = settings["ready_fd"]
         self.mounted = False  # and answering requests
-        self.manager = Notifier(enabled=settings["foreground"])
+        self.systemd = Notifier(enabled=settings["foreground"])
 
     def _listen(self) -> socket.socket:
         path = self.run_dir / "control.sock"
@@ -161,7 +161,7 @@ class Supervisor:
 
     def _extend_start(self) -> None:
         """Extends the start timeouts of systemd and of `ckptfs mount`."""
-        self.manager.notify(
+        self.systemd.notify(
             f"EXTEND_TIMEOUT_USEC={round(START_TIMEOUT_S * 1e6)}", "STATUS=starting"
         )
         if self.ready_fd is not None:
@@ -170,7 +170,7 @@ class Supervisor:
 
     def _fail_start(self, why: str) -> None:
         log.error("not mounted: %s", why)
-        self.manager.notify(f"STATUS=not mounted: {why}")
+        self.systemd.notify(f"STATUS=not mounted: {why}")
         self._reply_to_command({"error": why})
 
     def _reply_to_command(self, message: dict[str, Any]) -> None:
@@ -222,10 +222,10 @@ class Supervisor:
             "standby_pid": self.standby.pid if self.standby and self.standby.ready else None,
             "worker_restarts": self.restarts,
         }
-        fresh = self.run_dir / "state.json.new"
-        fresh.write_text(json.dumps(state))
-        fresh.chmod(0o644)
-        fresh.rename(self.run_dir / "state.json")
+        temporary = self.run_dir / "state.json.new"
+        temporary.write_text(json.dumps(state))
+        temporary.chmod(0o644)
+        temporary.rename(self.run_dir / "state.json")
 
     # loop
 
@@ -248,8 +248,8 @@ class Supervisor:
             if now_s > next_tick_s + 2 * TICK_S:
                 self.last_pong_s = now_s  # the supervisor itself was suspended
             next_tick_s = now_s + TICK_S
-            if self.manager.is_watched:
-                self.manager.notify("WATCHDOG=1")
+            if self.systemd.is_watched:
+                self.systemd.notify("WATCHDOG=1")
             self._tick(now_s)
             if self.drain_again_s is not None and now_s > self.drain_again_s:
                 self.drain_again_s = None
@@ -321,7 +321,7 @@ class Supervisor:
             self.standby = self._try_spawn()
         self._save_state()
         self._reply_to_command({"lane": self.lane})
-        self.manager.notify("READY=1", f"STATUS=mounted on {self.target} ({self.lane} lane)")
+        self.systemd.notify("READY=1", f"STATUS=mounted on {self.target} ({self.lane} lane)")
         self._drain()
 
     # replacing workers
@@ -405,8 +405,8 @@ class Supervisor:
         with contextlib.suppress(OSError):
             os.write(self.device_fd, protocol.resend_notification())
         with open(self.run_dir / "index/session", "rb") as session:
-            in_hand = protocol.unanswered_request(session.read(1 << 16))
-        self._refuse(in_hand)
+            unanswered = protocol.unanswered_request(session.read(1 << 16))
+        self._refuse(unanswered)
         self.epoll.modify(self.device_fd, select.EPOLLIN)
 
     def _stop_refusing(self) -> None:
@@ -454,7 +454,7 @@ class Supervisor:
         if _stop_wanted(numbers):
             if self.mounted and self.grace_until_s is None and self._has_copies():
                 log.info("draining: copying files that have no other replica, then stopping")
-                self.manager.notify(
+                self.systemd.notify(
                     "STOPPING=1", "STATUS=draining: copying files that have no other replica"
                 )
                 self.grace_until_s = time.monotonic() + self.config["stop_grace_s"]
@@ -495,7 +495,7 @@ class Supervisor:
         if self.stop_until_s is not None:
             return
         log.info("stopping")
-        self.manager.notify("STOPPING=1", "STATUS=unmounting")
+        self.systemd.notify("STOPPING=1", "STATUS=unmounting")
         now_s = time.monotonic()
         if self.grace_until_s is None:
             self.stop_until_s = now_s + self.config["stop_grace_s"]
@@ -522,7 +522,7 @@ class Supervisor:
 
     def _finish(self) -> int:
         if self.worker is not None and self.worker.serving and self._has_copies():
-            self.worker.leave_cluster(LEAVE_TIMEOUT_S)
+            self.worker.leave(LEAVE_TIMEOUT_S)
         self._kill_workers()
         self._reply_to_command({"error": "unmounted before it was ready"})
         for name in ("control.sock", "state.json"):

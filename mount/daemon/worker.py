@@ -104,7 +104,7 @@ class SupervisorLink:
                 return message, fds
 
     def report_standby(self) -> None:
-        """Tells the supervisor that this process waits for its first command."""
+        """Notifies the supervisor that this process waits for its first command."""
         self.send(type="standby", pid=os.getpid())
 
     def _fork(self, link_fd: int) -> None:
@@ -173,9 +173,9 @@ async def _serve(mount: LocalMount, link: SupervisorLink, control: socket.socket
         control_server = ControlServer(
             vfs,
             commands,
-            metrics_at=server.url,
+            metrics_url=server.url,
             activity=mount.activity,
-            counted=mount.store,
+            store=mount.store,
             evictor=None if mount.cache is None else mount.cache.evictor,
             access_log=AccessLog(vfs, session.stats),
         )
@@ -209,7 +209,7 @@ async def _report_serving(session: Session, link: SupervisorLink) -> None:
 
 
 async def _sweep(mount: LocalMount) -> None:
-    """Frees unused files, collect garbage and rotate the log from time to time, until cancelled."""
+    """Frees unused files, collects garbage and rotates the log from time to time, until cancelled."""
     vfs = mount.vfs
     collected_s = time.monotonic()
     while True:
@@ -232,7 +232,7 @@ def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     link = SupervisorLink(arguments["link_fd"], arguments["supervisor_pid"])
     control = socket.socket(fileno=arguments["control_fd"])
-    kind = _import_mount_class(arguments["settings"])
+    mount_class = _import_mount_class(arguments["settings"])
     gc.collect()
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
@@ -243,7 +243,9 @@ def main() -> None:
     try:
         table = OpenTable(Path(arguments["run_dir"], "index"), fresh=message["fresh"])
         on_progress = functools.partial(link.send, type="opening")
-        mount = kind(arguments, table, fault, fresh=message["fresh"], on_progress=on_progress)
+        mount = mount_class(
+            arguments, table, fault, fresh=message["fresh"], on_progress=on_progress
+        )
         mount.open()
     except IndexDamaged as error:
         advice = "nothing was changed; to start with an empty mount and keep the old files, pass --set-aside"

@@ -97,7 +97,7 @@ class Worker:
         return 0 if self._process is None else self._process.pid
 
     def set_ready(self, pid: int) -> None:
-        """Notes that it waits for the database."""
+        """Records that it has reported "standby"."""
         self.ready = True
         if self._process is None:
             self._process = ForkedProcess(pid)
@@ -121,8 +121,8 @@ class Worker:
                 return messages or None
             messages.append(json.loads(data))
 
-    def leave_cluster(self, timeout_s: float) -> None:
-        """Asks it to leave its cluster and releases the object store. Waits at most *timeout_s* for its exit."""
+    def leave(self, timeout_s: float) -> None:
+        """Asks it to leave its cluster and release the object store. Waits at most *timeout_s* for its exit."""
         self.send({"type": "leave"})
         if self._process is not None:
             with contextlib.suppress(subprocess.TimeoutExpired):

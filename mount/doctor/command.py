@@ -28,7 +28,7 @@ HELPERS = ("/sbin/mount.fuse.ckptfs", "/usr/sbin/mount.fuse.ckptfs")
 NEEDED_MODULES = ("pyfuse3", "trio", "msgspec", "xxhash")
 
 
-def _text(path: str | Path) -> str:
+def _read_text(path: str | Path) -> str:
     try:
         return Path(path).read_text(errors="replace")
     except OSError:
@@ -37,7 +37,7 @@ def _text(path: str | Path) -> str:
 
 def _may_mount() -> bool:
     return os.getuid() == 0 and doctor_rules.has_capability(
-        _text("/proc/self/status"), CAP_SYS_ADMIN_BIT
+        _read_text("/proc/self/status"), CAP_SYS_ADMIN_BIT
     )
 
 
@@ -63,7 +63,7 @@ def check_device() -> list[DoctorFinding]:
 def check_passthrough() -> list[DoctorFinding]:
     """Checks FUSE passthrough with a test mount, if this user may mount."""
     version = doctor_rules.parse_release(platform.release())
-    admin = _may_mount() and doctor_rules.in_first_user_namespace(_text("/proc/self/uid_map"))
+    admin = _may_mount() and doctor_rules.in_first_user_namespace(_read_text("/proc/self/uid_map"))
     error = None
     if admin and version >= doctor_rules.PASSTHROUGH_KERNEL:
         try:
@@ -76,7 +76,7 @@ def check_passthrough() -> list[DoctorFinding]:
 def check_privileges() -> list[DoctorFinding]:
     fusermount = shutil.which("fusermount3")
     return doctor_rules.judge_privileges(
-        os.getuid(), _may_mount(), fusermount, _text(doctor_rules.FUSE_CONF)
+        os.getuid(), _may_mount(), fusermount, _read_text(doctor_rules.FUSE_CONF)
     )
 
 
@@ -86,20 +86,20 @@ def check_huge_tmpfs() -> list[DoctorFinding]:
     error = probe.huge_tmpfs() if may_mount else None
     return [
         doctor_rules.judge_huge_tmpfs(
-            doctor_rules.chosen(_text(doctor_rules.SHMEM_ENABLED)), error, may_mount
+            doctor_rules.chosen(_read_text(doctor_rules.SHMEM_ENABLED)), error, may_mount
         )
     ]
 
 
 def check_memory() -> list[DoctorFinding]:
-    kept = [
+    arenas = [
         (run.name, shutil.disk_usage(run.arena).used)
         for run in run_dir.all_run_dirs()
         if run.arena.is_dir() and os.path.ismount(run.arena)
     ]
     meminfo = memory.meminfo()
     return [
-        doctor_rules.judge_memory(memory.memory_limit_bytes(), memory.available_bytes(), kept),
+        doctor_rules.judge_memory(memory.memory_limit_bytes(), memory.available_bytes(), arenas),
         *doctor_rules.judge_cgroups(memory.cgroup_limits(), meminfo["MemTotal"]),
         doctor_rules.judge_swap(meminfo),
     ]
@@ -117,9 +117,9 @@ def check_leftovers() -> list[DoctorFinding]:
     for run in run_dir.all_run_dirs():
         if run.has_data() and run.state() == "unmounted":
             used = shutil.disk_usage(run.arena).used if os.path.ismount(run.arena) else 0
-            place = run.mountpoint() or "MOUNTPOINT"
+            target = run.mountpoint() or "MOUNTPOINT"
             advice = (
-                f"to get its files back: ckptfs mount {place} --name {run.name}; "
+                f"to get its files back: ckptfs mount {target} --name {run.name}; "
                 f"to free the memory: ckptfs umount {run.name} --discard"
             )
             found = f"{run.path}: not mounted, but its files still use {size_text(used)} of RAM"

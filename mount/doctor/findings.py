@@ -1,6 +1,6 @@
 """Turns facts about the machine into findings. Pure.
 
-Invariants: each finding says what was found and, unless it is "ok", what to do. "fail" means that no mount is possible;
+Invariants: each finding has a result and, unless it is "ok", advice. "fail" means that no mount is possible;
 "warn" means that mounts are slower or smaller.
 """
 
@@ -25,7 +25,7 @@ FUSE_CONF = "/etc/fuse.conf"
 
 
 class DoctorFinding(msgspec.Struct, frozen=True):
-    """The result of one check. *advice*: what to do, or ""."""
+    """The result of one check. *advice*: the remedy, or ""."""
 
     check: str
     level: Literal["ok", "warn", "fail"]
@@ -155,13 +155,13 @@ def judge_huge_tmpfs(enabled: str, error: OSError | None, may_mount: bool) -> Do
 
 
 def judge_memory(
-    limit_bytes: int, available_bytes: int, kept: Sequence[tuple[str, int]]
+    limit_bytes: int, available_bytes: int, arenas: Sequence[tuple[str, int]]
 ) -> DoctorFinding:
-    """Judges the memory. *kept*: name and used bytes of the existing arenas."""
+    """Judges the memory. *arenas*: name and used bytes of the existing arenas."""
     wanted_bytes = limit_bytes // DEFAULT_SHARE
-    held = ", ".join(f"{name} {size_text(used)}" for name, used in kept)
+    usage = ", ".join(f"{name} {size_text(used)}" for name, used in arenas)
     found = f"{size_text(available_bytes)} available of {size_text(limit_bytes)}"
-    found += f"; ckptfs mounts use {held}" if held else ""
+    found += f"; ckptfs mounts use {usage}" if usage else ""
     if available_bytes < wanted_bytes:
         found += f"; a mount of the default size (50%) could need {size_text(wanted_bytes)}"
         size = max(1, (available_bytes >> 30) * 3 // 4)
@@ -173,7 +173,7 @@ def judge_cgroups(limits: Iterable[memory.CgroupLimit], total_bytes: int) -> lis
     """Judges memory limits below the size of the RAM: written pages count for the cgroup of the writing process."""
     advice = (
         "files that a process writes to the mount count towards its cgroup's limit: choose --size below the limit "
-        "minus what the job needs, or raise the limit (Kubernetes: resources.limits.memory)"
+        "minus the job's memory, or raise the limit (Kubernetes: resources.limits.memory)"
     )
     findings = []
     for limit in limits:

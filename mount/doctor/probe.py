@@ -1,4 +1,4 @@
-"""Test mounts that show what the kernel supports.
+"""Test mounts that detect kernel features.
 
 Invariant: a probe uses a private temporary directory and removes it, even if it fails.
 """
@@ -19,7 +19,7 @@ from mount.system import fuse_device, mounts
 
 _BACKING_OPEN, _BACKING_CLOSE = 0x4010E501, 0x4004E502
 _INIT_REPLY_BYTES = 64
-ANSWER_S = 5.0
+INIT_TIMEOUT_S = 5.0
 
 
 @contextlib.contextmanager
@@ -51,8 +51,8 @@ def passthrough() -> str | None:
         except OSError as error:
             return f"cannot mount a FUSE filesystem: {os.strerror(error.errno or errno.EIO)}"
         stack.callback(os.close, fd)
-        if not select.select([fd], [], [], ANSWER_S)[0]:
-            return f"the kernel sent no INIT within {ANSWER_S:.0f} s"
+        if not select.select([fd], [], [], INIT_TIMEOUT_S)[0]:
+            return f"the kernel sent no INIT within {INIT_TIMEOUT_S:.0f} s"
         request = os.read(fd, protocol.READ_BUFFER_BYTES)
         offer = protocol.parse_kernel_features(request)
         if not offer.passthrough:

@@ -13,12 +13,12 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 HYPERPOD_CLASS = "_SageMakerStorageInfo"
-DCP_PLACE = ("torch.distributed.checkpoint.filesystem", "_StorageInfo")
+DCP_CLASS = ("torch.distributed.checkpoint.filesystem", "_StorageInfo")
 _DCP_MODULE = b"torch.distributed.checkpoint.metadata"
 HEAD_BYTES = 256
 
 
-class Place(NamedTuple):
+class ItemLocation(NamedTuple):
     """Location of an item of a checkpoint: *length* bytes from *offset* in the shard of *rank*."""
 
     rank: int
@@ -32,14 +32,14 @@ class _StandIn:
     origin = ("", "")
 
     def __new__(cls, *arguments: Any) -> _StandIn:
-        made = super().__new__(cls)
-        made.arguments = arguments
-        made.state = None
+        instance = super().__new__(cls)
+        instance.arguments = arguments
+        instance.state = None
         # stays False if the pickle creates the object by cls.__new__ alone, which __reduce_ex__ has to repeat
-        made.was_called = False
-        made.items = []
-        made.entries = []
-        return made
+        instance.was_called = False
+        instance.items = []
+        instance.entries = []
+        return instance
 
     arguments: tuple[Any, ...]
     state: Any
@@ -81,14 +81,14 @@ class _StandInUnpickler(pickle.Unpickler):
 
     def __init__(self, data: bytes) -> None:
         super().__init__(io.BytesIO(data))
-        self._known: dict[tuple[str, str], type[_StandIn]] = {}
+        self._classes: dict[tuple[str, str], type[_StandIn]] = {}
 
     def find_class(self, module: str, name: str) -> type[_StandIn]:
         """Returns a stand-in for any class or function."""
         origin = module, name
-        if origin not in self._known:
-            self._known[origin] = type(name, (_StandIn,), {"origin": origin})
-        return self._known[origin]
+        if origin not in self._classes:
+            self._classes[origin] = type(name, (_StandIn,), {"origin": origin})
+        return self._classes[origin]
 
 
 _PurePickler: Any = pickle._Pickler  # pickle.Pickler insists on importing each class
@@ -129,36 +129,36 @@ def read(data: bytes) -> Any:
         raise ValueError(f"not the metadata of a checkpoint: {error}") from None
 
 
-def places(metadata: Any) -> list[Place]:
+def locations(metadata: Any) -> list[ItemLocation]:
     """Returns the locations of the items of a HyperPod checkpoint. Raises ValueError."""
-    return [_place(info) for info in _stored(metadata).values()]
+    return [_location(info) for info in _storage_data(metadata).values()]
 
 
 def as_plain(metadata: Any, file_of: Callable[[int], str]) -> bytes:
     """Converts metadata for torch's own FileSystemReader. *file_of*: returns the file name of a rank's shard."""
-    plain_class: type[_StandIn] = type(DCP_PLACE[1], (_StandIn,), {"origin": DCP_PLACE})
-    stored = _stored(metadata)
+    plain_class: type[_StandIn] = type(DCP_CLASS[1], (_StandIn,), {"origin": DCP_CLASS})
+    stored = _storage_data(metadata)
     for key, info in stored.items():
-        place = _place(info)
+        location = _location(info)
         stored[key] = plain = _StandIn.__new__(plain_class)
         plain.state = {
-            "relative_path": file_of(place.rank),
-            "offset": place.offset,
-            "length": place.length,
+            "relative_path": file_of(location.rank),
+            "offset": location.offset,
+            "length": location.length,
         }
     written = io.BytesIO()
     _StandInPickler(written, protocol=4).dump(metadata)
     return written.getvalue()
 
 
-def _place(info: Any) -> Place:
+def _location(info: Any) -> ItemLocation:
     state = getattr(info, "state", None)
     if type(info).__name__ != HYPERPOD_CLASS or not isinstance(state, dict):
         raise ValueError("not the metadata of a HyperPod checkpoint")
-    return Place(*(int(state[field]) for field in Place._fields))
+    return ItemLocation(*(int(state[field]) for field in ItemLocation._fields))
 
 
-def _stored(metadata: Any) -> dict[Any, Any]:
+def _storage_data(metadata: Any) -> dict[Any, Any]:
     state = getattr(metadata, "state", None)
     stored = state.get("storage_data") if isinstance(state, dict) else None
     if not isinstance(stored, dict):

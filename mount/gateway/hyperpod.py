@@ -68,14 +68,14 @@ class Gateway(ThreadingHTTPServer):
     def __init__(self, address: tuple[str, int], shards: Shards, *, may_reset: bool) -> None:
         self.shards = shards
         self.may_reset = may_reset
-        self._free = threading.Semaphore(CONNECTIONS)
+        self._connection_slots = threading.Semaphore(CONNECTIONS)
         if ":" in address[0]:
             self.address_family = socket.AF_INET6
         super().__init__(address, Handler)
 
     def process_request(self, request: Any, client_address: Any) -> None:
         """Starts a thread for a connection; refuses it if there are too many."""
-        if not self._free.acquire(blocking=False):
+        if not self._connection_slots.acquire(blocking=False):
             log.warning("%s: refused: %d connections are open", client_address[0], CONNECTIONS)
             self.shutdown_request(request)
             return
@@ -85,7 +85,7 @@ class Gateway(ThreadingHTTPServer):
         try:
             super().process_request_thread(request, client_address)
         finally:
-            self._free.release()
+            self._connection_slots.release()
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -220,7 +220,7 @@ class Handler(BaseHTTPRequestHandler):
         path = shards.unfinished_path(name, rank, step)  # validates the names before receiving data
         if "Content-Length" not in self.headers:
             raise HttpError(HTTPStatus.LENGTH_REQUIRED, "send the body with a Content-Length")
-        wanted = self._wanted_checksum()
+        expected = self._expected_checksum()
         head = self._receive_head()
         is_metadata = dcp_metadata.is_metadata(head)
         metadata = shards.metadata_path(name, step)
@@ -228,7 +228,7 @@ class Handler(BaseHTTPRequestHandler):
             unfinished = shards.unfinished_path(name, "0", step)
             path = unfinished.with_name(metadata.name) if unfinished.exists() else metadata
         with shards.writing(path, outdated=None if is_metadata else metadata) as fd:
-            if self._receive(fd, head) != wanted:
+            if self._receive(fd, head) != expected:
                 why = f"{name}, rank {rank}, step {step}: the data does not match its checksum; send it again"
                 raise HttpError(HTTPStatus.BAD_REQUEST, why)
         if is_metadata:  # saved last, so the step is complete
@@ -239,16 +239,16 @@ class Handler(BaseHTTPRequestHandler):
                 log.error("%s: cannot delete old steps: %s", name, error)
         self._reply()
 
-    def _wanted_checksum(self) -> bytes:
+    def _expected_checksum(self) -> bytes:
         try:
             meta = msgspec.json.decode(self.headers.get("Shard-Meta", ""), type=ShardMeta)
         except msgspec.DecodeError as error:
             raise HttpError(HTTPStatus.BAD_REQUEST, f"Shard-Meta: {error}") from None
         return meta.checksum
 
-    def _pieces(self, most: int = BUFFER_BYTES) -> Iterator[memoryview]:
+    def _pieces(self, max_bytes: int = BUFFER_BYTES) -> Iterator[memoryview]:
         """Yields the rest of the request's body in pieces. Raises ConnectionError, TimeoutError."""
-        buffer = memoryview(bytearray(min(most, self._body_bytes)))
+        buffer = memoryview(bytearray(min(max_bytes, self._body_bytes)))
         while self._body_bytes:
             count = self.connection.recv_into(buffer[: self._body_bytes])
             if not count:

@@ -179,7 +179,10 @@ class Shards:
         """Returns whether all files exist that loading this step needs."""
         try:
             sizes = self._sizes(name, step)
-            return all(_has(self.path(name, str(rank), step), size) for rank, size in sizes.items())
+            return all(
+                _is_available(self.path(name, str(rank), step), size)
+                for rank, size in sizes.items()
+            )
         except (OSError, ValueError):
             return False
 
@@ -191,7 +194,7 @@ class Shards:
         """Returns the file that a client means by *rank*.
 
         A client with N ranks reads the metadata as rank N. If the checkpoint was saved with more ranks, that is also
-        the number of a shard. A client reads the metadata first (*is_first*), which tells the two apart.
+        the number of a shard. A client reads the metadata first (*is_first*), which distinguishes them.
         """
         shard = self.path(name, rank, step)
         try:
@@ -250,12 +253,12 @@ def _entries(directory: Path) -> list[Path]:
 def _sizes_in(metadata: Path, mtime_ns: int) -> dict[int, int]:
     """Returns the minimum size of each rank's shard. *mtime_ns* is only a cache key. Raises ValueError, OSError."""
     sizes: dict[int, int] = {}
-    for place in dcp_metadata.places(dcp_metadata.read(metadata.read_bytes())):
-        sizes[place.rank] = max(sizes.get(place.rank, 0), place.offset + place.length)
+    for item in dcp_metadata.locations(dcp_metadata.read(metadata.read_bytes())):
+        sizes[item.rank] = max(sizes.get(item.rank, 0), item.offset + item.length)
     return sizes
 
 
-def _has(path: Path, size: int) -> bool:
+def _is_available(path: Path, size: int) -> bool:
     if path.stat().st_size < size:
         return False
     try:
@@ -278,7 +281,7 @@ def export(shards: Shards, name: str, step: str, destination: Path) -> None:
     metadata = dcp_metadata.read(shards.metadata_path(name, step).read_bytes())
     file_of: Callable[[int], str] = "__{}_0.distcp".format
     try:
-        for rank in {place.rank for place in dcp_metadata.places(metadata)}:
+        for rank in {item.rank for item in dcp_metadata.locations(metadata)}:
             os.link(shards.path(name, str(rank), step), destination / file_of(rank))
         with shards.writing(destination / ".metadata") as fd:
             write_all(fd, dcp_metadata.as_plain(metadata, file_of))

@@ -22,7 +22,7 @@ LOG = "log"
 
 
 def mount(run_path: Path, size_bytes: int) -> bool:
-    """Mounts or resize the arena and the index. Returns False without the permission to mount tmpfs."""
+    """Mounts or resizes the arena and the index. Returns False without the permission to mount tmpfs."""
     arena, index = (run_path / name for name in _NAMES)
     try:
         _mount_tmpfs(arena, size_bytes, "huge=within_size")

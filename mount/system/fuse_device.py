@@ -1,6 +1,6 @@
 """Mounts and unmounts the FUSE filesystem: with mount(2) as root, otherwise with fusermount3.
 
-Invariant: a mount that somebody else has put over ours is never unmounted.
+Invariant: another mount on top of ours is never unmounted.
 """
 
 from __future__ import annotations

@@ -58,10 +58,10 @@ def install(directory: Path) -> Path:
     """Installs the helper in *directory*, where mount(8) finds it. It runs this Python interpreter."""
     path = directory / "mount.fuse.ckptfs"
     script = f'#!/bin/sh\nexec {shlex.join(isolated.command("mount.system.mount_helper"))} "$@"\n'
-    fresh = path.with_name(f".{path.name}.new")
-    fresh.write_text(script)
-    fresh.chmod(0o755)
-    os.replace(fresh, path)
+    temporary = path.with_name(f".{path.name}.new")
+    temporary.write_text(script)
+    temporary.chmod(0o755)
+    os.replace(temporary, path)
     return path
 
 

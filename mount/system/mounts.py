@@ -13,7 +13,7 @@ from typing import NamedTuple
 from fs.fuse.syscalls import libc
 
 MS_NOSUID, MS_NODEV, MS_NOATIME, MS_REMOUNT = 2, 4, 1024, 32
-MNT_FORCE, MNT_DETACH, UMOUNT_NOFOLLOW = 1, 2, 8
+MNT_DETACH, UMOUNT_NOFOLLOW = 2, 8
 FUSE_TYPE = "fuse.ckptfs"
 MAX_LISTED = 8  # processes in a message
 

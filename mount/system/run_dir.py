@@ -150,8 +150,8 @@ class RunDir:
         """Raises NoSuchMount unless the supervisor runs. Returns self. *named*: the mount as the user wrote it."""
         if self.is_live():
             return self
-        what = "its supervisor has died" if self.state() == "dead" else "not mounted"
-        raise NoSuchMount(f"{named}: {what}; run `ckptfs mount` to mount it again")
+        reason = "its supervisor has died" if self.state() == "dead" else "not mounted"
+        raise NoSuchMount(f"{named}: {reason}; run `ckptfs mount` to mount it again")
 
     def is_live(self) -> bool:
         """Returns whether the supervisor runs."""

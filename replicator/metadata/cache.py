@@ -86,7 +86,7 @@ class RecordCache:
     # reading
 
     def get(self, key: bytes) -> Known | None:
-        """Returns what is known of a key, or None."""
+        """Returns the cached state of a key, or None."""
         if is_head(key) and self.keys(key, 1):
             return Known(True, 0)
         query = "SELECT value,revision FROM record WHERE key=?"
@@ -140,12 +140,12 @@ class RecordCache:
         row = (directory.ino, *place, encode(directory))
         self._db.execute("INSERT OR REPLACE INTO directory VALUES(?,?,?,?)", row)
 
-    def move_directories(self, gone: int, ino: int) -> None:
-        """Notes that the directories in *gone* are in *ino* now, so that processes can go on to use them."""
-        self._db.execute("UPDATE directory SET parent=? WHERE parent=?", (ino, gone))
+    def move_directories(self, merged: int, ino: int) -> None:
+        """Notes that the directories in *merged* are in *ino* now, so that processes can still use them."""
+        self._db.execute("UPDATE directory SET parent=? WHERE parent=?", (ino, merged))
 
     def forget_removed_directories(self) -> None:
-        """Forgets where directories were that others have removed.
+        """Forgets directories that other nodes have removed.
 
         Those above a file that only this node knows stay: they are created again when it is published.
         """
@@ -176,15 +176,15 @@ class RecordCache:
         self._db.execute("DELETE FROM listed WHERE directory=?", (directory,))
 
     def forget_listings(self, age_s: float = 0.0) -> None:
-        """Notes that other nodes may have changed any directory that was read longer ago."""
+        """Notes that other nodes may have changed any directory read over *age_s* ago."""
         at_ns = time.time_ns() - int(age_s * 1e9)
         self._db.execute("DELETE FROM listed WHERE at_ns<=?", (at_ns,))
 
     # answers of etcd
 
     def learn(self, found: Iterable[Found]) -> list[tuple[bytes, Any]]:
-        """Stores what etcd returned; returns the keys that have changed, and their values."""
-        news = []
+        """Stores keys read from etcd; returns the keys that have changed, and their values."""
+        changed = []
         for key, value, revision, as_of in found:
             if not key.startswith(_KEPT) or is_head(key):
                 continue
@@ -200,8 +200,8 @@ class RecordCache:
                 log.error("%s; ignoring it", error)
                 value = decoded = None
             self._set(key, value, decoded, revision, as_of)
-            news.append((key, decoded))
-        return news
+            changed.append((key, decoded))
+        return changed
 
     def _set(
         self, key: bytes, value: bytes | None, decoded: Any, revision: int, as_of: int
@@ -253,7 +253,7 @@ class RecordCache:
         return [(key, _decode(key, value)) for key, value in rows]
 
     def drop(self, key: bytes) -> None:
-        """Forgets what is known of a key."""
+        """Removes a key from the cache."""
         self._db.execute("DELETE FROM record WHERE key=?", (key,))
         if key.startswith(b"name/"):
             self.forget_listing(place_of(key)[0])
@@ -306,7 +306,7 @@ class RecordCache:
         return _decode(key, self._one("SELECT value FROM before WHERE key=?", key))
 
     def described(self, key: bytes) -> int:
-        """Returns of which revision this node has a directory's time or number of subdirectories; 0: unknown.
+        """Returns the revision of a directory's cached mtime or number of subdirectories; 0: unknown.
 
         The answer to a read can arrive after that to a later change, which it must not undo.
         """
@@ -333,7 +333,7 @@ class RecordCache:
         for key, value, revision, as_of in found:
             decoded = _decode(key, value)
             if (self._one("SELECT seq FROM before WHERE key=?", key) or 0) > upto:
-                if value is not None:  # else what was there shows later that others have removed it
+                if value is not None:  # else keep the old value, to detect the removal later
                     row = value, _ino_of(decoded), key
                     self._db.execute("UPDATE before SET value=?,ino=? WHERE key=?", row)
                 continue
@@ -355,12 +355,12 @@ class RecordCache:
         return int(self._one("SELECT ifnull(max(as_of),0) FROM record"))
 
     def history(self) -> str | None:
-        """Returns the name of etcd's history (HistoryRecord) that this node believes. None: it has not seen any."""
+        """Returns the name of etcd's history (HistoryRecord) that this node trusts. None: it has not seen any."""
         found: str | None = self._one("SELECT name FROM history")
         return found
 
     def set_history(self, name: str) -> None:
-        """Believes the history *name*."""
+        """Trusts the history *name*."""
         if name != self.history():
             self._db.execute("DELETE FROM history")
             self._db.execute("INSERT INTO history VALUES(?)", (name,))
@@ -370,8 +370,8 @@ class RecordCache:
         self._described.clear()
         self._db.execute("UPDATE record SET as_of=0,revision=-1")
 
-    def compare(self, there: dict[bytes, bytes], after: int = -1) -> int:
-        """Notes every key that differs from etcd (*there*) as changed here. Returns how many differ.
+    def compare(self, in_etcd: dict[bytes, bytes], after: int = -1) -> int:
+        """Notes every key that differs from *in_etcd* as changed here. Returns how many differ.
 
         *after*: ignore keys that this node has not read after this revision.
         """
@@ -379,20 +379,20 @@ class RecordCache:
         rows = [row for row in self._db.execute(query, (after,)) if row[0].startswith(_KEPT)]
         names = {key: decode(key, value) for key, value in rows if value and key < b"where/"}
         last_ns = max((record.ctime_ns for record in names.values()), default=0)
-        there_names = {key: decode(key, there[key]) for key in there if key < b"where/"}
+        etcd_names = {key: decode(key, in_etcd[key]) for key in in_etcd if key < b"where/"}
         # inodes that were created since etcd came back
         newer = {
             record.ino
-            for key, record in there_names.items()
+            for key, record in etcd_names.items()
             if record.ctime_ns > last_ns and key not in names
         }
         now_ns, sequence, count = time.time_ns(), self.sequence + 1, 0
         for key, value in rows:
-            ino = _ino_of(there_names.get(key))
+            ino = _ino_of(etcd_names.get(key))
             number = int(key[6:], 16) if key.startswith(b"where/") else ino
-            if there.get(key) == value or number in newer or self.has_changed(key):
+            if in_etcd.get(key) == value or number in newer or self.has_changed(key):
                 continue
-            row = key, there.get(key), ino, now_ns, sequence
+            row = key, in_etcd.get(key), ino, now_ns, sequence
             self._db.execute("INSERT INTO before VALUES(?,?,?,?,?)", row)
             count += 1
         self._count_waiting()

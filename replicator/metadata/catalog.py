@@ -55,11 +55,11 @@ log = logging.getLogger("ckptfs.cluster")
 CACHE_S = 1.0
 RETRY_S = 0.2
 MAX_KEPT_NAMES = 1000  # in a directory, for the time when etcd is unreachable
-MAX_LISTING_AGE_S = 150.0  # a missing name may exist if they were read longer ago
+MAX_LISTING_AGE_S = 150.0  # a missing name may exist if the listing is older
 MAX_PATH_NAMES = 38  # read together with a name and with their times, in one transaction of etcd
 MAX_LEVELS = 4096
 MAX_REMEMBERED = 100_000
-NOBODY = -1  # no thread
+NO_THREAD = -1
 MAX_XATTR_BYTES = 16 << 10  # of one file: they are part of its record
 CAPABILITY_XATTR = b"security.capability"
 
@@ -68,7 +68,7 @@ class ClusterCatalog:
     """Implements fs.metadata.catalog.Catalog.
 
     *choose_holders* returns the arenas that are to store a file of this node, by node id and size. *guard* refuses
-    names that the object store cannot store. *calls* knows what the system call behind a request has looked up.
+    names that the object store cannot store. *calls* knows the lookups of the system call behind a request.
     """
 
     cache_timeout_s = 0.0
@@ -138,7 +138,7 @@ class ClusterCatalog:
             self.go_offline(error)
 
     async def _wait_for(self, keys: Iterable[bytes]) -> None:
-        """Reads keys of which this node knows nothing. Raises FsError EIO if an outage lasts too long."""
+        """Reads keys that are not cached. Raises FsError EIO if an outage lasts too long."""
         wanted = list(keys)
         deadline_s = trio.current_time() + self._read_timeout_s
         while True:
@@ -280,15 +280,15 @@ class ClusterCatalog:
             path = self._path_to(directory) or []
         now_s = trio.current_time()
         above = [ROOT_INO, *(ino for _, ino in path)]
-        # those in use are described again before they are outdated
+        # refresh the attributes of these directories before they expire
         old_s = now_s - self.listing_timeout_s / 2
         described = [ino for ino in above if self._read_s.get(ino, float("-inf")) <= old_s]
         keys = [name_key(each) for each, _ in path]
         if place is not None:
             keys.append(name_key(place))
-            there = self._index.lookup(*place)
-            if there is not None and stat.S_ISDIR(there.mode):
-                described.append(self._inodes.ino(there.ino))
+            existing = self._index.lookup(*place)
+            if existing is not None and stat.S_ISDIR(existing.mode):
+                described.append(self._inodes.ino(existing.ino))
         if lists:
             keys.append(names_head(directory))
         for ino in described:
@@ -309,7 +309,7 @@ class ClusterCatalog:
         return True
 
     async def _read_details(self, names: list[bytes], described: list[int], now_s: float) -> None:
-        """Reads what the records of names lack: the times of directories, and the other names of hard-linked files.
+        """Reads the times of directories, and the other names of hard-linked files.
 
         While etcd is unreachable, changes need these other names.
         """
@@ -391,7 +391,7 @@ class ClusterCatalog:
         now_s, unchecked = trio.current_time(), self._unchecked
         for entry in entries:
             if not stat.S_ISDIR(entry.attr.mode):
-                unchecked[entry.attr.ino] = now_s, NOBODY
+                unchecked[entry.attr.ino] = now_s, NO_THREAD
                 unchecked.move_to_end(entry.attr.ino)
         while unchecked and (
             len(unchecked) > MAX_REMEMBERED
@@ -400,7 +400,7 @@ class ClusterCatalog:
             unchecked.popitem(last=False)
 
     def _was_listed(self, node: int) -> bool:
-        listed_s, _ = self._unchecked.get(node, (float("-inf"), NOBODY))
+        listed_s, _ = self._unchecked.get(node, (float("-inf"), NO_THREAD))
         return trio.current_time() < listed_s + 2 * self.listing_timeout_s
 
     async def open_file(self, attr: Attr, request: int = 0) -> None:
@@ -444,7 +444,7 @@ class ClusterCatalog:
         await self._read_keys(map(name_key, self._cache.where(ino)))
 
     async def read_unknown(self, keys: Iterable[bytes]) -> None:
-        """Reads keys of which nothing is known, many in one request. Raises EtcdError."""
+        """Reads keys that are not cached, many in one request. Raises EtcdError."""
         await self._read_keys(key for key in keys if self._inodes.get(key) is None)
 
     async def read_old_names(self, deleted: Iterable[int]) -> None:
@@ -468,7 +468,7 @@ class ClusterCatalog:
             return done
         with self._noticing_outage():
             await self._transactions.require_claim()
-            ino = self._transactions.left.pop(op.op_id, None)
+            ino = self._transactions.executed_ops.pop(op.op_id, None)
             if ino is None:
                 return None
             await self._refresh(abs(ino))
@@ -611,23 +611,23 @@ class ClusterCatalog:
         """Renames a file or directory; returns the new attributes of the inode whose name was replaced, or None."""
         if (done := await self._executed(op)) is not None:
             return self._attr(done) if done else None
-        one = self._directory(source[0]), source[1]
-        two = self._directory(destination[0]), destination[1]
-        if one == two:
+        old_place = self._directory(source[0]), source[1]
+        new_place = self._directory(destination[0]), destination[1]
+        if old_place == new_place:
             return None
-        source_attr = self._index.lookup(*one)
+        source_attr = self._index.lookup(*old_place)
         if self._guard is not None and source_attr is not None:
-            self._guard.check_rename(one, two, source_attr)
-        moved = self._hidden(one)
+            self._guard.check_rename(old_place, new_place, source_attr)
+        moved = self._hidden(old_place)
         if moved is not None:
             await self.publish(self._open_files.observe(moved))
-        hidden = self._hidden(two)
+        hidden = self._hidden(new_place)
         if hidden is not None and flags:
             await self.publish(self._open_files.observe(hidden))
             hidden = None
-        self._require_no_hidden(two)
+        self._require_no_hidden(new_place)
         replaced = await self.change(
-            lambda view: self._namespace.rename(view, one, two, flags, now_ns), op
+            lambda view: self._namespace.rename(view, old_place, new_place, flags, now_ns), op
         )
         if hidden is not None:
             return self._index.attr(hidden.ino)

@@ -66,7 +66,7 @@ class Namespace:
             each
             for each in names
             if name_key(each) in view.writes
-            or ((there := view.name(each)) and there.ino == record.ino)
+            or ((found := view.name(each)) and found.ino == record.ino)
         ]
 
     def find(self, view: View, place: Place, ino: int) -> tuple[Record | None, list[Place]]:
@@ -112,16 +112,16 @@ class Namespace:
             if record.is_dir:
                 old, new = ({directory for directory, _ in each} for each in (before, names))
                 for directory in old ^ new:
-                    is_there = 1 if directory in new else None
-                    view.put(sub_key(directory, record.ino), is_there)
+                    marker = 1 if directory in new else None
+                    view.put(sub_key(directory, record.ino), marker)
         if not names and record.is_dir:
             view.put(time_key(record.ino), None)
         elif not names and record.is_file:
             view.cleared.append(copy_key(record.ino))
-            self.tell(view, record)
+            self.notify_holders(view, record)
         return record
 
-    def tell(self, view: View, record: Record, others: Iterable[int] = ()) -> None:
+    def notify_holders(self, view: View, record: Record, others: Iterable[int] = ()) -> None:
         """Sends a file's current record to the inboxes of the other nodes that store it, and of *others*."""
         for arena in {*record.holders, *others} - {self._arena}:
             view.put(inbox_key(arena, record.ino), record)
@@ -188,7 +188,7 @@ class Namespace:
         return self.write(view, record, [], [place], now_ns)
 
     def publish(self, view: View, place: Place, record: Record, now_ns: int) -> Record:
-        """Publishes a file that only this node knew, because it was created here. The later close has the name."""
+        """Publishes a file that only this node knew, because it was created here. The later close wins the name."""
         found = view.name(place)
         if not view.is_new(record.ino):
             # a rename has published it meanwhile, or the answer to an earlier attempt was lost
@@ -199,7 +199,7 @@ class Namespace:
         elif found is not None:
             self.drop(view, place, found, now_ns)  # as if the new file had been renamed over it
         record = self.write(view, record, [], [place], now_ns)
-        self.tell(view, record)
+        self.notify_holders(view, record)
         return record
 
     def update(
@@ -216,7 +216,7 @@ class Namespace:
             new = replace(new, version=version)
         new = self.write(view, new, names, names, now_ns)
         if new.version != old.version:
-            self.tell(view, new, old.holders)
+            self.notify_holders(view, new, old.holders)
         if new.is_dir and new.mtime_ns != old.mtime_ns:
             view.put(time_key(ino), new.mtime_ns)
         return new
@@ -289,7 +289,7 @@ class Namespace:
         if record is None or record.ino != ino or holders == record.holders:
             return
         new = self.write(view, replace(record, holders=holders), names, names, now_ns)
-        self.tell(view, new, record.holders)
+        self.notify_holders(view, new, record.holders)
 
 
 def root_record(uid: int, gid: int, now_ns: int) -> dict[bytes, object]:

@@ -105,7 +105,7 @@ class ClusterMetadata:
                     is_started = True
                     task_status.started()
                 if not self.transactions.claimed.is_set() or self.catalog.is_offline:
-                    await self._come_back(restorer, rejoin)
+                    await self._reconnect(restorer, rejoin)
                     continue
                 try:
                     if not is_started:  # a node without tables answers nothing before etcd does
@@ -175,8 +175,8 @@ class ClusterMetadata:
         while self._followed_revision < revision:
             await self._has_followed.wait()
 
-    async def _come_back(self, restorer: Restorer, rejoin: Callable[[], Awaitable[None]]) -> None:
-        """Tries once to reach etcd and to settle the changes that wait."""
+    async def _reconnect(self, restorer: Restorer, rejoin: Callable[[], Awaitable[None]]) -> None:
+        """Tries once to reach etcd and to settle the offline changes."""
         try:
             await restorer.check()
             await rejoin()
@@ -185,20 +185,20 @@ class ClusterMetadata:
             if self.catalog.is_offline:  # nothing has changed since the cache was found empty
                 self.catalog.go_online()
                 log.warning("etcd is back; %d changes were settled", count)
-            await self._publish_left()
+            await self._publish_leftovers()
         except (EtcdError, FsError) as error:
             if not isinstance(error, Unavailable):
-                log.error("changes made while etcd was unreachable wait: %s", error)
+                log.error("cannot settle offline changes, will retry: %s", error)
             self.catalog.go_offline(error)
             await trio.sleep(RETRY_S)
 
     async def settle(self) -> None:
-        """Settles all changes that wait. Raises EtcdError, FsError."""
+        """Settles all offline changes. Raises EtcdError, FsError."""
         await self.transactions.claim()
         while len(self.cache):
             await self.settler.run()
 
-    async def _publish_left(self) -> None:
+    async def _publish_leftovers(self) -> None:
         """Publishes files that an earlier worker or mount has left unpublished, except open ones."""
         for node in (*self.inodes.unpublished(), *self.inodes.ahead()):
             attr = self.index.attr(node)

@@ -133,16 +133,16 @@ class Inodes(ChangeRecorder):
                 continue
             names = [key for key in keys if key.startswith(head)]
             if len(names) - 1 == (0 if count is None else decode(b"", count)):
-                gone = [key for key in self.cache.keys(head) if key not in keys]
-                missing += [Found(key, None, 0, as_of) for key in gone]
+                deleted = [key for key in self.cache.keys(head) if key not in keys]
+                missing += [Found(key, None, 0, as_of) for key in deleted]
                 self.cache.set_listed(place_of(head)[0], as_of)
         return missing
 
     def learn_all(self, found: list[Found], as_of: int) -> None:
         """Applies all names that exist at a revision."""
-        there = {each.key for each in found}
-        gone = [key for key in self.cache.keys(b"name/") if key not in there]
-        self.learn([Found(key, None, 0, as_of) for key in gone] + found)
+        existing = {each.key for each in found}
+        deleted = [key for key in self.cache.keys(b"name/") if key not in existing]
+        self.learn([Found(key, None, 0, as_of) for key in deleted] + found)
 
     def show(self, place: Place) -> None:
         """Applies the record that etcd has for a name. A new file of this node had hidden it, and was removed."""
@@ -243,16 +243,16 @@ class Inodes(ChangeRecorder):
             self.index.delete_inodes([node])
         return True
 
-    def merge_directory(self, gone: int, ino: int) -> None:
-        """Replaces the directory *gone* by *ino*: after an outage, two directories with one name were merged."""
-        if self.ino(ino) == gone:
+    def merge_directory(self, merged: int, ino: int) -> None:
+        """Replaces the directory *merged* by *ino*: after an outage, two directories with one name were merged."""
+        if self.ino(ino) == merged:
             return
-        self._node_ids.merge(gone, ino)
-        self.cache.move_directories(gone, ino)
+        self._node_ids.merge(merged, ino)
+        self.cache.move_directories(merged, ino)
         # move the files that only this node knows; the others are read again
         self._db.execute(
             "UPDATE OR IGNORE dentry SET parent=? WHERE parent=? AND ino IN (SELECT node FROM unpublished)",
-            (ino, gone),
+            (ino, merged),
         )
 
     # files of which this node has a newer version than etcd
@@ -388,7 +388,7 @@ class Inodes(ChangeRecorder):
             self.index.delete_dentry(*place)
         self._lose_last_name(node, is_deleted=True)
 
-    def bring_file(self, record: Record) -> int:
+    def apply_stored_file(self, record: Record) -> int:
         """Applies the record of a file that this node stores, whatever its names are; returns its node id."""
         return self._apply_record(None, record, own=False)
 

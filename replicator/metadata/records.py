@@ -1,7 +1,7 @@
 """Records and keys of the namespace in etcd, and the view through which a change reads and writes them. Pure.
 
     name/<dir>/<name>            Record: all attributes, so that one range read is `ls -l`; the root is "/" in 0
-    where/<ino>                  the names of an inode; for a directory this is the way to its parent
+    where/<ino>                  the names of an inode; for a directory this leads to its parent
     time/<dir>                   when the names in a directory changed last (ns)
     sub/<dir>/<ino>              a subdirectory; their number is part of the directory's link count
     copy/<ino>/<arena>           the version that this arena has, complete and verified
@@ -104,7 +104,7 @@ def inbox_key(arena: int, ino: int = 0) -> bytes:
 
 
 def object_key(version: int, ino: int = 0, key: str = "") -> bytes:
-    """*version*: of the file, or the number of the arena."""
+    """Returns the key of an object's record. *version*: of the file, or an arena number."""
     head = b"object/%05x/" % arena_of(version) + (b"%016x/" % ino if ino else b"")
     return head + key.encode(errors="surrogatepass")
 
@@ -158,7 +158,7 @@ class Known(NamedTuple):
 
 
 class Unknown(Exception):
-    """A change needs keys of which nothing is known."""
+    """A change needs keys that are not cached."""
 
     def __init__(self, keys: Iterable[bytes]) -> None:
         self.keys = list(keys)
@@ -167,7 +167,7 @@ class Unknown(Exception):
 class View:
     """Records the keys that one change reads and writes.
 
-    *get* returns what this node knows of a key, or None. That can be outdated, so the transaction requires that these
+    *get* returns the cached state of a key, or None. That can be outdated, so the transaction requires that these
     keys have not changed.
     """
 
@@ -188,7 +188,7 @@ class View:
         return [*self.read, *self.present, *self.empty, *self.filled]
 
     def need(self, *keys: bytes) -> None:
-        """Raises Unknown if nothing is known of one of the keys, so that all are read in one request."""
+        """Raises Unknown if one of the keys is not cached, so that all are read in one request."""
         unknown = [key for key in keys if key not in self.writes and self._get(key) is None]
         if unknown:
             raise Unknown(unknown)

@@ -39,18 +39,18 @@ from replicator.metadata.transactions import Transactions
 
 log = logging.getLogger("ckptfs.cluster")
 
-MAX_GROUP = 12  # files in one transaction, of which etcd accepts 128 operations
+MAX_GROUP = 12  # files in one transaction; etcd accepts 128 operations
 _ATTRIBUTES = ("mode", "uid", "gid", "mtime_ns", "ctime_ns", "xattrs")
 _CONTENTS = ("version", "size", "mtime_ns", "writer", "holders")
 
 
-class Ahead(NamedTuple):
+class OfflineChange(NamedTuple):
     """An inode that was changed here.
 
-    *was*, *old*: its names and record in etcd before the change. *names*, *record*: as they are here (None: deleted).
+    *old_names*, *old*: its earlier names and record in etcd. *names*, *record*: as they are here (None: deleted).
     """
 
-    was: list[Place]
+    old_names: list[Place]
     old: Record | None
     names: list[Place]
     record: Record | None
@@ -67,21 +67,21 @@ class Ahead(NamedTuple):
         return self.old is None or self.record.version != self.old.version
 
 
-def merge(there: Record, ahead: Ahead) -> Record:
-    """Returns the record in etcd (*there*) with the changes made here. Of the contents, the later version stays."""
-    old, mine = ahead.old, ahead.record
+def merge(in_etcd: Record, change: OfflineChange) -> Record:
+    """Returns the record *in_etcd* with the changes made here. Of the contents, the later version stays."""
+    old, mine = change.old, change.record
     if mine is None:
-        return there
+        return in_etcd
     changed = {
         field: getattr(mine, field)
         for field in _ATTRIBUTES
         if old is None or getattr(mine, field) != getattr(old, field)
     }
-    if ahead.is_written and mine.version > there.version:
+    if change.is_written and mine.version > in_etcd.version:
         changed |= {field: getattr(mine, field) for field in _CONTENTS}
-    elif ahead.is_written:
+    elif change.is_written:
         changed.pop("mtime_ns", None)
-    return replace(there, **changed)
+    return replace(in_etcd, **changed)
 
 
 class EtcdAnswers:
@@ -111,7 +111,7 @@ class SettledInode(NamedTuple):
     *before*: its names in etcd. *stay*: those that it keeps. *new*: names to add, as this node has them.
     """
 
-    ahead: Ahead
+    change: OfflineChange
     record: Record | None
     before: list[Place]
     stay: list[Place]
@@ -160,7 +160,7 @@ class Settler:
         except Deferred:
             return False
         except FsError as error:
-            log.error("a change of inode %d while etcd was unreachable is given up: %s", ino, error)
+            log.error("discarding an offline change of inode %d: %s", ino, error)
         self._waiting.discard(ino)
         return True
 
@@ -177,7 +177,7 @@ class Settler:
                     found[record.ino] = None
         return list(found)
 
-    def _ahead(self, ino: int) -> Ahead:
+    def _offline_change(self, ino: int) -> OfflineChange:
         """Returns how an inode was changed here."""
         cache, where = self._cache, where_key(ino)
         before, places = cache.names_before(ino), cache.places(ino)
@@ -185,10 +185,10 @@ class Settler:
         record = cache.published(ino) if places else None
         old = next(iter(before.values()), cache.name(kept[0]) if kept else None)
         names = cache.where(ino) or places
-        was = names
+        old_names = names
         if cache.has_changed(where):  # otherwise only attributes changed
-            was = list(cache.before(where) or [*before, *kept])
-        return Ahead(was, old, names if record is not None else [], record)
+            old_names = list(cache.before(where) or [*before, *kept])
+        return OfflineChange(old_names, old, names if record is not None else [], record)
 
     def _defer(self, ino: int) -> None:
         """Raises Deferred if the inode that has a wanted name waits itself."""
@@ -208,9 +208,9 @@ class Settler:
                 continue
             member = self._group[each] = self._remove_lost_names(view, each)
             for parent, name in member.new:
-                there = view.name((self._directory(view, parent), name))
-                if there is not None and there.ino != each and there.ino in self._waiting:
-                    waiting.append(there.ino)
+                in_etcd = view.name((self._directory(view, parent), name))
+                if in_etcd is not None and in_etcd.ino != each and in_etcd.ino in self._waiting:
+                    waiting.append(in_etcd.ino)
         for member in self._group.values():
             if member.record is not None:
                 self._put(view, member, member.record)
@@ -222,36 +222,36 @@ class Settler:
 
     def _remove_lost_names(self, view: View, ino: int) -> SettledInode:
         """Removes the names that an inode lost here."""
-        ahead = self._ahead(ino)
-        there_names = view.where(ino)
-        there = view.name(there_names[0]) if there_names else None
-        if there is not None:
+        change = self._offline_change(ino)
+        etcd_names = view.where(ino)
+        in_etcd = view.name(etcd_names[0]) if etcd_names else None
+        if in_etcd is not None:
             # The reply to a change may have been lost, so that it was made here again. Then it is no change of others.
-            if ahead.old is None or self._is_own(view, where_key(ino)):
-                ahead = ahead._replace(was=there_names)
-            if ahead.old is not None and self._is_own(view, name_key(there_names[0])):
-                ahead = ahead._replace(old=there)
-        was, old, names, mine = ahead
-        if there is None:
+            if change.old is None or self._is_own(view, where_key(ino)):
+                change = change._replace(old_names=etcd_names)
+            if change.old is not None and self._is_own(view, name_key(etcd_names[0])):
+                change = change._replace(old=in_etcd)
+        old_names, old, names, mine = change
+        if in_etcd is None:
             # new, or removed by others. A removed directory is created again only if a file in it is
-            is_kept = not was if ahead.is_dir else ahead.is_written
-            return SettledInode(ahead, mine if is_kept else None, [], [], names if is_kept else [])
-        lost = [place for place in was if place not in names]
-        new = [place for place in names if place not in was]
-        if ahead.is_dir and not names and not view.is_empty(ino):
+            is_kept = not old_names if change.is_dir else change.is_written
+            return SettledInode(change, mine if is_kept else None, [], [], names if is_kept else [])
+        lost = [place for place in old_names if place not in names]
+        new = [place for place in names if place not in old_names]
+        if change.is_dir and not names and not view.is_empty(ino):
             if not self._is_last_try:
                 raise Deferred
-            lost = []  # others have put something there
-        elif there.is_file and not new and old is not None and there.version != old.version:
+            lost = []  # other nodes have added entries
+        elif in_etcd.is_file and not new and old is not None and in_etcd.version != old.version:
             lost = []  # removed here, but others have written it since
-        elif lost and not set(lost) & set(there_names):
+        elif lost and not set(lost) & set(etcd_names):
             new = []  # others have moved it
-        stay = [place for place in there_names if place not in lost]
-        if ahead.is_written and there.is_file and not stay and not new:
+        stay = [place for place in etcd_names if place not in lost]
+        if change.is_written and in_etcd.is_file and not stay and not new:
             new = names  # others have given its name to another file: the later one has it
-        for place in set(lost) & set(there_names):
+        for place in set(lost) & set(etcd_names):
             view.put(name_key(place), None)
-        return SettledInode(ahead, merge(there, ahead), there_names, stay, new)
+        return SettledInode(change, merge(in_etcd, change), etcd_names, stay, new)
 
     def _put(self, view: View, member: SettledInode, record: Record) -> None:
         """Writes an inode with its names."""
@@ -261,7 +261,7 @@ class Settler:
         names = [
             place
             for place in (*member.stay, *given)
-            if (there := view.name(place)) and there.ino == record.ino
+            if (in_etcd := view.name(place)) and in_etcd.ino == record.ino
         ]
         for parent, name in member.new:
             place = self._directory(view, parent), name
@@ -270,27 +270,29 @@ class Settler:
                     raise Deferred
                 names = before  # others have moved the directory into this one
                 break
-            free = self._make_room(view, place, record, member.ahead)
+            free = self._make_room(view, place, record, member.change)
             if free is not None and free not in names:
                 names.append(free)
         if not names and not before:
-            return  # a newer file has its name, or another directory has become one with it
+            return  # a newer file has its name, or it was merged with another directory
         written = self._namespace.write(view, record, before, names, self._now_ns)
         if names and record.is_file:
-            self._namespace.tell(view, written)
+            self._namespace.notify_holders(view, written)
         attr = self._inodes.index.attr(self._inodes.node(record.ino)) if record.is_dir else None
-        if names and attr is not None and member.ahead.old not in (None, member.ahead.record):
+        if names and attr is not None and member.change.old not in (None, member.change.record):
             view.put(time_key(record.ino), attr.mtime_ns)
 
-    def _make_room(self, view: View, place: Place, record: Record, ahead: Ahead) -> Place | None:
+    def _make_room(
+        self, view: View, place: Place, record: Record, change: OfflineChange
+    ) -> Place | None:
         """Returns the place that an inode gets; None: none, because another inode keeps that name."""
         found = view.name(place)
         if found is None or found.ino == record.ino:
             return place
         if found.ino not in self._group:
             self._defer(found.ino)
-        is_moved = ahead.old is not None and place not in ahead.was
-        if found.is_dir and record.is_dir and ahead.old is None and view.is_empty(record.ino):
+        is_moved = change.old is not None and place not in change.old_names
+        if found.is_dir and record.is_dir and change.old is None and view.is_empty(record.ino):
             self._merged[record.ino] = found.ino
             return None
         if record.is_dir and not found.is_dir:
@@ -327,12 +329,12 @@ class Settler:
             return ROOT_INO
         place, record = remembered
         place = self._directory(view, place[0]), place[1]
-        there = view.name(place)
-        if there is not None:
-            self._defer(there.ino)
-        if there is not None and there.is_dir:
-            self._merged[ino] = there.ino
-            return there.ino
+        in_etcd = view.name(place)
+        if in_etcd is not None:
+            self._defer(in_etcd.ino)
+        if in_etcd is not None and in_etcd.is_dir:
+            self._merged[ino] = in_etcd.ino
+            return in_etcd.ino
         free = self._namespace.free_place(view, place, ino)
         self._namespace.write(view, record, [], [free], self._now_ns)
         self._created.add(ino)
@@ -350,8 +352,8 @@ class Settler:
         }
         found += await self._transactions.read(names - {*keys})
         with self._inodes.transaction(2 * len(found)):
-            for gone, ino in self._merged.items():
-                if where_key(gone) not in existing:
-                    self._inodes.merge_directory(gone, ino)
+            for merged, ino in self._merged.items():
+                if where_key(merged) not in existing:
+                    self._inodes.merge_directory(merged, ino)
             self._inodes.apply(self._cache.settle(found, upto))
             self._cache.forget_listings()

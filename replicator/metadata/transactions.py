@@ -44,7 +44,7 @@ class Learner(Protocol):
     """The keys of etcd as a node knows them."""
 
     def get(self, key: bytes) -> Known | None:
-        """Returns what is known of a key, or None."""
+        """Returns the cached state of a key, or None."""
         ...
 
     def learn(self, found: list[Found]) -> None:
@@ -82,9 +82,11 @@ class Transactions:
         self._sequence = 0
         self._slots: deque[int] = deque(range(SLOTS))
         self._slot_revisions = [0] * SLOTS
-        self._turn = trio.Semaphore(SLOTS)
+        self._free_slots = trio.Semaphore(SLOTS)
         self.claimed = trio.Event()
-        self.left: dict[int, int] = {}  # requests that earlier workers executed, and their inodes
+        self.executed_ops: dict[
+            int, int
+        ] = {}  # requests that earlier workers executed, and their inodes
         self.own_revisions: set[int] = set()  # of this node's last changes before `claim`
 
     async def claim(self) -> None:
@@ -102,7 +104,7 @@ class Transactions:
             if result.succeeded or [kv.value for kv in result.found[1]] == [epoch]:
                 break  # in the second case it was executed before, and the answer was lost
         else:
-            raise Unavailable("other workers of this node claim its name all the time")
+            raise Unavailable("other workers of this node keep claiming its name")
         done = [decode(OpRecord, kv.key, kv.value or b"") for kv in result.found[0]]
         self.own_revisions = {kv.revision for kv in result.found[0]}
         self._recover([record for record in done if record.version])
@@ -111,13 +113,13 @@ class Transactions:
             await self._etcd.txn(Txn().require_value(key, epoch).delete(*slots))
             self._fresh = False
         else:
-            self.left |= {record.op_id: record.ino for record in done}
+            self.executed_ops |= {record.op_id: record.ino for record in done}
             for kv in result.found[0]:
                 self._slot_revisions[int(kv.key.rpartition(b"/")[2], 16)] = kv.revision
         self._epoch = epoch
         self.claimed.set()
 
-    async def are_in(self, client: Etcd) -> bool:
+    async def has_last_change(self, client: Etcd) -> bool:
         """Returns whether etcd still has the last change of this worker. Raises EtcdError."""
         last = max(self._slot_revisions)
         if not last:
@@ -194,12 +196,12 @@ class Transactions:
         *,
         attempts: int = ATTEMPTS,
     ) -> T:
-        """Decides on a change, by what *learner* knows, and executes it.
+        """Decides on a change, from the keys in *learner*, and executes it.
 
         *op*: the kernel's request. Raises FsError, EtcdError.
         """
         await self.require_claim()
-        async with self._turn:
+        async with self._free_slots:
             slot = self._slots.popleft()
             just_read: set[bytes] = set()
             try:
@@ -246,7 +248,7 @@ class Transactions:
         return txn
 
     async def _execute(self, learner: Learner, view: View, op: Op, slot: int) -> bool:
-        """Returns whether etcd has executed a change. False: something that it was decided on has changed."""
+        """Returns whether etcd has executed a change. False: a key that it depends on has changed."""
         self._sequence += 1
         own_epoch, attr = self._epoch, view.attr
         attempt = f"{own_epoch.decode()}.{self._sequence}"

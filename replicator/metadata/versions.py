@@ -1,6 +1,6 @@
 """Versions of file contents: when and in which arena a file was closed.
 
-Invariant: no two versions of a file are equal, also if nodes write it that cannot reach each other. A later version is
+Invariant: no two versions of a file are equal, even if their writers cannot reach each other. A later version is
 the larger number.
 """
 

@@ -1,4 +1,4 @@
-"""Tells nodes that read the same block which of them has it, so that its source sends it about once. Pure.
+"""Directs each reader of a block to a node that has it, so that its source sends it about once. Pure.
 
 Invariants:
 - The first node that asks for a block is sent to the source: a replica, or the object store. Each later node is sent

@@ -99,7 +99,7 @@ class ReplicaCopier:
 
     # the inbox
 
-    async def _on_notes(self, kvs: list[Kv], all_at: int) -> None:
+    async def _on_notes(self, kvs: list[Kv], snapshot_revision: int) -> None:
         records = []
         for kv in kvs:
             if kv.value is None:
@@ -115,7 +115,7 @@ class ReplicaCopier:
                 record.ino for record, _ in records if not record.links
             )
         for record, revision in records:
-            self._apply_note(record, revision, REPAIR if all_at else NEW)
+            self._apply_note(record, revision, REPAIR if snapshot_revision else NEW)
 
     def _apply_note(self, record: Record, revision: int, urgency: int) -> None:
         """Applies the current record of a file that this node is to store, and queues a copy if necessary."""
@@ -127,7 +127,7 @@ class ReplicaCopier:
                 if not record.links:
                     metadata.inodes.delete(record.ino)
                 elif self._me.arena in record.holders:
-                    metadata.inodes.bring_file(record)
+                    metadata.inodes.apply_stored_file(record)
                 metadata.cache.note(record, revision)
         self._notes[record.ino] = record, revision
         if record.links and self._me.arena in record.holders:

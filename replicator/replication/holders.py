@@ -41,7 +41,7 @@ class HolderChange(NamedTuple):
 
 
 class HolderManager:
-    """*members* returns the live nodes.
+    """Chooses the holders of files. *members* returns the live nodes.
 
     *on_adopted* is called with the number of an inode of which this node has become a holder.
     """
@@ -155,7 +155,7 @@ class HolderManager:
                 self._on_adopted(each.file.ino)
 
     def _is_responsible_for(self, record: Record) -> bool:
-        """Returns whether this node chooses the holders of a file: it is the first live one with a complete copy."""
+        """Returns whether this node chooses the holders of a file: it is the first live one and has a full copy."""
         if not record.size or not record.links:
             return False
         live = self._locations.arenas()
@@ -215,18 +215,18 @@ class HolderManager:
         """Removes this node from the holders of evicted files in etcd, many at a time."""
         while True:
             await self._has_evicted.wait()
-            some = dict(itertools.islice(self._evicted.items(), PAGE_FILES))
-            for number in some:
+            batch = dict(itertools.islice(self._evicted.items(), PAGE_FILES))
+            for number in batch:
                 del self._evicted[number]
             changes = [
                 HolderChange(file, tuple(each for each in file.holders if each != self._me.arena))
-                for file in filter(None, map(self._metadata.cache.published, some))
-                if file.version == some[file.ino]  # else it has been written again
+                for file in filter(None, map(self._metadata.cache.published, batch))
+                if file.version == batch[file.ino]  # else it has been written again
             ]
             try:
                 await self._set_holders(changes)
             except (EtcdError, FsError):
-                self._evicted = some | self._evicted
+                self._evicted = batch | self._evicted
                 await trio.sleep(SETTLE_S)
             if not self._evicted:
                 self._has_evicted = trio.Event()

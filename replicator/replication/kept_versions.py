@@ -37,18 +37,18 @@ class KeptVersions:
         self._arena = arena
         self._number_of = node_ids.ino
         self._kept: deque[_Kept] = deque()
-        self._since: OrderedDict[int, int] = OrderedDict()
+        self._unchanged_since: OrderedDict[int, int] = OrderedDict()
 
     def note_unchanged(self, ino: int, version: int) -> None:
-        """Notes that the next version of a file has the same bytes as *version*, as far as size and mtime tell."""
-        self._since.setdefault(self._number_of(ino), version)
-        if len(self._since) > MAX_UNCHANGED:
-            self._since.popitem(last=False)
+        """Notes that the next version of a file has the same bytes as *version*, judging by size and mtime."""
+        self._unchanged_since.setdefault(self._number_of(ino), version)
+        if len(self._unchanged_since) > MAX_UNCHANGED:
+            self._unchanged_since.popitem(last=False)
 
     def keep(self, attr: Attr) -> None:
         """Keeps a version that is about to be overwritten, if it is small."""
         number = self._number_of(attr.ino)
-        first = self._since.pop(number, attr.version)
+        first = self._unchanged_since.pop(number, attr.version)
         if not 0 < attr.size <= MAX_BYTES or self._find(attr.ino, attr.version):
             return
         try:
@@ -68,7 +68,7 @@ class KeptVersions:
 
     def is_unchanged_since(self, version: int, attr: Attr) -> bool:
         """Returns whether the current contents of a file (*attr*) are also those of *version*."""
-        return self._since.get(self._number_of(attr.ino), attr.version) <= version
+        return self._unchanged_since.get(self._number_of(attr.ino), attr.version) <= version
 
     def has(self, ino: int, version: int) -> bool:
         """Returns whether a version was overwritten, and its bytes were kept."""

@@ -114,7 +114,7 @@ class ReplicaLocations:
         return self._members.arenas
 
     def record(self, ino: int) -> Record | None:
-        """Returns what etcd has of a file, or None if only this node knows it."""
+        """Returns etcd's record of a file, or None if only this node knows it."""
         if self._metadata.inodes.is_unpublished(ino):
             return None
         return self._metadata.cache.published(self._metadata.inodes.ino(ino))
@@ -222,7 +222,7 @@ class ReplicaLocations:
     def has_other(self, key: PeerKey) -> bool:
         """Returns whether a file can be read elsewhere: another node holds it, and has not failed recently.
 
-        Also true if the node in *key* is no holder: it has cached what it read (replicator.replication.shared_reads).
+        Also true if the node in *key* is no holder: it has only cached blocks (replicator.replication.shared_reads).
         """
         ino = self._metadata.inodes.node(key.ino)
         if key.node not in self.live(ino):

@@ -1,10 +1,10 @@
-"""Which nodes keep the copies of a file, spread over failure domains. Pure.
+"""Chooses the nodes that keep the copies of a file, spread over failure domains. Pure.
 
 Invariants:
 - The copies are all on different nodes. They are also in different failure domains, at the widest level (zone, rack,
   host) with enough domains.
 - All nodes compute the same result, whatever the order in which they learn of the members, so they need no
-  coordination: a chosen node that has no copy fetches one.
+  coordination.
 - Nodes that already have a copy are preferred over equally good ones, so nothing moves without need, even if nodes
   join, leave, or return without their files.
 - Load is even. The nodes form a ring on which domains alternate (A B C A B C). If all domains have the same size, each
@@ -156,7 +156,7 @@ class ReplicaSet:
 
 
 def _limit(record: NodeRecord) -> int:
-    """Returns the size from which on a node accepts no files; 0: no limit."""
+    """Returns the smallest file size that a node refuses; 0: no limit."""
     limits = (record.arena_bytes, record.refuses_bytes)
     return min((limit for limit in limits if limit), default=0)
 

@@ -41,7 +41,7 @@ class ReadRepair:
         self._checked_s: OrderedDict[int, float] = OrderedDict()
 
     def report(self, key: PeerKey) -> None:
-        """Tells another node that its copy is damaged."""
+        """Notifies another node that its copy is damaged."""
         with contextlib.suppress(trio.WouldBlock):
             self._to_report[0].send_nowait(key)
 

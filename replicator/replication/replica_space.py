@@ -80,7 +80,7 @@ class ReplicaSpace:
 
     @property
     def refuses_bytes(self) -> int:
-        """Sizes of a replica that recently did not fit, and still would not; 0: there is room."""
+        """Size of a replica that recently did not fit, and still would not; 0: there is room."""
         is_recent = trio.current_time() < self._refuse_until_s
         return self._refused_bytes if is_recent and self._missing(self._refused_bytes) > 0 else 0
 

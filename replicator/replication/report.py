@@ -26,7 +26,7 @@ from replicator.schema import decode as decode_record
 log = logging.getLogger("ckptfs.copies")
 
 INTERVAL_S = 1.0
-REST = 20  # pause at least this many times as long as the last report took
+PAUSE_FACTOR = 20  # pause at least this many times as long as the last report took
 ASKED_S = 60.0  # keep reading the report for this long after the last question
 MAX_LISTED = 1000
 
@@ -133,10 +133,10 @@ class ReplicaReport:
         return find_copies(*found), revision
 
     async def run(self) -> None:
-        """Publishes the report while this node is elected. Otherwise read it while a user asks for it."""
+        """Publishes the report while this node is elected. Otherwise reads it while a user asks for it."""
         seen: tuple[int, object] = 0, None
         while True:
-            rest_s = INTERVAL_S
+            pause_s = INTERVAL_S
             try:
                 if self._membership.is_elected:
                     live = sorted(self._membership.arenas)
@@ -149,11 +149,11 @@ class ReplicaReport:
                         if kv.value != value:
                             await self._etcd.txn(Txn().put(SUMMARY_KEY, value))
                         seen = revision, live
-                        rest_s = max(rest_s, REST * (trio.current_time() - began_s))
+                        pause_s = max(pause_s, PAUSE_FACTOR * (trio.current_time() - began_s))
                 elif trio.current_time() < self._asked_s + ASKED_S:
                     kv, _ = await self._etcd.get(SUMMARY_KEY)
                     if kv.value is not None:
                         self._summary = msgspec.msgpack.decode(kv.value, type=Summary)
             except (EtcdError, msgspec.MsgspecError) as error:
                 log.debug("cannot report on replicas: %s", error)
-            await trio.sleep(rest_s)
+            await trio.sleep(pause_s)

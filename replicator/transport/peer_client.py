@@ -44,7 +44,7 @@ CALL_S = 10.0  # time limit for an answer, and for the next bytes of a body
 MIN_BYTES_PER_S = 32 << 10  # for a whole body that no other node has
 UPLOAD_S = 600.0  # time limit for the upload of one part by another node
 TCP_CONNECT_S = 2.0  # the kernel tries again after 1 s, and then only after 3 s
-CONNECT_S = 3.0  # for each step of the greeting
+CONNECT_S = 3.0  # for each step of the handshake
 POOL_PER_NODE = 8
 PAUSE_S = 2.0  # after a failure
 MAX_PAUSE_S = 16.0  # after repeated timeouts
@@ -157,7 +157,7 @@ class PeerConnection:
         return count
 
     def abort(self) -> None:
-        """Lets a call fail that runs in another thread."""
+        """Aborts a call that runs in another thread."""
         with contextlib.suppress(OSError):
             socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
 
@@ -278,7 +278,7 @@ class PeerClient:
         return answer.etag
 
     def report_damage(self, wanted: PeerKey) -> None:
-        """Tells a node that its copy of a file is damaged."""
+        """Notifies a node that its copy of a file is damaged."""
         self._ask(wanted.node, messages.ReportDamage(*wanted[1:]), messages.Done)
 
     def who_has(self, broker: str, ino: int, version: int, offset: int) -> str | None:
@@ -294,7 +294,7 @@ class PeerClient:
     def run_command(
         self, node: str, command: bytes, uid: int, groups: tuple[int, ...], timeout_s: float
     ) -> bytes:
-        """Lets a node run a command, and returns its answer."""
+        """Asks a node to run a command, and returns its answer."""
         request = messages.RunCommand(command, uid, groups)
         return bytes(self._send(node, lambda connection: connection.call(request, timeout_s))[1])
 

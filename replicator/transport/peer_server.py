@@ -1,7 +1,7 @@
 """Serves files to other nodes.
 
 Invariants:
-- Only the requested version of a file is sent, as far as the server can tell: the file is completely cached, has this
+- Only the requested version of a file is sent, as far as the server knows: the file is completely cached, has this
   version, and was not written since. Writes through a memory mapping are not visible here. They change the checksum, so
   the receiver rejects the data. The server does not refuse files that are merely mapped, because the writer may be
   waiting in fsync for the replica.
@@ -64,7 +64,7 @@ BROKEN = (EOFError, OSError, ProtocolError, trio.BrokenResourceError, trio.TooSl
 
 
 @dataclass
-class _Lease:
+class _TimedPin:
     pin: Pin
     until_s: float
 
@@ -106,7 +106,7 @@ class PeerServer:
         self._open_files = inodes.open_files
         self._accept = accept
         self._digests = ObjectTable(inodes.index)
-        self._pins: dict[tuple[int, int], _Lease] = {}  # by inode and version
+        self._pins: dict[tuple[int, int], _TimedPin] = {}  # by inode and version
         self._hash_limiter = trio.CapacityLimiter(HASHES_AT_ONCE)
         self._hashing: dict[tuple[int, int], trio.Event] = {}
         self._links = trio.CapacityLimiter(MAX_LINKS)
@@ -234,10 +234,10 @@ class PeerServer:
             os.close(fd)
 
     def _find(self, ino: int, version: int) -> tuple[int, int]:
-        lease = self._pins.get((ino, version))
-        if lease is not None and not lease.pin.is_lost:
-            lease.until_s = trio.current_time() + PIN_S
-            return os.dup(lease.pin.fd), lease.pin.attr.size
+        pinned = self._pins.get((ino, version))
+        if pinned is not None and not pinned.pin.is_lost:
+            pinned.until_s = trio.current_time() + PIN_S
+            return os.dup(pinned.pin.fd), pinned.pin.attr.size
         kept = self._kept.open(ino, version)
         if kept is not None:
             return kept, os.fstat(kept).st_size
@@ -258,8 +258,8 @@ class PeerServer:
 
     def _is_saved(self, ino: int, version: int) -> bool:
         """Returns whether the file has been overwritten, and the bytes of this version were kept."""
-        lease = self._pins.get((ino, version))
-        return self._kept.has(ino, version) or (lease is not None and lease.pin.is_deleted)
+        pinned = self._pins.get((ino, version))
+        return self._kept.has(ino, version) or (pinned is not None and pinned.pin.is_deleted)
 
     def _is_changing(self, recorded: Attr) -> bool:
         """Returns whether the file was written since its version was recorded."""
@@ -289,13 +289,13 @@ class PeerServer:
         pin = self._open_files.pins.pin(attr, has_writers=self._open_files.has_writers(ino))
         if pin is None:
             raise Refused("the file is being written", retry=True)
-        self._pins[ino, version] = _Lease(pin, trio.current_time() + PIN_S)
+        self._pins[ino, version] = _TimedPin(pin, trio.current_time() + PIN_S)
 
     async def _end_pins(self) -> None:
         while True:
             await trio.sleep(CHECK_PINS_S)
             now_s = trio.current_time()
-            for key in [key for key, lease in self._pins.items() if lease.until_s < now_s]:
+            for key in [key for key, pinned in self._pins.items() if pinned.until_s < now_s]:
                 self._pins.pop(key).pin.close()
 
     async def _describe(self, ino: int, version: int) -> messages.Description:
@@ -366,7 +366,7 @@ class PeerServer:
         self.sent_bytes += count
 
     async def _limit_rate(self) -> int:
-        """Waits until the bandwidth limit allows to send more, and returns how many bytes."""
+        """Waits until the bandwidth limit allows more data, and returns how many bytes."""
         if not self.rate_bytes_s:
             return PIECE_BYTES
         count = int(min(PIECE_BYTES, max(MIN_PIECE_BYTES, self.rate_bytes_s / PIECES_PER_S)))

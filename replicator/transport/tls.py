@@ -45,7 +45,7 @@ class TlsContexts:
     def check(self, node: str) -> float:
         """Checks that other nodes will accept the certificate, by a handshake in memory between both contexts.
 
-        Returns when the certificate expires (seconds since the epoch). Raises InvalidCertificates.
+        Returns the certificate's expiry time (seconds since the epoch). Raises InvalidCertificates.
         """
         file = self._directory / CERTIFICATE
         to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()

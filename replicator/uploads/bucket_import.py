@@ -35,7 +35,7 @@ from replicator.uploads.store_records import encode_object
 log = logging.getLogger("ckptfs.tier")
 
 CALLS_AT_ONCE = 16
-ENTRIES_AT_ONCE = 16  # in one transaction, of which etcd takes 128 operations
+ENTRIES_AT_ONCE = 16  # etcd accepts 128 operations in a transaction
 LOGGED_OBJECTS = 5000  # between two log lines
 PROGRESS_S = 2.0
 
@@ -92,11 +92,11 @@ class Importer:
             await self._import("")
             await self._etcd.txn(Txn().put(IMPORTED_KEY, b"done"))
             if self.imported:
-                what = "imported %d files and directories from %s"
-                log.info(what, self.imported, self._store.describe())
+                message = "imported %d files and directories from %s"
+                log.info(message, self.imported, self._store.describe())
 
     async def restore(self, key: str) -> None:
-        """Creates the names of a deleted file or directory again, whose objects the store still has.
+        """Recreates a deleted file or directory whose objects the store still has.
 
         Names that exist stay. Raises EtcdError, StoreError.
         """
@@ -166,9 +166,9 @@ class Importer:
         wanted = {each.parts: each for each in (*self._parents(found), *found)}
         by_depth = sorted(wanted.values(), key=_depth)
         for _, level in itertools.groupby(by_depth, _depth):
-            while some := list(itertools.islice(level, ENTRIES_AT_ONCE)):
+            while batch := list(itertools.islice(level, ENTRIES_AT_ONCE)):
                 self._report_progress()
-                new = [each for each in some if self._can_create(each)]
+                new = [each for each in batch if self._can_create(each)]
                 inos = self._next_inos(len(new))
                 for number, ino in enumerate(inos):
                     new[number] = new[number]._replace(attr=new[number].attr._replace(ino=ino))

@@ -6,7 +6,7 @@ Invariants:
 - Only the publishing node follows all names. It publishes nothing before it knows them.
 - Before a round of uploads, the publishing node writes to etcd which objects it will change. Its successor asks the
   object store for their state. All other objects are known from the records that follow each change.
-- Only the publishing node follows the records of all objects. The others follow those of the files written there.
+- Only the publishing node follows the records of all objects. The others follow those of the files that they wrote.
 - Large files do not pass through the publishing node: the nodes that have them upload them
   (replicator.transport.part_upload).
 - While etcd is unreachable, nothing is published.
@@ -40,8 +40,8 @@ from replicator.uploads.upload_requests import UploadRequests
 
 log = logging.getLogger("ckptfs.upload")
 
-LOOK_S = 0.1
-FAILED_TRY_S = 5.0  # pause after an attempt that failed
+POLL_S = 0.1
+ELECTION_RETRY_S = 5.0  # pause after an attempt that failed
 NOBODY = b""
 OBJECTS = b"object/"  # head of the records of all objects
 PAGE_OBJECTS = 200  # applied at once
@@ -79,7 +79,7 @@ class Leader:
         self._lease_s = lease_s
         self._writer: bytes | None = None  # the publishing node, as far as known
         self._lease = 0  # the lease with which this node was last elected
-        self._has_died = False  # whether the previous publishing node has died
+        self._predecessor_died = False
         self._running = trio.CancelScope()
         self._has_ended = trio.Event()
         self._has_ended.set()
@@ -91,7 +91,7 @@ class Leader:
     async def follow(self) -> None:
         """Follows which node publishes, until cancelled."""
 
-        async def on_change(kvs: list[Kv], all_at: int) -> None:
+        async def on_change(kvs: list[Kv], snapshot_revision: int) -> None:
             self._writer = kvs[-1].value if kvs else None
 
         await follow(self._etcd, WRITER_KEY, on_change)
@@ -140,8 +140,8 @@ class Leader:
                 try:
                     await self._try_election()
                 except EtcdError:
-                    await trio.sleep(FAILED_TRY_S)
-                await trio.sleep(LOOK_S)
+                    await trio.sleep(ELECTION_RETRY_S)
+                await trio.sleep(POLL_S)
             nursery.cancel_scope.cancel()
 
     def _is_elected(self) -> bool:
@@ -162,7 +162,7 @@ class Leader:
         else:
             txn.require_value(WRITER_KEY, writer)
         if (await self._etcd.txn(txn)).succeeded:
-            self._lease, self._has_died = lease, writer is None
+            self._lease, self._predecessor_died = lease, writer is None
 
     async def _resolve_unsure(self) -> None:
         """Accepts the new publishing node's records of objects that this node was changing when its term ended."""
@@ -179,19 +179,19 @@ class Leader:
     # records of objects
 
     async def _replace_known(self, head: bytes, found: list[Kv]) -> None:
-        """Replaces what is known of all objects whose keys begin with *head*."""
+        """Replaces the local records of all objects whose keys begin with *head*."""
         objects, records = self._transfer.objects, self._records
-        there = {object_of(kv.key)[1] for kv in found}
+        existing = {object_of(kv.key)[1] for kv in found}
         after = ""
         while page := objects.page(after, PAGE_OBJECTS):
             after = page[-1].key
-            gone = [
+            deleted = [
                 each
                 for each in page
-                if each.key not in there and records.key_of(each).startswith(head)
+                if each.key not in existing and records.key_of(each).startswith(head)
             ]
             with self._transfer.index.transaction():
-                records.replace(gone, [])
+                records.replace(deleted, [])
             await let_others_run()
         for start in range(0, len(found), PAGE_OBJECTS):
             with self._transfer.index.transaction():
@@ -201,8 +201,8 @@ class Leader:
     async def _follow_objects(self, head: bytes, revision: int = 0) -> None:
         """Applies the records of objects whose keys begin with *head*, from a revision on, until cancelled."""
 
-        async def on_objects(kvs: list[Kv], all_at: int) -> None:
-            if all_at and not self._records.is_publisher:
+        async def on_objects(kvs: list[Kv], snapshot_revision: int) -> None:
+            if snapshot_revision and not self._records.is_publisher:
                 await self._replace_known(head, kvs)
                 return
             with self._transfer.index.transaction():
@@ -213,10 +213,10 @@ class Leader:
     async def _publish(self) -> None:
         """Publishes as the elected node until the term ends. Raises EtcdError."""
         self.needs_names = True
-        if self._has_died:
+        if self._predecessor_died:
             log.warning("the node that published to the object store has died; taking over")
             await trio.sleep(self._lease_s)
-            self._has_died = False
+            self._predecessor_died = False
         revision = await self._catch_up()
         if not self._is_elected():
             return
@@ -263,7 +263,7 @@ class Leader:
                 schedule.pressed, schedule.draining = pressed, draining
                 self._publisher.reconsider()
                 self._publisher.hurry()
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
         scope.cancel()
 
     async def resign(self) -> None:
@@ -308,7 +308,7 @@ class Leader:
                 result = await self._etcd.txn(txn)
             except EtcdError as error:
                 if not isinstance(error, Unavailable):
-                    log.error("cannot record what the object store has: %s", error)
+                    log.error("cannot write upload records to etcd: %s", error)
                 await trio.sleep(RETRY_S)
                 continue
             if not result.succeeded:

@@ -54,7 +54,7 @@ class RemoteCopies:
         return bool(self._copies_of(ino))
 
     async def pin(self, attr: Attr) -> bool:
-        """Lets a node that has this version keep it for a minute. Returns whether there is one."""
+        """Asks a node that has this version to keep it for a minute. Returns whether there is one."""
         found = self._find(attr.ino, attr.version)
         if found is None:
             return False
@@ -108,7 +108,7 @@ class RemoteCopies:
             raise StoreError(str(error)) from None
 
     def put_part(self, part: RemotePart) -> str:
-        """Lets a node that has the file upload a part of it. Returns the ETag. Runs in a thread."""
+        """Asks a node that has the file to upload a part of it. Returns the ETag. Runs in a thread."""
         try:
             found = self._find_from_thread(part.ino, part.version)
         except ObjectMissing as error:

@@ -3,7 +3,7 @@
 Invariants:
 - The publishing node (replicator.uploads.leader) knows all objects and all names. It ignores records from etcd, because
   its own are newer. The exception is a deleted file that was restored.
-- Every other node follows the records of files that were written there. It looks up others when it needs them
+- Every other node follows the records of files that it wrote. It looks up others when it needs them
   (replicator.replication.locations), and forgets them together with their files.
 """
 
@@ -24,7 +24,7 @@ from replicator.schema import StoredObjectRecord, decode, encode
 
 
 class StoreRecords:
-    """The records of the objects in *transfer*, as this node knows them.
+    """The records of the objects in the store, as this node knows them.
 
     *compares*: whether this node knows all names, and compares them with the objects. *knows_all*: whether it has the
     records of all objects. *on_missing* is called on the publishing node if another node reports that an object is
@@ -100,12 +100,12 @@ class StoreRecords:
                 self._set(name, record)  # the file was restored under a new inode
 
     def replace(self, old: Iterable[StoredObject], kvs: list[Kv]) -> None:
-        """Replaces what is known of some objects. Raises BadRecord."""
+        """Replaces the local records of some objects. Raises BadRecord."""
         if self.is_publisher:
             return
-        there = {object_of(kv.key)[1] for kv in kvs}
+        existing = {object_of(kv.key)[1] for kv in kvs}
         for found in old:
-            if found.key not in there:
+            if found.key not in existing:
                 self._set(found.key, None)
         self.learn(kvs)
 
@@ -122,7 +122,7 @@ class StoreRecords:
         else:
             ino = self._node_ids.node(record.ino)
             if not self.knows_all and self._transfer.index.attr(ino) is None:
-                return  # looked up again when the file is
+                return  # read again with the file
             inos.append(ino)
             objects.put(
                 StoredObject(

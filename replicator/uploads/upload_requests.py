@@ -16,7 +16,7 @@ from replicator.etcd import Etcd, EtcdError, Txn, Unavailable, below
 from replicator.schema import FORCED, WRITER_KEY, forced_key
 
 KEYS_PER_TXN = 100  # etcd accepts 128 operations in a transaction
-LOOK_S = 0.5
+POLL_S = 0.5
 
 
 class UploadRequests:
@@ -48,7 +48,7 @@ class UploadRequests:
         while True:
             with contextlib.suppress(EtcdError):
                 await self.record()
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
 
     async def record(self) -> None:
         """Writes new requests to etcd, and deletes completed ones. Raises EtcdError."""

@@ -44,7 +44,7 @@ PATH_MAX_BYTES = 4095
 STALE_S = 24 * 3600.0
 COPY_BYTES = 64 << 20
 PUBLISH_ATTEMPTS = 10
-# These errors last until a person corrects them. All others may pass: full disk, I/O error, stale handle, timeout.
+# These errors last until a person corrects them. Others are temporary: full disk, I/O error, stale handle, timeout.
 _REFUSED = frozenset(
     (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENAMETOOLONG, errno.ELOOP, errno.EINVAL)
 )
@@ -134,19 +134,19 @@ class AtomicFiles:
     def _finish(self, fd: int, key: str, meta: Meta, etag: str) -> None:
         """Sets time, attributes, owner and mode of a temporary file, and syncs it."""
         size = os.fstat(fd).st_size
-        known = parse_metadata(dict(meta), size)
-        if known.mtime_ns is not None:
-            os.utime(fd, ns=(known.mtime_ns, known.mtime_ns))
+        parsed = parse_metadata(dict(meta), size)
+        if parsed.mtime_ns is not None:
+            os.utime(fd, ns=(parsed.mtime_ns, parsed.mtime_ns))
         mtime_ns = os.fstat(fd).st_mtime_ns  # as the disk stores it
         self._attributes.save(fd, key, ObjectAttributes(etag, dict(meta), size, (mtime_ns,)))
-        _set_owner_and_mode(fd, known, stat.S_IRUSR)
+        _set_owner_and_mode(fd, parsed, stat.S_IRUSR)
         os.fsync(fd)
 
     def replace_metadata(self, fd: int, key: str, meta: Meta, etag: str) -> None:
         """Changes the metadata of an object in place. Readers see either the old or the new metadata."""
         found = os.fstat(fd)
-        known = parse_metadata(dict(meta), found.st_size)
-        mtime_ns = found.st_mtime_ns if known.mtime_ns is None else known.mtime_ns
+        parsed = parse_metadata(dict(meta), found.st_size)
+        mtime_ns = found.st_mtime_ns if parsed.mtime_ns is None else parsed.mtime_ns
         os.fchmod(fd, stat.S_IMODE(found.st_mode) | stat.S_IRUSR | stat.S_IWUSR)
         both = ObjectAttributes(etag, dict(meta), found.st_size, (found.st_mtime_ns, mtime_ns))
         self._attributes.save(fd, key, both)
@@ -155,7 +155,7 @@ class AtomicFiles:
         self._attributes.save(fd, key, both._replace(mtimes_ns=(stored_ns,)))
         for old_ns in {found.st_mtime_ns, mtime_ns} - {stored_ns}:
             self._attributes.forget(key, found.st_size, old_ns)
-        _set_owner_and_mode(fd, known, stat.S_IRUSR)
+        _set_owner_and_mode(fd, parsed, stat.S_IRUSR)
         os.fsync(fd)
 
     def publish(self, fd: int, temporary: bytes, key: str, meta: Meta) -> str:
@@ -168,7 +168,7 @@ class AtomicFiles:
             try:
                 with self._lock:
                     self._make_parents(key)
-                    before = _status(path)
+                    before = _lstat_or_none(path)
                     if before is not None and stat.S_ISDIR(before.st_mode):
                         self._remove_empty(path, key, before)
                     os.replace(temporary, path)
@@ -197,7 +197,7 @@ class AtomicFiles:
         """Creates a directory as an object, or replaces its metadata. Returns its ETag."""
         if size:
             raise StoreRefused("a directory cannot have contents")
-        known = parse_metadata(dict(meta), 0)
+        parsed = parse_metadata(dict(meta), 0)
         path = self.path(key)
         etag = secrets.token_hex(16)
         with self._lock:
@@ -206,7 +206,7 @@ class AtomicFiles:
             try:
                 os.fchmod(fd, stat.S_IMODE(os.fstat(fd).st_mode) | stat.S_IRWXU)
                 self._attributes.save(fd, key, ObjectAttributes(etag, dict(meta)))
-                _set_owner_and_mode(fd, known, stat.S_IRWXU)
+                _set_owner_and_mode(fd, parsed, stat.S_IRWXU)
                 os.fsync(fd)
             finally:
                 os.close(fd)
@@ -218,7 +218,7 @@ class AtomicFiles:
         parts = key.split("/")[:-1]
         for count, part in enumerate(parts, 1):
             parent, path = path, os.path.join(path, name_of_part(part))
-            found = _status(path)
+            found = _lstat_or_none(path)
             if found is None:
                 with contextlib.suppress(FileExistsError):
                     os.mkdir(path, 0o755)
@@ -318,7 +318,7 @@ def sync_directory(path: bytes) -> None:
         os.close(fd)
 
 
-def _status(path: bytes) -> os.stat_result | None:
+def _lstat_or_none(path: bytes) -> os.stat_result | None:
     try:
         return os.lstat(path)
     except FileNotFoundError:
@@ -329,11 +329,11 @@ def _version(found: os.stat_result) -> tuple[int, int]:
     return found.st_size, found.st_mtime_ns
 
 
-def _set_owner_and_mode(fd: int, known: ObjectMeta, needed: int) -> None:
+def _set_owner_and_mode(fd: int, parsed: ObjectMeta, needed: int) -> None:
     """Sets owner and mode of a file. *needed*: mode bits that the store itself needs."""
-    if known.uid is not None and known.gid is not None:
+    if parsed.uid is not None and parsed.gid is not None:
         with contextlib.suppress(PermissionError):  # only root may change owners
-            os.fchown(fd, known.uid, known.gid)
-    if known.mode is not None:
+            os.fchown(fd, parsed.uid, parsed.gid)
+    if parsed.mode is not None:
         with contextlib.suppress(PermissionError):  # the filesystem has no modes
-            os.fchmod(fd, (known.mode & 0o777) | needed)  # never copy set-user-ID bits
+            os.fchmod(fd, (parsed.mode & 0o777) | needed)  # never copy set-user-ID bits

@@ -35,7 +35,7 @@ _UPLOAD_ID = re.compile(r"[0-9a-f]{32}")
 _PART = re.compile(rb"(\d+)-(\d+)-([0-9a-f]{32})")
 
 
-class _About(msgspec.Struct):
+class _UploadInfo(msgspec.Struct):
     key: str
     meta: dict[str, str]
     part_bytes: int
@@ -59,8 +59,8 @@ class MultipartFiles:
             os.mkdir(self._directory, 0o700)
         new = os.path.join(self._temporary, upload_id.encode())
         os.mkdir(new, 0o700)
-        about = msgspec.json.encode(_About(key, dict(meta), part_bytes, time.time_ns()))
-        for name, content in ((b"about", about), (b"data", b"")):
+        info = msgspec.json.encode(_UploadInfo(key, dict(meta), part_bytes, time.time_ns()))
+        for name, content in ((b"about", info), (b"data", b"")):
             with open(os.path.join(new, name), "xb") as file:
                 file.write(content)
                 file.flush()
@@ -71,19 +71,19 @@ class MultipartFiles:
 
     def put_part(self, key: str, upload_id: str, number: int, body: Body | bytes) -> str:
         """Writes a part into the temporary file. Returns its ETag."""
-        upload, about = self._find(key, upload_id)
+        upload, info = self._find(key, upload_id)
         reader = BodyReader(body)
         size, etag = len(reader), secrets.token_hex(16)
-        if number < 1 or size > about.part_bytes:
+        if number < 1 or size > info.part_bytes:
             raise StoreRefused(
-                f"part {number} has {size} bytes; the upload was started with parts of {about.part_bytes}"
+                f"part {number} has {size} bytes; the upload was started with parts of {info.part_bytes}"
             )
         for part in _list_parts(upload):
             if part.number == number:  # an earlier attempt, which is overwritten now
                 os.unlink(_part_path(upload, part))
         fd = os.open(os.path.join(upload, b"data"), os.O_WRONLY | os.O_CLOEXEC)
         try:
-            write_all(fd, reader, (number - 1) * about.part_bytes)
+            write_all(fd, reader, (number - 1) * info.part_bytes)
             os.fdatasync(fd)
         finally:
             os.close(fd)
@@ -98,16 +98,16 @@ class MultipartFiles:
         self, key: str, upload_id: str, parts: list[tuple[int, str]]
     ) -> tuple[bytes, Meta]:
         """Checks that *parts* are a whole file. Returns the path of the temporary file, and the object's metadata."""
-        upload, about = self._find(key, upload_id)
+        upload, info = self._find(key, upload_id)
         sizes = {(part.number, part.etag): part.size for part in _list_parts(upload)}
         found = [sizes.get(part, -1) for part in parts]
         is_in_order = [number for number, _ in parts] == list(range(1, len(parts) + 1))
-        if not parts or -1 in found or not is_in_order or set(found[:-1]) - {about.part_bytes}:
+        if not parts or -1 in found or not is_in_order or set(found[:-1]) - {info.part_bytes}:
             raise UploadMissing(f"upload {upload_id} does not have exactly the parts to complete")
         data = os.path.join(upload, b"data")
         os.chmod(data, 0o600)  # an earlier attempt may have made it read-only
         os.truncate(data, sum(found))
-        return data, about.meta
+        return data, info.meta
 
     def remove(self, key: str, upload_id: str) -> None:
         """Removes an upload, if it exists."""
@@ -124,24 +124,24 @@ class MultipartFiles:
         with contextlib.suppress(FileNotFoundError):
             for name in os.listdir(self._directory):
                 with contextlib.suppress(UploadMissing):
-                    about = self._about(os.fsdecode(name))
-                    if about.key == key:
-                        found.append(PendingUpload(os.fsdecode(name), about.started_ns))
+                    info = self._read_info(os.fsdecode(name))
+                    if info.key == key:
+                        found.append(PendingUpload(os.fsdecode(name), info.started_ns))
         return found
 
-    def _about(self, upload_id: str) -> _About:
+    def _read_info(self, upload_id: str) -> _UploadInfo:
         path = os.path.join(self._directory, os.fsencode(upload_id), b"about")
         try:
             with open(path, "rb") as file:
-                return msgspec.json.decode(file.read(), type=_About)
+                return msgspec.json.decode(file.read(), type=_UploadInfo)
         except (FileNotFoundError, NotADirectoryError, msgspec.DecodeError):
             raise UploadMissing(f"there is no upload {upload_id}") from None
 
-    def _find(self, key: str, upload_id: str) -> tuple[bytes, _About]:
+    def _find(self, key: str, upload_id: str) -> tuple[bytes, _UploadInfo]:
         if _UPLOAD_ID.fullmatch(upload_id):
-            about = self._about(upload_id)
-            if about.key == key:
-                return os.path.join(self._directory, upload_id.encode()), about
+            info = self._read_info(upload_id)
+            if info.key == key:
+                return os.path.join(self._directory, upload_id.encode()), info
         raise UploadMissing(f"there is no upload {upload_id} of {key}")
 
 

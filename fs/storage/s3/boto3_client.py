@@ -146,7 +146,7 @@ class S3Client:
         self.url = f"s3://{bucket}/{prefix}"
         self._options = options
         self._lock = threading.Lock()
-        self._made_s = 0.0
+        self._created_s = 0.0
         self._skew_s = 0.0
         self._client = self._make()
 
@@ -165,7 +165,7 @@ class S3Client:
                 and has_no_reason(_s3_error(error))
             ):
                 return self._head_again(key)
-            failed = self._failed(operation, key, error, client)
+            failed = self._convert_error(operation, key, error, client)
             if isinstance(failed, ObjectMissing) and "UploadId" in parameters:
                 raise UploadMissing(str(failed)) from error  # Ceph answers NoSuchKey
             raise failed from error
@@ -183,20 +183,20 @@ class S3Client:
                     )
                 position += count
         except _FAILURES as error:
-            raise self._failed("get_object", key, error, None) from error
+            raise self._convert_error("get_object", key, error, None) from error
 
     def _head_again(self, key: str) -> Any:
         """Sends a GET after a failed HEAD: only its answer says whether the bucket or the key is missing."""
-        client, place = self._client, {"Bucket": self.bucket, "Key": self.prefix + key}
+        client, location = self._client, {"Bucket": self.bucket, "Key": self.prefix + key}
         try:
-            client.get_object(**place, Range="bytes=0-0")["Body"].close()
+            client.get_object(**location, Range="bytes=0-0")["Body"].close()
         except _FAILURES as error:
-            failed = self._failed("head_object", key, error, client)
+            failed = self._convert_error("head_object", key, error, client)
             if not isinstance(failed, TransferDamaged):
                 raise failed from error
         # the object exists: it was created meanwhile, or it is empty and has no byte 0
         try:
-            return client.head_object(**place)
+            return client.head_object(**location)
         except _FAILURES as error:
             raise StoreError(
                 f"{self.url}{key}: HEAD and GET give contradictory answers: {error}"
@@ -206,35 +206,35 @@ class S3Client:
         """Returns the name of an operation as in AWS policies, and the URL of the object."""
         return f"{operation.title().replace('_', '')} {self.url}{key}"
 
-    def _failed(self, operation: str, key: str, error: Exception, client: Any) -> StoreError:
+    def _convert_error(self, operation: str, key: str, error: Exception, client: Any) -> StoreError:
         """Returns the exception to raise for *error*. Loads credentials or the server time again if that may help."""
-        what = self._describe(operation, key)
+        action = self._describe(operation, key)
         if isinstance(error, boto_errors.ClientError):
             answer = _s3_error(error)
             if needs_credentials(answer.code):
                 self._renew(client)
             if answer.code == SKEWED:
                 self._learn_server_time(error)
-            return kind_of(answer)(explain(what, answer))
+            return kind_of(answer)(explain(action, answer))
         inner = getattr(error, "kwargs", {}).get("error")
         if isinstance(inner, StoreError):  # raised by the body and wrapped by botocore
-            return type(inner)(f"{what}: {inner}")
+            return type(inner)(f"{action}: {inner}")
         if isinstance(error, _DAMAGED):
-            return TransferDamaged(f"{what}: {error}")
+            return TransferDamaged(f"{action}: {error}")
         if isinstance(error, _NO_CREDENTIALS):
             self._renew(client)
             return StoreRefused(
-                f"{what}: {error}; set credentials in the environment, in ~/.aws/credentials (profile)"
+                f"{action}: {error}; set credentials in the environment, in ~/.aws/credentials (profile)"
                 " or by an instance role"
             )
         if isinstance(error, _INVALID_ANSWER):
-            return StoreError(f"{what}: invalid answer: {error!r}")
+            return StoreError(f"{action}: invalid answer: {error!r}")
         if isinstance(error, boto_errors.SSLError) and "CERTIFICATE_VERIFY_FAILED" in str(error):
             return StoreRefused(
-                f"{what}: {error}; if the service has a private certificate authority, set the option"
+                f"{action}: {error}; if the service has a private certificate authority, set the option"
                 " ca_bundle to the file with its certificate"
             )
-        return (StoreError if isinstance(error, _TEMPORARY) else StoreRefused)(f"{what}: {error}")
+        return (StoreError if isinstance(error, _TEMPORARY) else StoreRefused)(f"{action}: {error}")
 
     def _learn_server_time(self, error: Any) -> None:
         headers = error.response.get("ResponseMetadata", {}).get("HTTPHeaders", {})
@@ -244,7 +244,7 @@ class S3Client:
             return
         self._skew_s = server_s - time.time()
         log.warning(
-            "this machine's clock is %+.0f s off that of %s; signing requests with the time of the latter",
+            "this machine's clock is %+.0f s off that of %s; signing requests with the server's time",
             -self._skew_s,
             self.url,
         )
@@ -252,13 +252,13 @@ class S3Client:
     def _renew(self, failed: Any) -> None:
         """Creates a new boto3 client, which loads the credentials again. *failed*: the client that was refused."""
         with self._lock:
-            if self._client is not failed or time.monotonic() - self._made_s < RENEW_EVERY_S:
+            if self._client is not failed or time.monotonic() - self._created_s < RENEW_EVERY_S:
                 return
             try:
                 self._client = self._make()
             except StoreError as error:  # for example, the credentials file is half written
                 log.warning("cannot load credentials: %s; retrying after the next failure", error)
-                self._made_s = time.monotonic()
+                self._created_s = time.monotonic()
 
     def _make(self) -> Any:
         options = self._options
@@ -289,7 +289,7 @@ class S3Client:
         client.meta.events.register_first("choose-signer.s3", self._choose_signer)
         # botocore calls handlers with a "*" first, so this runs before its own handler "before-parse.s3.*"
         client.meta.events.register("before-parse.*.*", _clean_answer)
-        self._made_s = time.monotonic()
+        self._created_s = time.monotonic()
         return client
 
     def _choose_signer(self, signature_version: Any, context: Any, **_: Any) -> str | None:

@@ -1,8 +1,8 @@
 """Maps S3 error codes and HTTP statuses to exceptions. Pure.
 
 Invariants:
-- ObjectMissing is raised only for the code NoSuchKey. A 404 without a code may also be a missing bucket, a wrong
-  endpoint or the page of a proxy, so the caller has to send another request to find out.
+- ObjectMissing is raised only for NoSuchKey and NoSuchVersion. A 404 without a code may also be a missing bucket, a
+  wrong endpoint or the page of a proxy, so the caller sends another request to find out.
 - Unknown codes are classified by their HTTP status. 5xx, 408, 425 and 429 are temporary. Any other 4xx means that
   the request itself is wrong. A retry would fail in the same way, so it is reported as refused and retried rarely.
 """
@@ -104,10 +104,10 @@ def needs_credentials(code: str) -> bool:
     return code in f"{EXPIRED} {WRONG_CREDENTIALS}".split()
 
 
-def explain(what: str, answer: S3Error) -> str:
-    """Returns the error message: *what* failed, the answer, and what to do."""
+def explain(action: str, answer: S3Error) -> str:
+    """Returns the error message: the failed *action*, the answer, and a hint."""
     reason = " ".join(text for text in (answer.code, answer.message) if text) or "no reason given"
-    text = f"{what}: {reason} (HTTP {answer.status})"
+    text = f"{action}: {reason} (HTTP {answer.status})"
     hint = _HINTS.get(answer.code if answer.status != 301 else "PermanentRedirect")
     if hint is None and answer.code.startswith("KMS."):
         hint = "check sse_kms_key_id and the key's policy"

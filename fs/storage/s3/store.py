@@ -204,8 +204,8 @@ class S3Store(S3Listing):
         return self._etag(key, answer.get("CopyObjectResult", {}))
 
     def _source(self, info: ObjectInfo) -> dict[str, Any]:
-        place = {"Bucket": self._client.bucket, "Key": self._client.prefix + info.key}
-        return {"CopySource": place, "CopySourceIfMatch": f'"{info.etag}"'}
+        location = {"Bucket": self._client.bucket, "Key": self._client.prefix + info.key}
+        return {"CopySource": location, "CopySourceIfMatch": f'"{info.etag}"'}
 
     def _copy_in_parts(self, info: ObjectInfo, key: str, meta: Meta) -> str:
         part_bytes = max(self.copy_part_bytes, -(-info.size // self.limits.max_parts))

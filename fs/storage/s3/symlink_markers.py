@@ -1,4 +1,4 @@
-"""Marks symlinks in the bucket, because a listing does not contain the metadata that tell them from files.
+"""Marks symlinks in the bucket, because a listing lacks the metadata that distinguish them from files.
 
 Invariants:
 - Each symlink has a marker: an empty object below `.ckptfs-tier/symlinks/`, named after a hash of the symlink's key. It

@@ -134,7 +134,7 @@ class Directory:
             self._entries[os.path.normpath(os.path.join(relative, name))] = entry
             group = None
             if entry.kind == "file" and name in TRACKERS.values():
-                self._trackers[name] = _text_of(os.path.join(self._root, relative, name))
+                self._trackers[name] = _read_tracker(os.path.join(self._root, relative, name))
             elif entry.kind in ("file", "directory") and not has_temporary(name):
                 group = self._group_of(entry)
             if group is None:
@@ -181,7 +181,7 @@ class Directory:
             return Checkpoint(paths, safety_of([]), str(error))
         top = os.path.relpath(paths[0] if len(paths) == 1 else directory, self._root)
         problem = (
-            self._tracked_problem(candidate, files)
+            self._tracker_problem(candidate, files)
             or self._problem_of(top, files)
             or self._missing_file(candidate, files)
         )
@@ -208,7 +208,7 @@ class Directory:
         self._files[key] = files
         return files
 
-    def _tracked_problem(self, candidate: CheckpointEntries, files: Files) -> str:
+    def _tracker_problem(self, candidate: CheckpointEntries, files: Files) -> str:
         """Returns why the checkpoint is not finished according to the framework's tracker file.
 
         The framework writes that file after all ranks have saved.
@@ -222,8 +222,8 @@ class Directory:
                 if not path.endswith(suffix) or posixpath.dirname(path) == here:
                     continue
                 # Megatron's files are one directory deeper than DeepSpeed's
-                place = _join(path, "../../.." if tracker == MEGATRON else "../..")
-                wanted = _join(place, tracker)
+                tracker_directory = _join(path, "../../.." if tracker == MEGATRON else "../..")
+                wanted = _join(tracker_directory, tracker)
                 if wanted not in files and wanted not in self._entries:
                     return f"there is no {tracker}, which is written last"
         return ""
@@ -287,14 +287,14 @@ class Directory:
     def _problem_of_contents(self, path: str, files: Files) -> str:
         entry = files[path]
         try:
-            known = self._format_of(path, entry)
+            file_format = self._format_of(path, entry)
         except OSError as error:
             return f"it cannot be read: {error.strerror}"
-        if known is None:
+        if file_format is None:
             return ""
-        if known.problem:
-            return known.problem
-        for name in known.names:
+        if file_format.problem:
+            return file_format.problem
+        for name in file_format.names:
             part = files.get(_join(posixpath.dirname(path), name))
             if part is None:
                 return f"it refers to {name}, which does not exist"
@@ -305,10 +305,12 @@ class Directory:
     def _format_of(self, path: str, entry: FileReport) -> Format | None:
         size, name = entry.size_bytes, posixpath.basename(path)
         if size and not entry.memory_bytes:
-            return examine(name, size, _in_pieces(size, lambda *at: self._peek(path, *at)))
+            return examine(name, size, _cached_reader(size, lambda *at: self._peek(path, *at)))
         with open(os.path.join(self._root, path), "rb", buffering=0) as file:
             return examine(
-                name, size, _in_pieces(size, lambda at, length: os.pread(file.fileno(), length, at))
+                name,
+                size,
+                _cached_reader(size, lambda at, length: os.pread(file.fileno(), length, at)),
             )
 
     def _peek(self, path: str, offset: int, length: int) -> bytes:
@@ -348,7 +350,7 @@ def _numbers(name: str) -> tuple[int, ...]:
     return tuple(map(int, re.findall(r"\d+", name)))
 
 
-def _text_of(path: str) -> str:
+def _read_tracker(path: str) -> str:
     """Reads a file with one line; "" if it has more lines or was just removed."""
     try:
         with open(path, "rb") as file:
@@ -371,7 +373,7 @@ def _problem_of_state(path: str, entry: FileReport) -> str:
     return ""
 
 
-def _in_pieces(size: int, read: Callable[[int, int], bytes]) -> Callable[[int, int], bytes]:
+def _cached_reader(size: int, read: Callable[[int, int], bytes]) -> Callable[[int, int], bytes]:
     """Wraps *read* in a cache that reads at least `PIECE_BYTES`: most files then need one read at each end."""
     pieces: dict[int, bytes] = {}
 

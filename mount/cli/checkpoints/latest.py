@@ -80,7 +80,7 @@ def latest(
         if as_json:
             print_json({"directory": directory, "path": None})
         return EXIT_FAILED
-    changed = _keep_link(directory, link_name, found.paths) if as_link else False
+    changed = _update_link(directory, link_name, found.paths) if as_link else False
     if as_json:
         report = {"directory": directory, "path": found.paths[0], "paths": found.paths}
         print_json(report | found.safety._asdict() | {"linked": changed})
@@ -93,8 +93,8 @@ def latest(
     return 0
 
 
-def _keep_link(directory: str, name: str, paths: tuple[str, ...]) -> bool:
-    """Atomically make DIRECTORY/NAME a symlink to a checkpoint; return whether that changed it."""
+def _update_link(directory: str, name: str, paths: tuple[str, ...]) -> bool:
+    """Atomically makes DIRECTORY/NAME a symlink to a checkpoint; returns whether that changed it."""
     if "/" in name or name in ("", ".", ".."):
         raise CkptfsError(f"--link-name {name!r}: must be a file name without '/'")
     link, target = os.path.join(directory, name), os.path.basename(paths[0])
@@ -106,15 +106,15 @@ def _keep_link(directory: str, name: str, paths: tuple[str, ...]) -> bool:
     if os.path.lexists(link) and not os.path.islink(link):
         raise CkptfsError(f"{link}: exists and is not a symlink; choose another --link-name")
     # a name that no other process uses, on any node
-    fresh = os.path.join(directory, f".{name}.{secrets.token_hex(4)}.tmp")
+    temporary = os.path.join(directory, f".{name}.{secrets.token_hex(4)}.tmp")
     try:
         if os.path.islink(link) and os.readlink(link) == target:
             return False
-        os.symlink(target, fresh)
-        os.rename(fresh, link)
+        os.symlink(target, temporary)
+        os.rename(temporary, link)
     except OSError as error:
         with contextlib.suppress(OSError):
-            os.unlink(fresh)
+            os.unlink(temporary)
         code = errno.errorcode.get(error.errno or 0, "")
         raise CkptfsError(f"{link}: {error.strerror} ({code})") from error
     return True

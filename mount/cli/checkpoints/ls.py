@@ -17,7 +17,7 @@ import msgspec
 from fs.errors import CkptfsError
 from fs.policy.checkpoint_formats import has_format
 from mount.cli.checkpoints.finder import Directory, Safety, safety_of
-from mount.cli.files import asked
+from mount.cli.files import send_path_command
 from mount.cli.output import age_text, json_option, print_json, print_table, say, size_text
 from mount.control import client
 from mount.control.client import FileReport
@@ -82,8 +82,12 @@ def ls(path: str, verbose: bool, in_store: bool, as_json: bool) -> None:
         raise client.about(path, error) from error
     if as_json:
         arena = str(run.arena / "data")
-        found = {"path": path, "arena": arena, "checkpoint": None if own is None else _plain(own)}
-        print_json(found | {"entries": [_plain(row) for row in rows]})
+        found = {
+            "path": path,
+            "arena": arena,
+            "checkpoint": None if own is None else _json_row(own),
+        }
+        print_json(found | {"entries": [_json_row(row) for row in rows]})
         return
     _print_rows(rows, verbose=verbose)
     problems = [f"{row.name} is not complete: {row.problem}" for row in rows if row.problem]
@@ -99,8 +103,8 @@ def ls(path: str, verbose: bool, in_store: bool, as_json: bool) -> None:
 
 
 def _list_retained(path: str, *, as_json: bool) -> None:
-    *_, answer = asked(path, "retained")
-    found = sorted(answer.retained, key=lambda each: _number_order(each.keys[0]))
+    *_, answer = send_path_command(path, "retained")
+    found = sorted(answer.retained, key=lambda each: _natural_sort_key(each.keys[0]))
     if as_json:
         print_json({"path": path, "retained": found})
         return
@@ -142,7 +146,7 @@ def _rows(run: RunDir, relative: str) -> tuple[ListRow | None, list[ListRow]]:
         if own.entry is None or own.entry.kind != "directory":
             return checkpoint, [own]
     rows = _rows_of(run, Directory(run, relative))
-    return checkpoint, sorted(rows, key=lambda row: _number_order(row.names[0]))
+    return checkpoint, sorted(rows, key=lambda row: _natural_sort_key(row.names[0]))
 
 
 def _rows_of(run: RunDir, directory: Directory, only: str = "") -> Iterator[ListRow]:
@@ -179,13 +183,13 @@ def _rows_of(run: RunDir, directory: Directory, only: str = "") -> Iterator[List
             yield ListRow([name], None, entry=entry, target=target)
 
 
-def _number_order(name: str) -> list[str | int]:
-    """Sorts key that compares numbers in names as numbers: step_9 comes before step_10."""
+def _natural_sort_key(name: str) -> list[str | int]:
+    """Returns a sort key that compares numbers in names as numbers: step_9 comes before step_10."""
     return [int(part) if part.isdecimal() else part for part in re.split(r"(\d+)", name)]
 
 
 def safety_text(safety: Safety) -> str:
-    """Says in words which failures a checkpoint survives."""
+    """Describes which failures a checkpoint survives."""
     if safety.store == "durable":
         return "stored in the object store"
     is_here = safety.here_files == safety.files
@@ -211,14 +215,14 @@ def _print_rows(rows: list[ListRow], *, verbose: bool) -> None:
 
 
 def _cells(row: ListRow, safety: Safety) -> list[str]:
-    is_here = "yes" if safety.here_files == safety.files else "part" if safety.here_files else "no"
+    in_ram = "yes" if safety.here_files == safety.files else "part" if safety.here_files else "no"
     modified = datetime.datetime.fromtimestamp(safety.mtime_ns // 10**9)
     entry = row.entry
     return [
         size_text(safety.size_bytes),
         _short_age(safety.mtime_ns),
         {True: "yes", False: "no", None: "-"}[row.complete],
-        is_here,
+        in_ram,
         str(safety.replicas or 0),
         STORE_WORDS.get(safety.store, safety.store),
         # with --verbose
@@ -233,7 +237,7 @@ def _cells(row: ListRow, safety: Safety) -> list[str]:
     ]
 
 
-def _plain(row: ListRow) -> dict[str, Any]:
+def _json_row(row: ListRow) -> dict[str, Any]:
     """Converts a row for JSON. A row of a single entry includes the worker's report."""
     entry = {} if row.entry is None else msgspec.structs.asdict(row.entry)
     safety = {} if row.safety is None else row.safety._asdict()

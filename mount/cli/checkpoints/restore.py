@@ -8,7 +8,7 @@ import os
 import click
 
 from fs.errors import CkptfsError
-from mount.cli.files import asked
+from mount.cli.files import send_path_command
 from mount.cli.output import count_text, json_option, path_argument, print_json, say, size_text
 from mount.system import run_dir
 
@@ -27,16 +27,16 @@ def restore(path: str, new_path: str | None, as_json: bool) -> None:
 
     Example: ckptfs restore /ckpt/run-7/step_100 --to /ckpt/run-8/start
     """
-    wanted = new_path or path
-    if run_dir.find_by_path(wanted)[0].path != run_dir.find_by_path(path)[0].path:
-        raise CkptfsError(f"{wanted}: not on the mount of {path}")
-    for each in (path, wanted):
+    destination = new_path or path
+    if run_dir.find_by_path(destination)[0].path != run_dir.find_by_path(path)[0].path:
+        raise CkptfsError(f"{destination}: not on the mount of {path}")
+    for each in (path, destination):
         # this also lets a mount of an existing bucket look the path up there
         if os.path.lexists(each) and new_path is not None:
             raise CkptfsError(f"{each}: exists already; choose another --to, or none")
-    made = _make_directories(os.path.dirname(os.path.abspath(path)))
+    created = _make_directories(os.path.dirname(os.path.abspath(path)))
     try:
-        *_, answer = asked(path, "restore")
+        *_, answer = send_path_command(path, "restore")
         with contextlib.suppress(FileExistsError):
             # fails, and makes the kernel drop its cached answer that the path does not exist
             os.mkdir(path)
@@ -44,15 +44,15 @@ def restore(path: str, new_path: str | None, as_json: bool) -> None:
             _make_directories(os.path.dirname(os.path.abspath(new_path)))
             os.rename(path, new_path)
     finally:
-        for directory in reversed(made):
+        for directory in reversed(created):
             with contextlib.suppress(OSError):
                 os.rmdir(directory)  # unless it is in use now
     counts = answer.counts
     if as_json:
-        print_json({"path": wanted} | counts)
+        print_json({"path": destination} | counts)
         return
     files, size = count_text(counts["files"], "file"), size_text(counts["bytes"])
-    say(f"{wanted}: restored {files} ({size})")
+    say(f"{destination}: restored {files} ({size})")
 
 
 def _make_directories(path: str) -> list[str]:
