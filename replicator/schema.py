@@ -106,7 +106,8 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=False):
     used_bytes: int = 0
     lag_bytes: int = 0
     leaving: bool = False
-    pressed: bool = False  # its memory is full of files that are not uploaded yet
+    # its memory is full of files that are not uploaded yet
+    has_memory_pressure: bool = msgspec.field(default=False, name="pressed")
     draining: bool = False  # it waits for all uploads
     refuses_bytes: int = 0  # it has no room for replicas of this size or larger (0: no limit)
     unreachable: dict[str, str] = {}

@@ -80,7 +80,7 @@ class Evictor:
         self._rate_bytes_s = 0.0
         self._last = 0.0, 0  # time and written bytes at the last check
         self.space_requests: list[tuple[int, int]] = []  # inode and size of each blocked write
-        self.pressed = False
+        self.has_memory_pressure = False
         self.evicted_files = 0
         self.evicted_bytes = 0
 
@@ -110,12 +110,12 @@ class Evictor:
         wanted = max(reserve_bytes, expected_write_bytes, min(ahead_bytes, space.size_bytes // 2))
         wanted += sum(size for _, size in self.space_requests)
         short_bytes = min(wanted, space.size_bytes) - space.free_bytes
-        is_pressed = short_bytes > 0 and await self.free(short_bytes) < short_bytes
-        if is_pressed != self.pressed:
-            self.pressed = is_pressed
-            if is_pressed:
+        has_memory_pressure = short_bytes > 0 and await self.free(short_bytes) < short_bytes
+        if has_memory_pressure != self.has_memory_pressure:
+            self.has_memory_pressure = has_memory_pressure
+            if has_memory_pressure:
                 log.info("the arena is nearly full of files that cannot be evicted")
-            self._owner.on_pressure(is_pressed)
+            self._owner.on_pressure(has_memory_pressure)
 
     def _ahead_bytes(self, written_bytes: int) -> int:
         """Returns how much programs may write in `AHEAD_S`: a file can become larger than expected."""

@@ -33,10 +33,10 @@ class CacheOwner:
     def on_evicted(self, ino: int) -> None:
         """Called after a file was evicted."""
 
-    def on_pressure(self, is_pressed: bool) -> None:
+    def on_pressure(self, has_memory_pressure: bool) -> None:
         """Called when the arena becomes full of files that cannot be evicted, and when it no longer is."""
 
-    def moved_by_kernel(self, ino: int) -> bool | None:
+    def uses_passthrough(self, ino: int) -> bool | None:
         """Returns whether the kernel writes to a file directly. None: the file is not open."""
         return None
 

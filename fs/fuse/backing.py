@@ -42,7 +42,7 @@ class BackingFiles:
 
     # opens
 
-    def moves(self, ino: int) -> bool | None:
+    def uses_passthrough(self, ino: int) -> bool | None:
         """Returns whether an open file uses passthrough, or None if the file is not open."""
         backing_id = self._table.backing_id(ino)
         return None if backing_id is None else backing_id != 0

@@ -263,7 +263,7 @@ class FuseOps(pyfuse3.Operations):
     async def getxattr(self, inode: int, name: bytes, ctx: RequestContext) -> bytes:
         op = _op(ctx)
         if op.resent:  # it may belong to a setxattr that an earlier worker executed
-            await self._vfs.catalog.recall(op)
+            await self._vfs.catalog.load_op_result(op)
         await self._vfs.refresh_xattrs(inode, name)
         return self._vfs.getxattr(inode, name, op)
 

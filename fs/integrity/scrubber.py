@@ -105,7 +105,7 @@ class ScrubContext:
     """
 
     index: Index
-    content: OpenFiles
+    open_files: OpenFiles
     objects: ReplicaIndex
     store: RangeReader
     paths: ObjectKeys
@@ -228,13 +228,13 @@ class Scrubber:
                 return Finding(SKIPPED, "the file was deleted")
             if not attr.cached:
                 return Finding(SKIPPED, "the file is not in memory")
-            if context.content.has_writers(ino):
+            if context.open_files.has_writers(ino):
                 return Finding(CHANGED, "the file is open for writing")
             digests = context.objects.digests(ino, attr.version)
             if digests is None or digests.size != attr.size:
                 text = "no checksums yet: the file has been neither uploaded nor copied"
                 return Finding(SKIPPED, text)
-            file = StableFile(context.index, context.content, attr, self._limiter)
+            file = StableFile(context.index, context.open_files, attr, self._limiter)
             try:
                 return await self._verify(file, digests, before_read)
             except BackingFileMissing as error:
@@ -281,14 +281,14 @@ class Scrubber:
         context = self._context
         if not context.is_clean(attr.ino) or not self._repairer.copies(attr):
             return self._record_damage(attr, f"{text}, and there is no other copy", lasting=True)
-        if context.content.is_open(attr.ino):
+        if context.open_files.is_open(attr.ino):
             text += "; it will be repaired when the file is closed"
             return self._record_damage(attr, text, lasting=False)
         self._record_damage(attr, text, lasting=False)
         self._context.fault("scrub:gone")
         with context.index.transaction():
             context.index.set_cached(attr.ino, 0, 0)
-        context.content.arena.remove(attr.ino)
+        context.open_files.arena.remove(attr.ino)
         return self._record_repair(attr.ino, text)
 
     # records

@@ -69,10 +69,10 @@ class StableFile:
     """One version of a file, given by *attr*. It is read in the threads of *limiter*."""
 
     def __init__(
-        self, index: Index, content: OpenFiles, attr: Attr, limiter: trio.CapacityLimiter
+        self, index: Index, open_files: OpenFiles, attr: Attr, limiter: trio.CapacityLimiter
     ) -> None:
         self._index = index
-        self._content = content
+        self._open_files = open_files
         self._limiter = limiter
         self.attr = attr
 
@@ -83,7 +83,7 @@ class StableFile:
             now is None
             or not now.nlink
             or (now.version, now.size, now.cached) != (attr.version, attr.size, attr.cached)
-            or self._content.has_writers(attr.ino)
+            or self._open_files.has_writers(attr.ino)
         ):
             raise FileChanged
 
@@ -91,7 +91,7 @@ class StableFile:
     def opened(self, flags: int = os.O_RDONLY) -> Iterator[int]:
         """Opens the backing file. Raises BackingFileMissing."""
         try:
-            fd = self._content.arena.open(self.attr.ino, flags | os.O_NOATIME)
+            fd = self._open_files.arena.open(self.attr.ino, flags | os.O_NOATIME)
         except FileNotFoundError:
             raise BackingFileMissing("the backing file is missing") from None
         try:
@@ -112,7 +112,7 @@ class StableFile:
             if now is None or os.fstat(fd).st_mtime_ns != now.mtime_ns:
                 return True
             # For a file that is open in this mount, the kernel itself has a writable descriptor.
-            return not self._content.is_open(self.attr.ino) and _has_writers(fd)
+            return not self._open_files.is_open(self.attr.ino) and _has_writers(fd)
 
     async def wrong_blocks(
         self,

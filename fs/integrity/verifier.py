@@ -72,7 +72,7 @@ class Verifier:
         """
         for _ in range(READ_ATTEMPTS):
             attr = regular_file(self._transfer.index, ino)
-            if self._transfer.content.has_writers(ino):
+            if self._transfer.open_files.has_writers(ino):
                 return Finding(CHANGED, "the file is open for writing")
             try:
                 return await self._verify(attr, progress)
@@ -82,7 +82,7 @@ class Verifier:
 
     async def _verify(self, attr: Attr, progress: Progress | None) -> Finding:
         """Reads and compares all copies. Returns the worst outcome. Raises FileChanged."""
-        file = StableFile(self._transfer.index, self._transfer.content, attr, self._hashing)
+        file = StableFile(self._transfer.index, self._transfer.open_files, attr, self._hashing)
         objects = self._current_objects(attr)
         read_bytes = 0
 

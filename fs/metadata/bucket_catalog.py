@@ -86,7 +86,7 @@ class BucketCatalog:
         self._creates = creates
         # these need nothing from the store
         self.scan, self.set_attr, self.set_xattr = local.scan, local.set_attr, local.set_xattr
-        self.is_published, self.recall = local.is_published, local.recall
+        self.is_published, self.load_op_result = local.is_published, local.load_op_result
 
     def begin(self, *, remounted: bool = False) -> bool:
         """Prepares the database at startup; returns whether the contents of this store are unknown.

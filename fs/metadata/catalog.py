@@ -32,7 +32,7 @@ def no_fault(point: str) -> None:
 class ChangeRecorder:
     """Records changes of a LocalCatalog in the same transaction. This base class records nothing.
 
-    `made` is called after the change, the others before it. `tell` is called after the commit.
+    `made` is called after the change, the others before it. `on_commit` is called after the commit.
     """
 
     def made(self, parent: int, name: bytes, attr: Attr) -> None:
@@ -47,7 +47,7 @@ class ChangeRecorder:
     def changing(self, attr: Attr) -> None:
         """Records that attributes or contents are replaced."""
 
-    def tell(self) -> None:
+    def on_commit(self) -> None:
         """Announces that changes have been recorded."""
 
 
@@ -89,7 +89,7 @@ class Catalog(Protocol):
 
     def is_published(self, attr: Attr) -> bool: ...
 
-    async def recall(self, op: Op) -> None: ...
+    async def load_op_result(self, op: Op) -> None: ...
 
     async def set_xattr(
         self, ino: int, name: bytes, value: bytes | None, now_ns: int, op: Op
@@ -220,7 +220,7 @@ class LocalCatalog:
                 self._recorder.made(parent, name, attr)
             index.record_op(op.op_id, ino)
         self._fault("make:after_commit")
-        self._recorder.tell()
+        self._recorder.on_commit()
         return attr
 
     def _require_directory(self, ino: int) -> Attr:
@@ -250,7 +250,7 @@ class LocalCatalog:
             self._recorder.made(parent, name, attr)
             index.record_op(op.op_id, ino)
         self._fault("link:after_commit")
-        self._recorder.tell()
+        self._recorder.on_commit()
         return attr._replace(nlink=attr.nlink + 1, ctime_ns=now_ns)
 
     async def unlink(self, parent: int, name: bytes, now_ns: int, op: Op) -> Attr | None:
@@ -280,7 +280,7 @@ class LocalCatalog:
             drop(parent, name, attr, now_ns)
             index.record_op(op.op_id, attr.ino)
         self._fault(f"{operation}:after_commit")
-        self._recorder.tell()
+        self._recorder.on_commit()
         return attr._replace(nlink=0 if is_directory else attr.nlink - 1, ctime_ns=now_ns)
 
     def _drop_name(self, parent: int, name: bytes, attr: Attr, now_ns: int) -> None:
@@ -315,7 +315,7 @@ class LocalCatalog:
                 replaced = self._move(source, destination, flags, now_ns)
             self.index.record_op(op.op_id, replaced.ino if replaced else 0)
         self._fault("rename:after_commit")
-        self._recorder.tell()
+        self._recorder.on_commit()
         return replaced
 
     def _move(self, source: Place, destination: Place, flags: int, now_ns: int) -> Attr | None:
@@ -392,13 +392,13 @@ class LocalCatalog:
             self._recorder.changing(attr)
             self.index.set_attr(attr)
         self._fault("setattr:after_commit")
-        self._recorder.tell()
+        self._recorder.on_commit()
 
     def is_published(self, attr: Attr) -> bool:
         """Returns whether a file's version is published to all nodes. Always true on a single node."""
         return True
 
-    async def recall(self, op: Op) -> None:
+    async def load_op_result(self, op: Op) -> None:
         """Waits until the database shows whether a resent request was executed. A single node always knows."""
 
     async def set_xattr(

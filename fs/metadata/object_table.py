@@ -151,7 +151,7 @@ class ObjectTable:
     def drop(self, key: str) -> None:
         self._db.execute("DELETE FROM object WHERE key=?", (key,))
 
-    def vanish_with_files(self) -> None:
+    def enable_cascade_delete(self) -> None:
         """Forgets objects together with their files from now on: another node of the cluster knows them all."""
         self._db.execute("DELETE FROM object WHERE ino NOT IN (SELECT ino FROM inode)")
         self._db.execute(
@@ -159,7 +159,7 @@ class ObjectTable:
             " DELETE FROM object WHERE ino=old.ino; DELETE FROM digest WHERE ino=old.ino; END"
         )
 
-    def outlive_files(self) -> None:
+    def disable_cascade_delete(self) -> None:
         """Keeps objects whose files are deleted, which is the default."""
         self._db.execute("DROP TRIGGER IF EXISTS temp.object_vanishes")
 

@@ -19,7 +19,7 @@ class ObjectKeys:
         self._index = index
         self._prefixes: dict[int, str] = {}
 
-    def moved(self) -> None:
+    def invalidate(self) -> None:
         """Clears the cache after a directory was moved."""
         self._prefixes.clear()
 

@@ -119,13 +119,13 @@ class Series(msgspec.Struct):
         rule: NumberedRule,
         now_ns: int,
         *,
-        hurry: bool,
+        retry_now: bool,
         is_busy: Callable[[str], bool],
         is_whole: Callable[[str], bool],
     ) -> bool:
         """Chooses a checkpoint if an upload is due, and returns whether it was.
 
-        *hurry* makes an upload due at once. *is_busy* returns whether files of a checkpoint are not uploaded yet,
+        *retry_now* makes an upload due at once. *is_busy* returns whether files of a checkpoint are not uploaded yet,
         *is_whole* whether all its files have been saved.
         """
         mode = rule.persist.mode
@@ -136,7 +136,7 @@ class Series(msgspec.Struct):
         waiting = [seen for seen in waiting if not seen.chosen and is_busy(seen.name)]
         if not waiting:
             return False
-        due = hurry
+        due = retry_now
         if mode is PersistMode.INTERVAL:
             due = due or now_ns - self.chosen_ns >= rule.persist.every_ns
         if mode in (PersistMode.LATEST, PersistMode.ALWAYS):

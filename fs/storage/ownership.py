@@ -98,7 +98,7 @@ class Owner(msgspec.Struct, frozen=True):
         name = f"mount {run_dir} on {socket.gethostname()}"
         return cls(arena_id, name, Process.of(supervisor_pid))
 
-    def gives_way_to(self, other: Owner) -> bool:
+    def may_be_replaced_by(self, other: Owner) -> bool:
         """Returns whether *other* may take the store."""
         if self.released or self.id == other.id:
             return True
@@ -152,7 +152,7 @@ class Ownership:
                     f"{store} was taken over by {found.name}: unmount one of the two, then remount the other with "
                     "--take-over"
                 )
-            if not self._takes_over and not found.gives_way_to(self._me):
+            if not self._takes_over and not found.may_be_replaced_by(self._me):
                 age_s = max(0, time.time_ns() - found.renewed_ns) / 1e9
                 raise Owned(
                     f"{store} belongs to {found.name}, which renewed its claim {age_s:.0f} s ago: unmount that one or "

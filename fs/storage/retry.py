@@ -69,17 +69,17 @@ class StoreCaller:
         self.troubles: dict[str, UploadProblem] = {}
         self.retries = 0
         self._logged_s: dict[str, float] = {}
-        self._hurry = self._hurry_refused = trio.Event()
+        self._wake_failed = self._wake_refused = trio.Event()
 
-    def hurry(self) -> None:
+    def retry_now(self) -> None:
         """Retries all failed calls now."""
-        self._hurry.set()
-        self._hurry = trio.Event()
+        self._wake_failed.set()
+        self._wake_failed = trio.Event()
         self._retry_refused()
 
     def _retry_refused(self) -> None:
-        self._hurry_refused.set()
-        self._hurry_refused = trio.Event()
+        self._wake_refused.set()
+        self._wake_refused = trio.Event()
 
     async def call(self, key: str, action: str, function: Callable[[], T]) -> T:
         """Returns the result of *function*. Raises only ObjectMissing, ObjectChanged and UploadMissing."""
@@ -105,7 +105,7 @@ class StoreCaller:
                     self.troubles[key] = problem
                     self._log(action, problem)
                 with trio.move_on_after(wait_s):
-                    await (self._hurry_refused if refused else self._hurry).wait()
+                    await (self._wake_refused if refused else self._wake_failed).wait()
         finally:  # also after a cancellation
             if self.troubles.get(key) is problem:  # another part of the same object may still fail
                 self.troubles.pop(key, None)

@@ -65,7 +65,7 @@ async def _announce_nothing(before: StoredObject | None, now: StoredObject | Non
     pass
 
 
-async def _intend_nothing(unit: str, keys: list[str]) -> None:
+async def _record_no_intent(unit: str, keys: list[str]) -> None:
     pass
 
 
@@ -91,15 +91,15 @@ class TransferContext:
     Only in a cluster:
     - *may_commit*: whether this node may change objects.
     - *announce*: notifies the other nodes of a change: the previous object, and the new one.
-    - *intend*: records which keys of a unit are about to change, for the node that takes over after a crash.
+    - *record_intent*: records which keys of a unit are about to change, for the node that takes over after a crash.
     - *remote*: the replicas of other nodes.
     """
 
     index: Index
-    content: OpenFiles
+    open_files: OpenFiles
     objects: ObjectTable
     paths: ObjectKeys
-    ledger: MultipartTable
+    multipart_table: MultipartTable
     store: ObjectStore
     caller: StoreCaller
     fault: Fault = no_fault
@@ -110,14 +110,14 @@ class TransferContext:
     announce: Callable[[StoredObject | None, StoredObject | None], Awaitable[None]] = (
         _announce_nothing
     )
-    intend: Callable[[str, list[str]], Awaitable[None]] = _intend_nothing
+    record_intent: Callable[[str, list[str]], Awaitable[None]] = _record_no_intent
     remote: RemoteFiles | None = None
     hashing: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(HASHERS))
 
     @property
     def arena(self) -> Arena:
         """The arena of the files."""
-        return self.content.arena
+        return self.open_files.arena
 
     def now_ns(self) -> int:
         """Returns the current time, ns since the epoch."""

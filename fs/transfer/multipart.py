@@ -114,7 +114,7 @@ async def begin_upload(
     before = await transfer.caller.call(
         key, "listing uploads of", lambda: list_upload_ids(transfer.store, key)
     )
-    entry = transfer.ledger.begin(
+    entry = transfer.multipart_table.begin(
         key, attr.ino, attr.version, whole, part_bytes, before, transfer.now_ns()
     )
     transfer.fault("upload:intended")
@@ -159,7 +159,7 @@ class MultipartUpload:
                         return
                     except UploadMissing as error:
                         log.info("restarting the upload of %s: %s", self.key, error)
-                        self._transfer.ledger.abandon(self.entry_id)
+                        self._transfer.multipart_table.abandon(self.entry_id)
                         self.entry_id = 0
                     except FsError as error:
                         log.warning("cannot upload %s: %s; retrying", self.key, error)
@@ -202,7 +202,7 @@ class MultipartUpload:
                 raise VersionLost(str(error)) from None
             if body is not None and body.digest() != part_digests[number - 1]:
                 raise VersionLost(f"part {number} has changed")
-            transfer.ledger.record_part(self.entry_id, number, etag)
+            transfer.multipart_table.record_part(self.entry_id, number, etag)
             transfer.fault("upload:part")
             if pin is not None:
                 pin.free(offset, length)
@@ -241,7 +241,7 @@ class MultipartUpload:
         """
         transfer, key, attr = self._transfer, self.key, self.attr
         wanted = key, attr.ino, attr.version, digests.whole, part_bytes
-        for entry in transfer.ledger.entries():
+        for entry in transfer.multipart_table.entries():
             known = entry.key, entry.ino, entry.version, entry.whole, entry.part_bytes
             if known == wanted and entry.upload_id is not None:
                 self.entry_id = entry.id
@@ -257,13 +257,13 @@ class MultipartUpload:
         )
         upload_id = await transfer.caller.call(key, "starting the upload of", start)
         transfer.fault("upload:started")
-        transfer.ledger.set_upload_id(self.entry_id, upload_id)
+        transfer.multipart_table.set_upload_id(self.entry_id, upload_id)
         transfer.fault("upload:named")
         return upload_id, {}, False
 
     async def _stored_parts(self, upload_id: str) -> dict[int, str]:
         transfer = self._transfer
-        recorded = transfer.ledger.parts(self.entry_id)
+        recorded = transfer.multipart_table.parts(self.entry_id)
         listed = await transfer.caller.call(
             self.key, "listing the parts of", lambda: transfer.store.parts(self.key, upload_id)
         )
@@ -283,7 +283,7 @@ class AbandonedUploads:
     async def sweep(self, in_use: set[int]) -> None:
         """Checks all unfinished uploads once. *in_use*: IDs of the table entries of running uploads."""
         transfer = self._transfer
-        for entry in transfer.ledger.entries():
+        for entry in transfer.multipart_table.entries():
             if entry.id in in_use:
                 continue
             if entry.upload_id is None:
@@ -299,7 +299,7 @@ class AbandonedUploads:
                 log.info("aborted an unused upload of %s (version %d)", entry.key, entry.version)
             transfer.fault("janitor:aborted")
             with transfer.index.transaction():
-                transfer.ledger.remove(entry.id)
+                transfer.multipart_table.remove(entry.id)
 
     async def _find_orphans(self, entry: UploadEntry) -> list[str] | None:
         """Returns the ID, if any, of an upload whose ID was never received.
@@ -310,7 +310,7 @@ class AbandonedUploads:
         found = await self._transfer.caller.call(
             entry.key, "listing uploads of", lambda: store.uploads(entry.key)
         )
-        entries = self._transfer.ledger.entries()
+        entries = self._transfer.multipart_table.entries()
         if any(
             each.key == entry.key and each.upload_id is None and each.id > entry.id
             for each in entries

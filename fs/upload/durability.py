@@ -69,11 +69,13 @@ class Durable:
             return ""
         if not attr.cached:
             return REMOTE
-        return WRITING if self.transfer.content.has_writers(attr.ino) else self.upload_state(attr)
+        return (
+            WRITING if self.transfer.open_files.has_writers(attr.ino) else self.upload_state(attr)
+        )
 
     def upload_state(self, attr: Attr) -> str:
         """Returns the state of the upload of a regular file, whether or not this node has its contents."""
-        if self.transfer.content.has_writers(attr.ino):
+        if self.transfer.open_files.has_writers(attr.ino):
             return LOCAL
         if not self.differences.is_examined(attr.ino):
             self.differences.update_slice(SLICE_S)
@@ -112,7 +114,7 @@ class Durable:
         """Returns since when the oldest change of a file waits; None: nothing waits."""
         return min((found.since_ns for found in self.differences.of(attr.ino)), default=None)
 
-    def outlook(self, key: str, attr: Attr | None) -> Explanation:
+    def explain_policy(self, key: str, attr: Attr | None) -> Explanation:
         """Explains the effect of the rules on a path. *attr*: its attributes, if it exists."""
         explanation = explain(key, *self.publisher.schedule.place(key))
         if attr is not None:
@@ -134,11 +136,11 @@ class Durable:
     def unsaved_written(self, prefix: str) -> Iterator[Unsaved]:
         """Yields the files at or below a path that are open for writing."""
         transfer = self.transfer
-        for ino in sorted(transfer.content.writing_inodes()):
+        for ino in sorted(transfer.open_files.writing_inodes()):
             attr = transfer.index.attr(ino)
             for key in transfer.paths.keys(ino) if attr is not None else ():
                 if attr is not None and _is_below(key, prefix):
-                    size = transfer.content.observe(attr).size if attr.cached else attr.size
+                    size = transfer.open_files.observe(attr).size if attr.cached else attr.size
                     yield Unsaved(key, size, attr.mtime_ns, WRITING, "it is open for writing")
 
     async def unsaved_page(self, prefix: str, after: int, limit: int) -> list[tuple[int, Unsaved]]:
@@ -196,7 +198,7 @@ class Durable:
         attr = self.transfer.index.attr(ino)
         version = attr.version if attr is not None else 0
         if not self._is_uploaded_or_deleted(ino, version):
-            self.publisher.hurry()
+            self.publisher.retry_now()
         while not self._is_uploaded_or_deleted(ino, version):
             keys = self.transfer.paths.keys(ino)
             if not all(found.forced for found in self.differences.of(ino)) or not keys:

@@ -71,7 +71,7 @@ class ObjectWriter:
             )
         except (UploadMissing, ObjectMissing):
             with transfer.index.transaction():
-                transfer.ledger.remove(ready.entry_id)
+                transfer.multipart_table.remove(ready.entry_id)
             raise
 
     async def copy(self, key: str, version: Version, source: StoredObject) -> None:
@@ -159,7 +159,7 @@ class ObjectWriter:
                 transfer.objects.put(found)
             transfer.objects.mark_sure(key)
             if entry_id is not None:
-                transfer.ledger.remove(entry_id)
+                transfer.multipart_table.remove(entry_id)
             known = (each.ino for each in (before, found, wanted) if each is not None)
             self._differences.recheck(*known)
         return before

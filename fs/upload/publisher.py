@@ -76,24 +76,24 @@ class Publisher:
 
     # events
 
-    def poke(self) -> None:
+    def wake(self) -> None:
         """Looks for new changes now."""
         self._wakeup.set()
 
     def reconsider(self) -> None:
         """Plans all waiting differences again, because rules or memory have changed."""
         self._reviews.clear()
-        self.poke()
+        self.wake()
 
     def review(self, key: str) -> None:
         """Plans the unit of a key again."""
         self._reviews.pop(self.differences.unit_of(key), None)
-        self.poke()
+        self.wake()
 
-    def hurry(self) -> None:
+    def retry_now(self) -> None:
         """Retries failed requests now."""
-        self.transfer.caller.hurry()
-        self.poke()
+        self.transfer.caller.retry_now()
+        self.wake()
 
     async def force(self, keys: list[str]) -> None:
         """Uploads these differences, whatever the rules say."""
@@ -270,7 +270,7 @@ class Publisher:
                 self._oldest_ns.pop(unit, None)
         if has_changed:
             self._reviews.pop(unit, None)
-            self.poke()
+            self.wake()
 
     # one file
 
@@ -326,7 +326,7 @@ class Publisher:
             await self._guarded(partial(Round(self, found.unit).run_alone, found))
         finally:
             self.claimed.pop(found.key).set()
-            self.poke()
+            self.wake()
 
     # status
 

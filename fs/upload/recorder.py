@@ -49,7 +49,7 @@ class Recorder(ChangeRecorder):
         self._now_ns = now_ns
         self._max_key_bytes = max_key_bytes
 
-    def tell(self) -> None:
+    def on_commit(self) -> None:
         self._on_change()
 
     def note(self, attr: Attr, *, moved: bool = False) -> None:
@@ -72,7 +72,7 @@ class Recorder(ChangeRecorder):
         if old is not None:
             self.note(old)
         if stat.S_ISDIR(moved.mode):
-            self._paths.moved()
+            self._paths.invalidate()
 
     def changing(self, attr: Attr) -> None:
         before = self._index.attr(attr.ino)

@@ -38,7 +38,7 @@ RETRY_S = 0.1
 LOOK_S = 1.0
 RENEW_S = 20.0  # a node keeps a pinned file for a minute
 REMOTE_PINS = 32  # requests at a time
-PATIENCE_NS = 10 * 10**9
+ABANDON_AFTER_NS = 10 * 10**9
 STEPS_RECORDED = 1000  # at once, for the node that takes over
 # each pin is a descriptor; small files beyond that are read when it is their turn
 MAX_PINS = min(10_000, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4)
@@ -98,7 +98,7 @@ class Round:
         try:
             await self._publish(await self._plan_and_upload_parts(changes))
             if self._checkpoints:
-                self._transfer.content.pins.given_up_bytes = 0
+                self._transfer.open_files.pins.given_up_bytes = 0
         except SnapshotOutdated:
             await trio.sleep(RETRY_S)
             return True
@@ -111,9 +111,9 @@ class Round:
         self._is_alone = True
         try:
             if not await self._prepare([found]) and not await self._send_parts([found]):
-                await self._transfer.intend(found.key, [found.key])
+                await self._transfer.record_intent(found.key, [found.key])
                 await self._put(found)
-                await self._transfer.intend(found.key, [])
+                await self._transfer.record_intent(found.key, [])
         except SnapshotOutdated:
             return
         finally:
@@ -194,14 +194,14 @@ class Round:
             if (
                 now is None
                 or now.version != attr.version
-                or transfer.content.is_unfinished(attr.ino)
+                or transfer.open_files.is_unfinished(attr.ino)
             ):
                 lost[key] = _BEING_WRITTEN
             elif not now.cached:
                 elsewhere[key] = attr
             elif len(self._pins) < MAX_PINS or attr.size > transfer.sizes.single_put_bytes:
-                writers = transfer.content.has_writers(attr.ino)
-                pin = transfer.content.pins.pin(attr, has_writers=writers)
+                writers = transfer.open_files.has_writers(attr.ino)
+                pin = transfer.open_files.pins.pin(attr, has_writers=writers)
                 if pin is None:
                     lost[key] = _BEING_WRITTEN
                 else:
@@ -271,7 +271,7 @@ class Round:
     def _should_abandon(self, upload: MultipartUpload) -> bool:
         """Returns whether the store has failed for long, and the file has been deleted or replaced meanwhile."""
         problem = self._transfer.caller.troubles.get(upload.key)
-        if problem is None or self._transfer.now_ns() - problem.since_ns < PATIENCE_NS:
+        if problem is None or self._transfer.now_ns() - problem.since_ns < ABANDON_AFTER_NS:
             return False
         now = self._transfer.index.attr(upload.attr.ino)
         return now is None or not now.nlink or now.version != upload.attr.version
@@ -288,11 +288,13 @@ class Round:
         ]
         for start in range(0, len(steps), STEPS_RECORDED):
             batch = steps[start : start + STEPS_RECORDED]
-            await self._transfer.intend(self._unit, sorted({found.key for found, _ in batch}))
+            await self._transfer.record_intent(
+                self._unit, sorted({found.key for found, _ in batch})
+            )
             for found, step in batch:
                 await step(found)
         if steps:
-            await self._transfer.intend(self._unit, [])
+            await self._transfer.record_intent(self._unit, [])
 
     async def _require_expected(self, found: Difference) -> StoredObject | None:
         """Returns the object under a key. Raises SnapshotOutdated if it is not the expected one."""
@@ -357,8 +359,8 @@ class Round:
 
     async def _is_unchanged(self, pin: Pin, whole: bytes) -> bool:
         """Returns whether writers that have the file open, or mapped, left the contents as they were sent."""
-        content, ino = self._transfer.content, pin.attr.ino
-        if pin.is_deleted or not (content.has_writers(ino) or content.may_be_mapped(ino)):
+        open_files, ino = self._transfer.open_files, pin.attr.ino
+        if pin.is_deleted or not (open_files.has_writers(ino) or open_files.may_be_mapped(ino)):
             return True
         digests, _ = await run_in_thread(
             lambda: hash_file(pin.fd, pin.attr.size), limiter=self._transfer.hashing
@@ -451,9 +453,9 @@ class Round:
             found.ino, found.mode or stat.S_IFREG | 0o600, 1, found.uid, found.gid, 0,
             found.size, 0, *times, found.version,
         )  # fmt: skip
-        await self._transfer.intend(key, [key])
+        await self._transfer.record_intent(key, [key])
         try:
             await self._copy(key, Version(attr), found)
-            await self._transfer.intend(key, [])
+            await self._transfer.record_intent(key, [])
         except (ObjectMissing, ObjectChanged) as error:
             raise SnapshotOutdated from error

@@ -33,7 +33,7 @@ TEMPORARY_NS = 600 * 10**9  # how long a file with a temporary name waits for it
 class Schedule:
     """Applies the rules of *policy* to the differences between *index* and *objects*.
 
-    *draining*: nothing is delayed. *pressed*: memory is short, and only durable files can be evicted.
+    *draining*: nothing is delayed. *has_memory_pressure*: memory is short, and only durable files can be evicted.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class Schedule:
         self.differences = Differences(index, objects, paths, grouping, pointers)
         self.policy = policy
         self.draining = False
-        self.pressed = False
+        self.has_memory_pressure = False
         self.overrides = Overrides(index)
         self._index = index
         self._objects = objects
@@ -108,11 +108,11 @@ class Schedule:
         changed |= series.review(
             numbered,
             now_ns,
-            hurry=self.draining,
+            retry_now=self.draining,
             is_busy=self._is_uploadable,
             is_whole=self._is_whole,
         )
-        if self.pressed and not any(
+        if self.has_memory_pressure and not any(
             seen.chosen and self._is_uploadable(seen.name) for seen in series.groups
         ):
             # a checkpoint leaves memory only if it is uploaded as a whole
@@ -207,7 +207,7 @@ class Schedule:
         """Decides about a file that belongs to no checkpoint."""
         waited_ns = now_ns - found.since_ns
         is_due = numbered.max_age_ns and waited_ns >= numbered.max_age_ns
-        if not numbered.by_group or self.draining or self.pressed or is_due:
+        if not numbered.by_group or self.draining or self.has_memory_pressure or is_due:
             return UPLOAD
         if has_temporary(found.key) and waited_ns < TEMPORARY_NS:
             return UploadDecision(UploadAction.HOLD, "it has a temporary name")
@@ -224,7 +224,7 @@ class Schedule:
 
     # memory
 
-    def standing(self, ino: int) -> EvictionClass:
+    def eviction_class(self, ino: int) -> EvictionClass:
         """Returns the eviction class that the rules give a durable file."""
         if not self.policy.rules:
             return EvictionClass.PLAIN

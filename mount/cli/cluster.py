@@ -119,7 +119,7 @@ def nodes(mountpoint: str, as_json: bool) -> None:
 
     Example: ckptfs nodes /ckpt
     """
-    run = run_dir.find_around(mountpoint).require_live(mountpoint)
+    run = run_dir.find_containing(mountpoint).require_live(mountpoint)
     status = client.ask(run.control, client.Request("nodes")).status
     if as_json:
         print_json(status)

@@ -31,7 +31,7 @@ from mount.cli.output import (
     worker_timeout_option,
 )
 from mount.config import active, loader
-from mount.config.loader import load_again, variables
+from mount.config.loader import load_with_overrides, variables
 from mount.config.reference import reference
 from mount.config.settings import path_below
 from mount.system import run_dir
@@ -59,8 +59,8 @@ def check(file: Path, as_json: bool) -> None:
 
     Example: ckptfs config check ckptfs.toml
     """
-    loaded = load_again(file, [])
-    loaded.check_agreement()
+    loaded = load_with_overrides(file, [])
+    loaded.check_consistent()
     missing = dict(loaded.settings.missing())
     given = {
         key: getattr(loaded.settings, key) for key in loaded.origins if not key.startswith("s3.")

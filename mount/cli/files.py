@@ -110,7 +110,7 @@ def send_path_command(path: str, command: str, **fields: Any) -> Iterator[Answer
     try:
         yield from answers(run, Request(command, os.fsencode(relative), **fields))
     except CkptfsError as error:
-        raise client.about(path, error) from error
+        raise client.with_user_path(path, error) from error
 
 
 def unsaved_row(report: UnsavedReport) -> dict[str, Any]:

@@ -174,7 +174,7 @@ def top(mountpoint: str, interval_s: float, once: bool) -> None:
 
     Example: ckptfs top /ckpt
     """
-    run = run_dir.find_around(mountpoint).require_live(mountpoint)
+    run = run_dir.find_containing(mountpoint).require_live(mountpoint)
     before: MountSnapshot | None = None
     screen = Console()
     if once or not screen.is_terminal or screen.is_dumb_terminal:
@@ -216,7 +216,7 @@ def access_log(mountpoint: str, for_s: float | None, slower_s: float | None, as_
 
     Example: ckptfs access-log /ckpt --slower-than 10ms
     """
-    run = run_dir.find_around(mountpoint).require_live(mountpoint)
+    run = run_dir.find_containing(mountpoint).require_live(mountpoint)
     try:
         for answer in answers(run, client.Request("access", timeout_s=for_s)):
             for access in answer.accesses:

@@ -44,7 +44,7 @@ def status(mountpoint: str | None, as_json: bool) -> int:
     Example: ckptfs status /ckpt --json
     """
     if mountpoint is not None:
-        report = report_of(run_dir.find_around(mountpoint))
+        report = report_of(run_dir.find_containing(mountpoint))
         print_json(report) if as_json else _print_status([report])
         return 0 if report["state"] == "mounted" else EXIT_NO_MOUNT
     runs, others = run_dir.all_mounts()

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from mount.config.loader import DEFAULT, GivenValue, LoadedSettings, load_again
+from mount.config.loader import DEFAULT, GivenValue, LoadedSettings, load_with_overrides
 from mount.config.settings import RELOADABLE, ConfigError, Settings
 from mount.daemon.worker_process import PORT_FILE, RELOAD_FILE
 from mount.system.run_dir import RunDir
@@ -108,7 +108,7 @@ def load_changed(run: RunDir) -> tuple[LoadedSettings, list[str]]:
     """
     before = read(run)
     path = None if before.path is None else Path(before.path)
-    loaded = load_again(path, before.given)
+    loaded = load_with_overrides(path, before.given)
     loaded.check_complete()
     loaded.check_mountpoint(run.mountpoint())
     fields = Settings.__struct_fields__

@@ -55,9 +55,9 @@ class LoadedSettings(NamedTuple):
         """Raises ConfigError, with the origin of the value, if a mount needs more settings."""
         self._add_origin(self.settings.check_complete)
 
-    def check_agreement(self) -> None:
+    def check_consistent(self) -> None:
         """Raises ConfigError if settings contradict each other."""
-        self._add_origin(self.settings.check_agreement)
+        self._add_origin(self.settings.check_consistent)
 
     def check_mountpoint(self, mountpoint: str) -> None:
         """Raises ConfigError if a rule has an absolute path outside of *mountpoint*."""
@@ -96,10 +96,10 @@ def load_all(
         given.append(GivenValue(key, value, f"--{key.replace('_', '-')}"))
     for key, value in _without_none(s3_flags or {}).items():
         given.append(GivenValue(f"s3.{key}", value, f"--s3-{key.removesuffix('_url')}"))
-    return load_again(path, given)
+    return load_with_overrides(path, given)
 
 
-def load_again(path: Path | None, given: list[GivenValue]) -> LoadedSettings:
+def load_with_overrides(path: Path | None, given: list[GivenValue]) -> LoadedSettings:
     """Loads settings from a file, and overrides them with the values in *given*. Raises ConfigError."""
     values: dict[str, Any] = {}
     origins: dict[str, str] = {}

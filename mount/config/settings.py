@@ -284,11 +284,11 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
     def check_complete(self) -> None:
         """Raises ConfigError if a mount cannot start because settings are missing or contradict each other."""
-        self.check_agreement()
+        self.check_consistent()
         for _, why in self.missing():
             raise ConfigError(why)
 
-    def check_agreement(self) -> None:
+    def check_consistent(self) -> None:
         """Raises ConfigError if settings contradict each other."""
         if self.s3 and self.durable and not self.durable.startswith("s3:"):
             raise ConfigError(
@@ -370,7 +370,7 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
             )
             yield "tls", text
 
-    def for_root(self) -> dict[str, int]:
+    def root_attributes(self) -> dict[str, int]:
         """Returns attributes to set on the root directory, as fields of `fs.types.Change`. Raises ConfigError."""
         user, _, group = self.owner.partition(":")
         found = {"mode": int(self.mode, 8)} if self.mode else {}

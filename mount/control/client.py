@@ -176,7 +176,7 @@ def stream(path: Path, request: Request, silence_s: float = CLIENT_S) -> Iterato
         raise ConnectionLost(f"{path}: {error}") from error
 
 
-def about(path: str, error: CkptfsError) -> CkptfsError:
+def with_user_path(path: str, error: CkptfsError) -> CkptfsError:
     """Returns an error of the worker, which knows only the path in the mount, with the path that the user wrote."""
     text = str(error)
     return CkptfsError(f"{path}: {'no such file' if text.startswith(NO_SUCH_FILE) else text}")

@@ -160,7 +160,7 @@ class ClusterCommands(FileCommands):
         ][:MAX_LISTED]
 
     def _paths(self, inos: list[int]) -> list[str]:
-        self._cluster.paths.moved()
+        self._cluster.paths.invalidate()
         keys = (self._cluster.paths.keys(ino) for ino in inos)
         return [found[0] for found in keys if found]
 

@@ -329,7 +329,7 @@ class ControlServer:
         percent = 100 - 100 * space.free_bytes // space.size_bytes
         if self._evictor is None:
             return [f"the arena is {percent} % full: delete files, or remount with a larger --size"]
-        if not self._evictor.pressed:
+        if not self._evictor.has_memory_pressure:
             return []  # normal: the rest are files that can be evicted at any time
         text = f"the arena is {percent} % full of files that cannot be evicted (not copied yet, open or pinned)"
         return [f"{text}, so writers wait: delete files, or remount with a larger --size"]

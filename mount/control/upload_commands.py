@@ -91,7 +91,7 @@ class UploadCommands(FileCommands):
             | {
                 "tier": self._durable.transfer.store.describe(),
                 "draining": self._durable.publisher.schedule.draining,
-                "ledger_uploads": self._durable.transfer.ledger.count(),
+                "ledger_uploads": self._durable.transfer.multipart_table.count(),
             }
         )
 
@@ -114,12 +114,12 @@ class UploadCommands(FileCommands):
                 for each in troubles[:MAX_LISTED]
             ],
             "trouble_count": len(troubles),
-            "missing_ram_bytes": self._durable.transfer.content.pins.given_up_bytes,
+            "missing_ram_bytes": self._durable.transfer.open_files.pins.given_up_bytes,
         }
 
     def warnings(self) -> list[str]:
         found = [*self._ownership.warnings(), *self._check.warnings()]
-        if missing_bytes := self._durable.transfer.content.pins.given_up_bytes:
+        if missing_bytes := self._durable.transfer.open_files.pins.given_up_bytes:
             found.append(
                 f"checkpoints were deleted before they were uploaded, because {missing_bytes >> 20} MiB of RAM were "
                 "missing: mount with a larger --size, or save less often"
@@ -193,7 +193,7 @@ class UploadCommands(FileCommands):
         attr = None
         with contextlib.suppress(FsError):
             attr, _ = await walk(self._vfs, request.path)
-        explanation = self._durable.outlook(key_of(request.path), attr)
+        explanation = self._durable.explain_policy(key_of(request.path), attr)
         if attr is not None:
             explanation.override = self._durable.publisher.schedule.overrides.of(attr.ino) or ""
         return Answer(status=msgspec.to_builtins(explanation))
@@ -206,7 +206,7 @@ class UploadCommands(FileCommands):
             return await refuse(request, job)
         key = await self._key(request.path)
         job.report(lambda: self.uploads() | {"writing": self._first_open_file(key)})
-        self._durable.publisher.hurry()
+        self._durable.publisher.retry_now()
         timeout_s = math.inf if request.timeout_s is None else max(0.0, request.timeout_s)
         deadline_s = trio.current_time() + timeout_s
         objects = self._durable.transfer.objects
@@ -263,7 +263,7 @@ class UploadCommands(FileCommands):
     async def do_persist(self, request: Request, job: Job) -> Answer:
         """Uploads everything at or below a path, whatever the rules say."""
         key = await self._key(request.path)
-        self._durable.publisher.hurry()
+        self._durable.publisher.retry_now()
         return Answer(counts={"changes": await self._durable.persist(key)})
 
     async def do_drain(self, request: Request, job: Job) -> Answer:
@@ -292,7 +292,7 @@ class UploadCommands(FileCommands):
         try:
             with trio.move_on_at(deadline_s):
                 while not is_done():
-                    publisher.hurry()
+                    publisher.retry_now()
                     with trio.move_on_after(DRAIN_RETRY_S):
                         await publisher.wait_until(is_done)
         finally:

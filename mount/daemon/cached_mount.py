@@ -56,10 +56,10 @@ class CachedMount(LocalMount, CacheOwner):
         return Vfs(
             self.index,
             self.catalog,
-            self.content,
+            self.open_files,
             self.fault,
             self.cache,
-            VirtualXattrs(self.index, self.content, self.durability, self.file_states),
+            VirtualXattrs(self.index, self.open_files, self.durability, self.file_states),
             self.wait_fsync,
         )
 
@@ -67,7 +67,7 @@ class CachedMount(LocalMount, CacheOwner):
     def cache(self) -> CacheManager:
         return CacheManager(
             self.index,
-            self.content,
+            self.open_files,
             self.copies,
             self.paths,
             self.copy_reader,
@@ -87,7 +87,7 @@ class CachedMount(LocalMount, CacheOwner):
         return Scrubber(
             ScrubContext(
                 self.index,
-                self.content,
+                self.open_files,
                 self.copies,
                 self.copy_reader,
                 self.paths,
@@ -106,8 +106,8 @@ class CachedMount(LocalMount, CacheOwner):
         """Returns whether transfers are running, so that scrubbing should be slow."""
         return self.cache.fetcher.is_busy
 
-    def moved_by_kernel(self, ino: int) -> bool | None:
-        return self.backings.moves(ino)
+    def uses_passthrough(self, ino: int) -> bool | None:
+        return self.backings.uses_passthrough(ino)
 
     def has_passthrough(self) -> bool:
         return self.backings.passthrough

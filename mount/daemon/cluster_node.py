@@ -209,8 +209,8 @@ class ClusterNode(CachedMount):
         inodes = Inodes(
             me,
             self.index,
-            self.content,
-            KeptVersions(self.content.arena, self.index.node_ids),
+            self.open_files,
+            KeptVersions(self.open_files.arena, self.index.node_ids),
             self._drop_contents,
             self._free_inode,
             self.records,
@@ -230,7 +230,7 @@ class ClusterNode(CachedMount):
     def _drop_contents(self, ino: int) -> None:
         """Deletes the local contents of a file, which are those of another version."""
         self.cache.fetcher.drop(ino)
-        self.content.arena.remove(ino)
+        self.open_files.arena.remove(ino)
 
     def _free_inode(self, ino: int) -> None:
         """Deletes an inode that another node has deleted, unless it is open."""
@@ -281,7 +281,7 @@ class ClusterNode(CachedMount):
     def _node_record(self) -> NodeRecord:
         """Returns the record that this node publishes about itself."""
         host, port = self._listening.getsockname()[:2]
-        space = self.content.arena.space()
+        space = self.open_files.arena.space()
         step = max(1, space.size_bytes // 100)  # publish only changes of 1 %
         return NodeRecord(
             address=f"[{host}]:{port}" if ":" in host else f"{host}:{port}",
@@ -293,7 +293,7 @@ class ClusterNode(CachedMount):
             lag_bytes=self.copier.waiting_bytes(),
             leaving=self.handover.is_leaving,
             refuses_bytes=self.replica_space.refuses_bytes,
-            pressed=self.leader is not None and self.leader.is_pressed,
+            has_memory_pressure=self.leader is not None and self.leader.has_memory_pressure,
             draining=self.leader is not None and self.leader.is_draining,
             unreachable={
                 name: reason
@@ -369,7 +369,7 @@ class ClusterNode(CachedMount):
             share=self.settings.reserve_share(),
             free=partial(self.cache.evictor.free, for_local_use=False),
             evict=self.cache.evictor.evict_replicated,
-            to_come=self.cache.admission.expected_write_bytes,
+            expected_write_bytes=self.cache.admission.expected_write_bytes,
             is_promised=self._fsync_waits,
         )
 
@@ -399,7 +399,7 @@ class ClusterNode(CachedMount):
     # the rules
 
     def _rules_of(self, ino: int) -> list[Rule]:
-        self.paths.moved()  # other nodes may have renamed directories
+        self.paths.invalidate()  # other nodes may have renamed directories
         return [self.policy.rule_for(key).rule for key in self.paths.keys(ino)]
 
     def _replicas_of_path(self, path: str) -> int:

@@ -112,7 +112,7 @@ class DurableClusterNode(ClusterNode, UploadingMount):
             super().transfer,
             may_commit=lambda: self.leader.may_commit(),
             announce=lambda before, now: self.leader.announce(before, now),
-            intend=lambda unit, keys: self.leader.intend(unit, keys),
+            record_intent=lambda unit, keys: self.leader.record_intent(unit, keys),
             remote=self.remote_copies,
         )
 
@@ -162,8 +162,8 @@ class DurableClusterNode(ClusterNode, UploadingMount):
         # without an object store, a node stops being a holder before it evicts a file
         self.holders.resign(ino)
 
-    def on_pressure(self, is_pressed: bool) -> None:
-        self.leader.is_pressed = is_pressed
+    def on_pressure(self, has_memory_pressure: bool) -> None:
+        self.leader.has_memory_pressure = has_memory_pressure
         self.publisher.reconsider()
 
     # Objects that are missing from the store: the publishing node decides, because all nodes rely on its records.

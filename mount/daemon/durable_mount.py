@@ -89,7 +89,7 @@ class UploadingMount(CachedMount):
 
     @cached_property
     def schedule(self) -> Schedule:
-        return Schedule(self.index, self.content, self.objects, self.paths, self.policy)
+        return Schedule(self.index, self.open_files, self.objects, self.paths, self.policy)
 
     @cached_property
     def store_caller(self) -> StoreCaller:
@@ -99,7 +99,7 @@ class UploadingMount(CachedMount):
     def transfer(self) -> TransferContext:
         return TransferContext(
             self.index,
-            self.content,
+            self.open_files,
             self.objects,
             self.paths,
             MultipartTable(self.index),
@@ -121,9 +121,9 @@ class UploadingMount(CachedMount):
             self.index,
             self.schedule.differences,
             self.paths,
-            self.content.arena.now_ns,
+            self.open_files.arena.now_ns,
             self.store.limits.max_key_bytes,
-            self.publisher.poke,
+            self.publisher.wake,
         )
 
     @cached_property
@@ -161,7 +161,7 @@ class UploadingMount(CachedMount):
         return await self.object_check.confirmed(files)
 
     def eviction_class(self, ino: int) -> EvictionClass:
-        return self.schedule.standing(ino)
+        return self.schedule.eviction_class(ino)
 
     def is_busy(self) -> bool:
         return super().is_busy() or self.store_caller.limiter.borrowed_tokens > 0
@@ -210,7 +210,7 @@ class UploadingMount(CachedMount):
         with self.index.transaction():
             self.objects.drop(found.key)
             self.schedule.differences.note(found.ino, self.transfer.now_ns())
-        self.publisher.poke()
+        self.publisher.wake()
 
 
 class DurableMount(UploadingMount):
@@ -267,9 +267,9 @@ class DurableMount(UploadingMount):
             raise CkptfsError("exists already")
         await self.catalog.restore(parent, name)
 
-    def on_pressure(self, is_pressed: bool) -> None:
+    def on_pressure(self, has_memory_pressure: bool) -> None:
         """Uploads delayed files too when memory is short, so that they can be evicted."""
-        self.schedule.pressed = is_pressed
+        self.schedule.has_memory_pressure = has_memory_pressure
         self.publisher.reconsider()
 
     def _has_outage(self) -> bool:
@@ -292,7 +292,7 @@ class DurableMount(UploadingMount):
         await self.publisher.run()
 
     def _find_unrecorded(self) -> None:
-        find_unrecorded(self.index, self.schedule.differences, self.content)
+        find_unrecorded(self.index, self.schedule.differences, self.open_files)
 
     async def leave(self) -> None:
         await self.ownership.release()

@@ -73,7 +73,7 @@ class LocalMount:
         self.index = Index(self.run_dir / "index/index.sqlite", check=fresh)
         arena = Arena(self.run_dir / "arena", size_bytes=arguments["bound_bytes"])
         self.activity = FileStats(self.index)
-        self.content = OpenFiles(arena, self.activity)
+        self.open_files = OpenFiles(arena, self.activity)
         self.calls = PendingCalls()
 
     def open(self) -> None:
@@ -92,7 +92,7 @@ class LocalMount:
 
     @cached_property
     def vfs(self) -> Vfs:
-        return Vfs(self.index, self.catalog, self.content, self.fault)
+        return Vfs(self.index, self.catalog, self.open_files, self.fault)
 
     @cached_property
     def cache(self) -> CacheManager | None:
@@ -108,7 +108,7 @@ class LocalMount:
 
     def open_session(self, device_fd: int) -> None:
         """Opens the connection to the kernel, and takes over from the previous worker if there was one."""
-        self.backings = BackingFiles(device_fd, self.content.arena, self.table)
+        self.backings = BackingFiles(device_fd, self.open_files.arena, self.table)
         is_new = not self.table.init_request
         self.session = Session(
             device_fd,
@@ -116,7 +116,7 @@ class LocalMount:
             self.backings,
             self.calls,
             passthrough=not self.settings.force_plain,
-            cancel_open=self.content.note_release,
+            cancel_open=self.open_files.note_release,
             suspended=SuspendedRequests(self.run_dir / "index", fresh=is_new),
             cache=self.cache,
             nodes=self.index.node_ids if self.catalog.is_shared else None,

@@ -322,7 +322,7 @@ def find_live(mountpoint: str) -> RunDir:
     return find(mountpoint).require_live(mountpoint)
 
 
-def find_around(path: str) -> RunDir:
+def find_containing(path: str) -> RunDir:
     """Like `find`, but also accepts a path inside of a mount. For commands that change nothing."""
     try:
         return find(path)

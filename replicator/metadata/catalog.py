@@ -477,7 +477,7 @@ class ClusterCatalog:
             return ino
         return None
 
-    async def recall(self, op: Op) -> None:
+    async def load_op_result(self, op: Op) -> None:
         """Finds out whether a request that is sent again was executed, and records that in the database."""
         await self._executed(op)
 

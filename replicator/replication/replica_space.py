@@ -46,7 +46,8 @@ class ReplicaSpace:
     """Reserves space for replicas, and frees it for local writes.
 
     *share*: part of the arena to keep free. *free* evicts uploaded files and returns the number of bytes freed.
-    *evict* evicts one file, if it is not in use. *to_come* returns the number of bytes that local writers are expected
+    *evict* evicts one file, if it is not in use. *expected_write_bytes* returns the number of bytes that local writers
+    are expected
     to write.
     """
 
@@ -58,7 +59,7 @@ class ReplicaSpace:
         share: float,
         free: Callable[[int], Awaitable[int]],
         evict: Callable[[int], Awaitable[int]],
-        to_come: Callable[[], int],
+        expected_write_bytes: Callable[[], int],
         is_promised: Callable[[int], bool],
     ) -> None:
         self._metadata = metadata
@@ -69,7 +70,7 @@ class ReplicaSpace:
         self._share = share
         self._free = free
         self._evict = evict
-        self._to_come = to_come
+        self._expected_write_bytes = expected_write_bytes
         self._is_promised = is_promised
         self._refuse_until_s = float("-inf")
         self._refused_bytes = 0
@@ -97,7 +98,13 @@ class ReplicaSpace:
         """Returns how many bytes must be freed for a replica; negative: so many bytes remain free."""
         space = self._arena.space()
         spare = int(space.size_bytes * self._share)
-        return size + spare + self._arena.incoming_bytes() + self._to_come() - space.free_bytes
+        return (
+            size
+            + spare
+            + self._arena.incoming_bytes()
+            + self._expected_write_bytes()
+            - space.free_bytes
+        )
 
     async def reserve(self, ino: int, size: int) -> bool:
         """Reserves space for a replica until `release`. Returns False if there is no room."""

@@ -85,7 +85,7 @@ class Leader:
         self._has_ended.set()
         self.term = 0  # how often this node was elected
         self.needs_names = False
-        self.is_pressed = False
+        self.has_memory_pressure = False
         self.is_draining = False
 
     async def follow(self) -> None:
@@ -257,12 +257,14 @@ class Leader:
         schedule = self._publisher.schedule
         while self._is_elected():
             members = self._membership.members.values()
-            pressed = self.is_pressed or any(record.pressed for record in members)
+            has_memory_pressure = self.has_memory_pressure or any(
+                record.has_memory_pressure for record in members
+            )
             draining = self.is_draining or any(record.draining for record in members)
-            if (pressed, draining) != (schedule.pressed, schedule.draining):
-                schedule.pressed, schedule.draining = pressed, draining
+            if (has_memory_pressure, draining) != (schedule.has_memory_pressure, schedule.draining):
+                schedule.has_memory_pressure, schedule.draining = has_memory_pressure, draining
                 self._publisher.reconsider()
-                self._publisher.hurry()
+                self._publisher.retry_now()
             await trio.sleep(POLL_S)
         scope.cancel()
 
@@ -291,7 +293,7 @@ class Leader:
         if changes:
             await self._write(changes)
 
-    async def intend(self, unit: str, keys: list[str]) -> None:
+    async def record_intent(self, unit: str, keys: list[str]) -> None:
         """Writes to etcd which objects of a unit are about to change. No *keys*: the changes are complete."""
         await self._write({unsure_key(unit): msgspec.json.encode(keys) if keys else None})
 

@@ -51,7 +51,7 @@ class StoreRecords:
     def know_all(self) -> None:
         """Keeps the records of all objects from now on, also if their files are deleted."""
         self.knows_all = True
-        self._transfer.objects.outlive_files()
+        self._transfer.objects.disable_cascade_delete()
 
     def begin(self) -> None:
         """Compares all names with the objects, now that this node knows them, and follows their changes."""
@@ -63,21 +63,21 @@ class StoreRecords:
         self.compares = self.knows_all = False
         with self._transfer.index.transaction():
             self._publisher.differences.clear()
-            self._transfer.objects.vanish_with_files()
+            self._transfer.objects.enable_cascade_delete()
 
     def note_name(self, attr: Attr) -> None:
         """Notes that an inode has gained or lost a name."""
         if stat.S_ISDIR(attr.mode):
-            self._transfer.paths.moved()
+            self._transfer.paths.invalidate()
         if self.compares:
             self._recorder.note(attr, moved=True)
-            self._publisher.poke()
+            self._publisher.wake()
 
     def note_attributes(self, before: Attr, now: Attr) -> None:
         """Notes that the attributes or contents of an inode have changed."""
         if self.compares:
             self._recorder.compare(before, now)
-            self._publisher.poke()
+            self._publisher.wake()
 
     # records in etcd
 
@@ -137,7 +137,7 @@ class StoreRecords:
         objects.mark_sure(name)
         if self.compares:
             self._publisher.differences.recheck(*inos)
-            self._publisher.poke()
+            self._publisher.wake()
 
     def key_of(self, found: StoredObject) -> bytes:
         return object_key(found.version, self._node_ids.ino(found.ino), found.key)

@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from mount import VERSION
-from mount.config.loader import load_again
+from mount.config.loader import load_with_overrides
 from mount.config.settings import METRICS_FORM, METRICS_PORT
 from mount.monitoring.metrics_server import parse_address
 from tests.frameworks.lib import need_command
@@ -63,7 +63,7 @@ def test_daemon_set_is_consistent(tmp_path: Path) -> None:
     config.write_text(by_kind["ConfigMap"]["data"]["ckptfs.toml"])
     names = [each["name"] for each in container["env"] if each["name"].startswith("CKPTFS_")]
     environ_keys = {name.removeprefix("CKPTFS_").lower() for name in names}
-    settings = load_again(config, []).settings
+    settings = load_with_overrides(config, []).settings
     assert environ_keys <= set(type(settings).__struct_fields__)
     assert spec["terminationGracePeriodSeconds"] > settings.stop_grace_s
     mounts = {each["name"]: each for each in container["volumeMounts"]}
@@ -114,7 +114,7 @@ def test_systemd_unit_is_valid(tmp_path: Path) -> None:
     assert "ckptfs@" not in done.stderr, done.stderr
     before = re.findall(r"^ExecStartPre=(.)", text, re.MULTILINE)
     assert before == ["-", "-"]  # both fail on a dead mount, which must not stop the restart
-    settings = load_again(DEPLOY / "systemd/ckpt.toml", []).settings
+    settings = load_with_overrides(DEPLOY / "systemd/ckpt.toml", []).settings
     stop_s = re.search(r"^TimeoutStopSec=(\d+)$", text, re.MULTILINE)
     assert stop_s is not None
     assert int(stop_s[1]) > settings.stop_grace_s
@@ -125,7 +125,7 @@ def test_commented_example_settings_are_valid(tmp_path: Path) -> None:
     lines = [re.sub(r"^# (?=[a-z\[][^:]*( = |\]\])|\[\[)", "", line) for line in text.splitlines()]
     path = tmp_path / "all.toml"
     path.write_text("\n".join(lines))
-    loaded = load_again(path, [])
+    loaded = load_with_overrides(path, [])
     loaded.settings.check_complete()
     assert {"durable", "cluster", "node", "tls", "domain", "rules"} <= set(loaded.origins)
 

@@ -99,7 +99,7 @@ def wait_for_end(mount: Mount, supervisor: int, timeout_s: float) -> None:
 
 def test_umount_drains(make_mount: MakeMount, disk: Disk) -> None:
     mount = durable_mount(make_mount, disk)
-    disk.leave()
+    disk.go_offline()
     (mount.path / "a").write_bytes(b"a" * 1000)
     timer = disk.come_back_later(1.0)
     done = mount.cli("umount", str(mount.path), "--drain-timeout", "20s")
@@ -127,7 +127,7 @@ def test_umount_lists_pending_files_and_next_mount_uploads(
     make_mount: MakeMount, disk: Disk
 ) -> None:
     mount = durable_mount(make_mount, disk)
-    disk.leave()
+    disk.go_offline()
     for number in range(25):
         (mount.path / f"f{number:02}").write_bytes(b"x" * number)
     refused = mount.cli("umount", str(mount.path), "--discard", "--no-drain", check=False)
@@ -156,7 +156,7 @@ def test_umount_lists_pending_files_and_next_mount_uploads(
 
 def test_forced_discard_does_not_wait(make_mount: MakeMount, disk: Disk) -> None:
     mount = durable_mount(make_mount, disk)
-    disk.leave()
+    disk.go_offline()
     (mount.path / "a").write_bytes(b"a")
     began_s = time.monotonic()
     done = mount.cli("umount", str(mount.path), "--discard", "--force")
@@ -168,7 +168,7 @@ def test_forced_discard_does_not_wait(make_mount: MakeMount, disk: Disk) -> None
 def test_sigterm_drains_while_mounted(make_mount: MakeMount, disk: Disk) -> None:
     """Also if the worker dies during the drain."""
     mount = durable_mount(make_mount, disk, stop_grace_s=25.0)
-    disk.leave()
+    disk.go_offline()
     (mount.path / "a").write_bytes(b"a")
     supervisor = mount.supervisor_pid
     os.kill(supervisor, signal.SIGTERM)
@@ -185,7 +185,7 @@ def test_sigterm_drains_while_mounted(make_mount: MakeMount, disk: Disk) -> None
 
 def test_sigterm_stops_after_the_grace_period(make_mount: MakeMount, disk: Disk) -> None:
     mount = durable_mount(make_mount, disk, stop_grace_s=1.5)
-    disk.leave()
+    disk.go_offline()
     (mount.path / "a").write_bytes(b"a")
     supervisor = mount.supervisor_pid
     os.kill(supervisor, signal.SIGTERM)
@@ -196,7 +196,7 @@ def test_sigterm_stops_after_the_grace_period(make_mount: MakeMount, disk: Disk)
 
 def test_second_sigterm_stops_at_once(make_mount: MakeMount, disk: Disk) -> None:
     mount = durable_mount(make_mount, disk, stop_grace_s=60.0)
-    disk.leave()
+    disk.go_offline()
     (mount.path / "a").write_bytes(b"a")
     supervisor = mount.supervisor_pid
     os.kill(supervisor, signal.SIGTERM)
@@ -234,7 +234,7 @@ def test_commands_on_a_mount(make_mount: MakeMount, disk: Disk) -> None:
     [entry] = json.loads(mount.cli("ls", model, "--json").stdout)["entries"]
     assert (entry["state"], entry["since_ns"]) == ("durable", 0)
     assert entry["digest"] == os.getxattr(model, "user.ckptfs.digest").decode()
-    disk.leave()
+    disk.go_offline()
     (step / "late").write_bytes(b"late")
     late = mount.cli("wait", str(step), "--timeout", "300ms", check=False)
     assert late.returncode == 5
@@ -254,7 +254,7 @@ def test_commands_on_a_mount(make_mount: MakeMount, disk: Disk) -> None:
 
 def test_command_survives_a_worker_restart(make_mount: MakeMount, disk: Disk) -> None:
     mount = durable_mount(make_mount, disk)
-    disk.leave()
+    disk.go_offline()
     (mount.path / "a").write_bytes(b"a")
     waiting = threading.Thread(
         target=lambda: done.append(

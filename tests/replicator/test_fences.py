@@ -41,7 +41,7 @@ def space_of(node: Node, arenas: dict[int, str]) -> ReplicaSpace:
         return 1
 
     return ReplicaSpace(
-        node.metadata, locations, share=0.1, free=evict, evict=evict, to_come=lambda: 0,
+        node.metadata, locations, share=0.1, free=evict, evict=evict, expected_write_bytes=lambda: 0,
         is_promised=lambda ino: False,
     )  # fmt: skip
 
@@ -111,7 +111,7 @@ def test_only_the_elected_node_publishes(tmp_path: Path) -> None:
             trio.lowlevel.checkpoint, lambda: False, 60.0,
         )  # fmt: skip
         node.transfer.may_commit, node.transfer.announce = leader.may_commit, leader.announce
-        node.transfer.intend = leader.intend
+        node.transfer.record_intent = leader.record_intent
         async with node.running():
             await node.write("early", b"1")
             await trio.sleep(0.3)

@@ -25,7 +25,7 @@ def test_important_changes_are_published_at_once() -> None:
     for change in (
         {"leaving": True},
         {"refuses_bytes": 5},
-        {"pressed": True},
+        {"has_memory_pressure": True},
         {"incarnation": "j"},
     ):
         assert needs_update(RECORD, replace(RECORD, **change), 0.0, 1000)

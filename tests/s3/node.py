@@ -16,7 +16,7 @@ async def drained(node: DurableNode, timeout_s: float = 40.0) -> None:
     """Waits until everything is uploaded. Retries failures at once."""
     with trio.fail_after(timeout_s):
         while not node.durable.is_saved(""):
-            node.publisher.hurry()
+            node.publisher.retry_now()
             await trio.sleep(0.02)
 
 

@@ -102,7 +102,7 @@ def test_a_kill_between_request_and_answer_loses_no_file(
     async def check_recovery(nth: int) -> None:
         node = DurableNode(tmp_path / str(nth), make_store(), sizes=SIZES)
         node.vfs.recover([], fresh_mount=False)
-        find_unrecorded(node.index, node.differences, node.transfer.content)
+        find_unrecorded(node.index, node.differences, node.transfer.open_files)
         async with node.running():
             await finished(node, bucket)
         for row in node.index.regular_files():

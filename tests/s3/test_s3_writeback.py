@@ -85,7 +85,7 @@ def test_bucket_is_always_consistent_under_random_faults(
                 await (job.save() if step < 3 else job.do_random_step())
                 if rng.random() < 0.5:
                     await trio.sleep(rng.random() * 0.05)
-                    node.publisher.hurry()
+                    node.publisher.retry_now()
             await drained(node)
             proxy.heal()
             await finished(node, bucket)

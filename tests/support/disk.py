@@ -20,7 +20,7 @@ class Disk:
         self.path.mkdir()
         self.option = ("--durable", f"file://{self.path}")
 
-    def leave(self) -> None:
+    def go_offline(self) -> None:
         self.path.rename(self._away)
 
     def go_online(self) -> None:

@@ -79,7 +79,7 @@ def ls(path: str, verbose: bool, in_store: bool, as_json: bool) -> None:
     try:
         own, rows = _rows(run, relative)
     except CkptfsError as error:
-        raise client.about(path, error) from error
+        raise client.with_user_path(path, error) from error
     if as_json:
         arena = str(run.arena / "data")
         found = {

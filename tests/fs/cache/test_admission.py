@@ -141,7 +141,7 @@ def test_writers_get_enospc_after_full_wait_s(
 ) -> None:
     mount = small_mount(make_mount, disk, lane, full_wait_s=2.0)
     wait_until_durable(mount)
-    disk.leave()
+    disk.go_offline()
     paths = [mount.path / f"w{number}" / "model.pt" for number in range(8)]
     for path in paths:
         writers.start("write", SIZE_MIB // 4, path)
@@ -169,7 +169,7 @@ def test_deleted_checkpoints_make_room_for_new_ones(
     """A job keeps one checkpoint, and none of them can be uploaded before it is deleted."""
     mount = small_mount(make_mount, disk, lane, full_wait_s=2.0)
     wait_until_durable(mount)
-    disk.leave()
+    disk.go_offline()
     for step in range(4):
         writers.start("write", 40, mount.path / f"step_{step}.pt")
         assert set(writers.codes()) == {0}
@@ -191,7 +191,7 @@ def test_writers_wait_until_the_store_is_back(
     small.parent.mkdir()
     small.write_bytes(b"small")
     wait_until_durable(mount)
-    disk.leave()
+    disk.go_offline()
     paths = [mount.path / f"w{number}" / "model.pt" for number in range(8)]
     for path in paths:
         writers.start("write", SIZE_MIB // 4, path)
@@ -230,7 +230,7 @@ def test_deleting_a_file_unblocks_writers(
     """The file is not being uploaded: see test_a_deleted_file_frees_memory_while_its_upload_fails."""
     mount = small_mount(make_mount, disk, lane, PIN_RULES)
     wait_until_durable(mount)
-    disk.leave()
+    disk.go_offline()
     old = mount.path / "never" / "old"
     writers.start("write", SIZE_MIB - 30, old)
     assert writers.codes() == [0]
@@ -246,7 +246,7 @@ def test_blocked_writers_can_be_killed(
 ) -> None:
     mount = small_mount(make_mount, disk, lane)
     wait_until_durable(mount)
-    disk.leave()
+    disk.go_offline()
     paths = [mount.path / f"w{number}" for number in range(8)]
     for path in paths:
         writers.start("write", SIZE_MIB // 4, path)
@@ -272,7 +272,7 @@ def test_blocked_writers_survive_a_worker_crash(
 
     mount = small_mount(make, disk, lane)
     wait_until_durable(mount)
-    disk.leave()
+    disk.go_offline()
     paths = [mount.path / f"w{number}" / "model.pt" for number in range(6)]
     for path in paths:
         writers.start("write", SIZE_MIB // 4, path)
@@ -293,7 +293,7 @@ def test_umount_does_not_wait_for_blocked_writers(
 ) -> None:
     mount = small_mount(make_mount, disk, full_wait_s=600.0)
     wait_until_durable(mount)
-    disk.leave()
+    disk.go_offline()
     for number in range(8):
         writers.start("write", SIZE_MIB // 4, mount.path / f"w{number}")
     wait_until_blocked(mount, writers)

@@ -62,7 +62,7 @@ class ScrubNode(DurableNode):
         return Scrubber(
             ScrubContext(
                 self.index,
-                self.transfer.content,
+                self.transfer.open_files,
                 self.objects,
                 self.store,
                 self.paths,
@@ -417,12 +417,12 @@ def test_a_missing_backing_file_is_fetched_from_the_store(
 def test_scrubbing_changes_no_timestamps(node: ScrubNode) -> None:
     async def main() -> None:
         ino = await node.saved("f", b"stored")
-        used_ns = node.transfer.content.last_used_ns(ino)
+        used_ns = node.transfer.open_files.last_used_ns(ino)
         before = node.backing(ino).stat()
         await node.passed()
         after = node.backing(ino).stat()
         assert (after.st_atime_ns, after.st_mtime_ns) == (before.st_atime_ns, before.st_mtime_ns)
-        assert node.transfer.content.last_used_ns(ino) == used_ns
+        assert node.transfer.open_files.last_used_ns(ino) == used_ns
 
     run(main)
 

@@ -159,7 +159,7 @@ def test_fsync_waits_for_the_upload_if_a_rule_says_so(mount: Mount, disk: Disk) 
 def test_only_fsync_waits_for_an_unreachable_store(mount: Mount, disk: Disk) -> None:
     (mount.path / "safe").mkdir()
     mount.cli("wait", str(mount.path), "--timeout", "20s")
-    disk.leave()
+    disk.go_offline()
     waiting = [
         subprocess.Popen([sys.executable, "-c", SYNC, mount.path / "safe" / str(number)])
         for number in range(12)
@@ -191,7 +191,7 @@ def test_fsync_fails_if_the_store_refuses_the_upload(make_mount: MakeMount, disk
     mount = durable_mount(make_mount, disk, RULES, read_timeout_s=1.0)
     (mount.path / "safe").mkdir()
     mount.cli("wait", str(mount.path), "--timeout", "20s")
-    disk.leave()  # a missing directory is a permanent error: fsync fails after read_timeout_s
+    disk.go_offline()  # a missing directory is a permanent error: fsync fails after read_timeout_s
     done = subprocess.run([sys.executable, "-c", SYNC, mount.path / "safe" / "a"], timeout=60)
     assert done.returncode == 1
     assert "fsync fails with EIO: safe/a" in mount.log()

@@ -187,7 +187,7 @@ def test_commands_without_an_object_store_are_refused(tmp_path: Path) -> None:
     async def main() -> None:
         node = DurableNode(tmp_path, MemoryStore())
         node.vfs = Vfs(
-            node.index, node.vfs.catalog, node.transfer.content
+            node.index, node.vfs.catalog, node.transfer.open_files
         )  # without an object store
         ino = await node.write("f", b"f")
         assert node.vfs.getxattr(ino, STATE, OP) == b"local"

@@ -55,15 +55,15 @@ def test_claim_of_another_machine_expires(monkeypatch: pytest.MonkeyPatch) -> No
     elsewhere = msgspec.structs.replace(mine, boot_id="another")
     other = Owner("other", "mount /run/a on two", elsewhere, now_ns)
     expired = msgspec.structs.replace(other, renewed_ns=now_ns - int(EXPIRED_S * 1e9) - 1)
-    assert not other.gives_way_to(me) and expired.gives_way_to(me)
-    assert msgspec.structs.replace(other, released=True).gives_way_to(me)
+    assert not other.may_be_replaced_by(me) and expired.may_be_replaced_by(me)
+    assert msgspec.structs.replace(other, released=True).may_be_replaced_by(me)
     # a machine with the same host name, and the same machine after a restart with an empty arena
     same = msgspec.structs.replace(other, name=me.name)
-    assert not same.gives_way_to(me)
+    assert not same.may_be_replaced_by(me)
     monkeypatch.setattr(ownership, "_booted_ns", lambda: now_ns + 1)
-    assert same.gives_way_to(me)
+    assert same.may_be_replaced_by(me)
     cluster = Owner("c", "cluster c", None, now_ns)
-    assert not cluster.gives_way_to(me) and not me.gives_way_to(cluster)
+    assert not cluster.may_be_replaced_by(me) and not me.may_be_replaced_by(cluster)
 
 
 def test_arena_older_than_the_store_is_refused() -> None:

@@ -221,7 +221,7 @@ def kill_worker(node: Node, nth: int, watcher: Watcher) -> bool:
     top, story = prepare_story(node, nth)
     node.order.write_text(f"nth {nth} {POINTS}")
     with watcher.watching(top):
-        story.tell()  # no call fails
+        story.play()  # no call fails
     assert not watcher.wrong, f"killed at step {nth}: {watcher.wrong}"
     died = not node.order.exists()
     check_recovered(node, top, story, f"killed at step {nth}")
@@ -236,7 +236,7 @@ def kill_node(node: Node, nth: int) -> bool:
     top, story = prepare_story(node, nth)
     node.order.write_text(f"node nth {nth} {POINTS}")
     with contextlib.suppress(OSError):
-        story.tell()
+        story.play()
     died = not node.order.exists()
     if died:
         wait_until(node.is_dead, 10, "the node is dead")

@@ -105,7 +105,7 @@ def test_all_types_of_files_are_uploaded(tmp_path: Path, store: MemoryStore) -> 
         assert parse_metadata(store.head("run/").meta, 0).kind == "directory"
         assert parse_metadata(store.head("run/link").meta, 0).target == b"../elsewhere/\xff"
         assert list(store.uploads()) == []
-        assert node.transfer.ledger.entries() == []
+        assert node.transfer.multipart_table.entries() == []
         node.close()
 
     run(main)
@@ -318,7 +318,7 @@ def test_an_upload_keeps_the_contents_when_its_round_ends(
         await node.write("f", b"1" * (2 * MIB))
         attr = await node.find("f")
         assert attr is not None
-        pin = node.transfer.content.pins.pin(attr, has_writers=False)
+        pin = node.transfer.open_files.pins.pin(attr, has_writers=False)
         assert pin is not None
         upload = MultipartUpload(node.transfer, "f", attr, pin)
         pin.close()
@@ -428,7 +428,7 @@ def test_failed_uploads_are_retried_until_they_succeed(tmp_path: Path) -> None:
             await node.rename("d", "e")
             with trio.fail_after(50):
                 while not node.durable.is_saved(""):
-                    node.publisher.hurry()
+                    node.publisher.retry_now()
                     await trio.sleep(0.02)
         assert contents(store) == await node.tree()
         assert node.transfer.caller.troubles == {}
@@ -441,14 +441,14 @@ def test_failed_uploads_are_retried_until_they_succeed(tmp_path: Path) -> None:
 def test_a_deleted_file_frees_memory_while_its_upload_fails(
     tmp_path: Path, store: MemoryStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(upload_round, "PATIENCE_NS", 10**8)
+    monkeypatch.setattr(upload_round, "ABANDON_AFTER_NS", 10**8)
 
     def called(point: str) -> None:
         raise StoreError("503 SlowDown (injected)")
 
     async def main() -> None:
         node = DurableNode(tmp_path, WatchedStore(store, called=called), sizes=SMALL)  # type: ignore[arg-type]
-        pins = node.transfer.content.pins
+        pins = node.transfer.open_files.pins
         async with node.running():
             await node.write("f", b"1" * (3 * MIB))
             with trio.fail_after(20):
@@ -500,7 +500,7 @@ def test_changes_made_without_an_object_store_are_uploaded(
             await node.drained()
         await node.write("d/waiting", b"w")
         record_untracked_mount(node.index)
-        plain = Vfs(node.index, LocalCatalog(node.index), node.transfer.content)
+        plain = Vfs(node.index, LocalCatalog(node.index), node.transfer.open_files)
         node.vfs = plain
         await node.rename("d/moved", "d/elsewhere")
         await node.unlink("d/gone")
@@ -510,12 +510,12 @@ def test_changes_made_without_an_object_store_are_uploaded(
         node.close()
 
         node = DurableNode(tmp_path, store, sizes=SMALL)
-        find_unrecorded(node.index, node.differences, node.transfer.content)
+        find_unrecorded(node.index, node.differences, node.transfer.open_files)
         async with node.running():
             await node.drained()
         assert contents(store) == await node.tree()
         assert parse_metadata(store.head("e/same").meta, 4).mode == 0o600
-        assert find_unrecorded(node.index, node.differences, node.transfer.content) == 0, (
+        assert find_unrecorded(node.index, node.differences, node.transfer.open_files) == 0, (
             "a change was not recorded"
         )
         assert node.durable.is_saved("")
@@ -765,7 +765,7 @@ def _run_and_kill(directory: Path, store: MemoryStore, kill_at: int) -> bool:
 async def _check_recovery(directory: Path, store: MemoryStore, label: str) -> None:
     node = DurableNode(directory, store, sizes=SMALL)
     node.vfs.recover([], fresh_mount=False)
-    find_unrecorded(node.index, node.differences, node.transfer.content)
+    find_unrecorded(node.index, node.differences, node.transfer.open_files)
     async with node.running():
         await node.drained()
         await node.tidied()

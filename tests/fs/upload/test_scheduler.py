@@ -115,7 +115,7 @@ def test_latest_skips_superseded_checkpoints(tmp_path: Path, store: MemoryStore)
             await save(node, f"run/step_{step}")
         await trio.sleep(1.1)  # then the last one counts as complete
         store.plan.clear()
-        node.publisher.hurry()
+        node.publisher.retry_now()
         await node.drained()
         assert below(store, "run/") == {
             f"run/step_{step}/part{part}" for step in (1, 4) for part in (0, 1)
@@ -250,7 +250,7 @@ def test_draining_uploads_only_the_newest_checkpoint(tmp_path: Path, store: Memo
             await save(node, f"step_{step}")
         await node.write("latest", b"step_3")
         node.schedule.draining = True
-        node.publisher.poke()
+        node.publisher.wake()
         await node.drained()
         assert steps(store) == {"step_3", "latest"}
 
@@ -277,8 +277,8 @@ def test_low_memory_uploads_held_checkpoints(tmp_path: Path, store: MemoryStore)
             await save(node, f"step_{step}")
         await node.mkdir("no")
         await node.write("no/x", b"x")
-        node.schedule.pressed = True
-        node.publisher.poke()
+        node.schedule.has_memory_pressure = True
+        node.publisher.wake()
         with trio.fail_after(10):
             while steps(store) != {"step_1", "step_2", "step_3", "step_4"}:  # noqa: ASYNC110
                 await trio.sleep(0.05)
@@ -395,14 +395,14 @@ def test_rules_set_the_eviction_class_of_files(tmp_path: Path, store: MemoryStor
         await node.mkdir("pinned")
         await node.write("pinned/x", b"x")
         found = [
-            node.schedule.standing((await node.find(path)).ino)  # type: ignore[union-attr]
+            node.schedule.eviction_class((await node.find(path)).ino)  # type: ignore[union-attr]
             for path in ("step_1/part0", "step_2/part0", "step_3/part0", "step_4/part1")
         ]
         assert found == [EvictionClass.OUTSIDE] * 2 + [EvictionClass.KEPT] * 2
         for path, standing in (("data/x", EvictionClass.PLAIN), ("pinned/x", EvictionClass.PINNED)):
             attr = await node.find(path)
             assert attr is not None
-            assert node.schedule.standing(attr.ino) is standing
+            assert node.schedule.eviction_class(attr.ino) is standing
 
     rules = [Rule("pinned", pin=True), Rule("step_*", keep=2)]
     with_node(tmp_path, store, rules, body)

@@ -11,7 +11,7 @@ import pytest
 from fs.errors import CkptfsError
 from fs.policy.rules import Rule
 from mount.config import active
-from mount.config.loader import load, load_again, load_all, variables
+from mount.config.loader import load, load_all, load_with_overrides, variables
 from mount.config.reference import reference
 from mount.config.settings import ConfigError, Settings, parse_size
 from mount.system import mount_helper, mounts, run_dir
@@ -187,7 +187,7 @@ def test_rules_that_never_apply(tmp_path: Path, paths: tuple[str, ...], message:
     path = tmp_path / "c.toml"
     path.write_text("".join(f"[[rules]]\npath = '{each}'\n" for each in paths))
     with pytest.raises(ConfigError, match=f"^{path}: .*{message}"):
-        load_all(path, {}, None, {}).check_agreement()
+        load_all(path, {}, None, {}).check_consistent()
 
 
 def test_mount_table() -> None:
@@ -228,7 +228,7 @@ def test_precedence_and_origins(tmp_path: Path) -> None:
     assert {key: loaded.origins[key] for key in wanted} == wanted
     assert "name" not in loaded.origins
     path.write_text('size = "2GiB"\nreserve = "1%"\n')
-    again = load_again(loaded.path, loaded.given).settings
+    again = load_with_overrides(loaded.path, loaded.given).settings
     assert (again.size, again.reserve, again.node, again.replicas) == ("2GiB", "7%", "g", 2)
 
 

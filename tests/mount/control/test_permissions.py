@@ -111,7 +111,7 @@ def test_users_can_query_files_that_they_can_read(shared: tuple[Mount, Disk]) ->
     assert as_user(mount, BOB, (TEAM,))("ls", team)[0] == 0
 
     # errors show the names of files only to users who can list them
-    disk.leave()
+    disk.go_offline()
     in_child(lambda: (mount.path / "secret" / "new.pt").write_bytes(b"n"), ALICE)
     wait_until(lambda: mount.ask("status")["durable"]["troubles"], 20, "a failed upload")
     assert "secret/new.pt" in mount.cli("unsaved", top).stdout

@@ -53,7 +53,7 @@ async def test_many_extended_attributes_and_deep_directories(
         ROOT_INO, b"/tmpfile", one.vfs._new_attr(ROOT_INO, stat.S_IFREG | 0o644, OP), None,
         lambda ino: one.arena.create(ino).st_ctime_ns, OP,
     )  # fmt: skip
-    one.content.note_open(nameless.ino, os.O_RDWR)
+    one.open_files.note_open(nameless.ino, os.O_RDWR)
     for name, value in values.items():
         await one.vfs.setxattr(nameless.ino, name, value, OP)
     await one.vfs.link(nameless.ino, ROOT_INO, b"online", OP)

@@ -61,7 +61,7 @@ class CommandNode(DurableNode, CacheOwner):
         super().__init__(directory, store)
         self.cache = CacheManager(
             self.index,
-            self.transfer.content,
+            self.transfer.open_files,
             self.objects,
             self.paths,
             store,

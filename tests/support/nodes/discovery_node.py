@@ -42,7 +42,7 @@ class DiscoveryNode(DurableNode, CacheOwner):
         self.vfs.catalog = self.catalog
         cache = CacheManager(
             self.index,
-            self.transfer.content,
+            self.transfer.open_files,
             self.objects,
             self.paths,
             store,

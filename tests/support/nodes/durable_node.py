@@ -82,7 +82,7 @@ class DurableNode:
             self.paths,
             self.arena.now_ns,
             store.limits.max_key_bytes,
-            self.publisher.poke,
+            self.publisher.wake,
         )
         catalog = LocalCatalog(self.index, fault, recorder)
         xattrs = VirtualXattrs(self.index, content, self.durable, lambda: self.durable)
@@ -114,7 +114,7 @@ class DurableNode:
         publisher = self.publisher
         for _ in range(LOOKS):
             seen = publisher._progress
-            publisher.poke()
+            publisher.wake()
             while publisher._progress is seen:  # noqa: ASYNC110 (no event for it)
                 await trio.sleep(0.002)
             with trio.move_on_after(ROUND_S):
@@ -128,7 +128,7 @@ class DurableNode:
     async def tidied(self, timeout_s: float = 10.0) -> None:
         """Waits until no multipart upload is pending."""
         with trio.fail_after(timeout_s):
-            while self.transfer.ledger.entries():  # noqa: ASYNC110 (no event to wait for)
+            while self.transfer.multipart_table.entries():  # noqa: ASYNC110 (no event to wait for)
                 await trio.sleep(0.01)
 
     # filesystem operations by path

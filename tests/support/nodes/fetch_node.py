@@ -70,12 +70,12 @@ class FetchNode(CacheOwner):
         self.store = store or OddStore()
         self.arena = Arena(directory / "arena", size_bytes=size_bytes)
         self.index = Index(directory / "index" / "index.sqlite")
-        self.content = OpenFiles(self.arena)
+        self.open_files = OpenFiles(self.arena)
         self.objects = ObjectTable(self.index)
         self.dirty: set[int] = set()
         self.cache = CacheManager(
             self.index,
-            self.content,
+            self.open_files,
             self.objects,
             ObjectKeys(self.index),
             self.store,
@@ -83,7 +83,7 @@ class FetchNode(CacheOwner):
             CacheOptions(**options),
         )
         self.fetcher = self.cache.fetcher
-        self.vfs = Vfs(self.index, LocalCatalog(self.index), self.content, cache=self.cache)
+        self.vfs = Vfs(self.index, LocalCatalog(self.index), self.open_files, cache=self.cache)
 
     def is_clean(self, ino: int) -> bool:
         return ino not in self.dirty

@@ -195,7 +195,7 @@ class History:
         node = SimulatedNode(self)
         counts = Counter(self._handles)
         node.vfs.recover(counts.items(), fresh_mount=False)
-        find_unrecorded(node.index, node.differences, node.transfer.content)
+        find_unrecorded(node.index, node.differences, node.transfer.open_files)
         return node
 
     async def _publish(self) -> None:
@@ -484,7 +484,7 @@ class History:
             attr is None
             or inode.is_link
             or not attr.cached
-            or node.transfer.content.is_open(attr.ino)
+            or node.transfer.open_files.is_open(attr.ino)
         ):
             return False
         if not node.differences.is_clean(attr.ino):
@@ -504,7 +504,7 @@ class History:
         while self._used_bytes() + size > self.room_bytes:
             if any(self.evict(path) for path in sorted(self.tree)):
                 continue
-            pins = self.node.transfer.content.pins
+            pins = self.node.transfer.open_files.pins
             if waits < 10:
                 waits += 1
                 await self.pause()
@@ -518,4 +518,4 @@ class History:
     def _used_bytes(self) -> int:
         inodes = {inode.ino: inode for inode in self.tree.values() if not inode.is_link}
         live = sum(len(each.held.data) for each in inodes.values() if self._is_cached(each))
-        return live + self.node.transfer.content.pins.deleted_bytes()
+        return live + self.node.transfer.open_files.pins.deleted_bytes()

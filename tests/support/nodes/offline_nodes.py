@@ -164,8 +164,8 @@ class Node:
         attr = self.index.attr(ino)
         if attr is None or not attr.cached or attr.version != version:
             return None
-        if self.content.has_writers(ino):
-            now = self.content.observe(attr)
+        if self.open_files.has_writers(ino):
+            now = self.open_files.observe(attr)
             if (now.size, now.mtime_ns) != (attr.size, attr.mtime_ns):
                 return None  # the file is being written
         try:
@@ -191,11 +191,11 @@ class Node:
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Runs a worker until it is killed."""
         index = self.index
-        self.content = OpenFiles(self.arena)
+        self.open_files = OpenFiles(self.arena)
         inodes = Inodes(
             NodeId(self.name, self.number),
             index,
-            self.content,
+            self.open_files,
             AllVersions(self),
             self.arena.remove,
             self._on_freed,
@@ -205,7 +205,7 @@ class Node:
             fresh=self._is_fresh, cache_s=self._cache_s,
         )  # fmt: skip
         self.catalog = self.metadata.catalog
-        self.vfs = vfs = Vfs(index, self.catalog, self.content, cache=ModelCache(self))
+        self.vfs = vfs = Vfs(index, self.catalog, self.open_files, cache=ModelCache(self))
         held = {handle: 1 for handle in self.handles.values() if handle}
         vfs.recover(held.items(), fresh_mount=self._is_fresh)
         self._is_fresh = False

@@ -93,7 +93,7 @@ class Story:
         self.in_flight: set[str] = set()
         self.finished = False
 
-    def tell(self) -> None:
+    def play(self) -> None:
         """Runs the steps. Raises OSError if the mount dies; `expected` and `in_flight` then show the progress."""
         for name in FILES:
             suffix = ".tmp" if name == "model.pt" else ""
