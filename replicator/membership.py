@@ -88,11 +88,13 @@ class Membership:
 
     async def _renew_regularly(self) -> None:
         while True:
+            # counted from the start of the renewal, which can take long on a busy link
+            next_s = trio.current_time() + self._lease_s / RENEWALS_PER_LEASE
             try:
                 await self.refresh()
                 self.is_reachable = True
                 self.joined.set()
-                await trio.sleep(self._lease_s / RENEWALS_PER_LEASE)
+                await trio.sleep_until(next_s)
             except EtcdError as error:
                 if self.is_reachable:
                     log.warning("%s", error)

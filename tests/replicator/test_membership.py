@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import trio
+import trio.testing
 from msgspec.structs import replace
 
 from fs.metadata.database import Index
@@ -87,3 +88,21 @@ def test_late_event_does_not_hide_a_node_that_has_returned(
         await one.leave()
 
     trio.run(scenario)
+
+
+def test_slow_answers_do_not_delay_the_next_heartbeat(tmp_path: Path) -> None:
+    """On a busy link, heartbeats wait in the same queue as the contents of files."""
+    began_s = []
+
+    class SlowMember(Membership):
+        async def refresh(self) -> None:
+            began_s.append(trio.current_time())
+            await trio.sleep(2)
+
+    async def scenario() -> None:
+        state = ClusterState(Index(tmp_path / "index.sqlite"))
+        with trio.move_on_after(9):
+            await SlowMember(Etcd([]), "a", state, lambda: RECORD, 10)._renew_regularly()
+
+    trio.run(scenario, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert began_s == [0, 2.5, 5, 7.5]

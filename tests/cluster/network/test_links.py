@@ -44,7 +44,14 @@ class Site:
 
 
 @pytest.fixture
+def settings() -> str:
+    """The settings of all nodes, unless a test has a parameter with this name."""
+    return SHORT_LEASE
+
+
+@pytest.fixture
 def site(
+    settings: str,
     tmp_path: Path,
     make_cluster: Callable[[EtcdCluster], NodeMaker],
     _nothing_left: None,
@@ -61,7 +68,7 @@ def site(
         try:
             nodes = make_cluster(etcd)
             nodes.secure(certificates, "abc")
-            nodes.settings = SHORT_LEASE
+            nodes.settings = settings
             mounts = {
                 name: nodes.add(name, namespace_file=network.namespace_file(name)) for name in "abc"
             }
@@ -146,8 +153,9 @@ def test_peer_without_a_certificate_gets_no_data(site: Site) -> None:
         assert len(answer) < 4096
 
 
+@pytest.mark.parametrize("settings", [""], ids=["default lease"])
 def test_slow_link_delays_no_save(site: Site) -> None:
-    """Node a sends only 1 MB/s."""
+    """Node a sends only 1 MB/s. Its heartbeats queue for up to a second, so a short lease could expire."""
     site.net.limit_sending("a", 8)
     data = {"f1": os.urandom(12 * MIB), "f2": os.urandom(MIB)}
     for name, content in data.items():
