@@ -321,8 +321,8 @@ def test_no_data_loss_if_objects_are_deleted(make_mount: MakeMount, disk: Disk) 
     os.link(mount.path / "f0", mount.path / "another name")  # which has its own object
     mount.cli("wait", str(mount.path))
     mount.cli("prefetch", str(mount.path / "f0"))
-    (disk.path / "f0").unlink()
     mount.umount(discard=False)
+    (disk.path / "f0").unlink()  # a running mount could notice this, and upload the file again
     done = mount.cli("umount", mount.name, "--discard", check=False)
     assert done.returncode == 6 and "(the first: f0)" in done.stderr
     mount.mount(size="64MiB", extra_args=disk.option)
