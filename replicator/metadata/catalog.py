@@ -618,19 +618,14 @@ class ClusterCatalog:
         source_attr = self._index.lookup(*old_place)
         if self._guard is not None and source_attr is not None:
             self._guard.check_rename(old_place, new_place, source_attr)
-        moved = self._hidden(old_place)
-        if moved is not None:
-            await self.publish(self._open_files.observe(moved))
-        hidden = self._hidden(new_place)
-        if hidden is not None and flags:
-            await self.publish(self._open_files.observe(hidden))
-            hidden = None
+        # also the replaced file: otherwise its first close would take the name back
+        for place in (old_place, new_place):
+            if (hidden := self._hidden(place)) is not None:
+                await self.publish(self._open_files.observe(hidden))
         self._require_no_hidden(new_place)
         replaced = await self.change(
             lambda view: self._namespace.rename(view, old_place, new_place, flags, now_ns), op
         )
-        if hidden is not None:
-            return self._index.attr(hidden.ino)
         return None if replaced is None else self._attr(replaced.ino)
 
     # contents and attributes

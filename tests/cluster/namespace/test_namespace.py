@@ -241,3 +241,16 @@ def test_listing_does_not_hide_a_new_version(nodes: NodeMaker) -> None:
     with open(two.path / "latest") as file:
         list_files()
         assert Path(f"/proc/self/fd/{file.fileno()}").read_text() == "step-19, complete"
+
+
+def test_rename_replaces_a_new_file_that_is_still_open(nodes: NodeMaker) -> None:
+    one, two = (nodes.add(name) for name in "ab")
+    (one.path / "saved").write_bytes(b"saved")
+    with open(one.path / "target", "wb", buffering=0) as replaced:
+        replaced.write(b"before")
+        (one.path / "saved").rename(one.path / "target")
+        replaced.write(b" and after the rename")
+    for mount in (one, two):
+        assert os.listdir(mount.path) == ["target"]
+        assert (mount.path / "target").read_bytes() == b"saved"
+    nodes.agree({"target": b"saved"})
