@@ -280,13 +280,13 @@ class ObjectCheck:
                 del self._lost[key]
         return True
 
-    def warnings(self) -> list[str]:
-        """Returns warnings for `ckptfs status` about lost files."""
+    def warnings(self, *, with_name: bool) -> list[str]:
+        """Returns warnings for `ckptfs status` about lost files. *with_name*: they name the first file."""
         if not self._lost:
             return []
-        first = self._store.url(min(self._lost))
+        first = f" (the first: {self._store.url(min(self._lost))})" if with_name else ""
         text = (
-            f"lost files: {len(self._lost)}, missing from the object store and from all nodes (the first: {first}); "
+            f"lost files: {len(self._lost)}, missing from the object store and from all nodes{first}; "
             "restore the objects, or delete the files"
         )
         return [text]

@@ -80,7 +80,13 @@ class ClusterUploadCommands(ClusterCommands):
             raise NotPublishing(
                 f"only the node that publishes to the object store knows this, and {reason}; try again"
             )
-        return answer
+        return self._hide_names(answer) if here else answer
+
+    def _hide_names(self, answer: Answer) -> Answer:
+        """Returns an answer of this node without the names that the caller may not see."""
+        if caller.get().is_manager:
+            return answer
+        return msgspec.json.decode(encoded(answer, self._vfs.index), type=Answer)
 
     async def _run_here(self, request: Request) -> Answer | None:
         term = self._leader.term
@@ -190,10 +196,12 @@ class ClusterUploadCommands(ClusterCommands):
 
     async def _ask_publisher(self, request: Request, job: Job) -> Answer:
         answer = await self._run_until(trio.current_time() + ELECTION_S, request, caller.get())
+        if request.command == "unsaved" and request.after_cookie <= 0:
+            self._add_open_files(key_of(request.path), answer)
         caller.set(MOUNT_OWNER)  # the answer names nothing that the user may not see
         return answer
 
-    do_persist = do_policy = do_retained = do_restore = _ask_publisher
+    do_persist = do_policy = do_retained = do_restore = do_unsaved = _ask_publisher
 
     async def publish_persist(self, request: Request, job: Job) -> Answer:
         """Uploads files now. If this node dies first, the next publishing node uploads them."""
@@ -206,18 +214,12 @@ class ClusterUploadCommands(ClusterCommands):
         async with self._restoring:
             return await self._upload_commands.do_restore(request, job)
 
-    async def do_unsaved(self, request: Request, job: Job) -> Answer:
-        answer = await self._ask_publisher(request, job)
-        if request.after_cookie <= 0:
-            self._add_open_files(key_of(request.path), answer)
-        return answer
-
     def _add_open_files(self, key: str, answer: Answer) -> str:
         """Adds the files that are open for writing here, which other nodes do not know. Returns the first, or ""."""
         reports = [] if self._leader.is_here else self._upload_commands.open_file_reports(key)
         if reports and not answer.error:
             answer.timed_out = True
-            answer.unsaved = reports + answer.unsaved
+            answer.unsaved = self._hide_names(Answer(unsaved=reports)).unsaved + answer.unsaved
             counts = {"unsaved": 0, "skipped": 0} | answer.counts
             answer.counts = counts | {"unsaved": counts["unsaved"] + len(reports)}
         return reports[0].key if reports else ""

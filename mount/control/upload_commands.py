@@ -28,7 +28,7 @@ from fs.types import ROOT_INO, Attr
 from fs.upload.durability import DURABLE, SKIPPED, Unsaved
 from mount.control.client import Answer, Request, RetainedReport, UnsavedReport
 from mount.control.file_commands import FileCommands, key_of
-from mount.control.permissions import caller
+from mount.control.permissions import caller, visible
 from mount.control.restore_drill import RestoreDrillJob
 from mount.control.server import PAGE_ENTRIES, Job, refuse, walk
 
@@ -118,7 +118,8 @@ class UploadCommands(FileCommands):
         }
 
     def warnings(self) -> list[str]:
-        found = [*self._ownership.warnings(), *self._check.warnings()]
+        lost = self._check.warnings(with_name=caller.get().is_manager)
+        found = [*self._ownership.warnings(), *lost]
         if missing_bytes := self._durable.transfer.open_files.pins.given_up_bytes:
             found.append(
                 f"checkpoints were deleted before they were uploaded, because {missing_bytes >> 20} MiB of RAM were "
@@ -224,7 +225,7 @@ class UploadCommands(FileCommands):
                 return error.answer
             if lost := self._check.lost(missing):
                 text = "lost: neither the object store nor a live node has it"
-                raise StoreError(f"{lost[0]}: {text}")
+                raise StoreError(f"{visible(lost[0], self._vfs.index, 'key')}: {text}")
             if not missing:
                 return Answer()
             await trio.sleep(WRITERS_POLL_S)  # in a cluster, the publishing node queues them again

@@ -19,8 +19,12 @@ import pytest
 
 from fs.storage.object_metadata import parse_metadata
 from fs.storage.options import S3Options, open_store
+from mount.control import client
+from mount.control.client import Request
+from mount.control.permissions import HIDDEN
 from tests.cluster.conftest import SHORT_LEASE, NodeMaker
 from tests.cluster.replication.test_copies import cluster_of, kill_node, state, wait_replicated
+from tests.mount.control.test_permissions import BOB, acting_as
 from tests.support.harness import Mount, wait_until
 
 pytestmark = pytest.mark.timeout(200)
@@ -646,3 +650,30 @@ def test_directory_of_uncached_files_is_renamed_in_the_store(nodes: NodeMaker, s
     (mount.path / "others").rename(mount.path / "ours")
     wait_durable(mount)
     assert objects(store) == {"ours/deep/file": b"of others"}
+
+
+def test_file_is_uploaded_while_its_old_version_is_open(nodes: NodeMaker, store: Path) -> None:
+    """The new version has another node id on the publishing node, and only its writer has the contents."""
+    one, two = (nodes.add(name, "--replicas", "0") for name in "ab")
+    (one.path / "f").write_bytes(b"old")
+    wait_durable(one)
+    publisher, writer = (one, two) if leader_of(one) == "a" else (two, one)
+    data = os.urandom(9 * MIB)  # uploaded in parts
+    with open(publisher.path / "f", "rb"):
+        (writer.path / "f").write_bytes(data)
+        wait_durable(writer)
+    assert objects(store) == {"f": data}
+
+
+def test_no_node_shows_private_file_names_to_other_users(nodes: NodeMaker) -> None:
+    mounts = [nodes.add(name) for name in "ab"]
+    (mounts[0].path / "private").mkdir(0o700)
+    wait_durable(mounts[0])
+    for mount in mounts:
+        with open(mount.path / "private" / f"secret-{mount.name}", "wb"):
+            for command in ("unsaved", "wait"):
+                request = Request(command, timeout_s=0.0)
+                with acting_as(BOB):
+                    answer = client.ask(mount.run_dir / mount.name / "control.sock", request)
+                assert HIDDEN in repr(answer), command
+                assert "secret" not in repr(answer), command

@@ -170,3 +170,18 @@ def test_refusal_of_unread_request_is_reported(tmp_path: Path) -> None:
         with pytest.raises(CkptfsError, match="too many commands"):
             client.ask(address, Request("status", bytes(1_000_000)))
         thread.join()
+
+
+def test_names_of_lost_files_are_hidden_from_other_users(shared: tuple[Mount, Disk]) -> None:
+    mount, disk = shared
+    top = str(mount.path)
+    mount.cli("wait", top)
+    mount.cli("evict", "-r", str(mount.path / "secret"))
+    (disk.path / "secret/step_1/model.pt").unlink()
+    assert refusal(mount, BOB, "wait", "").startswith(f"{permissions.HIDDEN}: lost")
+    assert refusal(mount, ALICE, "wait", "").startswith("secret/step_1/model.pt: lost")
+    assert "secret/step_1" in str(mount.ask("status")["warnings"])
+    _, output = as_user(mount, BOB)("status", top)
+    assert "lost files: 1" in output
+    assert "secret" not in output
+    (mount.path / "secret/step_1/model.pt").unlink()
