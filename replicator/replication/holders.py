@@ -121,6 +121,7 @@ class HolderManager:
     async def _scan(self) -> None:
         """Finds the files of this node that need other holders, and notes which copies are complete."""
         try:
+            self._locations.forget_deleted()
             await self._adopt()
             after = 0
             while page := self._metadata.cache.stored(after, PAGE_FILES):

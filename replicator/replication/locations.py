@@ -129,6 +129,14 @@ class ReplicaLocations:
         """Notes that an arena has a version of a file. Call inside a transaction."""
         self._db.execute("INSERT OR REPLACE INTO copy VALUES(?,?,?)", (ino, arena, version))
 
+    def forget_deleted(self) -> None:
+        """Forgets the copies of files for which this node has no inode any more."""
+        with self._index.transaction():
+            self._db.execute(
+                "DELETE FROM copy WHERE ino NOT IN (SELECT ino FROM inode)"
+                " AND ino NOT IN (SELECT n.ino FROM node n JOIN inode i ON i.ino=n.node)"
+            )
+
     async def refresh(self, numbers: Iterable[int]) -> None:
         """Reads from etcd which nodes have these files (inode numbers), and whether the store has them.
 

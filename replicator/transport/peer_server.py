@@ -360,16 +360,16 @@ class PeerServer:
         await link.send(messages.Chunk(count))
         end = offset + count
         while offset < end:
-            piece = min(end - offset, await self._limit_rate())
+            piece = await self._limit_rate(min(end - offset, PIECE_BYTES))
             await link.send_file(fd, offset, piece)
             offset += piece
         self.sent_bytes += count
 
-    async def _limit_rate(self) -> int:
-        """Waits until the bandwidth limit allows more data, and returns how many bytes."""
+    async def _limit_rate(self, wanted_bytes: int) -> int:
+        """Waits until the bandwidth limit allows more data, and returns how many of *wanted_bytes*."""
         if not self.rate_bytes_s:
-            return PIECE_BYTES
-        count = int(min(PIECE_BYTES, max(MIN_PIECE_BYTES, self.rate_bytes_s / PIECES_PER_S)))
+            return wanted_bytes
+        count = int(min(wanted_bytes, max(MIN_PIECE_BYTES, self.rate_bytes_s / PIECES_PER_S)))
         send_s = max(trio.current_time(), self._next_send_s)
         self._next_send_s = send_s + count / self.rate_bytes_s
         await trio.sleep_until(send_s)

@@ -6,6 +6,7 @@ import os
 import stat
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from types import SimpleNamespace
 
 import trio
 import trio.testing
@@ -25,6 +26,8 @@ from replicator.metadata.records import (
     replace,
 )
 from replicator.metadata.transactions import SLOTS
+from replicator.replication.holders import HolderManager
+from replicator.replication.locations import ReplicaLocations
 from tests.support.nodes.etcd_model import EtcdModel
 from tests.support.nodes.offline_nodes import OP, ModelCache, Node
 
@@ -352,3 +355,23 @@ def test_latest_record_of_a_file_counts_if_it_arrives_first(tmp_path: Path) -> N
     assert cache.published(7) == now
     assert cache.stored() == [now]
     index.close()
+
+
+def test_copies_of_deleted_files_are_forgotten(tmp_path: Path) -> None:
+    async def scenario(nodes: list[Node], nursery: trio.Nursery) -> None:
+        (node,) = nodes
+        locations = ReplicaLocations(node.metadata, SimpleNamespace(arenas={}))
+        records = []
+        for name in ("kept", "deleted"):
+            await node.write_file(name, b"contents")
+            records.append(locations.record((await node.find(name)).ino))
+            locations.note_copy(records[-1].ino, 9, records[-1].version)
+        await node.unlink("deleted")
+        for _ in range(2):  # the second one deletes the inode
+            node.vfs.sweep()
+        holders = HolderManager(node.metadata, locations, dict, lambda ino: None)
+        nursery.start_soon(holders.run)
+        await trio.sleep(1)
+        assert [9 in locations.copies(record) for record in records] == [True, False]
+
+    run_nodes(tmp_path, 1, scenario)

@@ -416,3 +416,16 @@ def test_silent_node_delays_one_reader_at_a_time(monkeypatch: pytest.MonkeyPatch
         with ThreadPoolExecutor(8) as threads:
             assert sum(threads.map(ask, range(8))) > 100  # the other readers fail at once
         assert len(callers) < 8 + 8
+
+
+def test_bandwidth_limit_counts_only_the_bytes_sent(holder: Make) -> None:
+    """If each read counted as a whole piece, the second one would time out."""
+    a = holder(b"small")
+    a.service.rate_bytes_s = 100.0
+
+    def test() -> None:
+        peers = a.peers()
+        assert [read(peers, 0, 5) for _ in range(2)] == [a.data] * 2
+        peers.close()
+
+    a.serve(test)
