@@ -134,6 +134,7 @@ class Admission:
         writer = self._writers.get(ino)
         if writer is not None:
             writer.written += size
+            writer.grew_s = self._updated_s
             self._reserved_bytes += size  # the writer may now be expected to write as much again
         return True
 

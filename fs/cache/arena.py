@@ -22,6 +22,7 @@ from fs.types import BLOCK_BYTES, SpaceUse
 
 DATA = "data"
 CLOCK = "clock"
+SPARE_INO = 0  # no inode has this number
 FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE = 1, 2
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -62,6 +63,11 @@ class Arena:
             return os.fstat(fd)
         finally:
             os.close(fd)
+
+    def replace(self, ino: int) -> None:
+        """Gives *ino* a new, empty backing file in one step, so that it has one after a crash too."""
+        self.create(SPARE_INO)
+        os.rename(str(SPARE_INO), str(ino), src_dir_fd=self._data_fd, dst_dir_fd=self._data_fd)
 
     def open(self, ino: int, flags: int = os.O_RDWR) -> int:
         """Opens the backing file of *ino* and returns a descriptor, which the caller closes."""

@@ -102,8 +102,7 @@ class Pins:
         if is_open:  # all descriptors must see the same backing file
             self.before_write(ino)
             return
-        self.arena.remove(ino)
-        self.arena.create(ino)
+        self.arena.replace(ino)
 
     def _copy(self, pin: Pin) -> None:
         """Gives a pin its own copy of the contents. If that fails, they are lost."""

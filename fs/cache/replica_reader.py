@@ -227,7 +227,7 @@ class ReplicaReader:
                 raise self._unreadable(failed, final=is_final)
             # a node with a copy may die during the wait, and no event reports that
             while self._choose_copy() and trio.current_time() < end_s:  # noqa: ASYNC110
-                await trio.sleep(min(POLL_S, end_s - trio.current_time()))
+                await trio.sleep_until(min(trio.current_time() + POLL_S, end_s))
 
     def _unreadable(self, message: str, *, final: bool) -> Unreadable:
         log.error("%s; reads fail with EIO", message)

@@ -94,8 +94,9 @@ class RestoreDrill:
         """Checks the format of a file. Runs in a thread."""
 
         def read(offset: int, length: int) -> bytes:
-            buffer = bytearray(length)
-            self._source.read_into(info.key, offset, memoryview(buffer), info.etag)
+            buffer = bytearray(max(0, min(length, info.size - offset)))
+            if buffer:
+                self._source.read_into(info.key, offset, memoryview(buffer), info.etag)
             return bytes(buffer)
 
         return examine(posixpath.basename(key), info.size, read)

@@ -292,12 +292,9 @@ class Index:
     def _reserve_numbers(self, count: int = 0) -> None:
         # committed separately before the transaction that needs the numbers, so that a rollback cannot cause reuse
         count = max(RESERVE_BLOCK, count)
-        self._ino_limit = self._next_ino + count
-        self._cookie_limit = self._next_cookie + count
-        self.db.execute(
-            "UPDATE meta SET value=CASE key WHEN 'ino' THEN ? ELSE ? END",
-            (self._ino_limit, self._cookie_limit),
-        )
+        limits = self._next_ino + count, self._next_cookie + count
+        self.db.execute("UPDATE meta SET value=CASE key WHEN 'ino' THEN ? ELSE ? END", limits)
+        self._ino_limit, self._cookie_limit = limits
 
     def reserve(self, count: int) -> None:
         """Reserves numbers for up to *count* inodes with names. Call before the transaction that creates them."""

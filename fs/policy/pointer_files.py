@@ -20,6 +20,7 @@ from fs.types import ROOT_INO, Attr
 MAX_POINTER_BYTES = 64 << 10  # larger files are not pointers
 MAX_PATHS = 256  # different paths in one text
 MAX_SIBLINGS = 2000  # reading more would delay requests
+_NUMBER = re.compile(r"\d{1,255}")  # no longer than a name
 _PATH = re.compile(r"[^\s\"'`,;:()\[\]{}<>|\\\0]+")
 _INDEX = re.compile(r"\.metadata|.*\.index\.json")
 _LAST_NUMBER = re.compile(r"(\d+)\D*$")
@@ -49,7 +50,7 @@ class PointerFiles:
             return tuple(sorted(_join(directory, each) for each in found - {name}))
         text = self._text(attr) if text is None else text
         plain = text.strip()
-        if plain.isdigit():
+        if _NUMBER.fullmatch(plain):
             number = int(plain)
             named = {each for each, _ in self._siblings(parent) if _number(each) == number}
             return tuple(sorted(_join(directory, each) for each in named - {name}))

@@ -69,7 +69,8 @@ class StoreCaller:
         self.troubles: dict[str, UploadProblem] = {}
         self.retries = 0
         self._logged_s: dict[str, float] = {}
-        self._wake_failed = self._wake_refused = trio.Event()
+        self._wake_failed = trio.Event()
+        self._wake_refused = trio.Event()
 
     def retry_now(self) -> None:
         """Retries all failed calls now."""

@@ -130,8 +130,9 @@ class Durable:
         return self.publisher.progress()
 
     def troubles(self) -> list[UploadProblem]:
-        """Returns the failing requests, the oldest first."""
-        return sorted(self.transfer.caller.troubles.values(), key=lambda problem: problem.since_ns)
+        """Returns the failing requests, first those that the store refuses, and of each kind the oldest first."""
+        problems = self.transfer.caller.troubles.values()
+        return sorted(problems, key=lambda problem: (not problem.permanent, problem.since_ns))
 
     def unsaved_written(self, prefix: str) -> Iterator[Unsaved]:
         """Yields the files at or below a path that are open for writing."""

@@ -141,6 +141,7 @@ class Round:
             lost = await self._prepare(plan.uploads)
             if not lost:
                 await publisher.record_decisions(self._unit, changes, plan.stays)
+                publisher.schedule.uploading -= self._checkpoints  # those of the previous plan
                 self._checkpoints = {
                     each.checkpoint
                     async for each in in_slices(plan.uploads)

@@ -121,3 +121,10 @@ def test_drill_names_a_missing_store_or_node(mount: Mount) -> None:
         assert (done.returncode, "no object store" in done.stderr) == (1, True)
     finally:
         plain.close()
+
+
+def test_drill_accepts_very_short_files(mount: Mount, run: Path) -> None:
+    (run / "config.json").write_text("{}")
+    mount.cli("wait", str(run), "--timeout", "20s", "-q")
+    code, _, outcomes = drill(mount, run)
+    assert (code, list(outcomes.values())) == (0, ["ok"])

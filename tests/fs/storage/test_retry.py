@@ -7,7 +7,7 @@ import random
 import trio
 import trio.testing
 
-from fs.storage.base import StoreRefused
+from fs.storage.base import StoreError, StoreRefused
 from fs.storage.retry import Backoff, StoreCaller
 
 
@@ -70,5 +70,23 @@ def test_successful_part_does_not_hide_that_another_fails() -> None:
             assert caller.troubles["model"].reason == "expired"
             nursery.cancel_scope.cancel()
         assert not caller.troubles
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0.02))
+
+
+def test_retries_still_wait_after_a_refusal_has_ended() -> None:
+    errors: list[StoreError] = []
+
+    def call() -> None:
+        if errors:
+            raise errors.pop()
+
+    async def main() -> None:
+        caller = StoreCaller(trio.CapacityLimiter(4))
+        for error in (StoreRefused("expired"), StoreError("slow down")):
+            errors.append(error)
+            began_s = trio.current_time()
+            await caller.call("model", "uploading", call)
+            assert trio.current_time() > began_s
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0.02))

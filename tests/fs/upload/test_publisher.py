@@ -25,6 +25,7 @@ from fs.metadata.store_identity import adopt, record_untracked_mount
 from fs.posix.vfs import Vfs
 from fs.storage.base import StoreError
 from fs.storage.object_metadata import parse_metadata
+from fs.storage.retry import UploadProblem
 from fs.transfer.context import TransferSizes
 from fs.transfer.multipart import MultipartUpload
 from fs.types import RENAME_EXCHANGE, Change
@@ -787,3 +788,27 @@ def test_a_crash_at_any_step_of_an_upload_loses_no_file(tmp_path: Path) -> None:
         label = f"killed at point {kill_at}, objects {sorted(contents(store))}"
         run(functools.partial(_check_recovery, directory, store, label))
     assert kill_at > 60
+
+
+@pytest.mark.parametrize("text", ["²", "1" * 5000], ids=["superscript", "long"])
+def test_digits_that_are_no_step_number_are_uploaded(
+    tmp_path: Path, store: MemoryStore, text: str
+) -> None:
+    async def main() -> None:
+        node = DurableNode(tmp_path, store, sizes=SMALL)
+        async with node.running():
+            await node.write("f", text.encode())
+            await node.drained()
+        assert contents(store) == {"f": text.encode()}
+        node.close()
+
+    run(main)
+
+
+def test_refusals_are_listed_before_older_failures(tmp_path: Path, store: MemoryStore) -> None:
+    """The status lists only the first problems, and the alarm in the metrics counts these."""
+    node = DurableNode(tmp_path, store)
+    old, refused = UploadProblem("a", "503", 1, 1, False), UploadProblem("b", "403", 2, 1, True)
+    node.transfer.caller.troubles.update(a=old, b=refused)
+    assert node.durable.troubles() == [refused, old]
+    node.close()
