@@ -309,7 +309,7 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
         The mountpoint must be this directory or above it. Raises ConfigError if no mount can contain all paths.
         """
         directories = [
-            re.split(r"[*?]", rule.path)[0] for rule in self.rules if rule.path[0] == "/"
+            re.split(r"[^/]*[*?]", rule.path)[0] for rule in self.rules if rule.path[0] == "/"
         ]
         deepest = os.path.commonpath(directories) if directories else ""
         if deepest == "/":

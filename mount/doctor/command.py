@@ -174,7 +174,7 @@ def check_mountpoint(mountpoint: str) -> list[DoctorFinding]:
             advice = "slower than passthrough: see the finding above; remount after solving it"
             return [warn(name, found, advice)]
         return [ok(name, found)]
-    if entry is None and os.listdir(mountpoint):
+    if os.listdir(mountpoint):
         advice = "choose an empty directory, or mount with --nonempty, which hides its contents"
         return [warn(name, f"{mountpoint}: not empty", advice)]
     return [ok(name, f"{mountpoint}: empty directory, ready to mount")]

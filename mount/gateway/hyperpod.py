@@ -132,10 +132,13 @@ class Handler(BaseHTTPRequestHandler):
     do_GET = do_POST = do_DELETE = _answer  # noqa: N815  (the names are http.server's)
 
     def _content_length(self) -> int:
+        """Returns the length of the body. If it is unknown, so is the start of the next request."""
         if "Transfer-Encoding" in self.headers:
+            self.close_connection = True
             raise HttpError(HTTPStatus.LENGTH_REQUIRED, "send the body with a Content-Length")
         text = self.headers.get("Content-Length", "0")
         if not text.isascii() or not text.isdigit():
+            self.close_connection = True
             raise HttpError(HTTPStatus.BAD_REQUEST, f"Content-Length {text!r}: not a number")
         return int(text)
 

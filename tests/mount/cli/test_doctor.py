@@ -13,6 +13,7 @@ import pytest
 
 from mount.doctor import command
 from mount.doctor import findings as doctor_rules
+from mount.doctor.command import check_mountpoint
 from mount.doctor.findings import DoctorFinding
 from mount.system.memory import CgroupLimit
 from tests.support.harness import REPO_ROOT
@@ -216,3 +217,7 @@ def test_leftovers_are_reported_with_advice(make_mount):
     (kept,) = [f for f in findings if f["check"] == "leftovers" and mount.name in f["advice"]]
     assert "not mounted, but its files still use" in kept["found"]
     assert f"ckptfs umount {mount.name} --discard" in kept["advice"]
+
+
+def test_files_of_another_filesystem_are_noticed() -> None:
+    assert "not empty" in str(check_mountpoint("/proc"))

@@ -296,3 +296,8 @@ def test_reload_changes_all_or_nothing(tmp_path: Path) -> None:
     (run.path / active.CONFIG_FILE).write_text("{")
     with pytest.raises(ConfigError, match=r"config\.json"):
         active.read(run)
+
+
+@pytest.mark.parametrize("path", ["/ckpt/run*", "/ckpt/*/model", "/ckpt/run-?/**"])
+def test_rules_are_valid_at_the_suggested_mountpoint(path: str) -> None:
+    assert Settings(rules=[Rule(path)]).deepest_mountpoint() == "/ckpt"

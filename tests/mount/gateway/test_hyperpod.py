@@ -218,3 +218,12 @@ def test_a_file_that_cannot_be_read_does_not_end_the_gateway(tmp_path: Path) -> 
             _checksum(fd, 1 << 20)
     finally:
         os.close(fd)
+
+
+@pytest.mark.parametrize("header", ["Transfer-Encoding: chunked", "Content-Length: x"])
+def test_body_of_unknown_length_ends_the_connection(client: Client, header: str) -> None:
+    """Otherwise the gateway would take the body for the next request."""
+    with socket.create_connection(("127.0.0.1", client.port), timeout=10) as connection:
+        connection.sendall(f"POST {SHARD} HTTP/1.1\r\n{header}\r\n\r\n".encode())
+        with connection.makefile("rb") as answer:
+            assert b"Connection: close" in answer.read()
