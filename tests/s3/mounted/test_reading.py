@@ -101,7 +101,7 @@ def test_one_blocked_read_does_not_block_others(node: S3Mount, directory: Path) 
             (directory / "new").write_bytes(cached)
             (directory / "new").unlink()
             assert path.stat().st_size == SMALL_BYTES
-            assert sorted(os.listdir(directory)) == ["model", "cached"]
+            assert sorted(os.listdir(directory)) == ["cached", "model"]
             rounds += 1
             time.sleep(0.1)
         assert rounds >= 10  # none of the calls waited

@@ -47,7 +47,7 @@ class TrustingCheck:
     def lost(self, keys: Iterable[str]) -> list[str]:
         return []
 
-    def warnings(self) -> list[str]:
+    def warnings(self, *, with_name: bool = False) -> list[str]:
         return []
 
 
