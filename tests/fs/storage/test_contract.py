@@ -503,7 +503,7 @@ def test_readers_never_see_a_mix_of_versions(store: ObjectStore) -> None:
 
     with ThreadPoolExecutor(2) as pool:
         writing = pool.submit(write)
-        while not writing.done():
+        while not writing.done() or not seen:  # the writer can finish before the first read
             try:
                 data, info = store.read("file", MIB)
                 assert data in versions
@@ -517,7 +517,6 @@ def test_readers_never_see_a_mix_of_versions(store: ObjectStore) -> None:
             except StoreError as error:  # Ceph may answer 500 while an object is replaced
                 assert type(error) is StoreError
         writing.result()
-    assert seen
     assert read(store, "file") == versions[-1]
 
 
