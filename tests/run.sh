@@ -3,7 +3,7 @@
 #
 #     ./tests/run.sh                                 all checks
 #     ./tests/run.sh -m "not mount and not slow"     quick tests, which need neither root nor /dev/fuse
-#     ./tests/run.sh tests/fs/posix -k rename           any arguments of pytest
+#     ./tests/run.sh tests/fs/posix -k rename        any arguments of pytest
 #
 # Installs missing system packages, and Python packages into a virtual environment. A second run installs nothing and
 # needs no network. Fails if the tests leave a mount or a process behind.

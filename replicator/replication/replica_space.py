@@ -47,8 +47,7 @@ class ReplicaSpace:
 
     *share*: part of the arena to keep free. *free* evicts uploaded files and returns the number of bytes freed.
     *evict* evicts one file, if it is not in use. *expected_write_bytes* returns the number of bytes that local writers
-    are expected
-    to write.
+    are expected to write.
     """
 
     def __init__(
@@ -98,13 +97,8 @@ class ReplicaSpace:
         """Returns how many bytes must be freed for a replica; negative: so many bytes remain free."""
         space = self._arena.space()
         spare = int(space.size_bytes * self._share)
-        return (
-            size
-            + spare
-            + self._arena.incoming_bytes()
-            + self._expected_write_bytes()
-            - space.free_bytes
-        )
+        expected_bytes = self._arena.incoming_bytes() + self._expected_write_bytes()
+        return size + spare + expected_bytes - space.free_bytes
 
     async def reserve(self, ino: int, size: int) -> bool:
         """Reserves space for a replica until `release`. Returns False if there is no room."""

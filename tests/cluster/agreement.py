@@ -36,8 +36,7 @@ def agree(
     certificates: Path | None = None,
     within_s: float = 0,
 ) -> Tree:
-    """Checks the cluster at *url*. Returns the tree that all *mounts* show, as tests.fs.posix.test_side_by_side
-    describes it.
+    """Checks the cluster at *url*. Returns the tree that all *mounts* show, as `World` describes it.
 
     *saved*: the contents of acknowledged files by path. *within_s*: time in which the nodes have to agree; 0: at once.
     *certificates*: the directory of any node's certificate, for an etcd with TLS.

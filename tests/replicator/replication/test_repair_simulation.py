@@ -5,8 +5,7 @@ and new copies with a delay, which differs between nodes. A node receives one co
 failure prints its seed.
 
 CKPTFS_REPAIR_SEEDS="3 4 5" runs other histories. `python -m tests.replicator.replication.test_repair_simulation` prints
-how long
-repair takes.
+how long repair takes.
 """
 
 from __future__ import annotations
