@@ -166,6 +166,11 @@ def make_calls(mounts: list[Mount], scenario: Scenario, seed: str) -> list[Call]
         time.sleep(chance.uniform(0.2, 1.0))
         with contextlib.suppress(ProcessLookupError):
             chance.choice(mounts).kill_worker()
+        # a request that sees three workers die gets EIO (SEMANTICS.md), so let the running calls end
+        counts = [len(each.calls) for each in callers]
+        for each, count in zip(callers, counts, strict=True):
+            while len(each.calls) == count and time.monotonic() < until_s:
+                time.sleep(0.01)
     for thread in threads:
         thread.join(60)
         assert not thread.is_alive(), "a call does not return"
