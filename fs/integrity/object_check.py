@@ -23,8 +23,8 @@ from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.storage.base import ObjectInfo, ObjectMissing, ObjectStore, StoreError, StoreRefused
 from fs.storage.object_metadata import parse_metadata
 from fs.threads import run_in_thread
-from fs.transfer.context import TransferContext
 from fs.types import Attr
+from fs.upload.transfer.context import TransferContext
 
 log = logging.getLogger("ckptfs.tier")
 

@@ -3,7 +3,7 @@
 Invariants:
 - Only the chosen source is read. For the object store, names, contents and checksums all come from there. Copies on
   other nodes are compared with the checksums that this node knows. This node's RAM does not count.
-- All data is read. Files that a checkpoint refers to (see fs.policy.checkpoint_formats) must exist too.
+- All data is read. Files that a checkpoint refers to (see fs.checkpoints.formats) must exist too.
 - If the source stops answering, the remaining files are reported as unknown after a few failures in a row.
 - Nothing is changed, and nothing is loaded into the cache.
 """
@@ -14,6 +14,7 @@ import posixpath
 from collections.abc import Callable
 from typing import NamedTuple
 
+from fs.checkpoints.formats import Format, examine, has_format, unfinished
 from fs.integrity.checksums import Digests
 from fs.integrity.copy_reader import (
     DAMAGED,
@@ -25,7 +26,6 @@ from fs.integrity.copy_reader import (
     result_of,
 )
 from fs.metadata.object_table import StoredObject
-from fs.policy.checkpoint_formats import Format, examine, has_format, unfinished
 from fs.storage.base import ObjectInfo, ObjectMissing, ObjectStore, RangeReader, StoreError
 from fs.storage.object_metadata import SYMLINK
 from fs.storage.single_flight import RetryingClient
@@ -130,7 +130,7 @@ async def objects_below(store: ObjectStore, client: RetryingClient, key: str) ->
 
 
 def find_missing(found: list[DrillResult]) -> list[DrillResult]:
-    """Returns the files missing according to the formats and names of the others (fs.policy.checkpoint_formats)."""
+    """Returns the files missing according to the formats and names of the others (fs.checkpoints.formats)."""
     good = {each.key for each in found if each.outcome in GOOD}
     known = {each.key for each in found}
     missing: list[DrillResult] = []

@@ -37,8 +37,8 @@ from fs.integrity.stable_file import (
 from fs.metadata.object_table import StoredObject
 from fs.storage.single_flight import RetryingClient
 from fs.threads import run_in_thread
-from fs.transfer.context import TransferContext
 from fs.types import Attr
+from fs.upload.transfer.context import TransferContext
 
 CHANGED, REMOTE = "changed", "remote"
 REQUESTS = 8  # at the same time

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
-from fs.policy.checkpoint_names import Group, has_temporary
+from fs.checkpoints.names import Group, has_temporary
 from fs.policy.rules import NumberedRule, PersistMode, RetainMode
 
 _ENDINGS = {1: "st", 2: "nd", 3: "rd"}

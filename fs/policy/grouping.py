@@ -5,9 +5,9 @@ Invariant: the answer depends on the path alone, and on whether torch.distribute
 
 from __future__ import annotations
 
+from fs.checkpoints.names import Group, recognise
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys
-from fs.policy.checkpoint_names import Group, recognise
 from fs.policy.rules import NumberedRule, Policy
 
 MAX_CACHED = 1 << 16

@@ -18,9 +18,9 @@ from fs.integrity.checksums import MIN_BLOCK_BYTES, Digests, digest
 from fs.metadata.object_table import UNKNOWN_MTIME_NS, StoredObject
 from fs.storage.base import ObjectInfo, ObjectMissing, UploadMissing
 from fs.storage.object_metadata import metadata_of, parse_metadata
-from fs.transfer.context import TransferContext
-from fs.transfer.multipart import CompletedParts, begin_upload
 from fs.upload.differences import Differences, Version
+from fs.upload.transfer.context import TransferContext
+from fs.upload.transfer.multipart import CompletedParts, begin_upload
 
 PERMISSION_POLL_S = 0.1
 

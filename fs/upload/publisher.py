@@ -22,15 +22,15 @@ import trio
 from fs.cache.pins import Pin
 from fs.policy.series import UploadAction, UploadDecision
 from fs.threads import in_slices
-from fs.transfer.context import TransferContext
-from fs.transfer.multipart import AbandonedUploads, MultipartUpload
-from fs.transfer.multipart_table import UploadEntry
 from fs.types import Attr
 from fs.upload.differences import Difference, paths_above
 from fs.upload.object_writer import ObjectWriter
 from fs.upload.plan import PathSet
 from fs.upload.round import Round
 from fs.upload.scheduler import Schedule
+from fs.upload.transfer.context import TransferContext
+from fs.upload.transfer.multipart import AbandonedUploads, MultipartUpload
+from fs.upload.transfer.multipart_table import UploadEntry
 
 T = TypeVar("T")
 log = logging.getLogger("ckptfs.upload")

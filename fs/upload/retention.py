@@ -17,11 +17,11 @@ from typing import NamedTuple
 
 import trio
 
+from fs.checkpoints.formats import unfinished
+from fs.checkpoints.names import Group
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys
-from fs.policy.checkpoint_formats import unfinished
-from fs.policy.checkpoint_names import Group
 from fs.policy.grouping import Grouping
 from fs.policy.rules import Retain, RetainMode
 from fs.storage.base import SPARE

@@ -26,10 +26,10 @@ from fs.policy.pointer_files import is_small_file
 from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import SPARE, ObjectChanged, ObjectMissing, StoreError, UploadMissing
 from fs.threads import for_each, in_slices, run_in_thread
-from fs.transfer.multipart import MultipartUpload
 from fs.types import Attr
 from fs.upload.differences import Difference, Version
 from fs.upload.plan import Plan, make_plan
+from fs.upload.transfer.multipart import MultipartUpload
 
 if TYPE_CHECKING:
     from fs.upload.publisher import Publisher

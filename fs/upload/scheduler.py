@@ -13,10 +13,10 @@ from collections.abc import Mapping
 
 from fs.cache.eviction_policy import EvictionClass
 from fs.cache.open_files import OpenFiles
+from fs.checkpoints.names import has_temporary
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys
-from fs.policy.checkpoint_names import has_temporary
 from fs.policy.grouping import Grouping
 from fs.policy.overrides import Overrides
 from fs.policy.pointer_files import PointerFiles

@@ -14,7 +14,7 @@ from typing import Any
 import click
 import msgspec
 
-from fs.policy.checkpoint_names import recognise
+from fs.checkpoints.names import recognise
 from fs.policy.explain import Explanation, explain
 from fs.policy.rules import Policy, Rule
 from fs.storage.object_metadata import key_part

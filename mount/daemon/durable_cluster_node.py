@@ -18,8 +18,8 @@ from fs.integrity.verifier import Verifier
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import RangeReader
 from fs.storage.ownership import Owner, Ownership
-from fs.transfer.context import TransferContext
 from fs.types import ROOT_INO
+from fs.upload.transfer.context import TransferContext
 from mount.control.publishing_node import ClusterUploadCommands
 from mount.daemon.cluster_node import ClusterNode
 from mount.daemon.durable_mount import UploadingMount

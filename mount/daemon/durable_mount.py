@@ -26,13 +26,13 @@ from fs.storage.options import S3Options, open_store
 from fs.storage.ownership import OwnedStore, Owner, Ownership
 from fs.storage.request_metrics import MeteredStore
 from fs.storage.retry import StoreCaller
-from fs.transfer.context import TransferContext, TransferSizes
-from fs.transfer.multipart_table import MultipartTable
 from fs.types import Attr
 from fs.upload.durability import Durable
 from fs.upload.publisher import Publisher
 from fs.upload.recorder import Recorder, find_unrecorded
 from fs.upload.scheduler import Schedule
+from fs.upload.transfer.context import TransferContext, TransferSizes
+from fs.upload.transfer.multipart_table import MultipartTable
 from mount.control.upload_commands import UploadCommands
 from mount.daemon.cached_mount import CachedMount
 from replicator.cluster_state import require_no_cluster

@@ -15,7 +15,7 @@ import trio
 from fs.integrity.checksums import hash_file
 from fs.storage.base import ObjectStore, StoreError, UploadMissing
 from fs.threads import run_in_thread
-from fs.transfer.multipart import FileBody
+from fs.upload.transfer.multipart import FileBody
 from replicator.transport.messages import PartUploaded, Refused, UploadPart
 
 MAX_CACHED = 64  # files whose checksums are cached

@@ -27,7 +27,7 @@ from fs.integrity.checksums import Digests
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import ObjectInfo, ObjectMissing, RangeReader, StoreError, UploadMissing
 from fs.storage.object_metadata import digests_as_metadata
-from fs.transfer.context import RemotePart
+from fs.upload.transfer.context import RemotePart
 from replicator.transport import messages
 from replicator.transport.link import Credentials
 from replicator.transport.messages import (

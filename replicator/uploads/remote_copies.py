@@ -16,8 +16,8 @@ from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.storage.base import ObjectChanged, ObjectMissing, StoreError
 from fs.storage.retry import StoreCaller
 from fs.threads import run_in_thread
-from fs.transfer.context import RemotePart
 from fs.types import Attr
+from fs.upload.transfer.context import RemotePart
 from replicator.transport.peer_client import PeerClient, PeerKey
 
 log = logging.getLogger("ckptfs.tier")
@@ -26,7 +26,7 @@ MAX_PINNED = 10_000  # remembered replicas of files that may have been deleted s
 
 
 class RemoteCopies:
-    """Replicas on live nodes (fs.transfer.context.RemoteFiles).
+    """Replicas on live nodes (fs.upload.transfer.context.RemoteFiles).
 
     *copies_of* returns the replicas of a file, the best one first. *on_failure* is called with a replica that no
     longer exists.

@@ -14,10 +14,10 @@ from collections.abc import Callable, Iterable
 
 from fs.integrity.checksums import Digests
 from fs.metadata.object_table import StoredObject
-from fs.transfer.context import TransferContext
 from fs.types import Attr
 from fs.upload.publisher import Publisher
 from fs.upload.recorder import Recorder, record_everything
+from fs.upload.transfer.context import TransferContext
 from replicator.etcd import Kv
 from replicator.metadata.records import object_key, object_of
 from replicator.schema import StoredObjectRecord, decode, encode

@@ -18,7 +18,7 @@ LAYERS = ("mount", "replicator", "fs")
 PYFUSE3_USERS = {"fs/fuse/operations.py", "mount/daemon/worker.py"}
 PURE = (
     "fs/fuse/protocol.py",
-    "fs/policy/checkpoint_names.py",
+    "fs/checkpoints/names.py",
     "fs/policy/rules.py",
     "fs/policy/series.py",
     "fs/cache/eviction_policy.py",

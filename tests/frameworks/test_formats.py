@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from fs.policy.checkpoint_formats import examine
+from fs.checkpoints.formats import examine
 from tests.frameworks import lib
 
 

@@ -2,7 +2,7 @@
 
 Invariants:
 - A checkpoint is complete only if none of its files is being written or lost, each file is intact
-  (fs.policy.checkpoint_formats), all files that its index files refer to exist, and the framework's tracker file, if it
+  (fs.checkpoints.formats), all files that its index files refer to exist, and the framework's tracker file, if it
   has one, names this checkpoint or a later one.
 - The newest checkpoint of a series is the one with the highest number, not the latest time: copying or touching a
   checkpoint does not make it newer. Between series (epoch_3.pt, step_1000.pt) the time decides.
@@ -20,9 +20,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
+from fs.checkpoints.formats import Format, examine, has_format, unfinished
+from fs.checkpoints.names import Group, has_temporary, recognise
 from fs.errors import CkptfsError
-from fs.policy.checkpoint_formats import Format, examine, has_format, unfinished
-from fs.policy.checkpoint_names import Group, has_temporary, recognise
 from fs.storage.object_metadata import key_part
 from mount.control.client import Denied, FileReport, Request, ask, entries, files_below
 from mount.system.run_dir import RunDir

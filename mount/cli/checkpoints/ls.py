@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 import click
 import msgspec
 
+from fs.checkpoints.formats import has_format
 from fs.errors import CkptfsError
-from fs.policy.checkpoint_formats import has_format
 from mount.cli.checkpoints.finder import Directory, Safety, safety_of
 from mount.cli.files import send_path_command
 from mount.cli.output import age_text, json_option, print_json, print_table, say, size_text

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from fs.transfer import multipart
 from fs.upload import publisher
 from fs.upload import round as upload_round
+from fs.upload.transfer import multipart
 
 
 @pytest.fixture(autouse=True)

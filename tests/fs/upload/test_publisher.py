@@ -26,11 +26,11 @@ from fs.posix.vfs import Vfs
 from fs.storage.base import StoreError
 from fs.storage.object_metadata import parse_metadata
 from fs.storage.retry import UploadProblem
-from fs.transfer.context import TransferSizes
-from fs.transfer.multipart import MultipartUpload
 from fs.types import RENAME_EXCHANGE, Change
 from fs.upload import round as upload_round
 from fs.upload.recorder import find_unrecorded
+from fs.upload.transfer.context import TransferSizes
+from fs.upload.transfer.multipart import MultipartUpload
 from tests.support.nodes.durable_node import MIB, OP, DurableNode, contents, run
 from tests.support.nodes.memory_store import MemoryStore
 

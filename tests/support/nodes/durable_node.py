@@ -20,13 +20,13 @@ from fs.posix.vfs import Vfs
 from fs.posix.xattrs import VirtualXattrs
 from fs.storage.base import ObjectStore
 from fs.storage.retry import StoreCaller
-from fs.transfer.context import TransferContext, TransferSizes
-from fs.transfer.multipart_table import MultipartTable
 from fs.types import FH_INO_MASK, ROOT_INO, Attr, Change, Fault, Op
 from fs.upload.durability import Durable
 from fs.upload.publisher import Publisher
 from fs.upload.recorder import Recorder
 from fs.upload.scheduler import Schedule
+from fs.upload.transfer.context import TransferContext, TransferSizes
+from fs.upload.transfer.multipart_table import MultipartTable
 
 OP = Op(0, 0)
 MIB = 1 << 20

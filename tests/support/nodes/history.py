@@ -23,9 +23,9 @@ import fs.cache.pins
 import fs.integrity.checksums
 from fs.policy.rules import Policy, Rule
 from fs.storage.base import HIDDEN, ObjectStore, StoreError
-from fs.transfer.context import TransferSizes
 from fs.types import FH_INO_MASK, RENAME_EXCHANGE
 from fs.upload.recorder import find_unrecorded
+from fs.upload.transfer.context import TransferSizes
 from tests.support.nodes.durable_node import OP, DurableNode, contents
 from tests.support.nodes.simulation import SimulatedArena, Simulation
 

@@ -23,9 +23,9 @@ import trio.testing
 import fs.cache.pins
 import fs.storage.retry
 import fs.threads
-import fs.transfer.context
 import fs.upload.differences
 import fs.upload.scheduler
+import fs.upload.transfer.context
 from fs.cache.arena import Arena
 
 START_NS = 2_000_000_000 * 10**9
@@ -94,7 +94,7 @@ class Simulation:
         modules = (
             fs.storage.retry,
             fs.threads,
-            fs.transfer.context,
+            fs.upload.transfer.context,
             fs.upload.differences,
             fs.upload.scheduler,
         )

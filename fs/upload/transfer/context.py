@@ -18,8 +18,8 @@ from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys
 from fs.storage.base import ObjectStore
 from fs.storage.retry import StoreCaller
-from fs.transfer.multipart_table import MultipartTable
 from fs.types import Attr, Fault
+from fs.upload.transfer.multipart_table import MultipartTable
 
 
 class RemoteFiles(Protocol):

@@ -1,4 +1,4 @@
-"""Tests of fs.policy.checkpoint_formats with intact, damaged and malicious files."""
+"""Tests of fs.checkpoints.formats with intact, damaged and malicious files."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ import zipfile
 
 import pytest
 
+from fs.checkpoints.formats import DCP, INDEX, SAFETENSORS, TORCH, Format, examine, unfinished
 from fs.integrity.copy_reader import DAMAGED, MISSING, OK
 from fs.integrity.restore_drill import INCOMPLETE, DrillResult, find_missing
-from fs.policy.checkpoint_formats import DCP, INDEX, SAFETENSORS, TORCH, Format, examine, unfinished
 
 
 def examine_bytes(name: str, data: bytes) -> Format | None:

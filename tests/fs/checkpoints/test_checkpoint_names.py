@@ -1,4 +1,4 @@
-"""Tests of fs.policy.checkpoint_names with the names that frameworks use."""
+"""Tests of fs.checkpoints.names with the names that frameworks use."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from fs.policy.checkpoint_names import Group, has_temporary, recognise
+from fs.checkpoints.names import Group, has_temporary, recognise
 
 KNOWN = [
     ("step_100/model.pt", "step_#", "step_100"),

@@ -25,9 +25,9 @@ from fs.integrity.checksums import Digests, hash_file
 from fs.storage.base import ObjectChanged, UploadMissing
 from fs.storage.object_metadata import metadata_of
 from fs.threads import for_each, run_in_thread
-from fs.transfer.context import RemotePart, TransferContext
-from fs.transfer.multipart_table import UploadEntry, list_upload_ids, own_orphans, start_once
 from fs.types import Attr
+from fs.upload.transfer.context import RemotePart, TransferContext
+from fs.upload.transfer.multipart_table import UploadEntry, list_upload_ids, own_orphans, start_once
 
 READ_BYTES = 256 << 10  # small enough to stay in the CPU cache between reading, hashing and sending
 

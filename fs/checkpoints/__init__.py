@@ -1,0 +1,1 @@
+"""The model of checkpoints: series, order, completeness and pointers. Pure."""
