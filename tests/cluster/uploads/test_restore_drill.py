@@ -8,8 +8,8 @@ from pathlib import Path
 
 from tests.cluster.conftest import NodeMaker
 from tests.cluster.replication.test_copies import wait_replicated
+from tests.fs.checkpoints.test_checkpoint_formats import archive
 from tests.fs.integrity.test_restore_drill import save
-from tests.fs.policy.test_checkpoint_formats import archive
 from tests.support.harness import Mount
 
 

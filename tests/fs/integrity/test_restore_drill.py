@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.fs.policy.test_checkpoint_formats import safetensors
+from tests.fs.checkpoints.test_checkpoint_formats import safetensors
 from tests.support.harness import Mount
 
 pytestmark = pytest.mark.mount

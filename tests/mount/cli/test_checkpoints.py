@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.fs.checkpoints.test_checkpoint_formats import archive
 from tests.fs.integrity.test_restore_drill import save
-from tests.fs.policy.test_checkpoint_formats import archive
 from tests.support.harness import Mount
 
 pytestmark = pytest.mark.mount

@@ -20,7 +20,7 @@ from mount.cli import main
 from mount.control import client, permissions, server
 from mount.control.client import Answer, Request
 from mount.system.unix_socket import short_address
-from tests.fs.policy.test_checkpoint_formats import archive
+from tests.fs.checkpoints.test_checkpoint_formats import archive
 from tests.fs.posix.lib import in_child
 from tests.support.disk import Disk, MakeMount
 from tests.support.harness import Mount, wait_until
