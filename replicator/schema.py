@@ -112,6 +112,7 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=False):
     refuses_bytes: int = 0  # it has no room for replicas of this size or larger (0: no limit)
     unreachable: dict[str, str] = {}
     arena: int = 0  # number of its arena
+    release: str = ""  # its version of ckptfs; 0.1.0 does not report one
 
 
 def encode(value: object) -> bytes:
