@@ -206,6 +206,13 @@ class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         int | None,
         _doc("replicas on other nodes, 0 to 16; default: the setting of the mount"),
     ] = None
+    on_loss: Annotated[
+        Literal["recover", "fail"],
+        _doc(
+            "after the loss of a node: `recover` sets damaged checkpoints aside and brings back the last safe one; "
+            "with `fail` nothing is set aside or brought back, and lost files give EIO"
+        ),
+    ] = "recover"
 
     def __post_init__(self) -> None:
         _regex_of(self.path)
@@ -229,7 +236,13 @@ class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def needs_store(self) -> bool:
         """Whether the rule has settings that need an object store."""
-        plain = Rule(self.path, fsync=self.fsync, replicas=self.replicas)
+        plain = Rule(
+            self.path,
+            fsync=self.fsync,
+            replicas=self.replicas,
+            group=self.group,
+            on_loss=self.on_loss,
+        )
         return self != plain or self.fsync == "durable"
 
     @property
@@ -294,12 +307,28 @@ DEFAULT = _numbered(0, Rule("**"))
 
 
 class Policy:
-    """All rules of a mount, in the order of the configuration file."""
+    """All rules of a mount, in the order of the configuration file.
+
+    The rules can change while a worker runs. A cache of anything derived from them must compare `generation`.
+    """
 
     def __init__(self, rules: list[Rule] | None = None) -> None:
-        self.rules = [_numbered(number, rule) for number, rule in enumerate(rules or [], 1)]
-        self._matchers = [(_regex_of(numbered.rule.path), numbered) for numbered in self.rules]
+        self.generation = 0
         self.rule_for = functools.lru_cache(maxsize=1 << 14)(self._rule_for)
+        self._compile(rules or [])
+
+    def replace(self, rules: list[Rule]) -> bool:
+        """Applies other rules from now on. Returns whether they differ from the current ones."""
+        if rules == [numbered.rule for numbered in self.rules]:
+            return False
+        self._compile(rules)
+        self.rule_for.cache_clear()
+        self.generation += 1
+        return True
+
+    def _compile(self, rules: list[Rule]) -> None:
+        self.rules = [_numbered(number, rule) for number, rule in enumerate(rules, 1)]
+        self._matchers = [(_regex_of(numbered.rule.path), numbered) for numbered in self.rules]
 
     @property
     def retains(self) -> bool:

@@ -58,6 +58,15 @@ S3_FLAGS = ("endpoint_url", "region", "profile")
 @click.option(
     "--config", "config_path", type=click.Path(path_type=Path), help="Configuration file (TOML)."
 )
+@click.option(
+    "--read-only",
+    is_flag=True,
+    default=None,
+    help="Mount read-only, and write nothing to --durable.",
+)
+@click.option(
+    "--noexec", is_flag=True, default=None, help="Do not allow programs on the mount to run."
+)
 @click.option("--foreground", is_flag=True, help="Stay in the foreground and log to stderr.")
 @click.option(
     "--require-passthrough/--allow-plain",

@@ -218,6 +218,7 @@ _TYPES = {"`float`": "a number", "`int`": "a whole number", "`str`": "a string i
 _TYPES |= {"`bool`": "true or false", "`array`": "a list", "`object`": "a table"}
 _CHOICES = {
     "fsync": "'local', 'replicated' or 'durable'",
+    "on_loss": "'recover' or 'fail'",
     "log_format": "'text' or 'json'",
     "log_level": "'debug', 'info', 'warning' or 'error'",
 }

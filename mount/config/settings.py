@@ -113,6 +113,11 @@ DESCRIPTIONS = {
             "owner of the root directory, set at each mount: `USER`, `USER:GROUP` or `:GROUP`. Empty: unchanged (at "
             "first, the user who mounts)"
         ),
+        "read_only": "mount read-only, for evaluation and inference; nothing is written to the object store",
+        "noexec": "do not allow programs on the mount to be executed",
+        "settle_s": (
+            "a first save without a final marker or pointer counts as complete after this pause; above 0, up to 86400"
+        ),
         "require_passthrough": "refuse to mount if the kernel does not support passthrough",
         "force_plain": "never use passthrough",
         "hang_timeout_s": "replace a worker that has not answered for this long; 0.1 to 86400",
@@ -170,7 +175,7 @@ RELOADABLE = frozenset(
     (
         "hang_timeout_s give_up_s stop_grace_s rules transfers full_wait_s read_timeout_s reserve "
         "umount_drain_s scrub_mib_s scrub_period_s replicas peer_mib_s preemption_command metrics log_format "
-        "log_level"
+        "log_level settle_s"
     ).split()
 )
 
@@ -208,6 +213,9 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     name: str = ""
     mode: str = ""
     owner: str = ""
+    read_only: bool = False
+    noexec: bool = False
+    settle_s: float = 60.0
     require_passthrough: bool = False
     force_plain: bool = False
     hang_timeout_s: float = 10.0
@@ -255,6 +263,8 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
             value = getattr(self, key)
             if not least <= value <= most:
                 raise ConfigError(f"{key} = {value}: must be {least:g} to {most}")
+        if not 0 < self.settle_s <= 86400:
+            raise ConfigError(f"settle_s = {self.settle_s}: must be above 0 and at most 86400")
         parse_size(self.size, 1 << 40)
         self.part_bytes()
         self.reserve_share()
@@ -343,7 +353,8 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
         set_durable = "set durable (--durable s3://BUCKET/PREFIX)"
         set_cluster = "set cluster (--cluster etcds://HOST:PORT)"
         for number, rule in enumerate(self.rules, 1):
-            if not self.durable and (rule.needs_store or not self.cluster):
+            has_effect = self.cluster or rule.group or rule.on_loss == "fail"
+            if not self.durable and (rule.needs_store or not has_effect):
                 yield "durable", f"rule {number} needs a durable tier: {set_durable}"
                 break
         if self.s3 and not self.durable:

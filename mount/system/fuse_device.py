@@ -18,6 +18,7 @@ from mount.system import mounts
 DEVICE = "/dev/fuse"
 SOURCE_PREFIX = "ckptfs:"
 FUSERMOUNT_TIMEOUT_S = 30.0
+MS_RDONLY, MS_NOEXEC = 1, 8
 
 
 def source_of(name: str) -> str:
@@ -25,14 +26,15 @@ def source_of(name: str) -> str:
     return f"{SOURCE_PREFIX}{name}"
 
 
-def open_and_mount(name: str, target: str) -> int:
+def open_and_mount(name: str, target: str, *, read_only: bool = False, noexec: bool = False) -> int:
     """Mounts, and returns a non-blocking descriptor of /dev/fuse. Raises OSError."""
     if os.getuid() != 0:
-        return _mount_with_fusermount(name, target)
+        return _mount_with_fusermount(name, target, read_only=read_only, noexec=noexec)
     fd = os.open(DEVICE, os.O_RDWR | os.O_CLOEXEC | os.O_NONBLOCK)
     try:
         data = f"fd={fd},rootmode=40000,user_id=0,group_id={os.getgid()},allow_other,default_permissions"
         flags = mounts.MS_NOSUID | mounts.MS_NODEV
+        flags |= (MS_RDONLY if read_only else 0) | (MS_NOEXEC if noexec else 0)
         mounts.mount(source_of(name), target, mounts.FUSE_TYPE, flags, data)
     except OSError as error:
         os.close(fd)
@@ -43,9 +45,10 @@ def open_and_mount(name: str, target: str) -> int:
     return fd
 
 
-def _mount_with_fusermount(name: str, target: str) -> int:
+def _mount_with_fusermount(name: str, target: str, *, read_only: bool, noexec: bool) -> int:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
     options = f"fsname={source_of(name)},subtype=ckptfs,default_permissions,nosuid,nodev"
+    options += (",ro" if read_only else "") + (",noexec" if noexec else "")
     if _user_allow_other():
         options += ",allow_other"
     with ours, theirs:

@@ -18,7 +18,7 @@ from mount.system.exit_status import EXIT_FAILED
 # generic options of mount(8), and properties that every ckptfs mount has
 _IGNORED = frozenset(
     (
-        "rw auto noauto user nouser users defaults dev nodev suid nosuid exec noexec async atime noatime relatime "
+        "rw auto noauto user nouser users defaults dev nodev suid nosuid exec async atime noatime relatime "
         "_netdev nofail allow_other default_permissions"
     ).split()
 )
@@ -49,6 +49,8 @@ def translate(arguments: list[str]) -> list[str]:
 
 def _translate_option(option: str) -> list[str]:
     key, equals, value = option.partition("=")
+    if option == "ro":
+        return ["--read-only"]
     if key in _IGNORED or key.startswith(("x-", "comment")):
         return []
     return [f"--{key.replace('_', '-')}", *([value] if equals else [])]
