@@ -1,5 +1,7 @@
 """SQLite database of inodes, directory entries and xattrs; in RAM, survives the worker.
 
+This module defines the format of the index: its version and all of its tables.
+
 Invariants:
 - A committed transaction is on the tmpfs. Killing the worker with SIGKILL loses no commit and leaves no partial change
   (WAL mode; synchronous=OFF, because fsync has no effect in RAM).
@@ -82,6 +84,28 @@ CREATE TABLE part(
   ) WITHOUT ROWID;
 CREATE TABLE note(key TEXT PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID;
 """
+# An index of this version may lack these tables. A new table that older releases can ignore needs no new version.
+_ADDED_TABLES = """
+CREATE TABLE IF NOT EXISTS unseen(ino INTEGER PRIMARY KEY);
+CREATE TABLE IF NOT EXISTS node(node INTEGER PRIMARY KEY, ino INTEGER NOT NULL, is_current INTEGER NOT NULL);
+CREATE TABLE IF NOT EXISTS unpublished(node INTEGER PRIMARY KEY);
+CREATE TABLE IF NOT EXISTS ahead(node INTEGER PRIMARY KEY, version INTEGER NOT NULL);
+CREATE TABLE IF NOT EXISTS record(
+  key BLOB PRIMARY KEY, value BLOB, revision INTEGER NOT NULL, as_of INTEGER NOT NULL, ino INTEGER,
+  stored INTEGER NOT NULL, updated INTEGER NOT NULL) WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS record_ino ON record(ino) WHERE ino IS NOT NULL;
+CREATE INDEX IF NOT EXISTS record_stored ON record(ino) WHERE stored;
+CREATE TABLE IF NOT EXISTS before(
+  key BLOB PRIMARY KEY, value BLOB, ino INTEGER, at_ns INTEGER NOT NULL, seq INTEGER NOT NULL) WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS before_ino ON before(ino);
+CREATE TABLE IF NOT EXISTS history(name TEXT NOT NULL);
+CREATE TABLE IF NOT EXISTS listed(
+  directory INTEGER PRIMARY KEY, revision INTEGER NOT NULL, at_ns INTEGER NOT NULL);
+CREATE TABLE IF NOT EXISTS directory(
+  ino INTEGER PRIMARY KEY, parent INTEGER NOT NULL, name BLOB NOT NULL, value BLOB NOT NULL);
+CREATE TABLE IF NOT EXISTS copy(
+  ino INTEGER NOT NULL, arena INTEGER NOT NULL, version INTEGER NOT NULL, PRIMARY KEY(ino, arena)) WITHOUT ROWID;
+"""
 
 
 def _triggers() -> str:
@@ -147,7 +171,7 @@ class Index:
         self._shared_free_bytes: int | None = None
         if not path.exists():
             _create(path)
-        # also for modules with their own tables (objects, multipart uploads, cache)
+        # also for modules that query tables themselves (objects, multipart uploads, cache)
         self.db = sqlite3.connect(path, isolation_level=None, cached_statements=256)
         try:
             self._verify(check)
@@ -158,6 +182,7 @@ class Index:
             self.db.execute("PRAGMA secure_delete=OFF")
             # only one process opens the file; without this, each transaction locks the shared WAL index
             self.db.execute("PRAGMA locking_mode=EXCLUSIVE")
+            self.db.executescript(_ADDED_TABLES)
             numbers: dict[str, int] = dict(self.db.execute("SELECT key,value FROM meta"))
             self._next_ino = self._ino_limit = numbers["ino"]
             self._next_cookie = self._cookie_limit = numbers["cookie"]

@@ -8,17 +8,12 @@ from __future__ import annotations
 
 import sqlite3
 
-_SCHEMA = """
-CREATE TABLE IF NOT EXISTS node(node INTEGER PRIMARY KEY, ino INTEGER NOT NULL, is_current INTEGER NOT NULL);
-"""
-
 
 class NodeIds:
     """The node ids in a database. Call the methods that change them inside a transaction, and `load` if it fails."""
 
     def __init__(self, db: sqlite3.Connection) -> None:
         self._db = db
-        db.executescript(_SCHEMA)
         db.execute("DELETE FROM node WHERE node NOT IN (SELECT ino FROM inode)")
         self.load()
 
