@@ -26,6 +26,7 @@ from fs.cache.arena import FALLOC_FL_PUNCH_HOLE, fallocate
 from fs.cache.manager import CacheManager
 from fs.fuse import protocol
 from fs.fuse.backing import BackingFiles
+from fs.fuse.syscalls import copy_file_range
 from fs.threads import run_in_thread
 from fs.types import BLOCK_BYTES, FH_CACHED, FH_INO_MASK
 
@@ -131,6 +132,10 @@ class DataRequests:
 
     def _send_bytes(self, unique: int, fd: int, offset: int, size: int) -> None:
         head, buffer = protocol.REPLY_HEADER_BYTES, self._reply_buffer
+        if head + size > len(buffer):
+            # The kernel takes a short reply for the end of the file. Its limit for requests can come from the worker
+            # of an earlier release.
+            buffer = self._reply_buffer = memoryview(bytearray(head + size))
         # do not read through a mapping: reading a hole there allocates memory, and fails if there is none
         count = os.preadv(fd, [buffer[head : head + size]], offset)
         protocol.REPLY_HEADER.pack_into(buffer, 0, head + count, 0, unique)
@@ -241,7 +246,7 @@ class DataRequests:
 
         def copy() -> bytes:
             with self._arena.opened(from_ino, os.O_RDONLY) as source, self._arena.opened(ino) as fd:
-                done = os.copy_file_range(source, fd, length, from_offset, offset)
+                done = copy_file_range(source, fd, length, from_offset, offset)
             return struct.pack("<II", done, 0)
 
         needed = min(length, max(0, self._arena.stat(from_ino).st_size - from_offset))

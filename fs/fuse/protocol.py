@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterator
-from mmap import mmap
+from mmap import PAGESIZE, mmap
 from typing import NamedTuple
 
 Buffer = bytes | bytearray | memoryview
@@ -58,7 +58,6 @@ _U32, _U64 = struct.Struct("<I"), struct.Struct("<Q")
 _ENTRY_REPLIES = frozenset({LOOKUP, SYMLINK, MKNOD, MKDIR, LINK, CREATE})
 
 MAX_WRITE_BYTES = 1 << 20
-PAGE_BYTES = 4096
 READ_BUFFER_BYTES = MAX_WRITE_BYTES + 8192
 MAX_READDIR_BYTES = 128 << 10  # fits into the socket buffer of a process without privileges
 NAMELESS = b"/tmp\0"  # marks an O_TMPFILE for the worker; no real name contains a slash
@@ -97,7 +96,7 @@ def patch_init_reply(reply: Buffer, features: KernelFeatures, *, passthrough: bo
         flags2 |= _HAS_RESEND2
     fields[3], fields[10] = flags, flags2
     fields[6] = MAX_WRITE_BYTES
-    fields[8] = MAX_WRITE_BYTES // PAGE_BYTES
+    fields[8] = MAX_WRITE_BYTES // PAGESIZE
     _INIT_OUT.pack_into(reply, REPLY_HEADER_BYTES, *fields)
 
 

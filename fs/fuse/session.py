@@ -33,7 +33,7 @@ from fs.fuse.backing import BackingFiles
 from fs.fuse.callers import is_dying
 from fs.fuse.data_requests import MAX_SUSPENDED_BYTES, DataRequests
 from fs.fuse.pending_calls import PendingCalls, PendingRequest
-from fs.fuse.syscalls import seqpacket_pair
+from fs.fuse.syscalls import memfd_create, seqpacket_pair
 from fs.fuse.takeover import OpenTable, SuspendedRequests
 from fs.metadata.node_ids import NodeIds
 from fs.types import FH_INO_MASK
@@ -130,7 +130,7 @@ class Session:
 
     def _probe(self) -> None:
         if self._passthrough and self._features.passthrough:
-            with open(os.memfd_create("probe"), "rb") as file:
+            with open(memfd_create("probe"), "rb") as file:
                 self._backings.passthrough = self._backings.probe(file.fileno())
 
     @property

@@ -1,12 +1,19 @@
-"""libc, and socket pairs that preserve message boundaries. Standard library only."""
+"""libc, and socket pairs that preserve message boundaries. Standard library only.
+
+A Python that was built for an old libc, as conda's are, has neither os.memfd_create nor os.copy_file_range. The
+functions here call the libc of the machine, on every Python.
+"""
 
 from __future__ import annotations
 
 import ctypes
+import errno
+import os
 import socket
 
 SOCKET_BUFFER_BYTES = 4 << 20
 _SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33
+_MFD_CLOEXEC = 1
 
 
 def seqpacket_pair() -> tuple[socket.socket, socket.socket]:
@@ -26,3 +33,35 @@ def seqpacket_pair() -> tuple[socket.socket, socket.socket]:
 
 
 libc = ctypes.CDLL(None, use_errno=True)
+
+
+def memfd_create(name: str) -> int:
+    """Creates a file in memory and returns its descriptor, which is closed on exec. Raises OSError."""
+    return _call("memfd_create", ctypes.c_int, os.fsencode(name), _MFD_CLOEXEC)
+
+
+def copy_file_range(
+    source: int,
+    target: int,
+    count: int,
+    source_offset: int | None = None,
+    target_offset: int | None = None,
+) -> int:
+    """Copies up to *count* bytes and returns their number. Offset None: the descriptor's position. Raises OSError."""
+    source_at, target_at = (
+        None if offset is None else ctypes.byref(ctypes.c_int64(offset))
+        for offset in (source_offset, target_offset)
+    )
+    arguments = source, source_at, target, target_at, ctypes.c_size_t(count), 0
+    return _call("copy_file_range", ctypes.c_ssize_t, *arguments)
+
+
+def _call(name: str, result_type: type, *arguments: object) -> int:
+    function = getattr(libc, name, None)
+    if function is None:
+        raise OSError(errno.ENOSYS, f"libc has no {name}; ckptfs needs glibc 2.27 or later")
+    function.restype = result_type
+    while (result := function(*arguments)) < 0:
+        if (code := ctypes.get_errno()) != errno.EINTR:
+            raise OSError(code, os.strerror(code))
+    return int(result)

@@ -49,7 +49,6 @@ def test_init_reply_enables_the_supported_features(passthrough: bool, resend: bo
     fields = struct.unpack_from("<IIIIHHIIHHII", reply, 16)
     flags, flags2 = fields[3], fields[10]
     assert fields[6] == 1 << 20
-    assert fields[8] == 256
     assert flags & (1 << 16 | 1 << 12) == 0, "passthrough and keep_cache exclude these"
     assert flags & 1 << 28, "the filesystem must clear suid bits"
     assert bool(flags & 1 << 30) == (passthrough or resend)
@@ -57,6 +56,14 @@ def test_init_reply_enables_the_supported_features(passthrough: bool, resend: bo
     assert bool(flags2 & 1 << 7) == resend
     assert fields[11] == (1 if passthrough else 0)
     assert len(reply) == 80
+
+
+@pytest.mark.parametrize(("page_kib", "pages"), [(4, 256), (16, 64), (64, 16)])
+def test_requests_are_limited_to_one_mib_with_any_page_size(monkeypatch, page_kib, pages):
+    monkeypatch.setattr(protocol, "PAGESIZE", page_kib << 10)
+    reply = init_reply()
+    protocol.patch_init_reply(reply, protocol.KernelFeatures(True, True), passthrough=True)
+    assert struct.unpack_from("<H", reply, 44)[0] == pages
 
 
 @pytest.mark.parametrize(
