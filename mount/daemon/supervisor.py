@@ -122,7 +122,12 @@ class Supervisor:
             standby = worker.fork_standby()
             worker.send({"type": "open", "fresh": True})
             self._wait_opened(worker)
-            self.device_fd = fuse_device.open_and_mount(self.name, self.target)
+            self.device_fd = fuse_device.open_and_mount(
+                self.name,
+                self.target,
+                read_only=self.config["read_only"],
+                noexec=self.config["noexec"],
+            )
         except (StartRefused, OSError) as error:
             self._fail_start(_error_text(error))
             self._kill_workers()
