@@ -250,6 +250,11 @@ class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Whether the rule has settings that need a cluster."""
         return self.fsync == "replicated" or self.replicas is not None
 
+    def given(self) -> dict[str, object]:
+        """Returns the keys whose values are not the defaults."""
+        values = ((field, getattr(self, field.name)) for field in msgspec.structs.fields(self))
+        return {field.name: value for field, value in values if value != field.default}
+
     def text(self) -> str:
         """Returns the settings in one line."""
         texts = [f"persist {self.persist}"]
