@@ -19,10 +19,13 @@ from typing import NamedTuple, Protocol
 
 from fs.errors import CkptfsError
 
-# Keys below this name belong to the store itself. Listings hide them, and no file can have them.
+# Keys below this name belong to the store itself. No file can have them, and only a listing of a prefix below it
+# shows them.
 HIDDEN = ".ckptfs-tier"
 OWNER_KEY = f"{HIDDEN}/owner"
 SPARE = f"{HIDDEN}/spare/"  # copies of needed objects whose own key is replaced or deleted
+MANIFESTS = f"{HIDDEN}/manifests/"
+PROBES = f"{HIDDEN}/probes/"  # short-lived objects that show which requests the store accepts
 
 Meta = Mapping[str, str]
 Buffer = bytes | bytearray | memoryview

@@ -21,7 +21,9 @@ from collections.abc import Iterator
 
 from fs.storage.base import (
     HIDDEN,
+    MANIFESTS,
     OWNER_KEY,
+    PROBES,
     SPARE,
     BodyReader,
     Meta,
@@ -44,6 +46,7 @@ PATH_MAX_BYTES = 4095
 STALE_S = 24 * 3600.0
 COPY_BYTES = 64 << 20
 PUBLISH_ATTEMPTS = 10
+_HIDDEN_OBJECTS = OWNER_KEY, SPARE, MANIFESTS, PROBES
 # These errors last until a person corrects them. Others are temporary: full disk, I/O error, stale handle, timeout.
 _REFUSED = frozenset(
     (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENAMETOOLONG, errno.ELOOP, errno.EINVAL)
@@ -67,7 +70,7 @@ class AtomicFiles:
         for part in parts:
             if not is_usable_part(part) or key_part(name_of_part(part)) != part:
                 raise StoreRefused(f"{part!r} cannot be the name of a file")
-        if parts and parts[0] == HIDDEN and key != OWNER_KEY and not key.startswith(SPARE):
+        if parts and parts[0] == HIDDEN and not key.startswith(_HIDDEN_OBJECTS):
             raise StoreRefused(f"{HIDDEN} is reserved for the store itself")
         path = os.path.join(self._root, *(name_of_part(part) for part in parts))
         if len(path) > PATH_MAX_BYTES:

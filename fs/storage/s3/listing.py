@@ -84,12 +84,12 @@ class S3Listing:
                 nanoseconds(found.get("LastModified")) or 0,
             )
             for found in answer.get("Contents", ())
-            if self._is_below(found.get("Key")) and "Size" in found
+            if self._is_below(found.get("Key"), prefix) and "Size" in found
         ]
         prefixes = [
             found["Prefix"][len(self._start) :]
             for found in answer.get("CommonPrefixes", ())
-            if self._is_below(found.get("Prefix"))
+            if self._is_below(found.get("Prefix"), prefix)
         ]
         if not answer.get("IsTruncated"):
             return Page(objects, prefixes, None)
@@ -106,11 +106,11 @@ class S3Listing:
             )
         return Page(objects, prefixes, str(following))
 
-    def _is_below(self, key: str | None) -> bool:
+    def _is_below(self, key: str | None, prefix: str) -> bool:
         if key is None or not key.startswith(self._start):
             return False
         rest = key[len(self._start) :]
-        return bool(rest) and not rest.startswith(HIDDEN + "/")
+        return bool(rest) and (bool(prefix) or not rest.startswith(HIDDEN + "/"))
 
 
 def nanoseconds(moment: datetime | None) -> int | None:

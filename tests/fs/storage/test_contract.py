@@ -14,6 +14,8 @@ from typing import Any
 import pytest
 
 from fs.storage.base import (
+    MANIFESTS,
+    SPARE,
     ObjectChanged,
     ObjectMissing,
     ObjectStore,
@@ -531,3 +533,16 @@ def test_errors_name_the_object(store: ObjectStore) -> None:
     with pytest.raises(StoreRefused):
         store.put("x" * 5000, b"", {})
     store.check()
+
+
+@pytest.mark.parametrize("folder", [MANIFESTS, SPARE])
+def test_hidden_objects_are_listed_only_on_request(store: ObjectStore, folder: str) -> None:
+    assert listed(store, folder, deep=True) == ([], [])
+    store.put("file", b"data", {})
+    store.put(folder + "a", b"1", {})
+    store.copy("file", folder + "run/b", {}, None)
+    assert listed(store, folder, deep=True) == ([folder + "a", folder + "run/b"], [])
+    assert listed(store) == listed(store, deep=True) == (["file"], [])
+    assert store.read(folder + "run/b", 10)[0] == b"data"
+    store.delete(folder + "run/b")
+    assert listed(store, folder, deep=True) == ([folder + "a"], [])

@@ -20,6 +20,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar
 
 from fs.storage.base import (
+    HIDDEN,
     Body,
     BodyReader,
     Limits,
@@ -233,7 +234,9 @@ class MemoryStore:
                 return Page(objects, prefixes, last)
             key = keys[position]
             slash = -1 if deep else key.find("/", len(prefix))
-            if slash >= 0:
+            if not prefix and key.startswith(HIDDEN + "/"):
+                last = key
+            elif slash >= 0:
                 prefixes.append(key[: slash + 1])
                 last = key[: slash + 1] + LAST_CHARACTER
             else:
