@@ -4,6 +4,7 @@ Invariants:
 - Waits grow exponentially up to a limit and have full jitter (a random time between zero and the bound), so that the
   clients of a store that recovers do not all return at once.
 - Refused calls are retried as well, but less often. As soon as one of them succeeds, all others are retried at once.
+- `attempt` does not wait for such a retry. It sets the key aside, so that its caller can go on with other keys.
 """
 
 from __future__ import annotations
@@ -43,6 +44,14 @@ class UploadProblem(NamedTuple):
     permanent: bool
 
 
+class KeyRefused(StoreRefused):
+    """The store refuses to change one key. The key is reported, and set aside until its next attempt is due."""
+
+    def __init__(self, key: str, reason: str) -> None:
+        super().__init__(reason)
+        self.key = key
+
+
 class Backoff:
     """Computes the wait after each failure in a row."""
 
@@ -58,6 +67,13 @@ class Backoff:
         return self._rng.uniform(bound_s / 2 if refused else 0, bound_s)
 
 
+class _Refusal(NamedTuple):
+    problem: UploadProblem
+    backoff: Backoff
+    due_s: float
+    wakeup: trio.Event  # makes it due at once
+
+
 class StoreCaller:
     """Calls the object store in threads, retries until it answers, and lists the calls that fail.
 
@@ -68,6 +84,7 @@ class StoreCaller:
         self.limiter = limiter
         self.troubles: dict[str, UploadProblem] = {}
         self.retries = 0
+        self._refusals: dict[str, _Refusal] = {}
         self._logged_s: dict[str, float] = {}
         self._wake_failed = trio.Event()
         self._wake_refused = trio.Event()
@@ -84,6 +101,48 @@ class StoreCaller:
 
     async def call(self, key: str, action: str, function: Callable[[], T]) -> T:
         """Returns the result of *function*. Raises only ObjectMissing, ObjectChanged and UploadMissing."""
+        return await self._call(key, action, function, waits_if_refused=True)
+
+    async def attempt(self, key: str, action: str, function: Callable[[], T]) -> T:
+        """Like `call`, but raises KeyRefused if the store refuses. The key stays in `troubles` until `accept`."""
+        try:
+            return await self._call(key, action, function, waits_if_refused=False)
+        except StoreRefused as error:
+            raise self._set_aside(key, action, str(error)) from error
+
+    def _set_aside(self, key: str, action: str, reason: str) -> KeyRefused:
+        earlier = self._refusals.get(key)
+        backoff = Backoff() if earlier is None else earlier.backoff
+        since_ns = time.time_ns() if earlier is None else earlier.problem.since_ns
+        due_s = trio.current_time() + backoff.next_s(refused=True)
+        problem = self.troubles[key] = UploadProblem(key, reason, since_ns, backoff.attempts, True)
+        self._refusals[key] = _Refusal(problem, backoff, due_s, self._wake_refused)
+        self.retries += 1
+        self._log(action, problem)
+        return KeyRefused(key, reason)
+
+    def refusal(self, key: str) -> str:
+        """Returns why a key is set aside; "" if it is not, or if its next attempt is due."""
+        refusal = self._refusals.get(key)
+        if refusal is None or refusal.wakeup.is_set() or trio.current_time() >= refusal.due_s:
+            return ""
+        return refusal.problem.reason
+
+    def accept(self, key: str) -> None:
+        """Notes that the store has changed a key. If it refused that before, all other refused keys are due."""
+        if self._refusals.pop(key, None) is not None:
+            self.troubles.pop(key, None)
+            self._retry_refused()
+
+    def forget_refusals(self, is_wanted: Callable[[str], bool]) -> None:
+        """Ends the reports about refused keys that no longer have to change."""
+        for key in [key for key in self._refusals if not is_wanted(key)]:
+            del self._refusals[key]
+            self.troubles.pop(key, None)
+
+    async def _call(
+        self, key: str, action: str, function: Callable[[], T], *, waits_if_refused: bool
+    ) -> T:
         backoff = Backoff()
         since_ns = 0
         refused = False
@@ -98,9 +157,11 @@ class StoreCaller:
                 except (ObjectMissing, ObjectChanged, UploadMissing):
                     raise
                 except StoreError as error:
+                    refused = isinstance(error, StoreRefused)
+                    if refused and not waits_if_refused:
+                        raise
                     since_ns = since_ns or time.time_ns()
                     self.retries += 1
-                    refused = isinstance(error, StoreRefused)
                     wait_s = backoff.next_s(refused=refused)
                     problem = UploadProblem(key, str(error), since_ns, backoff.attempts, refused)
                     self.troubles[key] = problem

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import random
 
+import pytest
 import trio
 import trio.testing
 
 from fs.storage.base import StoreError, StoreRefused
-from fs.storage.retry import Backoff, StoreCaller
+from fs.storage.retry import Backoff, KeyRefused, StoreCaller
 
 
 def test_waits_grow_to_a_limit_with_full_jitter() -> None:
@@ -90,3 +91,21 @@ def test_retries_still_wait_after_a_refusal_has_ended() -> None:
             assert trio.current_time() > began_s
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0.02))
+
+
+def test_refused_key_is_set_aside_until_it_is_due() -> None:
+    def refuse() -> None:
+        raise StoreRefused("denied")
+
+    async def main() -> None:
+        caller = StoreCaller(trio.CapacityLimiter(4))
+        for key in "abc":
+            with pytest.raises(KeyRefused):
+                await caller.attempt(key, "uploading", refuse)
+            assert caller.refusal(key) == "denied"
+        caller.forget_refusals(lambda key: key != "c")
+        assert caller.refusal("b") and list(caller.troubles) == ["a", "b"]
+        caller.accept("a")
+        assert not caller.refusal("b") and caller.troubles["b"].permanent
+
+    trio.run(main, clock=trio.testing.MockClock())
