@@ -7,6 +7,7 @@
     _format                   id of the cluster, and version of these records
     _mounts                   number of the arena that joined last (replicator.joining)
     _tier                     identity of the object store
+    _rules                    rules that all nodes apply, as JSON (mount.config.cluster_rules)
     _imported                 whether the objects that existed before the cluster are in the namespace
     _summary                  files of the whole cluster without enough replicas (replicator.replication.report)
     _era                      HistoryRecord: changes when lost data is restored (replicator.metadata.restoring)
@@ -112,6 +113,7 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=False):
     refuses_bytes: int = 0  # it has no room for replicas of this size or larger (0: no limit)
     unreachable: dict[str, str] = {}
     arena: int = 0  # number of its arena
+    rules: str = ""  # fingerprint of the rules in its settings; empty: it ignores the cluster's
     release: str = ""  # its version of ckptfs; 0.1.0 does not report one
 
 
@@ -131,6 +133,7 @@ def decode(kind: type[T], key: bytes, value: bytes) -> T:
 
 FORMAT_KEY, MOUNTS_KEY, STORE_KEY, IMPORTED_KEY = b"_format", b"_mounts", b"_tier", b"_imported"
 WRITER_KEY, SUMMARY_KEY, HISTORY_KEY = b"writer", b"_summary", b"_era"
+RULES_KEY = b"_rules"
 # key prefixes
 NODES, UNSURE, FORCED = b"node/", b"_unsure/", b"_forced/"
 

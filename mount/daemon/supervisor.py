@@ -37,7 +37,7 @@ from fs.fuse.syscalls import libc
 from mount.daemon import log_format
 from mount.daemon.systemd import Notifier
 from mount.daemon.worker_process import RELOAD_FILE, Worker
-from mount.system import arena, fuse_device, mounts
+from mount.system import arena, fuse_device, mounts, small_files
 from mount.system.unix_socket import short_address
 
 log = logging.getLogger("ckptfs.supervisor")
@@ -75,6 +75,7 @@ class Supervisor:
         self.worker: Worker | None = None
         self.standby: Worker | None = None
         self.restarts = 0
+        self.is_state_saved = True
         self.failures = 0  # since a worker last served
         self.retry_at_s: float | None = None
         self.dead_since_s: float | None = None
@@ -227,10 +228,13 @@ class Supervisor:
             "standby_pid": self.standby.pid if self.standby and self.standby.ready else None,
             "worker_restarts": self.restarts,
         }
-        temporary = self.run_dir / "state.json.new"
-        temporary.write_text(json.dumps(state))
-        temporary.chmod(0o644)
-        temporary.rename(self.run_dir / "state.json")
+        try:
+            small_files.replace_text(self.run_dir / "state.json", json.dumps(state))
+            self.is_state_saved = True
+        except OSError as error:
+            if self.is_state_saved:
+                log.error("cannot write state.json: %s; trying again", _error_text(error))
+            self.is_state_saved = False
 
     # loop
 
@@ -375,6 +379,8 @@ class Supervisor:
         worker.send({"type": "serve"}, self.device_fd)
 
     def _tick(self, now_s: float) -> None:
+        if not self.is_state_saved:
+            self._save_state()
         worker = self.worker
         if worker is None:
             if self.retry_at_s is not None and now_s >= self.retry_at_s:
