@@ -36,21 +36,6 @@ from replicator.schema import BadRecord
 
 log = logging.getLogger("ckptfs.cluster")
 
-_SCHEMA = """
-CREATE TABLE IF NOT EXISTS record(
-  key BLOB PRIMARY KEY, value BLOB, revision INTEGER NOT NULL, as_of INTEGER NOT NULL, ino INTEGER,
-  stored INTEGER NOT NULL, updated INTEGER NOT NULL) WITHOUT ROWID;
-CREATE INDEX IF NOT EXISTS record_ino ON record(ino) WHERE ino IS NOT NULL;
-CREATE INDEX IF NOT EXISTS record_stored ON record(ino) WHERE stored;
-CREATE TABLE IF NOT EXISTS before(
-  key BLOB PRIMARY KEY, value BLOB, ino INTEGER, at_ns INTEGER NOT NULL, seq INTEGER NOT NULL) WITHOUT ROWID;
-CREATE INDEX IF NOT EXISTS before_ino ON before(ino);
-CREATE TABLE IF NOT EXISTS history(name TEXT NOT NULL);
-CREATE TABLE IF NOT EXISTS listed(
-  directory INTEGER PRIMARY KEY, revision INTEGER NOT NULL, at_ns INTEGER NOT NULL);
-CREATE TABLE IF NOT EXISTS directory(
-  ino INTEGER PRIMARY KEY, parent INTEGER NOT NULL, name BLOB NOT NULL, value BLOB NOT NULL);
-"""
 _KEPT = (b"name/", b"where/")
 _DESCRIBED_BYTES = 21  # the kind and the directory
 _MAX_DESCRIBED = 10_000
@@ -72,7 +57,6 @@ class RecordCache:
     def __init__(self, index: Index, arena: int) -> None:
         self._db = index.db
         self._arena = arena
-        self._db.executescript(_SCHEMA)
         self._count_waiting()
         self._described: dict[bytes, int] = {}
         query = "SELECT ifnull(max(updated),0) FROM record WHERE ino IS NOT NULL"

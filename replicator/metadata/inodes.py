@@ -44,9 +44,7 @@ from replicator.schema import NodeId, OpRecord
 from replicator.uploads.store_records import StoreRecords
 
 TRIMMED_AT_ONCE = 200
-_SCHEMA = """
-CREATE TABLE IF NOT EXISTS unpublished(node INTEGER PRIMARY KEY);
-CREATE TABLE IF NOT EXISTS ahead(node INTEGER PRIMARY KEY, version INTEGER NOT NULL);
+_SQL_FORGET_DELETED = """
 DELETE FROM unpublished WHERE node NOT IN (SELECT ino FROM inode);
 DELETE FROM ahead WHERE node NOT IN (SELECT ino FROM inode);
 """
@@ -82,7 +80,7 @@ class Inodes(ChangeRecorder):
         self._db = index.db
         self.open_files = open_files
         self.me = me
-        self._db.executescript(_SCHEMA)
+        self._db.executescript(_SQL_FORGET_DELETED)
         # by inode: versions that earlier workers have published
         self.recovered: dict[int, int] = {}
         self._dropped: list[int] = []

@@ -30,10 +30,6 @@ from replicator.metadata.versions import age_s, arena_of
 from replicator.transport.peer_client import PeerKey
 from replicator.uploads.store_records import StoreRecords
 
-_SCHEMA = """
-CREATE TABLE IF NOT EXISTS copy(
-  ino INTEGER NOT NULL, arena INTEGER NOT NULL, version INTEGER NOT NULL, PRIMARY KEY(ino, arena)) WITHOUT ROWID;
-"""
 AVOID_S = 30.0  # do not use a missing or damaged replica for this long
 MAX_AVOIDED = 4096
 LOOK_UP_S = 2.0
@@ -97,7 +93,6 @@ class ReplicaLocations:
         self._etcd = metadata.etcd
         self._index = metadata.index
         self._db = self._index.db
-        self._db.executescript(_SCHEMA)
         self._metadata = metadata
         self._me = metadata.me
         self._members = members
@@ -282,7 +277,6 @@ def replicated_versions(index: Index, arena: int, others: set[int]) -> dict[int,
     One of the arenas *others* has them, or *arena* is not one of their holders. For a node that is not mounted.
     """
     cache = RecordCache(index, arena)
-    index.db.executescript(_SCHEMA)
     nodes = dict(index.db.execute("SELECT ino,node FROM node WHERE is_current"))
     stored = {record.ino: record for record in cache.stored()}
     found = {}
