@@ -13,6 +13,7 @@ from collections import OrderedDict, deque
 from typing import NamedTuple
 
 from fs.cache.arena import Arena
+from fs.fuse.syscalls import memfd_create
 from fs.metadata.node_ids import NodeIds
 from fs.types import Attr
 
@@ -56,7 +57,7 @@ class KeptVersions:
                 data = file.read(attr.size)
         except FileNotFoundError:
             return
-        copy = os.memfd_create("version", os.MFD_CLOEXEC)
+        copy = memfd_create("version")
         os.write(copy, data)
         self._kept.append(_Kept(number, first, attr.version, copy))
         if len(self._kept) > MAX_KEPT:
