@@ -13,8 +13,6 @@ Checks by format:
 - `.json`: the file parses, and the files in the `weight_map` of a Hugging Face index exist.
 - Other zip archives (`.npz`, `.keras`): the zip directory is complete. Other pickles: the last opcode is STOP; up to
   1 MiB, all opcodes are parsed.
-
-`unfinished` also detects interrupted saves by the names of the files.
 """
 
 from __future__ import annotations
@@ -25,8 +23,10 @@ import pickletools
 import posixpath
 import re
 import struct
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
+
+from fs.checkpoints.completeness import unfinished as unfinished
 
 Read = Callable[[int, int], bytes]
 
@@ -40,11 +40,8 @@ SUFFIXES = (*TORCH_SUFFIXES, *_OTHER_SUFFIXES.split())
 ZIP_MAGIC, ZIP_END, HDF5_MAGIC = b"PK\x03\x04", b"PK\x05\x06", b"\x89HDF\r\n\x1a\n"
 OLD_TORCH_MAGIC = b"\x80\x02\x8a\nl\xfc\x9cF\xf9 j\xa8P\x19."  # a pickled number
 ZIP_TAIL_BYTES = 22 + (1 << 16)  # end record with the longest possible comment
-NEMO_UNFINISHED = "-unfinished"
 PROTO, FRAME, STOP = b"\x80", b"\x95", b"."  # opcodes of pickles
 _DCP_FILE = re.compile(rb"__\d+_\d+\.distcp")
-_TRAINER_DIRECTORY = re.compile(r"checkpoint-\d+")
-_SHARD = re.compile(r"(?P<before>.+)-(?P<number>\d{1,9})-of-(?P<of>\d{1,9})(?P<after>\..+)")
 _ELEMENT_BYTES = {
     **dict.fromkeys(("Double", "Long", "ComplexFloat"), 8),
     **dict.fromkeys(("Float", "Int", "QInt32"), 4),
@@ -113,29 +110,27 @@ def _kind_of(name: str, start: bytes) -> str:
     return TORCH if name.endswith(TORCH_SUFFIXES) or (is_truncated and has_format(name)) else ""
 
 
-def unfinished(names: Collection[str], directory: str = "") -> str:
-    """Returns why the file names in one *directory* show an unfinished save, or "" if they do not."""
-    if ".metadata" not in names and any(name.endswith(".distcp") for name in names):
-        return "there are .distcp files and no .metadata, which DCP writes last"
-    is_from_trainer = "training_args.bin" in names and _TRAINER_DIRECTORY.fullmatch(
-        posixpath.basename(directory)
-    )
-    if is_from_trainer and "trainer_state.json" not in names:
-        return "there is no trainer_state.json, which the Trainer writes last"
-    if "optimizer.bin" in names and not any(name.startswith("random_states_") for name in names):
-        return "there is no random_states_0.pkl, which Accelerate writes last"
-    marker = next((name for name in names if name.endswith(NEMO_UNFINISHED)), None)
-    if marker is not None:
-        return f"there is a file {marker}, which NeMo removes when the save is complete"
-    shards: dict[tuple[str, int, str], set[int]] = {}
-    for name in names:
-        if match := _SHARD.fullmatch(name):
-            series = match["before"], int(match["of"]), match["after"]
-            shards.setdefault(series, set()).add(int(match["number"]))
-    for (before, count, after), numbers in sorted(shards.items()):
-        if len(numbers) < count:
-            return f"there are only {len(numbers)} of {count} files {before}-*{after}"
-    return ""
+def is_torn(name: str, size: int, read: Read) -> str:
+    """Returns why a checkpoint file is empty, or begins like a known format and is cut off; otherwise "".
+
+    Unlike `examine`, it accepts unknown contents under any name, and empty markers such as `DONE`.
+    """
+    name = posixpath.basename(name)
+    if size and not _begins_as_known(name, read(0, len(OLD_TORCH_MAGIC))):
+        return ""
+    file_format = examine(name, size, read)
+    return file_format.problem if file_format else ""
+
+
+def _begins_as_known(name: str, start: bytes) -> bool:
+    if name.endswith(".safetensors"):
+        return start[4:9] == b"\0\0\0\0{"
+    if name.endswith(".json"):
+        return start.startswith((b"{", b"["))
+    if name == ".metadata" or name.endswith((".pkl", ".pickle")):
+        return _kind_of("", start) == PICKLE or start.startswith((ZIP_MAGIC, OLD_TORCH_MAGIC))
+    # The two bytes that begin a pickle also occur in raw tensors.
+    return start.startswith((ZIP_MAGIC, OLD_TORCH_MAGIC, HDF5_MAGIC))
 
 
 # pickles

@@ -1,80 +1,307 @@
-"""Groups files into checkpoints by the names that the frameworks use. Pure.
+"""Groups files into checkpoints, and checkpoints into series, by their names. Pure.
+
+A key is a path from the top of the mount. The key of a directory ends in "/".
 
 Invariants:
-- A checkpoint is a directory with its contents, a single file, or several files side by side with the same words and
-  numbers in their names (netG_epoch_5.pth and netD_epoch_5.pth).
-- If directories that look like checkpoints are nested, the outermost one is the checkpoint.
-- Files and directories with temporary names belong to no checkpoint, because they will be renamed.
-
-Known names: step_N, global_stepN (DeepSpeed), checkpoint-N (transformers), iter_N (Megatron), epoch=E-step=N.ckpt
-(Lightning), epN-baN (Composer), step-N (torchtitan), and a directory whose name ends in a number if
-torch.distributed.checkpoint wrote it (.metadata, __0_0.distcp).
+- A checkpoint is a directory with its contents, a single file, or several entries with the same words and numbers in
+  their names: side by side (netG_epoch_5.pth, netD_epoch_5.pth) or in one directory for each rank.
+- A directory that holds another step number is a run. Otherwise the outermost numbered directory is the checkpoint.
+- Logs, samples and temporary names belong to no checkpoint.
+- A name that may be a run (sft_epoch3, snap7) is no checkpoint until the job has shown otherwise: see `Lessons`.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Iterator
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
-_WORDS = "global[_-]?step|step|iteration|iter|checkpoint|ckpt|epoch|batch|ep|ba"
-_NUMBERED = re.compile(rf"(?<![a-z])(?:{_WORDS})[-_=.]?(\d+)", re.IGNORECASE)
-_LAST_NUMBER = re.compile(r"(\d+)$")
+from fs.checkpoints.frameworks import SIGNS, WORDS
+
+ASIDE = ".ckptfs-aside"
+
+
+def _words(words: str) -> re.Pattern[str]:
+    return re.compile(rf"(?<![a-z])(?:{words})(?![a-z])", re.IGNORECASE)
+
+
+_TIMESTAMP = r"\d{4}-\d\d-\d\d(?:[-_T:.]\d+)*|\d{8}[-_T]\d{6}"
+_NUMBERED = re.compile(rf"(?<![a-z])({WORDS.pattern})[-_=.]?({_TIMESTAMP}|\d+)", re.IGNORECASE)
 _DIGITS = re.compile(r"\d+")
-_DCP_FILE = re.compile(r"\.metadata|__\d+_\d+\.distcp")
+_LETTERS = re.compile(r"[a-z]+", re.IGNORECASE)
+_LAST_NUMBER = re.compile(r"(.*?)(\d+)(?:[-_][a-z]+)*(?:\.[a-z][a-z0-9]*)*", re.IGNORECASE)
+_VERSION = re.compile(r"-v(\d+)(?=\.|$)")  # Lightning adds it if the name exists
+_RANK_DIRECTORY = re.compile(r"(?:[a-z]+_)?rank[-_=]?\d+", re.IGNORECASE)
+_RANK_SUFFIX = re.compile(r"[-_.](?:rank|shard|part)[-_=]?\d+", re.IGNORECASE)
+_BEST = _words("best")
+_EPOCH, _BATCH = _words("epoch|ep"), _words("batch|ba")  # also settings in the names of runs
+_SAVE_WORD = _words("checkpoint|ckpt")
+_NEUTRAL = _words(
+    "model|weights|state|saved?|snapshot|adapter|optim|optimizer|best|last|final|end|rank|v"
+    "|val|valid|eval|train|loss|acc|accuracy|pt|pth"
+)
+_NOT_A_STEP = re.compile(
+    r"(?<![a-z])(?:seed|run|fold|split|version|trial|job|exp|experiment|task|lr|bs|batch|temp"
+    r"|rank|node|worker|process|gpu|shard|part|of)[-_=.]?(?:\d[-\d._e]*)?$|^__\d+_$",
+    re.IGNORECASE,
+)
+_SAMPLES = _words("samples?|images|imgs|plots|preds|predictions|generations|rollouts")
+_REPORT = _words("eval|results?|metrics|trace|profile")
+_MEDIA = re.compile(
+    r".*\.(?:png|jpe?g|gif|webp|bmp|svg|pdf|html|mp[34]|webm|wav|flac)", re.IGNORECASE
+)
+_WEIGHTS = re.compile(
+    r".*\.(?:pth?|pth?\.tar|ckpt|safetensors|distcp|bin|h5|hdf5|keras|pkl|pickle|npz|msgpack|nemo"
+    r"|gguf|onnx|pdparams|pdopt|data-\d+-of-\d+)"
+)
+_LOG = re.compile(
+    r".*\.(?:log|out|err|stdout|stderr|wandb)(?:\.[-\d_]+|\.rank\d+)?|.*\.tfevents\..*"
+    r"|(?:.*[-_.])?(?:logs?|stdout|stderr)(?:[-_.\d].*)?\.txt(?:\.rank\d+)?"
+    r"|(?:.*[-_.])?log\.json|log|stdout|stderr|(?:out|output|progress)\.txt",
+    re.IGNORECASE,
+)
+_TABLE = re.compile(r".*\.(?:csv|tsv|jsonl|ndjson)|(?:scalars|result)\.json", re.IGNORECASE)
 _TEMPORARY = re.compile(
-    r"[._]?(?:tmp|temp)(?:[-_.].*)?|.*[-_.](?:tmp|temp|part|partial|incomplete)(?:[-_.].*)?|.*~|\..*\.sw.",
+    r"(?:.*[-_.])?tmp(?:[-_.].*)?|.*[-_.](?:part|partial|incomplete)(?:\.[a-z]+)*"
+    r"|.*\.(?:temp|partial|incomplete)[-_.].*|.*\.(?:tmp|tempstate)[0-9a-f]+"
+    # "temp" with a short number is a temperature
+    r"|[._]?temp(?:[-_.]\D.*)?|.*[-_.]temp(?:_[0-9a-f]{8,})?(?:\.[a-z]+)*|.*~|\..*\.sw.",
     re.IGNORECASE,
 )
 
 
 class Group(NamedTuple):
-    """One checkpoint. *name* is its path, and *series* is the same path with "#" in place of the numbers.
+    """The checkpoint that a key belongs to. All fields but *entry* are equal for all its keys.
 
-    *directory* is the key of its parent directory ("" at the top). *last* is the last number in the name, as written.
+    series: "run/step_#", or "run/rank_#/step_#"
+    name: "run/step_30"; it identifies the checkpoint, but need not exist as a path
+    directory: its parent directory, above any rank directory; "" at the top
+    last: the last step number, as written
+    label: the name without any directory
+    numbers: its position in the series
+    entry: the path of the numbered file or directory that the key is or lies in
     """
 
     series: str
     name: str
     directory: str
     last: str
+    label: str
+    numbers: tuple[int, ...]
+    entry: str
+
+
+@dataclass
+class Lessons:
+    """Facts about names that one key alone does not show. Callers add to the sets.
+
+    runs: entries that are named like a checkpoint, but hold another step number
+    rotated: series of unknown names in which the job deletes old entries ("run/snap#")
+    rewritten: series of files that the job overwrites, so that their numbers are no steps ("run/checkpoint_#")
+    dcp: numbered directories that DCP or Orbax wrote
+    """
+
+    runs: set[str] = field(default_factory=set)
+    rotated: set[str] = field(default_factory=set)
+    rewritten: set[str] = field(default_factory=set)
+    dcp: set[str] = field(default_factory=set)
+
+    def learn(self, key: str) -> bool:
+        """Fills *runs* and *dcp* from a key. Returns whether other keys may now be grouped differently."""
+        known = len(self.runs) + len(self.dcp)
+        groups = _candidates(key, self)
+        self.runs.update(group.entry for group in groups if _is_run(group, groups, key))
+        for part in _parts(key):
+            if _has_sign(part, key) and not _by_words(part) and _by_number(part):
+                self.dcp.add(part.path)
+        return len(self.runs) + len(self.dcp) > known
+
+
+NO_LESSONS = Lessons()  # never filled
 
 
 def recognise(
-    key: str,
-    pattern: re.Pattern[str] | None = None,
-    is_dcp: Callable[[str], bool] = lambda key: False,
+    key: str, pattern: re.Pattern[str] | None = None, lessons: Lessons = NO_LESSONS
 ) -> Group | None:
     """Returns the checkpoint that a key belongs to, or None.
 
-    A *pattern* of the user replaces the known names. Its group "step", or else its first group, is the number. *is_dcp*
-    returns whether torch.distributed.checkpoint wrote the directory with a key.
+    A *pattern* of the user replaces the known names. Its group "step", or else its first group, is the number.
+    Tables and images inside a checkpoint's directory belong to it, because a save may include them.
     """
+    if _is_excluded(key):
+        return None
     if pattern is not None:
         return _by_pattern(key, pattern)
-    parts = key.rstrip("/").split("/")
-    for position, part in enumerate(parts):
-        if is_temporary(part):
-            return None
-        directory = "/".join(parts[:position])
-        found = list(_NUMBERED.finditer(part))
-        if found:
-            return _group(directory, part[found[0].start() : found[-1].end()])
-        rest = parts[position + 1 :]
-        number = _LAST_NUMBER.search(part)
-        if number is None or not (rest or key.endswith("/")):
+    groups = _candidates(key, lessons)
+    return next((group for group in groups if not _is_run(group, groups, key)), None)
+
+
+def guesses(key: str) -> list[Group]:
+    """Returns the groups that the unknown numbered names in a key would have if rotated, outermost first."""
+    if _is_excluded(key):
+        return []
+    return [group for part in _parts(key) if not _by_words(part) and (group := _by_number(part))]
+
+
+def guess(key: str) -> Group | None:
+    """Returns the likeliest of `guesses`: the innermost directory, or else the file."""
+    groups = guesses(key)
+    likely = [group for group in groups if group.entry != key] or groups
+    return likely[-1] if likely else None
+
+
+def is_temporary(name: str) -> bool:
+    """Returns whether a file name is temporary, such as `model.pt.tmp`."""
+    return _TEMPORARY.fullmatch(name) is not None
+
+
+def has_temporary(key: str) -> bool:
+    return any(is_temporary(part) for part in key.rstrip("/").split("/"))
+
+
+def is_log(key: str) -> bool:
+    """Returns whether a file is named like a text log, a table of metrics, or a file of TensorBoard or wandb."""
+    name = key.rpartition("/")[2]
+    if _LOG.fullmatch(name) or _TABLE.fullmatch(name):
+        return True
+    # jobs also save checkpoints in the directory "files" of a wandb run
+    below = f"/{key}".partition("/wandb/")[2]
+    is_internal = below.startswith(("run-", "offline-run-")) and "/files/" not in below
+    return bool(name) and (is_internal or name.startswith("wandb-")) and not has_weights_suffix(key)
+
+
+def is_best(key: str) -> bool:
+    """Returns whether the last name in a key marks the best save (best.pt, model_best.pth, best_model/)."""
+    return _BEST.search(key.rstrip("/").rpartition("/")[2]) is not None
+
+
+def is_rank_directory(name: str) -> bool:
+    return _RANK_DIRECTORY.fullmatch(name) is not None
+
+
+def has_weights_suffix(key: str) -> bool:
+    return _WEIGHTS.fullmatch(key.rpartition("/")[2]) is not None
+
+
+class _Part(NamedTuple):
+    """One name in a key."""
+
+    parent: str
+    name: str
+    is_directory: bool
+
+    @property
+    def path(self) -> str:
+        return f"{self.parent}/{self.name}" if self.parent else self.name
+
+
+def _is_excluded(key: str) -> bool:
+    return key.partition("/")[0] == ASIDE or _LOG.fullmatch(key.rpartition("/")[2]) is not None
+
+
+def _parts(key: str) -> Iterator[_Part]:
+    """Yields the names in a key that may be checkpoints, up to the first temporary one."""
+    names = key.rstrip("/").split("/")
+    for position, name in enumerate(names):
+        if is_temporary(name):
+            return
+        if _DIGITS.search(name):
+            is_directory = position < len(names) - 1 or key.endswith("/")
+            part = _Part("/".join(names[:position]), name, is_directory)
+            if not _is_output(part, key):
+                yield part
+
+
+def _is_output(part: _Part, key: str) -> bool:
+    """Returns whether an entry holds samples or measurements instead of the state of the job."""
+    if _MEDIA.fullmatch(key) or _TABLE.fullmatch(key):
+        return (
+            not part.is_directory
+            or bool(_SAMPLES.fullmatch(part.parent.rpartition("/")[2]))
+            or _is_output(part, "")
+        )
+    if "=" in part.name and (part.is_directory or has_weights_suffix(part.name)):
+        return False  # eval_loss=0.4-step=100.ckpt
+    is_report = _REPORT.match(part.name) and not has_weights_suffix(part.name)
+    return bool(is_report or _SAMPLES.match(part.name))
+
+
+def _candidates(key: str, lessons: Lessons) -> list[Group]:
+    """Returns a group for each name in a key that looks like a checkpoint, outermost first."""
+    groups: list[Group] = []
+    for part in _parts(key):
+        if part.path in lessons.runs:
             continue
-        if (len(rest) == 1 and _DCP_FILE.fullmatch(rest[0])) or is_dcp(
-            "/".join(parts[: position + 1])
-        ):
-            return _group(directory, part)
-    return None
+        group = _by_words(part)
+        if group is None and not groups and (unknown := _by_number(part)):
+            is_signed = part.path in lessons.dcp or _has_sign(part, key)
+            if unknown.series in lessons.rotated or is_signed:
+                group = unknown
+        if group and (part.is_directory or group.series not in lessons.rewritten):
+            groups.append(group)
+    return groups
 
 
-def _group(directory: str, text: str) -> Group:
+def _has_sign(part: _Part, key: str) -> bool:
+    may_be_step = part.name[-1].isdecimal() and not _NUMBERED.search(part.name)
+    return may_be_step and SIGNS.fullmatch(key[len(part.path) + 1 :]) is not None
+
+
+def _is_run(outer: Group, groups: list[Group], key: str) -> bool:
+    """Returns whether one of the *groups* of a key holds another step number."""
+    inner = groups[-1]
+    if inner is outer:
+        return False
+    is_plain = outer.entry.rpartition("/")[2] == outer.label
+    if is_plain and _SAVE_WORD.match(outer.label) and inner.label.startswith("global_step"):
+        return False  # the Trainer and DeepSpeed count steps separately
+    if is_plain and inner.entry == key and _SAVE_WORD.match(inner.label):
+        return False  # step_100/checkpoint_0.pt: a rank
+    return not set(inner.numbers) & set(outer.numbers)
+
+
+def _by_words(part: _Part) -> Group | None:
+    matches = list(_NUMBERED.finditer(part.name))
+    if not matches or (part.is_directory and _names_settings(part.name, matches)):
+        return None
+    label = part.name[matches[0].start() : matches[-1].end()]
+    if is_best(part.name) and not is_best(label):
+        label = "best_" + label
+    group = _group(part, label, [n for match in matches for n in _DIGITS.findall(match[2])])
+    if version := _VERSION.search(part.name, matches[-1].end()):
+        numbers = (*group.numbers, int(version[1]))
+        return group._replace(
+            name=group.name + version[0], label=label + version[0], numbers=numbers
+        )
+    return group
+
+
+def _names_settings(name: str, matches: list[re.Match[str]]) -> bool:
+    """Returns whether the numbers in the name of a directory may be the settings of a run, as in sft_epoch3."""
+    words = [match[1] for match in matches if not _BATCH.fullmatch(match[1])]
+    if _SAVE_WORD.search(name) or "loss=" in name or not all(map(_EPOCH.fullmatch, words)):
+        return False
+    others = _LETTERS.findall(_NUMBERED.sub(" ", name))
+    return not words or not all(map(_NEUTRAL.fullmatch, others))
+
+
+def _by_number(part: _Part) -> Group | None:
+    match = _LAST_NUMBER.fullmatch(_RANK_SUFFIX.sub("", part.name))
+    if match is None or _NOT_A_STEP.search(match[1]) or match[1].endswith((".h", ".hdf")):
+        return None
+    group = _group(part, match[1] + match[2], [match[2]])
+    return group._replace(series=group.name.removesuffix(match[2]) + "#")
+
+
+def _group(part: _Part, label: str, numbers: list[str]) -> Group:
+    directory = part.parent
     prefix = directory + "/" if directory else ""
-    last = _DIGITS.findall(text)[-1]
-    return Group(prefix + _DIGITS.sub("#", text), prefix + text, directory, last)
+    above, slash, name = directory.rpartition("/")
+    if is_rank_directory(name):
+        directory, prefix = above, f"{above}{slash}{_DIGITS.sub('#', name)}/"
+    series, order = prefix + _DIGITS.sub("#", label), tuple(map(int, numbers))
+    return Group(series, prefix + label, directory, numbers[-1], label, order, part.path)
 
 
 def _by_pattern(key: str, pattern: re.Pattern[str]) -> Group | None:
@@ -85,14 +312,10 @@ def _by_pattern(key: str, pattern: re.Pattern[str]) -> Group | None:
     start, end = match.span(which)
     if start < 0:
         return None
-    directory = key[:start].rpartition("/")[0]
-    return Group(key[:start] + "#", key[:end], directory, key[start:end])
-
-
-def is_temporary(name: str) -> bool:
-    """Returns whether a file name is temporary, such as `model.pt.tmp`."""
-    return _TEMPORARY.fullmatch(name) is not None
-
-
-def has_temporary(key: str) -> bool:
-    return any(is_temporary(part) for part in key.rstrip("/").split("/"))
+    name, step = key[:end].rstrip("/"), key[start:end]
+    entry = name + key[len(name) :].partition("/")[0]
+    if is_temporary(entry.rpartition("/")[2]):
+        return None
+    directory, label = key[:start].rpartition("/")[0], name.rpartition("/")[2]
+    numbers = tuple(map(int, _DIGITS.findall(step)))
+    return Group(key[:start] + "#", name, directory, step, label, numbers, entry)

@@ -1,11 +1,11 @@
 """Assigns files to upload rules and checkpoints.
 
-Invariant: the answer depends on the path alone, and on whether torch.distributed.checkpoint wrote the directory.
+Invariant: the answer depends on the path alone, and on the lessons from other paths.
 """
 
 from __future__ import annotations
 
-from fs.checkpoints.names import Group, recognise
+from fs.checkpoints.names import Group, Lessons, guesses, recognise
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys
 from fs.policy.rules import NumberedRule, Policy
@@ -21,23 +21,27 @@ class Grouping:
         self._objects = objects
         self._paths = paths
         self._groups: dict[str, Group] = {}
-        self._dcp: set[str] = set()
+        self.lessons = Lessons()
 
     def place(self, key: str) -> tuple[NumberedRule, Group | None]:
         """Returns the rule that applies to a key, and the checkpoint that it belongs to."""
         rule = self.policy.rule_for(key)
         group = self._groups.get(key)
         if group is None:
-            group = recognise(key, rule.pattern, self._is_dcp)
+            self._learn(key)
+            group = recognise(key, rule.pattern, self.lessons)
             if group is not None:
                 if len(self._groups) >= MAX_CACHED:
                     self._groups.clear()
                 self._groups[key] = group
         return rule, group
 
-    def _is_dcp(self, key: str) -> bool:
-        index = key + "/.metadata"
-        # it may have been deleted here, or not be uploaded yet
-        if key not in self._dcp and (self._objects.get(index) or self._paths.find(index)):
-            self._dcp.add(key)
-        return key in self._dcp
+    def _learn(self, key: str) -> None:
+        keys = [key]
+        for group in guesses(key):
+            index = group.entry + "/.metadata"
+            # it may have been deleted here, or not be uploaded yet
+            if group.entry != key and (self._objects.get(index) or self._paths.find(index)):
+                keys.append(index)
+        if sum(map(self.lessons.learn, keys)):
+            self._groups.clear()

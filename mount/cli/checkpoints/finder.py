@@ -21,7 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 from fs.checkpoints.formats import Format, examine, has_format, unfinished
-from fs.checkpoints.names import Group, has_temporary, recognise
+from fs.checkpoints.names import Group, Lessons, has_temporary, recognise
 from fs.errors import CkptfsError
 from fs.storage.object_metadata import key_part
 from mount.control.client import Denied, FileReport, Request, ask, entries, files_below
@@ -154,13 +154,15 @@ class Directory:
         if entry.kind == "file":
             return recognise(key)
 
-        def is_dcp(_: str) -> bool:
+        def is_dcp() -> bool:
             with contextlib.suppress(Denied):
                 below = entries(self._run, os.path.join(self.relative, os.fsdecode(entry.name)))
                 return any(each.name == b".metadata" for each in below)
             return False
 
-        return recognise(key + "/", is_dcp=is_dcp)
+        return recognise(key + "/") or recognise(
+            key + "/", None, Lessons(dcp={key} if is_dcp() else set())
+        )
 
     def newest_first(self) -> Iterator[CheckpointEntries]:
         """Yields all checkpoints, newest first."""

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from fs.checkpoints.names import Group, has_temporary, recognise
+from fs.checkpoints.names import Lessons, has_temporary, recognise
 
 KNOWN = [
     ("step_100/model.pt", "step_#", "step_100"),
@@ -78,13 +78,13 @@ def test_a_temporary_file_belongs_to_its_checkpoint_directory() -> None:
 
 
 def test_all_files_of_a_numbered_dcp_directory_belong_to_it() -> None:
-    found = recognise("saves/100/config.json", is_dcp=lambda key: key == "saves/100")
-    assert found == Group("saves/#", "saves/100", "saves", "100")
+    found = recognise("saves/100/config.json", lessons=Lessons(dcp={"saves/100"}))
+    assert found[:4] == ("saves/#", "saves/100", "saves", "100")
 
 
 def test_a_user_pattern_replaces_the_known_names() -> None:
     pattern = re.compile(r"run/snap\.(?P<step>\d+)\.")
     found = recognise("run/snap.0042.model.bin", pattern)
-    assert found == Group("run/snap.#", "run/snap.0042", "run", "0042")
+    assert found[:4] == ("run/snap.#", "run/snap.0042", "run", "0042")
     assert recognise("run/step_5/x", pattern) is None
-    assert recognise("v9/a", re.compile(r"v(\d+)/")) == Group("v#", "v9", "", "9")
+    assert recognise("v9/a", re.compile(r"v(\d+)/"))[:4] == ("v#", "v9", "", "9")

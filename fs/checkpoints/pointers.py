@@ -1,0 +1,125 @@
+"""Reads and rewrites pointers: trackers, symlinks, and files that hold little more than one path. Pure.
+
+Invariants:
+- A log or a configuration file names nothing, whatever paths it contains.
+- The text of a symlink is its target.
+- Absolute paths contain the mountpoint, which differs between nodes. So they are compared from their ends.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+
+from fs.checkpoints.frameworks import INDEXES, TRACKERS
+from fs.checkpoints.names import ASIDE, Group, has_temporary, is_log, recognise
+
+MAX_POINTER_BYTES = 1024
+MAX_TRACKER_BYTES = 64 << 10
+MAX_WORDS = 6  # {"path": "step_30", "step": 30, "loss": 0.4}
+_WORD = re.compile(r"[^\s\"'`,;:()\[\]{}<>|\\\ufeff]+")
+_NUMBER = re.compile(r"[0-9]{1,255}")
+_BINARY = re.compile(r"[\0-\x08\ufffd]")
+_CONFIGURATION = re.compile(
+    r".*\.(?:ya?ml|toml|ini|cfg|conf|env|py|sh|sbatch|md|pid|lock)"
+    r"|(?:.*[-_.])?(?:config|args|h?params|settings|options|readme|notes?|command|cmd)(?:[-_.].*)?",
+    re.IGNORECASE,
+)
+# the field that names the newest save, in trackers that also list older ones: TensorFlow, Ray Train
+_NEWEST = (
+    re.compile(r'^\ufeff?model_checkpoint_path: *"([^"\n]+)"', re.MULTILINE),
+    re.compile(r'"latest_checkpoint_result": *\{[^{}]*?"checkpoint_dir_name": *"([^"]+)"'),
+)
+
+
+def is_tracker(key: str) -> bool:
+    """Returns whether a pointer with this name means the newest save. `last.ckpt` may also be a save itself."""
+    return TRACKERS.fullmatch(posixpath.basename(key).lower()) is not None and not is_log(key)
+
+
+def is_index(key: str) -> bool:
+    """Returns whether a file lists other files of its directory."""
+    return INDEXES.fullmatch(posixpath.basename(key)) is not None
+
+
+def may_point(key: str, size: int) -> bool:
+    """Returns whether a file or symlink is worth reading as a pointer."""
+    if not 0 < size <= MAX_TRACKER_BYTES or key.startswith(ASIDE + "/"):
+        return False
+    name = posixpath.basename(key)
+    if is_tracker(key):
+        return not has_temporary(name)
+    is_other = is_log(key) or is_index(key) or has_temporary(name) or _CONFIGURATION.fullmatch(name)
+    return size <= MAX_POINTER_BYTES and not is_other
+
+
+def paths_in(key: str, text: str) -> list[str]:
+    """Returns the words of a pointer that may be paths or step numbers; none if the file is no pointer."""
+    if not may_point(key, len(text)) or _BINARY.search(text):
+        return []
+    for pattern in _NEWEST:
+        if match := pattern.search(text):
+            return [match[1]]
+    line = text.lstrip("\ufeff").strip()
+    words = _WORD.findall(line)
+    if len(words) > MAX_WORDS * (8 if is_tracker(key) else 1):
+        return []
+    if len(words) > 1:
+        step = re.search(r"(?:step|iteration)\W{1,4}(\d+)\b", line) if is_tracker(key) else None
+        words = [word for word in words if not _NUMBER.fullmatch(word)]
+        words += [step[1]] if step else []
+        words += [] if re.search(r'["\n]', line) else [line]  # a path with spaces
+    return list(dict.fromkeys(words))
+
+
+def mentions(key: str, text: str, group: Group) -> bool:
+    """Returns whether the pointer at *key*, with *text*, names this checkpoint."""
+    return any(_names(key, path, group) for path in paths_in(key, text))
+
+
+def retarget(key: str, text: str, old: Group, new: Group) -> str | None:
+    """Returns the text of a pointer to *old* that names *new* instead, or None if that is not possible."""
+    paths = [path for path in paths_in(key, text) if _names(key, path, old)]
+    for path in paths:
+        pattern = rf"(?<![\w./-]){re.escape(path)}(?![\w.-])"
+        text = _renamed(path, old, new).join(re.split(pattern, text))
+    return text if paths and mentions(key, text, new) else None
+
+
+def _renamed(path: str, old: Group, new: Group) -> str:
+    if _NUMBER.fullmatch(path):
+        is_padded = path == old.label or (path == old.last and path.startswith("0"))
+        return new.last if is_padded else new.last.lstrip("0") or "0"
+    before, after = posixpath.basename(old.entry), posixpath.basename(new.entry)
+    # Other parts of the name change too if they hold metrics, but a rank must stay.
+    if before not in path or not re.search(r"\d\.\d|-last|best", before + after):
+        before, after = old.label, new.label
+    return after.join(re.split(rf"(?<!\d){re.escape(before)}(?!\d)", path))
+
+
+def _names(key: str, path: str, group: Group) -> bool:
+    directory = posixpath.dirname(key)
+    if key == group.entry or key.startswith(group.entry + "/"):
+        return False
+    parent = posixpath.dirname(group.entry)
+    is_near = directory in (parent, group.directory, posixpath.dirname(group.directory))
+    if _NUMBER.fullmatch(path):
+        return is_near and path.lstrip("0") == group.last.lstrip("0")
+    parts = posixpath.normpath(path).split("/")
+    targets = [posixpath.normpath(posixpath.join(directory, path))]
+    if len(parts) == 1:
+        targets += [posixpath.join(parent, parts[0])] if is_near else []
+    elif parts[0] != "..":
+        tails = ["/".join(parts[start:]) for start in range(len(parts))]
+        # without a directory in common, only a checkpoint beside the pointer is meant
+        targets += tails if group.directory or not directory else []
+        if is_tracker(key):  # the job may see its directory under another name
+            targets += [posixpath.join(directory, tail) for tail in tails]
+    return any(_lies_in(target, group) for target in targets)
+
+
+def _lies_in(path: str, group: Group) -> bool:
+    if path in (group.name, group.entry) or path.startswith(group.entry + "/"):
+        return True
+    named = recognise(path) if group.last in path else None
+    return named is not None and named.name == group.name
