@@ -117,7 +117,7 @@ def _differences(
 ) -> tuple[dict[str, UnsavedReport], dict[str, UnsavedReport]]:
     """Returns the recorded changes that are not in the object store: those to upload, and files that rules exclude."""
     try:
-        rules = active.read(run).settings.rules
+        rules = active.read(run).settings.at(run.mountpoint()).rules
     except ConfigError:
         rules = []
     open_files = OpenFiles(Arena(run.arena))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import cached_property
 from typing import Literal
 
 from fs.metadata.database import Index
@@ -13,40 +12,50 @@ PERSIST = b"user.ckptfs.persist"
 Override = Literal["always", "never"]
 OVERRIDES: dict[bytes, Override] = {b"always": "always", b"never": "never"}
 
+_NAME = f"x'{PERSIST.hex()}'"
+_ADD = "INSERT INTO override VALUES(new.ino,new.value);"
+_REMOVE = "DELETE FROM override WHERE ino=old.ino;"
+_TRIGGERS = {"INSERT": ("new", _ADD), "UPDATE": ("old", _REMOVE + _ADD), "DELETE": ("old", _REMOVE)}
+
 
 class Overrides:
-    """The overrides in *index*, cached in memory."""
+    """The overrides in *index*.
+
+    Triggers copy them to a small temporary table, so it is current whichever node has set an attribute.
+    """
 
     def __init__(self, index: Index) -> None:
         self._index = index
-
-    @cached_property
-    def _overrides(self) -> dict[int, Override]:
-        # inode numbers are never reused, so entries of deleted inodes do no harm
-        rows = self._index.db.execute("SELECT ino,value FROM xattr WHERE name=?", (PERSIST,))
-        found = ((ino, _parse(value)) for ino, value in rows)
-        return {ino: override for ino, override in found if override is not None}
+        self._db = db = index.db
+        db.execute("CREATE TEMP TABLE IF NOT EXISTS override(ino INTEGER PRIMARY KEY, value BLOB)")
+        db.execute(
+            f"INSERT OR REPLACE INTO override SELECT ino,value FROM xattr WHERE name={_NAME}"
+        )
+        for event, (row, action) in _TRIGGERS.items():
+            db.execute(
+                f"CREATE TEMP TRIGGER IF NOT EXISTS override_{event} AFTER {event} ON main.xattr"
+                f" WHEN {row}.name={_NAME} BEGIN {action} END"
+            )
 
     def set(self, ino: int, value: bytes | None) -> None:
-        """Notes that the attribute of an inode was set, or removed (*value* is None)."""
-        override = None if value is None else _parse(value)
-        if override is None:
-            self._overrides.pop(ino, None)
-        else:
-            self._overrides[ino] = override
+        """Notes that the attribute of an inode was set."""
+        if value is not None:
+            self._db.execute("INSERT OR REPLACE INTO override VALUES(?,?)", (ino, value))
 
     def of(self, ino: int) -> Override | None:
         """Returns the nearest override: that of the file, or of a directory above it."""
-        if not self._overrides or ino in self._overrides:
-            return self._overrides.get(ino)
+        if self._db.execute("SELECT 1 FROM override LIMIT 1").fetchone() is None:
+            return None
+        if own := self._own(ino):
+            return own
         found = {self._inherited(parent) for parent, _ in self._index.names(ino)}
         return "always" if "always" in found else "never" if "never" in found else None
 
     def _inherited(self, directory: int) -> Override | None:
-        while directory not in self._overrides and directory != ROOT_INO:
+        while not (override := self._own(directory)) and directory != ROOT_INO:
             directory = self._index.parent(directory)
-        return self._overrides.get(directory)
+        return override
 
-
-def _parse(value: bytes) -> Override | None:
-    return OVERRIDES.get(value.rstrip(b"\n\0"))
+    def _own(self, ino: int) -> Override | None:
+        row = self._db.execute("SELECT value FROM override WHERE ino=?", (ino,)).fetchone()
+        return None if row is None else OVERRIDES.get(row[0].rstrip(b"\n\0"))

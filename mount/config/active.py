@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from fs.errors import CkptfsError
 from mount.config.loader import DEFAULT, GivenValue, LoadedSettings, load_with_overrides
 from mount.config.settings import RELOADABLE, ConfigError, Settings
 from mount.daemon.worker_process import PORT_FILE, RELOAD_FILE
@@ -44,20 +45,25 @@ def save_for_mount(run: RunDir, loaded: LoadedSettings) -> None:
     """Saves the settings of a new mount."""
     for name in (RELOAD_FILE, PORT_FILE):
         (run.path / name).unlink(missing_ok=True)
-    _save(run, loaded)
+    _write(run, {CONFIG_FILE: _encode(loaded)})
 
 
-def _save(run: RunDir, loaded: LoadedSettings) -> None:
+def _encode(loaded: LoadedSettings) -> bytes:
     path = None if loaded.path is None else os.path.abspath(loaded.path)
-    active = ActiveSettings(loaded.settings, loaded.origins, path, loaded.given)
-    _write(run.path / CONFIG_FILE, msgspec.json.encode(active))
+    return msgspec.json.encode(ActiveSettings(loaded.settings, loaded.origins, path, loaded.given))
 
 
-def _write(path: Path, data: bytes) -> None:
-    temporary = path.with_name(path.name + ".new")
-    temporary.touch(mode=0o600)
-    temporary.write_bytes(data)
-    temporary.rename(path)
+def _write(run: RunDir, files: dict[str, bytes]) -> None:
+    """Replaces all of these files, or none if there is no space. Raises CkptfsError."""
+    temporary = {name: run.path / f"{name}.new" for name in files}
+    try:
+        for name, path in temporary.items():
+            path.touch(mode=0o600)
+            path.write_bytes(files[name])
+    except OSError as error:
+        raise CkptfsError(f"{run.path}: cannot save the settings: {error.strerror}") from error
+    for name, path in temporary.items():
+        path.rename(run.path / name)
 
 
 def read(run: RunDir) -> ActiveSettings:
@@ -128,8 +134,8 @@ def load_changed(run: RunDir) -> tuple[LoadedSettings, list[str]]:
 
 def save_for_reload(run: RunDir, loaded: LoadedSettings) -> None:
     """Saves changed settings. The supervisor reads them when it replaces the worker."""
-    _write(run.path / RELOAD_FILE, json.dumps(for_worker(run, loaded.settings)).encode())
-    _save(run, loaded)
+    settings = json.dumps(for_worker(run, loaded.settings)).encode()
+    _write(run, {RELOAD_FILE: settings, CONFIG_FILE: _encode(loaded)})
 
 
 def for_worker(run: RunDir, settings: Settings) -> dict[str, Any]:

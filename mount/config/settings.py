@@ -158,7 +158,7 @@ DESCRIPTIONS = {
         "peer_mib_s": "bandwidth limit for copies to other nodes, in MiB/s; 0 (unlimited) to 1000000",
         "preemption_command": (
             "shell command that runs every few seconds. Exit status 0 means that the cloud provider is about to stop "
-            "this machine: other nodes then copy its files, while the mount stays usable"
+            "this machine: its files are then uploaded or copied to other nodes at once, while the mount stays usable"
         ),
     },
     "Logs and metrics": {

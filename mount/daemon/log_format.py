@@ -62,8 +62,9 @@ def rotate(log: Path) -> None:
     with contextlib.suppress(OSError):
         if log.stat().st_size > MAX_FILE_BYTES:
             old = log.with_suffix(".old")
-            old.touch(mode=0o600)
-            shutil.copyfile(log, old)
+            with contextlib.suppress(OSError):  # on a full filesystem, truncating frees space
+                old.touch(mode=0o600)
+                shutil.copyfile(log, old)
             os.truncate(log, 0)
 
 
