@@ -14,8 +14,6 @@ import time
 import uuid
 from typing import NamedTuple
 
-import msgspec
-
 from fs.metadata.database import Index
 from fs.types import ROOT_INO
 from replicator.cluster_state import ClusterState, Identity, WrongCluster
@@ -28,11 +26,13 @@ from replicator.schema import (
     HISTORY_KEY,
     IMPORTED_KEY,
     MOUNTS_KEY,
+    ClusterRecord,
     HistoryRecord,
     NodeRecord,
     decode,
     encode,
     node_key,
+    unknown_format,
 )
 
 NUMBER_BITS = 40  # lower bits of an inode number, assigned by one arena
@@ -41,11 +41,8 @@ ATTEMPTS = 100
 SPARE_NUMBERS = 1000  # of arenas that joined shortly before etcd lost its data
 
 
-class ClusterRecord(msgspec.Struct, frozen=True, array_like=True):
-    """Record in etcd that marks a cluster as created. *cluster_id*: random, distinguishes clusters of one name."""
-
-    format: int
-    cluster_id: str
+class OutdatedCluster(WrongCluster):
+    """The cluster has the format of an earlier release, and must be converted first."""
 
 
 class JoinRequest(NamedTuple):
@@ -62,7 +59,7 @@ async def join(etcd: Etcd, index: Index, state: ClusterState, me: JoinRequest) -
     """
     identity = state.identity()
     if identity is not None:
-        _require_same(identity, me)
+        require_same_node(identity, me)
     elif not index.is_empty(ROOT_INO):
         raise WrongCluster(
             "this arena holds files of a mount without a cluster, which cannot join: "
@@ -91,7 +88,7 @@ async def join(etcd: Etcd, index: Index, state: ClusterState, me: JoinRequest) -
     return identity
 
 
-def _require_same(identity: Identity, me: JoinRequest) -> None:
+def require_same_node(identity: Identity, me: JoinRequest) -> None:
     """Raises WrongCluster if the arena belongs to another cluster or node than requested."""
     for kind, own, wanted, remedy in (
         ("cluster", identity.cluster, me.cluster, "mount it in that cluster"),
@@ -124,11 +121,12 @@ async def _find_or_create(etcd: Etcd, cluster_id: str | None) -> ClusterRecord:
         return created
     kv = result.found[0][0]
     found = decode(ClusterRecord, kv.key, kv.value or b"")
-    if found.format != FORMAT:
-        raise WrongCluster(
-            f"the cluster uses format {found.format} in etcd, this version of ckptfs uses {FORMAT}: "
-            "run the same version of ckptfs on all nodes"
+    if found.format < FORMAT:
+        raise OutdatedCluster(
+            f"the cluster uses the old format {found.format} in etcd: unmount all nodes, and mount them again"
         )
+    if found.format > FORMAT:
+        raise unknown_format(found.format)
     return found
 
 

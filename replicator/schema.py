@@ -5,6 +5,8 @@
     _unsure/<unit>            keys of the objects that the publishing node is changing
     _forced/<key>             inode that a user wants uploaded under this key, whatever the rules say
     _format                   id of the cluster, and version of these records
+    _converting               attempt to convert the cluster from an earlier format (mount.upgrade.cluster)
+    _converted                ConversionRecord
     _mounts                   number of the arena that joined last (replicator.joining)
     _tier                     identity of the object store
     _rules                    rules that all nodes apply, as JSON (mount.config.cluster_rules)
@@ -45,6 +47,29 @@ def owner_name(node: str, incarnation: str) -> str:
 def node_of(owner: str) -> str:
     """Returns the node's name in an `owner_name`."""
     return owner.partition("@")[0]
+
+
+class ClusterRecord(msgspec.Struct, frozen=True, array_like=True):
+    """Record in etcd that marks a cluster as created. *cluster_id*: random, distinguishes clusters of one name."""
+
+    format: int
+    cluster_id: str
+
+
+def unknown_format(number: int) -> BadRecord:
+    """Returns the error for a cluster that this version can neither use nor convert."""
+    return BadRecord(
+        f"the cluster uses format {number} in etcd, this version of ckptfs uses {FORMAT}: "
+        "install the version of ckptfs that the other nodes run"
+    )
+
+
+class ConversionRecord(msgspec.Struct, frozen=True):
+    """The end of format 2: name and last revision of etcd's history, and the new numbers of arenas by their ids."""
+
+    history: str
+    revision: int
+    arenas: dict[str, int]
 
 
 class OpRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -134,6 +159,7 @@ def decode(kind: type[T], key: bytes, value: bytes) -> T:
 FORMAT_KEY, MOUNTS_KEY, STORE_KEY, IMPORTED_KEY = b"_format", b"_mounts", b"_tier", b"_imported"
 WRITER_KEY, SUMMARY_KEY, HISTORY_KEY = b"writer", b"_summary", b"_era"
 RULES_KEY = b"_rules"
+CONVERTING_KEY, CONVERTED_KEY = b"_converting", b"_converted"
 # key prefixes
 NODES, UNSURE, FORCED = b"node/", b"_unsure/", b"_forced/"
 

@@ -201,7 +201,10 @@ class Index:
             raise IndexDamaged(f"not a ckptfs index (application id {application_id:#x})")
         version = self.db.execute("PRAGMA user_version").fetchone()[0]
         if version != SCHEMA_VERSION:
-            raise IndexDamaged(f"index version {version}, this ckptfs reads {SCHEMA_VERSION}")
+            raise IndexDamaged(
+                f"index version {version}, this ckptfs reads {SCHEMA_VERSION}: "
+                "install the version of ckptfs that wrote it"
+            )
         if check:
             problem = self.db.execute("PRAGMA quick_check(1)").fetchone()[0]
             if problem != "ok":
@@ -547,6 +550,19 @@ class Index:
     def forget_ops(self) -> None:
         """Forgets all requests, because a new kernel connection reuses their numbers."""
         self.db.execute("DELETE FROM recent_op")
+
+
+def read_version(path: Path) -> int | None:
+    """Returns the version of an index, also if another process has locked it; None: the file is no index.
+
+    Reads the header (https://sqlite.org/fileformat.html). The version is set only at creation, so it is not in the WAL.
+    """
+    try:
+        with path.open("rb") as file:
+            header = file.read(72)
+    except FileNotFoundError:
+        return None
+    return int.from_bytes(header[60:64]) if int.from_bytes(header[68:]) == APPLICATION_ID else None
 
 
 def _create(path: Path) -> None:

@@ -10,6 +10,8 @@ Invariants:
 - A worker whose event loop hangs is killed. If no worker starts for some time, requests fail with EIO instead of
   hanging forever.
 - Two workers never serve at the same time: a worker opens the database only after the previous one has exited.
+- On a restart, the worker stops only after its successor has checked that it can take over. The old standby stays
+  until the successor serves, and takes over if the successor fails.
 
 The supervisor uses only the standard library, one thread and one epoll, to keep it simple and to give it no reason to
 crash.
@@ -82,7 +84,11 @@ class Supervisor:
         self.refusing = False  # no worker for a long time: answer EIO
         self.last_pong_s = 0.0
         self.start_deadline_s: float | None = None
-        self.restart_wanted = False
+        self.successor: Worker | None = None  # started by a restart, and not taking over yet
+        self.fallback: Worker | None = None  # the old standby, while the successor takes over
+        self.config_before: dict[str, Any] | None = None  # set during a restart
+        self.ended_restarts = 0
+        self.restart_error = ""  # of the last one
         self.cannot_spawn = False  # the last attempt failed
         self.grace_until_s: float | None = None  # after a stop signal: drain until then
         self.drain_again_s: float | None = None  # the mount is still in use
@@ -197,7 +203,8 @@ class Supervisor:
             self._detach()
 
     def _spawn(self) -> Worker:
-        worker = Worker.start(self.settings["worker_argv"], self.settings["worker"], self.control)
+        arguments = self.settings["worker"] | {"is_first": self.device_fd < 0}
+        worker = Worker.start(self.settings["worker_argv"], arguments, self.control)
         self.epoll.register(worker.link, select.EPOLLIN)
         return worker
 
@@ -227,6 +234,8 @@ class Supervisor:
             "worker_pid": self.worker.pid if self.worker and self.worker.serving else None,
             "standby_pid": self.standby.pid if self.standby and self.standby.ready else None,
             "worker_restarts": self.restarts,
+            "ended_restarts": self.ended_restarts,
+            "restart_error": self.restart_error,
         }
         try:
             small_files.replace_text(self.run_dir / "state.json", json.dumps(state))
@@ -273,7 +282,7 @@ class Supervisor:
 
     def _read_link(self, fd: int) -> bool:
         """Reads messages of a worker. Returns False if the mount has ended."""
-        for worker in (self.worker, self.standby):
+        for worker in (self.worker, self.standby, self.successor):
             if worker is None or worker.link.fileno() != fd:
                 continue
             messages = worker.receive()
@@ -281,7 +290,11 @@ class Supervisor:
                 self._handle_message(worker, message)
             if messages is None and worker is self.worker:
                 return self._worker_died(worker)
-            if messages is None:
+            if messages is None and worker is self.successor:
+                self._drop(worker)
+                self.successor = None
+                self._end_restart(self._why_failed(worker))
+            elif messages is None:
                 log.warning("the standby worker exited")
                 self._drop(worker)
                 self.standby = None
@@ -328,6 +341,8 @@ class Supervisor:
             self.mounted = self.stop_until_s is None  # otherwise interrupted
         if self.standby is None:
             self.standby = self._try_spawn()
+        if self._is_successor_taking_over():
+            self._end_restart("")
         self._save_state()
         self._reply_to_command({"lane": self.lane})
         self.systemd.notify("READY=1", f"STATUS=mounted on {self.target} ({self.lane} lane)")
@@ -353,6 +368,9 @@ class Supervisor:
             self._fail_start(why)
             self._unmount()
             return True
+        if self._is_successor_taking_over():
+            self._fall_back()
+            self._end_restart(self._why_failed(worker))
         self.restarts += 1
         self.failures += 1
         now_s = time.monotonic()
@@ -366,6 +384,11 @@ class Supervisor:
         return True
 
     def _take_over(self, now_s: float) -> None:
+        if self.successor is not None and self.successor.ready:
+            if self.standby is not None:
+                self.epoll.unregister(self.standby.link)
+            self._drop_fallback()
+            self.fallback, self.standby, self.successor = self.standby, self.successor, None
         worker = self.standby or self._try_spawn()
         if worker is None:
             self.retry_at_s = now_s + RETRY_DELAYS_S[-1]
@@ -402,11 +425,54 @@ class Supervisor:
             worker.kill()
             return
         worker.send({"type": "ping"})
-        if self.standby is None:
-            self.standby = self._try_spawn()
-        elif self.restart_wanted and self.standby.ready:
-            self.restart_wanted = False
+        if self.successor is not None and self.successor.ready:
             worker.kill()
+        elif self.standby is None:
+            self.standby = self._try_spawn()
+
+    # restarts on request
+
+    def _begin_restart(self) -> None:
+        log.info("restarting the worker on request")
+        self.config_before = self.config_before or self.config
+        self._reload()
+        if self.successor is not None:
+            self._drop(self.successor)  # it may run the previous version
+        self.successor = self._try_spawn()
+        if self.successor is None:
+            self._end_restart(f"cannot start a process; see {self.run_dir / 'log'}")
+
+    def _is_successor_taking_over(self) -> bool:
+        return self.config_before is not None and self.successor is None
+
+    def _why_failed(self, worker: Worker) -> str:
+        return worker.error or f"the new worker exited; see {self.run_dir / 'log'}"
+
+    def _fall_back(self) -> None:
+        """Replaces the standby that the failed successor has forked by the old one."""
+        if self.standby is not None:
+            self._drop(self.standby)
+        self.standby = None
+        if self.fallback is not None:
+            self._set_standby(self.fallback)
+        self.fallback = None
+
+    def _drop_fallback(self) -> None:
+        if self.fallback is not None:
+            self.fallback.close()
+        self.fallback = None
+
+    def _end_restart(self, error: str) -> None:
+        """Reports the result to `ckptfs restart`. After an *error*, later workers get the previous settings."""
+        if error and self.config_before is not None:
+            log.error("not restarted: %s", error)
+            self.config = self.settings["worker"]["settings"] = self.config_before
+            log_format.configure(self.config, "supervisor")
+        self._drop_fallback()
+        self.config_before = None
+        self.ended_restarts += 1
+        self.restart_error = error
+        self._save_state()
 
     # without a worker
 
@@ -456,12 +522,7 @@ class Supervisor:
 
     def _handle_signals(self, numbers: set[int]) -> None:
         if signal.SIGHUP in numbers:
-            log.info("restarting the worker on request")
-            self._reload()
-            if self.standby is not None:
-                self._drop(self.standby)  # it may run the previous version
-            self.standby = self._try_spawn()
-            self.restart_wanted = True
+            self._begin_restart()
         if _stop_wanted(numbers):
             if self.mounted and self.grace_until_s is None and self._has_copies():
                 log.info("draining: copying files that have no other replica, then stopping")
@@ -527,7 +588,7 @@ class Supervisor:
             self.drain_again_s = time.monotonic() + DRAIN_AGAIN_S
 
     def _kill_workers(self) -> None:
-        for worker in (self.worker, self.standby):
+        for worker in (self.worker, self.standby, self.successor, self.fallback):
             if worker is not None:
                 self._drop(worker)
 

@@ -22,9 +22,11 @@ import sqlite3
 import stat
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pyfuse3
 import trio
 
@@ -33,15 +35,18 @@ from fs.fuse.operations import FuseOps
 from fs.fuse.session import Session, trio_for_pyfuse3
 from fs.fuse.takeover import OpenTable
 from fs.metadata.catalog import no_fault
+from fs.metadata.database import SCHEMA_VERSION, read_version
 from fs.posix.vfs import Vfs
 from fs.threads import run_in_thread
 from fs.types import ROOT_INO, Change, Op
+from mount.config.settings import Settings
 from mount.control.server import ControlServer
 from mount.daemon import log_format
 from mount.daemon.local_mount import LocalMount
 from mount.monitoring.access_log import AccessLog
 from mount.monitoring.metrics import Metrics
 from mount.monitoring.metrics_server import MetricsServer
+from mount.upgrade.takeover import record_formats, require_same_formats
 
 log = logging.getLogger("ckptfs.worker")
 
@@ -222,6 +227,28 @@ async def _sweep(mount: LocalMount) -> None:
         await run_in_thread(log_format.rotate, mount.run_dir / "log")
 
 
+def _exit_unless_compatible(arguments: dict[str, Any], link: SupervisorLink) -> None:
+    """Exits if this worker cannot take over. It then never reports "standby", so the running one continues."""
+    try:
+        # a supervisor of another version may pass keys that do not exist in this one
+        keys = arguments["settings"].keys() & Settings.__struct_fields__
+        settings = msgspec.convert({key: arguments["settings"][key] for key in keys}, Settings)
+        require_same_formats(Path(arguments["run_dir"]), in_cluster=bool(settings.cluster))
+    except (CkptfsError, msgspec.ValidationError) as error:
+        link.send(type="failed", error=str(error))
+        sys.exit(1)
+
+
+def _prepare_formats(arguments: dict[str, Any], on_progress: Callable[[], None]) -> None:
+    """Converts the arena of an earlier release, and records the formats of this mount. Raises CkptfsError."""
+    run_dir = Path(arguments["run_dir"])
+    if read_version(run_dir / "index/index.sqlite") not in (None, SCHEMA_VERSION):
+        from mount.upgrade.arena import convert_arena  # slow to import
+
+        convert_arena(run_dir, msgspec.convert(arguments["settings"], Settings), on_progress)
+    record_formats(run_dir, in_cluster=bool(arguments["settings"]["cluster"]))
+
+
 def main() -> None:
     """Runs the worker. The first argument contains its arguments as JSON."""
     arguments = json.loads(sys.argv[1])
@@ -233,6 +260,8 @@ def main() -> None:
     link = SupervisorLink(arguments["link_fd"], arguments["supervisor_pid"])
     control = socket.socket(fileno=arguments["control_fd"])
     mount_class = _import_mount_class(arguments["settings"])
+    if not arguments.get("is_first"):
+        _exit_unless_compatible(arguments, link)
     gc.collect()
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
@@ -243,6 +272,8 @@ def main() -> None:
     try:
         table = OpenTable(Path(arguments["run_dir"], "index"), fresh=message["fresh"])
         on_progress = functools.partial(link.send, type="opening")
+        if message["fresh"]:
+            _prepare_formats(arguments, on_progress)
         mount = mount_class(
             arguments, table, fault, fresh=message["fresh"], on_progress=on_progress
         )
