@@ -5,6 +5,7 @@ Invariants:
   soon as possible.
 - A path without "/" matches a name in any directory. A path with "/" starts at the top of the mount. A matching
   directory includes everything below it. "*" and "?" do not match "/", "**" does.
+- "[0-9]" and "{pt,bin}" work as in a shell. A path also matches the name that really has these characters.
 - An absolute path in a configuration file includes the mountpoint (`/ckpt/scratch`). `Settings.at` removes it, so
   "/scratch" in this module is `scratch` at the top of the mount.
 """
@@ -19,15 +20,18 @@ from typing import Annotated, Literal, NamedTuple
 import msgspec
 
 from fs.errors import CkptfsError
+from fs.policy import globs
+from fs.policy.durations import InvalidDuration, duration_warning, parse_duration_s
 
 MAX_KEEP = 10_000
 MAX_REPLICAS = 16
 MAX_DURATION_S = 366 * 86400
-_UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400}
-_DURATION = re.compile(r"(?:\d+(?:\.\d+)?[smhd])+")
-_NTH = re.compile(r"every\s+(\d+)(?:st|nd|rd|th)(?:\s+group)?")
-_EVERY = re.compile(r"every\s+(\S+)")
-_LAST = re.compile(r"last\s+(\d+)")
+MAX_PATH_LENGTH = 4096
+_NTH = re.compile(
+    r"every\s+(\d{1,20})(?:(?:st|nd|rd|th)(?: group| checkpoint| save)?| checkpoints| saves)"
+)
+_EVERY = re.compile(r"every\s+(.+)")
+_LAST = re.compile(r"last\s*(\d{1,20})(?: checkpoints?| saves?)?")
 PERSIST_FORMS = (
     "'always', 'never', 'latest', 'every 10m' (a duration), or 'every 5th' (of the checkpoints)"
 )
@@ -81,11 +85,10 @@ def _doc(description: str) -> msgspec.Meta:
 
 def parse_duration_ns(text: str) -> int:
     """Parses a duration such as "90s", "10m", "1h30m" or "2d" into nanoseconds. Raises InvalidRule."""
-    plain = text.strip().lower()
-    if not _DURATION.fullmatch(plain):
-        raise InvalidRule(f"{text!r} is not a duration: write for example 90s, 10m, 1h30m or 2d")
-    pieces = re.findall(r"(\d+(?:\.\d+)?)([smhd])", plain)
-    seconds = sum(float(number) * _UNITS_S[unit] for number, unit in pieces)
+    try:
+        seconds = parse_duration_s(text, needs_unit=True)
+    except InvalidDuration as error:
+        raise InvalidRule(str(error)) from None
     if not 0 < seconds <= MAX_DURATION_S:
         raise InvalidRule(f"{text!r}: a duration must be above 0 and at most 366d")
     return int(seconds * 1e9)
@@ -100,7 +103,8 @@ def parse_persist(text: str) -> Persist:
             raise InvalidRule(f"persist {text!r}: must be between every 1st and every 1000000th")
         return Persist(PersistMode.NTH, nth=int(nth[1]))
     if every := _EVERY.fullmatch(plain):
-        return Persist(PersistMode.INTERVAL, every_ns=parse_duration_ns(every[1]))
+        duration = re.sub(r"^(?=(minute|hour|day|week)$)", "1 ", every[1])
+        return Persist(PersistMode.INTERVAL, every_ns=parse_duration_ns(duration))
     raise InvalidRule(f"persist {text!r}: allowed are {PERSIST_FORMS}")
 
 
@@ -112,13 +116,9 @@ def parse_retain(text: str) -> Retain:
         if not 1 <= int(last[1]) <= MAX_KEEP:
             raise InvalidRule(f"retain {text!r}: must be between last 1 and last {MAX_KEEP}")
         return Retain(RetainMode.LAST, newest=int(last[1]))
-    if _DURATION.fullmatch(plain):
+    if re.match(r"[\d.]+ ?[a-z]", plain):
         return Retain(RetainMode.DURATION, for_ns=parse_duration_ns(plain))
     raise InvalidRule(f"retain {text!r}: allowed are {RETAIN_FORMS}")
-
-
-_WILDCARD = re.compile(r"\*\*/|\*\*|\*|\?")
-_MATCHES = {"**/": "(?:.*/)?", "**": ".*", "*": "[^/]*", "?": "[^/]"}
 
 
 def _from_top(path: str) -> str:
@@ -131,13 +131,23 @@ def _from_top(path: str) -> str:
     return plain if "/" in plain or path.startswith("/") else f"**/{plain}"
 
 
-def _regex_of(path: str) -> re.Pattern[str]:
-    pattern, position = "", 0
-    top = _from_top(path)
-    for found in _WILDCARD.finditer(top):
-        pattern += re.escape(top[position : found.start()]) + _MATCHES[found[0]]
-        position = found.end()
-    return re.compile(f"{pattern}{re.escape(top[position:])}(?:/.*)?", re.DOTALL)
+def _alternatives(path: str) -> list[str]:
+    """Returns the paths that the braces in a path stand for. Raises InvalidRule."""
+    if len(path) > MAX_PATH_LENGTH:
+        raise InvalidRule(f"path {path[:40]!r}...: longer than {MAX_PATH_LENGTH} characters")
+    try:
+        return [choice for choice in globs.expand_braces(path) if choice.strip("/")] or [path]
+    except ValueError as error:
+        raise InvalidRule(f"path {path!r}: {error}") from None
+
+
+@functools.lru_cache(maxsize=4096)
+def _regex_of(path: str, *, is_literal: bool = False) -> re.Pattern[str]:
+    """Compiles a path. *is_literal*: brackets and braces match only themselves."""
+    patterns = [globs.translate(_from_top(path), with_classes=False)]
+    for choice in [] if is_literal else _alternatives(path):
+        patterns.append(globs.translate(_from_top(choice.replace("//", "/")), with_classes=True))
+    return re.compile(f"(?:{'|'.join(dict.fromkeys(patterns))})(?:/.*)?", re.DOTALL)
 
 
 def covers(earlier: str, later: str) -> bool:
@@ -150,12 +160,12 @@ def covers(earlier: str, later: str) -> bool:
     deep = "\0/" * (earlier.count("/") + 2)
     shallowest = {"**/": "", "**": "\0", "*": "\0", "?": "\0"}
     deepest = shallowest | {"**/": deep, "**": f"{deep}\0"}
-    matcher, top = _regex_of(earlier), _from_top(later)
+    matcher, top = _regex_of(earlier, is_literal=True), _from_top(later)
     return all(matcher.fullmatch(_filled(top, names)) for names in (shallowest, deepest))
 
 
 def _filled(pattern: str, names: dict[str, str]) -> str:
-    return _WILDCARD.sub(lambda found: names[found[0]], pattern)
+    return globs.WILDCARD.sub(lambda found: names[found[0]], pattern)
 
 
 class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -165,8 +175,8 @@ class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         str,
         _doc(
             "files that the rule applies to, relative to the mount or absolute (`/ckpt/scratch`); `*` and `?` do "
-            "not match `/`, `**` does; a path without `/` matches in any directory; a directory includes everything "
-            "below it"
+            "not match `/`, `**` does; `[0-9]`, `[!a]`, `{pt,bin}` and `{1..8}` work as in a shell; a path without "
+            "`/` matches in any directory; a directory includes everything below it"
         ),
     ]
     persist: Annotated[
@@ -250,6 +260,21 @@ class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Whether the rule has settings that need a cluster."""
         return self.fsync == "replicated" or self.replicas is not None
 
+    def warnings(self) -> list[str]:
+        """Describes valid values that may not mean what their author expects."""
+        warnings = [
+            f"{key}: {warning}"
+            for key in ("persist", "retain", "max_age")
+            if (warning := duration_warning(getattr(self, key)))
+        ]
+        if match := re.search(
+            r"^[!^]|[\\|$]|(?<=\])[+]|\[(?!.*\])|\{(?!.*\})|,(?= ?\*[^}]*$)", self.path
+        ):
+            warnings.append(
+                f"path {self.path!r}: {match[0]!r} has no special meaning here: use *, **, ?, [0-9] or {{a,b}}"
+            )
+        return warnings
+
     def given(self) -> dict[str, object]:
         """Returns the keys whose values are not the defaults."""
         values = ((field, getattr(self, field.name)) for field in msgspec.structs.fields(self))
@@ -268,7 +293,7 @@ class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 def _pattern_of(text: str) -> re.Pattern[str]:
     try:
         pattern = re.compile(text)
-    except re.error as error:
+    except (re.error, OverflowError, RecursionError) as error:
         raise InvalidRule(f"group {text!r}: not a regular expression: {error}") from error
     if not pattern.groups:
         raise InvalidRule(f"group {text!r}: put the number in parentheses, as in 'snap-(\\d+)'")

@@ -31,6 +31,7 @@ from mount.cli.output import (
     say,
     say_error,
     say_some,
+    say_warnings,
     size_text,
     skipped_text,
     worker_timeout_option,
@@ -75,7 +76,7 @@ S3_FLAGS = ("endpoint_url", "region", "profile")
 )
 @click.option("--force-plain", is_flag=True, default=None, help="Do not use FUSE passthrough.")
 @click.option("--nonempty", is_flag=True, help="Mount over a directory that is not empty.")
-@click.option("--durable", help="Object store for uploads: s3://BUCKET/PREFIX or file:///DIR.")
+@click.option("--durable", help="Object store for uploads: s3://BUCKET/PREFIX or a directory.")
 @click.option(
     "--s3-endpoint", "endpoint_url", help="S3 server other than AWS: http(s)://HOST[:PORT]."
 )
@@ -101,7 +102,11 @@ S3_FLAGS = ("endpoint_url", "region", "profile")
 )
 @click.option("--replicas", type=int, help="Replicas of each file on other nodes (default: 1).")
 @click.option("--metrics", help="Address of /metrics for Prometheus: HOST:PORT; empty: none.")
-@click.option("--log-format", type=click.Choice(["text", "json"]), help="Log format.")
+@click.option(
+    "--log-format", type=click.Choice(["text", "json"], case_sensitive=False), help="Log format."
+)
+@click.option("--log-level", help="Lowest level to log: debug, info (default), warning or error.")
+@click.option("--dry-run", is_flag=True, help="Check the settings, and mount nothing.")
 @click.option(
     "--set-aside",
     is_flag=True,
@@ -119,6 +124,7 @@ def mount(
     nonempty: bool,
     set_aside: bool,
     take_over: bool,
+    dry_run: bool,
     as_json: bool,
     **flags: Any,
 ) -> None:
@@ -131,10 +137,22 @@ def mount(
     Example: ckptfs mount /ckpt --durable s3://my-bucket/run-7
     """
     flags["domain"] = settings.parse_domains(flags["domain"])
-    flags["tls"] = flags["tls"] and os.path.abspath(flags["tls"])
     s3 = {name: flags.pop(name) for name in S3_FLAGS}
     loaded = loader.load_all(config_path, flags, s3)
     loaded.check_complete()
+    say_warnings(loaded.warnings)
+    if loaded.settings.preemption_command and not (
+        loaded.settings.durable or loaded.settings.cluster
+    ):
+        say_warnings(["preemption_command has nowhere to copy files: set durable or cluster"])
+    if dry_run:
+        loaded.check_mountpoint(os.path.realpath(mountpoint))
+        loaded.settings.root_attributes()
+        if as_json:
+            print_json({"mountpoint": os.path.abspath(mountpoint), "dry_run": True})
+        else:
+            say(f"{mountpoint}: the settings are valid; nothing was mounted")
+        return
     # lifecycle.mount polls for these signals and undoes everything; after it returns they have no effect
     signal.pthread_sigmask(signal.SIG_BLOCK, lifecycle.STOP_SIGNALS)
     lane = lifecycle.mount(

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import re
 import sys
 import time
 from collections.abc import Collection, Iterable, Sequence
@@ -19,6 +18,7 @@ import click
 import msgspec
 from click.shell_completion import CompletionItem
 
+from fs.policy.durations import InvalidDuration, duration_warning, parse_duration_s
 from mount.system import run_dir
 
 # importing rich takes half of a command's start-up time, so it is imported only where it is needed
@@ -30,12 +30,10 @@ else:
     _Parameter = click.ParamType  # not generic before click 8.2
 
 LISTED = 20
-_DURATION = re.compile(r"(?P<number>\d+(?:\.\d+)?)\s*(?P<unit>ms|s|m|min|h|d)?")
-_SECONDS = {"ms": 0.001, None: 1.0, "s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
 
 
 class Duration(_Parameter):
-    """Option type: converts "90", "90s", "10m", "2h" or "1d" to seconds."""
+    """Option type: converts "90", "90s", "1h30m" or "2 days" to seconds."""
 
     name = "duration"
 
@@ -44,10 +42,13 @@ class Duration(_Parameter):
     ) -> float:
         if isinstance(value, (int, float)):
             return float(value)
-        match = _DURATION.fullmatch(str(value).strip())
-        if match is None:
-            self.fail(f"{value!r}: write for example 90s, 10m or 2h", param, ctx)
-        return float(match["number"]) * _SECONDS[match["unit"]]
+        try:
+            seconds = parse_duration_s(str(value))
+        except InvalidDuration as error:
+            self.fail(str(error), param, ctx)
+        if warning := duration_warning(str(value)):
+            say_warnings([warning])
+        return seconds
 
 
 class CommandGroup(click.Group):
@@ -149,6 +150,12 @@ def short(text: str, characters: int = 48) -> str:
 def say(text: str, colour: str = "", *, err: bool = False) -> None:
     """Prints one line."""
     click.secho(plain_text(text), fg=colour or None, err=err)
+
+
+def say_warnings(warnings: Iterable[str]) -> None:
+    """Prints warnings to stderr."""
+    for warning in warnings:
+        say(f"warning: {warning}", "yellow", err=True)
 
 
 def say_error(text: str) -> None:

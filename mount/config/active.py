@@ -17,6 +17,7 @@ import msgspec
 from fs.errors import CkptfsError
 from mount.config.loader import DEFAULT, GivenValue, LoadedSettings, load_with_overrides
 from mount.config.settings import RELOADABLE, ConfigError, Settings
+from mount.config.spellings import normalise
 from mount.daemon.worker_process import PORT_FILE, RELOAD_FILE
 from mount.system.run_dir import RunDir
 
@@ -119,7 +120,9 @@ def load_changed(run: RunDir) -> tuple[LoadedSettings, list[str]]:
     loaded.check_mountpoint(run.mountpoint())
     fields = Settings.__struct_fields__
     changed = [
-        key for key in fields if getattr(before.settings, key) != getattr(loaded.settings, key)
+        key
+        for key in fields
+        if normalise(key, getattr(before.settings, key)) != getattr(loaded.settings, key)
     ]
     fixed = [key for key in changed if key not in RELOADABLE]
     if fixed:
@@ -141,4 +144,5 @@ def save_for_reload(run: RunDir, loaded: LoadedSettings) -> None:
 def for_worker(run: RunDir, settings: Settings) -> dict[str, Any]:
     """Returns the settings for supervisor and workers. The paths of rules are relative to the mount."""
     settings = settings.at(run.mountpoint())
-    return to_json_types(msgspec.structs.replace(settings, name=run.name))
+    rules = [rule.given() for rule in settings.rules]
+    return to_json_types(settings) | {"name": run.name, "rules": rules}

@@ -8,10 +8,9 @@ Invariants:
 from __future__ import annotations
 
 import difflib
+import json
 import os
 import re
-import tomllib
-import types
 import typing
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
@@ -19,9 +18,12 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from fs.policy.durations import duration_warning
 from fs.policy.rules import InvalidRule, Rule
 from fs.storage.options import InvalidStoreOption, S3Options
 from mount.config.settings import DESCRIPTIONS, ConfigError, Settings, parse_domains
+from mount.config.spellings import from_working_directory, is_duration, normalise, type_of
+from mount.config.toml_file import read_toml
 
 PREFIX = "CKPTFS_"
 FILE_VARIABLE = PREFIX + "CONFIG"
@@ -29,7 +31,8 @@ OTHER_VARIABLES = frozenset(PREFIX + name for name in ("CONFIG", "RUN_DIR", "DEB
 NOT_IN_THE_ENVIRONMENT = frozenset(["rules", "s3"])
 DEFAULT = "default"
 KEY_SIMILARITY, VARIABLE_SIMILARITY = 0.6, 0.85  # difflib's ratio: finds typos, but not other words
-_TRUE, _FALSE = ("1", "true", "yes", "on"), ("0", "false", "no", "off")
+MAX_RULES = 1000
+MAX_SETTINGS_BYTES = 120 << 10  # workers get them in one argument, which Linux limits to 128 KiB
 
 
 class GivenValue(msgspec.Struct, frozen=True):
@@ -43,13 +46,15 @@ class GivenValue(msgspec.Struct, frozen=True):
 class LoadedSettings(NamedTuple):
     """Settings with the origin of each, by key (such as "s3.region").
 
-    *path*: the file. *given*: all other values, needed to read a changed file again.
+    *path*: the file. *given*: all other values, needed to read a changed file again. *warnings*: about valid
+    values that may not mean what their author expects.
     """
 
     settings: Settings
     origins: dict[str, str]
     path: Path | None
     given: list[GivenValue]
+    warnings: tuple[str, ...] = ()
 
     def check_complete(self) -> None:
         """Raises ConfigError, with the origin of the value, if a mount needs more settings."""
@@ -89,8 +94,8 @@ def load_all(
     *s3_flags*: keys of the table [s3]. Raises ConfigError.
     """
     environ = os.environ if environ is None else environ
-    if path is None and environ.get(FILE_VARIABLE):
-        path = Path(environ[FILE_VARIABLE])
+    if path is None and environ.get(FILE_VARIABLE, "").strip():
+        path = Path(environ[FILE_VARIABLE].strip())
     given = _read_environment(environ)
     for key, value in _without_none(flags).items():
         given.append(GivenValue(key, value, f"--{key.replace('_', '-')}"))
@@ -103,7 +108,24 @@ def load_with_overrides(path: Path | None, given: list[GivenValue]) -> LoadedSet
     """Loads settings from a file, and overrides them with the values in *given*. Raises ConfigError."""
     values: dict[str, Any] = {}
     origins: dict[str, str] = {}
-    for key, value, origin in map(msgspec.structs.astuple, [*_read(path), *given]):
+    path = path and Path(os.path.expanduser(path))
+    in_file = list(_read(path))
+    warnings = [
+        f"{each.origin}: {each.key}: {warning}"
+        for each in (*in_file, *given)
+        if is_duration(each.key)
+        and isinstance(each.value, str)
+        and (warning := duration_warning(each.value))
+    ]
+    # a reload uses these values again, in another directory
+    given = [
+        GivenValue(
+            each.key, from_working_directory(each.key, normalise(each.key, each.value)), each.origin
+        )
+        for each in given
+    ]
+    for key, typed, origin in map(msgspec.structs.astuple, [*in_file, *given]):
+        value = normalise(key, typed)
         table, dot, inner = key.partition(".")
         if not dot:
             values[key] = value
@@ -111,11 +133,35 @@ def load_with_overrides(path: Path | None, given: list[GivenValue]) -> LoadedSet
             values[table] = values.get(table, {}) | {inner: value}
         origins[key] = origin
     try:
+        _check_limits(values)
         settings = msgspec.convert(values, Settings)
     except (msgspec.ValidationError, ConfigError, InvalidStoreOption, InvalidRule) as error:
         text = _explain(str(error))
         raise ConfigError(f"{_origin_prefix(text, origins, path)}{text}") from error
-    return LoadedSettings(settings, origins, path, given)
+    for number, rule in enumerate(settings.rules, 1):
+        warnings += [f"{path}: rule {number} {warning}" for warning in rule.warnings()]
+    return LoadedSettings(settings, origins, path, given, tuple(warnings))
+
+
+def _check_limits(values: dict[str, Any]) -> None:
+    rules = values.get("rules")
+    if isinstance(rules, dict):
+        raise ConfigError("rules: begin each rule with [[rules]], in double brackets")
+    if isinstance(rules, list) and len(rules) > MAX_RULES:
+        raise ConfigError(f"rules: at most {MAX_RULES} are allowed: combine them with wildcards")
+    size_bytes = 0
+    for key, value in values.items():
+        try:
+            text = json.dumps(value, default=str)
+        except ValueError:
+            raise ConfigError(f"{key}: the number is too large") from None
+        size_bytes += len(text)
+        if size_bytes > MAX_SETTINGS_BYTES:
+            raise ConfigError(
+                f"{key}: too long: all settings may have {MAX_SETTINGS_BYTES >> 10} KiB"
+            )
+        if re.search(r"(?<!\\)\\u0000", text):
+            raise ConfigError(f"{key}: must not contain a NUL character")
 
 
 def _origin_prefix(text: str, origins: dict[str, str], path: Path | None) -> str:
@@ -134,13 +180,7 @@ def _origin_prefix(text: str, origins: dict[str, str], path: Path | None) -> str
 def _read(path: Path | None) -> Iterator[GivenValue]:
     if path is None:
         return
-    try:
-        values = tomllib.loads(path.read_text())
-    except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror}") from error
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise ConfigError(f"{path}: {error}") from error
-    for key, value in values.items():
+    for key, value in read_toml(path).items():
         if key not in Settings.__struct_fields__:
             raise ConfigError(f"{path}: {_unknown_key_text(key, Settings.__struct_fields__)}")
         table = value if key == "s3" and isinstance(value, dict) else {}
@@ -150,9 +190,9 @@ def _read(path: Path | None) -> Iterator[GivenValue]:
 
 
 def _unknown_key_text(key: str, known: Iterable[str]) -> str:
-    similar = difflib.get_close_matches(key, list(known), 1, KEY_SIMILARITY)
+    similar = difflib.get_close_matches(key[:80].lower(), list(known), 1, KEY_SIMILARITY)
     hint = f"did you mean {similar[0]}? " if similar else ""
-    return f"unknown key {key!r}; {hint}known keys: {', '.join(known)}"
+    return f"unknown key {key[:80]!r}; {hint}known keys: {', '.join(known)}"
 
 
 # the environment
@@ -176,7 +216,8 @@ def _read_environment(environ: Mapping[str, str]) -> list[GivenValue]:
     for variable, text in environ.items():
         if variable in by_variable:
             key = by_variable[variable]
-            found.append(GivenValue(key, _parse_value(variable, key, text), variable))
+            _check_variable(variable, key, text)
+            found.append(GivenValue(key, text, variable))
             continue
         similar = difflib.get_close_matches(variable, list(by_variable), 1, VARIABLE_SIMILARITY)
         if similar and variable.startswith(PREFIX) and variable not in OTHER_VARIABLES:
@@ -184,31 +225,13 @@ def _read_environment(environ: Mapping[str, str]) -> list[GivenValue]:
     return found
 
 
-def _parse_value(variable: str, key: str, text: str) -> object:
+def _check_variable(variable: str, key: str, text: str) -> None:
     if key == "domain":
-        return parse_domains((text,) if text else (), variable) or {}
-    kind = _type_of(key)
-    if kind is bool:
-        if text.lower() not in _TRUE + _FALSE:
-            raise ConfigError(f"{variable} = {text!r}: must be true or false")
-        return text.lower() in _TRUE
-    if kind in (int, float):
-        try:
-            return int(text) if kind is int else float(text)
-        except ValueError:
-            expected = "a whole number" if kind is int else "a number"
-            raise ConfigError(f"{variable} = {text!r}: {key} must be {expected}") from None
-    return text
-
-
-def _type_of(key: str) -> object:
-    """Returns the type of a key, such as "size" or "s3.region"."""
-    table, _, inner = key.rpartition(".")
-    hints = typing.get_type_hints(S3Options if table else Settings)
-    kind = hints[inner]
-    if isinstance(kind, types.UnionType):
-        return next(each for each in typing.get_args(kind) if each is not types.NoneType)
-    return kind
+        parse_domains((text,), variable)
+    kind = type_of(key)
+    if kind in _EXPECTED and isinstance(normalise(key, text), str):
+        expected = _EXPECTED[kind]
+        raise ConfigError(f"{variable} = {text!r}: {key} must be {expected}{_or_duration(key)}")
 
 
 # error messages
@@ -216,6 +239,7 @@ def _type_of(key: str) -> object:
 
 _TYPES = {"`float`": "a number", "`int`": "a whole number", "`str`": "a string in quotes"}
 _TYPES |= {"`bool`": "true or false", "`array`": "a list", "`object`": "a table"}
+_EXPECTED: dict[object, str] = {kind: _TYPES[f"`{kind.__name__}`"] for kind in (bool, int, float)}
 _CHOICES = {
     "fsync": "'local', 'replicated' or 'durable'",
     "on_loss": "'recover' or 'fail'",
@@ -243,8 +267,13 @@ def _explain(error: str) -> str:
     if text.startswith("Invalid enum value") and allowed:
         text = f"{text.removeprefix('Invalid enum value ')}: must be {allowed}"
     if text.startswith("Expected") and (meaning := _meaning(key)):
+        text = text.replace("Expected a number", f"Expected a number{_or_duration(key)}")
         text = f"{text.replace('Expected', 'expected')} ({meaning})"
     return f"{location.strip()}: {text}"
+
+
+def _or_duration(key: str) -> str:
+    return " of seconds, or a duration such as 1h30m" if is_duration(key) else ""
 
 
 def _meaning(key: str) -> str:

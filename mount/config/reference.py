@@ -46,6 +46,36 @@ need `ckptfs umount` and `ckptfs mount`. If one of these has changed, the reload
 
 Two more variables: `CKPTFS_RUN_DIR` is the directory for the internal files of mounts (default `/run/ckptfs`), and
 `CKPTFS_DEBUG=1` shows tracebacks.
+
+## Writing values
+
+Files, variables, flags and fstab options accept the same spellings. Spaces around a value do not count.
+
+| kind | examples | note |
+| --- | --- | --- |
+| size | `64GiB`, `64Gi`, `64 GB`, `50%` | all units are powers of 1024 |
+| duration | `90s`, `1h30m`, `30 days`, `2w` | also for keys in seconds; `6M` means minutes, with a warning |
+| store | `s3://b/run/`, `S3://b`, `/data/ckpt`, `~/ckpt`, `file:///data/ckpt` | `./ckpt` only in a flag or variable |
+| etcd | `etcds://a:2379,b:2379/prod`, `https://a:2379,https://b:2379/prod` | `http://` is `etcd://` |
+| mode | `1777`, `"1777"`, `0755`, `0o755` | always octal |
+| choice | `info`, `INFO` | |
+| switch | `true`, `"yes"`, `"on"`, `1` | |
+
+A file is UTF-8, or UTF-16 with a byte order mark, with any line ends. Its limits are 1 MiB, 120 KiB of values, 16
+levels of nesting and 1000 rules.
+
+## Options of mount(8) and fstab
+
+| option | effect |
+| --- | --- |
+| `size=64Gi`, `config=FILE`, `s3_region=R`, ... | that of the flag of `ckptfs mount` with this name |
+| `cluster=etcds://a:2379,b:2379/prod`, `domain=rack=r1,zone=a` | these lists may contain commas; quote other values |
+| `ro`, `noexec` | `read_only`, `noexec` |
+| `uid=`, `gid=`, `mode=` | owner and mode of the root directory, as in tmpfs |
+| `mount -f` | checks the settings, and mounts nothing |
+| `defaults`, `nofail`, `noauto`, `_netdev`, `x-*`, `nosuid`, `nodev`, `noatime`, `allow_other` | accepted |
+| `suid`, `dev`, `atime`, `relatime` | not applied, with a message |
+| all others | the mount fails and names the option; `mount -s` only names it |
 """
 
 _S3_HEAD = """
@@ -62,6 +92,27 @@ For each file, the first rule whose `path` matches applies. See [durable.md](dur
 `ckptfs policy` shows which rule applies to a path.
 """
 
+_CLUSTER_RULES = """
+## Rules in a cluster
+
+A cluster keeps one set of rules in etcd, relative to the mount. `ckptfs config show` lists them on any node. A node
+that brings other rules applies those of the cluster, and says so when it mounts, in its log and in `ckptfs status`.
+
+| event | rules of the cluster |
+| --- | --- |
+| the first node mounts | become those of this node |
+| `ckptfs config reload` | become those of the file, unless only other settings changed or the file had and has none |
+| `ckptfs config reload --rules` | become those of the file in any case |
+| all nodes are mounted again with new rules, together or one by one | change when no live node has other ones |
+| the same with no rules, or with rules that a reload has replaced | stay |
+| a worker restarts | stay |
+| etcd is unreachable | each node applies the last ones that it saw; a reload of rules fails |
+| etcd loses data | the nodes write the newest ones back |
+
+A reload takes at most 48 KiB of rules. A changed `replicas` reaches existing files in about 30 seconds. Nodes with
+ckptfs 0.1.0 apply their own file; `ckptfs status` on the other nodes names them.
+"""
+
 
 def reference() -> str:
     """Returns the text of docs/configuration.md."""
@@ -72,6 +123,7 @@ def reference() -> str:
         + _table_of(S3Options)
         + _RULES_HEAD
         + _table_of(Rule)
+        + _CLUSTER_RULES
     )
 
 

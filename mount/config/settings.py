@@ -40,6 +40,8 @@ class ConfigError(CkptfsError):
 def parse_cluster(url: str) -> tuple[list[tuple[str, int]], str]:
     """Splits a cluster URL into the endpoints of etcd and the name of the cluster. Raises ConfigError."""
     scheme, separator, rest = url.partition("://")
+    if "://" in rest:
+        raise ConfigError(f"cluster {url!r}: all endpoints must have the same scheme: {_FORM}")
     if scheme not in SCHEMES or not separator:
         raise ConfigError(f"cluster {url!r}: {_FORM}")
     hosts, slash, name = rest.partition("/")
@@ -83,19 +85,22 @@ def parse_domains(texts: tuple[str, ...], setting: str = "--domain") -> dict[str
     """Parses texts like LEVEL=LABEL[,LEVEL=LABEL]. None if there are none. Raises ConfigError about *setting*."""
     domain = {}
     for text in texts:
-        for pair in text.split(","):
+        for pair in filter(str.strip, text.split(",")):
             level, equals, label = pair.partition("=")
             if not equals:
                 raise ConfigError(f"{setting} {pair!r}: write LEVEL=LABEL, such as rack=r1")
-            domain[level] = label
+            domain[level.strip().lower()] = label.strip()
     return domain or None
 
 
 _UNITS = {"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40}
-_SIZE = re.compile(r"(?P<number>\d+(?:\.\d+)?)\s*(?P<unit>[KMGT]?)(?:i?B)?", re.IGNORECASE)
+_SIZE = re.compile(
+    r"(?P<number>\d{1,20}(?:\.\d+)?|\.\d+)\s*(?P<unit>[KMGT]?)(?:i?B|(?<=[KMGT])i)?", re.IGNORECASE
+)
 _PERCENT = re.compile(r"(?P<number>\d+(?:\.\d+)?)\s*%")
 MIN_SIZE_BYTES = 16 << 20
 MIN_PART_BYTES, MAX_PART_BYTES = 5 << 20, 64 << 20  # S3's minimum; and a limit for memory use
+MAX_ID = (1 << 32) - 2
 METRICS_PORT = 9469
 METRICS_FORM = "write HOST:PORT, such as 127.0.0.1:9469, or leave it empty to disable metrics"
 
@@ -127,7 +132,7 @@ DESCRIPTIONS = {
         ),
     },
     "The durable tier": {
-        "durable": "the durable tier, an object store for uploads: `s3://BUCKET/PREFIX` or `file:///DIR`; empty: none",
+        "durable": "the durable tier, an object store for uploads: `s3://BUCKET/PREFIX` or a directory; empty: none",
         "s3": "connection to S3: see the table below",
         "rules": "which files to upload and replicate: see the table below",
         "part_size": "size of a multipart-upload part; `5MiB` to `64MiB`",
@@ -155,6 +160,10 @@ DESCRIPTIONS = {
             "seconds for which a node caches the entries of directories, and attributes for stat() after a listing; "
             "0 to 10"
         ),
+        "compact_etcd": (
+            "whether this node may compact the history of etcd, which affects all its users; see "
+            "[deployment.md](deployment.md#a-shared-etcd)"
+        ),
         "peer_mib_s": "bandwidth limit for copies to other nodes, in MiB/s; 0 (unlimited) to 1000000",
         "preemption_command": (
             "shell command that runs every few seconds. Exit status 0 means that the cloud provider is about to stop "
@@ -175,7 +184,7 @@ RELOADABLE = frozenset(
     (
         "hang_timeout_s give_up_s stop_grace_s rules transfers full_wait_s read_timeout_s reserve "
         "umount_drain_s scrub_mib_s scrub_period_s replicas peer_mib_s preemption_command metrics log_format "
-        "log_level settle_s"
+        "log_level settle_s compact_etcd"
     ).split()
 )
 
@@ -243,6 +252,7 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     replicas: int = 1
     lease_s: float = 10.0
     directory_cache_s: float = 1.0
+    compact_etcd: bool = True
     peer_mib_s: float = 0.0
     preemption_command: str = ""
 
@@ -319,7 +329,7 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
         The mountpoint must be this directory or above it. Raises ConfigError if no mount can contain all paths.
         """
         directories = [
-            re.split(r"[^/]*[*?]", rule.path)[0] for rule in self.rules if rule.path[0] == "/"
+            re.split(r"[^/]*[*?\[{]", rule.path)[0] for rule in self.rules if rule.path[0] == "/"
         ]
         deepest = os.path.commonpath(directories) if directories else ""
         if deepest == "/":
@@ -392,6 +402,8 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
                 found["gid"] = int(group) if group.isdecimal() else grp.getgrnam(group).gr_gid
         except KeyError:
             raise ConfigError(f"owner {self.owner!r}: no such user or group on this node") from None
+        if max(found.values(), default=0) > MAX_ID:
+            raise ConfigError(f"owner {self.owner!r}: ids must be 0 to {MAX_ID}")
         return found
 
     def reserve_share(self) -> float:

@@ -98,7 +98,7 @@ def test_failures_are_one_line_and_json_if_requested(
         (["staus"], "No such command 'staus' (did you mean 'status'?); see `ckptfs --help`"),
         (["frobnicate"], "No such command 'frobnicate'; see"),
         (["certs", "/nowhere", "--node", "a b"], "node 'a b': must be"),
-        (["top", "/x", "--interval", "soon"], "'soon': write for example 90s"),
+        (["top", "/x", "--interval", "soon"], "'soon' is not a duration: write for example 90s"),
     ],
 )
 def test_wrong_usage_is_one_line(

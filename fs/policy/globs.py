@@ -1,0 +1,68 @@
+"""Translates the wildcards in the path of a rule to a regular expression. Pure."""
+
+from __future__ import annotations
+
+import fnmatch
+import re
+
+MAX_ALTERNATIVES = 1024
+WILDCARD = re.compile(r"\*\*/|\*\*|\*|\?")
+_WILDCARD_OR_CLASS = re.compile(rf"{WILDCARD.pattern}|\[[!^]?+\]?+(?:\[:\w+:\]|[^\]/])*+\]")
+_MATCHES = {"**/": "(?:.*/)?", "**": ".*", "*": "[^/]*", "?": "[^/]"}
+_NAMED_CLASSES = {
+    "[:digit:]": "0-9",
+    "[:xdigit:]": "0-9A-Fa-f",
+    "[:lower:]": "a-z",
+    "[:upper:]": "A-Z",
+    "[:alpha:]": "A-Za-z",
+    "[:alnum:]": "0-9A-Za-z",
+}
+_BRACES = re.compile(r"\{([^{}]*)\}")
+_RANGE = re.compile(r"(\d{1,18})\.\.(\d{1,18})")
+
+
+def expand_braces(pattern: str) -> list[str]:
+    """Returns a pattern for each choice in `{pt,bin}` and `{1..8}`. Raises ValueError if there are too many."""
+    patterns = [pattern]
+    while True:
+        expanded: dict[str, None] = {}
+        for text in patterns:
+            match = _BRACES.search(text)
+            if match is None:
+                expanded[text] = None
+                continue
+            head, tail = text[: match.start()], text[match.end() :]
+            expanded |= dict.fromkeys(head + choice + tail for choice in _choices(match[1]))
+            if len(expanded) > MAX_ALTERNATIVES:
+                raise ValueError(
+                    f"its braces make more than {MAX_ALTERNATIVES} paths: use '*' or '[0-9]'"
+                )
+        if list(expanded) == patterns:
+            return patterns
+        patterns = list(expanded)
+
+
+def _choices(text: str) -> list[str]:
+    match = _RANGE.fullmatch(text)
+    if match is None:
+        return [choice.strip() for choice in text.split(",")]
+    first, last = sorted(match.groups(), key=int)
+    numbers = range(int(first), int(last) + 1)[: MAX_ALTERNATIVES + 1]
+    return [str(number).zfill(len(first)) for number in numbers]
+
+
+def translate(pattern: str, *, with_classes: bool) -> str:
+    """Returns the regular expression for a pattern. Without *with_classes*, brackets match themselves."""
+    regex, position = "", 0
+    for match in (_WILDCARD_OR_CLASS if with_classes else WILDCARD).finditer(pattern):
+        regex += re.escape(pattern[position : match.start()])
+        regex += _MATCHES.get(match[0]) or _translate_class(match[0])
+        position = match.end()
+    return regex + re.escape(pattern[position:])
+
+
+def _translate_class(text: str) -> str:
+    members = re.sub(r"^\^", "!", text[1:-1])
+    for name, characters in _NAMED_CLASSES.items():
+        members = members.replace(name, characters)
+    return "(?!/)" + fnmatch.translate(f"[{members}]")[:-2]  # without its anchor, \Z
