@@ -36,7 +36,7 @@ REQUEST_HEADER_BYTES, REPLY_HEADER_BYTES = 40, 16
 PID_OFFSET = 32
 RESENT_UNIQUE = 1 << 63
 RESENT_PID = 1 << 31
-NOTIFY_INVAL_INODE, NOTIFY_RESEND = 2, 7
+NOTIFY_INVAL_INODE, NOTIFY_INVAL_ENTRY, NOTIFY_RESEND = 2, 3, 7
 
 # INIT flags; those from bit 32 on lie in flags2
 _BIG_WRITES, _AUTO_INVAL_DATA, _MAX_PAGES = 1 << 5, 1 << 12, 1 << 22
@@ -241,6 +241,11 @@ def resend_notification() -> bytes:
 def drop_pages_notification(ino: int) -> bytes:
     body = struct.pack("<Qqq", ino, 0, 0)
     return REPLY_HEADER.pack(REPLY_HEADER_BYTES + len(body), NOTIFY_INVAL_INODE, 0) + body
+
+
+def drop_name_notification(parent: int, name: bytes) -> bytes:
+    body = struct.pack("<QII", parent, len(name), 0) + name + b"\0"
+    return REPLY_HEADER.pack(REPLY_HEADER_BYTES + len(body), NOTIFY_INVAL_ENTRY, 0) + body
 
 
 # Offsets in the file that a worker leaves for the next one (fs.fuse.takeover): the number of the request answered last,

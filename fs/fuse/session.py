@@ -145,6 +145,13 @@ class Session:
         """
         self._backings.send(protocol.drop_pages_notification(ino))
 
+    def forget_name(self, parent: int, name: bytes) -> None:
+        """Makes the kernel drop its cached directory entry, if it has one.
+
+        Blocks until running calls in the directory end, so call it in a thread, not in the event loop.
+        """
+        self._backings.send(protocol.drop_name_notification(parent, name))
+
     def why_plain(self) -> str:
         if not self._passthrough:
             return "passthrough is disabled"
