@@ -52,8 +52,10 @@ say "etcd on 127.0.0.1:$client_port, for clients with a certificate"
 etcd --data-dir "$base/etcd" --log-level error \
     --listen-client-urls "https://127.0.0.1:$client_port" --advertise-client-urls "https://127.0.0.1:$client_port" \
     --client-cert-auth --trusted-ca-file "$tls/ca.pem" --cert-file "$tls/node.pem" --key-file "$tls/node.key" \
-    --listen-peer-urls "http://127.0.0.1:$peer_port" --initial-advertise-peer-urls "http://127.0.0.1:$peer_port" \
-    --initial-cluster "default=http://127.0.0.1:$peer_port" >"$base/log" 2>&1 &
+    --listen-peer-urls "https://127.0.0.1:$peer_port" --initial-advertise-peer-urls "https://127.0.0.1:$peer_port" \
+    --peer-client-cert-auth --peer-trusted-ca-file "$tls/ca.pem" \
+    --peer-cert-file "$tls/node.pem" --peer-key-file "$tls/node.key" \
+    --initial-cluster "default=https://127.0.0.1:$peer_port" >"$base/log" 2>&1 &
 etcd_pid=$!
 for _ in {1..100}; do
     if ETCDCTL_API=3 etcdctl --endpoints "https://127.0.0.1:$client_port" --cacert "$tls/ca.pem" \

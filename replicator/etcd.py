@@ -207,10 +207,10 @@ class Etcd:
         self.names = ", ".join(self._names)  # for messages
         hosts = [(f"[{host}]" if ":" in host else host, port) for host, port in endpoints]
         if certificates is None:
-            self._urls = [f"http://{host}:{port}" for host, port in hosts]
+            self.urls = [f"http://{host}:{port}" for host, port in hosts]
             self._http = urllib3.PoolManager(maxsize=THREADS)
         else:
-            self._urls = [f"https://{host}:{port}" for host, port in hosts]
+            self.urls = [f"https://{host}:{port}" for host, port in hosts]
             self._http = urllib3.PoolManager(
                 maxsize=THREADS,
                 ca_certs=str(certificates / CA),
@@ -322,12 +322,17 @@ class Etcd:
         is_full = any("NOSPACE" in error for error in answer.get("errors", []))
         return DatabaseStatus(int(answer["header"]["revision"]), used_bytes, is_full)
 
+    async def peer_urls(self) -> list[str]:
+        """Reads the URLs at which the members of etcd reach each other."""
+        answer = await self._ask("/cluster/member/list", {})
+        return [url for member in answer.get("members", []) for url in member.get("peerURLs", [])]
+
     async def quota_bytes(self) -> int | None:
         """Reads the size limit of the database from etcd's metrics: before version 3.6 it is nowhere else.
 
         Returns None if etcd does not report it.
         """
-        url = self._urls[self._preferred] + "/metrics"
+        url = self.urls[self._preferred] + "/metrics"
 
         def read() -> bytes:
             with contextlib.suppress(urllib3.exceptions.HTTPError, OSError):
@@ -362,7 +367,7 @@ class Etcd:
         data = msgspec.json.encode(body)
         tried = 0
         while True:
-            number = (self._preferred + tried) % len(self._urls)
+            number = (self._preferred + tried) % len(self.urls)
             timeout_s = max(0.05, min(REQUEST_S, deadline_s - trio.current_time()))
             reason = _TIMED_OUT
             try:
@@ -377,7 +382,7 @@ class Etcd:
             except _EndpointFailed as error:
                 reason = str(error)
             tried += 1
-            if tried % len(self._urls) == 0:
+            if tried % len(self.urls) == 0:
                 await trio.sleep(min(RETRY_S, max(0.0, deadline_s - trio.current_time())))
             if deadline_s - trio.current_time() <= 0.02:
                 raise Unavailable(
@@ -391,7 +396,7 @@ class Etcd:
         with _converting_errors():
             response = self._http.request(
                 "POST",
-                f"{self._urls[number]}/v3{path}",
+                f"{self.urls[number]}/v3{path}",
                 body=data,
                 timeout=timeout_s,
                 retries=False,
@@ -434,7 +439,7 @@ class Etcd:
         except _EndpointFailed as error:
             if str(error) == _TIMED_OUT:
                 return
-            self._preferred = (number + 1) % len(self._urls)
+            self._preferred = (number + 1) % len(self.urls)
             self._distrust()
             raise Unavailable(f"etcd ({self._names[number]}): {error}") from None
         finally:
@@ -445,7 +450,7 @@ class Etcd:
         timeout = urllib3.Timeout(connect=2, read=random.uniform(*WATCH_IDLE_S))
         with _converting_errors():
             response = self._http.request(
-                "POST", f"{self._urls[number]}/v3/watch", body=data, timeout=timeout, retries=False,
+                "POST", f"{self.urls[number]}/v3/watch", body=data, timeout=timeout, retries=False,
                 preload_content=False,
             )  # fmt: skip
             try:
