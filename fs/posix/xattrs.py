@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import errno
 import stat
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol
 
 from fs.cache.open_files import OpenFiles
@@ -63,6 +63,7 @@ class VirtualXattrs:
 
     - *durable*: controls the uploads; None without an object store.
     - *states* returns the object that knows the states of files; None if they have no copies elsewhere.
+    - *persist* uploads everything at or below a key, on whichever node publishes; default: that of *durable*.
     """
 
     def __init__(
@@ -71,7 +72,9 @@ class VirtualXattrs:
         open_files: OpenFiles,
         durable: DurabilityControl | None,
         states: Callable[[], FileStates | None],
+        persist: Callable[[str], Awaitable[object]] | None = None,
     ) -> None:
+        self._persist = persist
         self._index = index
         self._open_files = open_files
         self._durable = durable
@@ -128,7 +131,7 @@ class VirtualXattrs:
         if value != NOW:
             return True
         for key in [""] if attr.ino == ROOT_INO else ObjectKeys(self._index).keys(attr.ino):
-            await self._durable.persist(key)
+            await (self._persist or self._durable.persist)(key)
         return False
 
     def before_remove(self, name: bytes) -> None:
