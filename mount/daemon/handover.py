@@ -3,6 +3,7 @@
 Invariants:
 - A file counts as safe only if a node that stays has its current version.
 - Changes made while etcd was unreachable exist only on this node, even if other nodes have an older version.
+- As soon as no node stays, rules delay no upload. Other nodes may begin to leave at any time during a drain.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from replicator.uploads.leader import Leader
 log = logging.getLogger("ckptfs.cluster")
 
 POLL_S = 0.1
+LAST_UPLOADS_S = 5.0  # limited, because the upload of a lost file never ends
 CANCEL_S = 60.0  # after a drain, a node that is still mounted no longer counts as leaving
 
 
@@ -96,12 +98,11 @@ class Handover:
         self._drains += 1
         try:
             with trio.move_on_after(timeout_s):
-                if self._leader is not None and not self._has_staying_nodes():
-                    self._leader.is_draining = True
                 await self._membership.refresh()
                 # no single event reports the progress of other nodes
-                while await self.find_unsafe() and self._can_progress():  # noqa: ASYNC110
+                while await self.find_unsafe() and await self._can_progress():  # noqa: ASYNC110
                     await trio.sleep(POLL_S)
+                await self._finish_uploads()
         except EtcdError as error:
             log.warning("%s", error)
         finally:
@@ -109,9 +110,31 @@ class Handover:
         members = self._membership.members
         return self.stored_only_on({name for name, record in members.items() if record.leaving})
 
-    def _can_progress(self) -> bool:
+    async def _can_progress(self) -> bool:
         """Returns whether waiting can help: there are nodes that stay, or uploads."""
-        return self._has_staying_nodes() or self._is_uploading()
+        return self._has_staying_nodes() or await self._hurry_uploads()
+
+    async def _hurry_uploads(self) -> bool:
+        """Ends the delays that rules ask for, because no node stays. Returns whether uploads may be left."""
+        if self._leader is None:
+            return False
+        if not self._leader.is_draining:
+            self._leader.is_draining = True
+            await self._membership.refresh()
+            if self._leader.is_here:
+                await self._metadata.catch_up()
+        return self._is_uploading()
+
+    async def _finish_uploads(self) -> None:
+        """Lets the last node upload changes without contents, such as symlinks, empty files and renames."""
+        with trio.move_on_after(LAST_UPLOADS_S):
+            while self._is_last_publisher() and await self._hurry_uploads():  # noqa: ASYNC110
+                await trio.sleep(POLL_S)
+
+    def _is_last_publisher(self) -> bool:
+        if self._leader is None or self._has_staying_nodes():
+            return False
+        return self._leader.is_here or len(self._membership.members) == 1
 
     def _has_staying_nodes(self) -> bool:
         others = (
