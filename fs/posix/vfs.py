@@ -400,6 +400,8 @@ class Vfs:
         """Creates a regular file and opens it. Returns the file handle and the attributes."""
         new = self._new_attr(parent, stat.S_IFREG | stat.S_IMODE(mode), op)
         writable = flags & os.O_ACCMODE != os.O_RDONLY
+        if not writable:  # no writer will close it, so its first version is already complete
+            new = new._replace(version=1)
         try:
             if self.shared is None or flags & os.O_EXCL or not writable:
                 attr = await self._create_entry(parent, name, new, op)

@@ -26,7 +26,7 @@ from fs.errors import FsError, exists, not_found
 from fs.fuse.pending_calls import PendingCalls
 from fs.metadata.catalog import Inserted, LocalCatalog
 from fs.metadata.database import FIRST_COOKIE
-from fs.types import ROOT_INO, Attr, DirEntry, Op
+from fs.types import RENAME_EXCHANGE, ROOT_INO, Attr, DirEntry, Op
 from fs.upload.recorder import Recorder
 from replicator.etcd import EtcdError, OutOfSpace, Unavailable
 from replicator.metadata.changes import Namespace
@@ -563,6 +563,7 @@ class ClusterCatalog:
         attr = self._index.attr(ino)
         if attr is None:
             raise not_found()
+        self._check_new(place, attr)
         if self._inodes.is_unpublished(ino) and attr.nlink:
             await self.publish(attr)
         number = self._inodes.ino(ino)
@@ -570,7 +571,6 @@ class ClusterCatalog:
             await self.publish(self._open_files.observe(attr), place, op)
             return self._present(number)
         source = next(iter(self._cache.places(number)), place)
-        self._index.require_space(attr.uid)
         await self.change(
             lambda view: self._namespace.link(view, source, number, place, now_ns), op
         )
@@ -618,6 +618,8 @@ class ClusterCatalog:
         source_attr = self._index.lookup(*old_place)
         if self._guard is not None and source_attr is not None:
             self._guard.check_rename(old_place, new_place, source_attr)
+            if flags & RENAME_EXCHANGE and (other := self._index.lookup(*new_place)) is not None:
+                self._guard.check_rename(new_place, old_place, other)
         # also the replaced file: otherwise its first close would take the name back
         for place in (old_place, new_place):
             if (hidden := self._hidden(place)) is not None:
