@@ -48,6 +48,7 @@ from replicator.transport.part_upload import PartSender
 log = logging.getLogger("ckptfs.peers")
 
 MAX_LINKS = 512
+MAX_COUNTED = 4096  # files whose sent bytes are remembered
 MAX_UNAUTHENTICATED = 256  # a handshake of 0.1 s survives 2,500 new connections a second
 AUTHENTICATION_S = 5.0
 REFUSAL_LOG_S = 60.0  # minimum time between log lines about refused connections
@@ -114,6 +115,7 @@ class PeerServer:
         self._unauthenticated: dict[trio.CancelScope, str] = {}  # addresses, the oldest first
         self._refusal_logged_s = -math.inf
         self.sent_bytes = 0
+        self._sent_by_file: OrderedDict[int, int] = OrderedDict()
         self._next_send_s = 0.0
 
     async def run(
@@ -349,21 +351,28 @@ class PeerServer:
         offset, count = wanted.offset, wanted.size_bytes
         with self._blocks.lend(ino, wanted.version, offset, count) as partly_cached:
             if partly_cached is not None:
-                await self._send_file(link, partly_cached, offset, count)
+                await self._send_file(link, ino, partly_cached, offset, count)
                 return
         with self._open(ino, wanted.version) as (fd, size):
             if offset + count > size:
                 raise Refused("the range exceeds the end of the file")
-            await self._send_file(link, fd, offset, count)
+            await self._send_file(link, ino, fd, offset, count)
 
-    async def _send_file(self, link: Link, fd: int, offset: int, count: int) -> None:
+    async def _send_file(self, link: Link, ino: int, fd: int, offset: int, count: int) -> None:
         await link.send(messages.Chunk(count))
         end = offset + count
         while offset < end:
             piece = await self._limit_rate(min(end - offset, PIECE_BYTES))
             await link.send_file(fd, offset, piece)
             offset += piece
+            self._sent_by_file[ino] = self._sent_by_file.pop(ino, 0) + piece
+            if len(self._sent_by_file) > MAX_COUNTED:
+                self._sent_by_file.popitem(last=False)
         self.sent_bytes += count
+
+    def sent_bytes_of(self, ino: int) -> int:
+        """Returns how many bytes of a file were sent recently."""
+        return self._sent_by_file.get(ino, 0)
 
     async def _limit_rate(self, wanted_bytes: int) -> int:
         """Waits until the bandwidth limit allows more data, and returns how many of *wanted_bytes*."""
