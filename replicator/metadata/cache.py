@@ -192,6 +192,10 @@ class RecordCache:
     ) -> None:
         ino = _ino_of(decoded)
         self._keep_stored(key, ino)
+        if ino and self._arena not in decoded.holders:
+            # a node that resigns as a holder gets no note in its inbox, which would replace the old one
+            query = "DELETE FROM record WHERE key=? AND revision<?"
+            self._db.execute(query, (inbox_key(0, ino), revision))
         self._updates += 1
         self._db.execute(
             "INSERT OR REPLACE INTO record VALUES(?,?,?,?,?,?,?)",
@@ -217,7 +221,9 @@ class RecordCache:
     def note(self, record: Record, revision: int) -> None:
         """Stores the state of a file that this node stores, whatever its names are; or forgets it if it was deleted."""
         key = inbox_key(0, record.ino)
-        if record.links and self._arena in record.holders:
+        query = "SELECT 1 FROM record WHERE ino=? AND revision>? AND NOT stored"
+        has_resigned = self._one(query, record.ino, revision)
+        if record.links and self._arena in record.holders and not has_resigned:
             self._set(key, encode(record), record, revision, revision)
         else:
             self._db.execute("DELETE FROM record WHERE key=?", (key,))
@@ -333,6 +339,11 @@ class RecordCache:
         return found
 
     # after etcd has lost data
+
+    @property
+    def updates(self) -> int:
+        """A number that grows whenever a row is written."""
+        return self._updates
 
     def seen_revision(self) -> int:
         """Returns the latest revision of etcd that any row is from."""

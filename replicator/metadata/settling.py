@@ -4,7 +4,8 @@ Two nodes that both saved through a temporary name `tmp` would otherwise lose on
 rename the file that the first had saved.
 
 Rules, each for one inode and in one transaction that can be repeated without harm:
-- Of two versions of a file, or two new files with the same name, the one closed later stays.
+- Of two versions of a file, or two new files with the same name, the one closed later stays. A symlink counts from
+  the time at which it got its name.
 - A file removed here is removed only if no other node has written it since. A file removed elsewhere but written here
   stays, with its directories.
 - Two directories with the same name become one. If two nodes moved the same file or directory, the first to return
@@ -14,6 +15,7 @@ Rules, each for one inode and in one transaction that can be repeated without ha
 
 from __future__ import annotations
 
+import errno
 import logging
 import time
 from typing import NamedTuple
@@ -36,6 +38,7 @@ from replicator.metadata.records import (
     where_key,
 )
 from replicator.metadata.transactions import Transactions
+from replicator.metadata.versions import closed_ns
 
 log = logging.getLogger("ckptfs.cluster")
 
@@ -82,6 +85,17 @@ def merge(in_etcd: Record, change: OfflineChange) -> Record:
     elif change.is_written:
         changed.pop("mtime_ns", None)
     return replace(in_etcd, **changed)
+
+
+def is_later(one: Record, other: Record) -> bool:
+    """Returns whether *one* was saved after *other*. Only regular files that were closed have a version."""
+    if one.version and other.version:
+        return one.version > other.version
+    return _saved_ns(one) > _saved_ns(other)
+
+
+def _saved_ns(record: Record) -> int:
+    return closed_ns(record.version) if record.is_file else record.ctime_ns
 
 
 class EtcdAnswers:
@@ -136,7 +150,10 @@ class Settler:
         self._created: set[int] = set()  # directories
 
     async def run(self) -> None:
-        """Settles the changes that wait now. Changes made during the run may remain. Raises EtcdError."""
+        """Settles the changes that wait now. Changes made during the run may remain.
+
+        Raises EtcdError, and FsError EAGAIN if other nodes keep changing the same names. All changes then still wait.
+        """
         upto, keys = self._cache.sequence, self._cache.changed_keys()
         self._merged = {}
         waiting = self._changed_inodes(keys)
@@ -160,6 +177,8 @@ class Settler:
         except Deferred:
             return False
         except FsError as error:
+            if error.errno == errno.EAGAIN:
+                raise
             log.error("discarding an offline change of inode %d: %s", ino, error)
         self._waiting.discard(ino)
         return True
@@ -300,10 +319,10 @@ class Settler:
             aside = self._namespace.free_place(view, place, 0)
             self._namespace.move(view, found, place, aside, self._now_ns)
             return place
-        if found.is_dir or (found.version > record.version and is_moved):
+        if found.is_dir or (is_later(found, record) and is_moved):
             return self._namespace.free_place(view, place, record.ino)
         self.conflicts += 1
-        if found.version > record.version:
+        if is_later(found, record):
             log.warning("conflict: keeping the newer version of %r from another node", place[1])
             return None
         log.warning("conflict: keeping this node's newer version of %r", place[1])

@@ -29,7 +29,11 @@ def arena_of(version: int) -> int:
     return version & (1 << ARENA_BITS) - 1
 
 
+def closed_ns(version: int) -> int:
+    """Returns when a version was closed, by the clock of its writer."""
+    return (version >> ARENA_BITS) * _TICK_NS + _BEGIN_NS
+
+
 def age_s(version: int) -> float:
     """Returns how long ago a version was closed, by the clock of this node."""
-    closed_ns = (version >> ARENA_BITS) * _TICK_NS + _BEGIN_NS
-    return (time.time_ns() - closed_ns) / 1e9
+    return (time.time_ns() - closed_ns(version)) / 1e9
