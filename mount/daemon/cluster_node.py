@@ -31,10 +31,11 @@ from mount.daemon import preemption
 from mount.daemon.cached_mount import CachedMount
 from mount.daemon.handover import Handover
 from mount.system.run_dir import loopback_secret
+from mount.upgrade.cluster import convert_cluster
 from replicator.cluster_state import ClusterState, Identity
 from replicator.etcd import GIVE_UP_S, Etcd, EtcdError, Unavailable
 from replicator.etcd_space import REMEDY, EtcdSpace
-from replicator.joining import JoinRequest, join, restore_cluster
+from replicator.joining import JoinRequest, OutdatedCluster, join, restore_cluster
 from replicator.membership import Membership
 from replicator.metadata.catalog import ClusterCatalog
 from replicator.metadata.cluster_metadata import ClusterMetadata
@@ -132,7 +133,11 @@ class ClusterNode(CachedMount):
         give_up_s = GIVE_UP_S if is_member else JOIN_TIMEOUT_S
         etcd = self.connect_etcd(give_up_s=give_up_s)  # connections belong to one event loop
         request = JoinRequest(self.cluster, self.node)
-        self.identity = await join(etcd, self.index, self.state, request)
+        try:
+            self.identity = await join(etcd, self.index, self.state, request)
+        except OutdatedCluster:
+            await convert_cluster(etcd, self.on_progress)
+            self.identity = await join(etcd, self.index, self.state, request)
         await self._require_same_store(etcd)
 
     async def _require_same_store(self, etcd: Etcd) -> None:
