@@ -188,7 +188,6 @@ class Durable:
 
     def set_override(self, ino: int, value: bytes | None) -> None:
         """Notes that user.ckptfs.persist was set, or removed (*value* is None)."""
-        self.publisher.schedule.overrides.set(ino, value)
         self.publisher.reconsider()
 
     async def until_durable(self, ino: int) -> None:

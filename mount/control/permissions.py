@@ -25,7 +25,9 @@ from fs.types import ROOT_INO, Attr
 
 READ, SEARCH = 4, 1
 FOR_EVERYBODY = frozenset("status top ls unsaved policy nodes whatif wait verify".split())
-FOR_MANAGERS = frozenset("persist evict prefetch scrub drain retained restore peek access".split())
+FOR_MANAGERS = frozenset(
+    "persist evict prefetch scrub drain retained restore peek access rules".split()
+)
 HIDDEN = "(hidden: no permission)"
 NAMING_FIELDS = frozenset("key path writing lost paths".split())  # hold names of files
 

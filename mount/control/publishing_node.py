@@ -19,10 +19,11 @@ from fs.errors import CkptfsError, FsError
 from fs.metadata.object_table import StoredObject
 from fs.posix.vfs import Vfs
 from fs.storage.base import StoreError
+from fs.storage.object_metadata import name_of_part
 from fs.threads import run_in_thread
 from fs.types import Attr
 from fs.upload.durability import DURABLE, LOCAL, REMOTE
-from mount.control.client import Answer, FileReport, Request
+from mount.control.client import NO_SUCH_FILE, Answer, FileReport, Request
 from mount.control.cluster_commands import POLL_S, ClusterCommands
 from mount.control.file_commands import key_of
 from mount.control.permissions import MOUNT_OWNER, Caller, caller
@@ -202,6 +203,17 @@ class ClusterUploadCommands(ClusterCommands):
         return answer
 
     do_persist = do_policy = do_retained = do_restore = do_unsaved = _ask_publisher
+
+    async def persist(self, key: str) -> None:
+        """Asks the publishing node to upload everything at or below a key. Raises FsError EIO."""
+        request = Request("persist", b"/".join(map(name_of_part, key.split("/"))))
+        try:
+            answer = await self._run_until(trio.current_time() + ELECTION_S, request, MOUNT_OWNER)
+        except NotPublishing as error:
+            raise FsError(errno.EIO, str(error)) from None
+        # a new file that is still open has no version to upload, and other nodes do not know it
+        if answer.error and not answer.error.startswith(NO_SUCH_FILE):
+            raise FsError(errno.EIO, answer.error)
 
     async def publish_persist(self, request: Request, job: Job) -> Answer:
         """Uploads files now. If this node dies first, the next publishing node uploads them."""

@@ -9,6 +9,7 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 import posixpath
 import time
@@ -34,6 +35,8 @@ from mount.control.server import PAGE_ENTRIES, Job, refuse, walk
 
 if TYPE_CHECKING:
     from mount.daemon.durable_mount import UploadingMount
+
+log = logging.getLogger("ckptfs.tier")
 
 MAX_LISTED = 20  # files, problems or uploads in an answer
 DRAIN_RETRY_S = 2.0  # during a drain, failed uploads are retried this often
@@ -280,6 +283,15 @@ class UploadCommands(FileCommands):
         answer.status = self.uploads()
         answer.timed_out = not drained
         return answer
+
+    async def on_preemption(self, is_preempted: bool) -> None:
+        """Uploads without delays from a preemption notice until its withdrawal (mount.daemon.preemption)."""
+        log.warning("preemption notice%s", ": uploading at once" if is_preempted else " withdrawn")
+        publisher = self._durable.publisher
+        self._drains += 1 if is_preempted else -1
+        publisher.schedule.draining = self._drains > 0
+        publisher.reconsider()
+        publisher.retry_now()
 
     async def _drain_until(self, deadline_s: float) -> bool:
         """Uploads until everything that rules allow is durable; returns whether it is."""

@@ -59,7 +59,9 @@ class CachedMount(LocalMount, CacheOwner):
             self.open_files,
             self.fault,
             self.cache,
-            VirtualXattrs(self.index, self.open_files, self.durability, self.file_states),
+            VirtualXattrs(
+                self.index, self.open_files, self.durability, self.file_states, self.persist
+            ),
             self.wait_fsync,
         )
 
@@ -115,6 +117,11 @@ class CachedMount(LocalMount, CacheOwner):
     def file_states(self) -> FileStates | None:
         """Returns the part that knows the states of files."""
         return self.durability
+
+    async def persist(self, key: str) -> None:
+        """Uploads everything at or below a key, whatever the rules say. Raises FsError."""
+        if self.durability is not None:
+            await self.durability.persist(key)
 
     async def wait_fsync(self, ino: int) -> None:
         """Waits in fsync(2) for the copies that the rules require. Raises FsError."""

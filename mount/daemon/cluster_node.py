@@ -22,11 +22,13 @@ import trio
 from fs.cache.replica_reader import ReplicaIndex
 from fs.errors import CkptfsError, FsError
 from fs.metadata.store_identity import require_recorded_store
-from fs.policy.rules import Rule
+from fs.policy.rules import Policy, Rule
 from fs.posix.xattrs import FileStates
 from fs.storage.base import RangeReader
+from mount.config.cluster_rules import ClusterRules
 from mount.config.settings import parse_address, parse_cluster, wants_tls
 from mount.control.cluster_commands import ClusterCommands
+from mount.control.permissions import caller
 from mount.daemon import preemption
 from mount.daemon.cached_mount import CachedMount
 from mount.daemon.handover import Handover
@@ -139,6 +141,11 @@ class ClusterNode(CachedMount):
             await convert_cluster(etcd, self.on_progress)
             self.identity = await join(etcd, self.index, self.state, request)
         await self._require_same_store(etcd)
+        try:
+            await self.rules.join(etcd)
+        except Unavailable:
+            if not is_member:
+                raise
 
     async def _require_same_store(self, etcd: Etcd) -> None:
         store_url = "" if self.store is None else self.store.describe()
@@ -293,6 +300,7 @@ class ClusterNode(CachedMount):
             incarnation=self.identity.incarnation,
             arena=self.identity.number,
             domain=self.settings.domain,
+            rules=self.rules.own_fingerprint,
             arena_bytes=space.size_bytes,
             used_bytes=space.used_bytes // step * step,
             lag_bytes=self.copier.waiting_bytes(),
@@ -403,6 +411,17 @@ class ClusterNode(CachedMount):
 
     # the rules
 
+    @cached_property
+    def rules(self) -> ClusterRules:
+        return ClusterRules(self.index, self.node, self.settings.rules, self.on_rules_changed)
+
+    @cached_property
+    def policy(self) -> Policy:
+        return self.rules.policy
+
+    def on_rules_changed(self) -> None:
+        """Applies changed rules to existing files. The next scan of the holders adjusts their replicas."""
+
     def _rules_of(self, ino: int) -> list[Rule]:
         self.paths.invalidate()  # other nodes may have renamed directories
         return [self.policy.rule_for(key).rule for key in self.paths.keys(ino)]
@@ -482,7 +501,7 @@ class ClusterNode(CachedMount):
 
     def warnings(self) -> list[str]:
         """Returns problems that the operator should fix, each with its cause and remedy."""
-        found = []
+        found = self.rules.warnings(self.membership.members, with_paths=caller.get().is_manager)
         if self.etcd_state() == "full":
             found.append(f"etcd is out of space, so changes stay on this node: {REMEDY}")
         if not wants_tls(self.settings.cluster):
@@ -519,6 +538,7 @@ class ClusterNode(CachedMount):
                 f"cannot read the namespace from etcd ({self.etcd.names}) within {FIRST_READ_TIMEOUT_S:.0f} s; "
                 "check etcd, then mount again"
             )
+        nursery.start_soon(self.rules.run, self.etcd)
         nursery.start_soon(self.etcd_space.run)
         nursery.start_soon(self.copier.run)
         nursery.start_soon(self.holders.run)

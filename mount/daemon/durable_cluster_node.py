@@ -93,7 +93,7 @@ class DurableClusterNode(ClusterNode, UploadingMount):
             self.membership,
             self.records,
             self.publisher,
-            self.metadata.catch_up,
+            self._catch_up,
             lambda: self.catalog.is_offline,
             self.settings.lease_s,
         )
@@ -136,6 +136,19 @@ class DurableClusterNode(ClusterNode, UploadingMount):
         return ClusterUploadCommands(self.vfs, self)
 
     # uploads
+
+    async def _catch_up(self) -> None:
+        """Learns the names and the rules: outdated rules could delete objects. Raises EtcdError."""
+        await self.metadata.catch_up()
+        await self.rules.refresh(self.etcd)
+
+    def on_rules_changed(self) -> None:
+        if self.records.compares:
+            self.records.begin()
+            self.publisher.reconsider()
+
+    async def persist(self, key: str) -> None:
+        await self.commands.persist(key)
 
     def is_publisher(self) -> bool:
         return self.records.is_publisher

@@ -34,6 +34,7 @@ from fs.upload.scheduler import Schedule
 from fs.upload.transfer.context import TransferContext, TransferSizes
 from fs.upload.transfer.multipart_table import MultipartTable
 from mount.control.upload_commands import UploadCommands
+from mount.daemon import preemption
 from mount.daemon.cached_mount import CachedMount
 from replicator.cluster_state import require_no_cluster
 
@@ -284,6 +285,8 @@ class DurableMount(UploadingMount):
         nursery.start_soon(self.scrubber.run)
         nursery.start_soon(self.object_check.run)
         nursery.start_soon(self.ownership.run)
+        command = self.settings.preemption_command
+        nursery.start_soon(preemption.watch, command, self.commands.on_preemption)
 
     async def _upload(self) -> None:
         await self.settle()

@@ -64,7 +64,8 @@ class MetricsServer:
         self.host, wanted = parse_address("metrics", self._address, METRICS_PORT, METRICS_FORM)
         listening = await self._listen(wanted)
         self.port = listening.getsockname()[1]
-        self._port_file.write_text(f"{self._address} {self.port}")
+        with contextlib.suppress(OSError):  # a full run directory must not end the worker
+            self._port_file.write_text(f"{self._address} {self.port}")
         if wanted not in (0, self.port):
             log.info("metrics: port %d is in use; serving at %s", wanted, self.url())
         listener = trio.SocketListener(trio.socket.from_stdlib_socket(listening))
