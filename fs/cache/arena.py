@@ -21,6 +21,7 @@ from pathlib import Path
 from fs.types import BLOCK_BYTES, SpaceUse
 
 DATA = "data"
+HELD = "held"  # fs.cache.pins
 CLOCK = "clock"
 SPARE_INO = 0  # no inode has this number
 FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE = 1, 2
@@ -38,6 +39,7 @@ class Arena:
         self._limit_bytes = size_bytes
         self._credit_bytes = 0  # see admit
         (root / DATA).mkdir(mode=0o700, exist_ok=True)
+        (root / HELD).mkdir(mode=0o700, exist_ok=True)
         self._data_fd = os.open(root / DATA, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         self._clock_fd = os.open(root / CLOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
 
@@ -56,8 +58,9 @@ class Arena:
         return os.fstat(self._clock_fd).st_mtime_ns
 
     def create(self, ino: int) -> os.stat_result:
-        """Creates an empty backing file for *ino*, or empties one that a crash left before the inode was committed."""
-        flags = os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
+        """Creates an empty backing file for *ino*. One that a crash has left is replaced: it may be a held version."""
+        self.remove(ino)
+        flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
         fd = os.open(str(ino), flags, 0o600, dir_fd=self._data_fd)
         try:
             return os.fstat(fd)
@@ -152,7 +155,9 @@ class Arena:
         return True
 
     def _measure_used_bytes(self) -> int:
-        return sum(self.allocated_bytes(ino) for ino in self.inodes())
+        held = (entry.stat() for entry in os.scandir(self.root / HELD))
+        retired_bytes = sum(each.st_blocks * BLOCK_BYTES for each in held if each.st_nlink == 1)
+        return retired_bytes + sum(self.allocated_bytes(ino) for ino in self.inodes())
 
 
 def fallocate(fd: int, mode: int, offset: int, length: int) -> None:

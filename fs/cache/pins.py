@@ -1,6 +1,12 @@
-"""Keeps the contents of files that are being uploaded, even if the files are overwritten or deleted.
+"""Keeps versions of files, even if the files are overwritten or deleted.
+
+A *held* version is part of a safe checkpoint or a target (fs.policy.keeping). A *pin* lasts for one upload.
 
 Invariants:
+- A held version is a hard link to a backing file, `held/<inode number>-<version>`. It takes no memory of its own while
+  the file has this version, and survives the worker. A version without a file is *retired*.
+- Before a held file changes, one of the two gets another backing file. If a copy does not fit, the version is lost.
+- Retired versions never cause ENOSPC: `give_up` frees them, and they are not held again.
 - A pin is an open descriptor of the backing file. The memory of a deleted or replaced file is therefore free when its
   last pin is closed, at the latest when the worker ends.
 - Before a pinned file that is not open is truncated to length 0, it gets a new backing file. Before any other change,
@@ -10,12 +16,160 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
+import logging
 import os
+from collections.abc import Collection
 
-from fs.cache.arena import Arena
+from fs.cache.arena import DATA, HELD, Arena
+from fs.fuse.syscalls import copy_file_range
+from fs.threads import run_in_thread
 from fs.types import BLOCK_BYTES, Attr
 
+log = logging.getLogger("ckptfs.keeper")
+
+VersionId = tuple[int, int]  # inode number, version
 COPY_BYTES = 16 << 20
+
+
+class HeldVersions:
+    """The held versions in *arena*. *changes* grows when one is lost."""
+
+    def __init__(self, arena: Arena) -> None:
+        self._arena = arena
+        self._backing: dict[VersionId, int] = {}  # inode numbers of the arena's own filesystem
+        self.given_up: set[VersionId] = set()
+        self.changes = 0
+        for entry in os.scandir(arena.root / HELD):
+            ino, _, version = entry.name.partition("-")
+            if ino.isdigit() and version.isdigit():
+                self._backing[int(ino), int(version)] = entry.inode()
+            else:
+                os.unlink(entry.path)
+
+    def _path(self, version: VersionId) -> str:
+        return f"{self._arena.root}/{HELD}/{version[0]}-{version[1]}"
+
+    def _data_path(self, node: int) -> str:
+        return f"{self._arena.root}/{DATA}/{node}"
+
+    def __contains__(self, version: VersionId) -> bool:
+        return version in self._backing
+
+    def hold(self, version: VersionId, node: int) -> None:
+        """Holds the contents that a file has now."""
+        self._link(self._data_path(node), version)
+
+    def hold_as(self, version: VersionId, held: VersionId) -> None:
+        """Holds a held version under a second id."""
+        self._link(self._path(held), version)
+
+    def add(self, version: VersionId, fd: int) -> None:
+        """Holds the contents of a file from `Arena.new_unnamed`."""
+        directory = os.open("/proc/self/fd", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            self._link(str(fd), version, directory)
+        finally:
+            os.close(directory)
+
+    def _link(self, source: str, version: VersionId, directory: int | None = None) -> None:
+        if version not in self._backing and version not in self.given_up:
+            with contextlib.suppress(FileNotFoundError):
+                os.link(source, self._path(version), src_dir_fd=directory)
+                self._backing[version] = os.stat(self._path(version)).st_ino
+
+    def open(self, version: VersionId) -> int | None:
+        """Opens a held version; returns a descriptor, which the caller closes."""
+        if version not in self._backing:
+            return None
+        return os.open(self._path(version), os.O_RDWR | os.O_CLOEXEC)
+
+    def bring_back(self, version: VersionId, node: int) -> int:
+        """Makes a retired version the contents of a new file. Returns its number of blocks; 0: it is not held."""
+        if version not in self._backing:
+            return 0
+        self._arena.remove(node)
+        os.link(self._path(version), self._data_path(node))
+        return max(1, self._arena.stat(node).st_blocks)
+
+    async def keep_only(self, wanted: Collection[VersionId]) -> None:
+        """Releases all other versions."""
+        self.given_up.intersection_update(wanted)
+        for version in self._backing.keys() - set(wanted):
+            fd = self.open(version)
+            if fd is not None:
+                self._remove(version)
+                with os.fdopen(fd, "rb", 0) as file:  # freeing a large file takes a while
+                    if not os.fstat(fd).st_nlink:
+                        await run_in_thread(file.close)
+
+    def _remove(self, version: VersionId) -> None:
+        if self._backing.pop(version, None) is not None:
+            os.unlink(self._path(version))
+
+    # files that change
+
+    def of_file(self, node: int) -> list[VersionId]:
+        """Returns the held versions that share their memory with a file."""
+        if not self._backing:
+            return []
+        try:
+            status = self._arena.stat(node)
+        except FileNotFoundError:
+            return []
+        if status.st_nlink == 1:
+            return []
+        return [version for version, ino in self._backing.items() if ino == status.st_ino]
+
+    async def copy_away(self, node: int) -> None:
+        """Gives the held versions of a file their own memory, before the file is changed in place."""
+        copy = None
+        try:
+            with contextlib.suppress(OSError), self._arena.opened(node, os.O_RDONLY) as fd:
+                if os.fstat(fd).st_size < self._arena.space().free_bytes // 2:
+                    copy = self._arena.new_unnamed()
+                    await run_in_thread(_copy_file, fd, copy)
+                    for version in self.of_file(node):
+                        self._remove(version)
+                        self.add(version, copy)
+        finally:
+            if copy is not None:
+                os.close(copy)
+        if self.of_file(node):
+            log.warning("inode %d is overwritten in place, and a copy of it does not fit", node)
+            self.drop_file(node)
+
+    def drop_file(self, node: int) -> None:
+        """Gives up the held versions of a file."""
+        for version in self.of_file(node):
+            self._lose(version)
+
+    def _lose(self, version: VersionId) -> None:
+        self._remove(version)
+        self.given_up.add(version)
+        self.changes += 1
+
+    # memory
+
+    def _retired(self) -> dict[VersionId, int]:
+        found = {version: os.stat(self._path(version)) for version in self._backing}
+        return {
+            key: each.st_blocks * BLOCK_BYTES for key, each in found.items() if each.st_nlink == 1
+        }
+
+    def retired_bytes(self) -> int:
+        return sum(self._retired().values())
+
+    def give_up(self) -> None:
+        """Frees all retired versions."""
+        for version in self._retired():
+            self._lose(version)
+
+
+def _copy_file(source: int, destination: int) -> None:
+    offset = 0
+    while sent := os.sendfile(destination, source, offset, 1 << 30):
+        offset += sent
 
 
 class Pin:
@@ -57,6 +211,7 @@ class Pins:
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
+        self.held = HeldVersions(arena)
         self._by_ino: dict[int, list[Pin]] = {}
         self.given_up_bytes = 0  # since a checkpoint was last uploaded
 
@@ -79,6 +234,16 @@ class Pins:
                 return None
         return pin
 
+    def pin_held(self, attr: Attr, version: VersionId) -> Pin | None:
+        """Pins a held version whose file has been deleted or overwritten."""
+        fd = self.held.open(version)
+        if fd is None:
+            return None
+        pin = Pin(self, attr, fd)
+        pin.is_copy = True
+        self._by_ino.setdefault(attr.ino, []).append(pin)
+        return pin
+
     def remove(self, pin: Pin) -> None:
         pins = self._by_ino[pin.attr.ino]
         pins.remove(pin)
@@ -97,12 +262,15 @@ class Pins:
 
     def before_truncate(self, ino: int, *, is_open: bool) -> None:
         """Saves pinned contents before a file is truncated to length 0."""
-        if ino not in self._by_ino:
+        if ino not in self._by_ino and not self.held.of_file(ino):
             return
         if is_open:  # all descriptors must see the same backing file
             self.before_write(ino)
+            self.held.drop_file(ino)
             return
         self.arena.replace(ino)
+        for pin in self._by_ino.get(ino, ()):
+            pin.is_copy = True
 
     def _copy(self, pin: Pin) -> None:
         """Gives a pin its own copy of the contents. If that fails, they are lost."""
@@ -114,7 +282,7 @@ class Pins:
         try:
             left = pin.attr.size
             while left:
-                done = os.copy_file_range(pin.fd, copy, left, pin.attr.size - left)
+                done = copy_file_range(pin.fd, copy, left, pin.attr.size - left)
                 if not done:
                     break
                 left -= done
@@ -128,19 +296,25 @@ class Pins:
             os.close(copy)
 
     def deleted_bytes(self) -> int:
-        """Returns how much memory only the pins use."""
-        return sum(_memory_bytes(pin) for pin in self._deleted())
+        """Returns how much memory only pins and retired versions use."""
+        return self.held.retired_bytes() + sum(_memory_bytes(pin) for pin in self._deleted())
 
     def give_up(self) -> int:
         """Gives up all deleted versions, because a writer needs the memory. Returns how many bytes that frees."""
-        freed = 0
+        freed = self.deleted_bytes()
+        self.held.give_up()
         for pin in self._deleted():
-            freed += _memory_bytes(pin)
             pin.is_lost = True
             null_fd = os.open(os.devnull, os.O_RDWR)
             os.dup2(null_fd, pin.fd, inheritable=False)
             os.close(null_fd)
         self.given_up_bytes += freed
+        if freed:
+            log.error(
+                "freed deleted checkpoints before a newer one was safe, because %d MiB of RAM were missing: mount "
+                "with a larger --size, or save less often",
+                freed >> 20,
+            )
         return freed
 
     def _deleted(self) -> list[Pin]:
