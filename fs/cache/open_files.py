@@ -22,6 +22,7 @@ from dataclasses import dataclass
 
 from fs.cache.arena import Arena
 from fs.cache.pins import Pins
+from fs.posix.logs import GrowingLogs
 from fs.types import FH_INO_MASK, FH_WRITABLE, Attr
 
 USED_KEPT = 1 << 16  # inodes whose last use is remembered
@@ -66,6 +67,7 @@ class OpenFiles:
     def __init__(self, arena: Arena, listener: CloseListener = NO_LISTENER) -> None:
         self.arena = arena
         self.pins = Pins(arena)
+        self.logs = GrowingLogs()
         self._listener = listener
         self._used_ns: OrderedDict[int, int] = OrderedDict()
         self._opens: dict[int, _Opens] = {}
@@ -159,6 +161,7 @@ class OpenFiles:
 
     def note_truncate(self, ino: int) -> None:
         """Records a truncation. If the file is open for writing, the new contents are expected to follow."""
+        self.logs.forget_versions(ino)
         if self.has_writers(ino):
             self._opens[ino].unfinished = True
 
@@ -186,6 +189,16 @@ class OpenFiles:
     def is_left_unfinished(self, ino: int) -> bool:
         """Returns whether the last writer must finish the file: it was truncated after its last flush."""
         return self.is_unfinished(ino) and self._opens[ino].writers == 1
+
+    def has_unsaved_bytes(self, recorded: Attr) -> bool:
+        """Returns whether the backing file has changed since its last version. *recorded*: from the index."""
+        opens = self._opens.get(recorded.ino, _NOT_OPEN)
+        try:
+            now = self.observe(recorded) if recorded.cached else recorded
+        except FileNotFoundError:
+            return False
+        is_written = (now.size, now.mtime_ns) != (recorded.size, recorded.mtime_ns)
+        return is_written or opens.changed or opens.unfinished
 
     def drops_privileges(self, ino: int) -> bool:
         """Returns whether a writer without CAP_FSETID has it open. Its changes clear suid, sgid and capabilities."""

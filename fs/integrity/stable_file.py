@@ -112,7 +112,7 @@ class StableFile:
             if now is None or os.fstat(fd).st_mtime_ns != now.mtime_ns:
                 return True
             # For a file that is open in this mount, the kernel itself has a writable descriptor.
-            return not self._open_files.is_open(self.attr.ino) and _has_writers(fd)
+            return not self._open_files.is_open(self.attr.ino) and is_open_for_writing(fd)
 
     async def wrong_blocks(
         self,
@@ -159,7 +159,7 @@ class StableFile:
         return sums.digest()
 
 
-def _has_writers(fd: int) -> bool:
+def is_open_for_writing(fd: int) -> bool:
     """Returns whether any process has the file of *fd* (opened read-only) open or mapped for writing.
 
     The kernel grants a read lease only if no process has. If leases are not supported, this returns False.

@@ -25,6 +25,7 @@ from fs.errors import FsError, not_found
 from fs.metadata.catalog import Catalog, SharedCatalog, no_fault
 from fs.metadata.database import Index
 from fs.posix.orphans import Orphans
+from fs.posix.unclosed import UnclosedFiles
 from fs.posix.xattrs import PREFIX as VIRTUAL_XATTRS
 from fs.posix.xattrs import VirtualXattrs
 from fs.types import (
@@ -78,6 +79,7 @@ class Vfs:
     - *cache* loads contents that are not in the arena; None if all files are only here.
     - *virtual_xattrs* shows and controls the uploads; None if there are none.
     - *wait_copies*: fsync(2) also waits for this, for example until the file is replicated.
+    - *check_contents*: called with the attributes and the flags before an open that keeps the contents.
     """
 
     def __init__(
@@ -89,6 +91,7 @@ class Vfs:
         cache: CacheManager | None = None,
         virtual_xattrs: VirtualXattrs | None = None,
         wait_copies: Callable[[int], Awaitable[None]] | None = None,
+        check_contents: Callable[[Attr, int], Awaitable[None]] | None = None,
     ) -> None:
         self.index = index
         self.catalog = catalog
@@ -99,6 +102,10 @@ class Vfs:
         self._cache = cache
         self.virtual_xattrs = virtual_xattrs or VirtualXattrs(index, open_files, None, lambda: None)
         self._wait_copies = wait_copies
+        self._check_contents = check_contents
+        self.unclosed = UnclosedFiles(
+            index, open_files, self.flush, self.release, has_copies=cache is not None
+        )
         self._orphans = Orphans(index, open_files, fault)
         self._listings: OrderedDict[tuple[int, int], tuple[int, list[DirEntry]]] = OrderedDict()
 
@@ -111,6 +118,7 @@ class Vfs:
         last mount may have written to backing files, so all of them are checked.
         """
         self.open_files.adopt(handles)
+        self.unclosed.recover(fresh_mount=fresh_mount)
         if fresh_mount:
             self.index.forget_ops()
             self._rescan_backing_files()
@@ -164,7 +172,8 @@ class Vfs:
         return attr
 
     def _current(self, attr: Attr) -> Attr:
-        if not attr.cached or not self.open_files.has_writers(attr.ino):
+        may_change = self.open_files.has_writers(attr.ino) or attr.ino in self.unclosed.outside
+        if not attr.cached or not may_change:
             return attr
         now = self.open_files.observe(attr)
         written = (now.size, now.mtime_ns) != (attr.size, attr.mtime_ns)
@@ -184,8 +193,7 @@ class Vfs:
         attr = self._attr_with_contents(ino)
         self._notice_change(attr)
         if change.size is not None:
-            if change.size and not attr.cached:
-                attr = await self._download(ino)
+            attr = await self._prepare_change(attr, truncates=change.size == 0)
             self._save_version(attr, truncates=change.size == 0)
             attr = self._truncate(attr, change.size)
             if op.uid:
@@ -218,7 +226,7 @@ class Vfs:
         if (
             recorded is not None
             and recorded is not current
-            and self.open_files.has_writers(current.ino)
+            and self.open_files.is_open(current.ino)
         ):
             before = recorded.size, recorded.mtime_ns, recorded.blocks
             if before != (current.size, current.mtime_ns, current.blocks):
@@ -237,6 +245,17 @@ class Vfs:
         finally:
             if self.open_files.note_release(attr.ino | FH_WRITABLE):
                 self._handle_last_close(attr.ino)
+
+    async def _prepare_change(self, attr: Attr, *, truncates: bool) -> Attr:
+        """Waits until the contents can be changed: they are in the arena, and no held version shares them."""
+        ino, held = attr.ino, self.open_files.pins.held
+        while True:
+            if not attr.cached and not truncates:
+                attr = await self._download(ino)
+            if not held.of_file(ino) or (truncates and not self.open_files.is_open(ino)):
+                return attr
+            await held.copy_away(ino)
+            attr = self._attr_with_contents(ino)
 
     def _save_version(self, attr: Attr, *, truncates: bool) -> None:
         """Saves contents that are being uploaded, or read by other nodes, before the file is changed."""
@@ -416,6 +435,8 @@ class Vfs:
             raise FsError(errno.ESTALE) from None
         if not attr.cached:  # a resent request; another node has written to the file since
             attr = await self._download(attr.ino)
+        if writable:
+            self.unclosed.note_writer(attr, flags)
         self.open_files.note_open(attr.ino, flags)
         fh = await self._writable_handle(attr.ino) if writable else attr.ino | FH_CACHED
         return fh, self._current(self.index.attr(attr.ino) or attr)
@@ -428,6 +449,8 @@ class Vfs:
         """
         attr = self._attr_with_contents(ino)
         if self.shared is not None:
+            if self._check_contents is not None and attr.size and not flags & os.O_TRUNC:
+                await self._check_contents(attr, flags)
             await self.shared.open_file(attr, op.op_id)
             attr = self._attr_with_contents(ino)
         writable = flags & os.O_ACCMODE != os.O_RDONLY
@@ -437,8 +460,12 @@ class Vfs:
                 return ino
             if not flags & os.O_TRUNC:
                 attr = await self._download(ino)
+        if writable:
+            attr = await self._prepare_change(attr, truncates=bool(flags & os.O_TRUNC))
         drops_privileges = writable and self._has_privileges(attr, op)
         if writable:
+            self.unclosed.note_writer(attr, flags)
+        if writable and (flags & os.O_TRUNC or ino not in self.open_files.logs):
             self._save_version(attr, truncates=bool(flags & os.O_TRUNC))
         self.open_files.note_open(ino, flags, drop_privileges=drops_privileges)
         if flags & os.O_TRUNC and writable:
@@ -491,8 +518,12 @@ class Vfs:
         """Ends one open, after all its descriptors and mappings are closed."""
         ino = fh & FH_INO_MASK
         if fh & FH_WRITABLE:
-            await self._finish_version(ino, mapped=self.open_files.may_be_mapped(ino))
-            await self._finish_truncation(ino)
+            try:
+                await self._finish_version(ino, mapped=self.open_files.may_be_mapped(ino))
+                await self._finish_truncation(ino)
+            except Exception:
+                self.unclosed.release_later(fh)
+                raise
         if self.open_files.note_release(fh):
             self._handle_last_close(ino)
 
@@ -532,6 +563,7 @@ class Vfs:
             return
         if changed and self.open_files.drops_privileges(ino):
             attr = self._without_privileges(attr)
+        self.open_files.logs.note_version(recorded)
         attr = attr._replace(version=self._next_version(recorded))
         try:
             await self.catalog.set_attr(attr)
@@ -585,6 +617,7 @@ class Vfs:
         if self.shared is not None:
             await self.shared.refresh_listed(ino)
         if name.startswith(VIRTUAL_XATTRS):
+            await self.unclosed.catch_up()
             await self.virtual_xattrs.look_up([ino])
 
     def getxattr(self, ino: int, name: bytes, op: Op) -> bytes:

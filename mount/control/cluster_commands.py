@@ -12,13 +12,15 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from fs.checkpoints.names import ASIDE
 from fs.errors import CkptfsError
 from fs.integrity.restore_drill import ExpectedFile
 from fs.posix.vfs import Vfs
-from fs.types import Attr
+from fs.types import ROOT_INO, Attr
 from fs.upload.durability import LOCAL, REMOTE, WRITING
 from mount.control.client import Answer, Request, UnsavedReport
 from mount.control.file_commands import FileCommands, key_of
+from mount.control.permissions import caller
 from mount.control.restore_drill import RestoreDrillJob
 from mount.control.server import PAGE_ENTRIES, Job, refuse, walk
 from replicator.etcd import EtcdError
@@ -148,7 +150,8 @@ class ClusterCommands(FileCommands):
         }
 
     def warnings(self) -> list[str]:
-        return self._cluster.warnings() + self._copy_errors()
+        lost = self._cluster.metadata.inodes.lost_lines.warnings(with_names=caller.get().is_manager)
+        return self._cluster.warnings() + self._copy_errors() + lost
 
     def _copy_errors(self, holders: Container[str] | None = None) -> list[str]:
         """Describes failing copies between nodes. *holders*: only copies from these nodes."""
@@ -161,7 +164,10 @@ class ClusterCommands(FileCommands):
 
     def _paths(self, inos: list[int]) -> list[str]:
         self._cluster.paths.invalidate()
-        keys = (self._cluster.paths.keys(ino) for ino in inos)
+        inodes = (
+            self._cluster.metadata.inodes
+        )  # an open file may have been replaced by another node
+        keys = (self._cluster.paths.keys(inodes.node(inodes.ino(ino))) for ino in inos)
         return [found[0] for found in keys if found]
 
     async def do_nodes(self, request: Request, job: Job) -> Answer:
@@ -224,6 +230,9 @@ class ClusterCommands(FileCommands):
                 attr = self._vfs.index.attr(ino)
                 for path in self._paths([ino]):
                     sizes[path] = 0 if attr is None else attr.size
+            for ino in cluster.handover.open_for_writing():
+                sizes |= dict.fromkeys(self._paths([ino]), self._vfs.getattr(ino).size)
+        sizes = {path: size for path, size in sizes.items() if not path.startswith(ASIDE + "/")}
         paths = sorted(sizes)[:WHATIF_LISTED]
         return Answer(status={"files": len(sizes), "bytes": sum(sizes.values()), "paths": paths})
 
@@ -234,6 +243,7 @@ class ClusterCommands(FileCommands):
             if request.timeout_s is None
             else request.timeout_s
         )
+        await self._vfs.unclosed.flush_logs()
         return self._unreplicated_answer(await self._cluster.drain(max(0.0, timeout_s)))
 
     def _unreplicated_answer(self, inos: list[int]) -> Answer:
@@ -245,10 +255,12 @@ class ClusterCommands(FileCommands):
     # waiting
 
     async def _inodes_below(self, attr: Attr) -> list[int]:
-        """Returns the inodes of the regular files at or below an inode."""
+        """Returns the inodes of the regular files at or below an inode. The root lacks those set aside."""
         if not stat.S_ISDIR(attr.mode):
             return [attr.ino] if stat.S_ISREG(attr.mode) else []
-        return [found.ino async for _, found in self._files(b"", attr, list_store=True)]
+        skipped = (ASIDE.encode() + b"/",) if attr.ino == ROOT_INO else ()
+        files = self._files(b"", attr, list_store=True)
+        return [found.ino async for path, found in files if not path.startswith(skipped)]
 
     async def _find_unreplicated(self, inos: list[int]) -> list[int]:
         """Returns those files that are on fewer nodes than configured."""

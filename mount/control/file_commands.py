@@ -72,6 +72,7 @@ class FileCommands(CommandHandlers):
         # the supervisor calls this again as long as the mount is in use
         level, self._log_level = self._log_level, logging.DEBUG
         log.log(level, "draining for at most %.0f s", timeout_s)
+        await self._vfs.unclosed.catch_up()
         answer = await self.do_drain(Request("drain", timeout_s=timeout_s), Job(self._vfs.index))
         left = answer.counts["unsaved"]
         for each in answer.unsaved:

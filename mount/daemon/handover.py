@@ -3,6 +3,7 @@
 Invariants:
 - A file counts as safe only if a node that stays has its current version.
 - Changes made while etcd was unreachable exist only on this node, even if other nodes have an older version.
+- A file that is open for writing is never safe. A drain reports it, but does not wait for its close.
 - As soon as no node stays, rules delay no upload. Other nodes may begin to leave at any time during a drain.
 """
 
@@ -77,11 +78,21 @@ class Handover:
             and not (self._locations.copies(record) & arenas.keys()) - excluded
             and not self._locations.is_uploaded(metadata.inodes.node(record.ino), record.version)
         ]
-        for ino in metadata.inodes.unpublished():
+        for ino in {*metadata.inodes.unpublished()} - {*metadata.open_files.writing_inodes()}:
             attr = metadata.index.attr(ino)
             if attr is not None and attr.nlink and attr.size:
                 found.append(ino)
         return found
+
+    def open_for_writing(self) -> list[int]:
+        """Returns the files (node ids) that are open for writing here, and neither empty nor deleted."""
+        inodes, index = self._metadata.inodes, self._metadata.index
+        return [
+            attr.ino
+            for attr in filter(None, map(index.attr, inodes.open_files.writing_inodes()))
+            if (inodes.observe(attr) or attr).size
+            and index.names(inodes.node(inodes.ino(attr.ino)))
+        ]
 
     async def find_unsafe(self) -> list[int]:
         """Returns the files (node ids) of this node that no staying node has."""
@@ -108,7 +119,8 @@ class Handover:
         finally:
             nursery.start_soon(self._cancel_later, self._drains)
         members = self._membership.members
-        return self.stored_only_on({name for name, record in members.items() if record.leaving})
+        left = self.stored_only_on({name for name, record in members.items() if record.leaving})
+        return list(dict.fromkeys([*left, *self.open_for_writing()]))
 
     async def _can_progress(self) -> bool:
         """Returns whether waiting can help: there are nodes that stay, or uploads."""

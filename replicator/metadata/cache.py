@@ -107,6 +107,15 @@ class RecordCache:
         query = "SELECT key FROM record WHERE key>=? AND key<? AND value IS NOT NULL LIMIT ?"
         return [key for (key,) in self._db.execute(query, (*below(head), limit))]
 
+    def as_in_etcd(self, head: bytes, limit: int) -> list[Found]:
+        """Returns the known keys that begin with *head*, the newest first, without the changes made here."""
+        query = (
+            "SELECT key,CASE WHEN b.key IS NULL THEN r.value ELSE b.value END AS known,revision,max(as_of,revision)"
+            " FROM record r LEFT JOIN before b USING(key) WHERE key>=? AND key<? AND known IS NOT NULL"
+            " ORDER BY revision DESC LIMIT ?"
+        )
+        return list(map(Found._make, self._db.execute(query, (*below(head), limit))))
+
     def stored(self, after_ino: int = 0, limit: int = -1) -> list[Record]:
         """Returns the files that this node stores or is to store, by inode."""
         query = f"SELECT key,value FROM record WHERE stored AND ino>? ORDER BY ino,{_LATEST_LAST} LIMIT ?"

@@ -7,7 +7,8 @@ Invariants:
   answer is the inode to which the path leads now.
 - A new file is visible to other nodes after the first close, fsync or rename. O_EXCL and mkdir have one winner.
 - While etcd is unreachable, changes are made on this node only, and settled afterwards (replicator.metadata.settling).
-  A name of which nothing is known is an error, never a missing file.
+  A name of which nothing is known is an error, never a missing file. Before a directory is first used, other nodes
+  are asked for its names (replicator.metadata.peer_names).
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import errno
 import logging
 import stat
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import TypeVar
 
 import trio
@@ -32,6 +33,8 @@ from replicator.etcd import EtcdError, OutOfSpace, Unavailable
 from replicator.metadata.changes import Namespace
 from replicator.metadata.inodes import Inodes
 from replicator.metadata.records import (
+    CONFLICT_MARK,
+    LOG_MARK,
     ROOT_PLACE,
     Place,
     Record,
@@ -69,6 +72,7 @@ class ClusterCatalog:
 
     *choose_holders* returns the arenas that are to store a file of this node, by node id and size. *guard* refuses
     names that the object store cannot store. *calls* knows the lookups of the system call behind a request.
+    *ask_peers* learns the names in a directory from other nodes.
     """
 
     cache_timeout_s = 0.0
@@ -87,7 +91,10 @@ class ClusterCatalog:
         *,
         read_timeout_s: float,
         cache_s: float,
+        ask_peers: Callable[[int], Awaitable[None]] | None = None,
     ) -> None:
+        self._ask_peers = ask_peers
+        self._asked: dict[int, trio.Event] = {}  # directories, during this outage
         self._transactions = transactions
         self._namespace = namespace
         self._cache = inodes.cache
@@ -128,6 +135,26 @@ class ClusterCatalog:
         self.went_offline = trio.Event()
         self._read_s.clear()
         self._listed_s.clear()
+        self._asked.clear()
+
+    async def _read_from_peers(self, directory: int) -> None:
+        """Brings the names of a directory up to the beginning of the outage."""
+        if self._ask_peers is None or not self.is_offline:
+            return
+        done = self._asked.get(directory)
+        if done is None:
+            if len(self._asked) >= MAX_REMEMBERED:
+                self._asked.clear()
+            done = self._asked[directory] = trio.Event()
+            try:
+                await self._ask_peers(directory)
+            except BaseException:
+                self._asked.pop(directory, None)
+                raise
+            finally:
+                done.set()
+        elif not done.is_set():
+            await done.wait()
 
     @contextlib.contextmanager
     def _noticing_outage(self) -> Iterator[None]:
@@ -206,6 +233,7 @@ class ClusterCatalog:
         if not self.is_offline:
             with self._noticing_outage():
                 return await self._look_up_in_etcd(parent, (directory, name), request)
+        await self._read_from_peers(directory)
         if self._cache.get(name_key((directory, name))) is None:
             await self._wait_for([name_key((directory, name))])
         return self._index.lookup(directory, name)
@@ -373,11 +401,12 @@ class ClusterCatalog:
         if after_cookie < FIRST_COOKIE:
             await self.open_directory(ino)
         directory = self._inodes.ino(ino)
+        await self._read_from_peers(directory)
         if self.is_offline and not self._cache.is_listed(directory):
             await self._wait_for([names_head(directory)])
 
     async def entries(self, parent: int, after_cookie: int, limit: int) -> list[DirEntry]:
-        if not self._is_recent(self._listed_s, self._inodes.ino(parent)):
+        if self.is_offline or not self._is_recent(self._listed_s, self._inodes.ino(parent)):
             await self.listed(parent, after_cookie)
         return self.scan(parent, after_cookie, limit)
 
@@ -418,7 +447,7 @@ class ClusterCatalog:
         """Reads the attributes of an inode again if the kernel may know it only from a listing."""
         if not self.is_offline and self._was_listed(node):
             with self._noticing_outage():
-                await self._refresh(self._inodes.ino(node))
+                await self.read_inode(self._inodes.ino(node))
 
     # attributes of inodes that the kernel already knows
 
@@ -430,10 +459,17 @@ class ClusterCatalog:
         if self._index.attr(node) is None or self._inodes.is_unpublished(node):
             return
         with self._noticing_outage():
-            await self._refresh(ino)
+            await self.read_inode(ino)
         self._note_time(self._read_s, [ino], trio.current_time())
 
-    async def _refresh(self, ino: int) -> None:
+    async def read_path(self, ino: int) -> None:
+        """Reads the record of an inode, and the directories above it. Raises EtcdError."""
+        await self.read_inode(ino)
+        for directory, _ in self._cache.places(ino):
+            await self._locate(directory)
+
+    async def read_inode(self, ino: int) -> None:
+        """Reads the record of an inode, wherever it is now. Raises EtcdError."""
         known = [ROOT_PLACE] if ino == ROOT_INO else self._cache.places(ino)[:1]
         for place in known:
             await self._read(place[0] or ROOT_INO, place)
@@ -471,7 +507,7 @@ class ClusterCatalog:
             ino = self._transactions.executed_ops.pop(op.op_id, None)
             if ino is None:
                 return None
-            await self._refresh(abs(ino))
+            await self.read_inode(abs(ino))
             with self._index.transaction():
                 self._index.record_op(op.op_id, ino)
             return ino
@@ -656,7 +692,7 @@ class ClusterCatalog:
             known = self._cache.published(ino)
             if not self.is_offline and (known is None or known.version < now.version):
                 with self._noticing_outage():  # fsync waits for copies of the version that it knows
-                    await self._refresh(ino)
+                    await self.read_inode(ino)
             return
         is_unfinished = is_written and self._open_files.is_unfinished(node)
         is_unpublished = self._inodes.is_unpublished(node)
@@ -694,10 +730,16 @@ class ClusterCatalog:
             view.attr = now = self._inodes.observe(attr) or attr
             if place is not None and view.name(place) is not None:
                 raise exists()
-            new = replace(record, size=now.size, mtime_ns=now.mtime_ns)
+            mark = None
+            if node in self._open_files.logs:
+                other = view.name(at)
+                is_conflict = other is not None and other.size and other.ino != record.ino
+                mark = CONFLICT_MARK if is_conflict else LOG_MARK
+            new = replace(record, size=now.size, mtime_ns=now.mtime_ns, target=mark)
             return self._namespace.publish(view, at, new, now_ns)
 
-        await self.change(decide, op)
+        if (await self.change(decide, op)).target == CONFLICT_MARK:
+            self._inodes.lost_lines.report(record.ino)
 
     async def _update(
         self, before: Attr, attr: Attr, *, is_written: bool, is_unchanged: bool
@@ -710,7 +752,7 @@ class ClusterCatalog:
             if getattr(attr, field) != getattr(before, field)
         }
         if is_written:
-            if is_unchanged:
+            if is_unchanged and node not in self._open_files.logs:
                 self._inodes.kept.note_unchanged(node, before.version)
             changed |= {
                 "version": attr.version,
@@ -733,10 +775,14 @@ class ClusterCatalog:
                 old, _ = self._namespace.find(view, place, ino)
                 now = self._index.attr(node)
                 is_dropped = before.cached and now is not None and not now.cached
-                if is_dropped or (is_unchanged and old and old.version > before.version):
+                is_newer = (
+                    old and old.version > before.version and not old.stands_in_for(before.version)
+                )
+                if is_dropped or (is_unchanged and is_newer):
                     return old  # others have rewritten the file, and no contents from here are left
                 contents = self._inodes.observe(attr) or attr
                 changed.update(size=contents.size, mtime_ns=contents.mtime_ns)
+                changed["target"] = self._log_mark(before, old)
             new = self._namespace.update(view, place, ino, change, now_ns)
             if is_written and new is not None:
                 view.attr = contents._replace(version=new.version)
@@ -745,6 +791,21 @@ class ClusterCatalog:
         if await self.change(decide) is None:
             with self._index.transaction():
                 self._index.set_attr(attr._replace(nlink=0))
+        elif changed.get("target") == CONFLICT_MARK:
+            self._inodes.lost_lines.report(ino)
+
+    def _log_mark(self, before: Attr, old: Record | None) -> bytes | None:
+        """Returns the mark of a version that continues *before* and replaces *old*; None if the file is no log."""
+        if old is not None and old.stands_in_for(before.version):
+            return LOG_MARK
+        if old is None or before.ino not in self._open_files.logs:
+            return None
+        if old.writer == self._arena_number or not old.size:
+            return LOG_MARK
+        is_truncated_here = old.version == self._inodes.ahead().get(before.ino)
+        is_continued = (old.size, old.mtime_ns) == (before.size, before.mtime_ns)
+        is_known = old.version == before.version or is_continued or is_truncated_here
+        return LOG_MARK if is_known else CONFLICT_MARK
 
     def is_published(self, attr: Attr) -> bool:
         """Returns whether other nodes know a file's version."""

@@ -54,6 +54,7 @@ class ClusterMetadata:
         fresh: bool,
         read_timeout_s: float = 60.0,
         cache_s: float = CACHE_S,
+        ask_peers: Callable[[int], Awaitable[None]] | None = None,
     ) -> None:
         self.etcd = etcd
         self.me = me = inodes.me
@@ -69,10 +70,16 @@ class ClusterMetadata:
         self.catalog = ClusterCatalog(
             self.transactions, self.namespace, inodes, local, choose_holders, guard,
             calls or PendingCalls(), read_timeout_s=read_timeout_s, cache_s=cache_s,
+            ask_peers=ask_peers,
         )  # fmt: skip
         self.knows_names = False  # whether `follow_names` has read all names
         self._followed_revision = 0
         self._has_followed = trio.Event()
+
+    @property
+    def followed_revision(self) -> int:
+        """The revision up to which this node knows all names; 0: it does not follow them."""
+        return self._followed_revision if self.knows_names else 0
 
     def recover(self) -> None:
         """Finds files that were written after their last close was published, before the mount was started again."""

@@ -19,14 +19,17 @@ from __future__ import annotations
 import contextlib
 import stat
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any
+from typing import Any, Protocol
 
 from fs.cache.open_files import OpenFiles
 from fs.metadata.catalog import ChangeRecorder
 from fs.metadata.database import Index
 from fs.types import ROOT_INO, Attr, Op
+from replicator.logs.lost_lines import LostLines
+from replicator.logs.previous import PreviousCopies
 from replicator.metadata.cache import RecordCache
 from replicator.metadata.records import (
+    CONFLICT_MARK,
     DESCRIPTIONS,
     Found,
     Place,
@@ -41,13 +44,20 @@ from replicator.metadata.records import (
 from replicator.metadata.transactions import NO_OP
 from replicator.replication.kept_versions import KeptVersions
 from replicator.schema import NodeId, OpRecord
-from replicator.uploads.store_records import StoreRecords
 
 TRIMMED_AT_ONCE = 200
 _SQL_FORGET_DELETED = """
 DELETE FROM unpublished WHERE node NOT IN (SELECT ino FROM inode);
 DELETE FROM ahead WHERE node NOT IN (SELECT ino FROM inode);
 """
+
+
+class InodeListener(Protocol):
+    """Receives changes of inodes, inside their transactions."""
+
+    def note_name(self, attr: Attr) -> None: ...
+
+    def note_attributes(self, before: Attr, now: Attr) -> None: ...
 
 
 class Inodes(ChangeRecorder):
@@ -66,9 +76,11 @@ class Inodes(ChangeRecorder):
         kept: KeptVersions,
         on_dropped: Callable[[int], None],
         on_freed: Callable[[int], None],
-        uploads: StoreRecords | None = None,
+        uploads: InodeListener | None = None,
     ) -> None:
         self.kept = kept
+        self.previous_logs = PreviousCopies(open_files.arena)
+        self.lost_lines = LostLines(index)
         self._on_dropped = on_dropped
         self._on_freed = on_freed
         self._uploads = uploads
@@ -420,6 +432,9 @@ class Inodes(ChangeRecorder):
                 self.change_attr(local, here)
                 self.note_published(node)
                 local = here
+            elif here is not None and record.stands_in_for(local.version):
+                # replicator.logs.fallback publishes the lines that only this node has
+                self._db.execute("INSERT OR REPLACE INTO ahead VALUES(?,?)", (node, record.version))
             elif self.ahead().get(node) != record.version:
                 return self._replace_version(node, local, record)
         self._set_attributes(local, record)
@@ -450,21 +465,23 @@ class Inodes(ChangeRecorder):
                 self.index.set_xattr(node, name, value)
 
     def _insert(self, node: int, record: Record) -> None:
-        cached = 1
+        cached, blocks = 1, 0
         if record.is_file:
             arena = self.open_files.arena
-            cached = int(record.writer == self.me.arena and record.size == 0)
+            blocks = self.open_files.pins.held.bring_back((record.ino, record.version), node)
+            cached = int(blocks > 0 or (record.writer == self.me.arena and record.size == 0))
             if cached:
-                arena.create(node)
+                if not blocks:
+                    arena.create(node)
                 arena.set_times(node, record.mtime_ns, record.mtime_ns)
             else:
                 arena.remove(node)  # a leftover of an earlier inode row
         times_ns = record.mtime_ns, record.mtime_ns, record.ctime_ns
         attr = Attr(
             node, record.mode, 2 if record.is_dir else record.links, record.uid, record.gid,
-            record.rdev, record.size, 0, *times_ns, record.version, cached,
+            record.rdev, record.size, blocks, *times_ns, record.version, cached,
         )  # fmt: skip
-        self.index.insert_inode(attr, ROOT_INO, record.target)
+        self.index.insert_inode(attr, ROOT_INO, None if record.is_file else record.target)
         self._set_xattrs(node, record)
 
     def _replace_version(self, node: int, local: Attr, record: Record) -> int:
@@ -475,7 +492,12 @@ class Inodes(ChangeRecorder):
         )
         if local.cached and not is_written:
             self.kept.keep(local)
+        if record.is_log and record.size and local.cached and local.size:
+            self.previous_logs.keep(record.ino, local)
+        if record.target == CONFLICT_MARK:
+            self.lost_lines.report(record.ino)
         if not self.open_files.is_open(node):
+            self.open_files.logs.discard(node)
             attr = local._replace(
                 version=record.version, size=record.size, cached=0, blocks=0,
                 mtime_ns=record.mtime_ns,

@@ -19,6 +19,7 @@ Invariants:
 
 from __future__ import annotations
 
+import re
 import stat
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
@@ -34,6 +35,10 @@ from replicator.schema import encode as encode
 Place = tuple[int, bytes]  # directory, name
 ROOT_PLACE: Place = (0, b"/")
 DESCRIPTIONS = (b"time/", b"sub/")  # keys about directories: mtime, and the subdirectories
+# `Record.target` of a log. Earlier releases ignore that field in regular files.
+LOG_MARK = b"log"
+CONFLICT_MARK = b"log conflict"  # this version has replaced lines of another node
+_FALLBACK_MARK = re.compile(rb"log fallback (\d{1,20}) (\d{1,20})")
 replace = msgspec.structs.replace
 
 
@@ -43,7 +48,7 @@ class Record(
     """The inode that a name leads to, with all attributes.
 
     *version*: of the contents (replicator.metadata.versions). *writer*: the arena in which they were written.
-    *holders*: the arenas that store the bytes or are to store them.
+    *holders*: the arenas that store the bytes or are to store them. *target*: of a symlink, or the mark of a log.
     """
 
     ino: int
@@ -69,6 +74,21 @@ class Record(
     def is_file(self) -> bool:
         """Whether it is a regular file, the only kind that has contents."""
         return stat.S_ISREG(self.mode)
+
+    @property
+    def is_log(self) -> bool:
+        """Whether the writer of this version only appends (fs.posix.logs)."""
+        return self.target is not None and self.is_file
+
+    def stands_in_for(self, version: int) -> bool:
+        """Returns whether these are older contents of a log, published because *version* seemed to be lost."""
+        mark = _FALLBACK_MARK.fullmatch(self.target or b"")
+        return mark is not None and int(mark[1]) <= version < int(mark[2]) == self.version
+
+
+def fallback_mark(lost_version: int, version: int) -> bytes:
+    """Returns the mark of a log whose *version* has contents from before *lost_version*."""
+    return b"log fallback %d %d" % (lost_version, version)
 
 
 def name_key(place: Place) -> bytes:

@@ -38,13 +38,13 @@ from replicator.metadata.records import (
     where_key,
 )
 from replicator.metadata.transactions import Transactions
-from replicator.metadata.versions import closed_ns
+from replicator.metadata.versions import closed_ns, version_above
 
 log = logging.getLogger("ckptfs.cluster")
 
 MAX_GROUP = 12  # files in one transaction; etcd accepts 128 operations
 _ATTRIBUTES = ("mode", "uid", "gid", "mtime_ns", "ctime_ns", "xattrs")
-_CONTENTS = ("version", "size", "mtime_ns", "writer", "holders")
+_CONTENTS = ("version", "size", "mtime_ns", "writer", "holders", "target")
 
 
 class OfflineChange(NamedTuple):
@@ -80,6 +80,8 @@ def merge(in_etcd: Record, change: OfflineChange) -> Record:
         for field in _ATTRIBUTES
         if old is None or getattr(mine, field) != getattr(old, field)
     }
+    if change.is_written and in_etcd.stands_in_for(mine.version):
+        mine = replace(mine, version=version_above(mine.writer, in_etcd.version))
     if change.is_written and mine.version > in_etcd.version:
         changed |= {field: getattr(mine, field) for field in _CONTENTS}
     elif change.is_written:
@@ -255,6 +257,10 @@ class Settler:
             # new, or removed by others. A removed directory is created again only if a file in it is
             is_kept = not old_names if change.is_dir else change.is_written
             return SettledInode(change, mine if is_kept else None, [], [], names if is_kept else [])
+        if mine is not None and old is not None and mine.is_log and change.is_written:
+            is_known = in_etcd.version == old.version or in_etcd.stands_in_for(old.version)
+            if not is_known and in_etcd.writer != mine.writer:
+                self._inodes.lost_lines.report(ino)
         lost = [place for place in old_names if place not in names]
         new = [place for place in names if place not in old_names]
         if change.is_dir and not names and not view.is_empty(ino):
@@ -322,6 +328,8 @@ class Settler:
         if found.is_dir or (is_later(found, record) and is_moved):
             return self._namespace.free_place(view, place, record.ino)
         self.conflicts += 1
+        if record.is_log and found.is_log:
+            self._inodes.lost_lines.report(record.ino)
         if is_later(found, record):
             log.warning("conflict: keeping the newer version of %r from another node", place[1])
             return None

@@ -71,10 +71,6 @@ class KeptVersions:
         """Returns whether the current contents of a file (*attr*) are also those of *version*."""
         return self._unchanged_since.get(self._number_of(attr.ino), attr.version) <= version
 
-    def has(self, ino: int, version: int) -> bool:
-        """Returns whether a version was overwritten, and its bytes were kept."""
-        return self._find(ino, version) is not None
-
     def open(self, ino: int, version: int) -> int | None:
         """Opens a version that was overwritten; returns a descriptor, which the caller closes."""
         found = self._find(ino, version)

@@ -22,6 +22,7 @@ import trio
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.storage.base import ObjectChanged, ObjectMissing, StoreError, TransferDamaged
+from fs.types import Attr
 from replicator.etcd import EtcdError, Txn, below
 from replicator.metadata.cache import RecordCache
 from replicator.metadata.cluster_metadata import ClusterMetadata
@@ -119,6 +120,13 @@ class ReplicaLocations:
     def copies(self, record: Record) -> set[int]:
         """Returns the arenas that hold the current version, as far as this node knows."""
         return _copies(self._db, record)
+
+    def is_replica(self, attr: Attr) -> bool:
+        """Returns whether this node is a holder of a file that another node has written."""
+        if arena_of(attr.version) == self._me.arena:
+            return False
+        record = self.record(attr.ino)
+        return record is not None and self._me.arena in record.holders
 
     def note_copy(self, ino: int, arena: int, version: int) -> None:
         """Notes that an arena has a version of a file. Call inside a transaction."""

@@ -16,6 +16,7 @@ from typing import NamedTuple
 import msgspec
 import trio
 
+from fs.checkpoints.names import ASIDE
 from fs.types import ROOT_INO
 from replicator.etcd import Etcd, EtcdError, Kv, Txn, below
 from replicator.membership import Membership
@@ -52,7 +53,7 @@ class FileCopies(NamedTuple):
 def find_copies(
     names: Iterable[Kv], copies: Iterable[Kv], objects: Iterable[Kv]
 ) -> list[FileCopies]:
-    """Returns all regular files that are not empty, and that the object store lacks."""
+    """Returns all regular files that are not empty, and that the object store lacks, except those set aside."""
     inodes: dict[int, tuple[Place, Record]] = {}
     for kv in names:
         try:
@@ -69,7 +70,7 @@ def find_copies(
     for kv in copies:
         version = int(kv.key.split(b"/")[1], 16), decode(kv.key, kv.value or b"")
         complete[version].add(number_of(kv.key))
-    return [
+    files = [
         FileCopies(
             _path(inodes, place),
             record,
@@ -78,6 +79,7 @@ def find_copies(
         for ino, (place, record) in inodes.items()
         if record.is_file and record.size and (ino, record.version) not in uploaded
     ]
+    return [file for file in files if not file.path.startswith(ASIDE + "/")]
 
 
 def _path(inodes: dict[int, tuple[Place, Record]], place: Place) -> str:

@@ -302,6 +302,14 @@ class PeerClient:
         """Returns whether a node is alive."""
         return self._address_of(node) is not None
 
+    def is_reachable(self, node: str, address: tuple[str, int]) -> bool:
+        """Returns whether a node accepts a new connection. It need not be a member."""
+        try:
+            PeerConnection(address, self._ours, node, self._credentials).close()
+        except (OSError, ProtocolError):
+            return False
+        return True
+
     # connections
 
     def _ask(

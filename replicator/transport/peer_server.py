@@ -5,6 +5,7 @@ Invariants:
   version, and was not written since. Writes through a memory mapping are not visible here. They change the checksum, so
   the receiver rejects the data. The server does not refuse files that are merely mapped, because the writer may be
   waiting in fsync for the replica.
+- Versions of a growing log are prefixes of its backing file (fs.posix.logs), and are served while it is written.
 - Peers can read only regular files, by inode number.
 - Files that are only partly cached are served, too: each block as soon as it is verified.
 - Peers can ask for parts of such files to be uploaded to the object store, for a multipart upload that they have begun.
@@ -13,8 +14,7 @@ Invariants:
 - Clients that have not authenticated do not count against MAX_LINKS. They have AUTHENTICATION_S to do so, and
   MAX_UNAUTHENTICATED connections. When these are used up, a new client replaces the oldest one from the address that
   has the most.
-- A version that the publishing node uploads is kept, also if it is deleted or rewritten. This ends PIN_S after the
-  last request for it, so a publishing node that dies holds no memory.
+- Held versions (fs.cache.pins) are served also if their files are deleted or rewritten.
 - Every request is answered soon. If the checksums of a file are not known yet, the answer is a refusal with *retry*.
 """
 
@@ -27,16 +27,15 @@ import os
 import stat
 from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable, Iterator
-from dataclasses import dataclass
 
 import trio
 
 from fs.cache.fetcher import Fetcher
-from fs.cache.pins import Pin
-from fs.integrity.checksums import hash_file
+from fs.integrity.checksums import Digests, hash_file
 from fs.metadata.object_table import ObjectTable
 from fs.threads import run_in_thread
 from fs.types import Attr
+from replicator.logs.previous import ANY_VERSION
 from replicator.metadata.inodes import Inodes
 from replicator.metadata.versions import age_s
 from replicator.replication.broker import BlockKey, Broker
@@ -53,7 +52,7 @@ MAX_UNAUTHENTICATED = 256  # a handshake of 0.1 s survives 2,500 new connections
 AUTHENTICATION_S = 5.0
 REFUSAL_LOG_S = 60.0  # minimum time between log lines about refused connections
 IDLE_S = 300.0  # shorter than firewalls remember a connection
-PIN_S, CHECK_PINS_S = 60.0, 5.0
+MAX_OLD_DIGESTS = 4096
 HASHES_AT_ONCE = 1
 HASH_WAIT_S = 5.0  # less than the client's time limit (replicator.transport.peer_client.CALL_S)
 BLOCK_WAIT_S = 2.0  # less than the client's time limit (replicator.transport.peer_client.CALL_S)
@@ -62,12 +61,6 @@ PIECE_BYTES = 4 << 20  # sent at a time
 PIECES_PER_S = 16  # with a bandwidth limit: small pieces, so that all readers make progress
 MIN_PIECE_BYTES = 64 << 10
 BROKEN = (EOFError, OSError, ProtocolError, trio.BrokenResourceError, trio.TooSlowError)
-
-
-@dataclass
-class _TimedPin:
-    pin: Pin
-    until_s: float
 
 
 async def _refuse_command(message: messages.RunCommand) -> bytes | None:
@@ -103,11 +96,14 @@ class PeerServer:
         self._blocks = blocks
         self._sender = sender
         self._kept = inodes.kept
+        self._previous_logs = inodes.previous_logs
         self._index = inodes.index
         self._open_files = inodes.open_files
         self._accept = accept
         self._digests = ObjectTable(inodes.index)
-        self._pins: dict[tuple[int, int], _TimedPin] = {}  # by inode and version
+        self._held = inodes.open_files.pins.held
+        # by inode and version; the table has only the current version of each file
+        self._old_digests: OrderedDict[tuple[int, int], Digests] = OrderedDict()
         self._hash_limiter = trio.CapacityLimiter(HASHES_AT_ONCE)
         self._hashing: dict[tuple[int, int], trio.Event] = {}
         self._links = trio.CapacityLimiter(MAX_LINKS)
@@ -126,7 +122,6 @@ class PeerServer:
         """Accepts connections until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            nursery.start_soon(self._end_pins)
             task_status.started()
             await trio.serve_listeners(self._serve, [listener])
 
@@ -220,8 +215,8 @@ class PeerServer:
             return await self._await_block(ino, version, message.offset)
         if isinstance(message, messages.UploadPart):
             return await self._upload_part(ino, message)
-        if isinstance(message, messages.PinVersion):
-            self._pin(ino, version)
+        if isinstance(message, messages.PinVersion):  # from a publishing node of an earlier release
+            os.close(self._find(ino, version)[0])
         elif isinstance(message, messages.ReportDamage):
             self._on_damage(ino, version)
         return messages.Done()
@@ -236,32 +231,40 @@ class PeerServer:
             os.close(fd)
 
     def _find(self, ino: int, version: int) -> tuple[int, int]:
-        pinned = self._pins.get((ino, version))
-        if pinned is not None and not pinned.pin.is_lost:
-            pinned.until_s = trio.current_time() + PIN_S
-            return os.dup(pinned.pin.fd), pinned.pin.attr.size
-        kept = self._kept.open(ino, version)
+        kept = self._held.open((self._index.node_ids.ino(ino), version))
+        if kept is None:
+            kept = self._kept.open(ino, version)
         if kept is not None:
             return kept, os.fstat(kept).st_size
+        previous = self._previous_logs.get(self._index.node_ids.ino(ino))
+        if previous is not None and version in (ANY_VERSION, previous.version):
+            return os.open(self._previous_logs.path(previous), os.O_RDONLY), previous.size
         attr = self._index.attr(ino)
         if attr is None or attr.version < version:
             is_coming = attr is not None or age_s(version) < UNKNOWN_S
             raise Refused("this node does not know the file yet", retry=is_coming)
         if not stat.S_ISREG(attr.mode):
             raise Refused("not a regular file")
-        if not attr.cached or not self._kept.is_unchanged_since(version, attr):
-            raise Refused(f"version {version} of the file is not on this node")
-        if self._open_files.has_writers(ino) and self._is_changing(attr):
-            raise Refused("the file is being written", retry=True)
+        size = self._open_files.logs.size_of(attr, version)
+        if size is None:
+            size = attr.size
+            is_unchanged = ino not in self._open_files.logs and self._kept.is_unchanged_since(
+                version, attr
+            )
+            if not attr.cached or not is_unchanged:
+                raise Refused(f"version {version} of the file is not on this node")
+            if self._open_files.has_writers(ino) and self._is_changing(attr):
+                raise Refused("the file is being written", retry=True)
         try:
-            return self._open_files.arena.open(ino, os.O_RDONLY), attr.size
+            return self._open_files.arena.open(ino, os.O_RDONLY), size
         except FileNotFoundError:
             raise Refused("the file is no longer on this node") from None
 
-    def _is_saved(self, ino: int, version: int) -> bool:
-        """Returns whether the file has been overwritten, and the bytes of this version were kept."""
-        pinned = self._pins.get((ino, version))
-        return self._kept.has(ino, version) or (pinned is not None and pinned.pin.is_deleted)
+    def _require_unchanged(self, ino: int, version: int, fd: int) -> None:
+        """Raises Refused unless *fd* still has a version. A saved version moves to another file before a change."""
+        with self._open(ino, version) as (now_fd, _):
+            if not os.path.sameopenfile(fd, now_fd):
+                raise Refused("the file was overwritten meanwhile", retry=True)
 
     def _is_changing(self, recorded: Attr) -> bool:
         """Returns whether the file was written since its version was recorded."""
@@ -280,33 +283,29 @@ class PeerServer:
             raise Refused("this node has no object store")
         with self._open(ino, message.version) as (fd, size):
             answer = await self._sender.send(message, fd, size)
-        with self._open(ino, message.version):
-            return answer  # the file has not changed meanwhile
+            self._require_unchanged(ino, message.version, fd)
+        return answer
 
-    def _pin(self, ino: int, version: int) -> None:
-        with self._open(ino, version):
-            attr = self._index.attr(ino)
-        if attr is None or attr.version != version or (ino, version) in self._pins:
-            return  # the version is kept anyway
-        pin = self._open_files.pins.pin(attr, has_writers=self._open_files.has_writers(ino))
-        if pin is None:
-            raise Refused("the file is being written", retry=True)
-        self._pins[ino, version] = _TimedPin(pin, trio.current_time() + PIN_S)
+    def _known_digests(self, ino: int, version: int) -> Digests | None:
+        return self._digests.digests(ino, version) or self._old_digests.get((ino, version))
 
-    async def _end_pins(self) -> None:
-        while True:
-            await trio.sleep(CHECK_PINS_S)
-            now_s = trio.current_time()
-            for key in [key for key, pinned in self._pins.items() if pinned.until_s < now_s]:
-                self._pins.pop(key).pin.close()
+    def _remember_digests(self, ino: int, version: int, digests: Digests) -> None:
+        attr = self._index.attr(ino)
+        if attr is not None and attr.version == version:
+            with self._index.transaction():
+                self._digests.set_digests(ino, version, digests)
+            return
+        self._old_digests[ino, version] = digests
+        if len(self._old_digests) > MAX_OLD_DIGESTS:
+            self._old_digests.popitem(last=False)
 
     async def _describe(self, ino: int, version: int) -> messages.Description:
         with self._open(ino, version):
-            digests = self._digests.digests(ino, version)
+            digests = self._known_digests(ino, version)
         if digests is None:
             with trio.move_on_after(HASH_WAIT_S):
                 await self._compute_digests(ino, version)
-            digests = self._digests.digests(ino, version)
+            digests = self._known_digests(ino, version)
         if digests is None:
             raise Refused("its checksums are not known yet", retry=True)
         return messages.Description(*digests)
@@ -325,16 +324,13 @@ class PeerServer:
         await self._hashing[key].wait()
 
     async def _store_digests(self, ino: int, version: int) -> None:
-        was_saved = self._is_saved(ino, version)
         try:
             with self._open(ino, version) as (fd, size):
                 digests, _ = await run_in_thread(
                     hash_file, fd, size, limiter=self._hash_limiter, abandon_on_cancel=True
                 )
-            if self._is_saved(ino, version) and not was_saved:
-                return  # the file has been overwritten meanwhile: these may be the checksums of other bytes
-            with self._open(ino, version), self._index.transaction():  # it has not changed
-                self._digests.set_digests(ino, version, digests)
+                self._require_unchanged(ino, version, fd)
+            self._remember_digests(ino, version, digests)
         except (OSError, EOFError, Refused) as error:
             log.info("cannot compute the checksums of inode %d: %s", ino, error)
         except Exception:

@@ -1,0 +1,169 @@
+"""Completes versions of files whose close(2) does not arrive.
+
+- A log stays open for days. It gets a version `LOG_INTERVAL_S` after a change. No other open file does: it may be half
+  of a checkpoint.
+- The kernel does not repeat a release that failed. The file counts as being written until a retry succeeds.
+- With passthrough, a descriptor from an earlier mount still writes to the backing file. Such a file is never evicted.
+  From its first change until the descriptor is closed, it counts as being written.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Awaitable, Callable
+
+import msgspec
+import trio
+
+from fs.cache.open_files import OpenFiles
+from fs.checkpoints.names import is_log
+from fs.integrity.stable_file import is_open_for_writing
+from fs.metadata.database import Index
+from fs.metadata.paths import ObjectKeys
+from fs.types import FH_WRITABLE, Attr
+
+log = logging.getLogger("ckptfs.files")
+
+POLL_S = 1.0
+LOG_INTERVAL_S = 15.0
+NOTE = "outside_writers"
+
+
+class UnclosedFiles:
+    """Watches the files in *open_files*. *flush* and *release* are those of the vfs, and take a file handle.
+
+    *has_copies*: whether files are replicated or uploaded. If not, logs need no versions.
+    """
+
+    def __init__(
+        self,
+        index: Index,
+        open_files: OpenFiles,
+        flush: Callable[[int], Awaitable[None]],
+        release: Callable[[int], Awaitable[None]],
+        *,
+        has_copies: bool,
+    ) -> None:
+        self._index = index
+        self._open_files = open_files
+        self._flush = flush
+        self._release = release
+        self._has_copies = has_copies
+        self._paths = ObjectKeys(index)
+        self._due_s: dict[tuple[int, int], float] = {}  # changed logs, by inode and version
+        self._failed: list[int] = []  # file handles
+        # files that are open through an earlier mount, with the handles that stand for these opens
+        self.outside: dict[int, int] = {}
+
+    async def run(self) -> None:
+        """Completes versions until cancelled."""
+        while True:
+            await trio.sleep(POLL_S)
+            try:
+                await self.catch_up()
+                await self.flush_logs(after_s=LOG_INTERVAL_S)
+            except Exception:
+                log.exception("cannot record the changes of open files; retrying")
+
+    # logs
+
+    def is_log(self, ino: int) -> bool:
+        """Returns whether all names of a file are those of logs."""
+        if not self._has_copies:
+            return False
+        node_ids = self._index.node_ids  # another node's version may have the names now
+        keys = self._paths.keys(node_ids.node(node_ids.ino(ino)))
+        return bool(keys) and all(map(is_log, keys))
+
+    def note_writer(self, attr: Attr, flags: int) -> None:
+        """Decides whether a file that is about to be opened for writing with *flags* is a growing log."""
+        logs = self._open_files.logs
+        appends = flags & (os.O_APPEND | os.O_TRUNC) or not attr.size
+        others_append = attr.ino in logs or not self._open_files.has_writers(attr.ino)
+        if appends and others_append and self.is_log(attr.ino):
+            logs.add(attr.ino)
+        else:
+            logs.discard(attr.ino)
+
+    async def flush_logs(self, after_s: float = 0.0) -> None:
+        """Gives a new version to each open log that has differed from its last version for *after_s*."""
+        self._paths.invalidate()
+        now_s, logs = trio.current_time(), self._open_files.logs
+        open_logs = [ino for ino in self._open_files.writing_inodes() if ino in logs]
+        changed = []
+        for attr in filter(None, map(self._index.attr, open_logs)):
+            logs.add(attr.ino)  # closed logs are forgotten first
+            if self._open_files.has_unsaved_bytes(attr):
+                changed.append((attr.ino, attr.version))
+        self._due_s = {key: self._due_s.get(key, now_s + after_s) for key in changed}
+        for (ino, version), due_s in list(self._due_s.items()):
+            current = self._index.attr(ino)
+            if current is None or current.version != version or (after_s and now_s < due_s):
+                continue
+            if ino in logs and self._open_files.has_writers(ino) and self.is_log(ino):
+                self._due_s.pop((ino, version), None)
+                try:
+                    await self._flush(ino | FH_WRITABLE)
+                except OSError as error:
+                    log.warning("cannot record new lines of inode %d, will retry: %s", ino, error)
+
+    # failed releases, and descriptors from an earlier mount
+
+    def release_later(self, fh: int) -> None:
+        """Repeats a release that has failed."""
+        self._failed.append(fh)
+
+    def recover(self, *, fresh_mount: bool) -> None:
+        """Finds the open logs of a dead worker, and the files that are open through an earlier mount."""
+        for ino in filter(self.is_log, self._open_files.writing_inodes()):
+            self._open_files.logs.add(ino)
+        row = self._index.db.execute("SELECT value FROM note WHERE key=?", (NOTE,)).fetchone()
+        inos = recorded = [] if row is None else msgspec.json.decode(row[0], type=list[int])
+        if fresh_mount:
+            files = (attr.ino for attr in self._index.regular_files() if attr.cached and attr.nlink)
+            inos = list(filter(self._is_open_anywhere, files))
+        for ino in inos:
+            self._open_files.note_open(ino, os.O_RDONLY)
+            self.outside[ino] = ino
+        if inos != recorded:
+            self._save()
+
+    def _is_open_anywhere(self, ino: int) -> bool:
+        try:
+            with self._open_files.arena.opened(ino, os.O_RDONLY) as fd:
+                return is_open_for_writing(fd)
+        except FileNotFoundError:
+            return False
+
+    def _save(self) -> None:
+        with self._index.transaction():
+            row = NOTE, msgspec.json.encode(list(self.outside))
+            self._index.db.execute("INSERT OR REPLACE INTO note VALUES(?,?)", row)
+
+    async def catch_up(self) -> None:
+        """Records writes and closes that the vfs has missed. Call it before the state of a file is reported."""
+        watched = list(self.outside)
+        for ino in watched:
+            self._check_outside(ino)
+        for _ in range(len(self._failed)):
+            if not self._failed:
+                break  # another task has released them
+            with trio.CancelScope(shield=True):
+                try:
+                    await self._release(self._failed.pop(0))
+                except OSError as error:  # the vfs has called `release_later` again
+                    log.debug("cannot close a file, will retry: %s", error)
+        if len(self.outside) < len(watched) and not self._failed:
+            self._save()
+
+    def _check_outside(self, ino: int) -> None:
+        is_open = self._is_open_anywhere(ino)  # first, so that no write follows the comparison
+        attr, open_files = self._index.attr(ino), self._open_files
+        if self.outside[ino] == ino and attr is not None and open_files.has_unsaved_bytes(attr):
+            self.note_writer(attr, os.O_APPEND)
+            open_files.note_open(ino, os.O_WRONLY)
+            open_files.note_release(ino)
+            self.outside[ino] = ino | FH_WRITABLE
+        if not is_open:
+            self.release_later(self.outside.pop(ino))

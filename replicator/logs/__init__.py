@@ -1,0 +1,1 @@
+"""Replicas of logs, which grow while they are copied."""

@@ -1,0 +1,178 @@
+"""Copies a new version of a log by appending the new bytes to the previous copy.
+
+Invariants:
+- The result is verified as a whole. If the log was overwritten, all of it is fetched, beside the previous copy.
+- A copy is finished even if the log gets newer versions meanwhile, and then is the previous copy for the next one. So
+  a holder advances however often the log is closed.
+- The larger a log, the longer the pause between two copies, because both nodes compute the checksums of all of it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+from collections.abc import Callable, Iterator
+from weakref import WeakValueDictionary
+
+import trio
+
+from fs.errors import FsError
+from fs.fuse.syscalls import copy_file_range
+from fs.integrity.checksums import MIN_BLOCK_BYTES, hash_file
+from fs.storage.base import ObjectInfo, RangeReader, StoreError, TransferDamaged
+from fs.storage.object_metadata import parse_metadata
+from fs.threads import run_in_thread
+from replicator.logs.previous import PreviousCopy
+from replicator.metadata.inodes import Inodes
+from replicator.replication.locations import ReplicaLocations
+from replicator.replication.replica_space import ReplicaSpace
+
+HASHED_BYTES_PER_S = 128 << 20  # for one log, on average
+MAX_PAUSE_S = 20.0
+
+
+class LogCopier:
+    """Fetches logs through *reader*. *drop_blocks* drops the blocks of a partly cached file."""
+
+    def __init__(
+        self,
+        inodes: Inodes,
+        locations: ReplicaLocations,
+        reader: RangeReader,
+        space: ReplicaSpace,
+        drop_blocks: Callable[[int], None],
+    ) -> None:
+        self._inodes = inodes
+        self._index = inodes.index
+        self._arena = inodes.open_files.arena
+        self._previous = inodes.previous_logs
+        self._locations = locations
+        self._reader = reader
+        self._space = space
+        self._drop_blocks = drop_blocks
+        self._next_s: dict[int, float] = {}
+        self._locks: WeakValueDictionary[int, trio.Lock] = WeakValueDictionary()
+
+    def lock(self, number: int) -> trio.Lock:
+        """Returns the lock of a log (inode number). Hold it for `fetch`, `relabel` and `install`."""
+        return self._locks.setdefault(number, trio.Lock())
+
+    def pause_s(self, number: int) -> float:
+        """Returns how long the next copy of a file has to wait."""
+        return max(0.0, self._next_s.get(number, 0.0) - trio.current_time())
+
+    async def copy(self, number: int) -> None:
+        """Copies the current version of a log from another node. Raises FsError."""
+        async with self.lock(number):
+            if self.install(number):
+                return
+            source = next(iter(self._locations.replicas(self._inodes.node(number))), None)
+            if source is None:
+                raise FsError(errno.EIO, "no live node has this version of the log")
+            try:
+                info = await self.fetch(number, source.key, source.version)
+            except StoreError as error:
+                self._locations.failed(source, error)
+                raise FsError(errno.EIO, str(error)) from None
+            digests = parse_metadata(info.meta, info.size).digests
+            if self.install(number) and digests is not None:
+                with self._index.transaction():
+                    self._locations.set_digests(self._inodes.node(number), source.version, digests)
+        now_s = trio.current_time()
+        self._next_s = {other: at_s for other, at_s in self._next_s.items() if at_s > now_s}
+        self._next_s[number] = now_s + min(MAX_PAUSE_S, source.size / HASHED_BYTES_PER_S)
+
+    async def fetch(self, number: int, key: str, version: int) -> ObjectInfo:
+        """Makes a replica or an object the previous copy, as *version*. Raises StoreError, FsError."""
+        info = await run_in_thread(self._reader.head, key, abandon_on_cancel=True)
+        wanted, start = PreviousCopy(number, version, info.size), self._previous.get(number)
+        has_checksums = parse_metadata(info.meta, info.size).digests is not None
+        if start is not None and start.size <= info.size and has_checksums:
+            with contextlib.suppress(TransferDamaged):  # the log was overwritten
+                await self._build(wanted, start, info)
+                return info
+        await self._build(wanted, None, info)
+        return info
+
+    async def relabel(self, number: int, version: int) -> None:
+        """Makes the previous copy, or an empty file if there is none, that of *version*. Raises FsError."""
+        start = self._previous.get(number)
+        await self._build(PreviousCopy(number, version, start.size if start else 0), start, None)
+
+    async def _build(
+        self, wanted: PreviousCopy, start: PreviousCopy | None, source: ObjectInfo | None
+    ) -> None:
+        """Creates a previous copy from the bytes of *start* and the rest of *source*."""
+        ino, offset = self._inodes.node(wanted.number), 0 if start is None else start.size
+        with _as_fs_error(), contextlib.ExitStack() as stack:
+            fd = shared_fd = -1
+            if start is not None:
+                fd = os.open(self._previous.path(start), os.O_RDWR)
+                stack.callback(os.close, fd)
+                if os.fstat(fd).st_nlink > 1:  # a process here has the old version open
+                    fd, shared_fd = -1, fd
+            if need_bytes := wanted.size - (0 if fd < 0 else offset):
+                if not await self._space.reserve(ino, need_bytes):
+                    raise FsError(errno.ENOSPC, "not enough free memory on this node")
+                stack.callback(self._space.release, ino)
+            if fd < 0:
+                fd = self._arena.new_unnamed()
+                stack.callback(os.close, fd)
+            if shared_fd >= 0:
+                await run_in_thread(_copy_prefix, shared_fd, fd, offset)
+            if source is not None:
+                await self._append(fd, offset, source)
+            size = min(wanted.size, os.fstat(fd).st_size)  # that process may have truncated it
+            self._previous.put(wanted._replace(size=size), fd)
+
+    async def _append(self, fd: int, start: int, source: ObjectInfo) -> None:
+        """Fetches *source* from *start* on, and verifies the whole file. Raises StoreError, OSError."""
+        os.ftruncate(fd, source.size)
+        for offset in range(start, source.size, MIN_BLOCK_BYTES):
+            data = memoryview(bytearray(min(MIN_BLOCK_BYTES, source.size - offset)))
+            await run_in_thread(
+                self._reader.read_into,
+                source.key,
+                offset,
+                data,
+                source.etag,
+                abandon_on_cancel=True,
+            )
+            if await run_in_thread(os.pwrite, fd, data, offset) < len(data):
+                raise FsError(errno.ENOSPC, "not enough free memory on this node")
+        expected = parse_metadata(source.meta, source.size).digests
+        if expected is not None:
+            digests, _ = await run_in_thread(hash_file, fd, source.size)
+            if digests.blocks != expected.blocks:
+                raise TransferDamaged(f"{self._reader.url(source.key)}: wrong checksum")
+
+    def install(self, number: int) -> bool:
+        """Caches a log if its previous copy has the current version. Returns whether it is cached. Raises FsError."""
+        attr, copy = self._index.attr(self._inodes.node(number)), self._previous.get(number)
+        if attr is None or attr.cached:
+            return attr is not None
+        if copy is None or (copy.version, copy.size) != (attr.version, attr.size):
+            return False
+        self._drop_blocks(attr.ino)
+        with _as_fs_error():
+            self._arena.remove(attr.ino)
+            self._previous.link_as_backing_file(copy, attr.ino)
+            self._arena.set_times(attr.ino, attr.atime_ns, attr.mtime_ns)
+            with self._index.transaction():
+                self._index.set_cached(attr.ino, 1, self._arena.stat(attr.ino).st_blocks)
+        self._previous.drop(number)
+        return True
+
+
+@contextlib.contextmanager
+def _as_fs_error() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise FsError(error.errno or errno.EIO, error.strerror or "") from None
+
+
+def _copy_prefix(source_fd: int, fd: int, size: int) -> None:
+    while size and (count := copy_file_range(source_fd, fd, size)):
+        size -= count
