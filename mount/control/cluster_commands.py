@@ -51,6 +51,10 @@ class ClusterCommands(FileCommands):
         """Returns the answer to a command that another node forwards; None if this node does not publish."""
         return None
 
+    async def do_rules(self, request: Request, job: Job) -> Answer:
+        """Returns the rules of the cluster. If the path holds rules as JSON, they apply from now on."""
+        return Answer(status=await self._cluster.rules.answer(self._cluster.etcd, request.path))
+
     async def do_verify(self, request: Request, job: Job) -> Answer:
         """Tests whether files could be restored from the memory of other nodes alone."""
         if request.source != "peers":
