@@ -15,6 +15,7 @@ from __future__ import annotations
 import enum
 import functools
 import re
+import unicodedata
 from typing import Annotated, Literal, NamedTuple
 
 import msgspec
@@ -146,7 +147,10 @@ def _regex_of(path: str, *, is_literal: bool = False) -> re.Pattern[str]:
     """Compiles a path. *is_literal*: brackets and braces match only themselves."""
     patterns = [globs.translate(_from_top(path), with_classes=False)]
     for choice in [] if is_literal else _alternatives(path):
-        patterns.append(globs.translate(_from_top(choice.replace("//", "/")), with_classes=True))
+        top = _from_top(choice.replace("//", "/"))
+        # text from macOS has accents as separate characters
+        for spelling in (top, unicodedata.normalize("NFC", top)):
+            patterns.append(globs.translate(spelling, with_classes=True))
     return re.compile(f"(?:{'|'.join(dict.fromkeys(patterns))})(?:/.*)?", re.DOTALL)
 
 

@@ -81,6 +81,8 @@ def _advice(text: str, error: str) -> str:
     if position := re.search(r"at line (\d+)", error):
         with contextlib.suppress(IndexError):
             line = text.split("\n")[int(position[1]) - 1]
+    if line.startswith("```"):
+        return ": remove the lines with ```"
     if "\0" in line:
         return ": save the file as UTF-8"
     if re.search("[\u00a0\u200b\u2018-\u201e]", line):

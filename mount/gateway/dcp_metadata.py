@@ -10,11 +10,13 @@ import copyreg
 import io
 import pickle
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, NamedTuple
 
 HYPERPOD_CLASS = "_SageMakerStorageInfo"
 DCP_CLASS = ("torch.distributed.checkpoint.filesystem", "_StorageInfo")
 _DCP_MODULE = b"torch.distributed.checkpoint.metadata"
+MAX_BYTES = 1 << 30
 HEAD_BYTES = 256
 
 
@@ -111,6 +113,13 @@ class _StandInPickler(_PurePickler):  # type: ignore[misc]
 def is_metadata(head: bytes) -> bool:
     """Returns whether a shard that begins with *head* is the metadata of a checkpoint."""
     return head.startswith(pickle.PROTO) and _DCP_MODULE in head[:HEAD_BYTES]
+
+
+def read_file(path: Path) -> Any:
+    """Parses a file of metadata. Raises ValueError if it is damaged or too large, and OSError."""
+    if path.stat().st_size > MAX_BYTES:
+        raise ValueError(f"not the metadata of a checkpoint: larger than {MAX_BYTES >> 30} GiB")
+    return read(path.read_bytes())
 
 
 def read(data: bytes) -> Any:

@@ -253,7 +253,7 @@ def _entries(directory: Path) -> list[Path]:
 def _sizes_in(metadata: Path, mtime_ns: int) -> dict[int, int]:
     """Returns the minimum size of each rank's shard. *mtime_ns* is only a cache key. Raises ValueError, OSError."""
     sizes: dict[int, int] = {}
-    for item in dcp_metadata.locations(dcp_metadata.read(metadata.read_bytes())):
+    for item in dcp_metadata.locations(dcp_metadata.read_file(metadata)):
         sizes[item.rank] = max(sizes.get(item.rank, 0), item.offset + item.length)
     return sizes
 
@@ -278,7 +278,7 @@ def export(shards: Shards, name: str, step: str, destination: Path) -> None:
         destination.mkdir(parents=True)
     except FileExistsError:
         raise CkptfsError(f"{destination} exists; choose another destination") from None
-    metadata = dcp_metadata.read(shards.metadata_path(name, step).read_bytes())
+    metadata = dcp_metadata.read_file(shards.metadata_path(name, step))
     file_of: Callable[[int], str] = "__{}_0.distcp".format
     try:
         for rank in {item.rank for item in dcp_metadata.locations(metadata)}:

@@ -20,6 +20,7 @@ from mount.cli.output import Duration, duration_text
 from mount.config.loader import load_all, load_with_overrides, variables
 from mount.config.settings import ConfigError, parse_size
 from mount.config.spellings import normalise
+from mount.gateway import dcp_metadata
 from mount.system import mount_helper
 from tests.support.harness import Mount
 
@@ -130,6 +131,7 @@ def test_doubtful_values_get_warnings(load, capsys):
         ("step_[0-9]*", "step_1/w a/step_20", "step_x"),
         ("*.{pt, bin}", "a.pt x/b.bin", "a.pth"),
         ("{a,b/{c,d}}", "x/a b/d/f", "x/b/c b/e"),
+        ("cafe\u0301", "caf\u00e9/f cafe\u0301/f", "cafe"),
         ("a[^x]b", "ayb", "axb a/b"),
         ("r{08..10}[[:alpha:]]", "r08a r10Z", "r8a r11a r081"),
         ("lr[0.1]{x", "lr[0.1]{x lr0{x", "lr2{x"),
@@ -171,6 +173,7 @@ REFUSED = {
     "4300 digits": "replicas = " + "9" * 5000,
     "write a size": f"size = '{'9' * 400}'",
     "line 2 is not UTF-8": b"\n# \xe9",
+    "remove the lines": "```toml",
     "NUL": 'tls = "/a\\u0000"',
     'write size = "64Gi"': "size = 64Gi",
     "typographic": "size = \u201c1G\u201d",
@@ -183,6 +186,13 @@ REFUSED = {
 def test_refusals_name_the_limit_or_remedy(load, message):
     with pytest.raises(ConfigError, match=message):
         load(REFUSED[message])
+
+
+def test_huge_metadata_of_the_gateway_is_refused(tmp_path):
+    with open(tmp_path / "sparse", "wb") as file:
+        file.truncate(dcp_metadata.MAX_BYTES + 1)
+    with pytest.raises(ValueError, match="larger than 1 GiB"):
+        dcp_metadata.read_file(tmp_path / "sparse")
 
 
 def test_endless_file_is_refused():
