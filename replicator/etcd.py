@@ -31,7 +31,7 @@ import urllib3
 
 from fs.errors import CkptfsError
 from fs.threads import run_in_thread
-from replicator.transport.tls import CA, CERTIFICATE, KEY
+from replicator.transport.tls import etcd_context
 
 log = logging.getLogger("ckptfs.etcd")
 
@@ -44,6 +44,9 @@ WATCH_IDLE_S = (15.0, 45.0)
 PAGE_KEYS = 2000
 # gRPC codes after which the same request can succeed: cancelled, unknown, deadline, exhausted, aborted, unavailable
 _TRANSIENT_CODES = {1, 2, 4, 8, 10, 14}
+# A member that is cut off from the others ends such a watch. It would keep any other one open, without changes.
+_REQUIRE_LEADER = {"Grpc-Metadata-Hasleader": "true"}
+_LOGIN_ERRORS = (b"CommonName of client", b"user name is empty", b"etcdserver: permission denied")
 
 
 class EtcdError(CkptfsError):
@@ -59,6 +62,16 @@ class OutOfSpace(Unavailable):
 
     def __init__(self) -> None:
         super().__init__("etcd is out of space and refuses all changes")
+
+
+class NeedsLogin(Unavailable):
+    """etcd answers, but only to its own users. Its JSON gateway does not take a user's name from a certificate."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "etcd has authentication with users and roles (RBAC) enabled, which ckptfs does not support: "
+            "use an etcd that admits clients by their certificate alone (docs/security.md)"
+        )
 
 
 class WentBack(Unavailable):
@@ -184,6 +197,26 @@ class Txn:
         return {"compare": compare, "success": success, "failure": failure}
 
 
+class _Failover:
+    """Chooses the endpoint for all requests and watches of a client. *watches*: the endpoint of each watch."""
+
+    def __init__(self, count: int) -> None:
+        self._count = count
+        self.preferred = 0
+        self.watches: dict[trio.CancelScope, int] = {}
+
+    def failed(self, number: int) -> None:
+        if number == self.preferred:
+            self.preferred = (number + 1) % self._count
+
+    def answered(self, number: int) -> None:
+        """Ends the watches on endpoints that have failed: a silent member would leave them waiting."""
+        if number == self.preferred:
+            for scope, watched in self.watches.items():
+                if watched != number:
+                    scope.cancel()
+
+
 class Etcd:
     """Sends requests to one of the *endpoints* (host, port), and to the next one if it fails.
 
@@ -212,13 +245,11 @@ class Etcd:
         else:
             self.urls = [f"https://{host}:{port}" for host, port in hosts]
             self._http = urllib3.PoolManager(
-                maxsize=THREADS,
-                ca_certs=str(certificates / CA),
-                cert_file=str(certificates / CERTIFICATE),
-                key_file=str(certificates / KEY),
+                maxsize=THREADS, ssl_context=etcd_context(certificates)
             )
-        self._preferred = 0  # index of the endpoint that answered last
-        self._give_up_s = give_up_s
+        self._failover = _Failover(len(endpoints))
+        # GIVE_UP_S has time for one silent member, but five members keep their quorum with two
+        self._give_up_s = give_up_s + REQUEST_S * max(0, (len(endpoints) - 1) // 2 - 1)
         self._limiter = trio.CapacityLimiter(THREADS)
         self.requests = self.transactions = self.sent_bytes = 0
         self.watched_bytes = 0  # received by watches
@@ -228,7 +259,7 @@ class Etcd:
         self.check_needed = trio.Event()  # set: check whether etcd has lost data
         self._trusted = trio.Event()
         self._trusted.set()
-        self._distrust()
+        self.distrust()
 
     def untrusted(self) -> Etcd:
         """Returns a client that accepts all answers, to check whether etcd has lost data."""
@@ -239,7 +270,8 @@ class Etcd:
         client._trusted.set()
         return client
 
-    def _distrust(self) -> None:
+    def distrust(self) -> None:
+        """Makes requests wait until etcd has been checked for lost data."""
         if self._is_checked and self._trusted.is_set():
             self._trusted = trio.Event()
             self.check_needed.set()
@@ -322,6 +354,14 @@ class Etcd:
         is_full = any("NOSPACE" in error for error in answer.get("errors", []))
         return DatabaseStatus(int(answer["header"]["revision"]), used_bytes, is_full)
 
+    async def has_keys_outside(self, head: bytes) -> bool:
+        """Returns whether any key of etcd does not begin with *head*. Ignores the prefix, and reads no values."""
+        start, end = below(head)
+        for outside in (_range(b"\0", start), _range(end, b"\0")):
+            if (await self._ask("/kv/range", outside | {"count_only": True})).get("count"):
+                return True
+        return False
+
     async def peer_urls(self) -> list[str]:
         """Reads the URLs at which the members of etcd reach each other."""
         answer = await self._ask("/cluster/member/list", {})
@@ -332,7 +372,7 @@ class Etcd:
 
         Returns None if etcd does not report it.
         """
-        url = self.urls[self._preferred] + "/metrics"
+        url = self.urls[self._failover.preferred] + "/metrics"
 
         def read() -> bytes:
             with contextlib.suppress(urllib3.exceptions.HTTPError, OSError):
@@ -357,7 +397,7 @@ class Etcd:
         revision = int(answer["header"]["revision"])
         if revision < seen <= self.seen_revision:
             self.went_back = True
-            self._distrust()
+            self.distrust()
             raise WentBack
         self.seen_revision = max(self.seen_revision, revision)
         return answer
@@ -367,7 +407,7 @@ class Etcd:
         data = msgspec.json.encode(body)
         tried = 0
         while True:
-            number = (self._preferred + tried) % len(self.urls)
+            number = self._failover.preferred
             timeout_s = max(0.05, min(REQUEST_S, deadline_s - trio.current_time()))
             reason = _TIMED_OUT
             try:
@@ -377,14 +417,16 @@ class Etcd:
                         self._post, number, path, data, timeout_s,
                         limiter=self._limiter, abandon_on_cancel=True,
                     )  # fmt: skip
-                    self._preferred = number
+                    self._failover.answered(number)
                     return answer
             except _EndpointFailed as error:
                 reason = str(error)
+            self._failover.failed(number)
             tried += 1
             if tried % len(self.urls) == 0:
                 await trio.sleep(min(RETRY_S, max(0.0, deadline_s - trio.current_time())))
             if deadline_s - trio.current_time() <= 0.02:
+                self.distrust()
                 raise Unavailable(
                     f"etcd ({self.names}) does not answer: {self._names[number]}: {reason}"
                 )
@@ -414,18 +456,22 @@ class Etcd:
     ) -> None:
         """Calls *on_change* in the event loop with the changed keys of one or more whole revisions, in order.
 
-        Nothing more is read until *on_change* returns. Returns after a long time without changes.
-        Raises Compacted, Unavailable.
+        Nothing more is read until *on_change* returns. Returns after a long time without changes, or when requests
+        have moved to another endpoint. Raises Compacted, Unavailable.
         """
-        number = self._preferred
+        number = self._failover.preferred
         wanted = _range(self._prefix + start, self._prefix + end)
         body = {"create_request": wanted | {"start_revision": str(from_revision)}}
         stop = threading.Event()
         token = trio.lowlevel.current_trio_token()
+        scope = trio.CancelScope()
 
         async def deliver(kvs: list[Kv]) -> None:
-            if not stop.is_set():
+            if not stop.is_set() and not scope.cancel_called:
+                del self._failover.watches[scope]  # the next watch must not overtake this call
                 await on_change(kvs)
+                if not stop.is_set():
+                    self._failover.watches[scope] = number
 
         def run() -> None:
             for kvs in self._stream(number, msgspec.json.encode(body)):
@@ -434,16 +480,22 @@ class Etcd:
                 with contextlib.suppress(trio.RunFinishedError):
                     trio.from_thread.run(deliver, kvs, trio_token=token)
 
+        self._failover.watches[scope] = number
         try:
-            await run_in_thread(run, abandon_on_cancel=True)
+            with scope:  # an abandoned thread holds its limiter until the watch is idle
+                await run_in_thread(run, limiter=trio.CapacityLimiter(1), abandon_on_cancel=True)
+        except Compacted:
+            self.distrust()  # a restore can mark all revisions as compacted
+            raise
         except _EndpointFailed as error:
             if str(error) == _TIMED_OUT:
                 return
-            self._preferred = (number + 1) % len(self.urls)
-            self._distrust()
+            self._failover.failed(number)
+            self.distrust()
             raise Unavailable(f"etcd ({self._names[number]}): {error}") from None
         finally:
             stop.set()
+            self._failover.watches.pop(scope, None)
 
     def _stream(self, number: int, data: bytes) -> Iterator[list[Kv]]:
         """Yields the changes that a watch reports. Runs in a thread."""
@@ -451,7 +503,7 @@ class Etcd:
         with _converting_errors():
             response = self._http.request(
                 "POST", f"{self.urls[number]}/v3/watch", body=data, timeout=timeout, retries=False,
-                preload_content=False,
+                headers=_REQUIRE_LEADER, preload_content=False,
             )  # fmt: skip
             try:
                 if response.status != 200:
@@ -514,10 +566,15 @@ class _EndpointFailed(Exception):
 
 def _parse_answer(response: urllib3.BaseHTTPResponse) -> dict[str, Any]:
     status = response.status
+    if status != 200 and any(text in response.data for text in _LOGIN_ERRORS):
+        raise NeedsLogin
     try:
         answer = msgspec.json.decode(response.data, type=dict[str, Any])
     except msgspec.DecodeError:
-        raise _EndpointFailed(f"answered {status} without a JSON object; is this etcd?") from None
+        text = response.data[:100].decode(errors="replace").strip()
+        raise _EndpointFailed(
+            f"answered {status} {text!r}; is this etcd's client port, and is enable-grpc-gateway on?"
+        ) from None
     if status == 200 and "error" not in answer:
         return answer
     reason = str(answer.get("message") or answer.get("error") or status)

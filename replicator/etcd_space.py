@@ -4,6 +4,7 @@ Invariants:
 - etcd's history stays short. Every five minutes, the elected node compacts everything older than five minutes. Watches
   lag by seconds at most; a node that was offline for longer reads the whole namespace again. While etcd grows quickly
   and is more than half full, only the last seconds of history are kept.
+- A compaction affects all keys of etcd. If other programs have keys there, it waits until etcd is half full.
 - One user cannot fill etcd: the local database (fs.metadata.database) limits each user to a share of etcd's free space.
 
 If two nodes consider themselves elected (Membership.is_elected), the second compaction has no effect.
@@ -26,8 +27,10 @@ log = logging.getLogger("ckptfs.cluster")
 CHECK_INTERVAL_S = 5.0
 COMPACT_INTERVAL_S = 300.0
 GROWTH_BYTES = 64 << 20
+DEFAULT_QUOTA_BYTES = 2 << 30
+ALL_CLUSTERS = b"/ckptfs/"
 REMEDY = (
-    "run `etcdctl defrag --cluster`, then `etcdctl alarm disarm` (ckptfs has compacted the history); "
+    "run `etcdctl defrag --cluster`, then `etcdctl alarm disarm` (with compact_etcd = false, compact first); "
     "if it fills up again, raise --quota-backend-bytes"
 )
 
@@ -35,10 +38,13 @@ REMEDY = (
 class EtcdSpace:
     """Monitors the size of etcd's database and compacts its history.
 
-    *status*: the last answer, None before the first.
+    *status*: the last answer, None before the first. *may_compact*: False leaves compaction to etcd's operator.
     """
 
-    def __init__(self, etcd: Etcd, index: Index, membership: Membership) -> None:
+    def __init__(
+        self, etcd: Etcd, index: Index, membership: Membership, *, may_compact: bool = True
+    ) -> None:
+        self._may_compact = may_compact
         self._etcd = etcd
         self._index = index
         self._membership = membership
@@ -76,7 +82,12 @@ class EtcdSpace:
             return
         self._revisions.clear()
         self._min_used_bytes = status.used_bytes
-        if self._membership.is_elected:
+        if not self._may_compact or not self._membership.is_elected:
+            return
+        is_urgent = status.is_full or 2 * status.used_bytes > (
+            self.quota_bytes or DEFAULT_QUOTA_BYTES
+        )
+        if is_urgent or not await self._etcd.has_keys_outside(ALL_CLUSTERS):
             with contextlib.suppress(Compacted):  # by another node
                 await self._etcd.compact(revision)
 

@@ -41,6 +41,11 @@ CA_KEY = "ca.key"
 OPENSSL_TIMEOUT_S = 60.0
 UMOUNT_TIMEOUT_S = 10.0
 _NEW_KEY = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes")
+# strict clients, such as Python 3.13, require both
+_AUTHORITY_EXTENSIONS = (
+    "basicConstraints=critical,CA:TRUE",
+    "keyUsage=critical,keyCertSign,cRLSign",
+)
 
 
 def _openssl(*arguments: str) -> None:
@@ -73,7 +78,8 @@ def make_authority(directory: Path, days: int) -> bool:
             )
         return False
     subject = ("-subj", "/CN=ckptfs cluster")
-    options = ("-days", str(days), "-addext", "basicConstraints=critical,CA:TRUE")
+    options = ["-days", str(days)]
+    options += [word for extension in _AUTHORITY_EXTENSIONS for word in ("-addext", extension)]
     files = ("-keyout", str(directory / CA_KEY), "-out", str(directory / CA))
     _openssl("req", "-x509", *_NEW_KEY, *subject, *options, *files)
     (directory / CA).chmod(0o644)

@@ -1,8 +1,9 @@
 """Restores the names that etcd has lost, after it came back empty or from a backup.
 
-Each node remembers the latest revision that it has seen. If etcd answers with an older one, no node trusts its
-answers until one of them has restored the lost keys from its own tables. That is the node that follows all names. If
-it is unreachable, another one takes its place after a while, and restores the names that it knows.
+Each node remembers the latest revision that it has seen. If etcd answers with an older one, or has lost the node's
+witness (replicator.etcd_witness), no node trusts its answers until one of them has restored the lost keys from its own
+tables. That is the node that follows all names. If it is unreachable, another one takes its place after a while, and
+restores the names that it knows.
 
 Invariants:
 - After a lost connection, no answer of etcd is trusted before etcd has been checked for lost data.
@@ -21,15 +22,19 @@ from collections.abc import Awaitable, Callable
 import trio
 from msgspec.structs import replace
 
-from replicator.etcd import Etcd, Kv, Txn, Unavailable, below
+from fs.errors import FsError
+from replicator.etcd import Etcd, EtcdError, Kv, Txn, Unavailable, below
+from replicator.etcd_witness import Witness
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.schema import HISTORY_KEY, HistoryRecord, decode, encode
 
 log = logging.getLogger("ckptfs.cluster")
 
 WAIT_S = 15.0  # for the node that follows all names, before another one restores them
+REMOUNTED_WAIT_S = 5.0  # instead, on a node that followed all names before it was mounted again
 RESTORE_TIMEOUT_S = 120.0  # a node that restores names for longer is considered dead
 POLL_S = 0.5
+WITNESS_S = 1.0
 
 
 class Restorer:
@@ -51,6 +56,31 @@ class Restorer:
         self._restore_cluster = restore_cluster
         self._on_restored = on_restored
         self._since_s: float | None = None
+        self._witness = Witness(metadata.index, metadata.me.name)
+        self._witnessed: tuple[str, int, bool] | None = None
+        self._is_checking = False
+
+    async def run(self) -> None:
+        """Keeps the witness newer than the names that this node knows, until cancelled."""
+        while True:
+            await trio.sleep(WITNESS_S)
+            await self.renew_witness()
+
+    async def renew_witness(self) -> None:
+        """Rewrites the witness if this node has learned something since, and etcd is reachable."""
+        history, knows_names = self._cache.history(), self._metadata.knows_names
+        if history is None or self._is_checking or self._metadata.catalog.is_offline:
+            return
+        state = history, self._cache.updates, knows_names
+        if state == self._witnessed:
+            return
+        try:
+            if await self._witness.renew(self._etcd, history, knows_names=knows_names):
+                self._witnessed = state
+            elif not self._is_checking:
+                self._etcd.distrust()
+        except (EtcdError, FsError) as error:
+            log.debug("cannot write this node's witness, will retry: %s", error)
 
     async def is_intact(self) -> bool:
         """Returns whether etcd has lost nothing, as far as this node knows, and trusts it then. Raises EtcdError."""
@@ -67,7 +97,8 @@ class Restorer:
             history.done and self._cache.history() in (None, history.name) and revision >= seen
         )
         has_changes = await self._metadata.transactions.has_last_change(client)
-        if not is_same or not has_changes or self._etcd.went_back:
+        has_witness = await self._witness.is_intact(client, self._cache.history())
+        if not is_same or not has_changes or not has_witness or self._etcd.went_back:
             return history, kv
         self._cache.set_history(history.name)
         self._etcd.trust()
@@ -78,14 +109,16 @@ class Restorer:
         seen = max(self._cache.seen_revision(), self._etcd.seen_revision)
         self._etcd.seen_revision = seen
         client = self._etcd.untrusted()
+        self._is_checking = True
         try:
             found = await self._compare(client)
             if found is None:
                 return
             history, kv = found
             known = self._cache.history()
-            if history.name in ("", known):
-                await self._wait_for_turn(0.0 if self._metadata.knows_names else WAIT_S)
+            if history.name in ("", known, *self._witness.note.earlier):
+                wait_s = REMOUNTED_WAIT_S if self._witness.note.knew_names else WAIT_S
+                await self._wait_for_turn(0.0 if self._metadata.knows_names else wait_s)
                 await self._restore_all(
                     client, HistoryRecord(uuid.uuid4().hex[:12], known or "", seen), kv
                 )
@@ -94,7 +127,7 @@ class Restorer:
                 await self._restore_all(client, replace(history, seen=seen), kv)
             else:
                 # the node that has restored etcd may have known less than this one
-                if history.before == known and history.seen < seen:
+                if history.before == known and await self._knows_more(client, history):
                     await self._restore(client, after=history.seen)
                     await self._etcd.txn(
                         Txn().put(HISTORY_KEY, encode(replace(history, seen=seen)))
@@ -103,6 +136,16 @@ class Restorer:
         except BaseException:
             self._etcd.seen_revision = max(seen, self._etcd.seen_revision)
             raise
+        finally:
+            self._is_checking = False
+
+    async def _knows_more(self, client: Etcd, history: HistoryRecord) -> bool:
+        """Returns whether this node has read lost keys that are newer than the restored ones."""
+        if self._cache.seen_revision() <= history.seen:
+            return False
+        # a node that had lost nothing has continued, and its higher revisions are from after the restore
+        has_continued = self._witness.revision(history.before) > history.seen
+        return not (has_continued and await self._witness.is_intact(client, history.before))
 
     async def _wait_for_turn(self, seconds: float) -> None:
         """Raises Unavailable during the first *seconds*, so that another node can restore the data."""

@@ -71,6 +71,18 @@ class TlsContexts:
         return ssl.cert_time_to_seconds(str(certificate["notAfter"]))
 
 
+def etcd_context(directory: Path) -> ssl.SSLContext:
+    """Returns a context for connections to etcd, whose certificate must name its host. Raises InvalidCertificates.
+
+    From Python 3.13 on, default contexts reject an authority without keyUsage. Clusters have such authorities.
+    """
+    context = TlsContexts(directory).client
+    context.minimum_version = ssl.TLSVersion.TLSv1_2  # the newest one of etcd 3.4
+    context.check_hostname = True
+    context.hostname_checks_common_name = False
+    return context
+
+
 def _context(protocol: int, directory: Path) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3

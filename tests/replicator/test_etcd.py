@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import functools
+import ssl
+import subprocess
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
 import trio
+import urllib3
 
+from mount.cli import cluster as cluster_commands
 from mount.cli.cluster import make_authority, make_node
-from replicator.etcd import Compacted, Etcd, EtcdError, Kv, Txn, Unavailable
+from replicator.etcd import Compacted, Etcd, EtcdError, Kv, NeedsLogin, Txn, Unavailable, follow
 from tests.support.services.etcd import EtcdCluster
 from tests.support.services.rgw import free_ports
 
@@ -265,6 +269,9 @@ def test_tls_authenticates_client_and_server(
             nursery.cancel_scope.cancel()
         with pytest.raises(Unavailable, match=r"certificate rejected: .*certificate"):
             await Etcd(etcd.endpoints, certificates=stranger, give_up_s=0.2).get(b"k")
+        by_name = [("localhost", etcd.endpoints[0][1])]
+        with pytest.raises(Unavailable, match="Hostname mismatch"):
+            await Etcd(by_name, certificates=ours, give_up_s=0.2).get(b"k")
         with pytest.raises(Unavailable, match=r"if etcd uses TLS, write etcds://"):
             await Etcd(etcd.endpoints, give_up_s=0.2).get(b"k")
 
@@ -272,3 +279,72 @@ def test_tls_authenticates_client_and_server(
         run(body)
     finally:
         etcd.close()
+
+
+@pytest.mark.parametrize("has_key_usage", [True, False])
+def test_old_and_new_authorities_work_with_strict_defaults(
+    own_etcd, tmp_path, monkeypatch, has_key_usage
+):
+    """urllib3 verifies strictly from Python 3.13 on. The first releases made authorities without keyUsage."""
+    strict = functools.partial(
+        urllib3.util.create_urllib3_context, verify_flags=ssl.VERIFY_X509_STRICT
+    )
+    monkeypatch.setattr(urllib3.connection, "create_urllib3_context", strict)
+    if not has_key_usage:
+        monkeypatch.setattr(
+            cluster_commands, "_AUTHORITY_EXTENSIONS", ["basicConstraints=critical,CA:TRUE"]
+        )
+    make_authority(tmp_path, 1)
+    node = make_node(tmp_path, "127.0.0.1", 1)
+    verify = ["openssl", "verify", "-x509_strict", "-CAfile", "ca.pem", "node.pem"]
+    assert (subprocess.call(verify, cwd=node) == 0) == has_key_usage
+    client = Etcd(own_etcd(1, node).endpoints, certificates=node)
+    assert trio.run(client.txn, Txn().put(b"k", b"v")).succeeded
+
+
+@pytest.mark.parametrize("tls", [True, False])
+def test_etcd_with_users_and_roles_is_named_as_the_cause(own_etcd, tmp_path, tls):
+    make_authority(tmp_path, 1)
+    node = make_node(tmp_path, "127.0.0.1", 1) if tls else None
+    cluster = own_etcd(1, node)
+    for command in ("user add root:test", "user grant-role root root", "auth enable"):
+        cluster.etcdctl(*command.split())
+    with pytest.raises(NeedsLogin, match="RBAC"):
+        trio.run(Etcd(cluster.endpoints, certificates=node).txn, Txn().put(b"k", b"v"))
+
+
+def test_requests_and_watches_leave_two_silent_members(own_etcd, monkeypatch):
+    monkeypatch.setattr("replicator.etcd.WATCH_IDLE_S", (600, 600))
+    cluster = own_etcd(5)
+
+    async def body():
+        client = Etcd(cluster.endpoints)
+        send, changes = trio.open_memory_channel(10)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(follow, client, b"k", lambda kvs, _: send.send(kvs))
+            assert await changes.receive() == []
+            for member in cluster.members[:2]:
+                member.stop()
+            await Etcd(cluster.endpoints[2:], give_up_s=30).txn(Txn().put(b"k", b"v"))
+            # a node that is offline asks through such a copy
+            assert (await client.untrusted().get(b"k"))[0].value == b"v"
+            assert (await changes.receive())[0].value == b"v"
+            nursery.cancel_scope.cancel()
+
+    run(body)
+
+
+def test_watch_ends_when_its_member_has_no_leader(own_etcd, monkeypatch):
+    monkeypatch.setattr("replicator.etcd.WATCH_IDLE_S", (600, 600))
+    cluster = own_etcd(2)
+
+    async def kill_the_other(_):
+        cluster.members[1].kill()
+
+    async def body():
+        client = Etcd(cluster.endpoints)
+        made = await client.txn(Txn().put(b"k", b"v"))
+        with pytest.raises(Unavailable, match="no leader"):
+            await client.watch(b"k", b"l", made.revision, kill_the_other)
+
+    run(body)

@@ -77,14 +77,24 @@ def test_history_does_not_fill_etcd(
     trio.run(main)
 
 
+@pytest.mark.parametrize(
+    ("other_key", "may_compact", "compacts"),
+    [
+        (b"/ckptfs/other-cluster/k", True, True),
+        (b"/ckptfs/other-cluster/k", False, False),
+        (b"/before", True, False),
+        (b"/registry/pods", True, False),
+    ],
+)
 def test_history_is_compacted_every_five_minutes(
-    etcd: EtcdCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    small_etcd, tmp_path, monkeypatch, other_key, may_compact, compacts
 ) -> None:
-    """Only the elected node compacts, and it keeps the last five minutes."""
+    """Only the elected node compacts, and it keeps the last five minutes. Other programs keep their history."""
     compacted: list[tuple[str, int]] = []
 
     async def main() -> None:
-        client, index = Etcd(etcd.endpoints), Index(tmp_path / "index.sqlite")
+        await Etcd(small_etcd.endpoints).txn(Txn().put(other_key, b""))
+        client, index = Etcd(small_etcd.endpoints, b"/ckptfs/c/"), Index(tmp_path / "index.sqlite")
         record = NodeRecord("a:1", "i")
         members = [
             Membership(client, name, ClusterState(index), lambda: record, 60) for name in "ab"
@@ -92,7 +102,7 @@ def test_history_is_compacted_every_five_minutes(
         for member in (*members, *members):
             await member.refresh()
             member.members = dict.fromkeys("ab", record)
-        spaces = [EtcdSpace(client, index, each) for each in members]
+        spaces = [EtcdSpace(client, index, each, may_compact=may_compact) for each in members]
         first = (await client.txn(Txn().put(b"/compacted", b"1"))).revision
         for _ in range(round(etcd_space.COMPACT_INTERVAL_S / etcd_space.CHECK_INTERVAL_S)):
             for name, space in zip("ab", spaces, strict=True):
@@ -106,6 +116,6 @@ def test_history_is_compacted_every_five_minutes(
                     patch.setattr(client, "compact", note)
                     await space.check()
             await client.txn(Txn().put(b"/compacted", b"2"))
-        assert compacted == [("a", first)]
+        assert compacted == ([("a", first)] if compacts else [])
 
     trio.run(main)

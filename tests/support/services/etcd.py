@@ -1,4 +1,4 @@
-"""A real etcd for tests with one or three members on loopback. Each can be killed and restarted separately.
+"""A real etcd for tests with its members on loopback. Each can be killed and restarted separately.
 
 Invariants: data and logs are below one directory. Each process is killed by its pid, and exits by itself when the test
 process dies.
@@ -130,7 +130,7 @@ class Member:
 
 
 class EtcdCluster:
-    """A cluster of *count* members (1 or 3), healthy after construction. *certificates*: use mutual TLS with these.
+    """A cluster of *count* members, healthy after construction. *certificates*: use mutual TLS with these.
 
     *quota_bytes*: maximum size of the database; 0: etcd's default.
     """
@@ -144,6 +144,7 @@ class EtcdCluster:
         quota_bytes: int = 0,
     ) -> None:
         self._base = base
+        self._certificates = certificates
         self._scheme = "etcd" if certificates is None else "etcds"
         ports = free_ports(2 * count)
         self.members = [
@@ -170,6 +171,19 @@ class EtcdCluster:
     def url(self) -> str:
         """The etcd URL in the form that `--cluster` expects, without the cluster's name."""
         return f"{self._scheme}://" + ",".join(f"{host}:{port}" for host, port in self.endpoints)
+
+    def etcdctl(self, *arguments: str) -> str:
+        """Runs etcdctl on the first member, and returns its output."""
+        member = self.members[0]
+        command = [
+            "etcdctl",
+            "--command-timeout=60s",
+            f"--endpoints={member.host}:{member.client_port}",
+        ]
+        if self._certificates is not None:
+            files = {"cacert": CA, "cert": CERTIFICATE, "key": KEY}
+            command += [f"--{flag}={self._certificates / name}" for flag, name in files.items()]
+        return subprocess.check_output([*command, *arguments], text=True, timeout=90)
 
     def wait(self) -> None:
         """Waits until every member is healthy."""
