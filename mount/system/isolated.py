@@ -20,7 +20,24 @@ def command(module: str, *arguments: str) -> list[str]:
     return [sys.executable, "-I", os.path.abspath(__file__), module, *arguments]
 
 
+def run(module: str) -> None:
+    """Exits with the result of *module*'s main(), or with one line that names a missing library."""
+    try:
+        main = importlib.import_module(module).main
+    except ModuleNotFoundError as error:
+        sys.exit(f"ckptfs: {explain_missing(error)}")
+    sys.exit(main())
+
+
+def explain_missing(error: ModuleNotFoundError) -> str:
+    """Returns why a library that pip has installed may be missing here, and the remedy."""
+    return (
+        f"{error.name} is not installed for {sys.executable}: packages from `pip install --user` and PYTHONPATH are "
+        "ignored, because root runs this command too; install ckptfs with pipx or into a virtual environment"
+    )
+
+
 if __name__ == "__main__":
     sys.path.insert(0, PACKAGES)
     del sys.argv[0]
-    sys.exit(importlib.import_module(sys.argv[0]).main())
+    run(sys.argv[0])
