@@ -33,9 +33,7 @@ from fs.types import BLOCK_BYTES, FH_CACHED, FH_INO_MASK
 log = logging.getLogger("ckptfs.waiting")
 
 COPY_PIECE_BYTES = 64 << 20  # the kernel asks for the rest
-# Blocked writes are kept in memory. If the kernel cannot resend them, they also take space on the tmpfs of the
-# database.
-MAX_BLOCKED_BYTES, MAX_SUSPENDED_BYTES = 256 << 20, 64 << 20
+MAX_BLOCKED_BYTES = 256 << 20  # blocked writes are kept in memory
 RETRY_S = 0.05  # the arena was full although there should have been space
 _FROM_PAGE_CACHE = 1  # flag of a WRITE request
 _BODY = protocol.REQUEST_HEADER_BYTES
@@ -62,7 +60,6 @@ class DataRequests:
         on_answered: Callable[[int], None],
     ) -> None:
         self.blocked: dict[int, BlockedRequest] = {}
-        self.max_blocked_bytes = MAX_BLOCKED_BYTES
         self._backings = backings
         self._arena = backings.arena
         self._cache = cache
@@ -163,7 +160,7 @@ class DataRequests:
         ):
             done = self._write_data(request)
         if done < size and admission is not None and not admission.exceeds_arena(ino, size - done):
-            if self._blocked_bytes + len(request) <= self.max_blocked_bytes:
+            if self._blocked_bytes + len(request) <= MAX_BLOCKED_BYTES:
                 self._blocked_bytes += len(request)
                 self._block(self._write_later, unique, request, done)
                 return False

@@ -26,6 +26,8 @@ SYMLINK, MKNOD, MKDIR, LINK = 6, 8, 9, 13
 OPEN, READ, WRITE, RELEASE = 14, 15, 16, 18
 INIT, CREATE, INTERRUPT = 26, 35, 36
 BATCH_FORGET, FALLOCATE, READDIRPLUS, LSEEK, COPY_FILE_RANGE, TMPFILE = 42, 43, 44, 46, 47, 51
+LAST_OPCODE = TMPFILE  # the kernel has a fallback for each later one, such as GETATTR for STATX
+NOT_SAVED = 0  # no opcode of the kernel; see fs.fuse.takeover
 # requests the vfs does not need: it does not count lookups, and a signal does not abort an operation
 IGNORED = frozenset({FORGET, BATCH_FORGET, INTERRUPT})
 LOCAL = frozenset({READ, WRITE, FALLOCATE, LSEEK, COPY_FILE_RANGE})

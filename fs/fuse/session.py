@@ -31,7 +31,7 @@ from fs.cache.manager import CacheManager
 from fs.fuse import protocol
 from fs.fuse.backing import BackingFiles
 from fs.fuse.callers import is_dying
-from fs.fuse.data_requests import MAX_SUSPENDED_BYTES, DataRequests
+from fs.fuse.data_requests import DataRequests
 from fs.fuse.pending_calls import PendingCalls, PendingRequest
 from fs.fuse.syscalls import memfd_create, seqpacket_pair
 from fs.fuse.takeover import OpenTable, SuspendedRequests
@@ -125,8 +125,6 @@ class Session:
         self._features = protocol.parse_kernel_features(init)
         if not self._allow_resend:
             self._features = self._features._replace(resend=False)
-        if not self._features.resend:
-            self._data.max_blocked_bytes = MAX_SUSPENDED_BYTES
 
     def _probe(self) -> None:
         if self._passthrough and self._features.passthrough:
@@ -213,8 +211,7 @@ class Session:
                 pending = self._pending[unique]
                 if pending.opcode != protocol.RELEASE and is_dying(pending.pid):
                     self._abandoned[unique] = self._pending.pop(unique)
-                    self._backings.send_error(unique, errno.EINTR)
-                    self._mark_answered(unique)
+                    self._refuse(unique, errno.EINTR)
             for unique in old.intersection(self._data.blocked):
                 if is_dying(self._data.blocked[unique].pid):
                     self._data.blocked[unique].scope.cancel()
@@ -272,7 +269,14 @@ class Session:
                 "request %d (opcode %d) killed %d workers; answering EIO",
                 unique, opcode, MAX_DEATHS,
             )  # fmt: skip
-            self._backings.send_error(unique, errno.EIO)
+            self._refuse(unique, errno.EIO)
+            return False
+        if opcode == protocol.NOT_SAVED:
+            log.error("the last worker had no space to save request %d; answering EIO", unique)
+            self._refuse(unique, errno.EIO)
+            return False
+        if opcode > protocol.LAST_OPCODE:  # some builds of libfuse 3.18 never answer STATX
+            self._backings.send(protocol.error_reply(unique, errno.ENOSYS))
             self._mark_answered(unique)
             return False
         if opcode in protocol.LOCAL:
@@ -295,6 +299,10 @@ class Session:
         self._pending[unique] = PendingRequest(opcode, access, fh, pid)
         self._stage(request)
         return True
+
+    def _refuse(self, unique: int, code: int) -> None:
+        self._backings.send_error(unique, code)
+        self._mark_answered(unique)
 
     def _serve(self, opcode: int, unique: int, request: memoryview) -> None:
         """Answers a request for file contents at once, or later if it waits for a download or for free space."""

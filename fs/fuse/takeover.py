@@ -14,22 +14,28 @@ Invariants:
 `SuspendedRequests` is needed only before Linux 6.9, where the kernel cannot resend requests. There, the open table
 holds the request that was read last, and files hold the blocked requests that were read before it.
 
-Invariant: a blocked request is in a file from before the next one is read until its reply is sent.
+Invariant: a blocked request is in a file from before the next one is read until its reply is sent. If the data
+of a write would take the database's last space, the file has only the request's number. The write still waits, but
+fails with EIO if the worker dies meanwhile.
 """
 
 from __future__ import annotations
 
 import mmap
 import os
+import shutil
 import struct
 from pathlib import Path
 
 from fs.fuse.protocol import (
     ANSWERED_OFFSET,
+    NOT_SAVED,
     READ_BUFFER_BYTES,
     REQUEST_HEADER,
+    REQUEST_HEADER_BYTES,
     REQUEST_OFFSET,
     RESENT_UNIQUE,
+    WRITE,
     unanswered_request,
 )
 from fs.types import FH_CACHED, FH_INO_MASK, FH_WRITABLE
@@ -45,6 +51,7 @@ _REDO_VALID, _REDO_AT = 2048, 2056
 _MAX_INIT_BYTES, _MAX_REPLY_BYTES = 1024, 1024
 _FIRST_SLOTS = 1 << 14
 _MADV_POPULATE_WRITE = 23  # linux/mman.h; not in the mmap module
+DATABASE_RESERVE_BYTES = 32 << 20
 
 
 class OpenTable:
@@ -260,9 +267,13 @@ class SuspendedRequests:
 
     def save(self, request: bytes | memoryview) -> bool:
         """Stores a request; returns False if there is no space for it."""
-        unique = REQUEST_HEADER.unpack_from(request)[2]
+        size, opcode, unique, node = REQUEST_HEADER.unpack_from(request)
         if unique not in self._saved:
             try:
+                spare_bytes = shutil.disk_usage(self._prefix.parent).free - DATABASE_RESERVE_BYTES
+                if opcode == WRITE and size > spare_bytes:
+                    header = REQUEST_HEADER.pack(REQUEST_HEADER_BYTES, NOT_SAVED, unique, node)
+                    request = header.ljust(REQUEST_HEADER_BYTES, b"\0")
                 self._prefix.write_bytes(request)
                 self._prefix.rename(self._path(unique))  # a file with a number is complete
             except OSError:
@@ -279,3 +290,19 @@ class SuspendedRequests:
     def requests(self) -> list[bytes]:
         """Returns the stored requests in the kernel's order."""
         return [self._path(unique).read_bytes() for unique in sorted(self._saved)]
+
+
+def abandon_requests(directory: Path) -> set[int]:
+    """Returns the requests that dead workers have read and not answered. Call it only while no worker runs.
+
+    The caller answers them with an error, so they are forgotten: a later worker must not execute them.
+    """
+    uniques = set()
+    for path in directory.glob("suspended.*"):
+        uniques.add(int(path.suffix[1:]))
+        path.unlink()
+    with open(directory / "session", "r+b") as session:
+        if last := unanswered_request(session.read(REQUEST_OFFSET + REQUEST_HEADER_BYTES)):
+            os.pwrite(session.fileno(), _U64.pack(last), ANSWERED_OFFSET)
+            uniques.add(last)
+    return uniques

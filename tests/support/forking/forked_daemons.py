@@ -19,6 +19,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from fs.fuse import protocol
 from fs.storage import ownership
 from tests.support import faults
 from tests.support.forking.warm_python import run_and_exit
@@ -52,6 +53,8 @@ def _run(command: Sequence[str], pass_fds: Sequence[int]) -> None:
             signal.signal(number, signal.SIG_DFL)
     _set_command_line(command)
     sys.argv = list(command[3:])
+    if sys.argv[0] == "mount.daemon.supervisor" and "CKPTFS_NO_RESEND" in os.environ:
+        protocol.NOTIFY_RESEND = 999  # the kernel answers EINVAL, as before Linux 6.9
     if sys.argv[0] == "mount.daemon.worker":
         faults.install()
         # Tests often make the store unreachable and reachable again.
