@@ -56,7 +56,6 @@ class BucketState:
         self._paths = paths
         self._note = note
         index.index_names()
-        self._db.execute("CREATE TABLE IF NOT EXISTS unseen(ino INTEGER PRIMARY KEY)")
 
     def _has(self, query: str, *values: object) -> bool:
         return self._db.execute(query, values).fetchone() is not None
