@@ -2,6 +2,8 @@
 
 Invariants:
 - An object is present if its ETag, or its size and checksums, are the recorded ones.
+- An object that another program has replaced is never overwritten. A file that ckptfs uploaded then counts as not
+  uploaded. A file of another program is merely outdated, and may be evicted.
 - Listings are used to confirm many objects with one request. An object counts as missing only after a HEAD request.
 - The last copy in RAM is evicted only after the store has confirmed the object. If the store does not answer, the
   record in the metadata database is enough, so that writers never wait for the network.
@@ -21,10 +23,10 @@ import trio.lowlevel
 
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.storage.base import ObjectInfo, ObjectMissing, ObjectStore, StoreError, StoreRefused
-from fs.storage.object_metadata import parse_metadata
 from fs.threads import run_in_thread
 from fs.types import Attr
 from fs.upload.transfer.context import TransferContext
+from fs.upload.transfer.proof import KnownObject
 
 log = logging.getLogger("ckptfs.tier")
 
@@ -37,6 +39,14 @@ RETRY_S = 0.3
 TRUST_S = 30.0  # how long evictions rely on the records after the store did not answer
 POLL_INTERVAL_S = 2.0
 CHECK_PAUSE_FACTOR = 20  # pause after a check of all objects, as a multiple of its duration
+_LOST_WARNING = (
+    "lost files: {}, missing from the object store and from all nodes{}; "
+    "restore the objects, or delete the files"
+)
+_OUTDATED_WARNING = (
+    "outdated files: {}, replaced in the object store by another program{}; "
+    "read the new contents through a mount with --read-only"
+)
 
 
 class CheckResult(NamedTuple):
@@ -104,11 +114,15 @@ def has_same_contents(
     objects: ObjectTable, found: StoredObject, answer: ObjectInfo | StoreError
 ) -> bool:
     """Returns whether an object has the recorded contents under a new ETag, as after a copy or re-encryption."""
-    digests = objects.digests(found.ino, found.version)
-    if isinstance(answer, StoreError) or digests is None:
-        return False
-    meta = parse_metadata(answer.meta, answer.size)
-    return (meta.digests, meta.version) == (digests, found.version)
+    return isinstance(answer, ObjectInfo) and KnownObject.of(objects, found).matches(answer)
+
+
+def is_updated_by_its_owner(
+    objects: ObjectTable, found: StoredObject, answer: ObjectInfo | StoreError
+) -> bool:
+    """Returns whether a replaced object never had contents that were saved through ckptfs, which adds checksums."""
+    is_foreign = objects.digests(found.ino, found.version) is None
+    return isinstance(answer, ObjectInfo) and stat.S_ISREG(found.mode) and is_foreign
 
 
 class ObjectCheck:
@@ -146,6 +160,7 @@ class ObjectCheck:
         self._timeout_s = ANSWER_TIMEOUT_S
         self._is_due = False  # an object was missing, so others may be missing too
         self._lost: dict[str, StoredObject] = {}
+        self._outdated: dict[str, StoredObject] = {}
 
     async def check(self, objects: Collection[StoredObject]) -> CheckResult:
         """Checks objects in the store. Missing ones are uploaded again if a node has their contents."""
@@ -169,7 +184,12 @@ class ObjectCheck:
         elif isinstance(answer, ObjectInfo) and has_same_contents(self._objects, found, answer):
             self._lost.pop(found.key, None)
             self._renew(found._replace(etag=answer.etag))
+        elif is_updated_by_its_owner(self._objects, found, answer):
+            self._outdated[found.key] = found
         elif isinstance(answer, ObjectInfo | ObjectMissing):
+            if isinstance(answer, ObjectInfo):
+                with self._transfer.index.transaction():
+                    self._objects.mark_replaced(found)
             checked.missing.add(found.key)
             self._is_due = True
             await self._restore(found)
@@ -191,7 +211,9 @@ class ObjectCheck:
             return
         self._lost.pop(found.key, None)
         if self._objects.get(found.key) == found:
-            log.warning("%s was deleted or replaced in the object store; uploading it again", url)
+            log.warning(
+                "%s was deleted or replaced in the object store; it counts as not uploaded", url
+            )
             self._upload_again(found)
 
     async def _has_other_object(self, found: StoredObject) -> bool:
@@ -281,12 +303,13 @@ class ObjectCheck:
         return True
 
     def warnings(self, *, with_name: bool) -> list[str]:
-        """Returns warnings for `ckptfs status` about lost files. *with_name*: they name the first file."""
-        if not self._lost:
-            return []
-        first = f" (the first: {self._store.url(min(self._lost))})" if with_name else ""
-        text = (
-            f"lost files: {len(self._lost)}, missing from the object store and from all nodes{first}; "
-            "restore the objects, or delete the files"
-        )
-        return [text]
+        """Returns warnings for `ckptfs status` about lost and outdated files. *with_name*: they name the first."""
+        self._outdated = {
+            key: found for key, found in self._outdated.items() if self._objects.get(key) == found
+        }
+        warnings = []
+        for keys, text in ((self._lost, _LOST_WARNING), (self._outdated, _OUTDATED_WARNING)):
+            if keys:
+                first = f" (the first: {self._store.url(min(keys))})" if with_name else ""
+                warnings.append(text.format(len(keys), first))
+        return warnings

@@ -203,13 +203,15 @@ class BucketCatalog:
             is_resolved = await self._resolve_new_name(parent, name)
             self._require_alive(parent)
         made = await self._local.make(parent, name, new, target, inserted, op)
+        self._state.note_new_name(parent, is_resolved=is_resolved)
         if not is_resolved and stat.S_ISDIR(made.mode):
             self._state.mark_made_offline(made.ino)
         return made
 
     async def link(self, ino: int, parent: int, name: bytes, now_ns: int, op: Op) -> Attr:
         if not self._was_executed(op):
-            await self._resolve_new_name(parent, name)
+            is_resolved = await self._resolve_new_name(parent, name)
+            self._state.note_new_name(parent, is_resolved=is_resolved)
         return await self._local.link(ino, parent, name, now_ns, op)
 
     async def unlink(self, parent: int, name: bytes, now_ns: int, op: Op) -> Attr | None:
@@ -247,6 +249,7 @@ class BucketCatalog:
                 for place in moved:
                     await self._resolve_tree(place)
             self._keep_parent(*source)
+            self._state.note_new_name(destination[0], is_resolved=not is_new)
         done = await self._local.rename(source, destination, flags, now_ns, op)
         if not flags & RENAME_EXCHANGE:
             self._listing.note_absent(*source)

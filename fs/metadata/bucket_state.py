@@ -75,6 +75,7 @@ class BucketState:
         )
         with self._index.transaction():
             self._db.execute(query)
+            self._objects.mark_unchecked()
             self._index.set_note(BEGUN_NOTE, described.encode())
         return True
 
@@ -181,6 +182,12 @@ class BucketState:
         with self._index.transaction():
             for table in ("unlisted", "unseen"):
                 self._db.execute(f"INSERT OR IGNORE INTO {table} VALUES(?)", (ino,))
+
+    def note_new_name(self, parent: int, *, is_resolved: bool) -> None:
+        """Lets a new file replace an object of its name if the store could not be asked for that name."""
+        if not is_resolved or self.was_made_offline(parent):
+            with self._index.transaction():
+                self._objects.mark_unchecked()
 
     def mark_listed(self, ino: int) -> None:
         """Records that all names of a directory are known."""

@@ -21,6 +21,7 @@ from fs.metadata.database import Index
 from fs.types import Attr
 
 UNKNOWN_MTIME_NS = -1
+REPLACED_NOTE, UNCHECKED_NOTE = "replaced/", "unchecked"
 
 
 class StoredObject(NamedTuple):
@@ -75,6 +76,7 @@ class ObjectTable:
     is_store_only = True
 
     def __init__(self, index: Index) -> None:
+        self._index = index
         self._db = index.db
 
     def get(self, key: str) -> StoredObject | None:
@@ -191,6 +193,30 @@ class ObjectTable:
         """Returns whether a request that changes the object may be running."""
         query = "SELECT 1 FROM unsure WHERE key=?"
         return self._db.execute(query, (key,)).fetchone() is not None
+
+    # objects of other programs
+
+    def mark_replaced(self, found: StoredObject) -> None:
+        """Records that another program has replaced an object, so that this version is not uploaded over it."""
+        self._index.set_note(REPLACED_NOTE + found.key, b"%d %d" % (found.ino, found.version))
+
+    def replaced_version(self, key: str) -> tuple[int, ...] | None:
+        """Returns inode and version of the object that another program has replaced under a key, if any."""
+        note = self._index.note(REPLACED_NOTE + key)
+        return None if note is None else tuple(map(int, note.split()))
+
+    def forget_replaced(self, key: str) -> None:
+        """Records that a key has an object of this mount again."""
+        self._db.execute("DELETE FROM note WHERE key=?", (REPLACED_NOTE + key,))
+
+    def mark_unchecked(self) -> None:
+        """Records that the existing files may have got their names without asking the store."""
+        last_ino = self._db.execute("SELECT max(ino) FROM inode").fetchone()[0]
+        self._index.set_note(UNCHECKED_NOTE, b"%d" % last_ino)
+
+    def is_unchecked(self, ino: int) -> bool:
+        """Returns whether a file existed at the last `mark_unchecked`."""
+        return ino <= int(self._index.note(UNCHECKED_NOTE) or 0)
 
     # checksums
 

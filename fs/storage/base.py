@@ -4,6 +4,8 @@ Invariants:
 - Every call is synchronous, may take long and may come from any thread.
 - A call that failed may or may not have taken effect. Repeating it gives the result that the first call would have had.
 - An object becomes visible as a whole when `put`, `complete` or `copy` returns, or not at all.
+- With *expect*, a call changes a key only if it has this ETag (`ABSENT`: no object), and raises KeyTaken otherwise,
+  also if it is repeated after it has taken effect. Where the service allows it, the comparison is atomic.
 - The type of an error says whether to retry. An unreachable store is never reported as a missing object.
 
 A key is the path of a file relative to the mount, with "/" between its parts. fs.storage.object_metadata defines how
@@ -26,6 +28,8 @@ OWNER_KEY = f"{HIDDEN}/owner"
 SPARE = f"{HIDDEN}/spare/"  # copies of needed objects whose own key is replaced or deleted
 MANIFESTS = f"{HIDDEN}/manifests/"
 PROBES = f"{HIDDEN}/probes/"  # short-lived objects that show which requests the store accepts
+ABSENT = ""  # the ETag of a key without an object
+OWNER_BYTES = 4096  # limit of an owner record
 
 Meta = Mapping[str, str]
 Buffer = bytes | bytearray | memoryview
@@ -39,6 +43,14 @@ class StoreRefused(StoreError):
     """A failure that lasts until a person corrects it: access denied, no such bucket, no such directory."""
 
 
+class RequestUnsupported(StoreRefused):
+    """The service does not understand the request, or one of its headers."""
+
+
+class ObjectArchived(StoreRefused):
+    """The object is in an archive storage class, and can be neither read nor copied."""
+
+
 class ObjectMissing(StoreError):
     """The store answered that the object does not exist."""
 
@@ -49,6 +61,16 @@ class UploadMissing(StoreError):
 
 class ObjectChanged(StoreError):
     """The object exists, but in another version than the requested one."""
+
+
+class KeyTaken(ObjectChanged):
+    """The key that a call was to change does not have the expected object."""
+
+
+def require_etag(name: str, etag: str, expect: str | None) -> None:
+    """Raises KeyTaken unless the object *name* has the expected ETag (None: any)."""
+    if expect not in (None, etag):
+        raise KeyTaken(f"{name} has the ETag {etag or '(none)'}, not {expect or '(none)'}")
 
 
 class TransferDamaged(StoreError):
@@ -148,7 +170,11 @@ class ObjectStore(Protocol):
         """Raises StoreError unless the store can be listed. Called at mount."""
         ...
 
-    def put(self, key: str, body: Body | bytes, meta: Meta) -> str:
+    def owners_above(self) -> dict[str, bytes]:
+        """Returns the readable owner records of the stores that contain this one, by the URL of the store."""
+        ...
+
+    def put(self, key: str, body: Body | bytes, meta: Meta, expect: str | None = None) -> str:
         """Creates or replaces an object. Returns its ETag."""
         ...
 
@@ -160,7 +186,9 @@ class ObjectStore(Protocol):
         """Uploads part *number* (from 1). Returns its ETag. Raises UploadMissing."""
         ...
 
-    def complete(self, key: str, upload_id: str, parts: list[tuple[int, str]]) -> str:
+    def complete(
+        self, key: str, upload_id: str, parts: list[tuple[int, str]], expect: str | None = None
+    ) -> str:
         """Creates the object from all its parts, given as (number, ETag). Returns its ETag. Raises UploadMissing."""
         ...
 
@@ -201,15 +229,18 @@ class ObjectStore(Protocol):
         """
         ...
 
-    def copy(self, source: str, key: str, meta: Meta, etag: str | None) -> str:
+    def copy(
+        self, source: str, key: str, meta: Meta, etag: str | None, expect: str | None = None
+    ) -> str:
         """Copies an object inside the store, with new metadata. Returns the ETag of the copy.
 
+        The copy keeps the metadata that other programs have set.
         *source* and *key* may be the same. The size is not limited to `max_copy_bytes`. Raises ObjectMissing,
         ObjectChanged.
         """
         ...
 
-    def delete(self, key: str) -> None:
+    def delete(self, key: str, expect: str | None = None) -> None:
         """Deletes an object, if it exists."""
         ...
 

@@ -20,6 +20,7 @@ from urllib.parse import quote, unquote_to_bytes
 from fs.integrity.checksums import DIGEST_BYTES, Digests
 from fs.types import Attr
 
+STORE_FORMAT = 1  # of object metadata and of the hidden objects; the owner record has it
 PREFIX = "ckptfs-"
 _PRIVATE = 0xF700
 TARGET_IN_META_BYTES = 512  # longer symlink targets are only in the body
@@ -99,6 +100,11 @@ def metadata_of(attr: Attr, digests: Digests | None, target: bytes | None = None
     return fields if digests is None else fields | digests_as_metadata(digests)
 
 
+def foreign_metadata(meta: Mapping[str, str]) -> dict[str, str]:
+    """Returns the metadata that other programs have set."""
+    return {name: value for name, value in meta.items() if not name.lower().startswith(PREFIX)}
+
+
 def is_symlink(meta: Mapping[str, str]) -> bool:
     """Returns whether `metadata_of` has returned these metadata for a symlink."""
     return meta.get(PREFIX + "kind") == SYMLINK
@@ -111,6 +117,8 @@ def digests_as_metadata(digests: Digests) -> dict[str, str]:
         "block-bytes": str(digests.block_bytes),
         "blocks": base64.b64encode(digests.blocks).decode(),
     }
+    if len(digests.blocks) <= DIGEST_BYTES:  # then it is the hash that other tools compute
+        meta["xxh3-128"] = digests.whole.hex()
     return {PREFIX + name: value for name, value in meta.items()}
 
 

@@ -4,10 +4,14 @@ Invariants:
 - One small object, `OWNER_KEY`, names the owner. Listings hide it.
 - Only the owner changes objects. It reads the record every `RENEW_S` and stops writing when the record names another.
 - A new mount may take the store if its owner has unmounted, has ended, or has not renewed the record for `EXPIRED_S`.
+- The record is replaced only if it is still the one that was read, so one of two simultaneous claims fails.
+- A new claim fails if a prefix above or below has a live owner. If the store is too large to search, each directory is
+  checked before the first change in it.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import socket
@@ -20,13 +24,19 @@ import trio
 
 from fs.errors import CkptfsError
 from fs.storage.base import (
+    ABSENT,
+    HIDDEN,
+    OWNER_BYTES,
     OWNER_KEY,
+    ObjectArchived,
     ObjectMissing,
     ObjectStore,
     StoreError,
     StoreRefused,
     TransferDamaged,
 )
+from fs.storage.nested_stores import find_nested, prefixes_above
+from fs.storage.object_metadata import STORE_FORMAT
 from fs.threads import run_in_thread
 
 log = logging.getLogger("ckptfs.tier")
@@ -35,9 +45,14 @@ RENEW_S = 30.0
 RETRY_S, REFUSED_RETRY_S = 1.0, 5.0  # after a failed renewal
 VALID_S = 90.0  # no other mount takes the store for this long after a renewal
 EXPIRED_S = 120.0  # longer than VALID_S, because the clocks of two machines differ
-RELEASE_TIMEOUT_S = 1.0
-RECORD_BYTES = 4096
-_OWNER_ONLY = frozenset(("put", "complete", "copy", "delete"))
+RELEASE_TIMEOUT_S = 2.0
+MAX_CHECKED_PREFIXES = 1 << 16
+_KEY_AT = {
+    "put": 0,
+    "complete": 0,
+    "copy": 1,
+    "delete": 0,
+}  # position of the key that a call changes
 
 
 class Owned(CkptfsError):
@@ -91,6 +106,7 @@ class Owner(msgspec.Struct, frozen=True):
     process: Process | None = None
     renewed_ns: int = 0
     released: bool = False
+    format: int = STORE_FORMAT
 
     @classmethod
     def of_mount(cls, arena_id: str, run_dir: str, supervisor_pid: int) -> Owner:
@@ -109,7 +125,33 @@ class Owner(msgspec.Struct, frozen=True):
             is_same_boot = self.process.boot_id == other.process.boot_id
             if self.name == other.name and (is_same_boot or self.renewed_ns < _booted_ns()):
                 return True
-        return time.time_ns() - self.renewed_ns > EXPIRED_S * 1e9
+        return not self.is_recent()
+
+    def is_recent(self) -> bool:
+        """Returns whether the claim is neither released nor expired."""
+        return not self.released and time.time_ns() - self.renewed_ns <= EXPIRED_S * 1e9
+
+
+class _StoreFormat(msgspec.Struct):
+    format: int = 1
+
+
+def require_known_format(store: ObjectStore, owner_record: bytes) -> None:
+    """Raises Owned if a newer version of ckptfs has changed the format of the store."""
+    with contextlib.suppress(msgspec.DecodeError, RecursionError, UnicodeError):
+        number = msgspec.json.decode(owner_record, type=_StoreFormat).format
+        if number > STORE_FORMAT:
+            raise Owned(
+                f"{store.describe()}: has format {number}, which this version of ckptfs cannot read: "
+                "install the newer version that wrote it; nothing was changed"
+            )
+
+
+def _decode(data: bytes) -> Owner | None:
+    try:
+        return msgspec.json.decode(data, type=Owner)
+    except (msgspec.DecodeError, RecursionError, UnicodeError):
+        return None
 
 
 class Ownership:
@@ -136,8 +178,10 @@ class Ownership:
         self._takes_over = takes_over
         self._is_owner = False
         self._valid_until_s = float("-inf")
-        self._refusal = ""
+        self._refusal = self._replaced = ""
         self._failure: StoreError | None = None
+        self._has_searched_all = False
+        self._free_prefixes: set[str] = set()  # directories without a live owner of their own
 
     def claim(self) -> None:
         """Becomes the owner, or renews the claim. Blocks.
@@ -145,39 +189,102 @@ class Ownership:
         Raises StoreError if the store does not answer, and Owned if another mount has it. An owner that was replaced
         never claims the store again.
         """
-        found, store = self._read(), self._store.describe()
+        if self._replaced:
+            raise Owned(self._replaced)
+        found, etag = self._read()
+        self._require_claimable(found)
+        is_new = (
+            found is None
+            or not found.is_recent()
+            or (found.id, found.process) != (self._me.id, self._me.process)
+        )
+        if is_new:
+            self._require_no_nesting()
+        try:
+            self._write(etag, released=False)
+        except StoreError:
+            # Ceph answers the loser of a race with 500 or 412. The winner may be a node of this cluster.
+            winner, new_etag = self._read()
+            self._require_claimable(winner)
+            if new_etag == etag:
+                raise
+            self._write(new_etag, released=False)
+        if is_new:
+            try:
+                self._require_no_nesting()  # another mount may have started at the same time
+            except Owned:
+                self._release()
+                raise
+        self._is_owner, self._refusal = True, ""
+
+    def _require_claimable(self, found: Owner | None) -> None:
+        store = self._store.describe()
         if found is not None and found.id != self._me.id:
             if self._is_owner:
-                raise Owned(
+                self._replaced = (
                     f"{store} was taken over by {found.name}: unmount one of the two, then remount the other with "
                     "--take-over"
                 )
+                raise Owned(self._replaced)
             if not self._takes_over and not found.may_be_replaced_by(self._me):
                 age_s = max(0, time.time_ns() - found.renewed_ns) / 1e9
                 raise Owned(
                     f"{store} belongs to {found.name}, which renewed its claim {age_s:.0f} s ago: unmount that one or "
-                    f"choose another prefix; if it is dead, wait {EXPIRED_S:.0f} s or mount with --take-over"
+                    f"choose another prefix; if it is dead, wait {EXPIRED_S:.0f} s or mount with --take-over; "
+                    "to read beside it, mount with --read-only"
                 )
             if not self._takes_over and self._was_last_owner:
                 raise Owned(
                     f"{store} was changed by {found.name} since this arena was last mounted: mount with --set-aside to "
                     "start with an empty arena, or with --take-over to overwrite the changes"
                 )
-        self._write(released=False)
-        if not self._is_owner:
-            self._is_owner, self._refusal = True, ""
 
-    def _read(self) -> Owner | None:
+    def _require_no_nesting(self) -> None:
+        """Raises Owned if a prefix above or below the store has a live owner."""
+        for url, data in self._store.owners_above().items():
+            self._require_gone(url, _decode(data))
+        nested = find_nested(self._store)
+        for prefix in sorted(nested.prefixes):
+            self._require_free(prefix)
+        self._has_searched_all = nested.is_complete
+        self._free_prefixes.clear()
+
+    def _require_free(self, prefix: str) -> None:
+        with contextlib.suppress(StoreRefused):  # for example, the key is too long
+            self._require_gone(self._store.url(prefix).rstrip("/"), self._read(prefix)[0])
+
+    def _require_gone(self, url: str, owner: Owner | None) -> None:
+        if owner is not None and not owner.may_be_replaced_by(self._me):
+            raise Owned(
+                f"{self._store.describe()} overlaps {url}, which belongs to {owner.name}: mount with --read-only, "
+                f"choose another prefix, or unmount that one; if it is dead, wait {EXPIRED_S:.0f} s"
+            )
+
+    def _read(self, prefix: str = "") -> tuple[Owner | None, str]:
+        """Returns the owner of a prefix, if it has a valid record, and the ETag of the record."""
         try:
-            data, _ = self._store.read(OWNER_KEY, RECORD_BYTES)
-            return msgspec.json.decode(data, type=Owner)
-        except (ObjectMissing, TransferDamaged, msgspec.DecodeError):
-            return None
+            data, info = self._store.read(prefix + OWNER_KEY, OWNER_BYTES)
+        except ObjectMissing:
+            return None, ABSENT
+        except (TransferDamaged, ObjectArchived) as error:
+            info = self._store.head(prefix + OWNER_KEY)
+            if isinstance(error, TransferDamaged) and info.size <= OWNER_BYTES:
+                raise  # a broken connection does not show that the store is free
+            return None, info.etag
+        if not prefix:
+            require_known_format(self._store, data)
+        return _decode(data), info.etag
 
-    def _write(self, *, released: bool) -> None:
+    def _release(self) -> None:
+        self._valid_until_s = float("-inf")
+        found, etag = self._read()
+        if found is not None and found.id == self._me.id:
+            self._write(etag, released=True)
+
+    def _write(self, etag: str, *, released: bool) -> None:
         began_s = time.monotonic()
         record = msgspec.structs.replace(self._me, renewed_ns=time.time_ns(), released=released)
-        self._store.put(OWNER_KEY, msgspec.json.encode(record), {})
+        self._store.put(OWNER_KEY, msgspec.json.encode(record), {}, etag)
         self._valid_until_s = float("-inf") if released else began_s + VALID_S
 
     async def run(self) -> None:
@@ -206,8 +313,8 @@ class Ownership:
             return
         try:
             with trio.move_on_after(RELEASE_TIMEOUT_S):
-                await run_in_thread(lambda: self._write(released=True), abandon_on_cancel=True)
-        except StoreError as error:
+                await run_in_thread(self._release, abandon_on_cancel=True)
+        except (StoreError, Owned) as error:
             log.warning(
                 "cannot release the claim on %s: %s; other mounts must wait until it expires",
                 self._store.describe(),
@@ -225,6 +332,20 @@ class Ownership:
                 f"{self._store.describe()} is not claimed yet: another mount may own it"
             )
 
+    def require_not_nested(self, key: str) -> None:
+        """Raises StoreRefused if a key is in the store of another live mount. Blocks."""
+        if self._has_searched_all or key.startswith(HIDDEN + "/"):
+            return
+        if len(self._free_prefixes) > MAX_CHECKED_PREFIXES:
+            self._free_prefixes.clear()
+        for prefix in prefixes_above(key):
+            if prefix not in self._free_prefixes:
+                try:
+                    self._require_free(prefix)
+                except Owned as error:
+                    raise StoreRefused(str(error)) from None
+                self._free_prefixes.add(prefix)
+
     def warnings(self) -> list[str]:
         """Returns the warnings for `ckptfs status`."""
         return [f"uploads stopped: {self._refusal}"] if self._refusal else []
@@ -239,11 +360,12 @@ class OwnedStore:
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(self._store, name)
-        if name not in _OWNER_ONLY:
+        if name not in _KEY_AT:
             return found
 
         def guarded(*args: Any, **kwargs: Any) -> Any:
             self._ownership.require()
+            self._ownership.require_not_nested(args[_KEY_AT[name]])
             return found(*args, **kwargs)
 
         return guarded

@@ -4,23 +4,28 @@ Invariants:
 - A key is marked as unsure before the request is sent, and its row is written after the answer. If the answer is
   lost (a crash, a cancelled round), `settle` asks the store.
 - Each call may be repeated.
+- Objects of other programs are neither replaced nor deleted (fs.upload.transfer.proof), and never get a row.
 """
 
 from __future__ import annotations
 
-import contextlib
+import logging
 import stat
 from collections.abc import Callable
+from functools import partial
 
 import trio
 
 from fs.integrity.checksums import MIN_BLOCK_BYTES, Digests, digest
 from fs.metadata.object_table import UNKNOWN_MTIME_NS, StoredObject
-from fs.storage.base import ObjectInfo, ObjectMissing, UploadMissing
+from fs.storage.base import KeyTaken, ObjectChanged, ObjectInfo, ObjectMissing, UploadMissing
 from fs.storage.object_metadata import metadata_of, parse_metadata
 from fs.upload.differences import Differences, Version
 from fs.upload.transfer.context import TransferContext
 from fs.upload.transfer.multipart import CompletedParts, begin_upload
+from fs.upload.transfer.proof import GuardedChange, KnownObject, head_or_none, is_from_ckptfs
+
+log = logging.getLogger("ckptfs.upload")
 
 PERMISSION_POLL_S = 0.1
 
@@ -46,7 +51,7 @@ class ObjectWriter:
         meta = metadata_of(attr, digests, target)
         wanted = StoredObject.of_version(key, attr, version.names)
         await self._change(
-            key, wanted, "uploading", lambda: transfer.store.put(key, data, meta), digests
+            key, wanted, "uploading", partial(transfer.store.put, key, data, meta), digests
         )
 
     async def complete(self, key: str, version: Version, ready: CompletedParts) -> None:
@@ -56,9 +61,9 @@ class ObjectWriter:
         if ready.is_resumed:
             wanted = wanted._replace(mtime_ns=UNKNOWN_MTIME_NS)
 
-        def request() -> str:
+        def request(expect: str) -> str:
             try:
-                return transfer.store.complete(key, ready.upload_id, ready.parts)
+                return transfer.store.complete(key, ready.upload_id, ready.parts, expect)
             except UploadMissing:
                 found = transfer.store.head(key)  # an earlier attempt may have completed it
                 if parse_metadata(found.meta, found.size).digests != ready.digests:
@@ -83,16 +88,33 @@ class ObjectWriter:
         if source.key == key:
             wanted = wanted._replace(at_ns=source.at_ns)  # only attributes change
 
-        def request() -> str:
-            return transfer.store.copy(source.key, key, meta, source.etag)
+        sources = KnownObject.of(transfer.objects, source), KnownObject(wanted, digests)
 
-        if source.size <= transfer.store.limits.max_copy_bytes:
-            await self._change(key, wanted, "copying to", request, digests)
-            return
-        entry_id, start = await begin_upload(transfer, key, attr, request)
-        self.copies.add(entry_id)
+        def request(expect: str) -> str:
+            try:
+                return transfer.store.copy(source.key, key, meta, source.etag, expect)
+            except KeyTaken:
+                raise
+            except ObjectChanged:
+                info = transfer.store.head(source.key)
+                if not any(known.matches(info) for known in sources):
+                    raise
+            if source.key == key and meta.items() <= info.meta.items():
+                return info.etag  # the answer to an earlier attempt was lost
+            return transfer.store.copy(source.key, key, meta, info.etag, expect)
+
+        entry_id = 0
+        send: Callable[[str], str] = request
         try:
-            await self._change(key, wanted, "copying to", start, digests, entry_id)
+            if source.size > transfer.store.limits.max_copy_bytes:
+                entry_id, send = await begin_upload(transfer, key, attr, request)
+                self.copies.add(entry_id)
+            await self._change(key, wanted, "copying to", send, digests, entry_id or None)
+        except ObjectChanged:
+            if transfer.objects.get(source.key) == source:
+                with transfer.index.transaction():
+                    transfer.objects.mark_replaced(source)
+            raise
         finally:
             self.copies.discard(entry_id)  # AbandonedUploads aborts it if it failed
 
@@ -103,8 +125,8 @@ class ObjectWriter:
             self._record(key, None)  # a directory without an object of its own
             return
 
-        def request() -> str:
-            self._transfer.store.delete(key)
+        def request(expect: str) -> str:
+            self._transfer.store.delete(key, expect)
             return ""
 
         await self._change(key, None, "deleting", request)
@@ -114,7 +136,7 @@ class ObjectWriter:
         key: str,
         wanted: StoredObject | None,
         action: str,
-        request: Callable[[], str],
+        request: Callable[[str], str],
         digests: Digests | None = None,
         entry_id: int | None = None,
     ) -> None:
@@ -128,7 +150,8 @@ class ObjectWriter:
             if wanted is not None and digests is not None:
                 transfer.objects.set_digests(wanted.ino, wanted.version, digests)
         transfer.fault("commit:begun")
-        etag = await transfer.caller.call(key, action, request)
+        change = GuardedChange(transfer.objects, key, wanted)
+        etag = await transfer.caller.call(key, action, lambda: change.send(transfer.store, request))
         transfer.fault("commit:visible")
         if wanted is not None:
             wanted = wanted._replace(etag=etag, at_ns=wanted.at_ns or transfer.now_ns())
@@ -157,6 +180,7 @@ class ObjectWriter:
             else:
                 self._differences.replace_checkpoint(key)
                 transfer.objects.put(found)
+                transfer.objects.forget_replaced(key)
             transfer.objects.mark_sure(key)
             if entry_id is not None:
                 transfer.multipart_table.remove(entry_id)
@@ -169,30 +193,37 @@ class ObjectWriter:
     async def settle(self, key: str, wanted: StoredObject | None) -> None:
         """Asks the store which object an unsure key has. *wanted*: the object that the lost request was to create."""
         transfer = self._transfer
-        found = None
-        with contextlib.suppress(ObjectMissing):
-            info = await transfer.caller.call(key, "asking for", lambda: transfer.store.head(key))
-            found = self._identify(info, transfer.objects.get(key), wanted)
+        info = await transfer.caller.call(
+            key, "asking for", lambda: head_or_none(transfer.store, key)
+        )
+        old = transfer.objects.get(key)
+        found = None if info is None else self._identify(info, old, wanted)
+        if info is not None and found is None and old is not None:
+            log.warning("%s was replaced by another program, and stays", transfer.store.url(key))
+            with transfer.index.transaction():
+                transfer.objects.mark_replaced(old)
         before = self._record(key, found, wanted=wanted)
         await transfer.announce(before, found)
 
     def _identify(
         self, info: ObjectInfo, old: StoredObject | None, wanted: StoredObject | None
-    ) -> StoredObject:
-        """Returns which version an object has. Inode 0: it was written by another program."""
+    ) -> StoredObject | None:
+        """Returns which version an object has. Inode 0: an unknown one. None: it belongs to another program."""
+        objects, now_ns = self._transfer.objects, self._transfer.now_ns()
         meta = parse_metadata(info.meta, info.size)
-        found = StoredObject(info.key, 0, 0, info.size, info.etag, self._transfer.now_ns())
         if old is not None and old.etag == info.etag:
             found = old
-        elif wanted is not None and (meta.version, info.size) == (
-            wanted.version,
-            wanted.size,
-        ):
-            digests = self._transfer.objects.digests(wanted.ino, wanted.version)
-            if meta.digests == digests or not stat.S_ISREG(wanted.mode):
-                found = wanted._replace(
-                    etag=info.etag, at_ns=wanted.at_ns or self._transfer.now_ns()
-                )
+        elif wanted is not None and KnownObject.of(objects, wanted).matches(info):
+            found = wanted._replace(etag=info.etag, at_ns=wanted.at_ns or now_ns)
+        elif old is not None and KnownObject.of(objects, old).matches(info):
+            found = old._replace(etag=info.etag)
+        elif is_from_ckptfs(info) and objects.replaced_version(info.key) is None:
+            # the recorded intent was that of an earlier request, or of the previous publishing node
+            found = StoredObject(info.key, 0, 0, info.size, info.etag, now_ns)
+        else:
+            return None
+        if found is old and not is_from_ckptfs(info):
+            return old
         if None in (meta.mode, meta.uid, meta.gid, meta.mtime_ns) or not found.ino:
             return found._replace(mtime_ns=UNKNOWN_MTIME_NS)
         mode = stat.S_IFMT(found.mode) | (meta.mode or 0)

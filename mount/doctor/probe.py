@@ -15,6 +15,7 @@ import tempfile
 from collections.abc import Iterator
 
 from fs.fuse import protocol
+from fs.fuse.syscalls import memfd_create
 from mount.system import fuse_device, mounts
 
 _BACKING_OPEN, _BACKING_CLOSE = 0x4010E501, 0x4004E502
@@ -70,7 +71,7 @@ def _init_reply(request: bytes, offer: protocol.KernelFeatures) -> bytearray:
 
 
 def _register(fuse_fd: int) -> str | None:
-    file_fd = os.memfd_create("ckptfs-doctor", os.MFD_CLOEXEC)
+    file_fd = memfd_create("ckptfs-doctor")
     try:
         argument = bytearray(struct.pack("<iIQ", file_fd, 0, 0))
         backing_id = fcntl.ioctl(fuse_fd, _BACKING_OPEN, argument, True)

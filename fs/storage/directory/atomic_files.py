@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fcntl
 import os
 import secrets
 import shutil
@@ -19,7 +20,9 @@ import threading
 import time
 from collections.abc import Iterator
 
+from fs.fuse.syscalls import copy_file_range
 from fs.storage.base import (
+    ABSENT,
     HIDDEN,
     MANIFESTS,
     OWNER_KEY,
@@ -32,6 +35,7 @@ from fs.storage.base import (
     StoreError,
     StoreRefused,
     TransferDamaged,
+    require_etag,
 )
 from fs.storage.directory.attributes import AttributeTable, ObjectAttributes, object_info
 from fs.storage.object_metadata import (
@@ -46,10 +50,19 @@ PATH_MAX_BYTES = 4095
 STALE_S = 24 * 3600.0
 COPY_BYTES = 64 << 20
 PUBLISH_ATTEMPTS = 10
+LOCK_WAIT_S, LOCK_POLL_S = 5.0, 0.01
 _HIDDEN_OBJECTS = OWNER_KEY, SPARE, MANIFESTS, PROBES
 # These errors last until a person corrects them. Others are temporary: full disk, I/O error, stale handle, timeout.
 _REFUSED = frozenset(
-    (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENAMETOOLONG, errno.ELOOP, errno.EINVAL)
+    (
+        errno.EACCES,
+        errno.EPERM,
+        errno.EROFS,
+        errno.ENAMETOOLONG,
+        errno.ELOOP,
+        errno.EINVAL,
+        errno.EFBIG,
+    )
 )
 
 
@@ -128,6 +141,28 @@ class AtomicFiles:
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(path)
 
+    def _require(self, key: str, expect: str | None) -> None:
+        """Raises KeyTaken unless the key has the expected ETag."""
+        if expect is not None:
+            etag = ABSENT
+            with contextlib.suppress(ObjectMissing), self.opened(key) as (_, info):
+                etag = info.etag
+            require_etag("the file", etag, expect)
+
+    @contextlib.contextmanager
+    def _locked(self, key: str) -> Iterator[None]:
+        """Excludes other threads. For the owner record, also excludes other mounts if the filesystem has locks."""
+        with contextlib.ExitStack() as stack:
+            if key == OWNER_KEY:
+                lock = stack.enter_context(open(os.path.join(self.hidden, b"lock"), "ab"))
+                end_s = time.monotonic() + LOCK_WAIT_S
+                while not _try_lock(lock.fileno()):
+                    if time.monotonic() > end_s:
+                        raise StoreError("another mount has locked it")
+                    time.sleep(LOCK_POLL_S)
+            with self._lock:
+                yield
+
     def make_hidden(self) -> None:
         """Creates the hidden directories. The root itself is never created."""
         for path in (self.hidden, self.temporary):
@@ -161,7 +196,7 @@ class AtomicFiles:
         _set_owner_and_mode(fd, parsed, stat.S_IRUSR)
         os.fsync(fd)
 
-    def publish(self, fd: int, temporary: bytes, key: str, meta: Meta) -> str:
+    def publish(self, fd: int, temporary: bytes, key: str, meta: Meta, expect: str | None) -> str:
         """Makes a temporary file the object *key*. Returns its ETag."""
         path = self.path(key)
         etag = secrets.token_hex(16)
@@ -169,7 +204,8 @@ class AtomicFiles:
         after = os.fstat(fd)
         for attempts_left in reversed(range(PUBLISH_ATTEMPTS)):
             try:
-                with self._lock:
+                with self._locked(key):
+                    self._require(key, expect)
                     self._make_parents(key)
                     before = _lstat_or_none(path)
                     if before is not None and stat.S_ISDIR(before.st_mode):
@@ -196,7 +232,7 @@ class AtomicFiles:
 
     # directories
 
-    def put_directory(self, key: str, size: int, meta: Meta) -> str:
+    def put_directory(self, key: str, size: int, meta: Meta, expect: str | None) -> str:
         """Creates a directory as an object, or replaces its metadata. Returns its ETag."""
         if size:
             raise StoreRefused("a directory cannot have contents")
@@ -204,6 +240,7 @@ class AtomicFiles:
         path = self.path(key)
         etag = secrets.token_hex(16)
         with self._lock:
+            self._require(key, expect)
             self._make_parents(key)
             fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
             try:
@@ -245,7 +282,7 @@ class AtomicFiles:
             path = os.path.dirname(path)
         sync_directory(path)
 
-    def delete(self, key: str) -> None:
+    def delete(self, key: str, expect: str | None) -> None:
         """Removes an object, if it exists, and the parent directories that are empty then."""
         path = self.path(key)
         with self._lock:
@@ -257,10 +294,12 @@ class AtomicFiles:
             if key.endswith("/"):
                 if not stat.S_ISDIR(found.st_mode) or attributes is None:
                     return
+                self._require(key, expect)
                 self._attributes.forget(key)
                 self._attributes.strip(path)
                 self._prune(path)
             elif stat.S_ISREG(found.st_mode):
+                self._require(key, expect)
                 os.unlink(path)
                 self._attributes.forget(key, *_version(found))
                 self._prune(os.path.dirname(path))
@@ -299,7 +338,7 @@ def copy_all(source: int, target: int, size: int) -> None:
     while left:
         count = min(left, COPY_BYTES)
         try:
-            count = os.copy_file_range(source, target, count)
+            count = copy_file_range(source, target, count)
         except OSError as error:
             if error.errno not in (errno.EXDEV, errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP):
                 raise
@@ -319,6 +358,15 @@ def sync_directory(path: bytes) -> None:
             raise
     finally:
         os.close(fd)
+
+
+def _try_lock(fd: int) -> bool:
+    """Returns False if another process has locked the file."""
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        return not isinstance(error, BlockingIOError)
+    return True
 
 
 def _lstat_or_none(path: bytes) -> os.stat_result | None:

@@ -14,9 +14,13 @@ from __future__ import annotations
 
 import contextlib
 import os
+import stat
 from collections.abc import Iterator
+from pathlib import Path
 
 from fs.storage.base import (
+    OWNER_BYTES,
+    OWNER_KEY,
     Body,
     BodyReader,
     Limits,
@@ -30,6 +34,7 @@ from fs.storage.base import (
     TransferDamaged,
     UploadedPart,
     UploadMissing,
+    require_etag,
 )
 from fs.storage.directory.atomic_files import (
     PATH_MAX_BYTES,
@@ -41,6 +46,7 @@ from fs.storage.directory.atomic_files import (
 from fs.storage.directory.attributes import AttributeTable
 from fs.storage.directory.listing import DirectoryListing
 from fs.storage.directory.parts import MultipartFiles
+from fs.storage.object_metadata import foreign_metadata
 
 
 class DirectoryStore:
@@ -82,15 +88,27 @@ class DirectoryStore:
             os.listdir(self._root)
             self._files.sweep()
 
+    def owners_above(self) -> dict[str, bytes]:
+        records = {}
+        for parent in Path(os.path.realpath(os.fsdecode(self._root))).parents:
+            with contextlib.suppress(OSError):
+                # any user could plant a record in a directory like /tmp
+                trusted = 0, os.geteuid(), parent.stat().st_uid
+                path = parent / OWNER_KEY
+                if path.parent.lstat().st_uid in trusted and stat.S_ISREG(path.lstat().st_mode):
+                    with path.open("rb") as file:
+                        records[f"file://{parent}"] = file.read(OWNER_BYTES)
+        return records
+
     # whole objects
 
-    def put(self, key: str, body: Body | bytes, meta: Meta) -> str:
+    def put(self, key: str, body: Body | bytes, meta: Meta, expect: str | None = None) -> str:
         with self._errors("storing", key):
             if key.endswith("/"):
-                return self._files.put_directory(key, len(body), meta)
+                return self._files.put_directory(key, len(body), meta, expect)
             with self._files.new_file() as (fd, temporary):
                 write_all(fd, BodyReader(body), 0)
-                return self._files.publish(fd, temporary, key, meta)
+                return self._files.publish(fd, temporary, key, meta, expect)
 
     def head(self, key: str) -> ObjectInfo:
         with self._errors("reading the metadata of", key), self._files.opened(key) as (_, info):
@@ -110,21 +128,25 @@ class DirectoryStore:
                 _expect(info.etag, etag)
                 _fill(fd, offset, buffer.cast("B"))
 
-    def delete(self, key: str) -> None:
+    def delete(self, key: str, expect: str | None = None) -> None:
         with self._errors("deleting", key):
-            self._files.delete(key)
+            self._files.delete(key, expect)
 
-    def copy(self, source: str, key: str, meta: Meta, etag: str | None) -> str:
+    def copy(
+        self, source: str, key: str, meta: Meta, etag: str | None, expect: str | None = None
+    ) -> str:
         with self._errors("copying", source), self._files.opened(source) as (fd, info):
             _expect(info.etag, etag)
+            meta = {**foreign_metadata(info.meta), **meta}
             if key.endswith("/"):
-                return self._files.put_directory(key, info.size, meta)
+                return self._files.put_directory(key, info.size, meta, expect)
             if key == source:
+                require_etag("the file", info.etag, expect)
                 self._files.replace_metadata(fd, key, meta, info.etag)
                 return info.etag
             with self._files.new_file() as (target, temporary):
                 copy_all(fd, target, info.size)
-                return self._files.publish(target, temporary, key, meta)
+                return self._files.publish(target, temporary, key, meta, expect)
 
     # multipart uploads
 
@@ -138,12 +160,14 @@ class DirectoryStore:
         with self._errors(f"storing part {number} of", key, upload_id):
             return self._uploads.put_part(key, upload_id, number, body)
 
-    def complete(self, key: str, upload_id: str, parts: list[tuple[int, str]]) -> str:
+    def complete(
+        self, key: str, upload_id: str, parts: list[tuple[int, str]], expect: str | None = None
+    ) -> str:
         with self._errors("completing the upload of", key, upload_id):
             temporary, meta = self._uploads.check_parts(key, upload_id, parts)
             fd = os.open(temporary, os.O_RDWR | os.O_CLOEXEC)
             try:
-                etag = self._files.publish(fd, temporary, key, meta)
+                etag = self._files.publish(fd, temporary, key, meta, expect)
             finally:
                 os.close(fd)
             self._uploads.remove(key, upload_id)

@@ -7,11 +7,15 @@ Invariants:
 - If credentials have expired or are wrong, a new boto3 client loads them again. New credentials work without a restart.
 - If this machine's clock is wrong, requests are signed with the time of the service after the first refusal.
   botocore does not do that.
+- If the service asks for a checksum (Object Lock), uploads have a Content-MD5 from then on.
 """
 
 from __future__ import annotations
 
+import base64
+import copy
 import functools
+import hashlib
 import logging
 import re
 import threading
@@ -30,6 +34,7 @@ from botocore.parsers import ResponseParserError
 from urllib3.exceptions import HTTPError
 
 from fs.storage.base import (
+    BodyReader,
     ObjectMissing,
     StoreError,
     StoreRefused,
@@ -43,6 +48,7 @@ from fs.storage.s3.error_codes import (
     explain,
     has_no_reason,
     kind_of,
+    needs_checksum,
     needs_credentials,
 )
 
@@ -99,6 +105,7 @@ _TEMPORARY = (
     HTTPException,
     HTTPError,  # from botocore if the error answer to a GET is incomplete
     OSError,
+    RuntimeError,  # from botocore if renewed credentials have expired as well
 )
 _DAMAGED = (boto_errors.ChecksumError, boto_errors.FlexibleChecksumError)
 _NO_CREDENTIALS = (
@@ -109,13 +116,6 @@ _NO_CREDENTIALS = (
 )
 # from botocore for unexpected answers
 _INVALID_ANSWER = (KeyError, TypeError, AttributeError, IndexError)
-_FAILURES = (
-    boto_errors.ClientError,
-    boto_errors.BotoCoreError,
-    ValueError,
-    *_TEMPORARY,
-    *_INVALID_ANSWER,
-)
 
 
 class _ServerTimeAuth(botocore.auth.S3SigV4Auth):  # type: ignore[misc]
@@ -148,23 +148,42 @@ class S3Client:
         self._lock = threading.Lock()
         self._created_s = 0.0
         self._skew_s = 0.0
+        self._sends_md5 = False
         self._client = self._make()
 
-    def call(self, operation: str, key: str, **parameters: Any) -> Any:
-        """Sends one request about an object, or about all that begin with *key*. Returns the answer."""
-        client = self._client
+    def at(self, prefix: str) -> S3Client:
+        """Returns a client for another prefix of the bucket."""
+        other = copy.copy(self)
+        other.prefix, other.url = prefix, f"s3://{self.bucket}/{prefix}"
+        return other
+
+    def call(
+        self, operation: str, key: str, *, expects_missing: bool = False, **parameters: Any
+    ) -> Any:
+        """Sends one request about an object, or about all that begin with *key*. Returns the answer.
+
+        *expects_missing*: any 404 means that the object is missing; the next request will notice a missing bucket.
+        """
+        client, body = self._client, parameters.get("Body")
         parameters["Prefix" if operation in _LISTINGS else "Key"] = self.prefix + key
         try:
+            if body is not None and self._sends_md5:
+                parameters["ContentMD5"] = _content_md5(body)
+            if isinstance(body, BodyReader):
+                body.seek(0)
             return getattr(client, operation)(Bucket=self.bucket, **parameters)
         except StoreError as error:  # raised by the body while botocore read it for the signature
             raise type(error)(f"{self._describe(operation, key)}: {error}") from error
-        except _FAILURES as error:
-            if (
-                operation == "head_object"
-                and isinstance(error, boto_errors.ClientError)
-                and has_no_reason(_s3_error(error))
-            ):
-                return self._head_again(key)
+        except Exception as error:  # providers of credentials raise errors of any type
+            if isinstance(error, boto_errors.ClientError):
+                answer = _s3_error(error)
+                if expects_missing and answer.status == 404:
+                    raise ObjectMissing(f"{self.url}{key} does not exist") from error
+                if operation == "head_object" and has_no_reason(answer):
+                    return self._head_again(key)
+                if needs_checksum(answer) and body is not None and "ContentMD5" not in parameters:
+                    self._sends_md5 = True
+                    return self.call(operation, key, **parameters)
             failed = self._convert_error(operation, key, error, client)
             if isinstance(failed, ObjectMissing) and "UploadId" in parameters:
                 raise UploadMissing(str(failed)) from error  # Ceph answers NoSuchKey
@@ -182,7 +201,7 @@ class S3Client:
                         f" of {len(view)} bytes"
                     )
                 position += count
-        except _FAILURES as error:
+        except Exception as error:
             raise self._convert_error("get_object", key, error, None) from error
 
     def _head_again(self, key: str) -> Any:
@@ -190,14 +209,14 @@ class S3Client:
         client, location = self._client, {"Bucket": self.bucket, "Key": self.prefix + key}
         try:
             client.get_object(**location, Range="bytes=0-0")["Body"].close()
-        except _FAILURES as error:
+        except Exception as error:
             failed = self._convert_error("head_object", key, error, client)
             if not isinstance(failed, TransferDamaged):
                 raise failed from error
         # the object exists: it was created meanwhile, or it is empty and has no byte 0
         try:
             return client.head_object(**location)
-        except _FAILURES as error:
+        except Exception as error:
             raise StoreError(
                 f"{self.url}{key}: HEAD and GET give contradictory answers: {error}"
             ) from error
@@ -209,6 +228,8 @@ class S3Client:
     def _convert_error(self, operation: str, key: str, error: Exception, client: Any) -> StoreError:
         """Returns the exception to raise for *error*. Loads credentials or the server time again if that may help."""
         action = self._describe(operation, key)
+        if isinstance(error, StoreError):
+            return error
         if isinstance(error, boto_errors.ClientError):
             answer = _s3_error(error)
             if needs_credentials(answer.code):
@@ -284,7 +305,7 @@ class S3Client:
                 verify=options.ca_bundle or None,
                 config=config,
             )
-        except (boto_errors.BotoCoreError, ValueError, OSError) as error:
+        except Exception as error:
             raise StoreRefused(f"cannot set up boto3 for {self.url}: {error}") from error
         client.meta.events.register_first("choose-signer.s3", self._choose_signer)
         # botocore calls handlers with a "*" first, so this runs before its own handler "before-parse.s3.*"
@@ -297,6 +318,13 @@ class S3Client:
             return None
         context["ckptfs_skew_s"] = self._skew_s
         return "ckptfs-s3v4"
+
+
+def _content_md5(body: BodyReader | bytes) -> str:
+    md5, reader = hashlib.md5(usedforsecurity=False), BodyReader(body)
+    while piece := reader.read():
+        md5.update(piece)
+    return base64.b64encode(md5.digest()).decode()
 
 
 @functools.cache

@@ -12,8 +12,10 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from fs.storage.base import (
+    ObjectArchived,
     ObjectChanged,
     ObjectMissing,
+    RequestUnsupported,
     StoreError,
     StoreRefused,
     TransferDamaged,
@@ -39,7 +41,9 @@ _CODES: dict[type[StoreError], str] = {
     # InvalidPart: the stored parts are not the recorded ones, so the upload has to start again
     UploadMissing: "NoSuchUpload InvalidPart InvalidPartOrder",
     ObjectChanged: "PreconditionFailed",
-    StoreRefused: f"{WRONG_CREDENTIALS} NotImplemented QuotaExceeded",
+    StoreRefused: f"{WRONG_CREDENTIALS} QuotaExceeded",
+    RequestUnsupported: "NotImplemented InvalidArgument InvalidRequest UnsupportedHeader",
+    ObjectArchived: "InvalidObjectState",
 }
 _KINDS = {code: kind for kind, codes in _CODES.items() for code in codes.split()}
 _TRANSIENT_4XX = frozenset((408, 425, 429))
@@ -89,7 +93,7 @@ def kind_of(answer: S3Error) -> type[StoreError]:
         return TransferDamaged
     if answer.status >= 500 or answer.status < 300 or answer.status in _TRANSIENT_4XX:
         # below 300: an error in the body of a successful answer
-        return StoreError if answer.status != 501 else StoreRefused
+        return StoreError if answer.status != 501 else RequestUnsupported
     return StoreRefused
 
 
@@ -97,6 +101,14 @@ def has_no_reason(answer: S3Error) -> bool:
     """Returns whether the answer has no error code, as for HEAD, so that a GET may give a better one."""
     has_code = not answer.code.isdigit() and answer.code not in ("", "Unknown")
     return not has_code and 400 <= answer.status < 500 and answer.status not in _TRANSIENT_4XX
+
+
+def needs_checksum(answer: S3Error) -> bool:
+    """Returns whether the service wants a checksum of the body, as for a bucket with Object Lock."""
+    return answer.status == 400 and (
+        answer.code == "MissingContentMD5"
+        or (answer.code == "InvalidRequest" and "content-md5" in answer.message.lower())
+    )
 
 
 def needs_credentials(code: str) -> bool:

@@ -3,6 +3,7 @@
 Invariants:
 - A read returns all requested bytes of the requested version, also if the service ignores If-Match.
 - Keys are relative to the prefix, which ends in "/". Objects outside it are never listed or changed.
+- The store's own objects have the default storage class. A versioned bucket keeps only the newest owner record.
 """
 
 from __future__ import annotations
@@ -14,8 +15,12 @@ from contextlib import closing
 from typing import Any
 
 from fs.storage.base import (
+    HIDDEN,
+    OWNER_BYTES,
+    OWNER_KEY,
     Body,
     BodyReader,
+    KeyTaken,
     Limits,
     Meta,
     ObjectChanged,
@@ -23,12 +28,15 @@ from fs.storage.base import (
     ObjectMissing,
     Page,
     StoreError,
+    StoreRefused,
     TransferDamaged,
     UploadMissing,
 )
-from fs.storage.object_metadata import is_symlink
+from fs.storage.nested_stores import prefixes_above
+from fs.storage.object_metadata import foreign_metadata, is_symlink
 from fs.storage.options import MAX_COPY_BYTES, S3Options
 from fs.storage.s3.boto3_client import S3Client, content_range, etag_text
+from fs.storage.s3.conditions import ConditionalRequests
 from fs.storage.s3.listing import AFTER, S3Listing, nanoseconds
 from fs.storage.s3.symlink_markers import SymlinkMarkers
 
@@ -42,6 +50,10 @@ LIMITS = Limits(
 )
 COPY_PART_BYTES = 512 << 20
 COPY_THREADS = 8
+# a copy with new metadata loses these unless the request repeats them
+_KEPT_HEADERS = """CacheControl ContentDisposition ContentEncoding ContentLanguage ContentType Expires
+    WebsiteRedirectLocation StorageClass""".split()
+_ENCRYPTION_HEADERS = ["ServerSideEncryption", "SSEKMSKeyId"]
 
 
 class S3Store(S3Listing):
@@ -64,7 +76,16 @@ class S3Store(S3Listing):
             "StorageClass": options.storage_class,
         }
         self._extra = {name: value for name, value in extra.items() if value}
-        self._symlinks = SymlinkMarkers(self._client, self._extra)
+        self._symlinks = SymlinkMarkers(self._client, self._headers(OWNER_KEY))
+        self.conditions = ConditionalRequests(self._client)
+        self._owner_version = ""  # of the owner record that was last read or written
+
+    def _headers(self, key: str) -> dict[str, Any]:
+        """Returns the parameters of a request that creates an object."""
+        headers = dict(self._extra)
+        if key.startswith(HIDDEN + "/"):
+            headers.pop("StorageClass", None)
+        return headers
 
     def describe(self) -> str:
         return self.url("").rstrip("/")
@@ -75,25 +96,55 @@ class S3Store(S3Listing):
     def check(self) -> None:
         self._client.call("list_objects_v2", "", MaxKeys=1)
 
+    def owners_above(self) -> dict[str, bytes]:
+        records = {}
+        for prefix in ["", *prefixes_above(self._client.prefix)][:-1]:
+            client = self._client.at(prefix)
+            with contextlib.suppress(ObjectMissing, StoreRefused, TransferDamaged):
+                records[client.url.rstrip("/")], _ = self._read(client, OWNER_KEY, OWNER_BYTES)
+        return records
+
     # whole objects
 
-    def put(self, key: str, body: Body | bytes, meta: Meta) -> str:
+    def put(self, key: str, body: Body | bytes, meta: Meta, expect: str | None = None) -> str:
         if is_symlink(meta):
             self._symlinks.add(key)
-        body = _request_body(body)
-        answer = self._client.call("put_object", key, Body=body, Metadata=dict(meta), **self._extra)
+        request = self._headers(key) | {"Body": _request_body(body), "Metadata": dict(meta)}
+        answer = self.conditions.send("put_object", key, expect, **request)
+        if key == OWNER_KEY:
+            self._drop_previous_owner(answer)
+            if self.conditions.checks_absence is None:
+                answer = self.conditions.probe(key, **request) or answer
+                self._drop_previous_owner(answer)
         return self._etag(key, answer)
+
+    def _drop_previous_owner(self, answer: Any) -> None:
+        """Deletes the version of the owner record that a PUT has replaced, if the bucket allows that."""
+        previous, self._owner_version = self._owner_version, answer.get("VersionId", "")
+        if previous and self._owner_version not in ("", previous):
+            with contextlib.suppress(StoreError):
+                self._client.call("delete_object", OWNER_KEY, VersionId=previous)
 
     def head(self, key: str) -> ObjectInfo:
         return self._info(key, self._client.call("head_object", key))
 
-    def delete(self, key: str) -> None:
+    def delete(self, key: str, expect: str | None = None) -> None:
         with contextlib.suppress(ObjectMissing):
-            self._client.call("delete_object", key)
+            try:
+                self.conditions.send("delete_object", key, expect)
+            except KeyTaken:
+                self.head(key)  # no error if it does not exist
+                raise
         self._symlinks.discard(key)
 
     def read(self, key: str, max_bytes: int) -> tuple[bytes, ObjectInfo]:
-        answer = self._client.call("get_object", key)
+        data, answer = self._read(self._client, key, max_bytes)
+        if key == OWNER_KEY:
+            self._owner_version = answer.get("VersionId", "")
+        return data, self._info(key, answer)
+
+    def _read(self, client: S3Client, key: str, max_bytes: int) -> tuple[bytes, Any]:
+        answer = client.call("get_object", key)
         with closing(answer["Body"]):
             info = self._info(key, answer)
             if info.size > max_bytes:
@@ -101,14 +152,14 @@ class S3Store(S3Listing):
                     f"reading {self.url(key)}: the object has {info.size} bytes, more than {max_bytes}"
                 )
             data = bytearray(info.size)
-            self._client.receive(key, answer["Body"], memoryview(data))
-        return bytes(data), info
+            client.receive(key, answer["Body"], memoryview(data))
+        return bytes(data), answer
 
     def read_into(self, key: str, offset: int, buffer: memoryview, etag: str | None) -> None:
         view = buffer.cast("B")
         if not len(view):
             return
-        parameters = {} if etag is None else {"IfMatch": f'"{etag}"'}
+        parameters: dict[str, Any] = {} if etag is None else {"IfMatch": f'"{etag}"'}
         wanted = f"bytes={offset}-{offset + len(view) - 1}"
         answer = self._client.call("get_object", key, Range=wanted, **parameters)
         with closing(answer["Body"]):
@@ -145,9 +196,10 @@ class S3Store(S3Listing):
     # multipart uploads
 
     def start(self, key: str, meta: Meta, part_bytes: int) -> str:
-        answer = self._client.call(
-            "create_multipart_upload", key, Metadata=dict(meta), **self._extra
-        )
+        return self._start_upload(key, self._headers(key) | {"Metadata": dict(meta)})
+
+    def _start_upload(self, key: str, headers: dict[str, Any]) -> str:
+        answer = self._client.call("create_multipart_upload", key, **headers)
         if not answer.get("UploadId"):
             raise StoreError(f"{self.url(key)}: the answer has no UploadId")
         return str(answer["UploadId"])
@@ -159,12 +211,15 @@ class S3Store(S3Listing):
         )
         return self._etag(key, answer)
 
-    def complete(self, key: str, upload_id: str, parts: list[tuple[int, str]]) -> str:
+    def complete(
+        self, key: str, upload_id: str, parts: list[tuple[int, str]], expect: str | None = None
+    ) -> str:
         listed = [{"PartNumber": number, "ETag": f'"{etag}"'} for number, etag in parts]
         try:
-            answer = self._client.call(
+            answer = self.conditions.send(
                 "complete_multipart_upload",
                 key,
+                expect,
                 UploadId=upload_id,
                 MultipartUpload={"Parts": listed},
             )
@@ -183,23 +238,38 @@ class S3Store(S3Listing):
 
     # copies
 
-    def copy(self, source: str, key: str, meta: Meta, etag: str | None) -> str:
-        info = self.head(source)
+    def copy(
+        self, source: str, key: str, meta: Meta, etag: str | None, expect: str | None = None
+    ) -> str:
+        answer = self._client.call("head_object", source)
+        info = self._info(source, answer)
         if etag is not None and info.etag != etag:
             raise ObjectChanged(
                 f"copying {self.url(source)}: the object was replaced: its ETag is {info.etag}, not {etag}"
             )
-        if info.size > self.limits.max_copy_bytes:
-            return self._copy_in_parts(info, key, meta)
+        headers = self._headers(key)
+        kept = _KEPT_HEADERS + ([] if "ServerSideEncryption" in headers else _ENCRYPTION_HEADERS)
+        headers = {name: answer[name] for name in kept if answer.get(name)} | headers
+        headers["Metadata"] = {**foreign_metadata(info.meta), **meta}
         if is_symlink(meta):
             self._symlinks.add(key)
-        answer = self._client.call(
-            "copy_object",
-            key,
-            **self._source(info),
-            MetadataDirective="REPLACE",
-            Metadata=dict(meta),
-            **self._extra,
+        try:
+            if info.size > self.limits.max_copy_bytes:
+                return self._copy_in_parts(info, key, headers, expect)
+            return self._copy_whole(info, key, headers, expect)
+        except (ObjectChanged, ObjectMissing) as error:
+            if isinstance(error, KeyTaken) or self.head(source).etag != info.etag:
+                raise
+            # SeaweedFS compares another ETag than it shows for objects that were uploaded in parts
+            raise StoreRefused(f"{error}, although the source has not changed") from error
+
+    def _copy_whole(
+        self, info: ObjectInfo, key: str, headers: dict[str, Any], expect: str | None
+    ) -> str:
+        if (key, expect) == (info.key, info.etag):
+            expect = None  # the condition on the source says the same
+        answer = self.conditions.send(
+            "copy_object", key, expect, **self._source(info), MetadataDirective="REPLACE", **headers
         )
         return self._etag(key, answer.get("CopyObjectResult", {}))
 
@@ -207,9 +277,12 @@ class S3Store(S3Listing):
         location = {"Bucket": self._client.bucket, "Key": self._client.prefix + info.key}
         return {"CopySource": location, "CopySourceIfMatch": f'"{info.etag}"'}
 
-    def _copy_in_parts(self, info: ObjectInfo, key: str, meta: Meta) -> str:
+    def _copy_in_parts(
+        self, info: ObjectInfo, key: str, headers: dict[str, Any], expect: str | None
+    ) -> str:
+        self.conditions.require(key, expect)
         part_bytes = max(self.copy_part_bytes, -(-info.size // self.limits.max_parts))
-        upload_id = self.start(key, meta, part_bytes)
+        upload_id = self._start_upload(key, headers)
 
         def copy_part(number: int) -> tuple[int, str]:
             first = (number - 1) * part_bytes
@@ -226,7 +299,7 @@ class S3Store(S3Listing):
         numbers = range(1, -(-info.size // part_bytes) + 1)
         with ThreadPoolExecutor(COPY_THREADS, thread_name_prefix="ckptfs-copy") as pool:
             try:
-                return self.complete(key, upload_id, list(pool.map(copy_part, numbers)))
+                return self.complete(key, upload_id, list(pool.map(copy_part, numbers)), expect)
             except BaseException:
                 pool.shutdown(cancel_futures=True)
                 try:

@@ -13,6 +13,7 @@ import contextlib
 import hashlib
 import threading
 from collections.abc import Mapping
+from typing import Any
 
 from fs.storage.base import HIDDEN, ListedObject, ObjectMissing
 from fs.storage.s3.boto3_client import S3Client
@@ -25,7 +26,7 @@ FOLDER = f"{HIDDEN}/symlinks/"
 class SymlinkMarkers:
     """The markers in the store of *client*. *extra*: parameters of requests that create objects."""
 
-    def __init__(self, client: S3Client, extra: Mapping[str, str]) -> None:
+    def __init__(self, client: S3Client, extra: Mapping[str, Any]) -> None:
         self._client = client
         self._extra = extra
         self._lock = threading.Lock()

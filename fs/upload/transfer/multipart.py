@@ -14,7 +14,7 @@ import functools
 import logging
 import os
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import NamedTuple, TypeVarTuple
 
 import trio
 import xxhash
@@ -85,6 +85,7 @@ class FileBody:
 log = logging.getLogger("ckptfs.upload")
 
 RETRY_S = 0.5
+Ts = TypeVarTuple("Ts")
 
 
 class VersionLost(Exception):
@@ -105,11 +106,11 @@ async def begin_upload(
     transfer: TransferContext,
     key: str,
     attr: Attr,
-    start: Callable[[], str],
+    start: Callable[[*Ts], str],
     *,
     whole: bytes = b"",
     part_bytes: int = 0,
-) -> tuple[int, Callable[[], str]]:
+) -> tuple[int, Callable[[*Ts], str]]:
     """Records an upload before *start* begins it. Returns the ID of its table entry, and *start*, safe for retries."""
     before = await transfer.caller.call(
         key, "listing uploads of", lambda: list_upload_ids(transfer.store, key)

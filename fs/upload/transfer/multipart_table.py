@@ -11,13 +11,14 @@ import contextlib
 import json
 import logging
 from collections.abc import Callable, Iterable
-from typing import NamedTuple
+from typing import NamedTuple, TypeVarTuple
 
 from fs.metadata.database import Index
 from fs.storage.base import ObjectStore, PendingUpload, StoreRefused
 
 log = logging.getLogger("ckptfs.ledger")
 
+Ts = TypeVarTuple("Ts")
 MAX_CLOCK_SKEW_NS = 15 * 60 * 10**9  # the most that S3 accepts
 
 
@@ -129,12 +130,12 @@ def list_upload_ids(store: ObjectStore, key: str) -> list[str] | None:
 
 
 def start_once(
-    store: ObjectStore, entry: UploadEntry, begin: Callable[[], str]
-) -> Callable[[], str]:
+    store: ObjectStore, entry: UploadEntry, begin: Callable[[*Ts], str]
+) -> Callable[[*Ts], str]:
     """Wraps *begin*, which starts an upload, for retries: first aborts the upload of an attempt without an answer."""
     asked = False
 
-    def call() -> str:
+    def call(*args: *Ts) -> str:
         nonlocal asked
         if asked and entry.before is not None:
             # uploads may be allowed even if listing and aborting them is not
@@ -143,6 +144,6 @@ def start_once(
                     store.abort(entry.key, upload_id)
                     log.info("the upload of %s was started twice; aborted the first one", entry.key)
         asked = True
-        return begin()
+        return begin(*args)
 
     return call

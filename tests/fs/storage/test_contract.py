@@ -14,8 +14,11 @@ from typing import Any
 import pytest
 
 from fs.storage.base import (
+    ABSENT,
     MANIFESTS,
+    OWNER_KEY,
     SPARE,
+    KeyTaken,
     ObjectChanged,
     ObjectMissing,
     ObjectStore,
@@ -546,3 +549,38 @@ def test_hidden_objects_are_listed_only_on_request(store: ObjectStore, folder: s
     assert store.read(folder + "run/b", 10)[0] == b"data"
     store.delete(folder + "run/b")
     assert listed(store, folder, deep=True) == ([folder + "a"], [])
+
+
+@pytest.mark.parametrize("operation", ["put", "complete", "copy"])
+def test_only_the_expected_object_is_changed(store: ObjectStore, operation: str) -> None:
+    def write(data: bytes, expect: str) -> str:
+        if operation == "put":
+            return store.put("file", data, {}, expect)
+        if operation == "copy":
+            return store.copy("source", "file", {}, store.put("source", data, {}), expect)
+        upload_id = store.start("file", {}, 5 * MIB)
+        part = store.put_part("file", upload_id, 1, data)
+        return store.complete("file", upload_id, [(1, part)], expect)
+
+    store.put(OWNER_KEY, b"{}", {}, ABSENT)
+    first = write(b"first", ABSENT)
+    second = write(b"second", first)
+    for outdated in (ABSENT, first):
+        with pytest.raises(KeyTaken):
+            write(b"third", outdated)
+        with pytest.raises(KeyTaken):
+            store.delete("file", outdated)
+    assert read(store, "file") == b"second"
+    store.delete("file", second)
+    store.delete("file", second)
+    with pytest.raises(KeyTaken):
+        write(b"third", second)
+    write(b"fourth", ABSENT)
+    assert read(store, "file") == b"fourth"
+
+
+def test_copies_keep_the_metadata_of_other_programs(store: ObjectStore) -> None:
+    store.put("file", b"data", {"author": "lab", "ckptfs-uid": "1"})
+    for key in ("other", "file"):
+        store.copy("file", key, META, None)
+        assert store.head(key).meta == {"author": "lab"} | META

@@ -11,9 +11,11 @@ import msgspec.structs
 import pytest
 import trio
 
-from fs.storage import ownership
-from fs.storage.base import StoreError, StoreRefused
+from fs.storage import nested_stores, ownership
+from fs.storage.base import OWNER_KEY, StoreError, StoreRefused
+from fs.storage.directory.store import DirectoryStore
 from fs.storage.ownership import EXPIRED_S, Owned, OwnedStore, Owner, Ownership, Process
+from tests.fs.storage.lib import s3_store
 from tests.support.nodes.memory_store import MemoryStore
 
 
@@ -108,3 +110,71 @@ def test_no_change_before_the_store_is_claimed() -> None:
     made = Ownership(MemoryStore(), Owner("mine", "mount /run/a"))
     with pytest.raises(StoreError, match="not claimed yet"):
         OwnedStore(MemoryStore(), made).put("f", b"1", {})
+
+
+def test_one_of_two_simultaneous_claims_wins(store, monkeypatch) -> None:
+    put = store.put
+
+    def put_late(*args):
+        monkeypatch.setattr(store, "put", put)
+        claimed(store, Owner("fast", "fast"))
+        return put(*args)
+
+    monkeypatch.setattr(store, "put", put_late)
+    with pytest.raises(Owned, match="belongs to fast"):
+        claimed(store, Owner("slow", "slow"))
+
+
+def test_release_keeps_the_claim_of_a_successor() -> None:
+    store = MemoryStore()
+    first = claimed(store, Owner("first", "first"))
+    claimed(store, Owner("second", "second"), take_over=True)
+    trio.run(first.release)
+    with pytest.raises(Owned, match="belongs to second"):
+        claimed(store, Owner("third", "third"))
+
+
+@pytest.fixture(params=["directory", pytest.param("s3", marks=pytest.mark.services)])
+def store_at(request, tmp_path):
+    """Returns a function that opens a prefix of one bucket or directory."""
+    if request.param == "s3":
+        request.getfixturevalue("credentials")
+        rgw = request.getfixturevalue("rgw")
+        bucket = rgw.new_bucket()
+        return lambda prefix: s3_store(rgw, prefix, bucket)
+
+    def open_directory(prefix):
+        (tmp_path / prefix).mkdir(parents=True, exist_ok=True)
+        return DirectoryStore(str(tmp_path / prefix))
+
+    return open_directory
+
+
+@pytest.mark.parametrize(("first", "second"), [("a", "a/b/c"), ("a/b/c", "a")])
+def test_second_writer_on_a_nested_prefix_is_refused(store_at, first, second) -> None:
+    owner = claimed(store_at(first), Owner("first", "first"))
+    claimed(store_at("ab"), Owner("beside", "beside"))
+    with pytest.raises(Owned, match=f"overlaps .*/{first}, which belongs to first"):
+        claimed(store_at(second), Owner("second", "second"), take_over=True)
+    trio.run(owner.release)
+    claimed(store_at(second), Owner("second", "second"))
+
+
+def test_nested_store_that_the_search_misses_is_not_changed(store_at, monkeypatch) -> None:
+    monkeypatch.setattr(nested_stores, "MAX_LISTINGS", 1)
+    claimed(store_at("a/b/c"), Owner("inner", "inner"))
+    outer = store_at("a")
+    outer.page_size = 1
+    outer.put("0", b"", {})
+    owned = OwnedStore(outer, claimed(outer, Owner("outer", "outer")))
+    owned.put("b/file", b"", {})
+    with pytest.raises(StoreRefused, match="belongs to inner"):
+        owned.copy("b/file", "b/c/d/latest", {}, None)
+
+
+def test_store_with_a_newer_format_is_refused() -> None:
+    store = MemoryStore()
+    store.put(OWNER_KEY, b'{"format": 2}', {})
+    with pytest.raises(Owned, match="has format 2"):
+        claimed(store, Owner("mine", "mine"), take_over=True)
+    assert len(store.history) == 1

@@ -92,7 +92,7 @@ def test_temporary_codes_become_store_error(status: int, code: str) -> None:
 
 @pytest.mark.parametrize(("status", "code"), PERMANENT)
 def test_permanent_codes_become_store_refused(status: int, code: str) -> None:
-    assert kind_of(S3Error(status, code, "")) is StoreRefused
+    assert issubclass(kind_of(S3Error(status, code, "")), StoreRefused)
 
 
 @pytest.mark.parametrize(("status", "code", "kind"), OTHERS)

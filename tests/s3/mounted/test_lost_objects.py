@@ -25,6 +25,11 @@ def test_files_are_not_evicted_if_their_objects_are_missing(node: S3Mount, direc
     counts = node.ask("evict", directory, recursive=True).counts
     assert counts["kept"] == len(gone) + 1 and counts["evicted"] == len(files) - len(gone) - 1
     assert node.proxy.count("head_object") < 15  # a listing confirms the others
+    node.trouble("written by another program")
+    assert node.stored(directory / "f08") == b"somebody else's"
+    node.bucket.client.delete_object(
+        Bucket=node.bucket.name, Key=f"{PREFIX}/{node.key(directory / 'f08')}"
+    )
     node.wait_durable(directory)
     assert all(node.stored(directory / name) == data for name, data in files.items())
     # `ckptfs wait` notices a missing object

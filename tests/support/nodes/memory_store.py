@@ -20,6 +20,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar
 
 from fs.storage.base import (
+    ABSENT,
     HIDDEN,
     Body,
     BodyReader,
@@ -35,8 +36,9 @@ from fs.storage.base import (
     TransferDamaged,
     UploadedPart,
     UploadMissing,
+    require_etag,
 )
-from fs.storage.object_metadata import is_symlink
+from fs.storage.object_metadata import foreign_metadata, is_symlink
 from tests.support.nodes.store_faults import Call, FaultPlan
 
 MAX_META_BYTES = 2048
@@ -97,6 +99,7 @@ class MemoryStore:
         self.limits = Limits(min_part_bytes, 10_000, 5 << 30, 1024)
         self.plan = plan or FaultPlan()
         self.page_size = page_size
+        self.copies_keep_etags = True  # as in Ceph; AWS may change them
         self.history: list[Change] = []
         self._now_ns = now_ns
         self._lock = threading.Lock()
@@ -116,11 +119,15 @@ class MemoryStore:
     def check(self, key: str = "") -> None:
         pass
 
+    def owners_above(self) -> dict[str, bytes]:
+        return {}
+
     # whole objects
 
     @_with_faults
-    def put(self, key: str, body: Body | bytes, meta: Meta) -> str:
+    def put(self, key: str, body: Body | bytes, meta: Meta, expect: str | None = None) -> str:
         data = _all_of(body)
+        self._require(key, expect)
         return self._set("put", key, data, meta, _md5(data))
 
     @_with_faults
@@ -128,8 +135,10 @@ class MemoryStore:
         return _info(key, self._get(key))
 
     @_with_faults
-    def delete(self, key: str) -> None:
-        if self._objects.pop(key, None) is not None:
+    def delete(self, key: str, expect: str | None = None) -> None:
+        if key in self._objects:
+            self._require(key, expect)
+            del self._objects[key]
             self._sorted = None
             self.history.append(Change("delete", key, ""))
 
@@ -172,8 +181,11 @@ class MemoryStore:
         return etag
 
     @_with_faults
-    def complete(self, key: str, upload_id: str, parts: list[tuple[int, str]]) -> str:
+    def complete(
+        self, key: str, upload_id: str, parts: list[tuple[int, str]], expect: str | None = None
+    ) -> str:
         upload = self._upload(key, upload_id)
+        self._require(key, expect)
         numbers = [number for number, _ in parts]
         if numbers != sorted(set(numbers)) or not numbers:
             raise UploadMissing(f"{self.url(key)}: the parts are not in order")
@@ -208,9 +220,13 @@ class MemoryStore:
         return [UploadedPart(number, len(part.data), part.etag) for number, part in found]
 
     @_with_faults
-    def copy(self, source: str, key: str, meta: Meta, etag: str | None) -> str:
+    def copy(
+        self, source: str, key: str, meta: Meta, etag: str | None, expect: str | None = None
+    ) -> str:
         found = self._get(source, etag)
-        return self._set("copy", key, found.data, meta, found.etag)
+        self._require(key, expect)
+        etag = found.etag if self.copies_keep_etags else f"copy-{next(self._numbers)}"
+        return self._set("copy", key, found.data, {**foreign_metadata(found.meta), **meta}, etag)
 
     # listings
 
@@ -251,6 +267,11 @@ class MemoryStore:
         return Page(objects, prefixes, None)
 
     # helpers
+
+    def _require(self, key: str, expect: str | None) -> None:
+        require_etag(
+            self.url(key), self._objects[key].etag if key in self._objects else ABSENT, expect
+        )
 
     def _check(self, key: str, meta: Meta) -> None:
         if not key or len(key.encode(errors="surrogatepass")) > self.limits.max_key_bytes:

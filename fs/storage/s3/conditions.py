@@ -1,0 +1,79 @@
+"""Sends requests that change an object only if its key has the expected ETag.
+
+Invariants:
+- Services differ: they check a condition, ignore it, refuse it, or want the ETag without quotes (Ceph). So a HEAD
+  request compares the ETag first. The condition closes the gap between the two requests where the service checks it.
+- The HEAD request is left out only for new objects, after the service has shown that it checks If-None-Match.
+- A weaker form of a condition is remembered only after a request has succeeded with it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Any
+
+from fs.storage.base import (
+    ABSENT,
+    ObjectChanged,
+    ObjectMissing,
+    RequestUnsupported,
+    StoreError,
+    StoreRefused,
+    require_etag,
+)
+from fs.storage.s3.boto3_client import S3Client, etag_text
+
+
+class ConditionalRequests:
+    """The requests of *client* that change objects."""
+
+    def __init__(self, client: S3Client) -> None:
+        self._client = client
+        self._forms: dict[tuple[str, bool], int] = {}  # (operation, creates) -> first form to try
+        self.checks_absence: bool | None = None  # None: not tried yet
+
+    def require(self, key: str, expect: str | None) -> None:
+        """Raises KeyTaken unless the key has the expected ETag."""
+        if expect is None:
+            return
+        try:
+            answer = self._client.call("head_object", key, expects_missing=expect == ABSENT)
+            etag = etag_text(answer.get("ETag", "")) or "missing"
+        except ObjectMissing:
+            etag = ABSENT
+        require_etag(self._client.url + key, etag, expect)
+
+    def send(self, operation: str, key: str, expect: str | None, **parameters: Any) -> Any:
+        """Sends one request and returns its answer. Raises KeyTaken."""
+        if expect is None:
+            return self._client.call(operation, key, **parameters)
+        kind = operation, expect == ABSENT
+        first = self._forms.get(kind, 0)
+        if kind != ("put_object", True) or first or not self.checks_absence:
+            self.require(key, expect)
+        forms = [{"IfMatch": f'"{expect}"'}, {"IfMatch": expect}, {}]
+        if expect == ABSENT:
+            forms = [{"IfNoneMatch": "*"}, {}]
+        for number, form in enumerate(forms[first:], first):
+            try:
+                answer = self._client.call(operation, key, **(parameters | form))
+            except (ObjectChanged, ObjectMissing, RequestUnsupported):
+                if not form:
+                    raise
+                self.require(key, expect)
+            else:
+                self._forms[kind] = number
+                break
+        return answer
+
+    def probe(self, key: str, **parameters: Any) -> Any:
+        """Repeats a PUT with If-None-Match, to see whether the service checks it. Returns the answer if it does not."""
+        with contextlib.suppress(StoreError):
+            try:
+                answer = self._client.call("put_object", key, IfNoneMatch="*", **parameters)
+            except (ObjectChanged, StoreRefused) as error:
+                self.checks_absence = isinstance(error, ObjectChanged)
+            else:
+                self.checks_absence = False
+                return answer
+        return None

@@ -1,0 +1,1 @@
+"""Stores that other programs use too, or that refuse requests."""
