@@ -20,6 +20,7 @@ from fs.errors import CkptfsError
 from mount.cli.output import json_option, optional_mountpoint, print_json, size_text
 from mount.doctor import findings as doctor_rules
 from mount.doctor import probe
+from mount.doctor.etcd import check_etcd
 from mount.doctor.findings import DoctorFinding, fail, ok, warn
 from mount.system import fuse_device, memory, mounts, run_dir
 
@@ -190,6 +191,7 @@ CHECKS: tuple[Callable[[], list[DoctorFinding]], ...] = (
     check_leftovers,
     check_helper,
     check_python,
+    check_etcd,
 )
 
 

@@ -22,6 +22,7 @@ from typing import NamedTuple
 from fs.storage.base import HIDDEN, ObjectInfo
 
 XATTR = b"user.ckptfs.meta"
+MAX_RECORD_BYTES = 1 << 20
 _CANNOT_STORE = frozenset(
     (errno.ENOTSUP, errno.ENOSPC, errno.E2BIG, errno.ERANGE, errno.EPERM, errno.ENOSYS)
 )
@@ -101,7 +102,7 @@ class AttributeTable:
             version = (0, None) if is_directory else (found.st_size, found.st_mtime_ns)
             try:
                 with open(self._sidecar(key, *version), "rb") as file:
-                    data = file.read()
+                    data = file.read(MAX_RECORD_BYTES)
             except FileNotFoundError:
                 return None
         attributes = _parse(data)
@@ -135,5 +136,5 @@ def _parse(data: bytes) -> ObjectAttributes | None:
         return ObjectAttributes(
             fields["etag"], dict(meta), int(fields["size"]), tuple(map(int, fields["mtimes_ns"]))
         )
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError, OverflowError):
         return None

@@ -30,6 +30,7 @@ from fs.storage.base import (
     UploadMissing,
 )
 from fs.storage.directory.atomic_files import sync_directory, write_all
+from fs.storage.directory.attributes import MAX_RECORD_BYTES
 
 _UPLOAD_ID = re.compile(r"[0-9a-f]{32}")
 _PART = re.compile(rb"(\d+)-(\d+)-([0-9a-f]{32})")
@@ -133,8 +134,8 @@ class MultipartFiles:
         path = os.path.join(self._directory, os.fsencode(upload_id), b"about")
         try:
             with open(path, "rb") as file:
-                return msgspec.json.decode(file.read(), type=_UploadInfo)
-        except (FileNotFoundError, NotADirectoryError, msgspec.DecodeError):
+                return msgspec.json.decode(file.read(MAX_RECORD_BYTES), type=_UploadInfo)
+        except (FileNotFoundError, NotADirectoryError, msgspec.DecodeError, RecursionError):
             raise UploadMissing(f"there is no upload {upload_id}") from None
 
     def _find(self, key: str, upload_id: str) -> tuple[bytes, _UploadInfo]:

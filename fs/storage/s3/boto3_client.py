@@ -306,7 +306,10 @@ class S3Client:
                 config=config,
             )
         except Exception as error:
-            raise StoreRefused(f"cannot set up boto3 for {self.url}: {error}") from error
+            text = f"cannot set up boto3 for {self.url}: {error}"
+            if isinstance(error, boto_errors.ConfigParseError):
+                text += "; check its syntax, and save it as UTF-8 without a byte order mark"
+            raise StoreRefused(text) from error
         client.meta.events.register_first("choose-signer.s3", self._choose_signer)
         # botocore calls handlers with a "*" first, so this runs before its own handler "before-parse.s3.*"
         client.meta.events.register("before-parse.*.*", _clean_answer)

@@ -220,9 +220,12 @@ class MultipartUpload:
         """Returns the checksums of the file, and of each part that this node is to send."""
         transfer, pin = self._transfer, self._pin
         if pin is None:
-            if transfer.remote is None or not transfer.remote.has(self.attr.ino):
+            if transfer.remote is None:
                 raise VersionLost("no node has it")
-            return await transfer.remote.digests(self.attr), []
+            try:
+                return await transfer.remote.digests(self.attr), []
+            except FsError as error:
+                raise VersionLost(str(error)) from error
         if self._hashed is None:
             self._hashed = await run_in_thread(
                 lambda: hash_file(

@@ -83,7 +83,8 @@ def test_drill_reads_everything_from_the_object_store(mount: Mount, store: Path,
     assert shown.splitlines()[-1].startswith("verified 4 files")
     # verifying one file alone does not require the files that it refers to
     assert drill(mount, run / "step-1/.metadata")[0] == 0
-    # touching a file that is still in memory uploads it again
+    # files that are still in memory are uploaded again, but not over the bytes of another program
+    damaged.unlink()
     for path in (run / "step-1").iterdir():
         path.touch()
     mount.cli("wait", str(run), "--timeout", "20s", "-q")

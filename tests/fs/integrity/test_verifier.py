@@ -299,8 +299,8 @@ def test_an_attribute_update_in_progress_is_not_damage(
     copied, go = threading.Event(), threading.Event()
     copy = store.copy
 
-    def copy_late(source: str, key: str, meta: Mapping[str, str], etag: str | None) -> str:
-        copy(source, key, meta, etag)
+    def copy_late(source: str, key: str, meta: Mapping[str, str], *etags: str | None) -> str:
+        copy(source, key, meta, *etags)
         store._objects[key] = store._objects[key]._replace(etag="another")
         copied.set()
         assert go.wait(10)

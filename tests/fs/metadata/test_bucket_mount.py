@@ -95,11 +95,12 @@ def test_find_sends_no_request_for_each_file(make_mount: MakeMount, large: Path)
     for step in range(30):
         DirectoryStore(str(large)).put(f"step_{step:02}/last", b"shard99", symlink)
     mount = mounted(make_mount, large)
+    at_start = requests(mount)  # the search for other mounts below this one
     assert sh("find . | wc -l", mount.path).strip() == "3061"
     assert sh("find . -type f | wc -l", mount.path).strip() == "3000"
     assert sh("find . -type l | wc -l", mount.path).strip() == "30"
     sent = requests(mount)
-    assert sent["list"] <= 32
+    assert (sent - at_start)["list"] <= 32
     assert sent["head"] <= 30 + 30  # directories and symlinks
 
     assert os.stat(mount.path / "step_13/shard42").st_size == 42
