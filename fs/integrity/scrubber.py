@@ -94,6 +94,7 @@ class ScrubState(msgspec.Struct):
     scrubbed_bytes: int = 0
     damaged_files: int = 0
     repaired_files: int = 0
+    repaired_bytes: int = 0
     damaged: dict[int, Damage] = {}
 
 
@@ -274,6 +275,7 @@ class Scrubber:
             return self._record_damage(attr, text, lasting=False)
         # Drop the kernel's cached pages before the file counts as intact, so that readers see the repaired bytes.
         await run_in_thread(self._on_repaired, attr.ino, abandon_on_cancel=True)
+        self._state.repaired_bytes += sum(digests.extent(block)[1] for block in wrong)
         return self._record_repair(attr.ino, text)
 
     def _restore_missing(self, attr: Attr, text: str) -> Finding:

@@ -1,20 +1,10 @@
-"""`ckptfs bench`: compares a mount with its raw arena, with /dev/shm and with other directories.
-
-Invariants:
-- Targets that are compared are measured in the same run, in random order, on memory that was touched before.
-- The report contains every sample.
-- The benchmark removes everything it creates, also after Ctrl-C and SIGTERM.
-"""
+"""`ckptfs bench`: measures a mount, an object store or a cluster."""
 
 from __future__ import annotations
 
-import contextlib
-import os
-import random
 import signal
 import sys
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -22,119 +12,33 @@ import click
 import msgspec
 from rich.console import Console
 
-from fs.errors import CkptfsError
-from mount.bench import file_io, metadata
-from mount.bench.report import ARENA, MOUNT, SHM, BenchReport, Progress, Row
-from mount.bench.targets import SHM_DIRECTORY, Target, describe_machine, temporary_directory
-from mount.cli.output import mountpoint_argument
-from mount.system import memory, run_dir
-
-SPARE_BYTES = 64 << 20  # stays free on every target
-WARM_FACTOR = 3  # the allocator may return other pages than those that were touched
+from mount.bench.one_mount import BenchOptions, run_bench
+from mount.bench.report import BenchReport, Progress
+from mount.cli.output import optional_mountpoint
+from mount.config import loader
+from mount.config.settings import Settings
+from mount.upgrade import aliases
 
 
-class BenchOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """The options of `ckptfs bench`."""
-
-    mountpoint: str
-    directories: tuple[str, ...] = ()
-    size_mib: int
-    rounds: int
-    operations: int = 500
-    entries: int = 10_000
-    torch_python: str | None = None
-    no_torch: bool = False
-    seed: int | None = None
-
-
-def run_bench(options: BenchOptions, progress: Progress) -> BenchReport:
-    """Runs all measurements. Raises CkptfsError if one is impossible."""
-    seed = options.seed if options.seed is not None else random.SystemRandom().randrange(1 << 30)
-    rng = random.Random(seed)
-    notes: list[str] = []
-    started_s = time.monotonic()
-    run = run_dir.find_live(options.mountpoint)
-    state = run.supervisor()
-    lane = state.lane if state is not None else ""
-    with contextlib.ExitStack() as stack:
-        targets = _open_targets(options, run, stack, notes)
-        size_bytes = _limit_size(options, targets, notes)
-        rows = _measure(options, targets, size_bytes, rng, notes, progress)
-    settings = {
-        "size": f"{size_bytes >> 20} MiB",
-        "rounds": str(options.rounds),
-        "lane": lane,
-        "seed": str(seed),
-        "took": f"{time.monotonic() - started_s:.0f} s",
-    }
-    return BenchReport(describe_machine(), settings, rows, notes)
-
-
-def _open_targets(
-    options: BenchOptions, run: run_dir.RunDir, stack: contextlib.ExitStack, notes: list[str]
-) -> list[Target]:
-    def target(label: str, parent: Path, *, metadata: bool = True) -> Target:
-        return Target(label, stack.enter_context(temporary_directory(parent)), metadata)
-
-    targets = [target(MOUNT, Path(options.mountpoint))]
-    if os.getuid() == 0:
-        targets.append(target(ARENA, run.arena, metadata=False))
-    else:
-        notes.append("skipped the raw arena: only root can write to it")
-    targets.append(target(SHM, SHM_DIRECTORY))
-    return targets + [target(name, Path(name)) for name in options.directories]
-
-
-def _limit_size(options: BenchOptions, targets: Sequence[Target], notes: list[str]) -> int:
-    free_bytes = [memory.available_bytes() // WARM_FACTOR]
-    for target in targets:
-        status = os.statvfs(target.path)
-        free_bytes.append(status.f_bavail * status.f_frsize)
-    wanted_bytes = options.size_mib << 20
-    size_bytes = min(wanted_bytes, min(free_bytes) - SPARE_BYTES)
-    if size_bytes < 1 << 20:
-        raise CkptfsError(
-            f"not enough free memory: the benchmark needs {(SPARE_BYTES >> 20) + 1} MiB on every target"
-        )
-    if size_bytes < wanted_bytes:
-        notes.append(
-            f"test file reduced from {options.size_mib} to {size_bytes >> 20} MiB to fit into free memory"
-        )
-    return size_bytes
-
-
-def _measure(
-    options: BenchOptions,
-    targets: Sequence[Target],
-    size_bytes: int,
-    rng: random.Random,
-    notes: list[str],
-    progress: Progress,
-) -> list[Row]:
-    with_metadata = [target for target in targets if target.metadata]
-    rounds = options.rounds
-    progress("touching memory")
-    file_io.touch_memory(size_bytes * WARM_FACTOR)
-    rows = file_io.measure_sequential(targets, size_bytes, rounds, rng, progress)
-    if not options.no_torch:
-        python = file_io.find_torch_python(options.torch_python)
-        if python is None:
-            notes.append("skipped torch.save and torch.load: no torch here; pass --torch-python")
-        else:
-            progress("torch.save and torch.load")
-            rows += file_io.measure_torch(python, targets, size_bytes, rounds, rng)
-    rows += metadata.measure_operations(with_metadata, options.operations, rounds, rng, progress)
-    rows += metadata.measure_listings(with_metadata, options.entries, rounds, rng, progress)
-    return [row for row in rows if any(row.samples.values())]
-
-
-def _count(option: str, default: int, text: str) -> Callable[[Any], Any]:
-    kind = click.IntRange(min=1)
+def _count(option: str, default: int, text: str, least: int = 1) -> Callable[[Any], Any]:
+    kind = click.IntRange(min=least)
     return click.option(option, default=default, show_default=True, type=kind, help=text)
 
 
-@click.command(short_help="Compare a mount with raw memory and /dev/shm.")
-@mountpoint_argument
+@click.command(short_help="Measure a mount, an object store or a cluster.")
+@optional_mountpoint
+@click.option("--durable", help="Compare a temporary mount on s3://BUCKET/PREFIX with boto3.")
+@click.option("--cluster", help="Measure two temporary nodes that use etcd://HOST:PORT.")
+@click.option(
+    "--config",
+    type=click.Path(path_type=Path),
+    help="With --durable: take part_size, transfers and [s3] from this file.",
+)
+@click.option("--s3-endpoint", help="With --durable: http(s)://HOST[:PORT] of the store.")
+@click.option("--s3-region", help="With --durable: the bucket's region.")
+@click.option("--s3-profile", help="With --durable: a profile of ~/.aws/config.")
+@_count("--large-mib", 4096, "With --durable: size of a file that shows peak memory (0: skip).", 0)
+@_count("--undurable-files", 50_000, "With --durable: pending uploads at a mount (0: skip).", 0)
 @click.option(
     "--dir",
     "directories",
@@ -142,10 +46,18 @@ def _count(option: str, default: int, text: str) -> Callable[[Any], Any]:
     type=click.Path(exists=True, file_okay=False),
     help="Measure this directory too (repeatable).",
 )
-@_count("--size-mib", 512, "Size of the test file.")
+@click.option(
+    "--size-mib",
+    type=click.IntRange(min=1),
+    help="Size of the test file (default: 512; with --durable or --cluster 1024).",
+)
 @_count("--rounds", 5, "Measured rounds (plus one warm-up round).")
 @_count("--operations", 500, "Metadata operations per round.")
 @click.option("--entries", default=10_000, show_default=True, help="Files in the listed directory.")
+@_count("--restarts", 0, "Kill and restart the worker this often, and measure the pauses.", 0)
+@click.option("--no-restarts", is_flag=True, help="Ignore --restarts.")
+@_count("--memory-files", 0, "Restart the worker, and measure the memory of this many files.", 0)
+@click.option("--baseline/--no-baseline", help="Also measure a minimal pyfuse3 filesystem.")
 @click.option("--torch-python", help="Python interpreter that has torch (default: this one).")
 @click.option("--no-torch", is_flag=True, help="Skip torch.save and torch.load.")
 @click.option("--seed", type=int, help="Random seed, to repeat the order of measurements.")
@@ -153,11 +65,63 @@ def _count(option: str, default: int, text: str) -> Callable[[Any], Any]:
 def bench(as_json: bool, **options: Any) -> None:
     """Compare MOUNTPOINT with its raw arena and with /dev/shm.
 
+    --durable and --cluster measure your object store or etcd instead, with temporary mounts on this machine. They use a
+    random prefix or cluster name, and delete their data at the end.
+
     Stop other programs first: they distort the results.
 
     Example: ckptfs bench /ckpt --torch-python /path/to/venv/bin/python
     """
-    run_and_print(lambda progress: run_bench(BenchOptions(**options), progress), as_json)
+    kinds = {"mountpoint": _measure_mount, "durable": _measure_store, "cluster": _measure_cluster}
+    chosen = [measure for name, measure in kinds.items() if options[name] is not None]
+    if len(chosen) != 1:
+        raise click.UsageError("pass exactly one of MOUNTPOINT, --durable and --cluster")
+    run_and_print(lambda progress: chosen[0](options, progress), as_json)
+
+
+def _measure_mount(options: dict[str, Any], progress: Progress) -> BenchReport:
+    values = {name: options[name] for name in BenchOptions.__struct_fields__}
+    values["size_mib"] = options["size_mib"] or 512
+    values["restarts"] = 0 if options["no_restarts"] else options["restarts"]
+    return run_bench(BenchOptions(**values), progress)
+
+
+def _measure_store(options: dict[str, Any], progress: Progress) -> BenchReport:
+    from mount.bench.site.object_store import StoreBenchOptions, run_store_bench  # slow to import
+
+    s3 = {
+        "endpoint_url": options["s3_endpoint"],
+        "region": options["s3_region"],
+        "profile": options["s3_profile"],
+    }
+    given = loader.load(options["config"], {"durable": options["durable"]}, s3)
+    # no other settings: the temporary mounts must not join the cluster in that file
+    settings = Settings(
+        durable=given.durable, part_size=given.part_size, transfers=given.transfers, s3=given.s3
+    )
+    settings.check_complete()
+    chosen = StoreBenchOptions(
+        settings=settings,
+        large_bytes=options["large_mib"] << 20,
+        pending_files=options["undurable_files"],
+        **_site_options(options),
+    )
+    return run_store_bench(chosen, progress)
+
+
+def _measure_cluster(options: dict[str, Any], progress: Progress) -> BenchReport:
+    from mount.bench.site.two_nodes import ClusterBenchOptions, run_cluster_bench  # slow to import
+
+    chosen = ClusterBenchOptions(cluster=options["cluster"], **_site_options(options))
+    return run_cluster_bench(chosen, progress)
+
+
+def _site_options(options: dict[str, Any]) -> dict[str, Any]:
+    values = {name: options[name] for name in ("rounds", "torch_python", "seed")}
+    return values | {
+        "size_bytes": (options["size_mib"] or 1024) << 20,
+        "torch": not options["no_torch"],
+    }
 
 
 def run_and_print(measure: Callable[[Progress], BenchReport], as_json: bool) -> None:
@@ -168,6 +132,12 @@ def run_and_print(measure: Callable[[Progress], BenchReport], as_json: bool) -> 
     finally:
         signal.signal(signal.SIGTERM, previous)
     if as_json:
+        old = aliases.renamed(aliases.ROWS)
+        report.rows += [
+            msgspec.structs.replace(row, name=old[row.name])
+            for row in report.rows
+            if row.name in old
+        ]
         click.echo(msgspec.json.format(msgspec.json.encode(report), indent=2))
     else:
         _print(report)

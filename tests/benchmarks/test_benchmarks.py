@@ -13,12 +13,14 @@ from typing import Any
 import pytest
 import trio
 
-from mount.bench.report import MOUNT, SHM, Row
+from mount.bench import one_mount, worker
+from mount.bench.baseline import mount_baseline
+from mount.bench.goals import Goal, check_goals, goals_table, percentile
+from mount.bench.report import CYCLE, MOUNT, SHM, Row
+from mount.bench.site import object_store, silent_store, two_nodes
 from mount.bench.targets import PREFIX
 from mount.system import mounts
 from replicator.etcd import Etcd
-from tests.benchmarks import object_store, one_mount, silent_store, two_nodes
-from tests.benchmarks.goals import Goal, check_goals, goals_table, percentile
 from tests.s3.bucket import Bucket
 from tests.support import harness
 from tests.support.forking import shell_commands
@@ -30,13 +32,11 @@ pytestmark = pytest.mark.timeout(240)
 SMALL = ("--size-mib", "8", "--rounds", "1", "--no-torch", "--json")
 
 
-def run_benchmark(
-    tmp_path: Path, module: str, *arguments: str, env: dict[str, str]
-) -> dict[str, Any]:
+def run_benchmark(tmp_path: Path, *arguments: str, env: dict[str, str]) -> dict[str, Any]:
     """Runs a benchmark. Returns the samples by name of the measurement."""
     shell_commands.write_ckptfs(tmp_path / "ckptfs")
     done = subprocess.run(
-        [tmp_path / "ckptfs", "-m", f"tests.benchmarks.{module}", *arguments, *SMALL],
+        [tmp_path / "ckptfs", "bench", *arguments, *SMALL],
         env=os.environ | env,
         cwd=harness.REPO_ROOT,
         capture_output=True,
@@ -83,13 +83,14 @@ def test_object_store(rgw: Rgw, tmp_path: Path) -> None:
     run_dir = harness.session_base() / "bench-store"
     rows = run_benchmark(
         tmp_path,
-        "object_store",
+        "--durable",
         f"s3://{bucket.name}/ckpt",
         *("--s3-endpoint", rgw.endpoint_url, "--config", str(config)),
-        *("--large-mib", "0", "--pending-files", "20"),
+        *("--large-mib", "0", "--undurable-files", "20"),
         env={**rgw.credentials_env(), "TMPDIR": str(tmp_path), "CKPTFS_RUN_DIR": str(run_dir)},
     )
-    assert len(rows) == 10
+    assert len(rows) == 15
+    assert rows["read, not resident"] == rows[object_store.READ_BACK]
     assert rows[object_store.CLOSE_TO_DURABLE].keys() == {MOUNT, object_store.BOTO3}
     assert rows[silent_store.SILENT_CYCLE].keys() == {MOUNT, silent_store.NO_STORE}
     assert bucket.keys() == ["theirs"]
@@ -101,7 +102,7 @@ def test_object_store(rgw: Rgw, tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_two_nodes(etcd: EtcdCluster, tmp_path: Path) -> None:
     run_dir = harness.session_base() / "bench-cluster"
-    rows = run_benchmark(tmp_path, "two_nodes", etcd.url, env={"CKPTFS_RUN_DIR": str(run_dir)})
+    rows = run_benchmark(tmp_path, "--cluster", etcd.url, env={"CKPTFS_RUN_DIR": str(run_dir)})
     columns = {MOUNT, two_nodes.COPY, two_nodes.TLS, two_nodes.TLS_COPY}
     assert rows[two_nodes.TO_REPLICATED].keys() == columns
     assert 2 <= rows[two_nodes.TRANSACTIONS][MOUNT][0] <= rows[two_nodes.REQUESTS][MOUNT][0] < 30
@@ -116,10 +117,11 @@ def test_two_nodes(etcd: EtcdCluster, tmp_path: Path) -> None:
 
 def test_one_mount(make_mount: Callable[..., Mount], tmp_path: Path) -> None:
     mount = make_mount(size="256MiB")
-    options = ("--kills", "1", "--files", "300")
-    rows = run_benchmark(tmp_path, "one_mount", str(mount.path), *options, env=mount.env)
-    for name in (one_mount.PAUSE_KILL, one_mount.PAUSE_RESTART, one_mount.MEMORY):
+    options = ("--restarts", "1", "--memory-files", "300", "--baseline", "--entries", "200")
+    rows = run_benchmark(tmp_path, str(mount.path), *options, env=mount.env)
+    for name in (worker.PAUSE_KILL, worker.PAUSE_RESTART, worker.MEMORY):
         assert len(rows[name][MOUNT]) == 1
+    assert one_mount.BASELINE in rows[CYCLE]
     assert os.listdir(mount.path) == []
 
 
@@ -142,19 +144,11 @@ def test_event_loop() -> None:
 
 
 @pytest.mark.mount
-def test_minimal_fs(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "tests.benchmarks.minimal_fs", str(tmp_path)]
-    process = subprocess.Popen(command, cwd=harness.REPO_ROOT)
-    try:
-        harness.wait_until(lambda: mounts.mount_at(str(tmp_path)), 20, "the mount")
-        (tmp_path / "a").write_bytes(b"x" * 5000)
-        os.rename(tmp_path / "a", tmp_path / "b")
-        assert os.listdir(tmp_path) == ["b"]
-        assert (tmp_path / "b").read_bytes() == b"x" * 5000
-        mounts.umount(str(tmp_path), 0)
-        assert process.wait(10) == 0
-    finally:
-        process.kill()
-        process.wait()
-        if mounts.mount_at(str(tmp_path)) is not None:
-            mounts.umount(str(tmp_path), mounts.MNT_DETACH)
+def test_minimal_fs() -> None:
+    with mount_baseline() as path:
+        assert mounts.mount_at(str(path)) is not None
+        (path / "a").write_bytes(b"x" * 5000)
+        os.rename(path / "a", path / "b")
+        assert os.listdir(path) == ["b"]
+        assert (path / "b").read_bytes() == b"x" * 5000
+    assert not path.exists()

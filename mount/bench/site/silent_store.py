@@ -15,12 +15,12 @@ from collections.abc import Iterator
 import msgspec
 
 from mount.bench import file_io
+from mount.bench.goals import Goal
 from mount.bench.metadata import measure_cycle_us
 from mount.bench.report import CYCLE, MOUNT, TORCH_SAVE, Progress, Row
+from mount.bench.site.private_mount import PrivateMount, private_mount
 from mount.bench.targets import Target, measure_rounds
 from mount.config.settings import Settings
-from tests.benchmarks.goals import Goal
-from tests.benchmarks.private_mount import PrivateMount, private_mount
 
 NO_STORE = "no store"
 SILENT_SAVE, SILENT_CYCLE = f"{TORCH_SAVE}, silent store", f"{CYCLE}, silent store"

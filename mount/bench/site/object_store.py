@@ -1,4 +1,4 @@
-"""Compares uploads and downloads of a mount on S3 with boto3: `python -m tests.benchmarks.object_store s3://BUCKET/PREFIX`.
+"""Compares uploads and downloads of a mount on S3 with boto3: `ckptfs bench --durable`.
 
 Invariants:
 - Both transfer the same bytes with the same part size and number of parallel requests, in random order in each round,
@@ -16,29 +16,26 @@ import secrets
 import time
 from pathlib import Path
 
-import click
 import msgspec
 
 from fs.errors import CkptfsError
 from fs.integrity.checksums import hash_file
 from fs.storage.options import S3Options, S3Url, parse_url
 from mount.bench import file_io
-from mount.bench.command import run_and_print
+from mount.bench.goals import Goal, GoalReport, check_goals
 from mount.bench.report import MOUNT, Progress, Row
-from mount.bench.targets import SHM_DIRECTORY, describe_machine, temporary_directory
-from mount.config import loader
-from mount.config.settings import Settings
-from mount.system import memory
-from tests.benchmarks import silent_store
-from tests.benchmarks.goals import Goal, GoalReport, check_goals
-from tests.benchmarks.plain_boto3 import PlainBoto3
-from tests.benchmarks.private_mount import PrivateMount, private_mount
-from tests.benchmarks.silent_store import (
+from mount.bench.site import silent_store
+from mount.bench.site.plain_boto3 import PlainBoto3
+from mount.bench.site.private_mount import PrivateMount, private_mount
+from mount.bench.site.silent_store import (
     SilentStoreOptions,
     measure_silent_store,
     serve_silence,
     with_endpoint,
 )
+from mount.bench.targets import SHM_DIRECTORY, describe_machine, temporary_directory
+from mount.config.settings import Settings
+from mount.system import memory
 
 BOTO3 = "boto3"
 CLOSE_TO_DURABLE, READ_BACK = "close to durable", "read, not cached"
@@ -91,7 +88,9 @@ def run_store_bench(options: StoreBenchOptions, progress: Progress) -> GoalRepor
         options.settings.transfers,
     )
     prefix = "/".join(filter(None, (url.prefix, f"ckptfs-bench-{secrets.token_hex(6)}")))
-    run = _Run(options, boto3, f"s3://{url.bucket}/{prefix}", prefix, random.Random(seed), progress)
+    run = _StoreRun(
+        options, boto3, f"s3://{url.bucket}/{prefix}", prefix, random.Random(seed), progress
+    )
     try:
         rows = run.measure()
     finally:
@@ -115,7 +114,7 @@ def _check_memory(options: StoreBenchOptions) -> None:
         )
 
 
-class _Run:
+class _StoreRun:
     def __init__(
         self,
         options: StoreBenchOptions,
@@ -319,67 +318,3 @@ def _make_files(directory: Path, count: int) -> None:
             os.write(fd, b"x")
         finally:
             os.close(fd)
-
-
-@click.command()
-@click.argument("url")
-@click.option(
-    "--config",
-    "config_path",
-    type=click.Path(path_type=Path),
-    help="Take part_size, transfers and [s3] from this TOML file of a mount.",
-)
-@click.option("--s3-endpoint", "endpoint_url", help="http(s)://HOST[:PORT] of the store.")
-@click.option("--s3-region", "region", help="The bucket's region.")
-@click.option("--s3-profile", "profile", help="A profile of ~/.aws/config.")
-@click.option("--size-mib", default=1024, show_default=True, help="Size of the test file.")
-@click.option(
-    "--large-mib",
-    default=4096,
-    show_default=True,
-    help="Size of one more file, for the worker's peak memory (0: skip).",
-)
-@click.option(
-    "--pending-files",
-    default=50_000,
-    show_default=True,
-    help="Number of files that a mount finds to upload (0: skip).",
-)
-@click.option(
-    "--rounds", default=5, show_default=True, help="Measured rounds (plus one warm-up round)."
-)
-@click.option("--torch-python", help="Python interpreter that has torch (default: this one).")
-@click.option("--no-torch", is_flag=True, help="Skip torch.save.")
-@click.option("--seed", type=int, help="Random seed, to repeat the order of measurements.")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON, with every sample.")
-def main(
-    url: str,
-    config_path: Path | None,
-    size_mib: int,
-    large_mib: int,
-    pending_files: int,
-    rounds: int,
-    torch_python: str | None,
-    no_torch: bool,
-    seed: int | None,
-    as_json: bool,
-    **s3: str | None,
-) -> None:
-    """Compare a temporary mount on the store at URL (s3://BUCKET/PREFIX) with boto3."""
-    settings = loader.load(config_path, {"durable": url}, s3)
-    settings.check_complete()
-    options = StoreBenchOptions(
-        settings=settings,
-        size_bytes=size_mib << 20,
-        large_bytes=large_mib << 20,
-        rounds=rounds,
-        pending_files=pending_files,
-        torch_python=torch_python,
-        torch=not no_torch,
-        seed=seed,
-    )
-    run_and_print(lambda progress: run_store_bench(options, progress), as_json)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,4 @@
-"""Compares two nodes of a cluster with a plain socket copy: `python -m tests.benchmarks.two_nodes etcd://HOST:PORT`.
+"""Compares two nodes of a cluster with a plain socket copy: `ckptfs bench --cluster`.
 
 Invariants:
 - Times are those that a user sees: from close() until `ckptfs wait --until replicated` returns, and from open() on the
@@ -23,15 +23,15 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import click
 import msgspec
 import trio
 
 from fs.errors import CkptfsError
 from fs.policy.rules import Rule
 from mount.bench import file_io
-from mount.bench.command import run_and_print
+from mount.bench.goals import Goal, GoalReport, check_goals
 from mount.bench.report import MOUNT, TORCH_SAVE, Progress, Row
+from mount.bench.site.private_mount import PrivateMount, private_mount
 from mount.bench.targets import SHM_DIRECTORY, Target, describe_machine, temporary_directory
 from mount.cli.cluster import make_authority, make_node
 from mount.config.settings import ConfigError, Settings, parse_cluster, wants_tls
@@ -39,55 +39,9 @@ from mount.control import client
 from replicator.etcd import Etcd, Txn, below
 from replicator.schema import prefix_of
 from replicator.transport.tls import TlsContexts
-from tests.benchmarks.goals import Goal, GoalReport, check_goals
-from tests.benchmarks.private_mount import PrivateMount, private_mount
 
 
-def _receive(port: int, target: str, size: int, certificates: Path | None) -> None:
-    link = socket.create_connection(("127.0.0.1", port))
-    if certificates is not None:
-        link = TlsContexts(certificates).client.wrap_socket(link)
-    with open(target, "w+b") as file, link:
-        file.truncate(size)
-        with mmap.mmap(file.fileno(), size) as mapping:
-            view = memoryview(mapping)
-            filled = 0
-            while filled < size:
-                count = link.recv_into(view[filled:])
-                if not count:
-                    raise ConnectionError("sender disconnected")
-                filled += count
-            view.release()
-        link.sendall(b".")
-
-
-def copy_s(source: Path, target: Path, size: int, certificates: Path | None) -> float:
-    """Copies *size* bytes of *source* to a new file through a socket to another process. Returns the seconds.
-
-    Uses sendfile(2) or, with *certificates*, TLS.
-    """
-    context = multiprocessing.get_context("spawn")
-    with socket.create_server(("127.0.0.1", 0)) as listening:
-        port = listening.getsockname()[1]
-        process = context.Process(target=_receive, args=(port, str(target), size, certificates))
-        process.start()
-        link, _ = listening.accept()
-        if certificates is not None:
-            link = TlsContexts(certificates).server.wrap_socket(link, server_side=True)
-        with link, open(source, "rb") as file:
-            start_s = time.perf_counter()
-            if certificates is None:
-                link.sendfile(file, 0, size)
-            else:
-                with mmap.mmap(file.fileno(), size, access=mmap.ACCESS_READ) as mapping:
-                    for offset in range(0, size, BLOCK_BYTES):
-                        link.sendall(mapping[offset : offset + BLOCK_BYTES])
-            link.recv(1)
-            took_s = time.perf_counter() - start_s
-        process.join()
-    target.unlink()
-    return took_s
-
+from mount.bench.site.plain_copy import copy_s
 
 COPY, TLS, OFF = "sendfile", "with TLS", "replication off"
 TLS_COPY = "copy with TLS"
@@ -309,38 +263,3 @@ def _measure_torch(options: ClusterBenchOptions, pair: _Pair, notes: list[str]) 
     rng = random.Random(options.seed)
     save, _ = file_io.measure_torch(python, targets, options.size_bytes // 2, options.rounds, rng)
     return [save]
-
-
-@click.command()
-@click.argument("cluster")
-@click.option("--size-mib", default=1024, show_default=True, help="Size of the test file.")
-@click.option(
-    "--rounds", default=5, show_default=True, help="Measured rounds (plus one warm-up round)."
-)
-@click.option("--torch-python", help="Python interpreter that has torch (default: this one).")
-@click.option("--no-torch", is_flag=True, help="Skip torch.save.")
-@click.option("--seed", type=int, help="Random seed, to repeat the order of measurements.")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON, with every sample.")
-def main(
-    cluster: str,
-    size_mib: int,
-    rounds: int,
-    torch_python: str | None,
-    no_torch: bool,
-    seed: int | None,
-    as_json: bool,
-) -> None:
-    """Compare two temporary nodes, which use the etcd at CLUSTER (etcd://HOST:PORT), with a plain socket copy."""
-    options = ClusterBenchOptions(
-        cluster=cluster,
-        size_bytes=size_mib << 20,
-        rounds=rounds,
-        torch_python=torch_python,
-        torch=not no_torch,
-        seed=seed,
-    )
-    run_and_print(lambda progress: run_cluster_bench(options, progress), as_json)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,8 +1,5 @@
 """A minimal in-memory filesystem in pyfuse3: the least that a FUSE filesystem in Python costs.
 
-`python -m tests.benchmarks.minimal_fs DIR` serves DIR until it is unmounted. Compare it with a mount by
-`ckptfs bench MOUNTPOINT --dir DIR`.
-
 It stores dictionaries in one process, without a supervisor or recovery. The kernel caches entries and attributes for
 300 s. Options are pyfuse3's defaults. They leave the writeback cache off, which makes small files faster.
 """
@@ -252,7 +249,3 @@ def main() -> None:
         trio.run(pyfuse3.main)
     finally:
         pyfuse3.close(unmount=False)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,6 +1,4 @@
-"""Checks the goals for a mount: `python -m tests.benchmarks.one_mount MOUNTPOINT`.
-
-Runs `ckptfs bench`, then measures how long applications wait while a worker is replaced, and ckptfs's memory per file.
+"""Measures how long applications wait while a worker is replaced, and ckptfs's memory per file.
 
 Invariants:
 - A pause is the longest time between two results in a thread that does metadata operations without a break.
@@ -19,40 +17,20 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-import click
-
 from fs.errors import CkptfsError
 from mount import lifecycle
-from mount.bench.command import BenchOptions, run_and_print, run_bench
+from mount.bench.goals import Goal
 from mount.bench.metadata import create_files
 from mount.bench.report import (
-    ARENA,
     MOUNT,
-    READ_1M,
-    SHM,
-    TORCH_LOAD,
-    TORCH_SAVE,
-    WRITE_1M,
     Progress,
     Row,
 )
-from mount.bench.targets import temporary_directory
 from mount.system import run_dir
-from tests.benchmarks.goals import Goal, GoalReport, check_goals
 
 PAUSE_KILL, PAUSE_RESTART = "pause, kill -9 of the worker", "pause, ckptfs restart"
 MEMORY = "memory per file"
-# the kernel moves the data
-PASSTHROUGH_GOALS = (
-    Goal(WRITE_1M, SHM, True, 2.0),
-    Goal(WRITE_1M, ARENA, True, 0.95),
-    Goal(READ_1M, SHM, True, 1.4),
-    Goal(TORCH_SAVE, SHM, True, 1.2),
-    Goal(TORCH_LOAD, SHM, True, 1.0),
-)
-# the worker moves the data
-PLAIN_GOALS = (Goal(WRITE_1M, SHM, True, 0.7),)
-COMMON_GOALS = (
+GOALS = (
     Goal(PAUSE_KILL, "", False, 300.0, "p99"),
     Goal(PAUSE_RESTART, "", False, 300.0, "p99"),
     Goal(MEMORY, "", False, 1024.0),
@@ -208,55 +186,3 @@ def measure_memory_per_file(
         Row(name, "bytes", False, {MOUNT: [value]})
         for name, value in zip(names, [sum(grown), *grown], strict=True)
     ]
-
-
-def run_mount_bench(
-    options: BenchOptions, kills: int, files: int, progress: Progress
-) -> GoalReport:
-    """Runs all measurements. Raises CkptfsError if one is impossible."""
-    found = run_bench(options, progress)
-    rng = random.Random(options.seed)
-    with temporary_directory(Path(options.mountpoint)) as directory:
-        rows = found.rows + measure_pauses(options.mountpoint, directory, kills, rng, progress)
-        rows += measure_memory_per_file(options.mountpoint, directory, files, progress)
-    goals = PLAIN_GOALS if found.settings["lane"] == "plain" else PASSTHROUGH_GOALS
-    verdicts = check_goals(rows, goals + COMMON_GOALS)
-    return GoalReport(found.machine, found.settings, rows, found.notes, verdicts)
-
-
-@click.command()
-@click.argument("mountpoint")
-@click.option("--kills", default=20, show_default=True, help="How often to kill the worker.")
-@click.option(
-    "--files", default=100_000, show_default=True, help="Files that show the memory per file."
-)
-@click.option("--size-mib", default=512, show_default=True, help="Size of the test file.")
-@click.option(
-    "--rounds", default=5, show_default=True, help="Measured rounds (plus one warm-up round)."
-)
-@click.option("--torch-python", help="Python interpreter that has torch (default: this one).")
-@click.option("--no-torch", is_flag=True, help="Skip torch.save and torch.load.")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON, with every sample.")
-def main(
-    mountpoint: str,
-    kills: int,
-    files: int,
-    size_mib: int,
-    rounds: int,
-    torch_python: str | None,
-    no_torch: bool,
-    as_json: bool,
-) -> None:
-    """Measure MOUNTPOINT, and kill its worker repeatedly."""
-    options = BenchOptions(
-        mountpoint=mountpoint,
-        size_mib=size_mib,
-        rounds=rounds,
-        torch_python=torch_python,
-        no_torch=no_torch,
-    )
-    run_and_print(lambda progress: run_mount_bench(options, kills, files, progress), as_json)
-
-
-if __name__ == "__main__":
-    main()
