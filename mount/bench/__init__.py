@@ -1,1 +1,1 @@
-"""`ckptfs bench`."""
+"""Forwards to mount.cli.bench."""

@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 import trio
 
-from mount.bench import one_mount, worker
-from mount.bench.baseline import mount_baseline
-from mount.bench.goals import Goal, check_goals, goals_table, percentile
-from mount.bench.report import CYCLE, MOUNT, SHM, Row
-from mount.bench.site import object_store, silent_store, two_nodes
-from mount.bench.targets import PREFIX
+from mount.cli.bench import one_mount, worker
+from mount.cli.bench.baseline import mount_baseline
+from mount.cli.bench.goals import Goal, check_goals, goals_table, percentile
+from mount.cli.bench.report import CYCLE, MOUNT, SHM, Row
+from mount.cli.bench.site import object_store, silent_store, two_nodes
+from mount.cli.bench.targets import PREFIX
 from mount.system import mounts
 from replicator.etcd import Etcd
 from tests.s3.bucket import Bucket

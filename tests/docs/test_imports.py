@@ -15,7 +15,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 # A package may import itself and the packages after it.
 LAYERS = ("mount", "replicator", "fs")
-PYFUSE3_USERS = {"fs/fuse/operations.py", "mount/daemon/worker.py", "mount/bench/minimal_fs.py"}
+PYFUSE3_USERS = {"fs/fuse/operations.py", "mount/daemon/worker.py", "mount/cli/bench/minimal_fs.py"}
 PURE = (
     "fs/fuse/protocol.py",
     "fs/checkpoints/names.py",
@@ -23,7 +23,7 @@ PURE = (
     "fs/policy/series.py",
     "fs/cache/eviction_policy.py",
 )
-BOTO3_USERS = {"mount/bench/site/plain_boto3.py", "fs/storage/s3/boto3_client.py"}
+BOTO3_USERS = {"mount/cli/bench/site/plain_boto3.py", "fs/storage/s3/boto3_client.py"}
 URLLIB3_USERS = {"replicator/etcd.py", *BOTO3_USERS}
 # It replaces every class and function by a stand-in: test_metadata_is_not_executed.
 PICKLE_USERS = {"mount/gateway/dcp_metadata.py"}

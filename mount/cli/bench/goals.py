@@ -13,7 +13,7 @@ from typing import Literal
 import msgspec
 from rich.table import Table
 
-from mount.bench.report import MOUNT, BenchReport, Row
+from mount.cli.bench.report import MOUNT, BenchReport, Row
 
 Statistic = Literal["median", "p99"]
 

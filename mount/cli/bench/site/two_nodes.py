@@ -11,13 +11,9 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
-import mmap
-import multiprocessing
 import os
 import random
 import secrets
-import socket
-import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -28,20 +24,17 @@ import trio
 
 from fs.errors import CkptfsError
 from fs.policy.rules import Rule
-from mount.bench import file_io
-from mount.bench.goals import Goal, GoalReport, check_goals
-from mount.bench.report import MOUNT, TORCH_SAVE, Progress, Row
-from mount.bench.site.private_mount import PrivateMount, private_mount
-from mount.bench.targets import SHM_DIRECTORY, Target, describe_machine, temporary_directory
+from mount.cli.bench import file_io
+from mount.cli.bench.goals import Goal, GoalReport, check_goals
+from mount.cli.bench.report import MOUNT, TORCH_SAVE, Progress, Row
+from mount.cli.bench.site.plain_copy import copy_s
+from mount.cli.bench.site.private_mount import PrivateMount, private_mount
+from mount.cli.bench.targets import SHM_DIRECTORY, Target, describe_machine, temporary_directory
 from mount.cli.cluster import make_authority, make_node
 from mount.config.settings import ConfigError, Settings, parse_cluster, wants_tls
 from mount.control import client
 from replicator.etcd import Etcd, Txn, below
 from replicator.schema import prefix_of
-from replicator.transport.tls import TlsContexts
-
-
-from mount.bench.site.plain_copy import copy_s
 
 COPY, TLS, OFF = "sendfile", "with TLS", "replication off"
 TLS_COPY = "copy with TLS"
@@ -116,8 +109,8 @@ def _pair(options: ClusterBenchOptions, tls: bool) -> Iterator[_Pair]:
     name = f"bench-{secrets.token_hex(6)}"
     endpoints, _ = parse_cluster(options.cluster)
     url = options.cluster.rpartition("//")[2].partition("/")[0]
-    with tempfile.TemporaryDirectory() as scratch, contextlib.ExitStack() as stack:
-        certificates = Path(scratch) / "certs"
+    with temporary_directory(SHM_DIRECTORY) as scratch, contextlib.ExitStack() as stack:
+        certificates = scratch / "certs"
         if tls:
             make_authority(certificates, 1)
         stack.callback(_delete_keys, endpoints, name)

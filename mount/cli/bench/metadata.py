@@ -15,8 +15,8 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from mount.bench.report import CYCLE, LS_AGAIN, LS_COLD, Progress, Row
-from mount.bench.targets import Target, measure_rounds
+from mount.cli.bench.report import CYCLE, LS_AGAIN, LS_COLD, Progress, Row
+from mount.cli.bench.targets import Target, measure_rounds
 
 LS_TIMEOUT_S = 120.0
 DROP_CACHES = Path("/proc/sys/vm/drop_caches")

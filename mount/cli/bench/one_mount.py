@@ -18,10 +18,10 @@ from pathlib import Path
 import msgspec
 
 from fs.errors import CkptfsError
-from mount.bench import file_io, metadata, worker
-from mount.bench.baseline import mount_baseline
-from mount.bench.goals import Goal, GoalReport, check_goals
-from mount.bench.report import (
+from mount.cli.bench import file_io, metadata, worker
+from mount.cli.bench.baseline import mount_baseline
+from mount.cli.bench.goals import Goal, GoalReport, check_goals
+from mount.cli.bench.report import (
     ARENA,
     MOUNT,
     READ_1M,
@@ -33,7 +33,7 @@ from mount.bench.report import (
     Progress,
     Row,
 )
-from mount.bench.targets import SHM_DIRECTORY, Target, describe_machine, temporary_directory
+from mount.cli.bench.targets import SHM_DIRECTORY, Target, describe_machine, temporary_directory
 from mount.system import memory, run_dir
 
 SPARE_BYTES = 64 << 20  # stays free on every target

@@ -19,7 +19,7 @@ from pathlib import Path
 import msgspec
 
 from fs.errors import CkptfsError
-from mount.bench.report import Row
+from mount.cli.bench.report import Row
 from mount.system import memory
 
 PREFIX = ".ckptfs-bench-"

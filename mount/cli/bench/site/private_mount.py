@@ -20,7 +20,7 @@ import msgspec
 
 from fs.errors import CkptfsError
 from mount import lifecycle
-from mount.bench.targets import PREFIX
+from mount.cli.bench.targets import PREFIX
 from mount.config.loader import LoadedSettings
 from mount.config.settings import Settings
 from mount.control import client

@@ -14,12 +14,12 @@ from collections.abc import Iterator
 
 import msgspec
 
-from mount.bench import file_io
-from mount.bench.goals import Goal
-from mount.bench.metadata import measure_cycle_us
-from mount.bench.report import CYCLE, MOUNT, TORCH_SAVE, Progress, Row
-from mount.bench.site.private_mount import PrivateMount, private_mount
-from mount.bench.targets import Target, measure_rounds
+from mount.cli.bench import file_io
+from mount.cli.bench.goals import Goal
+from mount.cli.bench.metadata import measure_cycle_us
+from mount.cli.bench.report import CYCLE, MOUNT, TORCH_SAVE, Progress, Row
+from mount.cli.bench.site.private_mount import PrivateMount, private_mount
+from mount.cli.bench.targets import Target, measure_rounds
 from mount.config.settings import Settings
 
 NO_STORE = "no store"

@@ -21,19 +21,19 @@ import msgspec
 from fs.errors import CkptfsError
 from fs.integrity.checksums import hash_file
 from fs.storage.options import S3Options, S3Url, parse_url
-from mount.bench import file_io
-from mount.bench.goals import Goal, GoalReport, check_goals
-from mount.bench.report import MOUNT, Progress, Row
-from mount.bench.site import silent_store
-from mount.bench.site.plain_boto3 import PlainBoto3
-from mount.bench.site.private_mount import PrivateMount, private_mount
-from mount.bench.site.silent_store import (
+from mount.cli.bench import file_io
+from mount.cli.bench.goals import Goal, GoalReport, check_goals
+from mount.cli.bench.report import MOUNT, Progress, Row
+from mount.cli.bench.site import silent_store
+from mount.cli.bench.site.plain_boto3 import PlainBoto3
+from mount.cli.bench.site.private_mount import PrivateMount, private_mount
+from mount.cli.bench.site.silent_store import (
     SilentStoreOptions,
     measure_silent_store,
     serve_silence,
     with_endpoint,
 )
-from mount.bench.targets import SHM_DIRECTORY, describe_machine, temporary_directory
+from mount.cli.bench.targets import SHM_DIRECTORY, describe_machine, temporary_directory
 from mount.config.settings import Settings
 from mount.system import memory
 

@@ -19,9 +19,9 @@ from pathlib import Path
 
 from fs.errors import CkptfsError
 from mount import lifecycle
-from mount.bench.goals import Goal
-from mount.bench.metadata import create_files
-from mount.bench.report import (
+from mount.cli.bench.goals import Goal
+from mount.cli.bench.metadata import create_files
+from mount.cli.bench.report import (
     MOUNT,
     Progress,
     Row,

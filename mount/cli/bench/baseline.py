@@ -1,4 +1,4 @@
-"""Mounts the minimal filesystem (mount.bench.minimal_fs) for the duration of a benchmark."""
+"""Mounts the minimal filesystem (mount.cli.bench.minimal_fs) for the duration of a benchmark."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from fs.errors import CkptfsError
-from mount.bench.targets import temporary_directory
+from mount.cli.bench.targets import temporary_directory
 from mount.system import fuse_device, isolated, mounts
 
 START_TIMEOUT_S = 60.0
@@ -20,7 +20,7 @@ START_TIMEOUT_S = 60.0
 def mount_baseline() -> Iterator[Path]:
     """Yields the mountpoint. Raises CkptfsError if the filesystem does not start."""
     with temporary_directory(Path(tempfile.gettempdir()).resolve()) as path:
-        command = isolated.command("mount.bench.minimal_fs", str(path))
+        command = isolated.command("mount.cli.bench.minimal_fs", str(path))
         # in its own session, so that it still serves while the benchmark cleans up after Ctrl-C
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True)
         try:

@@ -23,8 +23,8 @@ from pathlib import Path
 from typing import Any
 
 from fs.errors import CkptfsError
-from mount.bench.report import Progress, Row
-from mount.bench.targets import Target, measure_rounds
+from mount.cli.bench.report import Progress, Row
+from mount.cli.bench.targets import Target, measure_rounds
 
 BLOCKS = ((4 << 10, "4 KiB"), (64 << 10, "64 KiB"), (1 << 20, "1 MiB"))
 TORCH_TIMEOUT_S = 900.0
