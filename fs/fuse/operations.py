@@ -89,7 +89,8 @@ class FuseOps(pyfuse3.Operations):
     def _entry(self, attr: Attr, timeout_s: float | None = None) -> EntryAttributes:
         entry = EntryAttributes()
         entry.entry_timeout = self._timeout_s if timeout_s is None else timeout_s
-        entry.attr_timeout = entry.entry_timeout
+        # the kernel does not see writes through an earlier mount
+        entry.attr_timeout = 0 if attr.ino in self._vfs.unclosed.outside else entry.entry_timeout
         entry.st_blksize = BLOCK_SIZE_BYTES
         entry.st_ino = attr.ino
         entry.st_mode = attr.mode
