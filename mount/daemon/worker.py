@@ -188,6 +188,7 @@ async def _serve(mount: LocalMount, link: SupervisorLink, control: socket.socket
         nursery.start_soon(server.serve)
         nursery.start_soon(_report_serving, session, link)
         nursery.start_soon(_sweep, mount)
+        nursery.start_soon(vfs.unclosed.run)
         gc.freeze()  # a full collection would examine the clients of etcd and S3 for 40 ms
         # a catalog that never waits is faster with a single task
         await pyfuse3.main(max_tasks=MAX_WAITING if vfs.catalog.may_wait else 1)
