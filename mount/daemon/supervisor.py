@@ -36,6 +36,7 @@ from typing import Any
 
 from fs.fuse import protocol
 from fs.fuse.syscalls import libc
+from fs.fuse.takeover import abandon_requests
 from mount.daemon import log_format
 from mount.daemon.systemd import Notifier
 from mount.daemon.worker_process import RELOAD_FILE, Worker
@@ -481,9 +482,8 @@ class Supervisor:
         self.refusing = True
         with contextlib.suppress(OSError):
             os.write(self.device_fd, protocol.resend_notification())
-        with open(self.run_dir / "index/session", "rb") as session:
-            unanswered = protocol.unanswered_request(session.read(1 << 16))
-        self._refuse(unanswered)
+        for unique in abandon_requests(self.run_dir / "index"):  # Linux before 6.9 resends none
+            self._refuse(unique)
         self.epoll.modify(self.device_fd, select.EPOLLIN)
 
     def _stop_refusing(self) -> None:
