@@ -15,11 +15,12 @@ import click
 import msgspec
 
 from fs.checkpoints.names import recognise
+from fs.errors import CkptfsError
 from fs.policy.explain import Explanation, explain
 from fs.policy.rules import Policy, Rule
 from fs.storage.object_metadata import key_part
 from mount import lifecycle
-from mount.cli.files import send_path_command
+from mount.cli.files import answers, send_path_command
 from mount.cli.output import (
     CommandGroup,
     json_option,
@@ -28,12 +29,14 @@ from mount.cli.output import (
     print_json,
     print_table,
     say,
+    say_warnings,
     worker_timeout_option,
 )
-from mount.config import active, loader
+from mount.config import active
 from mount.config.loader import load_with_overrides, variables
 from mount.config.reference import reference
-from mount.config.settings import path_below
+from mount.config.settings import ConfigError, path_below
+from mount.control import client
 from mount.system import run_dir
 
 
@@ -61,6 +64,7 @@ def check(file: Path, as_json: bool) -> None:
     """
     loaded = load_with_overrides(file, [])
     loaded.check_consistent()
+    say_warnings(loaded.warnings)
     missing = dict(loaded.settings.missing())
     given = {
         key: getattr(loaded.settings, key) for key in loaded.origins if not key.startswith("s3.")
@@ -68,7 +72,7 @@ def check(file: Path, as_json: bool) -> None:
     deepest = loaded.settings.deepest_mountpoint()
     if as_json:
         report = {"file": str(file), "sets": active.to_json_types(given), "missing": missing}
-        print_json(report | {"deepest_mountpoint": deepest})
+        print_json(report | {"deepest_mountpoint": deepest, "warnings": loaded.warnings})
         return
     say(f"{file}: valid; it sets {', '.join(given) or 'nothing'}")
     if deepest:
@@ -88,6 +92,8 @@ def show(mountpoint: str, as_json: bool) -> None:
     run = run_dir.find(mountpoint).require_own()
     in_use = active.read(run)
     values = active.list_values(in_use, run.name)
+    if in_use.settings.cluster and (shared := _other_cluster_rules(run)):
+        values = [shared if value.key == "rules" else value for value in values]
     if as_json:
         print_json({"file": in_use.path, "settings": [each._asdict() for each in values]})
         return
@@ -100,6 +106,18 @@ def show(mountpoint: str, as_json: bool) -> None:
     if in_use.path:
         name = run.mountpoint() or run.name
         say(f"to apply changes of {in_use.path}: ckptfs config reload {name}")
+
+
+def _other_cluster_rules(run: run_dir.RunDir) -> active.EffectiveValue | None:
+    """Returns the rules of the cluster, if the worker applies them instead of the mount's own."""
+    try:
+        shared = client.ask(run.control, client.Request("rules")).status
+    except CkptfsError:
+        return None  # unmounted, or a worker of an older release
+    origin = f"the cluster (node {shared['node']})"
+    return (
+        None if shared["are_own"] else active.EffectiveValue("rules", shared["rules"], origin, True)
+    )
 
 
 def _value_lines(value: Any) -> list[str]:
@@ -117,20 +135,61 @@ def _rule_text(rule: dict[str, Any]) -> str:
 @config.command(short_help="Apply changes of the configuration file.")
 @mountpoint_argument
 @worker_timeout_option
+@click.option(
+    "--rules",
+    "with_rules",
+    is_flag=True,
+    help="In a cluster: make all nodes apply the rules of this file, even if it has none.",
+)
 @json_option
-def reload(mountpoint: str, timeout_s: float, as_json: bool) -> None:
+def reload(mountpoint: str, timeout_s: float, with_rules: bool, as_json: bool) -> None:
     """Read the configuration file of a mount again and apply the changes.
 
     A new worker process takes over; applications see no errors. Settings that `ckptfs config show` marks with "remount"
     cannot be changed this way: if one of them has changed, nothing is applied (exit status 2).
 
+    In a cluster, the rules of the file then apply on all nodes; other settings change on this node only. The cluster
+    keeps its rules if you have changed only other settings, or if the file had no rules and still has none.
+
     Example: ckptfs config reload /ckpt
     """
+    run = run_dir.find_live(mountpoint).require_own()
+    loaded, changed = active.load_changed(run)
+    say_warnings(loaded.warnings)
+    rules = loaded.settings.at(run.mountpoint()).rules
+    with_rules = with_rules or "rules" in changed or (bool(rules) and not changed)
+    is_shared = with_rules and bool(loaded.settings.cluster) and _share_rules(run, rules, timeout_s)
     changed = lifecycle.reload(mountpoint, timeout_s=timeout_s)
+    if is_shared and "rules" not in changed:
+        changed.append("rules")
     if as_json:
         print_json({"mountpoint": mountpoint, "changed": changed})
         return
     say(f"changed: {', '.join(changed)}" if changed else "no setting has changed")
+    if is_shared:
+        say("the rules apply to the whole cluster", err=True)
+
+
+def _share_rules(run: run_dir.RunDir, rules: list[Rule], timeout_s: float) -> bool:
+    """Replaces the rules of the cluster. Returns whether it had other ones. Raises CkptfsError."""
+    request = client.Request("rules", msgspec.json.encode([rule.given() for rule in rules]))
+    if len(msgspec.json.encode(request)) >= client.LINE_BYTES:
+        limit_kib = client.LINE_BYTES * 3 // 4 >> 10  # base64
+        raise ConfigError(
+            f"rules: a cluster can reload at most {limit_kib} KiB of them: use wildcards"
+        )
+    try:
+        *_, answer = answers(run, request)
+    except CkptfsError as error:
+        if not str(error).startswith("unknown command"):
+            raise CkptfsError(
+                f"{run.mountpoint()}: cannot change the rules of the cluster: {error}; reload again later"
+            ) from error
+        lifecycle.restart(
+            run.mountpoint(), timeout_s=timeout_s
+        )  # its worker is of an older release
+        *_, answer = answers(run, request)
+    return bool(answer.status["changed"])
 
 
 @config.command("reference", short_help="Print the documentation of all settings.")
@@ -167,7 +226,9 @@ def policy(
     Example: ckptfs policy --config /etc/ckptfs.toml runs/a/step_100/model.pt
     """
     if config_path is not None:
-        settings = loader.load(config_path, {})
+        loaded = load_with_overrides(config_path, [])
+        say_warnings(loaded.warnings)
+        settings = loaded.settings
         if mountpoint is not None:
             mountpoint = os.path.realpath(mountpoint)
             settings = settings.at(mountpoint)
