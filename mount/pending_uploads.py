@@ -17,7 +17,12 @@ from typing import NamedTuple
 from fs.cache.arena import Arena
 from fs.cache.open_files import OpenFiles
 from fs.errors import CkptfsError
-from fs.integrity.object_check import OBJECTS_AT_ONCE, find_changed, has_same_contents
+from fs.integrity.object_check import (
+    OBJECTS_AT_ONCE,
+    find_changed,
+    has_same_contents,
+    is_updated_by_its_owner,
+)
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys
@@ -184,8 +189,14 @@ def _missing_objects(run: RunDir, index: Index, objects: ObjectTable) -> dict[st
             found = by_key[key]
             if isinstance(answer, StoreError) and not isinstance(answer, ObjectMissing):
                 raise StoreError(f"cannot confirm that the object store has the files: {answer}")
+            if is_updated_by_its_owner(objects, found, answer):
+                continue
             if not has_same_contents(objects, found, answer):
                 reason = "object missing from the store"
+                if not isinstance(answer, ObjectMissing):
+                    reason = "object replaced by another program"
+                    with index.transaction():
+                        objects.mark_replaced(found)
                 missing[key] = UnsavedReport(key, found.size, found.at_ns, "local", reason)
     with index.transaction():
         for found in known:
