@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 
 from fs.checkpoints.frameworks import FINAL_MARKERS, FRAMEWORKS
-from fs.checkpoints.names import recognise
+from fs.checkpoints.names import Group, has_weights_suffix, recognise
 
 SMALL_BYTES = 1024
 TOLERANCE = 0.01  # of a file's size: counters and pickled names make saves differ
@@ -15,6 +15,8 @@ _SHARDS = (
     re.compile(r"(?P<before>.+-)(?P<number>\d{1,9})-of-(?P<of>\d{1,9})(?P<after>\..+)"),
     re.compile(r"(?P<before>.*world_size_(?P<of>\d{1,9})_rank_)(?P<number>\d{1,9})(?P<after>\..+)"),
 )
+_VARIABLE = re.compile(r"[0-9a-f]*\d[0-9a-f]*")  # ranks, steps and hashes in names
+_DECORATION = re.compile(r"-(?:v\d+|last)(?=\.|$)|(?<==)-")
 _RANK_STATE = re.compile(r"rng_state_\d+\.pth")
 
 
@@ -68,6 +70,52 @@ def covers(sizes: Iterable[int], before: Iterable[int]) -> bool:
     """Returns whether a save has, for each file of the save *before*, one that is about as large."""
     new, old = sorted(sizes, reverse=True), sorted(before, reverse=True)
     return len(new) >= len(old) and all(map(_is_as_large, new, old))
+
+
+def shortfall(
+    sizes: Mapping[str, int], before: Mapping[str, Mapping[str, int]], *, is_confirmed: bool
+) -> str:
+    """Returns which files all checkpoints *before* have and this one lacks, or "".
+
+    This judges a save that nobody watched. *sizes* are by path within the checkpoint; *before* has them by label.
+    A save that *is_confirmed* by its tracker or final marker may have fewer ranks.
+    """
+    own, earlier = _by_role(sizes), [_by_role(files) for files in before.values()]
+    others = f"{' and '.join(before)} {'has' if len(before) == 1 else 'have'}"
+    for role, files in sorted(earlier[-1].items()) if earlier else ():
+        if not all(role in roles for roles in earlier):
+            continue
+        if role not in own:
+            return f"it has no {max(files)}, which {others}"
+        new, olds = own[role].values(), [roles[role].values() for roles in earlier]
+        if is_confirmed or any(covers(new, old) for old in olds):
+            continue
+        # after resharding, fewer files hold the same bytes
+        if all(len(new) < len(old) and sum(new) < sum(old) - min(old) / 2 for old in olds):
+            return f"it has only {len(new)} of the {min(map(len, olds))} files like {min(files)} that {others}"
+        is_steady = len(olds) > 1 and sorted(olds[0]) == sorted(olds[-1])
+        if is_steady and len(new) == len(files) and not has_weights_suffix(role):
+            smallest = min(own[role], key=own[role].__getitem__)
+            return f"{smallest} is smaller than the file that {others}"
+    return ""
+
+
+def missing_tracker(group: Group, keys: Iterable[str], beside: Collection[str]) -> str:
+    """Returns the tracker that the framework needs to load a checkpoint, if it is neither in it nor *beside* it."""
+    names = {posixpath.basename(key) for key in keys if key.startswith(group.entry + "/")}
+    for sign, tracker in filter(None, (framework.tracked for framework in FRAMEWORKS)):
+        if _find(sign, names) and tracker not in names and tracker not in beside:
+            return tracker
+    return ""
+
+
+def _by_role(sizes: Mapping[str, int]) -> dict[str, dict[str, int]]:
+    """Groups filled files whose names differ only in ranks, steps and hashes."""
+    roles: dict[str, dict[str, int]] = {}
+    for name, size in sizes.items():
+        if size:
+            roles.setdefault(_VARIABLE.sub("#", _DECORATION.sub("", name)), {})[name] = size
+    return roles
 
 
 def _is_as_large(size: int, before: int) -> bool:

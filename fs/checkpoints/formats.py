@@ -3,6 +3,7 @@
 Invariants:
 - No code from a file runs: pickles are parsed as opcodes, never unpickled.
 - Truncated files and interrupted saves are detected in the formats below. Other files are not examined.
+- Memory and time are bounded, whatever a file contains: JSON is validated without building its values.
 
 Checks by format:
 - torch.save (`.pt`, `.pth`, `.ckpt`, `.bin`): the zip directory lists every tensor that `data.pkl` refers to. Files
@@ -17,21 +18,27 @@ Checks by format:
 
 from __future__ import annotations
 
+import codecs
 import io
-import json
 import pickletools
 import posixpath
 import re
 import struct
-from collections.abc import Callable, Iterable
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
+
+import msgspec
 
 from fs.checkpoints.completeness import unfinished as unfinished
 
 Read = Callable[[int, int], bytes]
 
-MAX_INDEX_BYTES = 256 << 20
-MAX_HEADER_BYTES = 100 << 20  # of safetensors; its own readers have the same limit
+MAX_DCP_BYTES = 1 << 30  # of .metadata, which is read in pieces
+PIECE_BYTES = 4 << 20
+MAX_INDEX_BYTES = 32 << 20  # of an index, header or zip directory
+MAX_NAMES = 200_000  # files that one index refers to
+MAX_OPCODES, MAX_MEMO = 2_000_000, 300_000  # of one pickle; enough for 30,000 tensors
 MAX_JSON_BYTES = 16 << 20
 MAX_PICKLE_BYTES = 1 << 20  # larger pickles contain arrays: only their last opcode is read
 TORCH_SUFFIXES = (".pt", ".pth", ".pth.tar")  # only torch.save writes these
@@ -41,7 +48,10 @@ ZIP_MAGIC, ZIP_END, HDF5_MAGIC = b"PK\x03\x04", b"PK\x05\x06", b"\x89HDF\r\n\x1a
 OLD_TORCH_MAGIC = b"\x80\x02\x8a\nl\xfc\x9cF\xf9 j\xa8P\x19."  # a pickled number
 ZIP_TAIL_BYTES = 22 + (1 << 16)  # end record with the longest possible comment
 PROTO, FRAME, STOP = b"\x80", b"\x95", b"."  # opcodes of pickles
-_DCP_FILE = re.compile(rb"__\d+_\d+\.distcp")
+_DCP_FILE = re.compile(rb"__\d{1,9}_\d{1,9}\.distcp")
+_MAP_ITEM = re.compile(rb'"(?:[^"\\]++|\\.)*+"(?:\s*+:\s*+("(?:[^"\\]++|\\.)*+"))?')
+_JSON_START = re.compile(rb'[\[\s]*\{\s*"')
+_TENSOR_END = re.compile(rb'"data_offsets"\s*:\s*\[\s*\d+\s*,\s*(\d{1,20})')
 _ELEMENT_BYTES = {
     **dict.fromkeys(("Double", "Long", "ComplexFloat"), 8),
     **dict.fromkeys(("Float", "Int", "QInt32"), 4),
@@ -67,6 +77,14 @@ class _Damaged(Exception):
     """The file is incomplete or damaged, for the reason in the text."""
 
 
+class _TooLarge(Exception):
+    """The rest of the check would exceed a limit. That is no sign of damage."""
+
+
+class _ShardIndex(msgspec.Struct):
+    weight_map: msgspec.Raw = msgspec.Raw(b"")
+
+
 def has_format(path: str) -> bool:
     """Returns whether a file with this path should be examined."""
     return posixpath.basename(path) == ".metadata" or path.endswith(SUFFIXES)
@@ -77,10 +95,20 @@ def examine(name: str, size: int, read: Read) -> Format | None:
     if size == 0:
         return Format("checkpoint file", problem="it is empty") if has_format(name) else None
     kind = _kind_of(name, read(0, len(OLD_TORCH_MAGIC)))
-    if not kind:
-        return None
+    return _check(kind, size, read) if kind else None
+
+
+def _check(kind: str, size: int, read: Read) -> Format:
     try:
         return Format(kind, tuple(_CHECKS[kind](size, read) or ()))
+    except _TooLarge:
+        if kind not in (DCP, INDEX):
+            return Format(kind)
+        limit_mib = (MAX_DCP_BYTES if kind == DCP else MAX_INDEX_BYTES) >> 20
+        limits = f"{limit_mib} MiB and {MAX_NAMES} files"
+        return Format(
+            kind, problem=f"it is too large to check: the limits of an index are {limits}"
+        )
     except _Damaged as error:
         return Format(kind, problem=str(error))
     except (struct.error, LookupError, TypeError, ValueError, AttributeError) as error:
@@ -116,21 +144,25 @@ def is_torn(name: str, size: int, read: Read) -> str:
     Unlike `examine`, it accepts unknown contents under any name, and empty markers such as `DONE`.
     """
     name = posixpath.basename(name)
-    if size and not _begins_as_known(name, read(0, len(OLD_TORCH_MAGIC))):
-        return ""
-    file_format = examine(name, size, read)
-    return file_format.problem if file_format else ""
-
-
-def _begins_as_known(name: str, start: bytes) -> bool:
+    if not size:
+        return "it is empty" if has_format(name) else ""
+    start = read(0, len(OLD_TORCH_MAGIC))
+    kind = _kind_of("", start)
+    if name.endswith(".json") and _JSON_START.match(start):
+        problem = _check(JSON, size, read).problem
+        is_closed = read(max(0, size - 16), min(size, 16)).rstrip().endswith((b"}", b"]"))
+        return problem if "truncated" in problem or not is_closed else ""
     if name.endswith(".safetensors"):
-        return start[4:9] == b"\0\0\0\0{"
-    if name.endswith(".json"):
-        return start.startswith((b"{", b"["))
-    if name == ".metadata" or name.endswith((".pkl", ".pickle")):
-        return _kind_of("", start) == PICKLE or start.startswith((ZIP_MAGIC, OLD_TORCH_MAGIC))
-    # The two bytes that begin a pickle also occur in raw tensors.
-    return start.startswith((ZIP_MAGIC, OLD_TORCH_MAGIC, HDF5_MAGIC))
+        kind = SAFETENSORS if start[4:9] == b"\0\0\0\0{" else ""
+    elif kind == ZIP and name.endswith(".distcp"):
+        kind = DCP_SHARD
+    elif kind == PICKLE:
+        # The two bytes that begin a pickle also occur in raw tensors, and joblib puts arrays between the opcodes.
+        is_pickle = has_format(name) and (
+            start[2:3] == FRAME or name.endswith((".pkl", ".metadata"))
+        )
+        return "its pickle is incomplete" if is_pickle and read(size - 1, 1) != STOP else ""
+    return _check(kind, size, read).problem if kind else ""
 
 
 # pickles
@@ -148,18 +180,22 @@ class _Tensor(NamedTuple):
 def _tensors(file: io.BytesIO) -> list[_Tensor]:
     """Reads the next pickle in *file* and returns its tensor references. Raises _Damaged."""
     found: list[_Tensor] = []
-    values: list[Any] = []  # in the order in which the pickle pushes them on its stack
+    values: deque[Any] = deque(maxlen=4)  # the last ones that the pickle pushed on its stack
     memo: dict[Any, Any] = {}
     try:
-        for opcode, argument, _ in pickletools.genops(file):
+        for count, (opcode, argument, _) in enumerate(pickletools.genops(file)):
+            if count > MAX_OPCODES or len(memo) + len(found) > MAX_MEMO:
+                raise _TooLarge
             if opcode.name == "BINPERSID":
-                found.append(_Tensor(*values[-4:]))
+                found.append(_Tensor(*values))
             elif opcode.name in ("BINPUT", "LONG_BINPUT", "MEMOIZE"):
                 memo[len(memo) if argument is None else argument] = values[-1] if values else None
             elif opcode.name in ("BINGET", "LONG_BINGET"):
                 values.append(memo[argument])
             elif argument is not None:
                 values.append(argument)
+    except _TooLarge:
+        raise
     except Exception as error:  # a damaged pickle can raise anything
         raise _Damaged(f"its pickle is incomplete: {error}") from error
     return found
@@ -175,14 +211,32 @@ def _pickle(size: int, read: Read) -> None:
 
 
 def _dcp(size: int, read: Read) -> Iterable[str]:
-    data = _read_all(size, read)
-    at = 2  # after the protocol number
-    while data[at : at + 1] == FRAME:
-        at += 9 + int.from_bytes(data[at + 1 : at + 9], "little")
     # Check only the frames and the last opcode: parsing all opcodes takes many seconds for a large model.
-    if not data.startswith(PROTO) or at > len(data) or not data.endswith(STOP):
+    if read(0, 1) != PROTO or read(size - 1, 1) != STOP:
         raise _Damaged("its pickle is incomplete")
-    return dict.fromkeys(name.decode() for name in _DCP_FILE.findall(data))
+    if size > MAX_DCP_BYTES:
+        raise _TooLarge
+    return _distinct(_dcp_names(size, read))
+
+
+def _dcp_names(size: int, read: Read) -> Iterator[str]:
+    frame = 2  # after the protocol number
+    for start in range(0, size, PIECE_BYTES):
+        piece = read(start, min(PIECE_BYTES + 64, size - start))  # a name may cross the boundary
+        while 0 <= (at := frame - start) < PIECE_BYTES and piece[at : at + 1] == FRAME:
+            frame += 9 + int.from_bytes(piece[at + 1 : at + 9], "little")
+        yield from (match[0].decode() for match in _DCP_FILE.finditer(piece))
+    if frame > size:
+        raise _Damaged("its pickle is incomplete")
+
+
+def _distinct(names: Iterable[str]) -> Iterable[str]:
+    distinct: dict[str, None] = {}
+    for name in names:
+        distinct[name] = None
+        if len(distinct) > MAX_NAMES:
+            raise _TooLarge
+    return distinct
 
 
 def _dcp_shard(size: int, read: Read) -> None:
@@ -204,7 +258,7 @@ def _old_torch(size: int, read: Read) -> None:
                 raise
             if length >= MAX_INDEX_BYTES:
                 return  # too long to check
-            length *= 16
+            length *= 8
     end = file.tell()
     for tensor in {tensor.key: tensor for tensor in pickles[3]}.values():
         element = tensor.kind.rpartition(" ")[2].removesuffix("Storage")
@@ -240,7 +294,7 @@ def _check_tensors(records: dict[bytes, tuple[int, int]], read: Read) -> None:
     missing = str(sum(name.startswith(prefix) for name in records))
     at, length = records[pickled]
     at += 30 + sum(struct.unpack("<HH", read(at + 26, 4)))
-    data = read(at, min(length, MAX_INDEX_BYTES))
+    data = _read_index(at, length, read)
     # Parse the pickle, which takes long, only if the number occurs anywhere in its bytes.
     if missing.encode() in data and any(t.key == missing for t in _tensors(io.BytesIO(data))):
         raise _Damaged(f"torch.save was interrupted: it has no data/{missing}")
@@ -260,15 +314,17 @@ def _records(size: int, read: Read) -> dict[bytes, tuple[int, int]]:
         record = read(at, 56)
         if len(record) == 56:
             length, start = struct.unpack_from("<QQ", record, 40)
-    if start + length != at or length > MAX_INDEX_BYTES:
+    if start + length != at:
         raise _Damaged(f"its zip directory ends at {start + length} instead of {at}")
-    directory = tail[start - tail_at :] if start >= tail_at else read(start, length)
+    directory = tail[start - tail_at :] if start >= tail_at else _read_index(start, length, read)
     records = {}
     at = 0
     while directory[at : at + 4] == b"PK\1\2" and at + 46 <= length:
         stored, name, extra, comment, offset = struct.unpack_from("<20xI4xHHH8xI", directory, at)
         records[directory[at + 46 : at + 46 + name]] = offset, stored
         at += 46 + name + extra + comment
+        if len(records) > MAX_NAMES:
+            raise _TooLarge
     if at != length:
         raise _Damaged("its zip directory is damaged")
     return records
@@ -281,12 +337,13 @@ def _safetensors(size: int, read: Read) -> None:
     if size < 8:
         raise _Damaged(f"it has {size} bytes, too few for a header")
     length = int.from_bytes(read(0, 8), "little")
-    if length > min(MAX_HEADER_BYTES, size - 8):
+    if length > size - 8:
         raise _Damaged(f"its header should have {length} bytes, but the file has {size}")
-    header = _parse_json(read(8, length), "its header")
-    ends = [
-        int(tensor["data_offsets"][1]) for name, tensor in header.items() if name != "__metadata__"
-    ]
+    header = _read_index(8, length, read)
+    _validate_json(header, "its header")
+    if not header.lstrip().startswith(b"{"):
+        raise _Damaged("it is damaged: its header is no JSON object")
+    ends = (int(match[1]) for match in _TENSOR_END.finditer(header))
     wanted = 8 + length + max(ends, default=0)
     if wanted != size:
         raise _Damaged(f"its tensors end at {wanted}, but the file has {size} bytes")
@@ -306,34 +363,44 @@ def _json(size: int, read: Read) -> None:
     """Checks a file with one document, or with one on each line, as in logs of metrics."""
     if size > MAX_JSON_BYTES:
         return
-    data = read(0, size)
-    if data.endswith(b"}\n") and data.startswith(b"{"):
+    data = _standard_json(read(0, size))
+    if data.endswith((b"}\n", b"}\r\n")) and data.startswith(b"{"):
         try:
-            for line in data.splitlines():
-                json.loads(line)
+            for line in io.BytesIO(data):
+                _validate_json(line, "it")
             return
-        except (ValueError, RecursionError):
+        except _Damaged:
             pass  # one document on several lines
-    _parse_json(data, "it")
+    _validate_json(data, "it")
 
 
 def _index(size: int, read: Read) -> Iterable[str]:
-    found = _parse_json(_read_all(size, read), "it")
-    weights = found.get("weight_map") if isinstance(found, dict) else None
-    return dict.fromkeys(map(str, weights.values())) if isinstance(weights, dict) else ()
-
-
-def _parse_json(data: bytes, subject: str) -> Any:
+    data = _read_index(0, size, read).removeprefix(codecs.BOM_UTF8)
+    _validate_json(_standard_json(data), "it")
     try:
-        return json.loads(data)
-    except (ValueError, RecursionError) as error:
+        weights = memoryview(msgspec.json.decode(data, type=_ShardIndex).weight_map)
+    except msgspec.DecodeError:
+        return ()  # an index of something else
+    values = (match[1] for match in _MAP_ITEM.finditer(weights) if match[1])
+    return _distinct(map(msgspec.json.decode, values))
+
+
+def _standard_json(data: bytes) -> bytes:
+    """Removes the extensions that Python's json accepts. A diverged run has NaN in its trainer_state.json."""
+    return data.removeprefix(codecs.BOM_UTF8).replace(b"NaN", b"0").replace(b"Infinity", b"0")
+
+
+def _validate_json(data: bytes, subject: str) -> None:
+    try:
+        msgspec.json.decode(data, type=msgspec.Raw)
+    except (msgspec.DecodeError, RecursionError) as error:
         raise _Damaged(f"{subject} is damaged: {error}") from error
 
 
-def _read_all(size: int, read: Read) -> bytes:
-    if size > MAX_INDEX_BYTES:
-        raise _Damaged(f"it has {size} bytes, too many for an index")
-    return read(0, size)
+def _read_index(offset: int, length: int, read: Read) -> bytes:
+    if length > MAX_INDEX_BYTES:
+        raise _TooLarge
+    return read(offset, length)
 
 
 _CHECKS: dict[str, Callable[[int, Read], Iterable[str] | None]] = {

@@ -13,7 +13,7 @@ Invariants:
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -149,6 +149,16 @@ def guess(key: str) -> Group | None:
     groups = guesses(key)
     likely = [group for group in groups if group.entry != key] or groups
     return likely[-1] if likely else None
+
+
+def newest_first(times: Mapping[Group, int]) -> list[Group]:
+    """Sorts checkpoints, given with their times: by number within a series, by time between series, `best` last."""
+    oldest: dict[str, int] = {}
+    ranks: dict[Group, tuple[bool, int]] = {}
+    for group in sorted(times, key=lambda group: (group.numbers, times[group]), reverse=True):
+        oldest[group.series] = min(times[group], oldest.get(group.series, times[group]))
+        ranks[group] = is_best(group.label), -oldest[group.series]
+    return sorted(ranks, key=ranks.__getitem__)
 
 
 def is_temporary(name: str) -> bool:

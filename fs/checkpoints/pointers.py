@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import posixpath
 import re
+from collections.abc import Callable
 
-from fs.checkpoints.frameworks import INDEXES, TRACKERS
+from fs.checkpoints.frameworks import INDEXES, ITERATION_TRACKER, TRACKERS
 from fs.checkpoints.names import ASIDE, Group, has_temporary, is_log, recognise
 
 MAX_POINTER_BYTES = 1024
@@ -77,8 +78,30 @@ def mentions(key: str, text: str, group: Group) -> bool:
     return any(_names(key, path, group) for path in paths_in(key, text))
 
 
+def earlier_save(
+    key: str, text: str, group: Group, group_of: Callable[[str], Group | None] = recognise
+) -> str:
+    """Returns the save that a tracker beside a checkpoint names, if it comes earlier in the series; otherwise ""."""
+    directory, tracker = posixpath.split(key)
+    for path in paths_in(key, text):
+        if _NUMBER.fullmatch(path):
+            # other trackers may count epochs while the names count steps
+            counts_steps = tracker == ITERATION_TRACKER and re.search("iter|step", group.label)
+            if (counts_steps or tracker == "latest") and group.numbers[-1:] > (int(path),):
+                return path
+            continue
+        name = posixpath.basename(path.rstrip("/"))
+        entry = posixpath.join(directory, name)
+        named = group_of(entry) or group_of(entry + "/")
+        if named and named.series == group.series and named.numbers < group.numbers:
+            return name
+    return ""
+
+
 def retarget(key: str, text: str, old: Group, new: Group) -> str | None:
     """Returns the text of a pointer to *old* that names *new* instead, or None if that is not possible."""
+    if '"checkpoint_results"' in text:
+        return None  # Ray Train keeps metrics of each checkpoint there
     paths = [path for path in paths_in(key, text) if _names(key, path, old)]
     for path in paths:
         pattern = rf"(?<![\w./-]){re.escape(path)}(?![\w.-])"

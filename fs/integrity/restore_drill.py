@@ -14,7 +14,10 @@ import posixpath
 from collections.abc import Callable
 from typing import NamedTuple
 
-from fs.checkpoints.formats import Format, examine, has_format, unfinished
+import trio
+
+from fs.checkpoints.completeness import unfinished
+from fs.checkpoints.formats import Format, examine, has_format
 from fs.integrity.checksums import Digests
 from fs.integrity.copy_reader import (
     DAMAGED,
@@ -46,7 +49,7 @@ class ExpectedFile(NamedTuple):
 
 
 class DrillResult(NamedTuple):
-    """Result for one file. *format* and *version* are None if unknown."""
+    """Result for one file. *format*, *version* and *digests* are None if unknown."""
 
     key: str
     outcome: str
@@ -54,6 +57,19 @@ class DrillResult(NamedTuple):
     size: int
     format: Format | None = None
     version: int | None = None
+    digests: Digests | None = None
+
+    def has_contents_of(self, expected: ExpectedFile) -> bool:
+        """Compares checksums if possible: a mount that starts from a bucket counts versions anew."""
+        if (
+            self.digests
+            and expected.digests
+            and self.digests.block_bytes == expected.digests.block_bytes
+        ):
+            return self.digests == expected.digests
+        return self.size == expected.size and (
+            not self.size or self.version in (None, expected.version)
+        )
 
 
 class RestoreDrill:
@@ -63,6 +79,7 @@ class RestoreDrill:
         self, source: RangeReader, client: RetryingClient, on_read: Callable[[int], None]
     ) -> None:
         self._source = source
+        self._examining = trio.CapacityLimiter(2)  # each check may hold an index in memory
         self._reader = CopyReader(source, client, on_read)
 
     async def read(
@@ -81,14 +98,17 @@ class RestoreDrill:
             found = CheckedCopy(OK)
         elif found.outcome in GOOD and has_format(posixpath.basename(key)):
             try:
-                found_format = await run_in_thread(self._examine, key, info)
+                async with self._examining:
+                    found_format = await run_in_thread(self._examine, key, info)
             except StoreError as error:
                 found = result_of(error)
         if found_format is not None and found_format.problem:
             text = f"as {found_format.kind}: {found_format.problem}"
             found = CheckedCopy(DAMAGED, text)
-        version = found.meta.version
-        return DrillResult(key, found.outcome, found.text, info.size, found_format, version)
+        meta = found.meta
+        return DrillResult(
+            key, found.outcome, found.text, info.size, found_format, meta.version, meta.digests
+        )
 
     def _examine(self, key: str, info: ObjectInfo) -> Format | None:
         """Checks the format of a file. Runs in a thread."""

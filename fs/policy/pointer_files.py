@@ -1,9 +1,9 @@
-"""Finds the files that a pointer names. Pointers are `latest`, an index of shards, a symlink, or any other small file.
+"""Finds the files that a pointer names. fs.checkpoints.pointers decides which files are pointers.
 
 Invariants:
 - Only files and directories that exist count. They lie beside the pointer, or its text contains a path to them.
 - The index of a checkpoint (`.metadata`, `*.index.json`) names all files beside it, whatever its size.
-- A text that is only a number names the checkpoints with this number, as in Megatron's tracker file.
+- A pointer with only a number names the checkpoints with this number, as in Megatron's tracker file.
 """
 
 from __future__ import annotations
@@ -12,17 +12,15 @@ import re
 import stat
 
 from fs.cache.arena import Arena
+from fs.checkpoints.names import is_temporary
+from fs.checkpoints.pointers import MAX_TRACKER_BYTES, is_index, may_point, paths_in
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
 from fs.storage.object_metadata import key_part, name_of_part
 from fs.types import ROOT_INO, Attr
 
-MAX_POINTER_BYTES = 64 << 10  # larger files are not pointers
-MAX_PATHS = 256  # different paths in one text
 MAX_SIBLINGS = 2000  # reading more would delay requests
 _NUMBER = re.compile(r"\d{1,255}")  # no longer than a name
-_PATH = re.compile(r"[^\s\"'`,;:()\[\]{}<>|\\\0]+")
-_INDEX = re.compile(r"\.metadata|.*\.index\.json")
 _LAST_NUMBER = re.compile(r"(\d+)\D*$")
 
 
@@ -40,22 +38,24 @@ class PointerFiles:
         *text*: its contents, if they are not in the arena.
         """
         directory, _, name = key.rpartition("/")
-        if stat.S_ISDIR(attr.mode):
+        # a pointer may be uploaded before it is renamed into place
+        role = "latest" if is_temporary(name) else key
+        is_link = stat.S_ISLNK(attr.mode)
+        if stat.S_ISDIR(attr.mode) or not (is_link or is_index(key) or may_point(role, attr.size)):
             return ()
         parent = self._find_directory(directory)
         if parent is None:
             return ()
-        if _INDEX.fullmatch(name):
+        if is_index(key):
             found = {each for each, is_file in self._siblings(parent) if is_file}
             return tuple(sorted(_join(directory, each) for each in found - {name}))
         text = self._text(attr) if text is None else text
-        plain = text.strip()
-        if _NUMBER.fullmatch(plain):
-            number = int(plain)
+        paths = [text] if is_link else paths_in(role, text)
+        if len(paths) == 1 and _NUMBER.fullmatch(paths[0]):
+            number = int(paths[0])
             named = {each for each, _ in self._siblings(parent) if _number(each) == number}
             return tuple(sorted(_join(directory, each) for each in named - {name}))
-        paths = dict.fromkeys(_PATH.findall(text))
-        resolved = {self._resolve(directory, path) for path in list(paths)[:MAX_PATHS]}
+        resolved = {self._resolve(directory, path) for path in paths}
         return tuple(sorted(resolved - {"", key}))
 
     def _find_directory(self, key: str) -> int | None:
@@ -109,7 +109,7 @@ class PointerFiles:
 
 def is_small_file(attr: Attr) -> bool:
     """Returns whether a file may be a pointer."""
-    return stat.S_ISREG(attr.mode) and 0 < attr.size <= MAX_POINTER_BYTES
+    return stat.S_ISREG(attr.mode) and 0 < attr.size <= MAX_TRACKER_BYTES
 
 
 def _join(directory: str, name: str) -> str:

@@ -65,9 +65,11 @@ class RestoreDrillJob:
             )
             if found.outcome not in GOOD or expected is None:
                 return found
-            if found.version in (None, expected.version):
+            if found.has_contents_of(expected):
                 return found
             text = f"the object store has version {found.version}, the newest is {expected.version}"
+            if found.version is None or found.version >= expected.version:
+                text = "the object store has other contents than the mount"
             return found._replace(outcome=OLD, text=text)
 
         self._counts["files"] = len(stored | known.keys())

@@ -1,11 +1,9 @@
 """Finds the checkpoints of a directory: whether each is complete, and how safe it is.
 
 Invariants:
-- A checkpoint is complete only if none of its files is being written or lost, each file is intact
-  (fs.checkpoints.formats), all files that its index files refer to exist, and the framework's tracker file, if it
-  has one, names this checkpoint or a later one.
-- The newest checkpoint of a series is the one with the highest number, not the latest time: copying or touching a
-  checkpoint does not make it newer. Between series (epoch_3.pt, step_1000.pt) the time decides.
+- fs.checkpoints decides which files form a checkpoint, which is the newest, and which evidence speaks against it.
+  This module collects the facts.
+- A checkpoint with a file that is lost, or open for writing on any node, is not complete.
 - A checkpoint is as safe as its least safe file.
 """
 
@@ -13,33 +11,43 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import itertools
 import os
 import posixpath
-import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
-from fs.checkpoints.formats import Format, examine, has_format, unfinished
-from fs.checkpoints.names import Group, Lessons, has_temporary, recognise
+from fs.checkpoints.completeness import has_final_marker, missing_tracker, objection, shortfall
+from fs.checkpoints.formats import Format, examine, has_format
+from fs.checkpoints.names import (
+    Group,
+    has_temporary,
+    has_weights_suffix,
+    is_rank_directory,
+    newest_first,
+)
+from fs.checkpoints.pointers import MAX_TRACKER_BYTES, earlier_save, is_tracker, may_point, mentions
 from fs.errors import CkptfsError
-from fs.storage.object_metadata import key_part
-from mount.control.client import Denied, FileReport, Request, ask, entries, files_below
+from mount.cli.checkpoints.mount_view import MountView, key_of
+from mount.control.client import (
+    NO_SUCH_FILE,
+    Denied,
+    FileReport,
+    Request,
+    ask,
+    entries,
+    files_below,
+)
 from mount.system.run_dir import RunDir
 
 Files = Mapping[str, FileReport]  # by path relative to the mount
 
-MAX_TEXT_BYTES = 4096
 PIECE_BYTES, WHOLE_BYTES = 64 << 10, 256 << 10
 READERS = 16  # files examined at once: reads from the object store take several round trips
 # least safe first
 TIERS = ("memory", "remote", "replicated", "durable")
 STORE_STATES = ("", "skipped", "held", "local", "uploading", "durable")
-MEGATRON, DEEPSPEED = "latest_checkpointed_iteration.txt", "latest"
-# by the end of a file name in the checkpoint: the tracker file that the framework writes last, beside the checkpoint
-TRACKERS = {"model_optim_rng.pt": MEGATRON, "_model_states.pt": DEEPSPEED}
-_VERSION = re.compile(r"-v(\d+)(?=\.|$)")  # Lightning adds it if the name exists
-_VARIABLE = re.compile(r"[0-9a-f]*\d[0-9a-f]*")  # ranks, steps and hashes in names
 
 
 class Safety(NamedTuple):
@@ -93,172 +101,203 @@ class Checkpoint(NamedTuple):
     paths: tuple[str, ...]
     safety: Safety
     problem: str
+    numbers: tuple[int, ...] = ()
 
 
 class CheckpointEntries(NamedTuple):
-    """Entries of a directory that form one checkpoint. *numbers*: those in its name, for sorting."""
+    """Entries that form one checkpoint. *members*: by path relative to the mount.
+
+    *names* are those at or below the listed directory, relative to it.
+    """
 
     group: Group
-    numbers: tuple[int, ...]
-    members: list[FileReport]
+    members: dict[str, FileReport]
+    names: list[str]
 
     @property
     def mtime_ns(self) -> int:
-        return max(each.mtime_ns for each in self.members)
-
-    @property
-    def names(self) -> list[str]:
-        return sorted(os.fsdecode(each.name) for each in self.members)
+        return max(entry.mtime_ns for entry in self.members.values())
 
     @property
     def is_directory(self) -> bool:
-        return [each.kind for each in self.members] == ["directory"]
+        """Whether it is one directory, and not the part of one rank."""
+        kinds = [entry.kind for entry in self.members.values()]
+        return (
+            kinds == ["directory"] and posixpath.dirname(self.group.entry) == self.group.directory
+        )
 
 
 class Directory:
-    """The checkpoints directly in a directory, *relative* to the mount. Raises CkptfsError."""
+    """The checkpoints in a directory, *relative* to the mount, and in its rank directories. Raises CkptfsError.
 
-    def __init__(self, run: RunDir, relative: str) -> None:
+    *after_recovery*: first wait until a pending recovery has ended.
+    """
+
+    def __init__(self, run: RunDir, relative: str, *, after_recovery: bool = False) -> None:
         self._run = run
-        self.relative = relative
+        self.relative = relative = os.path.normpath(relative)
         self._root = run.mountpoint()
-        self._files: dict[str, dict[str, FileReport]] = {}  # by the names of a candidate
+        # the files of one rank are complete only together with those of the others
+        parent, name = os.path.split(relative)
+        top = (parent or ".") if is_rank_directory(name) else relative
+        self._view = MountView(run, top, after_recovery=after_recovery)
+        self._files: dict[str, dict[str, FileReport]] = {}  # by the name of a checkpoint
         self._pool = ThreadPoolExecutor(READERS)
         self._unreachable = False  # neither the object store nor other nodes answer
-        self.others: list[FileReport] = []  # entries that do not belong to a checkpoint
-        self._trackers: dict[str, str] = {}
-        found: dict[tuple[str, int], CheckpointEntries] = {}
-        self._entries: dict[str, FileReport] = {}
-        for entry in entries(run, relative):
-            name = os.fsdecode(entry.name)
-            self._entries[os.path.normpath(os.path.join(relative, name))] = entry
-            group = None
-            if entry.kind == "file" and name in TRACKERS.values():
-                self._trackers[name] = _read_tracker(os.path.join(self._root, relative, name))
-            elif entry.kind in ("file", "directory") and not has_temporary(name):
-                group = self._group_of(entry)
-            if group is None:
-                self.others.append(entry)
-                continue
-            match = _VERSION.match(key_part(entry.name).partition(group.name)[2])
-            version = int(match[1]) if match else 0
-            numbers = _numbers(group.name) + ((version,) if version else ())
-            found.setdefault((group.name, version), CheckpointEntries(group, numbers, []))
-            found[group.name, version].members.append(entry)
-        self._series: dict[str, list[CheckpointEntries]] = {}
-        for each in sorted(found.values(), key=lambda each: each.numbers):
-            self._series.setdefault(each.group.series, []).append(each)
+        self._entries = self._list(relative)
+        self._trackers = {
+            key_of(path): _read_tracker(os.path.join(self._root, path))
+            for path, entry in self._entries.items()
+            if entry.kind == "file" and is_tracker(path) and not has_weights_suffix(path)
+            if may_point(path, entry.size_bytes)
+        }
+        listed = dict(self._entries)
+        for path, entry in (self._entries if top == relative else self._try_list(top)).items():
+            if entry.kind == "directory" and is_rank_directory(os.path.basename(path)):
+                listed |= self._try_list(path)
+        self._candidates = self._assemble(listed)
 
-    def _group_of(self, entry: FileReport) -> Group | None:
-        key = key_part(entry.name)
-        if entry.kind == "file":
-            return recognise(key)
+    def _list(self, directory: str) -> dict[str, FileReport]:
+        listed = entries(self._run, directory)
+        return {_join(directory, os.fsdecode(entry.name)): entry for entry in listed}
 
-        def is_dcp() -> bool:
-            with contextlib.suppress(Denied):
-                below = entries(self._run, os.path.join(self.relative, os.fsdecode(entry.name)))
-                return any(each.name == b".metadata" for each in below)
-            return False
+    def _try_list(self, directory: str) -> dict[str, FileReport]:
+        """Lists a directory, unless it is private or was just removed."""
+        try:
+            return self._list(directory)
+        except CkptfsError as error:
+            if isinstance(error, Denied) or str(error).startswith(NO_SUCH_FILE):
+                return {}
+            raise
 
-        return recognise(key + "/") or recognise(
-            key + "/", None, Lessons(dcp={key} if is_dcp() else set())
-        )
+    def _assemble(self, listed: Files) -> list[CheckpointEntries]:
+        """Returns the checkpoints that entries form, newest first."""
+        by_name: dict[str, CheckpointEntries] = {}
+        for path, entry in sorted(listed.items()):
+            if group := self._group_of(path, entry):
+                candidate = by_name.setdefault(group.name, CheckpointEntries(group, {}, []))
+                candidate.members[path] = entry
+                if not (name := os.path.relpath(path, self.relative)).startswith("../"):
+                    candidate.names.append(name)
+        times = {candidate.group: candidate.mtime_ns for candidate in by_name.values()}
+        return [by_name[group.name] for group in newest_first(times)]
 
-    def newest_first(self) -> Iterator[CheckpointEntries]:
-        """Yields all checkpoints, newest first."""
-        series = {name: list(found) for name, found in self._series.items()}
-        while series:
-            newest = max(series, key=lambda name: series[name][-1].mtime_ns)
-            yield series[newest].pop()
-            if not series[newest]:
-                del series[newest]
+    def _group_of(self, path: str, entry: FileReport) -> Group | None:
+        if entry.kind not in ("file", "directory"):
+            return None
+        key = key_of(path)
+        group = self._view.group_of(key if entry.kind == "file" else key + "/")
+        if group is None and entry.kind == "directory" and self._view.depends_on_contents(key):
+            keys = [key_of(below) for below in self._try_list(path)]
+            self._view.learn(keys)
+            group = next(filter(None, map(self._view.group_of, keys)), None)
+        return group if group and group.entry == key else None
+
+    def newest_first(self, only: str = "") -> Iterator[CheckpointEntries]:
+        """Yields all checkpoints, newest first, or the one with an entry named *only*."""
+        for candidate in self._candidates:
+            is_wanted = only in candidate.names if only else candidate.names
+            if is_wanted and self._is_checkpoint(candidate):
+                yield candidate
+
+    def others(self, checkpoints: Iterable[CheckpointEntries]) -> list[FileReport]:
+        """Returns the entries of the directory that belong to none of the *checkpoints*."""
+        members = {path for checkpoint in checkpoints for path in checkpoint.members}
+        return [entry for path, entry in self._entries.items() if path not in members]
+
+    def _is_checkpoint(self, candidate: CheckpointEntries) -> bool:
+        """Returns False if the contents show a run or a directory of samples."""
+        with contextlib.suppress(Denied):
+            return not self._all_files(candidate) or bool(self._files_of(candidate))
+        return True
 
     def examine(self, candidate: CheckpointEntries) -> Checkpoint:
         """Finds out whether a checkpoint is complete, and how safe it is."""
         directory = os.path.join(self._root, self.relative)
-        paths = tuple(os.path.normpath(os.path.join(directory, name)) for name in candidate.names)
+        paths = tuple(_join(directory, name) for name in candidate.names)
         try:
             files = self._files_of(candidate)
         except Denied as error:
             return Checkpoint(paths, safety_of([]), str(error))
-        top = os.path.relpath(paths[0] if len(paths) == 1 else directory, self._root)
         problem = (
             self._tracker_problem(candidate, files)
-            or self._problem_of(top, files)
-            or self._missing_file(candidate, files)
+            or self._problem_of(self._top_of(candidate), files)
+            or self.missing_part(candidate)
         )
-        return Checkpoint(paths, safety_of(files.values()), problem)
+        safety = safety_of(self._all_files(candidate).values())
+        return Checkpoint(paths, safety, problem, candidate.group.numbers)
 
     def problem_of_file(self, path: str) -> str:
         """Returns why a file is not complete; "" if it is, or if its format is unknown."""
-        problem = _problem_of_state(path, self._entries[path])
+        problem = self._problem_of_state(path, self._entries[path])
         if problem or not has_format(path):
             return problem
         return self._problem_of_contents(path, self._entries)
 
-    def _files_of(self, candidate: CheckpointEntries) -> dict[str, FileReport]:
-        key = "\0".join(candidate.names)
-        if key in self._files:
-            return self._files[key]
-        files: dict[str, FileReport] = {}
-        for entry in candidate.members:
-            path = os.path.normpath(os.path.join(self.relative, os.fsdecode(entry.name)))
-            if entry.kind == "directory":
-                files.update(files_below(self._run, path))
-            else:
-                files[path] = entry
-        self._files[key] = files
-        return files
+    def missing_part(self, candidate: CheckpointEntries) -> str:
+        """Names a file that is still open, or that the two previous checkpoints have and this one lacks."""
+        group = candidate.group
+        for key in sorted(self._view.writing):
+            if self._view.belongs(key, group):
+                return f"{posixpath.basename(key)}: it is being written"
+        earlier = (
+            other
+            for other in self._candidates[self._candidates.index(candidate) + 1 :]
+            if (other.group.series, other.is_directory) == (group.series, candidate.is_directory)
+        )
+        try:
+            previous = reversed(list(itertools.islice(earlier, 2)))
+            before = {other.group.label: self._sizes(other) for other in previous}
+            keys = [key_of(path) for path in self._files_of(candidate)]
+        except Denied:
+            return ""
+        is_named = any(mentions(key, text, group) for key, text in self._trackers.items())
+        is_confirmed = is_named or has_final_marker(keys)
+        return shortfall(self._sizes(candidate), before, is_confirmed=is_confirmed)
+
+    def _top_of(self, candidate: CheckpointEntries) -> str:
+        return min(candidate.members) if len(candidate.members) == 1 else self.relative
+
+    def _sizes(self, candidate: CheckpointEntries) -> dict[str, int]:
+        top = self._top_of(candidate) if candidate.is_directory else candidate.group.directory
+        files = self._files_of(candidate).items()
+        return {posixpath.relpath(path, top or "."): entry.size_bytes for path, entry in files}
+
+    def _all_files(self, candidate: CheckpointEntries) -> Files:
+        if candidate.group.name not in self._files:
+            files: dict[str, FileReport] = {}
+            for path, entry in candidate.members.items():
+                is_directory = entry.kind == "directory"
+                files.update(files_below(self._run, path) if is_directory else [(path, entry)])
+            self._view.learn(map(key_of, files))
+            self._files[candidate.group.name] = files
+        return self._files[candidate.group.name]
+
+    def _files_of(self, candidate: CheckpointEntries) -> Files:
+        """Returns the files of the save, without logs that lie among them."""
+        files, group = self._all_files(candidate).items(), candidate.group
+        return {path: entry for path, entry in files if self._view.belongs(key_of(path), group)}
 
     def _tracker_problem(self, candidate: CheckpointEntries, files: Files) -> str:
         """Returns why the checkpoint is not finished according to the framework's tracker file.
 
         The framework writes that file after all ranks have saved.
         """
-        for tracker, text in self._trackers.items():
-            if _is_later(candidate, tracker, text):
-                return f"{tracker}, which is written last, names {text}"
-        here = os.path.normpath(self.relative)
-        for path in files:
-            for suffix, tracker in TRACKERS.items():
-                if not path.endswith(suffix) or posixpath.dirname(path) == here:
-                    continue
-                # Megatron's files are one directory deeper than DeepSpeed's
-                tracker_directory = _join(path, "../../.." if tracker == MEGATRON else "../..")
-                wanted = _join(tracker_directory, tracker)
-                if wanted not in files and wanted not in self._entries:
-                    return f"there is no {tracker}, which is written last"
+        for key, text in self._trackers.items():
+            if named := earlier_save(key, text, candidate.group, self._view.group_of):
+                return f"{posixpath.basename(key)}, which is written last, names {named}"
+        beside = [posixpath.basename(path) for path in self._entries]
+        tracker = missing_tracker(candidate.group, map(key_of, files), beside)
+        return f"there is no {tracker}, which is written last" if tracker else ""
+
+    def _problem_of_state(self, path: str, entry: FileReport) -> str:
+        if entry.state == "lost":
+            return "it is lost: no live node has it"
+        if entry.state == "writing" or key_of(path) in self._view.writing:
+            return "it is being written"
+        if has_temporary(posixpath.basename(path)):
+            return "it has a temporary name"
         return ""
-
-    def _missing_file(self, candidate: CheckpointEntries, files: Files) -> str:
-        """Names a file that the two previous checkpoints have and this one lacks.
-
-        This finds checkpoints of jobs that ended between two files.
-        """
-        series = self._series[candidate.group.series]
-        earlier = series[: series.index(candidate)]
-        before = [each for each in earlier if each.is_directory == candidate.is_directory][-2:]
-        if not before:
-            return ""
-        own = self._patterns(candidate, files)
-        try:
-            expected = [self._patterns(each, self._files_of(each)) for each in before]
-        except Denied:
-            return ""
-        for pattern, name in sorted(expected[-1].items()):
-            if pattern not in own and all(pattern in each for each in expected):
-                others = " and ".join(each.names[0] for each in before)
-                verb = "has" if len(before) == 1 else "have"
-                return f"it has no {name}, which {others} {verb}"
-        return ""
-
-    def _patterns(self, candidate: CheckpointEntries, files: Files) -> dict[str, str]:
-        """Returns the names of its files by pattern: the name with "#" for each rank, step and hash."""
-        top = self.relative
-        if candidate.is_directory:
-            top = os.path.join(top, candidate.names[0])
-        names = [posixpath.relpath(path, top) for path, entry in files.items() if entry.size_bytes]
-        return {_VARIABLE.sub("#", _VERSION.sub("", name)): name for name in names}
 
     # contents
 
@@ -271,15 +310,10 @@ class Directory:
             return text if path == top else f"{posixpath.relpath(path, top)}: {text}"
 
         for path, entry in sorted(files.items()):
-            if problem := _problem_of_state(path, entry):
+            if problem := self._problem_of_state(path, entry):
                 return with_name(path, problem)
-        directories: dict[str, list[str]] = {}
-        for path in files:
-            directories.setdefault(posixpath.dirname(path), []).append(posixpath.basename(path))
-        for directory, names in sorted(directories.items()):
-            if problem := unfinished(names, directory):
-                name = posixpath.relpath(directory or ".", top)
-                return problem if name in (".", "..") else f"{name}: {problem}"
+        if problem := objection(files):
+            return problem
         if not any(entry.size_bytes for entry in files.values()):
             return "it is empty" if top in files else "all its files are empty"
         examined = [path for path in sorted(files) if path == top or has_format(path)]
@@ -333,46 +367,29 @@ class Directory:
         return pieces
 
 
-def _is_later(candidate: CheckpointEntries, tracker: str, text: str) -> bool:
-    """Returns whether this checkpoint is newer than the one of its series that a tracker file with *text* names."""
-    if text.isdecimal():
-        applies = tracker != MEGATRON or "iter" in candidate.group.series
-        return applies and int(candidate.group.last) > int(text)
-    named = recognise(posixpath.basename(text) + "/") if text else None
-    if named is None or named.series != candidate.group.series:
-        return False
-    return candidate.numbers > _numbers(named.name)
+def unfinished_save(run: RunDir, relative: str) -> str:
+    """Returns which part the checkpoint at a path still lacks; "" if none, or if the path is no checkpoint."""
+    parent, name = os.path.split(relative)
+    with contextlib.suppress(CkptfsError):  # its parent may be private
+        directory = Directory(run, parent or ".")
+        return next(map(directory.missing_part, directory.newest_first(only=name)), "")
+    return ""
 
 
 def _join(directory: str, name: str) -> str:
     return posixpath.normpath(posixpath.join(directory, name))
 
 
-def _numbers(name: str) -> tuple[int, ...]:
-    return tuple(map(int, re.findall(r"\d+", name)))
-
-
 def _read_tracker(path: str) -> str:
-    """Reads a file with one line; "" if it has more lines or was just removed."""
+    """Reads a tracker; "" if it was just removed."""
     try:
         with open(path, "rb") as file:
-            text = file.read(MAX_TEXT_BYTES).decode(errors="replace").strip()
-            return text if text.isprintable() else ""
+            return file.read(MAX_TRACKER_BYTES).decode(errors="replace")
     except FileNotFoundError:
         return ""
     except OSError as error:
         text = f"{path}: cannot read the name of the last complete checkpoint: {error.strerror}"
         raise CkptfsError(text) from error
-
-
-def _problem_of_state(path: str, entry: FileReport) -> str:
-    if entry.state == "writing":
-        return "it is being written"
-    if entry.state == "lost":
-        return "it is lost: no live node has it"
-    if has_temporary(posixpath.basename(path)):
-        return "it has a temporary name"
-    return ""
 
 
 def _cached_reader(size: int, read: Callable[[int, int], bytes]) -> Callable[[int, int], bytes]:

@@ -1,4 +1,4 @@
-"""`ckptfs latest`: prints the newest complete checkpoint. mount.cli.checkpoints.finder defines newest and complete."""
+"""`ckptfs latest`: prints the newest complete checkpoint. fs.checkpoints defines newest and complete."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from mount.system.exit_status import EXIT_FAILED
 @click.option("--link-name", default="latest", show_default=True, help="Name of the symlink.")
 @click.option(
     "--tier",
-    type=click.Choice(["replicated", "durable"]),
+    type=click.Choice(["replicated", "durable"], case_sensitive=False),
     help="Skip checkpoints that are not at least this safe (durable is safer than replicated).",
 )
 @quiet_option
@@ -40,7 +40,8 @@ def latest(
 ) -> int:
     """Print the newest complete checkpoint in DIRECTORY, and how safe it is.
 
-    Newest: the highest number in names such as step_100, checkpoint-500 or epoch=1-step=40.ckpt.
+    Newest: the highest number in names such as step_100, checkpoint-500 or epoch=1-step=40.ckpt, or in those that a
+    rule's `group` matches. After the loss of a node, the command first waits for the recovery.
 
     Complete: no file is being written, lost, empty or truncated, and no file is missing. ckptfs knows the expected
     files from the format, the framework and the two previous checkpoints. Newer but incomplete checkpoints are listed
@@ -57,7 +58,7 @@ def latest(
     if not os.path.isdir(directory):
         problem = "not a directory" if os.path.lexists(directory) else "no such directory"
         raise CkptfsError(f"{directory}: {problem}")
-    checkpoints = Directory(run, relative)
+    checkpoints = Directory(run, relative, after_recovery=True)
     found, skipped = None, False
     for each in map(checkpoints.examine, checkpoints.newest_first()):
         why = each.problem
@@ -83,7 +84,7 @@ def latest(
     changed = _update_link(directory, link_name, found.paths) if as_link else False
     if as_json:
         report = {"directory": directory, "path": found.paths[0], "paths": found.paths}
-        print_json(report | found.safety._asdict() | {"linked": changed})
+        print_json(report | found.safety._asdict() | {"numbers": found.numbers, "linked": changed})
     elif quiet:
         click.echo("\n".join(found.paths))
     else:
@@ -97,7 +98,10 @@ def _update_link(directory: str, name: str, paths: tuple[str, ...]) -> bool:
     """Atomically makes DIRECTORY/NAME a symlink to a checkpoint; returns whether that changed it."""
     if "/" in name or name in ("", ".", ".."):
         raise CkptfsError(f"--link-name {name!r}: must be a file name without '/'")
-    link, target = os.path.join(directory, name), os.path.basename(paths[0])
+    link, target = (
+        os.path.join(directory, name),
+        os.path.relpath(paths[0], os.path.realpath(directory)),
+    )
     if len(paths) > 1:
         names = ", ".join(os.path.basename(path) for path in paths)
         raise CkptfsError(

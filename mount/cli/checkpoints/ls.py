@@ -151,14 +151,15 @@ def _rows(run: RunDir, relative: str) -> tuple[ListRow | None, list[ListRow]]:
 
 def _rows_of(run: RunDir, directory: Directory, only: str = "") -> Iterator[ListRow]:
     """Yields a row for each entry of a directory, or for the one named *only*."""
-    found = [each for each in directory.newest_first() if not only or only in each.names]
+    found = list(directory.newest_first(only))
     with ThreadPoolExecutor(PARALLEL_CHECKPOINTS) as pool:
         for candidate, checkpoint in zip(found, pool.map(directory.examine, found), strict=True):
-            entry = candidate.members[0] if len(candidate.members) == 1 else None
+            first = os.path.normpath(os.path.join(directory.relative, candidate.names[0]))
+            entry = candidate.members[first] if len(candidate.names) == 1 else None
             names, problem = candidate.names, checkpoint.problem
             yield ListRow(names, checkpoint.safety, not problem, problem, entry, is_checkpoint=True)
     left = MAX_FILES
-    for entry in directory.others:
+    for entry in directory.others(found):
         name = os.fsdecode(entry.name)
         if only and name != only:
             continue

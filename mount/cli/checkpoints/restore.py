@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import os
+import secrets
+import shutil
+import subprocess
+from pathlib import Path
 
 import click
 
@@ -15,9 +19,7 @@ from mount.system import run_dir
 
 @click.command(short_help="Restore a deleted checkpoint from the object store.")
 @path_argument
-@click.option(
-    "--to", "new_path", type=click.Path(), help="Restore it to this path on the same mount."
-)
+@click.option("--to", "new_path", type=click.Path(), help="Copy it to this path on the same mount.")
 @json_option
 def restore(path: str, new_path: str | None, as_json: bool) -> None:
     """Restore PATH, a deleted checkpoint that a rule (`retain`) keeps in the object store.
@@ -25,15 +27,20 @@ def restore(path: str, new_path: str | None, as_json: bool) -> None:
     `ckptfs ls --store` lists such checkpoints. Contents are downloaded when they are read. If the command was
     interrupted, run it again: it restores the remaining files.
 
+    --to downloads and copies the checkpoint, which is visible at PATH meanwhile. The original stays retained.
+
     Example: ckptfs restore /ckpt/run-7/step_100 --to /ckpt/run-8/start
     """
     destination = new_path or path
     if run_dir.find_by_path(destination)[0].path != run_dir.find_by_path(path)[0].path:
         raise CkptfsError(f"{destination}: not on the mount of {path}")
-    for each in (path, destination):
-        # this also lets a mount of an existing bucket look the path up there
-        if os.path.lexists(each) and new_path is not None:
-            raise CkptfsError(f"{each}: exists already; choose another --to, or none")
+    if new_path is not None and Path(new_path).resolve().is_relative_to(Path(path).resolve()):
+        raise CkptfsError(f"{new_path}: is or lies in the checkpoint; choose another --to, or none")
+    if new_path is not None and os.path.lexists(new_path):
+        raise CkptfsError(f"{new_path}: exists already; choose another --to, or none")
+    # this also lets a mount of an existing bucket look the path up there
+    if os.path.lexists(path) and new_path is not None:
+        raise CkptfsError(f"{path}: exists already; copy it with `cp -a`")
     created = _make_directories(os.path.dirname(os.path.abspath(path)))
     try:
         *_, answer = send_path_command(path, "restore")
@@ -41,8 +48,10 @@ def restore(path: str, new_path: str | None, as_json: bool) -> None:
             # fails, and makes the kernel drop its cached answer that the path does not exist
             os.mkdir(path)
         if new_path is not None:
-            _make_directories(os.path.dirname(os.path.abspath(new_path)))
-            os.rename(path, new_path)
+            try:
+                _copy(os.path.abspath(path), os.path.abspath(new_path))
+            finally:
+                _remove(path)
     finally:
         for directory in reversed(created):
             with contextlib.suppress(OSError):
@@ -53,6 +62,31 @@ def restore(path: str, new_path: str | None, as_json: bool) -> None:
         return
     files, size = count_text(counts["files"], "file"), size_text(counts["bytes"])
     say(f"{destination}: restored {files} ({size})")
+
+
+def _copy(source: str, destination: str) -> None:
+    """Copies with owners, modes and times. The destination appears only when it is whole."""
+    parent = os.path.dirname(destination)
+    _make_directories(parent)
+    temporary = os.path.join(parent, f".restore-{secrets.token_hex(4)}.tmp")
+    try:
+        done = subprocess.run(["cp", "-a", source, temporary], capture_output=True, check=False)
+        if done.returncode:
+            reason = done.stderr.decode(errors="replace").partition("\n")[0]
+            raise CkptfsError(
+                f"{destination}: cannot copy the checkpoint, which stays retained: {reason}"
+            )
+        os.rename(temporary, destination)
+    finally:
+        _remove(temporary)
+
+
+def _remove(path: str) -> None:
+    with contextlib.suppress(FileNotFoundError):
+        if os.path.isdir(path) and not os.path.islink(path):
+            shutil.rmtree(path)
+        else:
+            os.unlink(path)
 
 
 def _make_directories(path: str) -> list[str]:

@@ -6,11 +6,14 @@ import io
 import json
 import os
 import pickle
+import random
+import tracemalloc
 import zipfile
 
 import pytest
 
-from fs.checkpoints.formats import DCP, INDEX, SAFETENSORS, TORCH, Format, examine, unfinished
+from fs.checkpoints.completeness import unfinished
+from fs.checkpoints.formats import DCP, INDEX, SAFETENSORS, TORCH, Format, examine, is_torn
 from fs.integrity.copy_reader import DAMAGED, MISSING, OK
 from fs.integrity.restore_drill import INCOMPLETE, DrillResult, find_missing
 
@@ -167,3 +170,54 @@ def test_files_that_metadata_refers_to_must_exist() -> None:
     ]
     missing = [(each.key, each.outcome) for each in find_missing(found[1:])]
     assert missing == [("d", INCOMPLETE)]  # no .metadata
+
+
+def torn(name, data):
+    return is_torn(name, len(data), lambda offset, length: data[offset : offset + length])
+
+
+WHOLE_FILES = {
+    "a.pt": archive(),
+    "no_suffix": archive(),
+    "__0_0.distcp": archive(),
+    "a.safetensors": safetensors([10, 20]),
+    ".metadata": pickle.dumps(list(range(30))),
+    "trainer_state.json": b'{"log": [{"loss": 1.5e-3, "grad_norm": NaN, "ok": true}, -Infinity], "a": "b"}',
+}
+
+
+@pytest.mark.parametrize("name", WHOLE_FILES)
+def test_only_cut_files_of_known_formats_are_torn(name):
+    data, rng = WHOLE_FILES[name], random.Random(name)
+    assert not torn(name, data)
+    assert not problem(name, data)
+    assert [length for length in range(9, len(data)) if not torn(name, data[:length])] == []
+    for unknown in (b"x", bytes(100), b"step 5", *(rng.randbytes(99) for _ in range(1000))):
+        assert not torn(name, unknown), unknown
+
+
+def test_an_empty_marker_is_not_torn():
+    assert torn("model.pt", b"")
+    assert not torn("DONE", b"")
+
+
+@pytest.mark.parametrize("name", ["a.json", "a.index.json", "a.safetensors"])
+def test_json_is_checked_without_building_its_values(name):
+    data = b'{"weight_map": [' + b"{}," * 500_000 + b"{}]}"
+    if name.endswith(".safetensors"):
+        data = len(data).to_bytes(8, "little") + data
+    tracemalloc.start()
+    try:
+        assert not problem(name, data)
+        assert tracemalloc.get_traced_memory()[1] < 3 * len(data)
+    finally:
+        tracemalloc.stop()
+
+
+def test_a_huge_index_is_refused_unread():
+    def read(offset, length):
+        assert length < 100
+        return b"{" * length
+
+    assert "32 MiB" in examine("a.index.json", 1 << 40, read).problem
+    assert not is_torn("a.index.json", 1 << 40, read)

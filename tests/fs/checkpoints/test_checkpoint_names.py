@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import random
 import re
 
 import pytest
 
-from fs.checkpoints.names import Lessons, has_temporary, recognise
+from fs.checkpoints.names import Lessons, guess, has_temporary, is_log, newest_first, recognise
 
 KNOWN = [
     ("step_100/model.pt", "step_#", "step_100"),
@@ -31,8 +32,32 @@ KNOWN = [
     ("saves/100/.metadata", "saves/#", "saves/100"),
     ("saves/100/__3_0.distcp", "saves/#", "saves/100"),
     ("run/checkpoint-500/", "run/checkpoint-#", "run/checkpoint-500"),
+    ("sft_epoch3/checkpoint-5/model.pt", "sft_epoch3/checkpoint-#", "sft_epoch3/checkpoint-5"),
+    ("from_step900/step_5.pt", "from_step900/step_#", "from_step900/step_5"),
+    ("distill_temp_2/step_5/a", "distill_temp_2/step_#", "distill_temp_2/step_5"),
+    ("checkpoint-500/global_step499/a.pt", "checkpoint-#", "checkpoint-500"),
+    ("checkpoint_3/custom_checkpoint_0.pkl", "checkpoint_#", "checkpoint_3"),
+    ("model_epoch_3/merges.txt", "epoch_#", "epoch_3"),
+    ("r/rank_3/step_5.pt", "r/rank_#/step_#", "r/rank_#/step_5"),
+    ("best_mAP_epoch_1.pth", "best_epoch_#", "best_epoch_1"),
+    ("orbax/100/_CHECKPOINT_METADATA", "orbax/#", "orbax/100"),
+    ("tf/model.ckpt-7.data-00000-of-00001", "tf/ckpt-#", "tf/ckpt-7"),
+    ("m--val_loss=2.1-step=9-consumed_samples=36.0-last/weights/a", "step=#", "step=9"),
+    (
+        "checkpoint_2025-01-02_03-04-05.6/a",
+        "checkpoint_#-#-#_#-#-#.#",
+        "checkpoint_2025-01-02_03-04-05.6",
+    ),
 ]
 UNKNOWN = [
+    "sft_epoch3/final/model.pt",
+    "bert_batch32/.metadata",
+    "seed_3/.metadata",
+    "grid_step_510.png",
+    "samples/step_510/0.png",
+    "eval_step_510.json",
+    "step_5/train.log",
+    ".ckptfs-aside/1/run/step_5/model.pt",
     "latest",
     "out/trainer_state.json",
     "data/shard-00001.tar",
@@ -88,3 +113,49 @@ def test_a_user_pattern_replaces_the_known_names() -> None:
     assert found[:4] == ("run/snap.#", "run/snap.0042", "run", "0042")
     assert recognise("run/step_5/x", pattern) is None
     assert recognise("v9/a", re.compile(r"v(\d+)/"))[:4] == ("v#", "v9", "", "9")
+
+
+def test_lessons_change_the_grouping():
+    lessons = Lessons()
+    assert recognise("from_step900/config.json", None, lessons)
+    assert lessons.learn("from_step900/checkpoint-5/model.pt")
+    assert not lessons.learn("from_step900/checkpoint-6/model.pt")
+    assert recognise("from_step900/config.json", None, lessons) is None
+    key = "job1/snap7/part0"
+    assert recognise(key, None, lessons) is None
+    lessons.rotated.add("job1/snap#")
+    assert recognise(key, None, lessons) == guess(key) is not None
+    assert guess("seed_1/rank_0.pt") is None
+    lessons.rewritten.add("run/checkpoint_#")
+    assert recognise("run/checkpoint_0.pt", None, lessons) is None
+
+
+def test_logs_are_known_by_name():
+    logs = (
+        "train.log log.txt slurm-7.out metrics.csv events.out.tfevents.1.h wandb/run-1/run-1.wandb"
+    )
+    others = "latest_checkpointed_iteration.txt vocab.txt dialog.txt logs/last.ckpt wandb/run-1/files/a.pt"
+    assert list(filter(is_log, f"{logs} {others}".split())) == logs.split()
+
+
+def test_numbers_order_a_series_and_times_order_several():
+    times = {"step_9": 8, "step_10": 2, "epoch_1": 1, "epoch_2": 3, "best_epoch_2": 9}
+    ordered = newest_first({recognise(name): time for name, time in times.items()})
+    assert [group.name for group in ordered] == [
+        "epoch_2",
+        "step_10",
+        "step_9",
+        "epoch_1",
+        "best_epoch_2",
+    ]
+
+
+def test_any_key_lies_in_the_entry_of_its_group():
+    rng = random.Random(1)
+    words = "step epoch rank best tmp snap ckpt -v _ - = . .pt 0 7 42 ٣ ² é # \n".split(" ")
+    for _ in range(5000):
+        names = ("".join(rng.choices(words, k=rng.randint(1, 4))) for _ in range(rng.randint(1, 3)))
+        key = "/".join(names)
+        for group in filter(None, (recognise(key), guess(key))):
+            assert f"{key}/".startswith(group.entry + "/"), key
+            assert group.name.endswith(group.label) and int(group.last) in group.numbers, key

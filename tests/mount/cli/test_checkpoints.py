@@ -236,3 +236,23 @@ def test_a_checkpoint_is_as_safe_as_its_least_safe_file(mount: Mount, run: Path)
     (run / f"long-{'name' * 20}").touch()  # only this line is too long for a terminal
     widths = sorted(map(len, mount.cli("ls", str(run)).stdout.splitlines()))
     assert widths[-2] <= 80 < widths[-1]
+
+
+def put(directory, *names):
+    for name in names:
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_bytes(archive())
+
+
+def test_latest_ignores_runs_samples_and_best(mount, run):
+    put(run, "epoch_5.pth", "best_epoch_1.pth", "grid_epoch_6.png", "from_step900/step_1.pt")
+    assert latest(mount, run) == ["epoch_5.pth"]
+    assert latest(mount, run / "from_step900") == ["step_1.pt"]
+    assert table(mount, run)[0]["from_step900/"][0] == "-"
+
+
+def test_latest_needs_the_files_of_all_rank_directories(mount, run):
+    put(run, "rank_0/step_1.pt", "rank_1/step_1.pt", "rank_0/step_2.pt")
+    assert latest(mount, run) == ["step_1.pt", "step_1.pt"]
+    assert latest(mount, run / "rank_0") == ["step_1.pt"]
+    assert table(mount, run)[0]["rank_0/step_2.pt"][0] == "no"

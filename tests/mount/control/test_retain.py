@@ -73,8 +73,10 @@ def test_a_retained_checkpoint_is_restored(mount: Mount, disk: Disk) -> None:
     assert not (run / "step_10").exists()
     wait(mount)
     assert (disk.path / "new" / "start" / "model.pt").read_bytes() == WEIGHTS
-    assert not (disk.path / "runs" / "a" / "step_10").exists()
-    assert in_store(mount, mount.path) == []
+    shutil.rmtree(mount.path / "new")
+    wait(mount)
+    assert (disk.path / "runs/a/step_10/model.pt").read_bytes() == WEIGHTS
+    assert in_store(mount, mount.path) == ["runs/a/step_10"]
 
 
 def test_a_checkpoint_of_a_deleted_run_is_restored(mount: Mount) -> None:

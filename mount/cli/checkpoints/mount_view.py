@@ -1,0 +1,77 @@
+"""Asks the worker for the facts about checkpoints that a listing does not show: rules, lessons and open files."""
+
+from __future__ import annotations
+
+import os
+import posixpath
+from collections.abc import Iterable
+from typing import Any
+
+from fs.checkpoints.names import Group, Lessons, guess, recognise
+from fs.errors import CkptfsError
+from fs.policy.rules import Policy, Rule
+from fs.storage.object_metadata import key_part
+from mount.control.client import ConnectionLost, Request, ask
+from mount.system.run_dir import RunDir
+
+
+class MountView:
+    """Groups the keys below a directory, *relative* to the mount, as the worker does.
+
+    The user has named the directory, so its own name does not count: it may be temporary, or look like a checkpoint.
+    """
+
+    def __init__(self, run: RunDir, relative: str, *, after_recovery: bool) -> None:
+        facts = _ask_worker(run, relative, after_recovery=after_recovery)
+        self.writing: set[str] = set(facts.get("writing", ()))
+        self._prefix = "" if relative == "." else key_of(relative) + "/"
+        self._policy = Policy([Rule(path, group=group) for path, group in facts.get("rules", ())])
+        self._lessons = Lessons(
+            rotated=self._below(facts.get("rotated", ())),
+            rewritten=self._below(facts.get("rewritten", ())),
+        )
+
+    def _below(self, keys: Iterable[str]) -> set[str]:
+        return {key.removeprefix(self._prefix) for key in keys if key.startswith(self._prefix)}
+
+    def learn(self, keys: Iterable[str]) -> None:
+        for key in self._below(keys):
+            self._lessons.learn(key)
+
+    def group_of(self, key: str) -> Group | None:
+        if pattern := self._policy.rule_for(key).pattern:
+            return recognise(key, pattern)
+        prefix = self._prefix
+        group = recognise(key.removeprefix(prefix), None, self._lessons)
+        if group is None or not key.startswith(prefix):
+            return None
+        return group._replace(
+            series=prefix + group.series,
+            name=prefix + group.name,
+            directory=(prefix + group.directory).rstrip("/"),
+            entry=prefix + group.entry,
+        )
+
+    def belongs(self, key: str, group: Group) -> bool:
+        own = self.group_of(key)
+        return own is not None and own.name == group.name
+
+    def depends_on_contents(self, directory: str) -> bool:
+        """Returns whether the files in a directory with an unknown name can make it a checkpoint."""
+        has_patterns = any(rule.pattern for rule in self._policy.rules)
+        return has_patterns or guess(posixpath.basename(directory) + "/") is not None
+
+
+def key_of(path: str) -> str:
+    """Returns the key of a normalised path, relative to the mount."""
+    return "/".join(key_part(name) for name in os.fsencode(path).split(b"/"))
+
+
+def _ask_worker(run: RunDir, relative: str, *, after_recovery: bool) -> dict[str, Any]:
+    request = Request("checkpoints", os.fsencode(relative), timeout_s=None if after_recovery else 0)
+    try:
+        return ask(run.control, request).status
+    except ConnectionLost:
+        raise
+    except CkptfsError:  # the worker is of an earlier release, or cannot reach the cluster
+        return {}
