@@ -68,6 +68,7 @@ class OpenFiles:
         self.arena = arena
         self.pins = Pins(arena)
         self.logs = GrowingLogs()
+        self.outside: set[int] = set()  # open through an earlier mount (fs.posix.unclosed)
         self._listener = listener
         self._used_ns: OrderedDict[int, int] = OrderedDict()
         self._opens: dict[int, _Opens] = {}

@@ -111,6 +111,8 @@ class StableFile:
             now = self._index.attr(self.attr.ino)
             if now is None or os.fstat(fd).st_mtime_ns != now.mtime_ns:
                 return True
+            if self.attr.ino in self._open_files.outside:
+                return True
             # For a file that is open in this mount, the kernel itself has a writable descriptor.
             return not self._open_files.is_open(self.attr.ino) and is_open_for_writing(fd)
 

@@ -4,7 +4,8 @@
   of a checkpoint.
 - The kernel does not repeat a release that failed. The file counts as being written until a retry succeeds.
 - With passthrough, a descriptor from an earlier mount still writes to the backing file. Such a file is never evicted.
-  From its first change until the descriptor is closed, it counts as being written.
+  After a change it counts as being written, until it is closed or unchanged for `QUIET_NS`: while a dead mount exists,
+  the kernel keeps its backing files open, so the close is not visible.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ log = logging.getLogger("ckptfs.files")
 
 POLL_S = 1.0
 LOG_INTERVAL_S = 15.0
+QUIET_NS = 5 * 10**9
 NOTE = "outside_writers"
 
 
@@ -53,8 +55,8 @@ class UnclosedFiles:
         self._paths = ObjectKeys(index)
         self._due_s: dict[tuple[int, int], float] = {}  # changed logs, by inode and version
         self._failed: list[int] = []  # file handles
-        # files that are open through an earlier mount, with the handles that stand for these opens
-        self.outside: dict[int, int] = {}
+        self.outside = open_files.outside  # each counts as one reader
+        self._written_outside: set[int] = set()  # each also counts as one writer
 
     async def run(self) -> None:
         """Completes versions until cancelled."""
@@ -125,7 +127,7 @@ class UnclosedFiles:
             inos = list(filter(self._is_open_anywhere, files))
         for ino in inos:
             self._open_files.note_open(ino, os.O_RDONLY)
-            self.outside[ino] = ino
+            self.outside.add(ino)
         if inos != recorded:
             self._save()
 
@@ -160,10 +162,18 @@ class UnclosedFiles:
     def _check_outside(self, ino: int) -> None:
         is_open = self._is_open_anywhere(ino)  # first, so that no write follows the comparison
         attr, open_files = self._index.attr(ino), self._open_files
-        if self.outside[ino] == ino and attr is not None and open_files.has_unsaved_bytes(attr):
+        if attr is not None and not open_files.has_writers(ino) and open_files.has_unsaved_bytes(attr):
             self.note_writer(attr, os.O_APPEND)
             open_files.note_open(ino, os.O_WRONLY)
-            open_files.note_release(ino)
-            self.outside[ino] = ino | FH_WRITABLE
-        if not is_open:
-            self.release_later(self.outside.pop(ino))
+            self._written_outside.add(ino)
+        has_ended = not is_open or attr is None or not attr.nlink
+        if ino in self._written_outside and (has_ended or self._is_quiet(ino)):
+            self._written_outside.remove(ino)
+            self.release_later(ino | FH_WRITABLE)
+        if has_ended:
+            self.outside.remove(ino)
+            self.release_later(ino)
+
+    def _is_quiet(self, ino: int) -> bool:
+        arena = self._open_files.arena
+        return arena.now_ns() - arena.stat(ino).st_ctime_ns > QUIET_NS

@@ -687,6 +687,8 @@ class ClusterCatalog:
         is_sent = now.version == self._inodes.recovered.get(ino) and (
             (now.size, now.mtime_ns) == (attr.size, attr.mtime_ns)
         )
+        if is_sent and (known := self._cache.published(ino)) and known.stands_in_for(now.version):
+            is_sent = False  # the other nodes took that version for lost
         if is_written and (is_sent or (is_unchanged and self._inodes.node(ino) != node)):
             # an earlier worker has published this, or others have rewritten the file since
             known = self._cache.published(ino)
