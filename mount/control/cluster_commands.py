@@ -179,6 +179,7 @@ class ClusterCommands(FileCommands):
         nodes = {
             name: {
                 "address": record.address,
+                "version": record.release or "0.1.0",
                 "domain": record.domain,
                 "arena_bytes": record.arena_bytes,
                 "used_bytes": record.used_bytes,
