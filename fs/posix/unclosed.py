@@ -162,7 +162,11 @@ class UnclosedFiles:
     def _check_outside(self, ino: int) -> None:
         is_open = self._is_open_anywhere(ino)  # first, so that no write follows the comparison
         attr, open_files = self._index.attr(ino), self._open_files
-        if attr is not None and not open_files.has_writers(ino) and open_files.has_unsaved_bytes(attr):
+        if (
+            attr is not None
+            and not open_files.has_writers(ino)
+            and open_files.has_unsaved_bytes(attr)
+        ):
             self.note_writer(attr, os.O_APPEND)
             open_files.note_open(ino, os.O_WRONLY)
             self._written_outside.add(ino)
