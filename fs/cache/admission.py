@@ -10,7 +10,7 @@ Invariants:
 - The expected size of a file is the size of earlier files with the same path, ignoring numbers. Without such files,
   a passthrough writer is expected to take a quarter of the arena, and any other writer to write as much again as it
   has written.
-- A writer waits for at most `full_wait_s`. Then deleted files that are still being uploaded give up their memory.
+- A writer waits for at most `full_wait_s`. Then deleted files that are pinned or held give up their memory.
 - A writer that has been idle for some seconds is expected to write nothing more, unless it waits for space.
 """
 

@@ -111,6 +111,12 @@ class Evictor:
         wanted += sum(size for _, size in self.space_requests)
         short_bytes = min(wanted, space.size_bytes) - space.free_bytes
         has_memory_pressure = short_bytes > 0 and await self.free(short_bytes) < short_bytes
+        if self.space_requests:
+            waiting_bytes = (
+                sum(size for _, size in self.space_requests) - self._arena.space().free_bytes
+            )
+            if waiting_bytes > 0:
+                await self.free(waiting_bytes, is_forecast=False)
         if has_memory_pressure != self.has_memory_pressure:
             self.has_memory_pressure = has_memory_pressure
             if has_memory_pressure:
@@ -136,8 +142,11 @@ class Evictor:
         """
         deadline_s = trio.current_time() + ROOM_WAIT_S
         while (short_bytes := need_bytes - self._arena.space().free_bytes) > 0:
-            if await self.free(short_bytes, prefer_eviction=prefer_eviction) < short_bytes:
-                if trio.current_time() > deadline_s:
+            if (
+                await self.free(short_bytes, prefer_eviction=prefer_eviction, is_forecast=False)
+                < short_bytes
+            ):
+                if trio.current_time() > deadline_s and not self._open_files.pins.give_up():
                     return False
                 await self.wait_freed(CHECK_S)
         return True
@@ -148,12 +157,17 @@ class Evictor:
             await self._freed.wait()
 
     async def free(
-        self, need_bytes: int, *, prefer_eviction: bool = True, for_local_use: bool = True
+        self,
+        need_bytes: int,
+        *,
+        prefer_eviction: bool = True,
+        for_local_use: bool = True,
+        is_forecast: bool = True,
     ) -> int:
         """Drops cached blocks and evicts files. Returns how many bytes that freed.
 
         *for_local_use*: the space is for reads and writes on this node. Then, if necessary, replicas kept for other
-        nodes are dropped too, and finally blocks of files that are being read.
+        nodes are dropped too, and finally blocks of files that are being read. *is_forecast*: no call waits for it.
         """
         async with self._free_lock:
             freed_bytes = self._fetcher.drop_blocks(need_bytes, opened=False)
@@ -161,7 +175,9 @@ class Evictor:
                 freed_bytes += self._fetcher.drop_blocks(need_bytes - freed_bytes, opened=True)
             freed_bytes += await self._evict_some(need_bytes - freed_bytes)
             if freed_bytes < need_bytes and for_local_use:
-                freed_bytes += await self._owner.drop_replicas(need_bytes - freed_bytes)
+                freed_bytes += await self._owner.drop_replicas(
+                    need_bytes - freed_bytes, is_forecast=is_forecast
+                )
                 freed_bytes += self._fetcher.drop_blocks(need_bytes - freed_bytes, opened=True)
         if freed_bytes:
             self._freed.set()
@@ -292,6 +308,7 @@ class Evictor:
         with self._index.transaction():
             self._index.set_cached(ino, 0, 0)
         self._options.fault("evict:after_commit")
+        self._open_files.pins.held.drop_file(ino)
         self._arena.remove(ino)
         self._options.fault("evict:after_remove")
         self._owner.on_evicted(ino)

@@ -26,8 +26,8 @@ class CacheOwner:
         """Returns the eviction class that the policy gives a file."""
         return EvictionClass.PLAIN
 
-    async def drop_replicas(self, need_bytes: int) -> int:
-        """Deletes replicas of other nodes' files. Returns how many bytes that freed."""
+    async def drop_replicas(self, need_bytes: int, *, is_forecast: bool) -> int:
+        """Deletes replicas of other nodes' files. Returns how many bytes that freed. *is_forecast*: no call waits."""
         return 0
 
     def on_evicted(self, ino: int) -> None:

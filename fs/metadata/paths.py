@@ -5,11 +5,22 @@ Invariant: a key is the current path in the database. Code that moves a director
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from fs.metadata.database import Index
 from fs.storage.object_metadata import key_part, name_of_part
 from fs.types import ROOT_INO, Attr
 
 MAX_CACHED = 1 << 16
+
+
+def paths_above(key: str) -> Iterator[str]:
+    """Yields a path, then each directory above it, without "/" at the end; last ""."""
+    path = key.rstrip("/")
+    while path:
+        yield path
+        path = path.rpartition("/")[0]
+    yield ""
 
 
 class ObjectKeys:

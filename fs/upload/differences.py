@@ -4,7 +4,7 @@ Invariants:
 - Each transaction that changes a name, a version or attributes also writes the inode to the table `changed`. The row
   stays until the object store matches the filesystem. So the differences can be computed again after a crash.
 - A renamed directory is one row, until the files below it are examined in the background.
-- An object that a rule retains after its file was deleted is not a difference (fs.upload.retention).
+- An object that stays after its file was deleted is not a difference (fs.upload.retention).
 - After `update`, the differences are those of one moment: nothing was changed between the last comparison and its
   return.
 """
@@ -19,10 +19,11 @@ from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Iterator
 from typing import NamedTuple
 
+from fs.checkpoints.keeping.aside import is_aside
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable, StoredObject
-from fs.metadata.paths import ObjectKeys
-from fs.policy.grouping import Grouping
+from fs.metadata.paths import ObjectKeys, paths_above
+from fs.policy.keeping.book import SeriesBook
 from fs.policy.pointer_files import PointerFiles
 from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import SPARE
@@ -35,10 +36,14 @@ TOP = ""
 
 
 class Version(NamedTuple):
-    """One version of a file, a symlink or a directory. *names*: the keys that its text names, if it is a pointer."""
+    """One version of a file, a symlink or a directory. *names*: the keys that its text names, if it is a pointer.
+
+    *text*: its contents, if the record of a checkpoint has them.
+    """
 
     attr: Attr
     names: tuple[str, ...] = ()
+    text: bytes | None = None
 
 
 class Difference(NamedTuple):
@@ -92,15 +97,6 @@ class Difference(NamedTuple):
         return self.new.attr.size if self.new is not None and self.has_new_contents else 0
 
 
-def paths_above(key: str) -> Iterator[str]:
-    """Yields a path, then each directory above it, without "/" at the end; last ""."""
-    path = key.rstrip("/")
-    while path:
-        yield path
-        path = path.rpartition("/")[0]
-    yield ""
-
-
 class PathCounts:
     """Counts keys at and below each path."""
 
@@ -143,14 +139,15 @@ class Differences:
         index: Index,
         objects: ObjectTable,
         paths: ObjectKeys,
-        grouping: Grouping,
+        book: SeriesBook,
         pointers: PointerFiles,
     ) -> None:
         self._index = index
         self._db = index.db
         self._objects = objects
         self._paths = paths
-        self._grouping = grouping
+        self.book = book
+        self._grouping = book.grouping
         self._pointers = pointers
         self._queue: OrderedDict[int, None] = OrderedDict()
         self._moved: dict[int, int] = {}  # moved directory -> cookie of the last examined entry
@@ -171,11 +168,12 @@ class Differences:
             index,
             objects,
             paths,
-            grouping,
+            book,
             is_saving=lambda name: self._replacing[name] > 0,
             is_pending=lambda key: key in self._unit_of,
         )
-        self.saved_at_ns: dict[str, int] = {}  # when the last of these files was saved
+        self.removed_at_ns: dict[str, int] = {}  # when a checkpoint last lost a file
+        self._dismissed: set[tuple[int, int]] = set()
         self.saved: list[str] = []  # one key of each checkpoint whose first file was saved
         self.bytes = 0
         self.skipped_files = self.skipped_bytes = 0
@@ -284,12 +282,26 @@ class Differences:
         differs = False
         for key in {*keys, *stored, *self._keys_of.get(ino, ())}:
             now = attr if key in keys else self._find(key)
+            if now is None and (attr is None or not attr.nlink):
+                self._note_removal(key, since_ns if key in stored else time.time_ns())
             old = stored.get(key) or self._objects.get(key)
             differs |= self._compare(key, old, now, since_ns, bool(forced))
         if row is not None and not differs and ino not in self._moved:
             self._db.execute("DELETE FROM changed WHERE ino=?", (ino,))
         if not keys and not stored:
             self._db.execute("DELETE FROM digest WHERE ino=?", (ino,))
+
+    def _note_removal(self, key: str, at_ns: int) -> None:
+        _, group = self._grouping.place(key)
+        if group is not None and self._paths.find(group.entry) is not None:
+            if len(self.removed_at_ns) > PAGE_ENTRIES:
+                del self.removed_at_ns[next(iter(self.removed_at_ns))]
+            self.removed_at_ns[group.name] = max(at_ns, self.removed_at_ns.get(group.name, 0))
+
+    def dismiss(self, attr: Attr) -> None:
+        """Gives up the upload of a lost file that a recovery has set aside."""
+        self._dismissed.add((attr.ino, attr.version))
+        self._queue[attr.ino] = None
 
     def _find(self, key: str) -> Attr | None:
         """Returns the attributes of the file or directory under a key, or None."""
@@ -306,6 +318,8 @@ class Differences:
         """Records or removes the difference of a key. Returns whether there is one."""
         if attr is not None and old is None and stat.S_ISREG(attr.mode) and not attr.version:
             attr = None  # its first version is not complete yet
+        if attr is not None and (attr.ino, attr.version) in self._dismissed and is_aside(key):
+            attr = None
         is_same = attr is not None and old is not None and old.has_contents_of(attr)
         if (attr is None and old is None) or (
             is_same and attr is not None and old is not None and old.has_attributes_of(attr)
@@ -362,10 +376,9 @@ class Differences:
         self._count(found, 1)
         name = found.checkpoint
         if name and found.has_new_contents and not is_known:
-            self.saved_at_ns[name] = time.time_ns()
             if self.saving[name] == 1:
                 self.saved.append(found.key)
-            if self._replacing[name] == 1 and self.retention.is_used:
+            if self._replacing[name] == 1:
                 # retained objects of an earlier checkpoint under the same path are now to be deleted
                 for earlier in self.retention.objects_beside(found.key):
                     self._queue[earlier.ino] = None
@@ -411,7 +424,6 @@ class Differences:
         self._count(found, -1)
         if not self.saving[found.checkpoint]:
             del self.saving[found.checkpoint], self._replacing[found.checkpoint]
-            self.saved_at_ns.pop(found.checkpoint, None)
 
     def __iter__(self) -> Iterator[Difference]:
         """Returns all differences, sorted by number."""
@@ -477,7 +489,8 @@ class Differences:
                         self._db.execute(query, (found.new.attr.ino,))
                     if found.checkpoint:
                         checkpoints[found.checkpoint] = found.key
-                    self._mark_forced(found)
+                    if found.new is not None:  # no request overrides the protection of an object
+                        self._mark_forced(found)
                     self.decide(found, None)
             await let_others_run()
         return checkpoints
@@ -506,7 +519,7 @@ class Differences:
         even if a rule would retain them.
         """
         written = self.at(key)
-        if written is None or not (written.has_new_contents and self.retention.is_used):
+        if written is None or not written.has_new_contents:
             return
         if not self._deleting[written.checkpoint] or not written.checkpoint:
             return

@@ -166,7 +166,8 @@ class Durable:
 
     def is_saved(self, prefix: str) -> bool:
         """Returns whether the object store has everything at or below a path, except files that are being written."""
-        return self.differences.is_current and not self.differences.count(prefix)
+        is_uploaded = self.differences.is_current and not self.differences.count(prefix)
+        return is_uploaded and self.differences.book.is_settled(prefix)
 
     async def has_skipped(self, prefix: str) -> bool:
         """Returns whether rules keep something at or below a path out of the object store."""
@@ -204,7 +205,7 @@ class Durable:
             if not all(found.forced for found in self.differences.of(ino)) or not keys:
                 for key in keys:
                     await self.persist(key)
-            self._raise_refused({self.differences.unit_of(key) for key in keys})
+            self._raise_refused(set(keys))
             with trio.move_on_after(POLL_S):
                 await self.publisher.wait_until(lambda: self._is_uploaded_or_deleted(ino, version))
 
@@ -214,12 +215,12 @@ class Durable:
             return True
         return any(found.version >= version for found in self.transfer.objects.of(ino))
 
-    def _raise_refused(self, units: set[str]) -> None:
+    def _raise_refused(self, keys: set[str]) -> None:
         since_ns = time.time_ns() - int(self.refused_s * 1e9)
         for problem in self.troubles():
             if problem.since_ns > since_ns:
                 continue
-            if problem.permanent and self.differences.unit_of(problem.key) in units:
+            if problem.permanent and problem.key in keys:
                 log.error("fsync fails with EIO: %s: %s", problem.key, problem.reason)
                 raise FsError(errno.EIO, f"{problem.key}: {problem.reason}")
 

@@ -15,8 +15,9 @@ import heapq
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
+from fs.metadata.paths import paths_above
 from fs.policy.series import UploadAction, UploadDecision
-from fs.upload.differences import Difference, paths_above
+from fs.upload.differences import Difference
 
 SORTED_AT_ONCE = 1000
 

@@ -14,19 +14,24 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Mapping
-from functools import partial
+from functools import cached_property, partial
 from typing import NamedTuple, TypeVar
 
 import trio
 
 from fs.cache.pins import Pin
+from fs.metadata.paths import paths_above
+from fs.policy.keeping.keeper import Keeper
+from fs.policy.keeping.site import Names, Site
 from fs.policy.series import UploadAction, UploadDecision
+from fs.storage.base import SPARE
 from fs.threads import in_slices
 from fs.types import Attr
-from fs.upload.differences import Difference, paths_above
+from fs.upload.differences import Difference
 from fs.upload.object_writer import ObjectWriter
 from fs.upload.plan import PathSet
 from fs.upload.round import Round
+from fs.upload.safe.store_side import SafeStore
 from fs.upload.scheduler import Schedule
 from fs.upload.transfer.context import TransferContext
 from fs.upload.transfer.multipart import AbandonedUploads, MultipartUpload
@@ -57,13 +62,18 @@ class UploadProgress(NamedTuple):
 
 
 class Publisher:
-    """Publishes according to *schedule*. `run` must be running."""
+    """Publishes according to *schedule*, and runs the keeper of *names* and *site*. `run` must be running."""
 
-    def __init__(self, transfer: TransferContext, schedule: Schedule) -> None:
+    def __init__(
+        self, transfer: TransferContext, schedule: Schedule, names: Names, site: Callable[[], Site]
+    ) -> None:
         self.differences = schedule.differences
         self.schedule = schedule
         self.transfer = transfer
         self.writer = ObjectWriter(transfer, schedule.differences)
+        self.safe = SafeStore(transfer, schedule, names, self.reconsider)
+        self._names = names
+        self._site = site
         self.claimed: dict[str, trio.Event] = {}  # keys that are uploaded beside a round
         self._uploads: dict[tuple[str, int, int], MultipartUpload] = {}  # by key, inode, version
         self._abandoned = AbandonedUploads(transfer, self._is_wanted)
@@ -73,6 +83,11 @@ class Publisher:
         self._wakeup = trio.Event()
         self._progress = trio.Event()
         self.nursery: trio.Nursery | None = None
+
+    @cached_property
+    def keeper(self) -> Keeper:
+        # created late, because the site of a cluster needs the publisher
+        return Keeper(self.schedule.book, self._names, self._site(), self.safe)
 
     # events
 
@@ -93,6 +108,8 @@ class Publisher:
     def retry_now(self) -> None:
         """Retries failed requests now."""
         self.transfer.caller.retry_now()
+        if self.transfer.caller.troubles:
+            self._reviews.clear()
         self.wake()
 
     async def force(self, keys: list[str]) -> None:
@@ -124,10 +141,31 @@ class Publisher:
         self.schedule.uploading.clear()
         try:
             async with trio.open_nursery() as self.nursery:
+                promises = self.differences.retention.promises
+                self.nursery.start_soon(promises.run, self.transfer, self.reconsider)
+                await self.nursery.start(self.keeper.run)
+                await self._guarded(self._recheck_spares)
                 self.nursery.start_soon(self._sweep)
+                self.nursery.start_soon(self._follow_keeper)
                 await self._loop()
         finally:
             self.nursery = None
+
+    async def _recheck_spares(self) -> None:
+        """Finds spare objects that were released just before a crash."""
+        with self.transfer.index.transaction():
+            self.differences.recheck(*(each.ino for each in self.transfer.objects.below(SPARE)))
+
+    async def _follow_keeper(self) -> None:
+        while True:
+            await self.schedule.book.progress.next.wait()
+            self.report_progress()
+
+    def is_idle(self) -> bool:
+        """Returns whether the store has everything that the rules allow."""
+        differences = self.differences
+        is_uploaded = differences.is_current and differences.count() == differences.count_skipped()
+        return is_uploaded and self.schedule.book.is_settled("")
 
     async def _loop(self) -> None:
         while True:
@@ -184,7 +222,9 @@ class Publisher:
         now_ns = self.transfer.now_ns()
         async for found in in_slices(changes.values()):
             decision = self.schedule.decide(found, now_ns)
-            if decision.action is not UploadAction.UPLOAD:
+            if found.new is not None and (reason := self.transfer.caller.refusal(found.key)):
+                held[found.key] = UploadDecision(UploadAction.HOLD, reason)
+            elif decision.action is not UploadAction.UPLOAD:
                 held[found.key] = decision
             elif found.old is not None and self.transfer.holds(found.key):
                 held[found.key] = _IN_USE
@@ -252,9 +292,14 @@ class Publisher:
 
     async def _start_rounds(self) -> None:
         assert self.nursery is not None
+        if self.schedule.book.restoring:
+            return
+        self.transfer.caller.forget_refusals(
+            lambda key: self.differences.is_changing(key) or key.startswith(SPARE)
+        )
         await self._start_urgent(self.nursery)
         unsure = map(self.differences.unit_of, self.transfer.objects.unsure())
-        for unit in {*self.differences.units, *unsure} - self._rounds:
+        for unit in {*self.differences.units, *unsure, *self.safe.units()} - self._rounds:
             if self._is_due(unit):
                 self._rounds.add(unit)
                 self.nursery.start_soon(self._run_round, unit)
@@ -299,10 +344,10 @@ class Publisher:
             found = self.differences.at(key)
             if found is None or not found.has_new_contents or key in self.claimed:
                 continue
-            if found.new_names or found.old_names:
+            if found.new_names or found.old_names or self.transfer.caller.refusal(key):
                 continue
             if found.old is None:
-                may_upload = not self.is_path_taken(key)
+                may_upload = not self.transfer.is_path_taken(key)
             else:
                 if named is None:
                     pointers = self.transfer.objects.pointers()
@@ -311,15 +356,6 @@ class Publisher:
             if may_upload:
                 self.claimed[key] = trio.Event()
                 nursery.start_soon(self._upload_now, found)
-
-    def is_path_taken(self, key: str) -> bool:
-        """Returns whether the store has a file where a directory is needed, or the reverse, and cannot have both."""
-        if not self.transfer.store.limits.names_are_paths:
-            return False
-        objects = self.transfer.objects
-        above = (path for path in paths_above(key) if path != key)
-        is_file = not key.endswith("/")
-        return (is_file and objects.has_below(key + "/")) or any(map(objects.get, above))
 
     async def _upload_now(self, found: Difference) -> None:
         try:

@@ -57,6 +57,8 @@ class Recorder(ChangeRecorder):
         if is_stored(attr.mode):
             is_tree = moved and stat.S_ISDIR(attr.mode)
             self._differences.note(attr.ino, self._now_ns(), moved=is_tree)
+            has_moved = moved or not stat.S_ISDIR(attr.mode)
+            self._differences.book.note(self._index.node_ids.ino(attr.ino), moved=has_moved)
 
     def made(self, parent: int, name: bytes, attr: Attr) -> None:
         """Records a new name of an inode. Raises FsError if it cannot be a key."""
@@ -64,7 +66,7 @@ class Recorder(ChangeRecorder):
         self.note(attr)
 
     def removed(self, parent: int, name: bytes, attr: Attr) -> None:
-        self.note(attr)
+        self.note(attr, moved=True)
 
     def renaming(self, source: Place, destination: Place, moved: Attr, old: Attr | None) -> None:
         self.check_rename(source, destination, moved)

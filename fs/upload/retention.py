@@ -1,8 +1,8 @@
-"""Decides which deleted checkpoints stay in the object store (the setting `retain` of a rule).
+"""Decides which deleted checkpoints stay in the object store: retained ones, and the last safe one.
 
 Invariants:
-- The answer follows from the objects, the names in the filesystem, the rules and the time. Nothing else is stored, so
-  it is the same after a restart and on all nodes of a cluster.
+- The answer follows from the objects, the names in the filesystem, the rules (also earlier ones:
+  fs.upload.safe.promises), the keeper's records and the time. So it is the same on all nodes of a cluster.
 - A checkpoint stays or is deleted as a whole.
 - If a checkpoint is saved again under the same path, nothing of the earlier one stays. A checkpoint that was renamed
   was not deleted.
@@ -17,14 +17,15 @@ from typing import NamedTuple
 
 import trio
 
-from fs.checkpoints.formats import unfinished
+from fs.checkpoints.completeness import objection
 from fs.checkpoints.names import Group
 from fs.metadata.database import Index
-from fs.metadata.object_table import ObjectTable, StoredObject
+from fs.metadata.object_table import UNKNOWN_MTIME_NS, ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys
-from fs.policy.grouping import Grouping
+from fs.policy.keeping.book import SeriesBook, directory_of
 from fs.policy.rules import Retain, RetainMode
 from fs.storage.base import SPARE
+from fs.upload.safe.promises import Promises
 
 REVIEW_S = 1.0
 SLICE_S = 0.004  # of each review; the next one continues
@@ -39,6 +40,7 @@ class _StoredCheckpoint(NamedTuple):
 
     series: str
     at_ns: int
+    saved_ns: int
 
 
 class RetainedCheckpoint(NamedTuple):
@@ -52,7 +54,7 @@ class RetainedCheckpoint(NamedTuple):
 
 
 class Retention:
-    """Applies the rules of *grouping* to *objects* without a file.
+    """Applies the rules and the records of *book* to *objects* without a file.
 
     *is_saving*: whether files of a checkpoint are to be uploaded. *is_pending*: whether an object is to be changed.
     """
@@ -62,7 +64,7 @@ class Retention:
         index: Index,
         objects: ObjectTable,
         paths: ObjectKeys,
-        grouping: Grouping,
+        book: SeriesBook,
         *,
         is_saving: Callable[[str], bool],
         is_pending: Callable[[str], bool],
@@ -70,7 +72,9 @@ class Retention:
         self._index = index
         self._objects = objects
         self._paths = paths
-        self._grouping = grouping
+        self._book = book
+        self._grouping = book.grouping
+        self.promises = Promises(book.grouping)
         self._is_saving = is_saving
         self._is_pending = is_pending
         self._cache: dict[str, tuple[float, dict[str, _StoredCheckpoint]]] = {}  # by directory
@@ -85,14 +89,26 @@ class Retention:
 
     def keeps(self, found: StoredObject) -> bool:
         """Returns whether an object stays although the filesystem has no file under its key."""
-        if not self.is_used or found.key.startswith(SPARE):
-            return False
+        version = self._index.node_ids.ino(found.ino), found.version
+        if found.key.startswith(SPARE):
+            copies = [each for each in self._objects.of(found.ino) if each.version == found.version]
+            return len(copies) == 1 and self._book.is_kept(version)
         rule, group = self._grouping.place(found.key)
-        if group is None or rule.retain.mode is RetainMode.MIRROR or self._is_saving(group.name):
+        is_mirrored = group is None or rule.retain.mode is RetainMode.MIRROR
+        promised = self.promises.group_of(found) if is_mirrored else None
+        group = group or promised
+        if group is None:  # an index must not stay while the files that it names are replaced
+            may_stay = not found.names and self._book.spares(found.key, version)
+            return may_stay and not (self._is_path_taken(found.key) or self._paths.keys(found.ino))
+        if (
+            self._is_saving(group.name)
+            or self._is_path_taken(found.key)
+            or self._is_moved(found, group)
+        ):
             return False
-        if self._is_path_taken(found.key) or self._is_moved(found, group):
-            return False
-        return self._is_wanted(rule.retain, group)
+        if promised is not None or (not is_mirrored and self._is_wanted(rule.retain, group)):
+            return True
+        return self._book.spares(found.key, version)
 
     def _is_wanted(self, retain: Retain, group: Group) -> bool:
         """Returns whether the setting *retain* keeps a checkpoint."""
@@ -105,25 +121,29 @@ class Retention:
         newer = (
             name
             for name, seen in stored.items()
-            if seen.series == own.series and seen.at_ns > own.at_ns and not self._is_saving(name)
+            if seen.series == own.series
+            and seen.saved_ns > own.saved_ns
+            and not self._is_saving(name)
         )
         return retain.mode is RetainMode.ALL or sum(1 for _ in newer) < retain.newest
 
     def _stored(self, group: Group) -> dict[str, _StoredCheckpoint]:
         """Returns the checkpoints that the object store has in the same directory, by name."""
         now_s = time.perf_counter()
-        until_s, stored = self._cache.get(group.directory, (0.0, {}))
+        home = directory_of(group.entry)
+        until_s, stored = self._cache.get(home, (0.0, {}))
         if now_s < until_s and group.name in stored:
             return stored
         stored = {}
-        for found in self._objects.first_files(f"{group.directory}/" if group.directory else ""):
+        for found in self._objects.first_files(home):
             _, each = self._grouping.place(found.key)
             if each is not None:
                 before = stored.get(each.name)
                 at_ns = max(found.at_ns, 0 if before is None else before.at_ns)
-                stored[each.name] = _StoredCheckpoint(each.series, at_ns)
+                saved_ns = found.at_ns if found.mtime_ns == UNKNOWN_MTIME_NS else found.mtime_ns
+                stored[each.name] = _StoredCheckpoint(each.series, at_ns, saved_ns)
         end_s = time.perf_counter()
-        self._cache[group.directory] = end_s + CACHE_FACTOR * (end_s - now_s), stored
+        self._cache[home] = end_s + CACHE_FACTOR * (end_s - now_s), stored
         return stored
 
     def _is_path_taken(self, key: str) -> bool:
@@ -138,7 +158,7 @@ class Retention:
 
     def _is_moved(self, found: StoredObject, group: Group) -> bool:
         """Returns whether the checkpoint has another name now. Other names of single files do not count."""
-        top = self._objects.get(_entry_of(found.key, group) + "/") or found
+        top = self._objects.get(group.entry + "/") or found
         attr = self._index.attr(top.ino)
         return (
             attr is not None
@@ -153,10 +173,13 @@ class Retention:
         _, group = self._grouping.place(key)
         if group is None:
             return
-        for first in self._objects.first_files(f"{group.directory}/" if group.directory else ""):
+        if not self.is_used and group.entry != key:
+            yield from self._objects.at_or_below(group.entry)
+            return
+        for first in self._objects.first_files(directory_of(group.entry)):
             _, other = self._grouping.place(first.key)
             if other is not None and other.name == group.name:
-                yield from self._objects.at_or_below(_entry_of(first.key, group))
+                yield from self._objects.at_or_below(other.entry)
 
     def expired(self) -> Iterator[StoredObject]:
         """Examines some deleted files, and yields the objects of checkpoints that do not stay any longer.
@@ -171,11 +194,15 @@ class Retention:
             self._position, deleted = self._objects.deleted_page(self._position, PAGE_OBJECTS)
             for found in deleted:
                 _, group = self._grouping.place(found.key)
-                if group is None or self._is_pending(found.key):
+                if self._is_pending(found.key):
+                    continue
+                if group is None:
+                    if found.ino and not self.keeps(found):
+                        yield found
                     continue
                 if not self.keeps(found):
                     yield from self.objects_beside(found.key)
-                entry = _entry_of(found.key, group)
+                entry = group.entry
                 if entry != found.key:
                     self._position = f"{entry}/{LAST}"  # the rest of the checkpoint is no different
                     break
@@ -190,7 +217,7 @@ class Retention:
         while True:
             position, deleted = self._objects.deleted_page(position, PAGE_OBJECTS)
             for each in deleted:
-                _, group = self._grouping.place(each.key)
+                group = self._group_of(each)
                 is_below = not prefix or f"{each.key}/".startswith(f"{prefix}/")
                 if group is not None and is_below and not self._is_pending(each.key):
                     found.setdefault(group.name, []).append(each)
@@ -200,26 +227,16 @@ class Retention:
         checkpoints = (self._describe(objects) for objects in found.values())
         return [each for each in checkpoints if not any(map(self._paths.find, each.keys))]
 
+    def _group_of(self, found: StoredObject) -> Group | None:
+        return self._grouping.place(found.key)[1] or self.promises.group_of(found)
+
     def _describe(self, objects: list[StoredObject]) -> RetainedCheckpoint:
-        _, group = self._grouping.place(objects[0].key)
-        assert group is not None
-        keys = {_entry_of(each.key, group) for each in objects}
+        keys = {group.entry for group in map(self._group_of, objects) if group is not None}
         files = [each for each in objects if not each.key.endswith("/")]
-        names: dict[str, list[str]] = {}
-        for each in files:
-            directory, _, name = each.key.rpartition("/")
-            names.setdefault(directory, []).append(name)
-        problems = (unfinished(each, directory) for directory, each in sorted(names.items()))
         return RetainedCheckpoint(
             sorted(keys),
             len(files),
             sum(each.size for each in files),
             max(each.at_ns for each in objects),
-            next(filter(None, problems), "") if files else "it has no files",
+            objection(each.key for each in files) if files else "it has no files",
         )
-
-
-def _entry_of(key: str, group: Group) -> str:
-    """Returns the path of the file or directory, beside the other checkpoints, that a key of *group* lies in."""
-    start = len(group.directory) + 1 if group.directory else 0
-    return key[:start] + key[start:].partition("/")[0]

@@ -1,13 +1,15 @@
 """One round: publishes a snapshot of a unit.
 
 Invariants:
-- Contents are pinned before anything is sent. If some are lost, the rest is planned again without them.
+- The snapshot shows the targets of the keeper as they were saved (fs.upload.safe.targets).
+- Contents on this node are pinned before anything is sent. If some are lost, the rest is planned again without them.
 - Before each request, the object store must be as the plan expects. Otherwise the round ends, and a new one begins.
 - An object that is the only copy of something still needed is copied to a spare key before it is replaced or deleted.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import resource
@@ -19,12 +21,16 @@ from typing import TYPE_CHECKING
 import trio
 
 from fs.cache.pins import Pin
+from fs.checkpoints.keeping.aside import is_aside
+from fs.checkpoints.pointers import is_tracker, may_point
 from fs.errors import FsError
 from fs.integrity.checksums import hash_file
 from fs.metadata.object_table import StoredObject
-from fs.policy.pointer_files import is_small_file
+from fs.policy.keeping.book import KeptSeries
 from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import SPARE, ObjectChanged, ObjectMissing, StoreError, UploadMissing
+from fs.storage.manifests import spare_key
+from fs.storage.retry import KeyRefused
 from fs.threads import for_each, in_slices, run_in_thread
 from fs.types import Attr
 from fs.upload.differences import Difference, Version
@@ -36,8 +42,6 @@ if TYPE_CHECKING:
 
 RETRY_S = 0.1
 LOOK_S = 1.0
-RENEW_S = 20.0  # a node keeps a pinned file for a minute
-REMOTE_PINS = 32  # requests at a time
 ABANDON_AFTER_NS = 10 * 10**9
 STEPS_RECORDED = 1000  # at once, for the node that takes over
 # each pin is a descriptor; small files beyond that are read when it is their turn
@@ -68,12 +72,12 @@ class Round:
         self._writer = publisher.writer
         self._objects = publisher.transfer.objects
         self._pins: dict[str, Pin] = {}
-        self._remote: dict[str, Attr] = {}  # pinned files whose contents are on other nodes only
-        self._renewal: trio.CancelScope | None = None
         self._uploads: dict[str, MultipartUpload] = {}
         self._checkpoints: set[str] = set()
+        self._series: set[KeptSeries] = set()  # that get new objects
         self._is_alone = False
         self._has_changed = False
+        self._refused_pointer = ""  # why the store does not delete one
         self._blocking: set[str] = set()  # keys that are deleted before new objects appear
         self._deleted: set[str] = set()
         self._is_moving = False  # then other objects stay until files have reached their new names
@@ -85,21 +89,29 @@ class Round:
         unsure = {
             key: wanted
             for key, wanted in self._objects.unsure().items()
-            if publisher.differences.unit_of(key) == self._unit and key not in publisher.claimed
+            if publisher.differences.unit_of(key) == self._unit
+            and key not in publisher.claimed
+            and not self._transfer.caller.refusal(key)
         }
         for key, wanted in unsure.items():
-            await self._writer.settle(key, wanted)
+            with contextlib.suppress(KeyRefused):
+                await self._writer.settle(key, wanted)
         if unsure:
+            publisher.safe.review(publisher.safe.series_of(unsure))
             return True
         publisher.schedule.review(self._transfer.now_ns())
         changes = dict(publisher.differences.units.get(self._unit, {}))
+        publisher.safe.add_to(changes, self._unit)
         for key in publisher.claimed:
             changes.pop(key, None)
         try:
-            await self._publish(await self._plan_and_upload_parts(changes))
+            plan = await self._plan_and_upload_parts(changes)
+            if plan.uploads or plan.first or plan.last:
+                async with publisher.safe.changing(self._series):
+                    await self._publish(plan)
             if self._checkpoints:
                 self._transfer.open_files.pins.given_up_bytes = 0
-        except SnapshotOutdated:
+        except (SnapshotOutdated, KeyRefused):
             await trio.sleep(RETRY_S)
             return True
         finally:
@@ -110,18 +122,20 @@ class Round:
         """Uploads one file that no pointer names."""
         self._is_alone = True
         try:
+            changes, safe = {found.key: found}, self._publisher.safe
+            if await self._read_pointers(changes) or changes[found.key].new_names:
+                return
             if not await self._prepare([found]) and not await self._send_parts([found]):
-                await self._transfer.record_intent(found.key, [found.key])
-                await self._put(found)
-                await self._transfer.record_intent(found.key, [])
-        except SnapshotOutdated:
+                async with safe.changing(safe.series_of(changes)):
+                    await self._transfer.record_intent(found.key, [found.key])
+                    await self._put(found)
+                    await self._transfer.record_intent(found.key, [])
+        except (SnapshotOutdated, KeyRefused):
             return
         finally:
             self._close()
 
     def _close(self) -> None:
-        if self._renewal is not None:
-            self._renewal.cancel()
         self._publisher.schedule.uploading -= self._checkpoints
         for upload in self._uploads.values():
             self._publisher.end_upload(upload)
@@ -148,6 +162,11 @@ class Round:
                     if each.has_new_contents
                 }
                 publisher.schedule.uploading |= self._checkpoints
+                self._series = set()
+                async for each in in_slices(plan.uploads):
+                    self._series |= publisher.safe.series_of([each.key])
+                if self._series:
+                    publisher.safe.review(self._series)  # they may be due now
                 lost = await self._send_parts(plan.uploads)
             if not lost:
                 return plan
@@ -161,6 +180,9 @@ class Round:
             assert found.new is not None
             try:
                 text = (await self._read(found.key, found.new.attr)).decode(errors="replace")
+                now = self._publisher.differences.at(found.key)
+                if is_tracker(found.key) and (now is None or now.number != found.number):
+                    raise SnapshotOutdated  # its checkpoint may be deleted by now
                 changes[found.key] = self._publisher.differences.set_text(found, text)
             except SnapshotOutdated:
                 lost[found.key] = _LOST
@@ -172,68 +194,56 @@ class Round:
             and not found.new.names
             and not found.new.attr.cached
             and found.has_new_contents
-            and is_small_file(found.new.attr)
+            and stat.S_ISREG(found.new.attr.mode)
+            and may_point(found.key, found.new.attr.size)
         ]
         await for_each(unknown, read, self._transfer.sizes.uploads)
         return lost
 
     async def _prepare(self, uploads: list[Difference]) -> dict[str, UploadDecision]:
-        """Pins contents, here or on other nodes. Returns the files that cannot be uploaded."""
-        transfer, lost = self._transfer, {}
-        elsewhere: dict[str, Attr] = {}
+        """Finds the contents of files, and pins those on this node. Returns the files that cannot be uploaded."""
+        lost = {}
         self._to_copy.clear()
         async for found in in_slices(uploads):
-            if found.new is None or not found.has_new_contents:
+            if found.new is None or not found.has_new_contents or found.new.text is not None:
                 continue
             key, attr = found.key, found.new.attr
-            if not stat.S_ISREG(attr.mode) or key in self._pins or key in self._remote:
+            if not stat.S_ISREG(attr.mode) or key in self._pins:
                 continue
             if self._find_copy(attr) is not None:
                 self._to_copy[attr.ino, attr.version] += 1
-                continue
-            now = transfer.index.attr(attr.ino)
-            if (
-                now is None
-                or now.version != attr.version
-                or transfer.open_files.is_unfinished(attr.ino)
-            ):
-                lost[key] = _BEING_WRITTEN
-            elif not now.cached:
-                elsewhere[key] = attr
-            elif len(self._pins) < MAX_PINS or attr.size > transfer.sizes.single_put_bytes:
-                writers = transfer.open_files.has_writers(attr.ino)
-                pin = transfer.open_files.pins.pin(attr, has_writers=writers)
-                if pin is None:
-                    lost[key] = _BEING_WRITTEN
-                else:
-                    self._pins[key] = pin
-        return lost | await self._pin_remote(elsewhere)
-
-    async def _pin_remote(self, files: dict[str, Attr]) -> dict[str, UploadDecision]:
-        """Pins the contents of files on other nodes until the round ends. Returns the files that they lack."""
-        remote, lost = self._transfer.remote, {}
-
-        async def pin(key: str) -> None:
-            attr = files[key]
-            if remote is not None and remote.has(attr.ino) and await remote.pin(attr):
-                self._remote[key] = attr
-            else:
-                lost[key] = _LOST
-
-        await for_each(files, pin, REMOTE_PINS)
-        if self._remote and self._renewal is None:
-            assert self._publisher.nursery is not None
-            self._renewal = trio.CancelScope()
-            self._publisher.nursery.start_soon(self._renew_remote, self._renewal)
+            elif (problem := self._pin(key, attr)) is not None:
+                lost[key] = problem
+                if problem is _LOST and is_aside(key):
+                    self._publisher.differences.dismiss(attr)
         return lost
 
-    async def _renew_remote(self, scope: trio.CancelScope) -> None:
-        remote = self._transfer.remote
-        with scope:
-            while remote is not None:
-                await trio.sleep(RENEW_S)
-                for attr in list(self._remote.values()):
-                    await remote.pin(attr)
+    def _pin(self, key: str, attr: Attr) -> UploadDecision | None:
+        """Pins a version if this node has it. Returns why it cannot be uploaded, or None."""
+        transfer, open_files = self._transfer, self._transfer.open_files
+        now, version = transfer.index.attr(attr.ino), self._version_of(attr)
+        is_current = (
+            now is not None
+            and now.version == attr.version
+            and not open_files.is_unfinished(attr.ino)
+        )
+        is_kept = self._publisher.schedule.book.is_kept(version)
+        pin = None
+        if is_current and now is not None and now.cached:
+            if len(self._pins) >= MAX_PINS and attr.size <= transfer.sizes.single_put_bytes:
+                return None
+            pin = open_files.pins.pin(attr, has_writers=open_files.has_writers(attr.ino))
+            is_current = False
+        if pin := pin or open_files.pins.pin_held(attr, version):
+            self._pins[key] = pin
+            return None
+        if not (is_current or is_kept):
+            return _BEING_WRITTEN
+        is_elsewhere = transfer.remote is not None and transfer.remote.has_version(attr)
+        return None if is_elsewhere or not attr.size else _LOST
+
+    def _version_of(self, file: Attr | StoredObject) -> tuple[int, int]:
+        return self._transfer.index.node_ids.ino(file.ino), file.version
 
     def _find_copy(self, attr: Attr) -> StoredObject | None:
         """Returns an object that has the contents of this version."""
@@ -273,6 +283,8 @@ class Round:
         """Returns whether the store has failed for long, and the file has been deleted or replaced meanwhile."""
         problem = self._transfer.caller.troubles.get(upload.key)
         if problem is None or self._transfer.now_ns() - problem.since_ns < ABANDON_AFTER_NS:
+            return False
+        if self._publisher.schedule.book.is_kept(self._version_of(upload.attr)):
             return False
         now = self._transfer.index.attr(upload.attr.ino)
         return now is None or not now.nlink or now.version != upload.attr.version
@@ -314,14 +326,18 @@ class Round:
         now = self._objects.get(key)
         if now is not None and now.has_contents_of(attr) and now.has_attributes_of(attr):
             return  # it was uploaded beside this round
-        if self._publisher.is_path_taken(key):
+        if self._transfer.is_path_taken(key):
             self._publisher.differences.decide(found, _PATH_TAKEN)
             return
         now = await self._require_expected(found)
-        if now is not None and not now.has_contents_of(attr) and self._is_needed(now):
-            await self._save_copy(now)
+        if now is not None and not now.has_contents_of(attr):
+            is_superseded = self._publisher.safe.replaces_safe(found)
+            if self._is_needed(now, by_keeper=not is_superseded):
+                await self._save_copy(now)
         try:
-            if not stat.S_ISREG(attr.mode):
+            if new.text is not None:
+                await self._writer.put(key, new, new.text)
+            elif not stat.S_ISREG(attr.mode):
                 target = self._transfer.index.target(attr.ino) if stat.S_ISLNK(attr.mode) else b""
                 await self._writer.put(key, new, target or b"")
             elif now is not None and now.has_contents_of(attr):
@@ -396,6 +412,11 @@ class Round:
         """Deletes an object, unless it is still needed."""
         if self._objects.get(found.key) is None:
             return
+        if reason := self._transfer.caller.refusal(found.key) or self._refused_pointer:
+            # the objects after a pointer stay with it; uploads go on
+            self._refused_pointer = reason if found.old_names else self._refused_pointer
+            self._publisher.differences.decide(found, UploadDecision(UploadAction.HOLD, reason))
+            return
         now = await self._require_expected(found)
         if now is None:
             return
@@ -406,7 +427,8 @@ class Round:
             differences.decide(found, _MOVING)
             return
         if self._is_needed(now):
-            if not must_delete and not now.names:
+            is_of_file = self._is_needed(now, by_keeper=False) or found.key.startswith(SPARE)
+            if not must_delete and not now.names and is_of_file:
                 differences.decide(found, _ONLY_COPY)
                 return
             await self._save_copy(now)
@@ -419,15 +441,16 @@ class Round:
 
     # copies
 
-    def _is_needed(self, found: StoredObject) -> bool:
-        """Returns whether an object is the only copy of a file, or is still to be copied to another key."""
+    def _is_needed(self, found: StoredObject, *, by_keeper: bool = True) -> bool:
+        """Returns whether an object is the only copy of a file or of a safe version, or is still to be copied."""
         if stat.S_IFMT(found.mode) not in (0, stat.S_IFREG) or not found.ino:
             return False
         version = found.ino, found.version
         others = (each for each in self._objects.of(found.ino) if each.key != found.key)
         if any((each.ino, each.version) == version for each in others):
             return False
-        if self._to_copy[version] > 0:
+        is_kept = found.size and self._publisher.schedule.book.is_kept(self._version_of(found))
+        if self._to_copy[version] > 0 or (by_keeper and is_kept):
             return True
         attr = self._transfer.index.attr(found.ino)
         if attr is None or not attr.nlink or not found.has_contents_of(attr) or attr.cached:
@@ -448,7 +471,7 @@ class Round:
 
     async def _save_copy(self, found: StoredObject) -> None:
         """Copies an object to a spare key, which is deleted when nothing needs it any more."""
-        key = f"{SPARE}{found.ino}-{found.version}"
+        key = spare_key(found.version, found.mtime_ns, found.key)
         times = (found.mtime_ns,) * 3
         attr = Attr(
             found.ino, found.mode or stat.S_IFREG | 0o600, 1, found.uid, found.gid, 0,

@@ -2,13 +2,12 @@
 
 Invariants:
 - A checkpoint is uploaded as a whole or not at all, the newest one first.
-- A deleted checkpoint stays in the object store while a newer one waits for its upload.
+- The next checkpoint waits for the keeper's target (fs.policy.keeping), also if the job has deleted that.
 - Files that a user asks for are uploaded whatever the rules say.
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping
 
 from fs.cache.eviction_policy import EvictionClass
@@ -18,15 +17,15 @@ from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys
 from fs.policy.grouping import Grouping
+from fs.policy.keeping.book import SeriesBook
 from fs.policy.overrides import Overrides
 from fs.policy.pointer_files import PointerFiles
 from fs.policy.rules import NumberedRule, PersistMode, Policy
 from fs.policy.series import UPLOAD, UploadAction, UploadDecision
 from fs.policy.series_table import SeriesTable
-from fs.storage.base import SPARE
-from fs.upload.differences import Difference, Differences, paths_above
+from fs.upload.differences import Difference, Differences
 
-QUIET_NS = 10**9  # a checkpoint in which nothing was saved for this long may be complete
+REMOVAL_NS = 10**9  # a checkpoint that has lost a file since then is probably being removed
 TEMPORARY_NS = 600 * 10**9  # how long a file with a temporary name waits for its final one
 
 
@@ -43,10 +42,12 @@ class Schedule:
         objects: ObjectTable,
         paths: ObjectKeys,
         policy: Policy,
+        settle_s: float = 60.0,
     ) -> None:
         grouping = Grouping(objects, paths, policy)
         pointers = PointerFiles(index, paths, open_files.arena)
-        self.differences = Differences(index, objects, paths, grouping, pointers)
+        self.book = SeriesBook(grouping, settle_s)
+        self.differences = Differences(index, objects, paths, self.book, pointers)
         self.policy = policy
         self.draining = False
         self.has_memory_pressure = False
@@ -55,9 +56,8 @@ class Schedule:
         self._objects = objects
         self._paths = paths
         self.place = grouping.place
-        self._open_files = open_files
         self._series = SeriesTable(index)
-        self._rules: dict[str, NumberedRule] = {}  # by series
+        self._rules: dict[str, str] = {}  # by series: a key, whose rule applies
         self.uploading: set[str] = set()  # checkpoints in a running round
         self._blocked: set[str] = set()  # chosen, but a pointer or a writer prevents their upload
 
@@ -80,7 +80,7 @@ class Schedule:
         found = self.differences.at(key)
         if group is None or numbered.persist.mode is PersistMode.NEVER:
             return
-        self._rules[group.series] = numbered
+        self._rules[group.series] = key
         series = self._series.get(group.series)
         if not series.groups or series.groups[-1].name != group.name:
             series.record_save(numbered, group.name, now_ns)
@@ -95,22 +95,29 @@ class Schedule:
 
     def choose(self, key: str, now_ns: int) -> None:
         """Chooses the checkpoint that a key belongs to. Call it inside a transaction, and `review` afterwards."""
-        numbered, group = self.place(key)
+        _, group = self.place(key)
         if group is not None and self._series.get(group.series).choose(group.name, now_ns):
-            self._rules[group.series] = numbered
+            self._rules[group.series] = key
             self._series.save(group.series)
 
     def _review_series(self, name: str, now_ns: int) -> None:
         """Chooses a checkpoint of one series if an upload is due."""
         series = self._series.get(name)
-        numbered = self._rules[name]
+        numbered = self.policy.rule_for(self._rules[name])
+        target = self.book.target_of(name)
+        chosen = {seen.name for seen in series.groups if seen.chosen}
+
+        def is_busy(checkpoint: str) -> bool:
+            is_target = target is not None and checkpoint.rpartition("/")[2] == target.label
+            return self._is_uploadable(checkpoint) or (is_target and checkpoint in chosen)
+
         changed = series.forget_deleted(self._is_busy)
         changed |= series.review(
             numbered,
             now_ns,
             retry_now=self.draining,
-            is_busy=self._is_uploadable,
-            is_whole=self._is_whole,
+            is_busy=is_busy,
+            is_whole=lambda checkpoint: self.book.is_complete(name, checkpoint.rpartition("/")[2]),
         )
         if self.has_memory_pressure and not any(
             seen.chosen and self._is_uploadable(seen.name) for seen in series.groups
@@ -145,27 +152,17 @@ class Schedule:
         seen = None if group is None else self._series.get(group.series).find(group.name)
         return seen is not None and seen.chosen
 
-    def _is_whole(self, name: str) -> bool:
-        """Returns whether a checkpoint is probably complete: a pointer names it, or it is unchanged for `QUIET_NS`."""
-        pointers = self.differences.pointers.values()
-        if any(name in paths_above(named) for each in pointers for named in each.new_names):
-            return True
-        saved_at_ns = self.differences.saved_at_ns.get(name, 0)
-        return time.time_ns() - saved_at_ns > QUIET_NS and not any(
-            name in paths_above(key)
-            for ino in self._open_files.writing_inodes()
-            for key in self._paths.keys(ino)
-        )
-
     # decisions
 
     def decide(self, found: Difference, now_ns: int) -> UploadDecision:
         """Decides whether a difference is uploaded now."""
-        if found.key.startswith(SPARE):
-            return UPLOAD
+        numbered, group = self.place(found.key)
+        if now_ns - self.differences.removed_at_ns.get(found.checkpoint, 0) < REMOVAL_NS and (
+            group is not None and not found.forced and self._paths.find(group.entry) is not None
+        ):
+            return UploadDecision(UploadAction.HOLD, "its checkpoint is being removed")
         if found.new is None:
             return self._decide_deletion(found)
-        numbered, group = self.place(found.key)
         override = self.overrides.of(found.new.attr.ino)
         if found.forced or override == "always":
             return UPLOAD
@@ -177,29 +174,31 @@ class Schedule:
             return UPLOAD
         if group is None:
             return self._decide_file(found, numbered, now_ns)
-        return self._series.get(group.series).decide(numbered, group.name, now_ns)
+        if found.checkpoint != group.name:
+            return UPLOAD  # it was saved before its name was recognised
+        series = self._series.get(group.series)
+        if group.series not in self._rules or (
+            numbered.persist.mode is PersistMode.ALWAYS and series.find(group.name) is None
+        ):
+            self.differences.saved.append(found.key)  # the rules have changed
+        return series.decide(numbered, group.name, now_ns)
+
+    def is_excluded(self, key: str, ino: int) -> bool:
+        """Returns whether a file is never uploaded."""
+        override = self.overrides.of(ino)
+        is_never = self.policy.rule_for(key).persist.mode is PersistMode.NEVER
+        return override == "never" or (is_never and override is None)
 
     def _decide_deletion(self, found: Difference) -> UploadDecision:
-        numbered, group = self.place(found.key)
-        if (
-            found.old is not None
-            and not found.forced
-            and self.differences.retention.keeps(found.old)
-        ):
+        retention = self.differences.retention
+        if problem := retention.promises.problem:
+            return UploadDecision(UploadAction.HOLD, problem)
+        if found.old is not None and not found.forced and retention.keeps(found.old):
             self.differences.recheck(found.old.ino)
             return UploadDecision(
-                UploadAction.HOLD, f"{numbered.label()}: retain {numbered.rule.retain}"
+                UploadAction.HOLD, "it is retained, or part of the last safe checkpoint"
             )
-        if group is None or self.differences.saving[group.name]:
-            return UPLOAD  # the checkpoint is being changed, not deleted
-        newer = self._series.get(group.series).after(group.name)
-        if any(seen.chosen and not self._is_busy(seen.name) for seen in newer):
-            return UPLOAD
-        if not any(self._is_busy(seen.name) for seen in newer):
-            return UPLOAD
-        return UploadDecision(
-            UploadAction.HOLD, f"{numbered.label()}: stays until a newer checkpoint is uploaded"
-        )
+        return UPLOAD
 
     def _decide_file(
         self, found: Difference, numbered: NumberedRule, now_ns: int

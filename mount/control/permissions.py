@@ -2,7 +2,7 @@
 
 Invariants:
 - Root and the user who mounted may do everything. All others may use only the commands in `FOR_EVERYBODY`, none of
-  which changes anything.
+  which changes the files of others.
 - Paths are checked as by the kernel: search permission for each directory, read permission for the file.
 - An answer names only files that its receiver could find by listing directories.
 """
@@ -24,9 +24,11 @@ from fs.storage.object_metadata import name_of_part
 from fs.types import ROOT_INO, Attr
 
 READ, SEARCH = 4, 1
-FOR_EVERYBODY = frozenset("status top ls unsaved policy nodes whatif wait verify".split())
+FOR_EVERYBODY = frozenset(
+    "status top ls unsaved policy nodes whatif wait verify checkpoints".split()
+)
 FOR_MANAGERS = frozenset(
-    "persist evict prefetch scrub drain retained restore peek access rules".split()
+    "persist evict prefetch scrub drain retained restore bring_back peek access rules".split()
 )
 HIDDEN = "(hidden: no permission)"
 NAMING_FIELDS = frozenset("key path writing lost paths".split())  # hold names of files

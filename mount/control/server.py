@@ -18,7 +18,8 @@ import stat
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from typing import Any, cast
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 import trio
@@ -44,6 +45,9 @@ from mount.control.permissions import (
 )
 from mount.monitoring.file_stats import FileStats
 from mount.system.run_dir import user_name
+
+if TYPE_CHECKING:
+    from mount.control.keeper_commands import KeeperCommands
 
 log = logging.getLogger("ckptfs.control")
 
@@ -188,6 +192,7 @@ class ControlServer:
     handlers: of the commands that need an object store or a cluster
     metrics_url: returns the URL of the metrics
     store: the object store, which knows since when its requests fail
+    keeping: the handlers of the commands about the last safe checkpoint
     access_log: the handler of `access`
     """
 
@@ -201,7 +206,9 @@ class ControlServer:
         store: MeteredStore | None = None,
         evictor: Evictor | None = None,
         access_log: object = None,
+        keeping: KeeperCommands | None = None,
     ) -> None:
+        self._keeping = keeping
         self._vfs = vfs
         self._handlers = handlers or CommandHandlers()
         self._clients: Counter[int] = Counter()  # by uid
@@ -260,7 +267,12 @@ class ControlServer:
         except msgspec.DecodeError as error:
             raise CkptfsError(f"invalid request: {error}") from error
         self._require_permission(request)
-        for handlers in (self, self._handlers, self._access_log):
+        if self._keeping is None:
+            return await self._run(job, request)
+        return await self._keeping.around(request, partial(self._run, job))
+
+    async def _run(self, job: Job, request: Request) -> Answer:
+        for handlers in (self, self._handlers, self._keeping, self._access_log):
             if handler := getattr(handlers, f"do_{request.command}", None):
                 return cast(Answer, await handler(request, job))
         return await refuse(request, job)
@@ -289,6 +301,8 @@ class ControlServer:
                 "reason": failing.reason,
             }
         warnings = self._space_warnings(space) + self._metadata_warnings(metadata)
+        if self._keeping is not None:
+            warnings += self._keeping.warnings()
         status = {
             "arena": {
                 "path": str(self._vfs.arena.root),
@@ -301,6 +315,7 @@ class ControlServer:
             "directories": directories,
             "metadata": metadata,
             "durable": durable,
+            "checkpoints": None if self._keeping is None else self._keeping.status(),
             "cluster": self._handlers.cluster_status(),
         }
         return Answer(status=status)

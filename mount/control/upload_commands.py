@@ -122,13 +122,11 @@ class UploadCommands(FileCommands):
 
     def warnings(self) -> list[str]:
         lost = self._check.warnings(with_name=caller.get().is_manager)
-        found = [*self._ownership.warnings(), *lost]
-        if missing_bytes := self._durable.transfer.open_files.pins.given_up_bytes:
-            found.append(
-                f"checkpoints were deleted before they were uploaded, because {missing_bytes >> 20} MiB of RAM were "
-                "missing: mount with a larger --size, or save less often"
-            )
-        return found
+        return [
+            *self._ownership.warnings(),
+            *lost,
+            *filter(None, [self._durable.publisher.safe.problem]),
+        ]
 
     def copies_of(self, attr: Attr) -> dict[str, Any]:
         store = self._durable.upload_state(attr) if self._durable.state_of(attr) else ""
@@ -218,7 +216,13 @@ class UploadCommands(FileCommands):
             is_saved = False
             with trio.move_on_at(deadline_s):
                 is_saved = await self._wait_durable(key)
-            if not is_saved:
+            differences = self._durable.differences
+            has_files = (
+                differences.is_current
+                and not differences.count(key)
+                and not self._first_open_file(key)
+            )
+            if not is_saved and not has_files:  # else only the manifests are late
                 answer = await self._summarize_unsaved(key)
                 answer.timed_out = not answer.counts["skipped"]
                 return answer
@@ -295,11 +299,8 @@ class UploadCommands(FileCommands):
 
     async def _drain_until(self, deadline_s: float) -> bool:
         """Uploads until everything that rules allow is durable; returns whether it is."""
-        publisher, differences = self._durable.publisher, self._durable.differences
-
-        def is_done() -> bool:
-            return differences.is_current and differences.count() == differences.count_skipped()
-
+        publisher = self._durable.publisher
+        is_done = publisher.is_idle
         self._drains += 1
         publisher.schedule.draining = True
         try:

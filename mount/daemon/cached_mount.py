@@ -4,17 +4,20 @@ from __future__ import annotations
 
 from functools import cached_property
 
+import trio
+
 from fs.cache.manager import CacheManager
 from fs.cache.options import CacheOptions, CacheOwner
 from fs.cache.replica_reader import BlockFinder, ReplicaIndex
 from fs.integrity.scrubber import Scrubber, ScrubContext
-from fs.metadata.paths import ObjectKeys
-from fs.policy.rules import Policy
+from fs.policy.keeping.tree import FileTree
 from fs.posix.vfs import Vfs
 from fs.posix.xattrs import DurabilityControl, FileStates, VirtualXattrs
 from fs.storage.base import RangeReader
 from fs.upload.recorder import Recorder
 from mount.daemon.local_mount import LocalMount
+
+PROGRESS_S = 2.0
 
 
 class CachedMount(LocalMount, CacheOwner):
@@ -32,12 +35,13 @@ class CachedMount(LocalMount, CacheOwner):
         return None
 
     @cached_property
-    def policy(self) -> Policy:
-        return Policy(self.settings.rules)
-
-    @cached_property
-    def paths(self) -> ObjectKeys:
-        return ObjectKeys(self.index)
+    def tree(self) -> FileTree:
+        return FileTree(
+            self.index,
+            self.paths,
+            lambda: self.vfs,
+            lambda parent, name: self.session.forget_name(parent, name),
+        )
 
     @cached_property
     def copies(self) -> ReplicaIndex:
@@ -101,6 +105,19 @@ class CachedMount(LocalMount, CacheOwner):
             busy=self.is_busy,
             on_repaired=lambda ino: self.session.forget_pages(ino),
         )
+
+    async def until_recovered(self) -> None:
+        """Delays a new mount while a recovery is pending, so that a job that starts next finds a whole checkpoint."""
+
+        async def report_progress() -> None:
+            while True:
+                self.on_progress()
+                await trio.sleep(PROGRESS_S)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(report_progress)
+            await self.keeping.until_recovered()
+            nursery.cancel_scope.cancel()
 
     # callbacks of the parts above; subclasses override them
 

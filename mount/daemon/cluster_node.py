@@ -19,21 +19,32 @@ from typing import Any
 
 import trio
 
+import mount
 from fs.cache.replica_reader import ReplicaIndex
 from fs.errors import CkptfsError, FsError
+from fs.metadata.object_table import ObjectTable
 from fs.metadata.store_identity import require_recorded_store
+from fs.policy.grouping import Grouping
+from fs.policy.keeping.book import SeriesBook
+from fs.policy.keeping.keeper import Keeper
+from fs.policy.keeping.local_site import OwnFiles
 from fs.policy.rules import Policy, Rule
 from fs.posix.xattrs import FileStates
 from fs.storage.base import RangeReader
 from mount.config.cluster_rules import ClusterRules
 from mount.config.settings import parse_address, parse_cluster, wants_tls
 from mount.control.cluster_commands import ClusterCommands
+from mount.control.elected_keeper import ElectedKeeperCommands
 from mount.control.permissions import caller
 from mount.daemon import preemption
 from mount.daemon.cached_mount import CachedMount
 from mount.daemon.handover import Handover
 from mount.system.run_dir import loopback_secret
 from mount.upgrade.cluster import convert_cluster
+from replicator.checkpoints.cluster_site import BookFeed, ClusterSite
+from replicator.checkpoints.holder import Holder
+from replicator.checkpoints.losses import Losses
+from replicator.checkpoints.open_marks import OpenMarks
 from replicator.cluster_state import ClusterState, Identity
 from replicator.etcd import GIVE_UP_S, Etcd, EtcdError, Unavailable
 from replicator.etcd_space import REMEDY, EtcdSpace
@@ -42,6 +53,7 @@ from replicator.membership import Membership
 from replicator.metadata.catalog import ClusterCatalog
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.metadata.inodes import Inodes
+from replicator.metadata.records import Record
 from replicator.metadata.restoring import Restorer
 from replicator.replication.broker import Broker
 from replicator.replication.copier import ReplicaCopier
@@ -70,6 +82,7 @@ FOLLOW_CHECK_S = 0.1
 FIRST_READ_TIMEOUT_S = 100.0  # for the namespace in etcd; shorter than the supervisor's timeout
 LEAVE_TIMEOUT_S = 1.5  # shorter than the supervisor's timeout
 JOIN_TIMEOUT_S = 10.0  # many nodes may start at once, and etcd may elect a leader
+PROBE_S = 2.0  # for a node without a lease to answer
 BACKLOG = 128
 EXPIRY_WARNING_S = 14 * 86400.0
 
@@ -90,6 +103,7 @@ class ClusterNode(CachedMount):
         self.node = self.settings.node
         self.endpoints, self.cluster = parse_cluster(self.settings.cluster)
         self.state = ClusterState(self.index)
+        self._has_new_arena = self.state.identity() is None
         self._is_leaving = False
         self._has_left = trio.Event()
 
@@ -210,7 +224,7 @@ class ClusterNode(CachedMount):
             self.part_sender,
             rate_bytes_s=self.settings.peer_mib_s * (1 << 20),
             on_damage=self.read_repair.on_report,
-            on_command=self.commands.run_for_peer,
+            on_command=self.keeping.run_for_peer,
         )
 
     # names
@@ -225,7 +239,7 @@ class ClusterNode(CachedMount):
             KeptVersions(self.open_files.arena, self.index.node_ids),
             self._drop_contents,
             self._free_inode,
-            self.records,
+            self.records or BookFeed(self.book, self.paths, self.index.node_ids.ino),
         )
         return ClusterMetadata(
             self.etcd,
@@ -300,6 +314,7 @@ class ClusterNode(CachedMount):
             incarnation=self.identity.incarnation,
             arena=self.identity.number,
             domain=self.settings.domain,
+            release=mount.VERSION,
             rules=self.rules.own_fingerprint,
             arena_bytes=space.size_bytes,
             used_bytes=space.used_bytes // step * step,
@@ -319,6 +334,7 @@ class ClusterNode(CachedMount):
         self.holders.members_changed()
         self.copier.members_changed()
         self.peers.members_changed()
+        self.site.members_changed()
 
     @cached_property
     def handover(self) -> Handover:
@@ -386,8 +402,8 @@ class ClusterNode(CachedMount):
             is_promised=self._fsync_waits,
         )
 
-    async def drop_replicas(self, need_bytes: int) -> int:
-        return await self.replica_space.drop_replicas(need_bytes)
+    async def drop_replicas(self, need_bytes: int, *, is_forecast: bool) -> int:
+        return await self.replica_space.drop_replicas(need_bytes, is_forecast=is_forecast)
 
     @cached_property
     def copier(self) -> ReplicaCopier:
@@ -397,7 +413,14 @@ class ClusterNode(CachedMount):
             self.cache.fetcher.ensure_cached,
             self.peers.describe,
             self.replica_space,
+            self._turn_of,
         )
+
+    def _turn_of(self, record: Record) -> trio.Event | None:
+        is_delayed = self.holder.delays(record) and not any(
+            each.rule.fsync == "replicated" for each in self.policy.rules
+        )
+        return self.holder.progress.next if is_delayed else None
 
     @cached_property
     def holders(self) -> HolderManager:
@@ -408,6 +431,83 @@ class ClusterNode(CachedMount):
     @cached_property
     def report(self) -> ReplicaReport:
         return ReplicaReport(self.etcd, self.membership, self._replicas_of_path)
+
+    # the last safe checkpoint
+
+    @cached_property
+    def own_files(self) -> OwnFiles:
+        return OwnFiles(self.index, self.open_files, self.paths, self.identity.number)
+
+    @cached_property
+    def marks(self) -> OpenMarks:
+        return OpenMarks(self.etcd, self.own_files, lambda: self.membership.lease)
+
+    @cached_property
+    def holder(self) -> Holder:
+        return Holder(
+            self.metadata,
+            self.own_files,
+            self.locations,
+            self.peers,
+            self.replica_space,
+            self.settings.full_wait_s,
+        )
+
+    @cached_property
+    def book(self) -> SeriesBook:
+        grouping = Grouping(ObjectTable(self.index), self.paths, self.policy)
+        return SeriesBook(grouping, self.settings.settle_s)
+
+    @cached_property
+    def site(self) -> ClusterSite:
+        def answers(name: str, address: str) -> bool:
+            return self.peers.is_reachable(name, parse_address("address", address, 0, "HOST:PORT"))
+
+        return ClusterSite(
+            self.book,
+            self.metadata,
+            self.membership,
+            self.locations,
+            self.peers,
+            self.own_files,
+            Losses(self.membership, answers, min(PROBE_S, self.settings.lease_s / 2)),
+            self._replicas_of_path,
+            self._is_keeper,
+        )
+
+    @cached_property
+    def keeper(self) -> Keeper:
+        return Keeper(self.book, self.tree, self.site, None)
+
+    @cached_property
+    def keeping(self) -> ElectedKeeperCommands:
+        return ElectedKeeperCommands(self)
+
+    def elected_name(self) -> str:
+        """Returns the node that knows all names and keeps the checkpoints, as far as this node knows."""
+        return min(self.membership.members, default="") if self.leader is None else self.leader.node
+
+    def _is_keeper(self) -> bool:
+        is_connected = self.membership.has_valid_lease and not self.catalog.is_offline
+        return is_connected and self.elected_name() == self.node
+
+    async def lead(self) -> None:
+        """Does the work of the elected node whenever this node is elected."""
+
+        async def keep(term: trio.CancelScope) -> None:
+            with contextlib.suppress(EtcdError):
+                await self.metadata.catch_up()
+                await self.keeper.run()
+            term.cancel()
+
+        while True:
+            await trio.sleep(FOLLOW_CHECK_S)
+            if self._is_keeper():
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(keep, nursery.cancel_scope)
+                    while self._is_keeper():  # noqa: ASYNC110
+                        await trio.sleep(FOLLOW_CHECK_S)
+                    nursery.cancel_scope.cancel()
 
     # the rules
 
@@ -548,6 +648,12 @@ class ClusterNode(CachedMount):
         nursery.start_soon(self.read_repair.run)
         command = self.settings.preemption_command
         nursery.start_soon(preemption.watch, command, self.handover.on_preemption)
+        nursery.start_soon(self.marks.run)
+        nursery.start_soon(self.holder.run)
+        nursery.start_soon(self.keeping.run)
+        nursery.start_soon(self.lead)
+        if self._has_new_arena and await self.keeping.may_be_recovering():
+            await self.until_recovered()
 
     async def drain(self, timeout_s: float) -> list[int]:
         """Waits until other nodes have copied this node's files. Returns those that are left (node ids)."""

@@ -16,6 +16,8 @@ import trio
 
 from fs.integrity.verifier import Verifier
 from fs.metadata.object_table import StoredObject
+from fs.policy.keeping.book import SeriesBook
+from fs.policy.keeping.keeper import Keeper
 from fs.storage.base import RangeReader
 from fs.storage.ownership import Owner, Ownership
 from fs.types import ROOT_INO
@@ -99,6 +101,14 @@ class DurableClusterNode(ClusterNode, UploadingMount):
         )
 
     @cached_property
+    def book(self) -> SeriesBook:
+        return self.schedule.book
+
+    @cached_property
+    def keeper(self) -> Keeper:
+        return self.publisher.keeper
+
+    @cached_property
     def store_reader(self) -> RangeReader:
         return self.transfer.store
 
@@ -125,6 +135,7 @@ class DurableClusterNode(ClusterNode, UploadingMount):
             self.peers,
             lambda ino: self.locations.replicas(ino),
             lambda found, error: self.locations.failed(found, error),
+            lambda version: self.site.copies_of(version),
         )
 
     @cached_property
@@ -161,12 +172,7 @@ class DurableClusterNode(ClusterNode, UploadingMount):
         return not self.records.compares or super().is_clean(ino)
 
     def is_uploading(self) -> bool:
-        differences = self.schedule.differences
-        return (
-            not self.records.is_publisher
-            or not differences.is_current
-            or differences.count() > differences.count_skipped()
-        )
+        return not self.records.is_publisher or not self.publisher.is_idle()
 
     async def until_durable(self, ino: int) -> None:
         await self.commands.until_durable(ino)
@@ -239,9 +245,8 @@ class DurableClusterNode(ClusterNode, UploadingMount):
         await super().start(nursery)
         nursery.start_soon(self.object_check.run)
         nursery.start_soon(self.ownership.run)
-        nursery.start_soon(self._upload)
 
-    async def _upload(self) -> None:
+    async def lead(self) -> None:
         await self.settle()
         self.nursery.start_soon(self.leader.follow)
         await self.leader.run()

@@ -21,6 +21,8 @@ from fs.metadata.bucket_catalog import BucketCatalog
 from fs.metadata.catalog import LocalCatalog
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.metadata.store_identity import adopt, arena_id, recorded_store
+from fs.policy.keeping.local_site import LocalSite
+from fs.policy.keeping.site import Site
 from fs.storage.base import ObjectStore, StoreError, StoreRefused
 from fs.storage.options import S3Options, open_store
 from fs.storage.ownership import OwnedStore, Owner, Ownership
@@ -33,6 +35,7 @@ from fs.upload.recorder import Recorder, find_unrecorded
 from fs.upload.scheduler import Schedule
 from fs.upload.transfer.context import TransferContext, TransferSizes
 from fs.upload.transfer.multipart_table import MultipartTable
+from mount.control.keeper_commands import KeeperCommands
 from mount.control.upload_commands import UploadCommands
 from mount.daemon import preemption
 from mount.daemon.cached_mount import CachedMount
@@ -41,6 +44,7 @@ from replicator.cluster_state import require_no_cluster
 log = logging.getLogger("ckptfs.tier")
 
 OUTAGE_S = 1.0  # if all requests fail for this long, the store counts as unreachable
+FOLLOW_S = 30.0  # a new mount waits this long for the recovery of unfinished uploads
 SETTLE_S, MAX_SETTLE_S = 0.1, 5.0
 
 
@@ -90,7 +94,14 @@ class UploadingMount(CachedMount):
 
     @cached_property
     def schedule(self) -> Schedule:
-        return Schedule(self.index, self.open_files, self.objects, self.paths, self.policy)
+        return Schedule(
+            self.index,
+            self.open_files,
+            self.objects,
+            self.paths,
+            self.policy,
+            self.settings.settle_s,
+        )
 
     @cached_property
     def store_caller(self) -> StoreCaller:
@@ -114,7 +125,11 @@ class UploadingMount(CachedMount):
 
     @cached_property
     def publisher(self) -> Publisher:
-        return Publisher(self.transfer, self.schedule)
+        return Publisher(self.transfer, self.schedule, self.tree, lambda: self.site)
+
+    @cached_property
+    def site(self) -> Site:
+        return LocalSite(self.schedule.book, self.own_files, lambda: self.catalog)
 
     @cached_property
     def recorder(self) -> Recorder:
@@ -252,6 +267,10 @@ class DurableMount(UploadingMount):
         )
 
     @cached_property
+    def keeping(self) -> KeeperCommands:
+        return KeeperCommands(self.own_files, self.policy, self.publisher.keeper, FOLLOW_S)
+
+    @cached_property
     def copies(self) -> ObjectTable:
         return self.objects
 
@@ -287,6 +306,8 @@ class DurableMount(UploadingMount):
         nursery.start_soon(self.ownership.run)
         command = self.settings.preemption_command
         nursery.start_soon(preemption.watch, command, self.commands.on_preemption)
+        if self._was_reachable:
+            await self.until_recovered()
 
     async def _upload(self) -> None:
         await self.settle()

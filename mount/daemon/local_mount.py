@@ -31,11 +31,15 @@ from fs.fuse.session import Session
 from fs.fuse.takeover import OpenTable, SuspendedRequests
 from fs.metadata.catalog import Catalog, LocalCatalog
 from fs.metadata.database import Index
+from fs.metadata.paths import ObjectKeys
 from fs.metadata.store_identity import record_untracked_mount
+from fs.policy.keeping.local_site import OwnFiles
+from fs.policy.rules import Policy
 from fs.posix.vfs import Vfs
 from fs.storage.request_metrics import MeteredStore
 from fs.types import Fault
 from mount.config.settings import Settings
+from mount.control.keeper_commands import KeeperCommands
 from mount.control.server import CommandHandlers
 from mount.monitoring.file_stats import FileStats
 from replicator.cluster_state import require_no_cluster
@@ -105,6 +109,22 @@ class LocalMount:
     @cached_property
     def commands(self) -> CommandHandlers:
         return CommandHandlers()
+
+    @cached_property
+    def policy(self) -> Policy:
+        return Policy(self.settings.rules)
+
+    @cached_property
+    def paths(self) -> ObjectKeys:
+        return ObjectKeys(self.index)
+
+    @cached_property
+    def own_files(self) -> OwnFiles:
+        return OwnFiles(self.index, self.open_files, self.paths, 0)
+
+    @cached_property
+    def keeping(self) -> KeeperCommands:
+        return KeeperCommands(self.own_files, self.policy, None, 0.0)
 
     def open_session(self, device_fd: int) -> None:
         """Opens the connection to the kernel, and takes over from the previous worker if there was one."""

@@ -56,6 +56,7 @@ class ReplicaCopier:
     """Fetches the files that this node is to store, and publishes its copies in etcd.
 
     *fetch* downloads a file into the cache. *describe* asks another node for checksums, and runs in a thread.
+    *turn* returns an event if a file has to wait for the copy of a more important one.
     """
 
     def __init__(
@@ -65,7 +66,9 @@ class ReplicaCopier:
         fetch: Callable[[int], Awaitable[None]],
         describe: Callable[[PeerKey], Digests],
         space: ReplicaSpace,
+        turn: Callable[[Record], trio.Event | None] = lambda record: None,
     ) -> None:
+        self._turn = turn
         self._etcd = metadata.etcd
         self._index = metadata.index
         self._metadata = metadata
@@ -79,6 +82,7 @@ class ReplicaCopier:
         self._publish_now = trio.Event()
         self._queue = CopyQueue()
         self._queued: dict[int, None] = {}
+        self._has_waited: set[int] = set()
         self._idle_workers = ParkingLot()
         self._locating = trio.Lock()
         self._backoffs: dict[int, Backoff] = {}
@@ -248,7 +252,19 @@ class ReplicaCopier:
                 self._queue.done(job)
             self._idle_workers.unpark_all()  # another file of this owner may start now
 
+    async def _queue_after(self, job: CopyJob, turn: trio.Event) -> None:
+        with trio.move_on_after(MAX_RETRY_S):
+            await turn.wait()
+        self._has_waited.add(job.ino)
+        self._queue.add(job)
+        self._idle_workers.unpark_all()
+
     async def _copy(self, job: CopyJob) -> None:
+        record = self._metadata.cache.published(job.ino)
+        if job.ino not in self._has_waited and record is not None and (turn := self._turn(record)):
+            self._nursery.start_soon(self._queue_after, job, turn)
+            return
+        self._has_waited.discard(job.ino)
         try:
             await self._fetch_file(job.ino)
         except Exception as error:

@@ -7,6 +7,7 @@ Invariants:
   dropped, the oldest first.
 - The last copy is never dropped, even if several nodes drop theirs at the same time: the transaction that removes this
   node from the holders requires that another one has a complete copy and is alive. Without etcd nothing is dropped.
+- A replica of a safe checkpoint or a target is dropped only for a write or a read that waits, never for a forecast.
 - Replicas that an fsync has waited for are never dropped (*is_promised*).
 """
 
@@ -37,6 +38,7 @@ REFUSE_S = 30.0  # refuse replicas of a size for this long after one did not fit
 
 
 class _Replica(NamedTuple):
+    is_held: bool
     mtime_ns: int
     ino: int
     size_bytes: int
@@ -116,7 +118,7 @@ class ReplicaSpace:
 
     # space from replicas
 
-    async def drop_replicas(self, need_bytes: int) -> int:
+    async def drop_replicas(self, need_bytes: int, *, is_forecast: bool = False) -> int:
         """Drops replicas that other nodes have too, until *need_bytes* are freed. Returns the number of bytes freed."""
         freed_bytes = 0
         while freed_bytes < need_bytes:
@@ -125,6 +127,8 @@ class ReplicaSpace:
             if not self._oldest:
                 break
             replica = self._oldest.popleft()
+            if is_forecast and self._open_files.pins.held.of_file(replica.ino):
+                continue
             try:
                 if await self._drop(replica.ino):
                     self._refuse(replica.size_bytes)  # keep the freed space for local writers
@@ -145,7 +149,10 @@ class ReplicaSpace:
             for record in page:
                 attr = self._metadata.index.attr(self._metadata.inodes.node(record.ino))
                 if record.writer != self._me.arena and attr is not None and attr.cached:
-                    found.append(_Replica(attr.mtime_ns, attr.ino, attr.blocks * BLOCK_BYTES))
+                    is_held = bool(self._open_files.pins.held.of_file(attr.ino))
+                    found.append(
+                        _Replica(is_held, attr.mtime_ns, attr.ino, attr.blocks * BLOCK_BYTES)
+                    )
             after = page[-1].ino
             await trio.lowlevel.checkpoint()
         self._oldest = deque(sorted(each for each in found if each.size_bytes))

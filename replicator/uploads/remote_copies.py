@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import errno
-import logging
-from collections import OrderedDict
 from collections.abc import Callable
 
 import trio
@@ -20,16 +18,12 @@ from fs.types import Attr
 from fs.upload.transfer.context import RemotePart
 from replicator.transport.peer_client import PeerClient, PeerKey
 
-log = logging.getLogger("ckptfs.tier")
-
-MAX_PINNED = 10_000  # remembered replicas of files that may have been deleted since
-
 
 class RemoteCopies:
     """Replicas on live nodes (fs.upload.transfer.context.RemoteFiles).
 
     *copies_of* returns the replicas of a file, the best one first. *on_failure* is called with a replica that no
-    longer exists.
+    longer exists. *held_copies* returns those of a version (inode number, version), also without a name.
     """
 
     def __init__(
@@ -40,6 +34,7 @@ class RemoteCopies:
         peers: PeerClient,
         copies_of: Callable[[int], list[StoredObject]],
         on_failure: Callable[[StoredObject, StoreError], None],
+        held_copies: Callable[[tuple[int, int]], list[PeerKey]],
     ) -> None:
         self._index = index
         self._objects = objects
@@ -47,26 +42,14 @@ class RemoteCopies:
         self._peers = peers
         self._copies_of = copies_of
         self._on_failure = on_failure
-        self._pinned: OrderedDict[tuple[int, int], StoredObject] = OrderedDict()
+        self._held_copies = held_copies
 
     def has(self, ino: int) -> bool:
         """Returns whether another live node has the current version of a file."""
         return bool(self._copies_of(ino))
 
-    async def pin(self, attr: Attr) -> bool:
-        """Asks a node that has this version to keep it for a minute. Returns whether there is one."""
-        found = self._find(attr.ino, attr.version)
-        if found is None:
-            return False
-        try:
-            await run_in_thread(self._peers.pin, PeerKey.parse(found.key))
-        except StoreError as error:
-            log.info("cannot upload inode %d now: %s", attr.ino, error)
-            return False
-        self._pinned[attr.ino, attr.version] = found
-        while len(self._pinned) > MAX_PINNED:
-            self._pinned.popitem(last=False)
-        return True
+    def has_version(self, attr: Attr) -> bool:
+        return self._find(attr.ino, attr.version) is not None
 
     async def read(self, attr: Attr) -> bytes:
         """Returns the contents of a small file. Raises FsError."""
@@ -95,8 +78,10 @@ class RemoteCopies:
             )
         except ObjectMissing as error:
             raise FsError(errno.EIO, str(error)) from None
-        with self._index.transaction():
-            self._objects.set_digests(attr.ino, attr.version, found)
+        now = self._index.attr(attr.ino)
+        if now is not None and now.version == attr.version:
+            with self._index.transaction():
+                self._objects.set_digests(attr.ino, attr.version, found)
         return found
 
     def _describe(self, attr: Attr) -> Digests:
@@ -122,10 +107,16 @@ class RemoteCopies:
 
     def _find(self, ino: int, version: int) -> StoredObject | None:
         """Returns the best replica of a version, or None."""
-        pinned = self._pinned.get((ino, version))
-        if pinned is not None and self._peers.is_member(PeerKey.parse(pinned.key).node):
-            return pinned
-        return next((copy for copy in self._copies_of(ino) if copy.version == version), None)
+        held = self._held_copies((self._index.node_ids.ino(ino), version))
+        answering = (key for key in held if not self._peers.is_failing(key.node))
+        attr = self._index.attr(ino)
+        named = self._copies_of(ino) if attr is not None and attr.nlink else []
+        found = (
+            *(key.as_copy(ino, 0) for key in answering),
+            *(copy for copy in named if copy.version == version),
+            *(key.as_copy(ino, 0) for key in held),
+        )
+        return next(iter(found), None)
 
     def _find_from_thread(self, ino: int, version: int) -> StoredObject:
         """Like `_find`, but runs in a thread, and raises ObjectMissing if there is none."""

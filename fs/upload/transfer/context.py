@@ -15,7 +15,7 @@ from fs.integrity.checksums import Digests
 from fs.metadata.catalog import no_fault
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable, StoredObject
-from fs.metadata.paths import ObjectKeys
+from fs.metadata.paths import ObjectKeys, paths_above
 from fs.storage.base import ObjectStore
 from fs.storage.retry import StoreCaller
 from fs.types import Attr, Fault
@@ -29,8 +29,8 @@ class RemoteFiles(Protocol):
         """Returns whether a live node has the current version of a file."""
         ...
 
-    async def pin(self, attr: Attr) -> bool:
-        """Pins this version on another node for a minute, even if it is deleted. Returns whether that succeeded."""
+    def has_version(self, attr: Attr) -> bool:
+        """Returns whether a live node has this version, also if the file was deleted or overwritten."""
         ...
 
     async def read(self, attr: Attr) -> bytes:
@@ -118,6 +118,14 @@ class TransferContext:
     def arena(self) -> Arena:
         """The arena of the files."""
         return self.open_files.arena
+
+    def is_path_taken(self, key: str) -> bool:
+        """Returns whether the store has a file where a directory is needed, or the reverse, and cannot have both."""
+        if not self.store.limits.names_are_paths:
+            return False
+        above = (path for path in paths_above(key) if path != key)
+        is_file = not key.endswith("/")
+        return (is_file and self.objects.has_below(key + "/")) or any(map(self.objects.get, above))
 
     def now_ns(self) -> int:
         """Returns the current time, ns since the epoch."""

@@ -15,6 +15,8 @@ from fs.metadata.catalog import LocalCatalog, no_fault
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys
+from fs.policy.keeping.local_site import LocalSite, OwnFiles
+from fs.policy.keeping.tree import FileTree
 from fs.policy.rules import Policy
 from fs.posix.vfs import Vfs
 from fs.posix.xattrs import VirtualXattrs
@@ -74,7 +76,10 @@ class DurableNode:
             fault,
             sizes or TransferSizes(),
         )
-        self.publisher = Publisher(self.transfer, self.schedule)
+        self.own_files = OwnFiles(self.index, content, self.paths, 0)
+        site = LocalSite(self.schedule.book, self.own_files, lambda: self.vfs.catalog)
+        tree = FileTree(self.index, self.paths, lambda: self.vfs)
+        self.publisher = Publisher(self.transfer, self.schedule, tree, lambda: site)
         self.durable = Durable(self.transfer, self.publisher)
         self.recorder = recorder = Recorder(
             self.index,
@@ -102,9 +107,11 @@ class DurableNode:
             nursery.cancel_scope.cancel()
 
     async def drained(self, timeout_s: float = 30.0) -> None:
-        """Waits until all changes are uploaded."""
+        """Waits until all changes are uploaded, and tells the keeper so, as `ckptfs wait` does."""
         with trio.move_on_after(timeout_s):
-            await self.publisher.wait_until(self._is_drained)
+            await self.publisher.wait_until(self.publisher.is_idle)
+            await self.publisher.keeper.accept("")
+            await self.publisher.wait_until(self.publisher.is_idle)
             return
         left = [(each.key, self.differences.decisions.get(each.key)) for each in self.differences]
         raise AssertionError(f"not uploaded after {timeout_s} s: {left}")
@@ -113,17 +120,13 @@ class DurableNode:
         """Waits until the publisher has looked at all changes a few times, however slow the machine is."""
         publisher = self.publisher
         for _ in range(LOOKS):
-            seen = publisher._progress
+            seen = publisher._wakeup
             publisher.wake()
-            while publisher._progress is seen:  # noqa: ASYNC110 (no event for it)
+            while publisher._wakeup is seen:  # noqa: ASYNC110 (no event for it)
                 await trio.sleep(0.002)
             with trio.move_on_after(ROUND_S):
-                while publisher._rounds:  # noqa: ASYNC110
+                while publisher._rounds or not self.schedule.book.is_settled(""):  # noqa: ASYNC110
                     await trio.sleep(0.002)
-
-    def _is_drained(self) -> bool:
-        left = self.differences.count() - self.differences.count_skipped()
-        return self.differences.is_current and not left
 
     async def tidied(self, timeout_s: float = 10.0) -> None:
         """Waits until no multipart upload is pending."""

@@ -21,10 +21,10 @@ import trio
 import trio.testing
 
 import fs.cache.pins
+import fs.policy.keeping.tree
 import fs.storage.retry
 import fs.threads
 import fs.upload.differences
-import fs.upload.scheduler
 import fs.upload.transfer.context
 from fs.cache.arena import Arena
 
@@ -96,7 +96,7 @@ class Simulation:
             fs.threads,
             fs.upload.transfer.context,
             fs.upload.differences,
-            fs.upload.scheduler,
+            fs.policy.keeping.tree,
         )
         with contextlib.ExitStack() as stack:
             for module in modules:

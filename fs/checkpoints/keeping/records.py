@@ -1,0 +1,181 @@
+"""The records of a series of checkpoints, as the index of a single mount and etcd store them. Pure.
+
+Invariant: a record names versions of files. It stays true if the files are deleted or overwritten.
+"""
+
+from __future__ import annotations
+
+import stat
+import zlib
+from collections.abc import Iterator
+from typing import NamedTuple, TypeVar
+
+import msgspec
+import xxhash
+
+from fs.checkpoints.names import has_weights_suffix
+from fs.errors import CkptfsError
+
+T = TypeVar("T")
+FORMAT = 1  # the first byte of a record
+SMALL_BYTES = 64 << 10
+MAX_FILES = 10_000  # of a checkpoint: etcd accepts a record of 1.5 MiB
+MAX_RECORD_BYTES = 64 << 20
+_REPORTS = tuple(".json .txt .yaml .yml .csv .html .png .jpg .jpeg .svg .pdf .db .sqlite".split())
+VersionId = tuple[int, int]  # inode number, version
+replace = msgspec.structs.replace
+
+
+class OpenWriter(NamedTuple):
+    """A file that is open for writing in an arena (0: on a single mount)."""
+
+    key: str
+    arena: int
+    since_ns: int
+
+
+class SavedFile(msgspec.Struct, frozen=True, array_like=True):
+    """One version of a file, a symlink or a directory (its key ends in "/").
+
+    *text*: the contents of a pointer, or the target of a symlink. Such a file needs no other copy.
+    """
+
+    key: str
+    ino: int
+    version: int
+    size: int
+    mtime_ns: int
+    mode: int
+    uid: int = 0
+    gid: int = 0
+    text: bytes | None = None
+
+    @property
+    def id(self) -> VersionId:
+        return self.ino, self.version
+
+    @property
+    def has_bytes(self) -> bool:
+        """Whether the record alone cannot restore the file."""
+        return stat.S_ISREG(self.mode) and self.size > 0 and self.text is None
+
+    @property
+    def is_data(self) -> bool:
+        """Whether the file may hold weights. Other files belong to a checkpoint too, but begin no save."""
+        is_large = self.size > SMALL_BYTES and not self.key.lower().endswith(_REPORTS)
+        return stat.S_ISREG(self.mode) and (is_large or has_weights_suffix(self.key))
+
+
+class WholeSave(msgspec.Struct, frozen=True, array_like=True):
+    """A complete checkpoint. *label*: its name without directories; "" for fixed names.
+
+    *carried*: keys of files that an earlier save has written. *directories*: all above its files.
+    """
+
+    label: str
+    saved_ns: int
+    files: tuple[SavedFile, ...]
+    pointers: tuple[SavedFile, ...] = ()
+    directories: tuple[SavedFile, ...] = ()
+    carried: tuple[str, ...] = ()
+
+    def continues(self, other: WholeSave) -> bool:
+        """Returns whether this is the same save as *other*, perhaps with more files."""
+        data = {file.id for file in other.files if file.is_data}
+        return self.label == other.label and data <= {file.id for file in self.files}
+
+
+class TierRecord(msgspec.Struct, frozen=True, array_like=True):
+    """The checkpoint that is safe in a tier, and the one that is being copied there."""
+
+    safe: WholeSave | None = None
+    target: WholeSave | None = None
+
+
+class Restoration(msgspec.Struct, frozen=True, array_like=True):
+    """The intent of a recovery: *back* returns, and the entries *aside* move to the directory *folder*.
+
+    *restored*: each file to create, and the number of its new inode.
+    """
+
+    back: WholeSave
+    restored: tuple[tuple[SavedFile, int], ...]
+    aside: tuple[SavedFile, ...]
+    folder: str = ""
+    cause: str = ""
+
+
+class SeriesRecord(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A series. *homes*: the directories that hold its checkpoints, each "" or ending in "/".
+
+    *pause_ns*: between its last two saves. *accepted_ns*: a user has waited for all files that are not newer.
+    """
+
+    name: str
+    is_fixed: bool
+    homes: tuple[str, ...] = ()
+    ram: TierRecord = TierRecord()
+    store: TierRecord = TierRecord()
+    pause_ns: int = 0
+    accepted_ns: int = 0
+    restoration: Restoration | None = None
+
+    def checkpoints(self) -> list[WholeSave]:
+        """Returns the checkpoints whose files must not be freed."""
+        returning = None if self.restoration is None else self.restoration.back
+        found = self.ram.target, self.ram.safe, self.store.target, self.store.safe, returning
+        return [checkpoint for checkpoint in found if checkpoint is not None]
+
+    def files(self) -> Iterator[SavedFile]:
+        for checkpoint in self.checkpoints():
+            yield from checkpoint.files
+
+
+class RecoveryReport(msgspec.Struct, frozen=True):
+    """A finished recovery: the checkpoint *path* has returned, and *paths* are in the directory *folder*."""
+
+    at_ns: int
+    series: str
+    cause: str
+    path: str
+    paths: tuple[str, ...]
+    folder: str
+
+
+class KeeperNotes(msgspec.Struct, omit_defaults=True):
+    """Facts about all series: the names that jobs have shown (fs.checkpoints.names.Lessons), and recoveries.
+
+    *joined*: series that one pointer names, each with the series that it is a part of. *warnings*: each
+    with the path that it is about.
+    """
+
+    rotated: list[str] = []
+    rewritten: list[str] = []
+    joined: dict[str, str] = {}
+    recoveries: int = 0
+    reports: list[RecoveryReport] = []
+    warnings: list[tuple[str, str]] = []
+
+
+class UnreadableRecord(CkptfsError):
+    """A record is damaged, or has a newer format."""
+
+
+def series_id(name: str) -> str:
+    """Returns a short name of a series for keys."""
+    return xxhash.xxh3_128_hexdigest(name.encode(errors="surrogatepass"))
+
+
+def pack(record: object) -> bytes:
+    return bytes([FORMAT]) + zlib.compress(msgspec.msgpack.encode(record), 1)
+
+
+def unpack(kind: type[T], data: bytes) -> T:
+    """Decodes the result of `pack`. Raises UnreadableRecord."""
+    if data[:1] != bytes([FORMAT]):
+        raise UnreadableRecord("a record of checkpoints has an unknown format; upgrade this node")
+    try:
+        plain = zlib.decompressobj().decompress(data[1:], MAX_RECORD_BYTES)
+        return msgspec.msgpack.decode(plain, type=kind)
+    except (zlib.error, msgspec.MsgspecError) as error:
+        raise UnreadableRecord(f"a record of checkpoints is damaged: {error}") from None

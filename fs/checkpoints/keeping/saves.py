@@ -1,0 +1,362 @@
+"""Follows the saves of one series over time, and decides which are complete. Pure.
+
+Invariants:
+- Writing a data file again begins the next save. Files of two saves are never evidence for each other.
+- A save is complete only if no file is open for writing, none is cut off, and the names show no unfinished save. It
+  also needs evidence: its pointer, its final marker, or as many and as large files as its predecessor.
+- Without evidence, only a first save or a shape seen twice running is complete, once it has ended: after a pause, or
+  when the next save begins. Any other takes PATIENCE_NS. No pause counts while a writer is silent.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Container, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from fs.checkpoints.completeness import covers, has_final_marker, objection
+from fs.checkpoints.keeping.records import MAX_FILES, OpenWriter, SavedFile, VersionId, WholeSave
+
+PATIENCE_NS = 600 * 10**9
+SAME_WRITE_NS = (
+    10**9
+)  # the mark of an open file can be this much earlier or later than its versions
+MIN_BREAK_NS = 250 * 10**6
+BREAK_RATIO = (
+    4  # a pause inside a save that is this many times the pause after it separates two saves
+)
+REMEMBERED = 4  # saves without names
+
+
+@dataclass
+class SaveListing:
+    """The names that one checkpoint has now. *entries*: its files and directories beside the other checkpoints."""
+
+    numbers: tuple[int, ...] = ()
+    entries: list[SavedFile] = field(default_factory=list)
+    files: dict[str, SavedFile] = field(default_factory=dict)
+    directories: list[SavedFile] = field(default_factory=list)
+    pointers: list[SavedFile] = field(default_factory=list)
+    writing: list[OpenWriter] = field(default_factory=list)
+
+
+@dataclass(eq=False)
+class Save:
+    """One attempt to write a checkpoint. *written* also has files that were deleted since.
+
+    *shape*: the sizes of its files. *checkpoint*: the save as it was when it was last complete.
+    """
+
+    label: str
+    changed_ns: int
+    listing: SaveListing = field(default_factory=SaveListing)
+    written: dict[str, SavedFile] = field(default_factory=dict)
+    began_ns: dict[str, int] = field(default_factory=dict)
+    pointers: dict[str, SavedFile] = field(default_factory=dict)
+    shape: list[int] = field(default_factory=list)
+    is_rewrite: bool = False
+    is_complete: bool = False
+    checkpoint: WholeSave | None = None
+    problem: str = ""
+
+    @property
+    def saved_ns(self) -> int:
+        """The time of the save: a median, because jobs add files to old checkpoints."""
+        files = list(self.written.values())
+        files = [file for file in files if file.is_data] or files or self.listing.entries
+        times = sorted(file.mtime_ns for file in files)
+        return times[(len(times) - 1) // 2] if times else self.changed_ns
+
+    @property
+    def last_ns(self) -> int:
+        return max((file.mtime_ns for file in self.written.values()), default=0)
+
+    def longest_break(self) -> tuple[int, int]:
+        """Returns the length and the start of the longest time in which no file of the save was open."""
+        spans = sorted(
+            (self.began_ns.get(key, file.mtime_ns), file.mtime_ns)
+            for key, file in self.written.items()
+            if file.is_data
+        )
+        ends = itertools.accumulate((end for _, end in spans), max)
+        breaks = ((began - end, end) for end, (began, _) in zip(ends, spans[1:], strict=False))
+        return max(breaks, default=(0, 0))
+
+
+class Circumstances(NamedTuple):
+    """Facts for a judgement. *verdicts*: why a version is cut off, or ""; *unexamined*: versions still to check."""
+
+    now_ns: int
+    verdicts: Mapping[VersionId, str]
+    unexamined: Container[VersionId] = ()
+    has_silent_writer: bool = False
+    accepted_ns: int = 0
+
+
+class SaveHistory:
+    """The saves of a series, the oldest first. *current*: those that have names, by label."""
+
+    def __init__(self, *, is_fixed: bool, settle_ns: int, pause_ns: int = 0) -> None:
+        self.is_fixed = is_fixed
+        self.pause_ns = pause_ns
+        self.saves: list[Save] = []
+        self.current: dict[str, Save] = {}
+        self._settle_ns = settle_ns
+        self._seen: dict[str, tuple[SavedFile, int]] = {}  # each closed file, and when it appeared
+        self._opened_ns: dict[str, int] = {}
+
+    def adopt(self, checkpoints: Iterable[WholeSave], now_ns: int) -> None:
+        """Starts again from checkpoints that are known to be complete."""
+        self.saves, self.current, self._seen = [], {}, {}
+        for checkpoint in sorted(dict.fromkeys(checkpoints), key=lambda each: each.saved_ns):
+            files = {file.key: file for file in checkpoint.files}
+            save = self._begin(checkpoint.label, now_ns)
+            save.listing = SaveListing(files=files)
+            carried = set(checkpoint.carried)
+            save.written = {key: file for key, file in files.items() if key not in carried}
+            save.pointers = {file.key: file for file in checkpoint.pointers}
+            save.shape, save.is_complete, save.checkpoint = self._shape(save), True, checkpoint
+            self._seen |= {key: (file, 0) for key, file in files.items()}
+
+    # observing
+
+    def observe(self, listings: Mapping[str, SaveListing], now_ns: int) -> None:
+        """Compares the names that the series has now with those seen before."""
+        for label in self.current.keys() - listings.keys():
+            del self.current[label]
+        for label, listing in listings.items():
+            self._observe_one(label, listing, now_ns)
+        live = {key for listing in listings.values() for key in listing.files}
+        writing = {writer.key for listing in listings.values() for writer in listing.writing}
+        self._seen = {key: seen for key, seen in self._seen.items() if key in live}
+        self._opened_ns = {key: ns for key, ns in self._opened_ns.items() if key in writing}
+        if not self.is_fixed:
+            self.saves.sort(key=lambda save: save.saved_ns)
+        past = [save for save in self.saves if self.current.get(save.label) is not save]
+        complete = [save for save in past if save.is_complete]
+        forgotten = {*past[:-REMEMBERED]} - {*complete[-1:]}
+        self.saves = [save for save in self.saves if save not in forgotten]
+
+    def _begin(self, label: str, now_ns: int) -> Save:
+        save = self.current[label] = Save(label, now_ns)
+        self.saves.append(save)
+        return save
+
+    def _observe_one(self, label: str, listing: SaveListing, now_ns: int) -> None:
+        save = self.current.get(label) or self._begin(label, now_ns)
+        for writer in listing.writing:
+            self._opened_ns.setdefault(writer.key, writer.since_ns)
+            early = save.written.get(writer.key)
+            if early is not None and early.mtime_ns >= writer.since_ns:
+                del save.written[writer.key]  # its writer had only synced a part of it
+                self._seen.pop(writer.key, None)
+        writing = {writer.key for writer in listing.writing}
+        closed = (file for key, file in listing.files.items() if key not in writing)
+        has_grown = False
+        for file in sorted(closed, key=lambda file: file.mtime_ns):
+            before, seen_ns = self._seen.get(file.key, (None, 0))
+            is_same = before is not None and _is_same_contents(before, file)
+            self._seen[file.key] = file, seen_ns if is_same else now_ns
+            if is_same and file.key in save.written:
+                save.written[file.key] = file
+            elif not is_same and (file.is_data or not self.is_fixed):
+                save = self._add(save, file, now_ns - seen_ns, now_ns)
+                has_grown = True
+        if save.written.keys() & (save.listing.files.keys() - listing.files.keys()):
+            save.changed_ns = now_ns
+        save.listing = listing
+        if has_grown:
+            self._forget_deleted(save)
+        for pointer in listing.pointers:
+            is_of_another = any(
+                other is not save and other.pointers.get(pointer.key) == pointer
+                for other in self.saves
+            )
+            if not is_of_another:
+                save.pointers[pointer.key] = pointer
+
+    def _add(self, save: Save, file: SavedFile, age_ns: int, now_ns: int) -> Save:
+        """Adds a written file to its save, and returns that. *age_ns*: since its previous version appeared."""
+        began_ns = min(self._opened_ns.pop(file.key, file.mtime_ns), file.mtime_ns)
+        before = save.written.get(file.key)
+        if before is not None and file.is_data:
+            is_rest = before.ino == file.ino and not covers([before.size], [file.size])
+            if not (is_rest and age_ns < SAME_WRITE_NS):
+                save = self._begin_next(save, began_ns, now_ns)
+        save.written[file.key], save.began_ns[file.key] = file, began_ns
+        save.changed_ns, save.is_complete = now_ns, False
+        return save
+
+    def _begin_next(self, save: Save, began_ns: int, now_ns: int) -> Save:
+        """Begins the next save under the same names. A restarted job may have written its first files already."""
+        following = self._begin(save.label, now_ns)
+        following.is_rewrite = True
+        pause_ns = max(0, began_ns - save.last_ns)
+        break_ns, start_ns = save.longest_break()
+        if not save.is_complete and self._is_break(break_ns) and break_ns > BREAK_RATIO * pause_ns:
+            for key in [key for key, file in save.written.items() if file.mtime_ns > start_ns]:
+                file = following.written[key] = save.written.pop(key)
+                following.began_ns[key] = save.began_ns.get(key, file.mtime_ns)
+        else:
+            self.pause_ns = pause_ns
+        save.shape = self._shape(save)
+        return following
+
+    def _is_break(self, length_ns: int) -> bool:
+        """Returns whether a pause is long enough to lie between two saves."""
+        return length_ns >= max(MIN_BREAK_NS, self._near_ns())
+
+    def _near_ns(self) -> int:
+        return min(self._settle_ns, self.pause_ns // 2) if self.pause_ns else self._settle_ns
+
+    def _forget_deleted(self, save: Save) -> None:
+        save.written = {
+            key: each for key, each in save.written.items() if key in save.listing.files
+        }
+        save.shape = self._shape(save)
+
+    def _shape(self, save: Save) -> list[int]:
+        small = {key: file for key, file in save.listing.files.items() if not file.is_data}
+        files = save.written if self.is_fixed else small | save.written
+        return [file.size for file in files.values()]
+
+    # judging
+
+    def judge(self, facts: Circumstances) -> None:
+        """Decides which saves are complete now."""
+        previous = None
+        predecessor = next((save for save in self.saves if save.is_complete), None)
+        for save in self.saves:
+            is_current = self.current.get(save.label) is save
+            if is_current:
+                self._accept_deletions(save, facts)
+            if not save.is_complete:
+                save.problem = self._objection(save, facts, is_current=is_current)
+                save.is_complete = not save.problem and self._has_evidence(
+                    save, previous, predecessor, facts
+                )
+            if save.is_complete and is_current and self._is_ready(save, predecessor, facts):
+                self._record(save, facts)
+            previous = save if save.written else previous
+            predecessor = save if save.is_complete else predecessor
+
+    def _has_paused(self, save: Save, facts: Circumstances, length_ns: int) -> bool:
+        is_over = facts.now_ns - save.changed_ns >= length_ns and not facts.has_silent_writer
+        return is_over or save.changed_ns <= facts.accepted_ns
+
+    def _accept_deletions(self, save: Save, facts: Circumstances) -> None:
+        """Takes a checkpoint that has lost some of its files as it is: a user has pruned it."""
+        is_pruned = not save.written.keys() <= save.listing.files.keys()
+        if is_pruned and save.listing.files and self._has_paused(save, facts, PATIENCE_NS):
+            self._forget_deleted(save)
+
+    def _objection(self, save: Save, facts: Circumstances, *, is_current: bool) -> str:
+        if not save.written:
+            return "it has no files"
+        if is_current and save.listing.writing:
+            return f"{save.listing.writing[0].key} is open for writing"
+        if len(save.listing.files) > MAX_FILES:
+            return f"it has more than {MAX_FILES} files"
+        for key, file in save.written.items():
+            if file.id in facts.unexamined:
+                return f"{key} cannot be read"
+            if verdict := facts.verdicts.get(file.id):
+                return f"{key}: {verdict}"
+        return objection(list(save.listing.files))
+
+    def _has_evidence(
+        self, save: Save, previous: Save | None, predecessor: Save | None, facts: Circumstances
+    ) -> bool:
+        if save.pointers and len(save.pointers) >= len(predecessor.pointers if predecessor else ()):
+            return True
+        if self._has_marker(save):
+            return True
+        is_followed = save is not self.saves[-1]
+        break_ns, _ = save.longest_break()
+        wait_ns = min(break_ns // BREAK_RATIO, self._settle_ns)
+        may_be_two = self.is_fixed and self._is_break(break_ns) and not is_followed
+        if may_be_two and not self._has_paused(save, facts, wait_ns):
+            return False
+        if predecessor is not None and covers(save.shape, predecessor.shape):
+            return True
+        if predecessor is None or (previous is not None and covers(save.shape, previous.shape)):
+            has_ended = is_followed and (predecessor is None or not facts.has_silent_writer)
+            if has_ended or self._has_paused(save, facts, self._settle_ns):
+                return True
+        return facts.now_ns - save.changed_ns >= PATIENCE_NS and not facts.has_silent_writer
+
+    def _has_marker(self, save: Save) -> bool:
+        """Returns whether the save itself has written a final marker, and not an earlier one under the same names."""
+        first_ns = min(file.mtime_ns for file in save.written.values())
+        keys = [
+            key
+            for key, file in save.listing.files.items()
+            if key in save.written or file.mtime_ns >= first_ns
+        ]
+        return has_final_marker(keys)
+
+    def _is_ready(self, save: Save, predecessor: Save | None, facts: Circumstances) -> bool:
+        """Returns whether the names show the whole save now, with the pointers that its predecessor had."""
+        if save.listing.writing or not save.written.keys() <= save.listing.files.keys():
+            return False
+        if objection(list(save.listing.files)):
+            return False
+        has_pointers = predecessor is None or len(save.pointers) >= len(predecessor.pointers)
+        return has_pointers or self._has_paused(save, facts, self._settle_ns)
+
+    def _record(self, save: Save, facts: Circumstances) -> None:
+        files, known = save.listing.files, save.checkpoint
+        has_rested = self._has_paused(save, facts, PATIENCE_NS)
+        if self.is_fixed and known is not None:
+            # a small file that changes long after the weights may belong to the next save
+            until_ns = max(save.last_ns + self._near_ns(), facts.accepted_ns)
+            earlier = {file.key: file for file in known.files if not file.is_data}
+            earlier = {key: each for key, each in earlier.items() if key in files or not has_rested}
+            files = earlier | {
+                key: file
+                for key, file in files.items()
+                if file.is_data or file.mtime_ns <= until_ns
+            }
+        if files:
+            save.checkpoint = WholeSave(
+                save.label,
+                save.saved_ns,
+                tuple(file for _, file in sorted(files.items())),
+                tuple(file for _, file in sorted(save.pointers.items())),
+                tuple(save.listing.directories),
+                tuple(sorted(files.keys() - save.written.keys())),
+            )
+
+    def forget_pointers(self, existing: Container[str]) -> None:
+        """Forgets pointers that a user has removed for good."""
+        for save in self.saves:
+            save.pointers = {key: each for key, each in save.pointers.items() if key in existing}
+
+    # results
+
+    def candidates(self) -> list[WholeSave]:
+        """Returns the complete checkpoints whose data files all have their names, the newest first."""
+        return [
+            save.checkpoint
+            for save in reversed(self.saves)
+            if save.checkpoint is not None
+            and self.current.get(save.label) is save
+            and not save.listing.writing
+            and all(
+                save.listing.files.get(file.key) == file
+                for file in save.checkpoint.files
+                if file.is_data or not self.is_fixed
+            )
+        ]
+
+    def since_complete(self) -> list[Save]:
+        """Returns the last complete save, and all after it."""
+        complete = [at for at, save in enumerate(self.saves) if save.is_complete]
+        return self.saves[complete[-1] if complete else 0 :]
+
+
+def _is_same_contents(before: SavedFile, now: SavedFile) -> bool:
+    """Returns whether a file was not written: closing it can give the same bytes a new version."""
+    is_untouched = (before.size, before.mtime_ns) == (now.size, now.mtime_ns)
+    return before.ino == now.ino and (before.version == now.version or is_untouched)

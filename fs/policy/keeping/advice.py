@@ -1,0 +1,66 @@
+"""Finds rules that apply to no checkpoint, and series whose saves never count as complete."""
+
+from __future__ import annotations
+
+from fs.checkpoints.keeping.records import SavedFile
+from fs.policy.keeping.book import SeriesBook, directory_of
+from fs.policy.keeping.site import Names
+from fs.policy.rules import PersistMode, RetainMode
+
+MAX_DIRECTORIES = 100
+MAX_WARNINGS = 5
+INCOMPLETE_SAVES = 3
+
+
+class Advice:
+    """Watches the series of *book*, and the files that belong to no numbered one."""
+
+    def __init__(self, book: SeriesBook, names: Names) -> None:
+        self._book = book
+        self._names = names
+        self._plain: dict[str, str] = {}  # one such file for each directory, the newest last
+
+    def note(self, file: SavedFile) -> None:
+        """Notes a file that has changed."""
+        place = self._book.locate(file.key)
+        if place is not None and place.group is None and self._settings(file.key):
+            self._plain.pop(place.home, None)
+            self._plain[place.home] = file.key
+            if len(self._plain) > MAX_DIRECTORIES:
+                del self._plain[next(iter(self._plain))]
+
+    def _settings(self, key: str) -> list[str]:
+        """Returns the settings for a key that need numbered checkpoints."""
+        rule = self._book.grouping.policy.rule_for(key)
+        has_fixed_names = directory_of(key) + "*" in self._book.series
+        is_timed = rule.persist.mode is PersistMode.INTERVAL and has_fixed_names
+        used = {
+            "persist": rule.by_group and not is_timed,
+            "retain": rule.retain.mode is not RetainMode.MIRROR,
+        }
+        return [name for name, is_used in used.items() if is_used]
+
+    def warnings(self) -> list[tuple[str, str]]:
+        """Returns warnings, each with the directory that it is about."""
+        found, series = [], self._book.series.values()
+        homes = {home for each in series if not each.record.is_fixed for home in each.record.homes}
+        for directory, key in reversed(self._plain.items()):
+            is_in_run = any(
+                home.startswith(directory) or (home and directory.startswith(home))
+                for home in homes
+            )
+            if not is_in_run and self._names.find(key) and (settings := self._settings(key)):
+                number = self._book.grouping.policy.rule_for(key).number
+                text = (
+                    f"rule {number} has `{'` and `'.join(settings)}`, but no numbered checkpoint is recognised here, "
+                    "so every file is uploaded and none is retained; name the checkpoints with `group`"
+                )
+                found.append((directory, text))
+        for each in series:
+            refused = [save for save in each.history.since_complete() if not save.is_complete]
+            if len(refused) >= INCOMPLETE_SAVES and refused[-2].problem:
+                text = (
+                    f"the last {len(refused)} saves are not protected, because they seem incomplete"
+                )
+                found.insert(0, (each.record.homes[0], f"{text}: {refused[-2].problem}"))
+        return found[:MAX_WARNINGS]

@@ -1,0 +1,329 @@
+"""Runs the reviews and recoveries of all series, on a single mount or on the elected node of a cluster.
+
+Invariants:
+- Each series has its own task, so a slow node or store delays only the series that depend on it.
+- A review compares states, so a keeper that takes over needs only the records.
+- Reviews take a bounded share of the time, however fast files change.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Collection
+from functools import partial
+from typing import TypeVar
+
+import trio
+
+from fs.checkpoints.keeping.records import (
+    KeeperNotes,
+    RecoveryReport,
+    SavedFile,
+    SeriesRecord,
+    UnreadableRecord,
+    pack,
+    replace,
+    series_id,
+    unpack,
+)
+from fs.errors import CkptfsError, FsError
+from fs.policy.keeping.advice import Advice
+from fs.policy.keeping.book import KeptSeries, SeriesBook, directory_of
+from fs.policy.keeping.listing import is_pointer
+from fs.policy.keeping.recovering import Recoverer
+from fs.policy.keeping.review import Reviewer
+from fs.policy.keeping.site import Names, Site, StoreSide
+from fs.threads import for_each, in_slices
+
+T = TypeVar("T")
+log = logging.getLogger("ckptfs.keeper")
+
+NOTES, FOLLOWED = "notes", "followed"  # ids of records
+GATHER_S = 0.02  # changes that come together are reviewed together
+PAUSE_PER_FILE_S = 0.0005
+REVIEW_S, IDLE_REVIEW_S, RETRY_S, TIDY_S = 0.5, 60.0, 1.0, 2.0
+RECENT_NS = 3600 * 10**9  # a new keeper reads series without a record if they changed since then
+FORGET_NS = 86_400 * 10**9
+RECOVERIES_AT_ONCE, RECOVERY_ATTEMPTS = 8, 10
+
+
+class Keeper:
+    """Keeps the last safe checkpoint of each series in *book*. `run` must be running."""
+
+    def __init__(self, book: SeriesBook, names: Names, site: Site, store: StoreSide | None) -> None:
+        self.book = book
+        self.site = site
+        self.names = names
+        self.has_followed = False  # whether the series that an earlier mount left are recovered
+        self._store = store
+        self._reviewer = Reviewer(book, names, site, store)
+        self._recoverer = Recoverer(book, self._reviewer, names, site, store)
+        self._advice = Advice(book, names)
+        self._notes = pack(KeeperNotes())  # as they were saved
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Keeps the series until cancelled. Started when the records are read."""
+        book, tended = self.book, set[KeptSeries]()
+        try:
+            self._open(await _retried("read the records of checkpoints", self.site.load))
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self.site.run, self.recover)
+                nursery.start_soon(_retried, "read the manifests", self._follow_manifests)
+                nursery.start_soon(self._tidy)
+                task_status.started()
+                while True:
+                    wakeup = book.wakeup.next
+                    await _retried("assign files to series", self._assign_noted)
+                    for series in {*book.series.values()} - tended:
+                        nursery.start_soon(self._tend, series)
+                    tended = {*book.series.values()}
+                    book.progress.send()
+                    await wakeup.wait()
+                    await trio.sleep(GATHER_S)
+        finally:
+            book.close()
+            self.has_followed = False
+
+    def _open(self, records: dict[str, bytes]) -> None:
+        book, now_ns = self.book, self.names.now_ns()
+        self.has_followed = records.pop(FOLLOWED, None) is not None or self._store is None
+        for record_id, data in records.items():
+            try:
+                if record_id == NOTES:
+                    book.notes, self._notes = unpack(KeeperNotes, data), data
+                    book.grouping.learn_rotated(book.notes.rotated)
+                    continue
+                record = unpack(SeriesRecord, data)
+            except UnreadableRecord as error:
+                log.error("%s; reading its series again", error)
+                continue
+            series = book.add(record)
+            series.record = record
+            series.is_loaded = record.store.safe is not None
+            series.history.pause_ns = record.pause_ns
+            series.history.adopt(record.checkpoints(), now_ns)
+            book.keep(series, {file.id for file in record.files()})
+        book.is_open = True
+        for ino in self.names.changed_since(now_ns - RECENT_NS):
+            book.note(ino)
+
+    # changes
+
+    async def _assign_noted(self) -> None:
+        """Wakes the series of the inodes that have changed."""
+        noted = self.book.noted
+        async for ino in in_slices(list(noted)):
+            for file in self.names.names_of(ino):
+                self._assign(file)
+                if noted.get(ino) and file.key.endswith("/"):
+                    for below in self.names.known_below(file.ino):
+                        self.book.note(below, moved=True)
+            noted.pop(ino, None)
+
+    def _assign(self, file: SavedFile) -> None:
+        if is_pointer(file):
+            directory = directory_of(file.key)
+            for series in self.book.series.values():
+                if any(directory in (home, directory_of(home)) for home in series.record.homes):
+                    series.wake(has_changed=True)
+            return
+        self._advice.note(file)
+        is_overwritten = self._reviewer.habits.learn_from_file(file)
+        if (own := self.book.series_of(file.key, is_evidence=is_overwritten)) is not None:
+            own.wake(has_changed=True)
+
+    async def _tend(self, series: KeptSeries) -> None:
+        """Reviews a series after each change, until it has not been used for long."""
+        async with trio.open_nursery() as nursery:
+            if self._store is not None:
+                nursery.start_soon(_retried, "write a manifest", partial(self._store.tend, series))
+            while not await _retried(f"review {series.record.name}", partial(self._review, series)):
+                series.reviewed.send()
+                self.book.progress.send()
+                await trio.sleep(GATHER_S + PAUSE_PER_FILE_S * len(series.inos))
+                idle_s = (self.names.now_ns() - series.changed_ns) / 1e9
+                if not series.needs_review:
+                    with trio.move_on_after(min(REVIEW_S + idle_s / 20, IDLE_REVIEW_S)):
+                        await series.wakeup.next.wait()
+            nursery.cancel_scope.cancel()
+
+    async def _review(self, series: KeptSeries) -> bool:
+        """Reviews a series. Returns whether it was forgotten."""
+        async with series.lock:
+            series.needs_review = False
+            try:
+                if series.record.restoration is not None:
+                    await self._recoverer.finish(series, series.record.restoration)
+                await self._reviewer.review(series)
+                await self._save_notes()
+                if self._is_forgettable(series):
+                    await self.site.save(series_id(series.record.name), None)
+                    series.stored = None
+            except Exception:
+                series.wake(has_changed=True)
+                raise
+            if not self._is_forgettable(series):
+                return False
+            self.book.forget(series)
+            return True
+
+    def _is_forgettable(self, series: KeptSeries) -> bool:
+        """Returns whether the manifest alone describes a series that no job uses."""
+        is_old = self.names.now_ns() - series.changed_ns > FORGET_NS
+        if not is_old or series.needs_review or series.is_recording or series.spared:
+            return False
+        safe = series.record.store.safe
+        newest = {*series.history.candidates()[:1]}
+        return series.is_released or {*series.record.checkpoints()} == newest == {safe}
+
+    async def _save_notes(self) -> None:
+        notes = pack(self.book.notes)
+        if notes != self._notes:
+            await self.site.save(NOTES, notes)
+            self._notes = notes
+
+    async def _tidy(self) -> None:
+        while True:
+            await trio.sleep(TIDY_S)
+            await _retried("delete checkpoints that were set aside", self._recoverer.remove_old)
+            self.book.notes.warnings = self._advice.warnings()
+            await _retried("save the warnings about checkpoints", self._save_notes)
+
+    # recovery
+
+    async def recover(self, dead: Collection[int], cause: str) -> None:
+        """Recovers all series after the loss of arenas."""
+        await _retried("assign files to series", self._assign_noted)
+        await self._recover_all(list(self.book.series.values()), dead, cause)
+
+    async def _follow_manifests(self) -> None:
+        """Recovers the series whose uploads an earlier mount on this store did not finish."""
+        if self.has_followed or self._store is None:
+            return
+        began_ns = self.names.now_ns()
+        found = [self.book.add(record) for record in await self._store.find_unfinished()]
+        for series in found:
+            while not series.is_loaded or series.needs_review:
+                await series.reviewed.next.wait()
+        # a job may have saved since, if the store did not answer at first
+        unused = [each for each in found if not _is_used_since(each, began_ns)]
+        await self._recover_all(unused, None, "the loss of the previous mount")
+        await self.site.save(FOLLOWED, b"")
+        self.has_followed = True
+        self.book.progress.send()
+
+    async def _recover_all(
+        self, found: list[KeptSeries], dead: Collection[int] | None, cause: str
+    ) -> None:
+        async def recover(series: KeptSeries) -> None:
+            async with series.lock:
+                if series.record.restoration is not None:
+                    await self._recoverer.finish(series, series.record.restoration)
+                plan = await self._recoverer.plan(series, dead)
+                rule_for = self.book.grouping.policy.rule_for
+                if plan and all(
+                    rule_for(each.key).rule.on_loss != "fail" for each in plan.back.files
+                ):
+                    await self._recoverer.begin(series, plan, cause)
+                await self._save_notes()
+            series.wake()
+
+        async def until_recovered(series: KeptSeries) -> None:
+            for attempt in range(1, RECOVERY_ATTEMPTS + 1):
+                try:
+                    await recover(series)
+                    return
+                except Exception as error:  # one series must not delay the next recovery for ever
+                    is_bug = not isinstance(error, CkptfsError | FsError)
+                    text = "cannot recover %s (attempt %d of %d): %s"
+                    log.error(
+                        text, series.record.name, attempt, RECOVERY_ATTEMPTS, error, exc_info=is_bug
+                    )
+                    await trio.sleep(RETRY_S)
+
+        found.sort(key=lambda series: -series.changed_ns)
+        await for_each(found, until_recovered, RECOVERIES_AT_ONCE)
+
+    async def bring_back(self, key: str, *, is_dry_run: bool) -> RecoveryReport | None:
+        """Recovers the series of a key, whose job was interrupted. Raises CkptfsError, FsError."""
+        series = self.book.series_of(key)
+        if series is None:
+            return None
+        async with series.lock:
+            plan = await self._recoverer.plan(series, None)
+            if plan is None:
+                return None
+            if is_dry_run:
+                return self._recoverer.describe(series, plan, [file.key for file, _ in plan.restored])
+            return await self._recoverer.begin(series, plan, "`ckptfs rollback`")
+
+    # requests of users
+
+    async def until_reviewed(self, path: str) -> None:
+        """Returns when the changes so far at or below a path are reviewed."""
+        await self._assign_noted()
+        for series in [
+            each for each in self.book.series.values() if each.needs_review or each.lock.locked()
+        ]:
+            if series.overlaps(path):
+                async with series.lock:  # a running review may have begun too early
+                    reviewed = series.reviewed.next if series.needs_review else None
+                if reviewed is not None:
+                    await reviewed.wait()
+
+    async def accept(self, path: str, uid: int | None = None) -> bool:
+        """Notes that a user has finished saving and deleting at or below a path. Returns whether that is news.
+
+        *uid*: only this user's series. A save of a silent node is not finished, whatever the user thinks.
+        """
+        await self.until_reviewed(path)
+        found = [
+            series
+            for series in self.book.series.values()
+            if series.changed_ns > series.record.accepted_ns
+            and series.overlaps(path)
+            and (uid is None or all(file.uid == uid for file in series.record.files()))
+        ]
+        now_ns = self.names.now_ns()
+        for series in found:
+            saves = series.history.since_complete()
+            is_complete = all(save.is_complete for save in saves)
+            if is_complete or not await self.site.find_silent(self._reviewer.writers(saves)):
+                series.record = replace(series.record, accepted_ns=now_ns)
+                series.wake()
+        await self.until_reviewed(path)
+        return bool(found)
+
+    async def until_held(self, path: str) -> None:
+        """Returns when no series at or below a path waits for replicas."""
+        series = self.book.series.values()
+        while any(each.record.ram.target and each.overlaps(path) for each in series):
+            await self.book.progress.next.wait()
+
+    def writers_below(self, path: str) -> set[int]:
+        """Returns the arenas that have written the newest saves at or below a path."""
+        found = (each for each in self.book.series.values() if each.overlaps(path))
+        return {
+            arena
+            for each in found
+            for arena in self._reviewer.writers(each.history.since_complete())
+        }
+
+
+def _is_used_since(series: KeptSeries, at_ns: int) -> bool:
+    saves = series.history.current.values()
+    return any(save.listing.writing or save.last_ns > at_ns for save in saves)
+
+
+async def _retried(action: str, step: Callable[[], Awaitable[T]]) -> T:
+    """Runs a step until it succeeds. An error (an outage, a full database, a bug) must not end the worker."""
+    failures = 0
+    while True:
+        try:
+            return await step()
+        except Exception as error:
+            is_bug = not isinstance(error, CkptfsError | FsError)
+            if not failures % 60:
+                log.warning("cannot %s, will retry: %s", action, error, exc_info=is_bug)
+            failures += 1
+        await trio.sleep(RETRY_S)

@@ -1,0 +1,125 @@
+"""The interfaces through which the keeper sees a mount: its names, its RAM and its object store."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from typing import TYPE_CHECKING, Protocol
+
+from fs.checkpoints.keeping.records import (
+    OpenWriter,
+    Restoration,
+    SavedFile,
+    SeriesRecord,
+    WholeSave,
+)
+
+if TYPE_CHECKING:
+    from fs.policy.keeping.book import KeptSeries
+
+Recover = Callable[[Collection[int], str], Awaitable[None]]  # the dead arenas, and the cause
+
+
+class Names(Protocol):
+    """The namespace. Directories are "" or end in "/". Raises FsError."""
+
+    def now_ns(self) -> int: ...
+
+    def find(self, key: str) -> SavedFile | None: ...
+
+    def names_of(self, ino: int) -> list[SavedFile]:
+        """Returns an inode under each of its names."""
+
+    def known_below(self, ino: int) -> list[int]:
+        """Returns the inodes in a directory, without asking the object store."""
+
+    def changed_since(self, at_ns: int) -> list[int]:
+        """Returns the files that were changed after a time."""
+
+    async def entries(self, directory: str) -> list[SavedFile]:
+        """Returns the entries of a directory. Those of an existing bucket may have only a name and a size."""
+
+    async def complete(self, files: list[SavedFile]) -> list[SavedFile]:
+        """Returns entries with all their attributes."""
+
+    def new_inos(self, count: int) -> list[int]: ...
+
+    async def restore(self, plan: Restoration, create: Callable[..., Awaitable[None]]) -> None:
+        """Executes a recovery; it can be repeated. *create*: `Site.create`."""
+
+    async def remove_tree(self, directory: str) -> None: ...
+
+
+class Site(Protocol):
+    """The RAM of a single mount or of a cluster, and the place of the keeper's records. Raises CkptfsError, FsError."""
+
+    has_replicas: bool
+
+    async def load(self) -> dict[str, bytes]:
+        """Returns all records by id."""
+
+    async def save(self, record_id: str, data: bytes | None) -> None: ...
+
+    async def run(self, recover: Recover) -> None:
+        """Reports changes of writers and copies to the book, and calls *recover* after a loss, until cancelled."""
+
+    def writers(self) -> Iterable[OpenWriter]: ...
+
+    def writer_of(self, file: SavedFile) -> int:
+        """Returns the arena in which a version was written."""
+
+    async def find_silent(self, arenas: Collection[int]) -> set[int]:
+        """Returns those arenas that do not answer, and whose loss is still to be handled."""
+
+    async def look_up(self, files: Collection[SavedFile]) -> None:
+        """Finds out which nodes have files."""
+
+    def reader(self, file: SavedFile) -> Callable[[int, int], bytes] | None:
+        """Returns a function that reads (offset, length) in a thread; None: no node has the version."""
+
+    async def hold(self, record: SeriesRecord, files: Collection[SavedFile]) -> None:
+        """Keeps exactly these versions of a series in RAM, and their twins under the new inodes of a recovery."""
+
+    def has_copy(self, file: SavedFile) -> bool:
+        """Returns whether a node has a version, with or without a name."""
+
+    def is_readable(self, file: SavedFile) -> bool:
+        """Returns whether a node serves a file under its name."""
+
+    def is_held(self, file: SavedFile) -> bool: ...
+
+    def is_replicated(self, file: SavedFile) -> bool:
+        """Returns whether as many nodes as wanted hold a version."""
+
+    def is_short_of_memory(self) -> bool: ...
+
+    async def create(self, parent: int, name: bytes, file: SavedFile) -> None:
+        """Creates an inode for a version that is held, or in the object store, under this inode number."""
+
+
+class StoreSide(Protocol):
+    """The object store. Raises StoreError."""
+
+    async def find_unfinished(self) -> list[SeriesRecord]:
+        """Returns the series that were being uploaded when an earlier mount ended."""
+
+    async def tend(self, series: KeptSeries) -> None:
+        """Reads the manifest of a series, and writes it whenever its target is uploaded, until cancelled."""
+
+    def has(self, file: SavedFile) -> bool:
+        """Returns whether an object has a version, under any key."""
+
+    def reader(self, file: SavedFile) -> Callable[[int, int], bytes] | None: ...
+
+    def is_due(self, checkpoint: WholeSave, safe: WholeSave | None) -> bool:
+        """Returns whether the rules upload a checkpoint now."""
+
+    def can_upload(self, checkpoint: WholeSave) -> bool: ...
+
+    def select(self, checkpoint: WholeSave) -> WholeSave:
+        """Returns a checkpoint without the files that rules exclude."""
+
+    async def reassign(self, file: SavedFile, ino: int) -> None:
+        """Gives the objects of a version to a new inode."""
+
+    def on_change(self, series: KeptSeries, inos: Collection[int]) -> None:
+        """Plans the uploads of a series again. The objects of *inos* may no longer be needed."""

@@ -1,0 +1,1 @@
+"""The last safe checkpoint in the object store: its upload, and its manifest."""

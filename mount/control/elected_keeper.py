@@ -1,0 +1,122 @@
+"""Forwards the commands of mount.control.keeper_commands to the elected node of a cluster."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TYPE_CHECKING
+
+import msgspec
+import trio
+
+from fs.checkpoints.keeping.records import KeeperNotes, OpenWriter
+from fs.policy.keeping.keeper import FOLLOWED, NOTES
+from fs.storage.base import StoreError
+from fs.threads import run_in_thread
+from mount.control.client import Answer, Request
+from mount.control.keeper_commands import ACCEPT_S, BRING_BACK_S, KeeperCommands
+from mount.control.permissions import Caller, caller
+from mount.control.server import answer_to
+from replicator.checkpoints.keys import KEEPER, record_key, value_of
+from replicator.etcd import EtcdError, Kv, Txn, below, follow
+from replicator.transport.messages import RunCommand
+
+if TYPE_CHECKING:
+    from mount.daemon.cluster_node import ClusterNode
+
+FORWARDED = {
+    "accept": ACCEPT_S,
+    "recovered": ACCEPT_S,
+    "bring_back": BRING_BACK_S,
+}  # with time limits
+MAX_FORWARDED = 8
+RECOVERY_LEASES, RECOVERY_MARGIN_S = 3, 10.0
+MARKS_S = 2.0
+
+
+class ElectedKeeperCommands(KeeperCommands):
+    """Handlers for a node of a cluster. `run` must be running."""
+
+    def __init__(self, node: ClusterNode) -> None:
+        recovery_s = RECOVERY_LEASES * node.settings.lease_s + RECOVERY_MARGIN_S
+        super().__init__(node.own_files, node.policy, node.keeper, recovery_s)
+        self._node = node
+        self._notes = KeeperNotes()
+        self._limiter = trio.CapacityLimiter(MAX_FORWARDED)
+
+    async def run(self) -> None:
+        async def on_change(kvs: list[Kv], snapshot_revision: int) -> None:
+            self._notes = (value_of(KeeperNotes, kvs[-1]) if kvs else None) or KeeperNotes()
+
+        await follow(self._node.etcd, record_key(NOTES), on_change)
+
+    @property
+    def notes(self) -> KeeperNotes:
+        return self._notes
+
+    async def _writers(self) -> list[OpenWriter]:
+        if not self._node.catalog.is_offline:
+            with trio.move_on_after(MARKS_S), contextlib.suppress(EtcdError):
+                return await self._node.marks.read()
+        return self._own.writers()
+
+    def _has_keeper(self) -> bool:
+        elected = self._node.membership.members.get(self._node.elected_name())
+        return not self._node.catalog.is_offline and (elected is None or bool(elected.release))
+
+    def _is_last_node(self) -> bool:
+        members = self._node.membership.members
+        return all(each.leaving for name, each in members.items() if name != self._node.node)
+
+    def _suspects(self) -> set[int]:
+        return self._node.site.losses.without_lease()
+
+    async def may_be_recovering(self) -> bool:
+        """Returns whether the cluster has any series, or has not yet followed the manifests of its store."""
+        # the ids of series are hexadecimal, so they sort before the other records
+        txn = (
+            Txn().get(below(KEEPER)[0], record_key("fg"), count_only=True).get(record_key(FOLLOWED))
+        )
+        try:
+            series, followed = (await self._node.etcd.txn(txn)).counts
+        except EtcdError:
+            return False
+        return series > 0 or (self._node.store is not None and not followed)
+
+    async def _ask(self, request: Request) -> Answer | None:
+        name, user = self._node.elected_name(), caller.get()
+        if name in ("", self._node.node):
+            return await self._ask_here(request)
+        try:
+            data = await run_in_thread(
+                self._node.peers.run_command,
+                name,
+                msgspec.json.encode(request),
+                user.uid,
+                tuple(user.groups),
+                FORWARDED[request.command] + MARKS_S,
+                limiter=self._limiter,
+                abandon_on_cancel=True,
+            )
+        except StoreError:
+            return None
+        return msgspec.json.decode(data, type=Answer)
+
+    async def _ask_here(self, request: Request) -> Answer | None:
+        with trio.move_on_after(FORWARDED[request.command]), contextlib.suppress(EtcdError):
+            if self._node.book.is_open:
+                await self._node.metadata.catch_up()
+                return await super()._ask(request)
+        return None
+
+    async def run_for_peer(self, message: RunCommand) -> bytes | None:
+        """Returns the answer to a command that another node forwards; None if this node cannot answer now."""
+        request = msgspec.json.decode(message.command, type=Request)
+        if request.command not in FORWARDED:
+            return await self._node.commands.run_for_peer(message)
+        caller.set(Caller(message.uid, frozenset(message.groups)))
+
+        async def ask() -> Answer:
+            return await self._ask_here(request) or Answer(final=False)
+
+        answer = await answer_to(ask())
+        return msgspec.json.encode(answer) if answer.final else None

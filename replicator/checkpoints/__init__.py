@@ -1,0 +1,1 @@
+"""The last safe checkpoint in a cluster: marks of open files, held versions, lost nodes."""

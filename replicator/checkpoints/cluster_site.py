@@ -1,0 +1,274 @@
+"""The RAM of a cluster, as the keeper on its elected node sees it (fs.policy.keeping.site.Site).
+
+Invariants:
+- A version that has a name is held by the nodes that store its file. Any other gets holders by the same placement.
+- Only the elected node writes records, and only while it has its lease.
+- Nodes of a release without held versions get no orders.
+"""
+
+from __future__ import annotations
+
+import stat
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable
+from functools import partial
+
+import trio
+
+from fs.checkpoints.keeping.records import OpenWriter, SavedFile, SeriesRecord, VersionId, series_id
+from fs.metadata.paths import ObjectKeys
+from fs.policy.keeping.book import SeriesBook
+from fs.policy.keeping.local_site import OwnFiles
+from fs.policy.keeping.site import Recover
+from fs.storage.base import StoreError
+from fs.types import Attr
+from replicator.checkpoints import keys
+from replicator.checkpoints.keys import KEEPER, MEMBERS, WRITING, Hold, value_of
+from replicator.checkpoints.losses import KnownMembers, Losses
+from replicator.checkpoints.orders import HoldOrders
+from replicator.etcd import Kv, Txn, Unavailable, below, follow
+from replicator.membership import Membership
+from replicator.metadata.cluster_metadata import ClusterMetadata
+from replicator.metadata.records import Record
+from replicator.metadata.versions import arena_of
+from replicator.replication.locations import ReplicaLocations
+from replicator.replication.placement import ReplicaSet, relevant_fields
+from replicator.schema import node_key
+from replicator.transport.peer_client import PeerClient, PeerKey
+
+
+class BookFeed:
+    """Reports changes of the namespace to *book*, in a cluster without an object store."""
+
+    def __init__(
+        self, book: SeriesBook, paths: ObjectKeys, number_of: Callable[[int], int]
+    ) -> None:
+        self._book = book
+        self._paths = paths
+        self._number_of = number_of
+
+    def note_name(self, attr: Attr) -> None:
+        if stat.S_ISDIR(attr.mode):
+            self._paths.invalidate()
+        self._book.note(self._number_of(attr.ino), moved=True)
+
+    def note_attributes(self, before: Attr, now: Attr) -> None:
+        self._book.note(self._number_of(now.ino))
+
+
+class ClusterSite:
+    """The nodes of *membership*. *replicas_of*: by key. *is_elected*: whether this node is the keeper."""
+
+    has_replicas = True
+
+    def __init__(
+        self,
+        book: SeriesBook,
+        metadata: ClusterMetadata,
+        membership: Membership,
+        locations: ReplicaLocations,
+        peers: PeerClient,
+        own: OwnFiles,
+        losses: Losses,
+        replicas_of: Callable[[str], int],
+        is_elected: Callable[[], bool],
+    ) -> None:
+        self.losses = losses
+        self.find_silent = losses.find_silent
+        self._book = book
+        self._etcd = metadata.etcd
+        self._metadata = metadata
+        self._membership = membership
+        self._locations = locations
+        self._peers = peers
+        self._own = own
+        self._replicas_of = replicas_of
+        self._is_elected = is_elected
+        self._orders = HoldOrders(self._etcd, self._commit)
+        self._marks: dict[int, list[OpenWriter]] = {}
+        self._relevant: object = None
+        self._live: dict[int, str] = {}
+        self._capable: dict[int, str] = {}
+        self._staying: set[int] = set()
+        self._replica_set = ReplicaSet({})
+
+    # records
+
+    async def _commit(self, txn: Txn) -> None:
+        txn.require_present(node_key(self._metadata.me.name))
+        if not self._is_elected() or not (await self._etcd.txn(txn)).succeeded:
+            raise Unavailable("another node keeps the checkpoints now")
+
+    async def load(self) -> dict[str, bytes]:
+        await self._membership.read()
+        self._place_on_members()
+        kvs, _ = await self._etcd.get_range(*below(KEEPER))
+        records = {kv.key.removeprefix(KEEPER).decode(errors="replace"): kv for kv in kvs}
+        members = records.pop(MEMBERS, None)
+        self.losses.known = (members and value_of(KnownMembers, members)) or {}
+        self._orders = HoldOrders(self._etcd, self._commit)
+        for series in set(await self._orders.load()) - records.keys():
+            await self._orders.order(series, {})
+        await self._on_marks(*await self._etcd.get_range(*below(WRITING)))
+        return {record_id: kv.value or b"" for record_id, kv in records.items()}
+
+    async def save(self, record_id: str, data: bytes | None) -> None:
+        key = keys.record_key(record_id)
+        await self._commit(Txn().delete(key) if data is None else Txn().put(key, data))
+
+    # events
+
+    async def run(self, recover: Recover) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(follow, self._etcd, WRITING, self._on_marks)
+            nursery.start_soon(self._orders.run, self._on_answers)
+            await self.losses.run(partial(self._on_loss, recover), partial(self.save, MEMBERS))
+
+    def members_changed(self) -> None:
+        if self._book.is_open:
+            self._place_on_members()
+
+    def _place_on_members(self) -> None:
+        members = {name: each for name, each in self._membership.members.items() if each.release}
+        self._live = self._membership.arenas
+        if self._relevant != (relevant := relevant_fields(members)):
+            self._relevant, self._replica_set = relevant, ReplicaSet(members)
+            self._capable = {each.arena: name for name, each in members.items()}
+            self._staying = {each.arena for each in members.values() if not each.leaving}
+            for series in self._book.series.values():
+                series.wake()
+
+    async def _on_marks(self, kvs: list[Kv], snapshot_revision: int) -> None:
+        marks: dict[int, list[OpenWriter]] = {
+            arena: [] for arena in self._marks if snapshot_revision
+        }
+        for kv in kvs:
+            marks[keys.parse_arena_key(kv.key)[0]] = value_of(list[OpenWriter], kv) or []
+        for arena, writers in marks.items():
+            for writer in {*self._marks.pop(arena, ())} ^ {*writers}:
+                self._book.note_writer(writer.key)
+            if writers:
+                self._marks[arena] = writers
+
+    def _on_answers(self, ids: set[str]) -> None:
+        for name, series in self._book.series.items():
+            if series_id(name) in ids:
+                series.wake()
+
+    async def _on_loss(self, recover: Recover, dead: set[int], cause: str) -> None:
+        await self._metadata.catch_up()
+        marked = [arena for arena in dead if self._marks.pop(arena, None)]
+        await recover(dead, cause)
+        for arena in marked:
+            await self._commit(Txn().delete(keys.arena_key(WRITING, arena)))
+
+    # writers
+
+    def writers(self) -> Iterable[OpenWriter]:
+        known = self.losses.known.keys() | self._live.keys()
+        return [writer for arena in self._marks.keys() & known for writer in self._marks[arena]]
+
+    def writer_of(self, file: SavedFile) -> int:
+        return arena_of(file.version)
+
+    # copies
+
+    def _record(self, version: VersionId) -> Record | None:
+        """Returns the record of a file if it has a name, and this version."""
+        cache = self._metadata.cache
+        record = cache.published(version[0]) if cache.places(version[0]) else None
+        return record if record is not None and record.version == version[1] else None
+
+    def _named_copies(self, version: VersionId) -> set[int]:
+        record = self._record(version)
+        return set() if record is None else self._locations.copies(record) & self._live.keys()
+
+    def _holding(self, version: VersionId) -> set[int]:
+        return self._orders.holding(version) & self._live.keys()
+
+    def _sources(self, version: VersionId) -> list[int]:
+        """Returns the live arenas that have a version, or that were asked to hold it in time and have not answered."""
+        asked = self._orders.asked(version) & {arena_of(version[1])} & self._live.keys()
+        likely = (self._named_copies(version) | asked) - self._orders.lacking(version)
+        return list(dict.fromkeys((*sorted(self._holding(version)), *sorted(likely))))
+
+    def copies_of(self, version: VersionId) -> list[PeerKey]:
+        """Returns the copies of a version on other nodes."""
+        others = (arena for arena in self._sources(version) if arena != self._own.arena)
+        return [PeerKey(self._live[arena], *version) for arena in others]
+
+    async def look_up(self, files: Collection[SavedFile]) -> None:
+        await self._locations.refresh(file.ino for file in files if not self._named_copies(file.id))
+
+    def reader(self, file: SavedFile) -> Callable[[int, int], bytes] | None:
+        record = self._record(file.id)
+        stores = {*(record.holders if record else ())} & self._live.keys() - {self._own.arena}
+        sources = [
+            *self.copies_of(file.id),
+            *(PeerKey(self._live[each], *file.id) for each in stores),
+        ]
+
+        def read(offset: int, length: int) -> bytes:
+            buffer = bytearray(max(0, min(length, file.size - offset)))
+            for source in dict.fromkeys(sources):
+                try:
+                    if buffer:
+                        self._peers.read_into(source.text(), offset, memoryview(buffer), None)
+                    return bytes(buffer)
+                except StoreError:
+                    continue
+            raise StoreError(f"no node sends {file.key}")
+
+        return self._own.reader(file.id) or (read if sources else None)
+
+    def has_copy(self, file: SavedFile) -> bool:
+        return bool(self._holding(file.id) or self._sources(file.id))
+
+    def is_readable(self, file: SavedFile) -> bool:
+        return bool(self._named_copies(file.id))
+
+    def is_held(self, file: SavedFile) -> bool:
+        return bool(self._holding(file.id))
+
+    def is_replicated(self, file: SavedFile) -> bool:
+        wanted = max(1, min(1 + self._replicas_of(file.key), len(self._staying)))
+        return len(self._holding(file.id) & self._staying) >= wanted
+
+    def is_short_of_memory(self) -> bool:
+        return any(each.refuses_bytes for each in self._membership.members.values())
+
+    async def hold(self, record: SeriesRecord, files: Collection[SavedFile]) -> None:
+        wanted: defaultdict[int, list[Hold]] = defaultdict(list)
+        absent = self.losses.without_lease()  # they may come back
+        for file in sorted(files, key=lambda file: file.id):
+            arenas = self._holders_of(file)
+            for arena in (arenas & self._capable.keys()) | (self._orders.holding(file.id) & absent):
+                wanted[arena].append(Hold(file.id, file.size, tuple(sorted(arenas))))
+        for file, ino in () if record.restoration is None else record.restoration.restored:
+            for arena in self._holders_of(file) & wanted.keys() if file.has_bytes else ():
+                wanted[arena].append(Hold((ino, file.version), file.size, twin=file.id))
+        await self._orders.order(series_id(record.name), wanted)
+
+    def _holders_of(self, file: SavedFile) -> set[int]:
+        """Returns the arenas that are to hold a version."""
+        record, sources = self._record(file.id), self._sources(file.id)
+        arenas = {*sources, *(record.holders if record else ())} & self._live.keys()
+        copies = self._replicas_of(file.key)
+        if len(arenas & self._staying) <= copies:
+            owner = self._live.get(self.writer_of(file), "")
+            having = [self._live[arena] for arena in arenas]
+            placement = self._replica_set.of(owner, having, copies, file.size)
+            names = () if placement is None else placement.holders
+            arenas |= {self._membership.members[name].arena for name in names}
+        return arenas
+
+    async def create(self, parent: int, name: bytes, file: SavedFile) -> None:
+        metadata, holders = self._metadata, tuple(sorted(self._holding(file.id)))
+        now_ns, place = metadata.now_ns(), (metadata.inodes.ino(parent), name)
+        record = Record(
+            file.ino, file.mode, file.uid, file.gid, ctime_ns=now_ns, mtime_ns=file.mtime_ns,
+            version=file.version, size=file.size, writer=holders[0] if holders else 0, holders=holders,
+        )  # fmt: skip
+        await metadata.catalog.change(
+            lambda view: metadata.namespace.publish(view, place, record, now_ns)
+        )

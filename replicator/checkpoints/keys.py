@@ -1,0 +1,67 @@
+"""The keys and records in etcd that protect checkpoints. Each value is packed by fs.checkpoints.keeping.records.
+
+    keeper/<series id>         SeriesRecord
+    keeper/notes               KeeperNotes
+    keeper/members             the arenas whose loss would start a recovery: name and address by number
+    keeper/followed            exists once the manifests of an earlier mount have been followed
+    hold/<arena>/<series id>   list of Hold: the versions that the keeper wants this arena to hold
+    held/<arena>/<series id>   HoldReport: the arena's answer
+    writing/<arena>            list of OpenWriter; it outlives the arena's lease
+
+Without the last part, the functions below return the common beginning of all such keys.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TypeVar
+
+import msgspec
+
+from fs.checkpoints.keeping.records import UnreadableRecord, VersionId, unpack
+from replicator.etcd import Kv
+
+T = TypeVar("T")
+log = logging.getLogger("ckptfs.keeper")
+
+KEEPER, HOLD, HELD, WRITING = b"keeper/", b"hold/", b"held/", b"writing/"
+MEMBERS = "members"
+
+
+class Hold(msgspec.Struct, frozen=True, array_like=True):
+    """A version to hold. *sources*: arenas that may have it. *twin*: a held version with the same contents."""
+
+    id: VersionId
+    size: int
+    sources: tuple[int, ...] = ()
+    twin: VersionId | None = None
+
+
+class HoldReport(msgspec.Struct, frozen=True, array_like=True):
+    """Which of the wanted versions an arena holds, and which it lacks."""
+
+    held: frozenset[VersionId] = frozenset()
+    missing: frozenset[VersionId] = frozenset()
+
+
+def record_key(record_id: str) -> bytes:
+    return KEEPER + record_id.encode()
+
+
+def arena_key(kind: bytes, arena: int, series: str = "") -> bytes:
+    return kind + b"%05x/" % arena + series.encode()
+
+
+def parse_arena_key(key: bytes) -> tuple[int, str]:
+    """Returns the arena and the series of an `arena_key`."""
+    _, arena, series = key.decode().split("/", 2)
+    return int(arena, 16), series
+
+
+def value_of(kind: type[T], kv: Kv) -> T | None:
+    """Returns the record of a key; None if it was deleted or is invalid."""
+    try:
+        return None if kv.value is None else unpack(kind, kv.value)
+    except UnreadableRecord as error:
+        log.error("etcd: ignoring %r: %s", kv.key, error)
+        return None
