@@ -166,8 +166,7 @@ class Durable:
 
     def is_saved(self, prefix: str) -> bool:
         """Returns whether the object store has everything at or below a path, except files that are being written."""
-        is_uploaded = self.differences.is_current and not self.differences.count(prefix)
-        return is_uploaded and self.differences.book.is_settled(prefix)
+        return self.differences.is_current and not self.differences.count(prefix)
 
     async def has_skipped(self, prefix: str) -> bool:
         """Returns whether rules keep something at or below a path out of the object store."""

@@ -329,6 +329,11 @@ class Round:
         if self._transfer.is_path_taken(key):
             self._publisher.differences.decide(found, _PATH_TAKEN)
             return
+        if now is not None and self._publisher.schedule.book.is_kept(self._version_of(now)):
+            with trio.move_on_after(
+                LOOK_S
+            ):  # the keeper may be about to make the spare copy unnecessary
+                await self._publisher.keeper.until_reviewed(key)
         now = await self._require_expected(found)
         if now is not None and not now.has_contents_of(attr):
             is_superseded = self._publisher.safe.replaces_safe(found)

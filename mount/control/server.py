@@ -267,6 +267,7 @@ class ControlServer:
         except msgspec.DecodeError as error:
             raise CkptfsError(f"invalid request: {error}") from error
         self._require_permission(request)
+        await self._vfs.unclosed.catch_up()
         if self._keeping is None:
             return await self._run(job, request)
         return await self._keeping.around(request, partial(self._run, job))

@@ -216,12 +216,7 @@ class UploadCommands(FileCommands):
             is_saved = False
             with trio.move_on_at(deadline_s):
                 is_saved = await self._wait_durable(key)
-            differences = self._durable.differences
-            has_files = (
-                differences.is_current
-                and not differences.count(key)
-                and not self._first_open_file(key)
-            )
+            has_files = self._durable.is_saved(key) and not self._first_open_file(key)
             if not is_saved and not has_files:  # else only the manifests are late
                 answer = await self._summarize_unsaved(key)
                 answer.timed_out = not answer.counts["skipped"]
@@ -256,9 +251,12 @@ class UploadCommands(FileCommands):
 
     async def _wait_durable(self, key: str) -> bool:
         """Waits until everything at or below a key is durable; returns False if a rule excludes a part of it."""
+        book = self._durable.differences.book
         while not await self._durable.has_skipped(key):
             with trio.move_on_after(POLL_S):
-                await self._durable.publisher.wait_until(lambda: self._durable.is_saved(key))
+                await self._durable.publisher.wait_until(
+                    lambda: self._durable.is_saved(key) and book.is_settled(key)
+                )
                 if not self._first_open_file(key):
                     return True
                 await trio.sleep(WRITERS_POLL_S)
@@ -278,6 +276,7 @@ class UploadCommands(FileCommands):
         """Uploads everything that rules allow, without the delays that they ask for."""
         timeout_s = self._drain_s if request.timeout_s is None else max(0.0, request.timeout_s)
         job.report(self.uploads)
+        await self._vfs.unclosed.flush_logs()
         deadline_s = trio.current_time() + timeout_s
         drained = await self._drain_until(deadline_s)
         objects = self._durable.transfer.objects

@@ -14,6 +14,7 @@ from fs.policy.keeping.tree import FileTree
 from fs.posix.vfs import Vfs
 from fs.posix.xattrs import DurabilityControl, FileStates, VirtualXattrs
 from fs.storage.base import RangeReader
+from fs.types import Attr
 from fs.upload.recorder import Recorder
 from mount.daemon.local_mount import LocalMount
 
@@ -67,6 +68,7 @@ class CachedMount(LocalMount, CacheOwner):
                 self.index, self.open_files, self.durability, self.file_states, self.persist
             ),
             self.wait_fsync,
+            check_contents=self.check_contents,
         )
 
     @cached_property
@@ -139,6 +141,9 @@ class CachedMount(LocalMount, CacheOwner):
         """Uploads everything at or below a key, whatever the rules say. Raises FsError."""
         if self.durability is not None:
             await self.durability.persist(key)
+
+    async def check_contents(self, attr: Attr, flags: int) -> None:
+        """Checks a file of a cluster before an open that keeps its contents. Raises FsError."""
 
     async def wait_fsync(self, ino: int) -> None:
         """Waits in fsync(2) for the copies that the rules require. Raises FsError."""

@@ -22,6 +22,7 @@ import trio
 import mount
 from fs.cache.replica_reader import ReplicaIndex
 from fs.errors import CkptfsError, FsError
+from fs.integrity.first_use import FirstUseCheck
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.store_identity import require_recorded_store
 from fs.policy.grouping import Grouping
@@ -31,6 +32,7 @@ from fs.policy.keeping.local_site import OwnFiles
 from fs.policy.rules import Policy, Rule
 from fs.posix.xattrs import FileStates
 from fs.storage.base import RangeReader
+from fs.types import Attr
 from mount.config.cluster_rules import ClusterRules
 from mount.config.settings import parse_address, parse_cluster, wants_tls
 from mount.control.cluster_commands import ClusterCommands
@@ -49,10 +51,13 @@ from replicator.cluster_state import ClusterState, Identity
 from replicator.etcd import GIVE_UP_S, Etcd, EtcdError, Unavailable
 from replicator.etcd_space import REMEDY, EtcdSpace
 from replicator.joining import JoinRequest, OutdatedCluster, join, restore_cluster
+from replicator.logs.copying import LogCopier
+from replicator.logs.fallback import LogFallback
 from replicator.membership import Membership
 from replicator.metadata.catalog import ClusterCatalog
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.metadata.inodes import Inodes
+from replicator.metadata.peer_names import PeerNames
 from replicator.metadata.records import Record
 from replicator.metadata.restoring import Restorer
 from replicator.replication.broker import Broker
@@ -67,7 +72,7 @@ from replicator.replication.shared_reads import SharedReads
 from replicator.schema import NodeId, NodeRecord, prefix_of
 from replicator.transport.link import Credentials, Link
 from replicator.transport.loopback import LoopbackSecret
-from replicator.transport.messages import VERSION, Hello
+from replicator.transport.messages import VERSION, Hello, RunCommand
 from replicator.transport.part_upload import PartSender
 from replicator.transport.peer_client import PeerClient, PeerKey
 from replicator.transport.peer_server import PeerServer
@@ -224,8 +229,11 @@ class ClusterNode(CachedMount):
             self.part_sender,
             rate_bytes_s=self.settings.peer_mib_s * (1 << 20),
             on_damage=self.read_repair.on_report,
-            on_command=self.keeping.run_for_peer,
+            on_command=self._run_for_peer,
         )
+
+    async def _run_for_peer(self, message: RunCommand) -> bytes | None:
+        return self.peer_names.answer(message.command) or await self.keeping.run_for_peer(message)
 
     # names
 
@@ -251,7 +259,18 @@ class ClusterNode(CachedMount):
             fresh=self.fresh,
             read_timeout_s=self.settings.read_timeout_s,
             cache_s=self.settings.directory_cache_s,
+            ask_peers=lambda directory: self.peer_names.read(directory),
         )
+
+    @cached_property
+    def peer_names(self) -> PeerNames:
+        return PeerNames(self.metadata, self.peers, self._other_nodes)
+
+    def _other_nodes(self) -> list[str]:
+        """Returns the other live nodes, first the one that follows all names."""
+        publisher = "" if self.leader is None else self.leader.node
+        others = self.membership.members.keys() - {self.node}
+        return sorted(others, key=lambda name: (name != publisher, name))
 
     def _drop_contents(self, ino: int) -> None:
         """Deletes the local contents of a file, which are those of another version."""
@@ -403,7 +422,10 @@ class ClusterNode(CachedMount):
         )
 
     async def drop_replicas(self, need_bytes: int, *, is_forecast: bool) -> int:
-        return await self.replica_space.drop_replicas(need_bytes, is_forecast=is_forecast)
+        freed_bytes = self.log_fallback.free(need_bytes)
+        return freed_bytes + await self.replica_space.drop_replicas(
+            need_bytes - freed_bytes, is_forecast=is_forecast
+        )
 
     @cached_property
     def copier(self) -> ReplicaCopier:
@@ -413,6 +435,7 @@ class ClusterNode(CachedMount):
             self.cache.fetcher.ensure_cached,
             self.peers.describe,
             self.replica_space,
+            self.log_copier,
             self._turn_of,
         )
 
@@ -509,6 +532,39 @@ class ClusterNode(CachedMount):
                         await trio.sleep(FOLLOW_CHECK_S)
                     nursery.cancel_scope.cancel()
 
+    # logs, and checks of replicas
+
+    @cached_property
+    def log_copier(self) -> LogCopier:
+        inodes, drop_blocks = self.metadata.inodes, self.cache.fetcher.drop
+        return LogCopier(inodes, self.locations, self.peers, self.replica_space, drop_blocks)
+
+    @cached_property
+    def log_fallback(self) -> LogFallback:
+        return LogFallback(
+            self.metadata,
+            self.locations,
+            self.log_copier,
+            self.peers,
+            self.holders.choose,
+            has_store=self.store is not None,
+            timeout_s=2 * self.settings.lease_s + self.settings.read_timeout_s,
+        )
+
+    @cached_property
+    def first_use(self) -> FirstUseCheck:
+        return FirstUseCheck(self.open_files, self.locations, self.scrubber)
+
+    async def check_contents(self, attr: Attr, flags: int) -> None:
+        if attr.cached:
+            if self.locations.is_replica(attr):
+                await self.first_use.require_intact(attr)
+        elif self.vfs.unclosed.is_log(attr.ino):
+            writes = flags & os.O_ACCMODE != os.O_RDONLY
+            if await self.log_fallback.before_open(attr, writes=writes):
+                # the kernel looks up the path again, and learns the size
+                raise FsError(errno.ESTALE)
+
     # the rules
 
     @cached_property
@@ -552,7 +608,7 @@ class ClusterNode(CachedMount):
             with contextlib.suppress(EtcdError):
                 await self.locations.refresh([self.metadata.inodes.ino(ino)])
             is_possible = self.holders.possible_replicas(ino) > 1
-            sent_bytes = self.peer_server.sent_bytes if is_possible else 0
+            sent_bytes = self.peer_server.sent_bytes_of(ino) if is_possible else 0
             progress = is_possible, len(self.locations.live(ino)), sent_bytes
             if progress != before:
                 before, since_s = progress, trio.current_time()
@@ -641,6 +697,7 @@ class ClusterNode(CachedMount):
         nursery.start_soon(self.rules.run, self.etcd)
         nursery.start_soon(self.etcd_space.run)
         nursery.start_soon(self.copier.run)
+        nursery.start_soon(self.log_fallback.run)
         nursery.start_soon(self.holders.run)
         nursery.start_soon(self.report.run)
         nursery.start_soon(self._follow_names)

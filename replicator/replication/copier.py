@@ -24,6 +24,7 @@ from fs.storage.base import StoreError
 from fs.storage.retry import Backoff
 from fs.threads import run_in_thread
 from replicator.etcd import RETRY_S, EtcdError, Kv, Txn, follow
+from replicator.logs.copying import LogCopier
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.metadata.records import (
     Record,
@@ -57,6 +58,7 @@ class ReplicaCopier:
 
     *fetch* downloads a file into the cache. *describe* asks another node for checksums, and runs in a thread.
     *turn* returns an event if a file has to wait for the copy of a more important one.
+    *logs* copies logs; without it, they are copied like other files.
     """
 
     def __init__(
@@ -66,6 +68,7 @@ class ReplicaCopier:
         fetch: Callable[[int], Awaitable[None]],
         describe: Callable[[PeerKey], Digests],
         space: ReplicaSpace,
+        logs: LogCopier | None = None,
         turn: Callable[[Record], trio.Event | None] = lambda record: None,
     ) -> None:
         self._turn = turn
@@ -77,6 +80,7 @@ class ReplicaCopier:
         self._fetch = fetch
         self._describe = describe
         self._space = space
+        self._logs = logs
         self._notes: dict[int, tuple[Record, int]] = {}  # by inode number, with the revision
         self._done: dict[int, int] = {}  # completed notes: inode numbers and revisions
         self._publish_now = trio.Event()
@@ -118,6 +122,10 @@ class ReplicaCopier:
             await self._metadata.catalog.read_old_names(
                 record.ino for record, _ in records if not record.links
             )
+            for record, _ in records:
+                if record.is_log and record.links and self._me.arena not in record.holders:
+                    # the copy here may be needed until the new holders have theirs
+                    await self._metadata.catalog.read_inode(record.ino)
         for record, revision in records:
             self._apply_note(record, revision, REPAIR if snapshot_revision else NEW)
 
@@ -259,12 +267,20 @@ class ReplicaCopier:
         self._queue.add(job)
         self._idle_workers.unpark_all()
 
+    async def _queue_later(self, job: CopyJob, pause_s: float) -> None:
+        await trio.sleep(pause_s)
+        del self._queued[job.ino]
+        self.check_file(job.ino, job.urgency)
+
     async def _copy(self, job: CopyJob) -> None:
         record = self._metadata.cache.published(job.ino)
         if job.ino not in self._has_waited and record is not None and (turn := self._turn(record)):
             self._nursery.start_soon(self._queue_after, job, turn)
             return
         self._has_waited.discard(job.ino)
+        if self._logs is not None and (pause_s := self._logs.pause_s(job.ino)):
+            self._nursery.start_soon(self._queue_later, job, pause_s)
+            return
         try:
             await self._fetch_file(job.ino)
         except Exception as error:
@@ -294,6 +310,9 @@ class ReplicaCopier:
                     await self._locations.refresh(together)
         if not self._is_wanted(record):
             return  # readers fetch it from the object store
+        if record.is_log and record.size and self._logs is not None:
+            await self._logs.copy(number)
+            return
         await self._load_digests(ino, attr.version)
         if not await self._space.reserve(ino, attr.size):
             raise CopyPostponed("not enough free memory on this node")

@@ -254,7 +254,9 @@ class Keeper:
             if plan is None:
                 return None
             if is_dry_run:
-                return self._recoverer.describe(series, plan, [file.key for file, _ in plan.restored])
+                return self._recoverer.describe(
+                    series, plan, [file.key for file, _ in plan.restored]
+                )
             return await self._recoverer.begin(series, plan, "`ckptfs rollback`")
 
     # requests of users

@@ -121,7 +121,9 @@ class StoreTargets:
         series = self._schedule.book.series_of(found.key)
         if series is None or found.new is None or series.record.store.target is None:
             return False
-        keys = {file.key for file in series.record.files() if file.is_data}
+        keys = {
+            file.key for file in series.record.files() if file.is_data or not series.record.is_fixed
+        }
         attr, files = found.new.attr, series.record.store.target.files
         return keys == {found.key} and any(
             self._is_version(attr.ino, attr.version, each) for each in files

@@ -113,7 +113,13 @@ def test_changed_retention_applies_at_the_next_mount(tmp_path: Path, store: Memo
         await until(lambda: has_steps(store, 3, 4))
 
     async def none(node: DurableNode) -> None:
-        await until(lambda: has_steps(store, 4))
+        await save(node, "step_5")
+        await save(node, "step_6")
+        await node.drained()
+        await remove(node, "step_4")
+        await remove(node, "step_5")
+        await node.drained()
+        assert has_steps(store, 3, 4, 6), "without the rule, only later checkpoints are deleted"
 
     with_node(tmp_path, store, [Rule("**", retain="all")], lambda node: rotate(node, 4))
     with_node(tmp_path, store, [Rule("**", retain="last 2")], fewer)
