@@ -23,7 +23,7 @@ from fs.integrity.checksums import digest
 from fs.metadata.catalog import LocalCatalog
 from fs.metadata.store_identity import adopt, record_untracked_mount
 from fs.posix.vfs import Vfs
-from fs.storage.base import StoreError
+from fs.storage.base import MANIFESTS, StoreError
 from fs.storage.object_metadata import parse_metadata
 from fs.storage.retry import UploadProblem
 from fs.types import RENAME_EXCHANGE, Change
@@ -58,7 +58,7 @@ class WatchedStore:
         def watched(key: str, *args: Any) -> Any:
             self._called(f"{name} before")
             result = found(key, *args)
-            if name in ("put", "complete", "delete"):
+            if name in ("put", "complete", "delete") and not key.startswith(MANIFESTS):
                 self._seen(name, key)
             elif name == "copy":
                 self._seen(name, args[0])
