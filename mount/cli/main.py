@@ -20,6 +20,7 @@ from fs.errors import CkptfsError
 from mount import VERSION
 from mount.cli.output import CommandGroup, plain_text, print_json, say_error
 from mount.system.exit_status import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE
+from mount.system.isolated import explain_missing
 
 # the commands of each module; their functions have the same names, with "_" for "-"
 MODULES = {
@@ -89,6 +90,8 @@ def run(command: click.Command, arguments: list[str]) -> int:
     except OSError as error:
         path = f"{error.filename}: " if error.filename else ""
         text, status = f"{path}{error.strerror or error}", EXIT_FAILED
+    except ModuleNotFoundError as error:
+        text, status = explain_missing(error), EXIT_FAILED
     except Exception as error:
         if os.environ.get("CKPTFS_DEBUG"):
             raise

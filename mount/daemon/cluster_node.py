@@ -10,7 +10,6 @@ import errno
 import ipaddress
 import logging
 import math
-import os
 import socket
 import time
 from functools import cached_property, partial
@@ -41,6 +40,7 @@ from mount.control.permissions import caller
 from mount.daemon import preemption
 from mount.daemon.cached_mount import CachedMount
 from mount.daemon.handover import Handover
+from mount.system.addresses import advertised_address, own_address
 from mount.system.run_dir import loopback_secret
 from mount.upgrade.cluster import convert_cluster
 from replicator.checkpoints.cluster_site import BookFeed, ClusterSite
@@ -101,6 +101,7 @@ class ClusterNode(CachedMount):
 
     identity: Identity
     _listening: socket.socket
+    _address: str
     nursery: trio.Nursery
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -135,6 +136,7 @@ class ClusterNode(CachedMount):
         self.check_arena()
         is_loopback = not self.settings.tls
         self._listening = _listen(self.settings.listen, self.endpoints, loopback=is_loopback)
+        self._address = advertised_address(self._listening, self.endpoints)
         known = self.state.identity()
         if self.fresh or known is None:
             trio.run(self.join)
@@ -325,11 +327,10 @@ class ClusterNode(CachedMount):
 
     def _node_record(self) -> NodeRecord:
         """Returns the record that this node publishes about itself."""
-        host, port = self._listening.getsockname()[:2]
         space = self.open_files.arena.space()
         step = max(1, space.size_bytes // 100)  # publish only changes of 1 %
         return NodeRecord(
-            address=f"[{host}]:{port}" if ":" in host else f"{host}:{port}",
+            address=self._address,
             incarnation=self.identity.incarnation,
             arena=self.identity.number,
             domain=self.settings.domain,
@@ -367,7 +368,9 @@ class ClusterNode(CachedMount):
 
     @cached_property
     def etcd_space(self) -> EtcdSpace:
-        return EtcdSpace(self.etcd, self.index, self.membership)
+        return EtcdSpace(
+            self.etcd, self.index, self.membership, may_compact=self.settings.compact_etcd
+        )
 
     # replicas
 
@@ -696,6 +699,7 @@ class ClusterNode(CachedMount):
             )
         nursery.start_soon(self.rules.run, self.etcd)
         nursery.start_soon(self.etcd_space.run)
+        nursery.start_soon(self.restorer.run)
         nursery.start_soon(self.copier.run)
         nursery.start_soon(self.log_fallback.run)
         nursery.start_soon(self.holders.run)
@@ -726,6 +730,7 @@ class ClusterNode(CachedMount):
             try:
                 await self.stop_uploads()
                 await self.membership.leave()
+                await self.restorer.renew_witness()
             except EtcdError as error:
                 log.warning("%s", error)
         self._has_left.set()
@@ -739,7 +744,7 @@ def _listen(text: str, endpoints: list[tuple[str, int]], *, loopback: bool) -> s
     host, port = (
         parse_address("listen", text, 0, "write HOST[:PORT]")
         if text
-        else (_find_own_address(endpoints), 0)
+        else (own_address(endpoints, one_machine=loopback), 0)
     )
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
@@ -756,16 +761,3 @@ def _listen(text: str, endpoints: list[tuple[str, int]], *, loopback: bool) -> s
     except OSError as error:
         raise CannotListen(f"cannot listen on {host}:{port}: {error.strerror or error}") from None
     return listening
-
-
-def _find_own_address(endpoints: list[tuple[str, int]]) -> str:
-    """Returns the local address from which this machine reaches etcd."""
-    for host, port in endpoints:
-        try:
-            family, kind, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
-            with socket.socket(family, kind) as probe:
-                probe.connect(address)
-                return str(probe.getsockname()[0])
-        except OSError:
-            continue
-    return os.uname().nodename
