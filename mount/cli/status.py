@@ -30,7 +30,7 @@ from mount.system import run_dir
 from mount.system.exit_status import EXIT_NO_MOUNT
 
 Lines = Iterator[tuple[str, str]]  # text and colour; "" for the default colour
-NODE_COLUMNS = ("node", "address", "domain", "used", "size", "to copy", "")
+NODE_COLUMNS = ("node", "address", "domain", "used", "size", "to copy", "version", "")
 
 
 @click.command(short_help="Show mounts: state, space, uploads, problems.")
@@ -202,5 +202,6 @@ def node_rows(nodes: dict[str, Any]) -> Iterator[list[str]]:
             size_text(node["used_bytes"]),
             size_text(node["arena_bytes"]),
             size_text(node["to_copy_bytes"]),
+            node.get("version", "?"),  # a worker of 0.1.0 does not report it
             ", ".join(notes),
         ]

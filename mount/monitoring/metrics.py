@@ -31,6 +31,7 @@ from fs.types import BLOCK_BYTES
 from mount import VERSION
 from mount.control.server import CommandHandlers
 from mount.monitoring.file_stats import FileStats
+from mount.upgrade import aliases
 
 # Each line of these tables consists of the name of a metric, the field with its value, and the help text.
 _MOUNT = """
@@ -82,6 +83,7 @@ peer_sent_bytes_total peer_sent_bytes Bytes sent to other nodes.
 peer_received_bytes_total peer_received_bytes Bytes received from other nodes.
 publishing_node is_publishing_node 1 if this node is the one that uploads for the cluster.
 """
+_OLD_NAMES = aliases.renamed(aliases.METRICS)
 _CACHE = """
 evicted_files_total evicted_files Files evicted from RAM.
 evicted_bytes_total evicted_bytes Bytes evicted from RAM.
@@ -103,6 +105,8 @@ def _metrics(table: str, values: Mapping[str, Any]) -> Iterator[Metric]:
         number = float(len(value) if isinstance(value, list) else value or 0)
         kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
         yield kind(f"ckptfs_{name}", text, value=number)
+        if old := _OLD_NAMES.get(f"ckptfs_{name}"):
+            yield kind(old, f"Earlier name of ckptfs_{name}.", value=number)
 
 
 def _by_state(name: str, text: str, values: Mapping[str, float]) -> Metric:
