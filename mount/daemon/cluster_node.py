@@ -10,6 +10,7 @@ import errno
 import ipaddress
 import logging
 import math
+import os
 import socket
 import time
 from functools import cached_property, partial
