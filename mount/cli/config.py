@@ -158,8 +158,12 @@ def reload(mountpoint: str, timeout_s: float, with_rules: bool, as_json: bool) -
     say_warnings(loaded.warnings)
     rules = loaded.settings.at(run.mountpoint()).rules
     with_rules = with_rules or "rules" in changed or (bool(rules) and not changed)
-    is_shared = with_rules and bool(loaded.settings.cluster) and _share_rules(run, rules, timeout_s)
+    is_shared = with_rules and bool(loaded.settings.cluster) and _share_rules(run, rules)
     changed = lifecycle.reload(mountpoint, timeout_s=timeout_s)
+    if is_shared is None:  # the reload may have started a worker of this release
+        is_shared = _share_rules(run, rules)
+    if is_shared is None:
+        say_warnings(["this node runs an older release, so its rules apply only here: upgrade it"])
     if is_shared and "rules" not in changed:
         changed.append("rules")
     if as_json:
@@ -170,8 +174,11 @@ def reload(mountpoint: str, timeout_s: float, with_rules: bool, as_json: bool) -
         say("the rules apply to the whole cluster", err=True)
 
 
-def _share_rules(run: run_dir.RunDir, rules: list[Rule], timeout_s: float) -> bool:
-    """Replaces the rules of the cluster. Returns whether it had other ones. Raises CkptfsError."""
+def _share_rules(run: run_dir.RunDir, rules: list[Rule]) -> bool | None:
+    """Replaces the rules of the cluster. Returns whether it had other ones. Raises CkptfsError.
+
+    Returns None if the worker is of a release that does not share rules.
+    """
     request = client.Request("rules", msgspec.json.encode([rule.given() for rule in rules]))
     if len(msgspec.json.encode(request)) >= client.LINE_BYTES:
         limit_kib = client.LINE_BYTES * 3 // 4 >> 10  # base64
@@ -181,14 +188,11 @@ def _share_rules(run: run_dir.RunDir, rules: list[Rule], timeout_s: float) -> bo
     try:
         *_, answer = answers(run, request)
     except CkptfsError as error:
-        if not str(error).startswith("unknown command"):
-            raise CkptfsError(
-                f"{run.mountpoint()}: cannot change the rules of the cluster: {error}; reload again later"
-            ) from error
-        lifecycle.restart(
-            run.mountpoint(), timeout_s=timeout_s
-        )  # its worker is of an older release
-        *_, answer = answers(run, request)
+        if str(error).startswith("unknown command"):
+            return None
+        raise CkptfsError(
+            f"{run.mountpoint()}: cannot change the rules of the cluster: {error}; reload again later"
+        ) from error
     return bool(answer.status["changed"])
 
 

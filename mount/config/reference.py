@@ -106,7 +106,7 @@ that brings other rules applies those of the cluster, and says so when it mounts
 | all nodes are mounted again with new rules, together or one by one | change when no live node has other ones |
 | the same with no rules, or with rules that a reload has replaced | stay |
 | a worker restarts | stay |
-| etcd is unreachable | each node applies the last ones that it saw; a reload of rules fails |
+| etcd is unreachable | each node applies the last ones that it saw, also after a new mount; a reload of rules fails |
 | etcd loses data | the nodes write the newest ones back |
 
 A reload takes at most 48 KiB of rules. A changed `replicas` reaches existing files in about 30 seconds. Nodes with
