@@ -37,9 +37,9 @@ from typing import Any
 from fs.fuse import protocol
 from fs.fuse.syscalls import libc
 from fs.fuse.takeover import abandon_requests
-from mount.daemon import log_format
 from mount.daemon.systemd import Notifier
 from mount.daemon.worker_process import RELOAD_FILE, Worker
+from mount.monitoring import log_format
 from mount.system import arena, fuse_device, mounts, small_files
 from mount.system.unix_socket import short_address
 

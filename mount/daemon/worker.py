@@ -41,8 +41,8 @@ from fs.threads import run_in_thread
 from fs.types import ROOT_INO, Change, Op
 from mount.config.settings import Settings
 from mount.control.server import ControlServer
-from mount.daemon import log_format
 from mount.daemon.local_mount import LocalMount
+from mount.monitoring import log_format
 from mount.monitoring.access_log import AccessLog
 from mount.monitoring.metrics import Metrics
 from mount.monitoring.metrics_server import MetricsServer
@@ -181,6 +181,7 @@ async def _serve(mount: LocalMount, link: SupervisorLink, control: socket.socket
             metrics_url=server.url,
             activity=mount.activity,
             store=mount.store,
+            keeping=mount.keeping,
             evictor=None if mount.cache is None else mount.cache.evictor,
             access_log=AccessLog(vfs, session.stats),
         )

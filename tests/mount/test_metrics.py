@@ -25,9 +25,9 @@ from fs.storage.request_metrics import Histogram
 from mount import VERSION
 from mount.control.client import AccessRecord, Answer, Request
 from mount.control.server import Job
-from mount.daemon import log_format
-from mount.daemon.log_format import JsonFormatter, TextFormatter
+from mount.monitoring import log_format
 from mount.monitoring.access_log import SEND_INTERVAL_S, AccessLog
+from mount.monitoring.log_format import JsonFormatter, TextFormatter
 from tests.fs.integrity.test_scrub_mount import MIB, Scrubbed
 from tests.fs.integrity.test_verifier import flip
 from tests.support.harness import REPO_ROOT, Mount, wait_until
@@ -60,7 +60,7 @@ def test_uncaught_exceptions_are_single_lines() -> None:
     settings = {"name": "m", "log_format": "json", "log_level": "error"}
     code = f"""
 import threading
-from mount.daemon import log_format as logs
+from mount.monitoring import log_format as logs
 logs.configure({settings}, "worker")
 thread = threading.Thread(target=lambda: 1 / 0)
 thread.start()
