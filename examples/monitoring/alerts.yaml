@@ -32,6 +32,18 @@ groups:
         annotations:
           summary: "{{ $value }} files have fewer replicas than configured"
           action: "run `ckptfs nodes MOUNTPOINT` to see whether a node is missing or full"
+      - alert: CkptfsRecovered
+        expr: time() - max by (job) (ckptfs_last_recovery_timestamp_seconds) < 3600
+        labels: {severity: warning}
+        annotations:
+          summary: "after a loss, a job resumes from an earlier checkpoint"
+          action: "run `ckptfs status MOUNTPOINT` to see which checkpoint came back and which are set aside; these are deleted after a day"
+      - alert: CkptfsSafeCheckpointFreed
+        expr: ckptfs_missing_ram_bytes > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} lacked {{ $value | humanize1024 }}B of RAM, and freed a checkpoint before a newer one was safe"
+          action: "mount with a larger --size (docs/sizing.md), or save less often"
       - alert: CkptfsDamagedFiles
         expr: ckptfs_damaged_files > 0
         for: 10m

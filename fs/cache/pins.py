@@ -19,6 +19,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import time
 from collections.abc import Collection
 
 from fs.cache.arena import DATA, HELD, Arena
@@ -30,6 +31,7 @@ log = logging.getLogger("ckptfs.keeper")
 
 VersionId = tuple[int, int]  # inode number, version
 COPY_BYTES = 16 << 20
+ALARM_S = 3600.0
 
 
 class HeldVersions:
@@ -213,7 +215,13 @@ class Pins:
         self.arena = arena
         self.held = HeldVersions(arena)
         self._by_ino: dict[int, list[Pin]] = {}
-        self.given_up_bytes = 0  # since a checkpoint was last uploaded
+        self._given_up = 0, 0.0
+
+    @property
+    def given_up_bytes(self) -> int:
+        """The most memory that was missing at once, until none has been missing for `ALARM_S`."""
+        size_bytes, at_s = self._given_up
+        return size_bytes if time.monotonic() < at_s + ALARM_S else 0
 
     def pin(self, attr: Attr, *, has_writers: bool) -> Pin | None:
         """Pins the current version of a file. None if the contents have changed since, or no descriptor is left."""
@@ -308,8 +316,8 @@ class Pins:
             null_fd = os.open(os.devnull, os.O_RDWR)
             os.dup2(null_fd, pin.fd, inheritable=False)
             os.close(null_fd)
-        self.given_up_bytes += freed
         if freed:
+            self._given_up = max(freed, self.given_up_bytes), time.monotonic()
             log.error(
                 "freed deleted checkpoints before a newer one was safe, because %d MiB of RAM were missing: mount "
                 "with a larger --size, or save less often",

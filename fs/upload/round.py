@@ -109,8 +109,6 @@ class Round:
             if plan.uploads or plan.first or plan.last:
                 async with publisher.safe.changing(self._series):
                     await self._publish(plan)
-            if self._checkpoints:
-                self._transfer.open_files.pins.given_up_bytes = 0
         except (SnapshotOutdated, KeyRefused):
             await trio.sleep(RETRY_S)
             return True

@@ -29,6 +29,7 @@ from fs.posix.vfs import Vfs
 from fs.storage.request_metrics import Histogram, MeteredStore
 from fs.types import BLOCK_BYTES
 from mount import VERSION
+from mount.control.keeper_commands import KeeperCommands
 from mount.control.server import CommandHandlers
 from mount.monitoring.file_stats import FileStats
 from mount.upgrade import aliases
@@ -48,7 +49,6 @@ _DURABLE = """
 undurable_changes pending_objects Changes not yet uploaded to the object store.
 undurable_bytes pending_bytes Bytes not yet uploaded to the object store.
 undurable_oldest_seconds oldest_age_s Age of the oldest change not yet uploaded; 0 if there is none.
-missing_ram_bytes missing_ram_bytes Memory missing to upload checkpoints that were deleted early; 0 if uploads keep up.
 uploading_files uploading Files being uploaded.
 durable_changes_total written_objects Changes applied to the object store.
 durable_bytes_total written_bytes Bytes uploaded and confirmed by the object store.
@@ -82,6 +82,12 @@ copied_files_total copied_files Files copied from other nodes.
 peer_sent_bytes_total peer_sent_bytes Bytes sent to other nodes.
 peer_received_bytes_total peer_received_bytes Bytes received from other nodes.
 publishing_node is_publishing_node 1 if this node is the one that uploads for the cluster.
+"""
+_CHECKPOINTS = """
+recoveries_total recoveries Recoveries that brought back a checkpoint or set one aside, in the whole cluster.
+last_recovery_timestamp_seconds last_recovery_s Time of the last recovery; 0 if there was none.
+retired_bytes retired_bytes RAM of deleted or overwritten checkpoints that are kept until a newer one is safe.
+missing_ram_bytes missing_ram_bytes Memory that was missing to keep deleted checkpoints until a newer one was safe.
 """
 _OLD_NAMES = aliases.renamed(aliases.METRICS)
 _CACHE = """
@@ -141,7 +147,9 @@ class Metrics:
         file_stats: FileStats,
         errors: Counter[str],
         store: MeteredStore | None,
+        keeping: KeeperCommands | None = None,
     ) -> None:
+        self._keeping = keeping
         self._name = name
         self._run_dir = run_dir
         self._vfs = vfs
@@ -166,6 +174,10 @@ class Metrics:
             yield _by_state("etcd_bytes", text, sizes)
         if (status := cluster or durable) is not None:
             yield from _metrics(_CACHE, status | status["scrub"])
+            if self._keeping is not None:
+                kept = self._keeping.status()
+                last_ns = max((each["at_ns"] for each in kept["last_recoveries"]), default=0)
+                yield from _metrics(_CHECKPOINTS, kept | {"last_recovery_s": last_ns / 1e9})
 
     def _mount(
         self, durable: dict[str, Any] | None, cluster: dict[str, Any] | None

@@ -32,6 +32,8 @@ HEALTHY = {
     WANTED: "3x130",
     READY: "3x100 2x5 3x25",  # a pod was replaced
     "ckptfs_lost_files": "0x130",
+    "ckptfs_last_recovery_timestamp_seconds": "0x10 600x120",
+    "ckptfs_missing_ram_bytes": "0x130",
     "ckptfs_tier_alarms": "0x130",
     "ckptfs_undurable_oldest_seconds": "0+10x130",
     "ckptfs_undurable_changes": "3x130",
@@ -60,6 +62,8 @@ CASES = {
     "CkptfsNotScraped": {"up": "_x130"},
     "CkptfsPodMissing": {READY: "3x110 2x20"},
     "CkptfsFilesLost": {"ckptfs_lost_files": "0x120 2x10"},
+    "CkptfsRecovered": {"ckptfs_last_recovery_timestamp_seconds": "_x100 6000x30"},
+    "CkptfsSafeCheckpointFreed": {"ckptfs_missing_ram_bytes": "0x120 5000000x10"},
     "CkptfsTierRefuses": {"ckptfs_tier_alarms": "0x120 1x10"},
     "CkptfsUndurableForLong": {"ckptfs_undurable_oldest_seconds": "0+60x130"},
     "CkptfsUnderReplicated": {"ckptfs_under_replicated_files": "5x130"},
