@@ -219,9 +219,12 @@ class Pins:
 
     @property
     def given_up_bytes(self) -> int:
-        """The most memory that was missing at once, until none has been missing for `ALARM_S`."""
+        """The most memory that was missing at once, until `end_alarm` or for `ALARM_S`."""
         size_bytes, at_s = self._given_up
         return size_bytes if time.monotonic() < at_s + ALARM_S else 0
+
+    def end_alarm(self) -> None:
+        self._given_up = 0, 0.0
 
     def pin(self, attr: Attr, *, has_writers: bool) -> Pin | None:
         """Pins the current version of a file. None if the contents have changed since, or no descriptor is left."""

@@ -10,6 +10,7 @@ Invariants:
 
 from __future__ import annotations
 
+import itertools
 import stat
 import time
 from collections.abc import Callable, Iterator
@@ -18,12 +19,12 @@ from typing import NamedTuple
 import trio
 
 from fs.checkpoints.completeness import objection
-from fs.checkpoints.names import Group
+from fs.checkpoints.names import Group, guess, has_weights_suffix
 from fs.metadata.database import Index
 from fs.metadata.object_table import UNKNOWN_MTIME_NS, ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys
 from fs.policy.keeping.book import SeriesBook, directory_of
-from fs.policy.rules import Retain, RetainMode
+from fs.policy.rules import NumberedRule, Retain, RetainMode
 from fs.storage.base import SPARE
 from fs.upload.safe.promises import Promises
 
@@ -93,7 +94,7 @@ class Retention:
         if found.key.startswith(SPARE):
             copies = [each for each in self._objects.of(found.ino) if each.version == found.version]
             return len(copies) == 1 and self._book.is_kept(version)
-        rule, group = self._grouping.place(found.key)
+        rule, group = self._place(found.key)
         is_mirrored = group is None or rule.retain.mode is RetainMode.MIRROR
         promised = self.promises.group_of(found) if is_mirrored else None
         group = group or promised
@@ -109,6 +110,21 @@ class Retention:
         if promised is not None or (not is_mirrored and self._is_wanted(rule.retain, group)):
             return True
         return self._book.spares(found.key, version)
+
+    def _place(self, key: str) -> tuple[NumberedRule, Group | None]:
+        """Like Grouping.place. With `retain`, deleted weights under an unknown numbered name count as a checkpoint.
+
+        The keeper recognises such a series only after the job has deleted its first checkpoints.
+        """
+        rule, group = self._grouping.place(key)
+        if group is None and rule.pattern is None and rule.retain.mode is not RetainMode.MIRROR:
+            likely = guess(key)
+            if likely is not None and self._paths.find(likely.entry) is None:
+                below = itertools.islice(self._objects.below(likely.entry + "/"), PAGE_OBJECTS)
+                weights = filter(has_weights_suffix, (key, *(each.key for each in below)))
+                if any(self._grouping.place(each)[1] is None for each in weights):
+                    return rule, likely
+        return rule, group
 
     def _is_wanted(self, retain: Retain, group: Group) -> bool:
         """Returns whether the setting *retain* keeps a checkpoint."""
@@ -136,7 +152,7 @@ class Retention:
             return stored
         stored = {}
         for found in self._objects.first_files(home):
-            _, each = self._grouping.place(found.key)
+            _, each = self._place(found.key)
             if each is not None:
                 before = stored.get(each.name)
                 at_ns = max(found.at_ns, 0 if before is None else before.at_ns)
@@ -228,7 +244,7 @@ class Retention:
         return [each for each in checkpoints if not any(map(self._paths.find, each.keys))]
 
     def _group_of(self, found: StoredObject) -> Group | None:
-        return self._grouping.place(found.key)[1] or self.promises.group_of(found)
+        return self._place(found.key)[1] or self.promises.group_of(found)
 
     def _describe(self, objects: list[StoredObject]) -> RetainedCheckpoint:
         keys = {group.entry for group in map(self._group_of, objects) if group is not None}

@@ -109,6 +109,8 @@ class Round:
             if plan.uploads or plan.first or plan.last:
                 async with publisher.safe.changing(self._series):
                     await self._publish(plan)
+            if self._checkpoints:
+                self._transfer.open_files.pins.end_alarm()
         except (SnapshotOutdated, KeyRefused):
             await trio.sleep(RETRY_S)
             return True

@@ -372,13 +372,12 @@ def test_the_held_version_of_a_replaced_file_is_not_uploaded(
 
 def test_a_single_file_can_override_the_rules(tmp_path: Path, store: MemoryStore) -> None:
     async def body(node: DurableNode) -> None:
-        overrides = node.schedule.overrides
         fh, attr = await node.vfs.create(1, b"mine", 0o644, os.O_WRONLY, OP)
-        overrides.set(attr.ino, b"never")
+        node.index.set_xattr(attr.ino, b"user.ckptfs.persist", b"never")
         await node.vfs.release(fh)
         await node.settled()
         assert contents(store) == {}
-        overrides.set(attr.ino, b"always")
+        node.index.set_xattr(attr.ino, b"user.ckptfs.persist", b"always")
         node.publisher.reconsider()
         await node.settled()
         assert "mine" in contents(store)
