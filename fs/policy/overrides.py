@@ -37,11 +37,6 @@ class Overrides:
                 f" WHEN {row}.name={_NAME} BEGIN {action} END"
             )
 
-    def set(self, ino: int, value: bytes | None) -> None:
-        """Notes that the attribute of an inode was set."""
-        if value is not None:
-            self._db.execute("INSERT OR REPLACE INTO override VALUES(?,?)", (ino, value))
-
     def of(self, ino: int) -> Override | None:
         """Returns the nearest override: that of the file, or of a directory above it."""
         if self._db.execute("SELECT 1 FROM override LIMIT 1").fetchone() is None:
