@@ -20,6 +20,7 @@ import msgspec
 from click import Choice
 
 from fs.errors import CkptfsError
+from mount.cli.checkpoints.finder import unfinished_save
 from mount.cli.output import (
     Duration,
     ProgressBar,
@@ -331,6 +332,11 @@ def _run(
                 if "files" in (now := answer.progress):
                     text = f"{now['done']} of {count_text(now['files'], 'file')}, {short(path)}"
                     bar.show(now["done_bytes"], now["bytes"], text)
+            if source:
+                run, relative = run_dir.find_by_path(path)
+                if problem := unfinished_save(run, relative):
+                    whole = os.path.join(mountpoint, os.fsencode(relative))
+                    results.append(FileResult(whole, "incomplete", problem))
             counts.update(answer.counts)
             formats.update(answer.status.get("formats", {}))
     if source and not results:
