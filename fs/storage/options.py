@@ -115,6 +115,11 @@ class S3Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         for field in ("profile", "sse_kms_key_id", "ca_bundle"):
             if not getattr(self, field).isprintable():
                 raise InvalidStoreOption(f"{field}: must have printable characters only")
+        if self.storage_class in ("GLACIER", "DEEP_ARCHIVE"):
+            raise InvalidStoreOption(
+                f"storage_class {self.storage_class!r}: a job cannot resume from archived objects: "
+                "use GLACIER_IR, or archive old checkpoints with a lifecycle rule"
+            )
         if self.sse_kms_key_id and not self.sse.startswith("aws:kms"):
             raise InvalidStoreOption(
                 f"sse_kms_key_id is set, but sse is {self.sse!r}: set it to 'aws:kms'"

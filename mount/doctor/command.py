@@ -1,7 +1,7 @@
 """`ckptfs doctor`: collects facts about this machine and prints the findings.
 
-Invariants: it changes nothing, removes its test mounts, and reports a check that cannot run as a finding. The functions
-here collect facts; mount.doctor.findings judges them.
+Invariants: it changes nothing, removes its test mounts and objects, and reports a check that cannot run as a finding.
+The functions here collect facts; mount.doctor.findings judges them.
 """
 
 from __future__ import annotations
@@ -15,9 +15,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 import click
+import msgspec
 
 from fs.errors import CkptfsError
 from mount.cli.output import json_option, optional_mountpoint, print_json, size_text
+from mount.config import active, loader
+from mount.config.settings import Settings
 from mount.doctor import findings as doctor_rules
 from mount.doctor import probe
 from mount.doctor.etcd import check_etcd
@@ -181,6 +184,27 @@ def check_mountpoint(mountpoint: str) -> list[DoctorFinding]:
     return [ok(name, f"{mountpoint}: empty directory, ready to mount")]
 
 
+def check_stores(given: Settings | None, mountpoint: str | None) -> list[DoctorFinding]:
+    """Checks the object store of the *given* settings, or else that of the mount at *mountpoint*."""
+    settings = given
+    if settings is None:
+        with contextlib.suppress(CkptfsError, OSError):  # not mounted, or by another user
+            settings = loader.load_all(None, {}).settings
+            if mountpoint is not None:
+                settings = active.read(run_dir.find(mountpoint)).settings
+    if settings is None or not settings.durable:
+        return []
+    from mount.doctor.store import check_store  # imported late: boto3 is slow to import
+
+    # a mount may have other credentials than this command
+    return [
+        msgspec.structs.replace(finding, level="warn")
+        if given is None and finding.level == "fail"
+        else finding
+        for finding in check_store(settings)
+    ]
+
+
 CHECKS: tuple[Callable[[], list[DoctorFinding]], ...] = (
     check_kernel,
     check_device,
@@ -215,15 +239,44 @@ SIGNS = {"ok": ("ok  ", "green"), "warn": ("warn", "yellow"), "fail": ("FAIL", "
 
 @click.command(short_help="Check this machine for problems.")
 @optional_mountpoint
+@click.option(
+    "--config", "config_path", type=click.Path(path_type=Path), help="Configuration file (TOML)."
+)
+@click.option("--durable", help="Object store to try: s3://BUCKET/PREFIX or a directory.")
+@click.option(
+    "--s3-endpoint", "endpoint_url", help="S3 server other than AWS: http(s)://HOST[:PORT]."
+)
+@click.option("--s3-region", "region", help="Region of the bucket.")
+@click.option("--s3-profile", "profile", help="Profile in ~/.aws/config.")
+@click.option(
+    "--read-only", is_flag=True, default=None, help="Try only to list and read the store."
+)
 @json_option
-def doctor(mountpoint: str | None, as_json: bool) -> None:
+def doctor(
+    mountpoint: str | None,
+    *,
+    config_path: Path | None,
+    durable: str | None,
+    read_only: bool | None,
+    as_json: bool,
+    **s3: str | None,
+) -> None:
     """Check this machine, and MOUNTPOINT if given, for problems that prevent mounting or make it slow.
+
+    With an object store (--durable, --config, or that of the mount), try each kind of request on it.
 
     Each problem comes with advice. Exit status: 1 if mounting is not possible.
 
     Example: ckptfs doctor
     """
-    findings = run_checks(mountpoint)
+    given = None
+    if config_path or durable or read_only or any(s3.values()):
+        given = loader.load_all(
+            config_path, {"durable": durable, "read_only": read_only}, s3
+        ).settings
+        if not (given.durable or config_path):
+            raise click.UsageError("name the object store to try: --durable URL")
+    findings = run_checks(mountpoint) + check_stores(given, mountpoint)
     if as_json:
         print_json({"findings": findings})
     else:

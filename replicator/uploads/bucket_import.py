@@ -5,10 +5,12 @@ Invariants:
   come back.
 - It can be interrupted and repeated, by any node or by several at once. Names that exist are left alone.
 - A key that cannot be a path (fs.metadata.bucket_entries) is logged, and stays in the bucket.
+- Failed requests are retried. An object whose metadata the store refuses is imported for the mount's owner only.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 import logging
@@ -16,16 +18,32 @@ import os
 import stat
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import MappingProxyType
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import trio
 
 from fs.integrity.checksums import Digests
 from fs.metadata.bucket_entries import attr_from_listing, attr_from_metadata, read_object
 from fs.metadata.object_table import StoredObject
-from fs.storage.base import ListedObject, ObjectMissing, ObjectStore, TransferDamaged
-from fs.storage.object_metadata import is_usable_part, key_part, name_of_part, parse_metadata
-from fs.threads import run_in_thread
+from fs.storage.base import (
+    OWNER_KEY,
+    ListedObject,
+    ObjectInfo,
+    ObjectMissing,
+    ObjectStore,
+    StoreError,
+    StoreRefused,
+    TransferDamaged,
+)
+from fs.storage.object_metadata import (
+    PREFIX,
+    is_usable_part,
+    key_part,
+    name_of_part,
+    parse_metadata,
+)
+from fs.storage.retry import Backoff
+from fs.threads import for_each, run_in_thread
 from fs.types import ROOT_INO, Attr
 from replicator.etcd import Etcd, Kv, Txn
 from replicator.metadata import records
@@ -38,6 +56,9 @@ CALLS_AT_ONCE = 16
 ENTRIES_AT_ONCE = 16  # etcd accepts 128 operations in a transaction
 LOGGED_OBJECTS = 5000  # between two log lines
 PROGRESS_S = 2.0
+RETRY_FOR_S = 60.0
+
+T = TypeVar("T")
 
 
 class _Found(NamedTuple):
@@ -80,7 +101,6 @@ class Importer:
         self._etcd = etcd
         self._store = store
         self._next_inos = next_inos
-        self._limiter = trio.CapacityLimiter(CALLS_AT_ONCE)
         self._directories: dict[tuple[bytes, ...], int] = {(): ROOT_INO}
         self._owner = os.getuid(), os.getgid()
         self.imported = 0
@@ -101,7 +121,7 @@ class Importer:
         Names that exist stay. Raises EtcdError, StoreError.
         """
         try:
-            info = await run_in_thread(self._store.head, key)
+            info = await self._ask(functools.partial(self._store.head, key))
             await self._import_page([ListedObject(key, info.size, info.etag, info.modified_ns)])
         except ObjectMissing:
             await self._import(key + "/")
@@ -110,7 +130,7 @@ class Importer:
         """Imports all objects below a prefix."""
         token: str | None = ""
         while token is not None:
-            page = await run_in_thread(
+            page = await self._ask(
                 functools.partial(self._store.list, prefix, deep=True, token=token or None)
             )
             await self._import_page(page.objects)
@@ -120,16 +140,27 @@ class Importer:
         found: list[_Found] = []
 
         async def describe(listed: ListedObject) -> None:
-            async with self._limiter:
-                described = await run_in_thread(self._describe, listed)
+            described = await self._ask(functools.partial(self._describe, listed))
             if described is not None:
                 found.append(described)
             self._report_progress()
 
-        async with trio.open_nursery() as nursery:
-            for listed in objects:
-                nursery.start_soon(describe, listed)
+        await for_each(objects, describe, CALLS_AT_ONCE)
         await self._create(found)
+
+    async def _ask(self, request: Callable[[], T]) -> T:
+        """Returns the result of a request. Raises StoreError if it is refused, or fails for RETRY_FOR_S."""
+        backoff, end_s = Backoff(), trio.current_time() + RETRY_FOR_S
+        while True:
+            try:
+                return await run_in_thread(request)
+            except StoreError as error:
+                if isinstance(error, ObjectMissing | StoreRefused) or trio.current_time() > end_s:
+                    raise
+                if not backoff.attempts:
+                    log.warning("%s; retrying", error)
+            self._report_progress()
+            await trio.sleep(min(backoff.next_s(), PROGRESS_S))
 
     def _report_progress(self) -> None:
         if trio.current_time() > self._reported_s + PROGRESS_S:
@@ -151,6 +182,11 @@ class Importer:
             return None
         except TransferDamaged:  # a symlink whose target cannot be read
             info, target = self._store.head(listed.key), None
+        except StoreRefused as error:
+            self._require_access()
+            log.warning("imported without its attributes: %s", error)
+            meta = {PREFIX + "mode": "0700" if listed.key.endswith("/") else "0600"}
+            info, target = ObjectInfo(*listed[:4], meta), None
         attr = attr_from_metadata(before, info, target)
         digests = parse_metadata(info.meta, info.size).digests
         stored = StoredObject(
@@ -158,6 +194,11 @@ class Importer:
             attr.mode, attr.uid, attr.gid, attr.mtime_ns,
         )  # fmt: skip
         return _Found(parts, attr, target, stored, digests)
+
+    def _require_access(self) -> None:
+        """Raises StoreRefused if the store refuses all objects, and not only one."""
+        with contextlib.suppress(ObjectMissing):
+            self._store.head(OWNER_KEY)
 
     # creating
 

@@ -306,7 +306,10 @@ class AtomicFiles:
 
     def sweep(self) -> None:
         """Removes temporary files that crashes left behind."""
-        with contextlib.suppress(FileNotFoundError), os.scandir(self.temporary) as entries:
+        with (
+            contextlib.suppress(FileNotFoundError, PermissionError),
+            os.scandir(self.temporary) as entries,
+        ):
             for entry in entries:
                 with contextlib.suppress(OSError):
                     if entry.stat(follow_symlinks=False).st_ctime < time.time() - STALE_S:

@@ -90,13 +90,14 @@ class AttributeTable:
 
     def load(self, target: int | bytes, key: str, found: os.stat_result) -> ObjectAttributes | None:
         """Returns the attributes of *target*; None if it has none, or was changed by another program."""
-        data = None
+        data, has_xattrs = None, False
         if self._use_xattrs:
             try:
                 data = os.getxattr(target, XATTR)
             except OSError as error:
                 if error.errno not in _MISSING:
                     raise
+                has_xattrs = error.errno == errno.ENODATA
         if data is None:
             is_directory = stat.S_ISDIR(found.st_mode)
             version = (0, None) if is_directory else (found.st_size, found.st_mtime_ns)
@@ -105,6 +106,10 @@ class AttributeTable:
                     data = file.read(MAX_RECORD_BYTES)
             except FileNotFoundError:
                 return None
+            except PermissionError:  # a read-only mount of another user
+                if has_xattrs:
+                    return None
+                raise
         attributes = _parse(data)
         return attributes if attributes is not None and attributes.belongs_to(found) else None
 

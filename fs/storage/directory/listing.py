@@ -94,6 +94,8 @@ class DirectoryListing:
                 found = again  # the file was replaced after the first lstat
         except (FileNotFoundError, NotADirectoryError):
             return None
+        except PermissionError:  # one private file must not hide its directory
+            found, attributes = os.lstat(path), None
         is_directory = stat.S_ISDIR(found.st_mode)
         if is_directory != key.endswith("/") or (is_directory and attributes is None):
             return None

@@ -131,7 +131,7 @@ class _ServerTimeAuth(botocore.auth.S3SigV4Auth):  # type: ignore[misc]
 botocore.auth.AUTH_TYPE_MAPS["ckptfs-s3v4"] = _ServerTimeAuth
 
 
-_LISTINGS = ("list_multipart_uploads", "list_objects_v2")
+_LISTINGS = ("list_multipart_uploads", "list_objects_v2", "list_object_versions")
 
 
 class S3Client:

@@ -38,7 +38,9 @@ from fs.storage.options import MAX_COPY_BYTES, S3Options
 from fs.storage.s3.boto3_client import S3Client, content_range, etag_text
 from fs.storage.s3.conditions import ConditionalRequests
 from fs.storage.s3.listing import AFTER, S3Listing, nanoseconds
+from fs.storage.s3.minio_versions import existing_prefixes, move_old_versions
 from fs.storage.s3.symlink_markers import SymlinkMarkers
+from fs.storage.s3.unmarked_symlinks import UnmarkedSymlinks
 
 log = logging.getLogger("ckptfs.tier")
 
@@ -77,8 +79,10 @@ class S3Store(S3Listing):
         }
         self._extra = {name: value for name, value in extra.items() if value}
         self._symlinks = SymlinkMarkers(self._client, self._headers(OWNER_KEY))
-        self.conditions = ConditionalRequests(self._client)
+        self._conditions = ConditionalRequests(self._client)
         self._owner_version = ""  # of the owner record that was last read or written
+        self._unmarked = UnmarkedSymlinks(self.head)
+        self._is_owner = self._is_versioned_minio = False
 
     def _headers(self, key: str) -> dict[str, Any]:
         """Returns the parameters of a request that creates an object."""
@@ -109,21 +113,44 @@ class S3Store(S3Listing):
     def put(self, key: str, body: Body | bytes, meta: Meta, expect: str | None = None) -> str:
         if is_symlink(meta):
             self._symlinks.add(key)
+        if key == OWNER_KEY:
+            meta = {**meta, **self._unmarked.owner_metadata()}
         request = self._headers(key) | {"Body": _request_body(body), "Metadata": dict(meta)}
-        answer = self.conditions.send("put_object", key, expect, **request)
+        answer = self._conditions.send("put_object", key, expect, **request)
         if key == OWNER_KEY:
             self._drop_previous_owner(answer)
-            if self.conditions.checks_absence is None:
-                answer = self.conditions.probe(key, **request) or answer
+            if self._conditions.checks_absence is None:
+                answer = self._conditions.probe(key, **request) or answer
                 self._drop_previous_owner(answer)
+            self._is_owner = True
+        elif key.endswith("/") and self._is_versioned_minio:
+            move_old_versions(self._client, key[:-1])
         return self._etag(key, answer)
 
     def _drop_previous_owner(self, answer: Any) -> None:
         """Deletes the version of the owner record that a PUT has replaced, if the bucket allows that."""
-        previous, self._owner_version = self._owner_version, answer.get("VersionId", "")
+        previous = self._owner_version
+        self._note_owner_version(answer)
         if previous and self._owner_version not in ("", previous):
             with contextlib.suppress(StoreError):
-                self._client.call("delete_object", OWNER_KEY, VersionId=previous)
+                self.delete_version(OWNER_KEY, previous)
+
+    def _note_owner_version(self, answer: Any) -> None:
+        self._owner_version = answer.get("VersionId", "")
+        server = answer.get("ResponseMetadata", {}).get("HTTPHeaders", {}).get("server", "")
+        self._is_versioned_minio = bool(self._owner_version) and server.startswith("MinIO")
+
+    def version_of(self, key: str) -> str:
+        """Returns the ID of an object's current version; "" if the bucket has no versions."""
+        return str(self._client.call("head_object", key).get("VersionId", ""))
+
+    def delete_version(self, key: str, version_id: str) -> None:
+        self._client.call("delete_object", key, VersionId=version_id)
+
+    def checks_conditions(self, key: str) -> bool:
+        """Returns whether the service has conditional writes. If not, the existing object *key* becomes empty."""
+        self._conditions.probe(key, Body=b"", **self._headers(key))
+        return bool(self._conditions.checks_absence)
 
     def head(self, key: str) -> ObjectInfo:
         return self._info(key, self._client.call("head_object", key))
@@ -131,16 +158,19 @@ class S3Store(S3Listing):
     def delete(self, key: str, expect: str | None = None) -> None:
         with contextlib.suppress(ObjectMissing):
             try:
-                self.conditions.send("delete_object", key, expect)
+                self._conditions.send("delete_object", key, expect)
             except KeyTaken:
                 self.head(key)  # no error if it does not exist
                 raise
         self._symlinks.discard(key)
+        if self._is_versioned_minio and not key.endswith("/") and self.page(key + "/").objects:
+            move_old_versions(self._client, key)
 
     def read(self, key: str, max_bytes: int) -> tuple[bytes, ObjectInfo]:
         data, answer = self._read(self._client, key, max_bytes)
         if key == OWNER_KEY:
-            self._owner_version = answer.get("VersionId", "")
+            self._note_owner_version(answer)
+            self._unmarked.learn(self._info(key, answer))
         return data, self._info(key, answer)
 
     def _read(self, client: S3Client, key: str, max_bytes: int) -> tuple[bytes, Any]:
@@ -216,7 +246,7 @@ class S3Store(S3Listing):
     ) -> str:
         listed = [{"PartNumber": number, "ETag": f'"{etag}"'} for number, etag in parts]
         try:
-            answer = self.conditions.send(
+            answer = self._conditions.send(
                 "complete_multipart_upload",
                 key,
                 expect,
@@ -268,7 +298,7 @@ class S3Store(S3Listing):
     ) -> str:
         if (key, expect) == (info.key, info.etag):
             expect = None  # the condition on the source says the same
-        answer = self.conditions.send(
+        answer = self._conditions.send(
             "copy_object", key, expect, **self._source(info), MetadataDirective="REPLACE", **headers
         )
         return self._etag(key, answer.get("CopyObjectResult", {}))
@@ -280,18 +310,21 @@ class S3Store(S3Listing):
     def _copy_in_parts(
         self, info: ObjectInfo, key: str, headers: dict[str, Any], expect: str | None
     ) -> str:
-        self.conditions.require(key, expect)
+        self._conditions.require(key, expect)
         part_bytes = max(self.copy_part_bytes, -(-info.size // self.limits.max_parts))
         upload_id = self._start_upload(key, headers)
 
         def copy_part(number: int) -> tuple[int, str]:
             first = (number - 1) * part_bytes
+            span: dict[str, Any] = {
+                "CopySourceRange": f"bytes={first}-{min(first + part_bytes, info.size) - 1}"
+            }
             answer = self._client.call(
                 "upload_part_copy",
                 key,
                 UploadId=upload_id,
                 PartNumber=number,
-                CopySourceRange=f"bytes={first}-{min(first + part_bytes, info.size) - 1}",
+                **(span if info.size > part_bytes else {}),  # AWS refuses ranges of small objects
                 **self._source(info),
             )
             return number, self._etag(key, answer.get("CopyPartResult", {}))
@@ -316,7 +349,14 @@ class S3Store(S3Listing):
         if token is None and after:
             token = AFTER + after
         page = self.page(prefix, deep=deep, token=token)
-        return page._replace(objects=self._symlinks.mark(page.objects))
+        if not (deep or self._is_owner):
+            self._symlinks.refresh(page.objects)
+        objects, prefixes = self._symlinks.mark(page.objects), page.prefixes
+        if not deep:  # the users of deep listings read all metadata, or none
+            objects = self._unmarked.mark(objects)
+        if self._is_versioned_minio:
+            prefixes = existing_prefixes(self, prefix, prefixes)
+        return Page(objects, prefixes, page.next_token)
 
 
 def _request_body(body: Body | bytes) -> BodyReader | bytes:

@@ -4,7 +4,8 @@ Invariants:
 - Each symlink has a marker: an empty object below `.ckptfs-tier/symlinks/`, named after a hash of the symlink's key. It
   is created before the symlink and deleted after it.
 - A marker without a symlink is harmless: it only causes one more request for metadata.
-- Only the owner of the store changes objects, so one listing of the markers is enough.
+- Only the owner of the store changes objects, so it lists the markers once. A reader lists them again when it sees a
+  small object that may be newer than its last listing.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import threading
+import time
 from collections.abc import Mapping
 from typing import Any
 
@@ -21,6 +23,7 @@ from fs.storage.s3.listing import S3Listing
 from fs.types import SYMLINK_MAX_BYTES
 
 FOLDER = f"{HIDDEN}/symlinks/"
+CLOCK_SKEW_NS = 60 * 10**9
 
 
 class SymlinkMarkers:
@@ -31,6 +34,7 @@ class SymlinkMarkers:
         self._extra = extra
         self._lock = threading.Lock()
         self._names: set[str] | None = None  # None: not listed yet
+        self._covered_ns = 0  # the listed markers include those of all objects up to this time
 
     def add(self, key: str) -> None:
         """Creates the marker of a symlink."""
@@ -47,6 +51,13 @@ class SymlinkMarkers:
             with contextlib.suppress(ObjectMissing):
                 self._client.call("delete_object", FOLDER + name)
             self._known().discard(name)
+
+    def refresh(self, objects: list[ListedObject]) -> None:
+        """Forgets the markers if a writer may have added one for any of *objects*."""
+        small = (found.modified_ns for found in objects if 0 < found.size <= SYMLINK_MAX_BYTES)
+        with self._lock:
+            if max(small, default=0) > self._covered_ns:
+                self._names, self._covered_ns = None, time.time_ns() - CLOCK_SKEW_NS
 
     def mark(self, objects: list[ListedObject]) -> list[ListedObject]:
         """Sets `maybe_symlink` of the objects that have a marker."""
