@@ -11,9 +11,11 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 import trio
 
+from fs.cache.open_files import OpenFiles
 from fs.integrity.checksums import Digests, block_bytes_for, hash_file
 from fs.integrity.copy_reader import (
     DAMAGED,
@@ -34,7 +36,9 @@ from fs.integrity.stable_file import (
     StableFile,
     regular_file,
 )
-from fs.metadata.object_table import StoredObject
+from fs.metadata.database import Index
+from fs.metadata.object_table import ObjectTable, StoredObject
+from fs.storage.base import ObjectStore
 from fs.storage.single_flight import RetryingClient
 from fs.threads import run_in_thread
 from fs.types import Attr
@@ -42,6 +46,16 @@ from fs.upload.transfer.context import TransferContext
 
 CHANGED, REMOTE = "changed", "remote"
 REQUESTS = 8  # at the same time
+
+
+@dataclass(frozen=True)
+class StoredFiles:
+    """The files of a mount without uploads, and their objects."""
+
+    index: Index
+    open_files: OpenFiles
+    objects: ObjectTable
+    store: ObjectStore
 
 
 class Verifier:
@@ -52,7 +66,7 @@ class Verifier:
 
     def __init__(
         self,
-        transfer: TransferContext,
+        transfer: TransferContext | StoredFiles,
         is_clean: Callable[[int], bool],
         is_remote: Callable[[int], bool] = lambda ino: False,
         *,

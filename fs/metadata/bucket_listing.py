@@ -127,9 +127,9 @@ class BucketListing:
             self._state.mark_listed(ino)
             return
         token, _ = self._progress.get(ino, (None, []))
-        await self._store_page(ino, prefix, await self._list(prefix, token))
+        await self._store_page(ino, prefix, await self.list_page(prefix, token))
 
-    async def _list(self, prefix: str, token: str | None) -> Page:
+    async def list_page(self, prefix: str, token: str | None) -> Page:
         return await self._client.ask(
             "listing", prefix, lambda: self._store.list(prefix, token=token)
         )
@@ -183,11 +183,11 @@ class BucketListing:
         pages: list[Page] = []
 
         async def head_object() -> None:
-            found.append(await self._head_object(key))
+            found.append(await self.head_object(key))
 
         async def list_below() -> None:
             below = key_bytes(key) + 1 < self._store.limits.max_key_bytes
-            pages.append(await self._list(key + "/", None) if below else Page([], [], None))
+            pages.append(await self.list_page(key + "/", None) if below else Page([], [], None))
 
         calls: list[Call] = [head_object, list_below]
         self._probes[parent] += 1
@@ -216,13 +216,13 @@ class BucketListing:
         if attr is None or not attr.is_provisional:
             return  # read meanwhile
         found = self._state.object_of(ino)
-        info, target = (None, None) if found is None else await self._head_object(found.key)
+        info, target = (None, None) if found is None else await self.head_object(found.key)
         if info is None:
             self._state.resolve_missing_object(ino)
         else:
             self._state.set_metadata(ino, info, target)
 
-    async def _head_object(self, key: str) -> tuple[ObjectInfo | None, bytes | None]:
+    async def head_object(self, key: str) -> tuple[ObjectInfo | None, bytes | None]:
         """Returns an object's metadata (None: no such object) and, if it is a symlink, its target."""
         try:
             return await self._client.ask("asking for", key, lambda: read_object(self._store, key))

@@ -226,6 +226,9 @@ class ObjectTable:
         row = self._db.execute(query, (ino, version)).fetchone()
         return None if row is None else Digests._make(row)
 
+    def drop_digests(self, ino: int) -> None:
+        self._db.execute("DELETE FROM digest WHERE ino=?", (ino,))
+
     def set_digests(self, ino: int, version: int, digests: Digests) -> None:
         """Stores the checksums of a version, replacing those of an earlier one."""
         self._db.execute(

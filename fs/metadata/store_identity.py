@@ -7,12 +7,14 @@ Invariants:
 
 from __future__ import annotations
 
+import stat
 import uuid
 
 from fs.errors import CkptfsError
 from fs.metadata.database import Index
 
 STORE_NOTE, UNTRACKED_NOTE, ARENA_NOTE = "tier", "untracked", "arena"
+READ_ONLY_NOTE = "read-only"
 
 
 class WrongStore(CkptfsError):
@@ -56,6 +58,7 @@ def require_recorded_store(index: Index, described: str | None) -> None:
 def record_untracked_mount(index: Index) -> None:
     """Records a mount without an object store. Raises WrongStore if it could not read all files."""
     require_recorded_store(index, None)
+    _forget_read_only(index)
     if recorded_store(index) is not None:
         with index.transaction():
             index.set_note(UNTRACKED_NOTE, b"")
@@ -72,6 +75,7 @@ def adopt(index: Index, described: str) -> bool:
     If it changed, all rows about objects in the previous store are deleted.
     """
     require_recorded_store(index, described)
+    _forget_read_only(index)
     if recorded_store(index) == described:
         return False
     with index.transaction():
@@ -79,3 +83,37 @@ def adopt(index: Index, described: str) -> bool:
             index.db.execute(f"DELETE FROM {table}")
         index.set_note(STORE_NOTE, described.encode())
     return True
+
+
+def adopt_read_only(index: Index, described: str) -> None:
+    """Records that the arena is only a cache of a store. Raises WrongStore if it has changes of its own."""
+    is_same = recorded_store(index) == described
+    if is_same and is_only_a_cache(index):
+        return
+    query = "SELECT 1 FROM dentry"
+    if is_same and index.note(UNTRACKED_NOTE) is None:
+        query = f"""SELECT 1 FROM changed UNION ALL SELECT 1 FROM inode i
+            WHERE nlink>0 AND mode & {0o170000} = {stat.S_IFREG}
+            AND NOT EXISTS(SELECT 1 FROM object o WHERE o.ino=i.ino AND o.version=i.version)"""
+    if index.db.execute(query + " LIMIT 1").fetchone() is not None:
+        raise WrongStore(
+            f"this arena has files or changes that are not in {described}, and a read-only mount would drop them: "
+            "mount it without --read-only first, or start with an empty arena (--set-aside)"
+        )
+    adopt(index, described)
+    with index.transaction():
+        index.db.execute(
+            "DELETE FROM object WHERE ino NOT IN (SELECT ino FROM inode WHERE nlink>0)"
+        )
+        index.set_note(READ_ONLY_NOTE, b"")
+
+
+def is_only_a_cache(index: Index) -> bool:
+    """Returns whether the last mount was read-only, so that the arena has nothing to upload."""
+    return index.note(READ_ONLY_NOTE) is not None
+
+
+def _forget_read_only(index: Index) -> None:
+    if is_only_a_cache(index):
+        with index.transaction():
+            index.db.execute("DELETE FROM note WHERE key=?", (READ_ONLY_NOTE,))
