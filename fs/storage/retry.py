@@ -108,9 +108,10 @@ class StoreCaller:
         try:
             return await self._call(key, action, function, waits_if_refused=False)
         except StoreRefused as error:
-            raise self._set_aside(key, action, str(error)) from error
+            raise self.set_aside(key, action, str(error)) from error
 
-    def _set_aside(self, key: str, action: str, reason: str) -> KeyRefused:
+    def set_aside(self, key: str, action: str, reason: str) -> KeyRefused:
+        """Reports a refusal and delays the next attempt. Returns the exception for it."""
         earlier = self._refusals.get(key)
         backoff = Backoff() if earlier is None else earlier.backoff
         since_ns = time.time_ns() if earlier is None else earlier.problem.since_ns

@@ -3,7 +3,7 @@
 Invariants:
 - A key is marked as unsure before the request is sent, and its row is written after the answer. If the answer is
   lost (a crash, a cancelled round), `settle` asks the store.
-- Each call may be repeated.
+- Each call may be repeated. If the store refuses it, it raises KeyRefused. A refused copy becomes an upload.
 - Objects of other programs are neither replaced nor deleted (fs.upload.transfer.proof), and never get a row.
 """
 
@@ -18,16 +18,31 @@ import trio
 
 from fs.integrity.checksums import MIN_BLOCK_BYTES, Digests, digest
 from fs.metadata.object_table import UNKNOWN_MTIME_NS, StoredObject
-from fs.storage.base import KeyTaken, ObjectChanged, ObjectInfo, ObjectMissing, UploadMissing
-from fs.storage.object_metadata import metadata_of, parse_metadata
+from fs.storage.base import (
+    SPARE,
+    KeyTaken,
+    ObjectChanged,
+    ObjectInfo,
+    ObjectMissing,
+    StoreRefused,
+    UploadMissing,
+)
+from fs.storage.object_metadata import foreign_metadata, metadata_of, parse_metadata
+from fs.storage.retry import KeyRefused
+from fs.types import Attr
 from fs.upload.differences import Differences, Version
 from fs.upload.transfer.context import TransferContext
 from fs.upload.transfer.multipart import CompletedParts, begin_upload
 from fs.upload.transfer.proof import GuardedChange, KnownObject, head_or_none, is_from_ckptfs
+from fs.upload.transfer.reupload import Reupload
 
 log = logging.getLogger("ckptfs.upload")
 
 PERMISSION_POLL_S = 0.1
+
+
+class _CopyRefused(Exception):
+    """The store does not copy an object; it may accept an upload."""
 
 
 class ObjectWriter:
@@ -36,9 +51,15 @@ class ObjectWriter:
     def __init__(self, transfer: TransferContext, differences: Differences) -> None:
         self._transfer = transfer
         self._differences = differences
-        self.copies: set[int] = set()  # table entries of running copies in several parts
+        self._copies: set[int] = set()
+        self._reuploads: set[Reupload] = set()
         self.written_objects = 0
         self.written_bytes = 0
+
+    @property
+    def copies(self) -> set[int]:
+        """The table entries of running copies in several parts."""
+        return self._copies | {reupload.entry_id for reupload in self._reuploads}
 
     async def put(self, key: str, version: Version, data: bytes) -> None:
         """Uploads a small file, a symlink or a directory."""
@@ -82,17 +103,39 @@ class ObjectWriter:
     async def copy(self, key: str, version: Version, source: StoredObject) -> None:
         """Copies an object, or replaces its metadata if the key is the same. Raises ObjectMissing, ObjectChanged."""
         transfer, attr = self._transfer, version.attr
-        digests = transfer.objects.digests(attr.ino, attr.version)
-        meta = metadata_of(attr, digests)
         wanted = StoredObject.of_version(key, attr, version.names)
         if source.key == key:
             wanted = wanted._replace(at_ns=source.at_ns)  # only attributes change
+        try:
+            try:
+                await self._copy(wanted, attr, source)
+            except _CopyRefused as refusal:
+                await self._upload_instead(wanted, attr, source, str(refusal))
+        except ObjectChanged:
+            if transfer.objects.get(source.key) == source:
+                with transfer.index.transaction():
+                    transfer.objects.mark_replaced(source)
+            raise
+        except KeyRefused as error:
+            if key.startswith(SPARE):  # then the source cannot be replaced or deleted
+                transfer.caller.set_aside(source.key, "keeping a copy of", str(error))
+            raise
 
-        sources = KnownObject.of(transfer.objects, source), KnownObject(wanted, digests)
+    async def _copy(self, wanted: StoredObject, attr: Attr, source: StoredObject) -> None:
+        transfer, key = self._transfer, wanted.key
+        digests = transfer.objects.digests(attr.ino, attr.version)
+        meta = metadata_of(attr, digests)
+        sources = KnownObject(source, digests), KnownObject(wanted, digests)
+
+        def copy(etag: str, expect: str) -> str:
+            try:
+                return transfer.store.copy(source.key, key, meta, etag, expect)
+            except StoreRefused as error:
+                raise _CopyRefused(str(error)) from error
 
         def request(expect: str) -> str:
             try:
-                return transfer.store.copy(source.key, key, meta, source.etag, expect)
+                return copy(source.etag, expect)
             except KeyTaken:
                 raise
             except ObjectChanged:
@@ -101,22 +144,42 @@ class ObjectWriter:
                     raise
             if source.key == key and meta.items() <= info.meta.items():
                 return info.etag  # the answer to an earlier attempt was lost
-            return transfer.store.copy(source.key, key, meta, info.etag, expect)
+            return copy(info.etag, expect)
 
-        entry_id = 0
-        send: Callable[[str], str] = request
+        if source.size <= transfer.store.limits.max_copy_bytes:
+            await self._change(key, wanted, "copying to", request, digests)
+            return
+        entry_id, start = await begin_upload(transfer, key, attr, request)
+        self._copies.add(entry_id)
         try:
-            if source.size > transfer.store.limits.max_copy_bytes:
-                entry_id, send = await begin_upload(transfer, key, attr, request)
-                self.copies.add(entry_id)
-            await self._change(key, wanted, "copying to", send, digests, entry_id or None)
-        except ObjectChanged:
-            if transfer.objects.get(source.key) == source:
-                with transfer.index.transaction():
-                    transfer.objects.mark_replaced(source)
-            raise
+            await self._change(key, wanted, "copying to", start, digests, entry_id)
         finally:
-            self.copies.discard(entry_id)  # AbandonedUploads aborts it if it failed
+            self._copies.discard(entry_id)  # AbandonedUploads aborts it if it failed
+
+    async def _upload_instead(
+        self, wanted: StoredObject, attr: Attr, source: StoredObject, reason: str
+    ) -> None:
+        transfer, store, key = self._transfer, self._transfer.store, wanted.key
+        info = await transfer.caller.attempt(key, "copying to", lambda: store.head(source.key))
+        if not KnownObject.of(transfer.objects, source).matches(info):
+            raise ObjectChanged(f"{store.url(source.key)} was replaced")
+        digests = parse_metadata(info.meta, info.size).digests
+        if key == source.key and digests is None:
+            # an upload would lose the headers and tags that another program has given its object
+            raise transfer.caller.set_aside(key, "changing the attributes of", reason)
+        log.warning("%s; uploading the file instead", reason)
+        meta = foreign_metadata(info.meta) | metadata_of(attr, digests)
+        reupload = Reupload(transfer, key, attr, source._replace(etag=info.etag), meta)
+        self._reuploads.add(reupload)
+        try:
+            if attr.size <= transfer.sizes.single_put_bytes:
+                request = partial(store.put, key, await reupload.read(), meta)
+            else:
+                request = partial(store.complete, key, *await reupload.send_parts())
+            await self._change(key, wanted, "uploading", request, None, reupload.entry_id or None)
+        finally:
+            self._reuploads.discard(reupload)
+            transfer.multipart_table.abandon(reupload.entry_id)
 
     async def delete(self, key: str) -> None:
         """Deletes an object."""
@@ -145,13 +208,25 @@ class ObjectWriter:
         while not transfer.may_commit():  # noqa: ASYNC110 (no event to wait for)
             await trio.sleep(PERMISSION_POLL_S)
         transfer.fault("commit:before_begin")
+        was_sure = not transfer.objects.is_unsure(key)
         with transfer.index.transaction():
             transfer.objects.mark_unsure(key, wanted)
             if wanted is not None and digests is not None:
                 transfer.objects.set_digests(wanted.ino, wanted.version, digests)
         transfer.fault("commit:begun")
         change = GuardedChange(transfer.objects, key, wanted)
-        etag = await transfer.caller.call(key, action, lambda: change.send(transfer.store, request))
+        try:
+            etag = await transfer.caller.attempt(
+                key, action, lambda: change.send(transfer.store, request)
+            )
+        except (KeyRefused, _CopyRefused):
+            if (
+                was_sure and change.attempts == 1
+            ):  # no answer was lost, so the object can still be copied
+                with transfer.index.transaction():
+                    transfer.objects.mark_sure(key)
+            raise
+        transfer.caller.accept(key)
         transfer.fault("commit:visible")
         if wanted is not None:
             wanted = wanted._replace(etag=etag, at_ns=wanted.at_ns or transfer.now_ns())
@@ -193,7 +268,7 @@ class ObjectWriter:
     async def settle(self, key: str, wanted: StoredObject | None) -> None:
         """Asks the store which object an unsure key has. *wanted*: the object that the lost request was to create."""
         transfer = self._transfer
-        info = await transfer.caller.call(
+        info = await transfer.caller.attempt(
             key, "asking for", lambda: head_or_none(transfer.store, key)
         )
         old = transfer.objects.get(key)

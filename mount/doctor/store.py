@@ -108,7 +108,7 @@ class StoreTrial:
             "list parts",
             "s3:ListMultipartUploadParts",
             lambda: store.parts(key, upload_id),
-            "interrupted uploads start again",
+            "resumed uploads cannot check their parts",
         )
         is_complete = etag and self._try(
             "complete an upload",

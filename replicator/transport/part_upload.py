@@ -13,9 +13,9 @@ from collections import OrderedDict
 import trio
 
 from fs.integrity.checksums import hash_file
-from fs.storage.base import ObjectStore, StoreError, UploadMissing
+from fs.storage.base import ObjectStore, StoreError, StoreRefused, UploadMissing
 from fs.threads import run_in_thread
-from fs.upload.transfer.multipart import FileBody
+from fs.upload.transfer.multipart import PART_REFUSED, FileBody
 from replicator.transport.messages import PartUploaded, Refused, UploadPart
 
 MAX_CACHED = 64  # files whose checksums are cached
@@ -48,6 +48,8 @@ class PartSender:
             )  # fmt: skip
         except UploadMissing:
             return PartUploaded(None)
+        except StoreRefused as error:
+            raise Refused(f"{PART_REFUSED}: {error}", retry=True) from None
         except (StoreError, OSError, EOFError) as error:
             raise Refused(str(error), retry=True) from None
         if body.digest() != parts[wanted.number - 1]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from fs.storage.base import OWNER_KEY
+from fs.storage.base import MANIFESTS, OWNER_KEY
 from tests.support.services.rgw import Rgw
 
 MIB = 1 << 20
@@ -35,11 +35,13 @@ class Bucket:
         return bytes(answer["Body"].read())
 
     def keys(self) -> list[str]:
-        """Returns all keys in order."""
+        """Returns the keys in order, without the owner record and the manifests."""
+        return [key for key in self._all_keys() if not key.startswith((OWNER_KEY, MANIFESTS))]
+
+    def _all_keys(self) -> list[str]:
         listed = self.client.list_objects_v2(Bucket=self.name)
         assert not listed["IsTruncated"]
-        keys = [entry["Key"].removeprefix(f"{PREFIX}/") for entry in listed.get("Contents", [])]
-        return [key for key in keys if key != OWNER_KEY]
+        return [entry["Key"].removeprefix(f"{PREFIX}/") for entry in listed.get("Contents", [])]
 
     def objects(self) -> dict[str, bytes]:
         """Returns the contents of all objects by key."""
@@ -69,7 +71,7 @@ class Bucket:
             self.client.abort_multipart_upload(
                 Bucket=self.name, Key=upload["Key"], UploadId=upload["UploadId"]
             )
-        for key in [*self.keys(), OWNER_KEY]:
+        for key in self._all_keys():
             self.client.delete_object(Bucket=self.name, Key=f"{PREFIX}/{key}")
 
     def _uploads(self) -> list[Any]:

@@ -162,7 +162,8 @@ class S3Store(S3Listing):
             except KeyTaken:
                 self.head(key)  # no error if it does not exist
                 raise
-        self._symlinks.discard(key)
+        with contextlib.suppress(StoreRefused):  # a marker without a symlink is harmless
+            self._symlinks.discard(key)
         if self._is_versioned_minio and not key.endswith("/") and self.page(key + "/").objects:
             move_old_versions(self._client, key)
 

@@ -14,7 +14,7 @@ import functools
 import logging
 import os
 from collections.abc import Callable
-from typing import NamedTuple, TypeVarTuple
+from typing import NamedTuple, TypeVar, TypeVarTuple
 
 import trio
 import xxhash
@@ -22,8 +22,9 @@ import xxhash
 from fs.cache.pins import Pin
 from fs.errors import FsError
 from fs.integrity.checksums import Digests, hash_file
-from fs.storage.base import ObjectChanged, UploadMissing
+from fs.storage.base import ObjectChanged, StoreError, StoreRefused, UploadMissing
 from fs.storage.object_metadata import metadata_of
+from fs.storage.retry import Backoff, KeyRefused
 from fs.threads import for_each, run_in_thread
 from fs.types import Attr
 from fs.upload.transfer.context import RemotePart, TransferContext
@@ -85,6 +86,9 @@ class FileBody:
 log = logging.getLogger("ckptfs.upload")
 
 RETRY_S = 0.5
+# marks the answer of another node; its messages have no field for the kind of an error
+PART_REFUSED = "the object store refuses the part"
+T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 
@@ -100,6 +104,21 @@ class CompletedParts(NamedTuple):
     parts: list[tuple[int, str]]
     digests: Digests
     is_resumed: bool
+
+
+def part_bytes_for(transfer: TransferContext, size: int) -> int:
+    """Returns the size of the parts of a file."""
+    part_bytes = transfer.sizes.part_bytes
+    while size > part_bytes * transfer.store.limits.max_parts:
+        part_bytes *= 2
+    return part_bytes
+
+
+def _unless_refused(request: Callable[[], T]) -> T | StoreRefused:
+    try:
+        return request()
+    except StoreRefused as error:
+        return error
 
 
 async def begin_upload(
@@ -133,6 +152,7 @@ class MultipartUpload:
         self.attr = attr
         self.size = attr.size
         self.ready: CompletedParts | None = None
+        self.refusal: KeyRefused | None = None
         self.done = trio.Event()
         self.sent_bytes = 0
         self.entry_id = 0
@@ -148,7 +168,7 @@ class MultipartUpload:
         self._scope.cancel()
 
     async def run(self) -> None:
-        """Uploads until the store has all parts or the contents are lost. Retries after all other failures."""
+        """Uploads until the store has all parts, refuses one, or the contents are lost. Retries otherwise."""
         try:
             with self._scope:
                 while self.ready is None:
@@ -157,6 +177,9 @@ class MultipartUpload:
                         return
                     except (VersionLost, EOFError, InterruptedError) as error:
                         log.info("%s was overwritten during its upload: %s", self.key, error)
+                        return
+                    except KeyRefused as error:
+                        self.refusal = error
                         return
                     except UploadMissing as error:
                         log.info("restarting the upload of %s: %s", self.key, error)
@@ -175,9 +198,7 @@ class MultipartUpload:
     async def _attempt(self) -> CompletedParts:
         """Uploads the parts that the store does not have yet. Raises VersionLost, UploadMissing."""
         transfer, key, attr, pin = self._transfer, self.key, self.attr, self._pin
-        part_bytes = transfer.sizes.part_bytes
-        while self.size > part_bytes * transfer.store.limits.max_parts:
-            part_bytes *= 2
+        part_bytes = part_bytes_for(transfer, self.size)
         digests, part_digests = await self._hash(part_bytes)
         upload_id, sent, is_resumed = await self._begin(digests, part_bytes)
 
@@ -193,12 +214,17 @@ class MultipartUpload:
                     return transfer.store.put_part(key, upload_id, number, body)
                 assert transfer.remote is not None
                 version = attr.ino, attr.version, digests.whole
-                return transfer.remote.put_part(
-                    RemotePart(key, upload_id, number, part_bytes, *version)
-                )
+                try:
+                    return transfer.remote.put_part(
+                        RemotePart(key, upload_id, number, part_bytes, *version)
+                    )
+                except StoreError as error:
+                    if PART_REFUSED in str(error):
+                        raise StoreRefused(str(error)) from None
+                    raise
 
             try:
-                etag = await transfer.caller.call(key, f"uploading part {number} of", put)
+                etag = await transfer.caller.attempt(key, f"uploading part {number} of", put)
             except ObjectChanged as error:
                 raise VersionLost(str(error)) from None
             if body is not None and body.digest() != part_digests[number - 1]:
@@ -259,7 +285,7 @@ class MultipartUpload:
             whole=digests.whole,
             part_bytes=part_bytes,
         )
-        upload_id = await transfer.caller.call(key, "starting the upload of", start)
+        upload_id = await transfer.caller.attempt(key, "starting the upload of", start)
         transfer.fault("upload:started")
         transfer.multipart_table.set_upload_id(self.entry_id, upload_id)
         transfer.fault("upload:named")
@@ -269,8 +295,12 @@ class MultipartUpload:
         transfer = self._transfer
         recorded = transfer.multipart_table.parts(self.entry_id)
         listed = await transfer.caller.call(
-            self.key, "listing the parts of", lambda: transfer.store.parts(self.key, upload_id)
+            self.key,
+            "listing the parts of",
+            lambda: _unless_refused(lambda: transfer.store.parts(self.key, upload_id)),
         )
+        if isinstance(listed, StoreRefused):
+            return recorded  # the completion fails if the store lacks one of them
         sent = {part.number: part.etag for part in listed if recorded.get(part.number) == part.etag}
         log.info("resuming the upload of %s: %d parts are stored already", self.key, len(sent))
         return sent
@@ -282,38 +312,59 @@ class AbandonedUploads:
     def __init__(self, transfer: TransferContext, is_wanted: Callable[[UploadEntry], bool]) -> None:
         self._transfer = transfer
         self._is_wanted = is_wanted
+        self._refused: dict[int, tuple[Backoff, float]] = {}  # entry -> time of its next attempt
         self.aborted = 0
 
     async def sweep(self, in_use: set[int]) -> None:
         """Checks all unfinished uploads once. *in_use*: IDs of the table entries of running uploads."""
+        for entry in self._transfer.multipart_table.entries():
+            backoff, due_s = self._refused.get(entry.id) or (Backoff(), 0.0)
+            if entry.id in in_use or trio.current_time() < due_s:
+                continue
+            try:
+                await self._abort_if_unused(entry)
+                self._refused.pop(entry.id, None)
+            except StoreRefused as error:
+                if not backoff.attempts:
+                    log.warning("%s; the parts stay until that upload is aborted", error)
+                self._refused[entry.id] = (
+                    backoff,
+                    trio.current_time() + backoff.next_s(refused=True),
+                )
+
+    async def _ask(self, key: str, action: str, request: Callable[[], T]) -> T:
+        """Raises StoreRefused without setting the key aside, because its next upload may succeed."""
+        result = await self._transfer.caller.call(key, action, lambda: _unless_refused(request))
+        if isinstance(result, StoreRefused):
+            raise result
+        return result
+
+    async def _abort_if_unused(self, entry: UploadEntry) -> None:
         transfer = self._transfer
-        for entry in transfer.multipart_table.entries():
-            if entry.id in in_use:
-                continue
-            if entry.upload_id is None:
-                upload_ids = await self._find_orphans(entry)
-            else:
-                upload_ids = None if self._is_wanted(entry) else [entry.upload_id]
-            if upload_ids is None:
-                continue
-            for upload_id in upload_ids:
-                abort = functools.partial(transfer.store.abort, entry.key, upload_id)
-                await transfer.caller.call(entry.key, "aborting the upload of", abort)
-                self.aborted += 1
-                log.info("aborted an unused upload of %s (version %d)", entry.key, entry.version)
-            transfer.fault("janitor:aborted")
-            with transfer.index.transaction():
-                transfer.multipart_table.remove(entry.id)
+        if entry.upload_id is None:
+            upload_ids = await self._find_orphans(entry)
+        else:
+            upload_ids = None if self._is_wanted(entry) else [entry.upload_id]
+        if upload_ids is None:
+            return
+        for upload_id in upload_ids:
+            abort = functools.partial(transfer.store.abort, entry.key, upload_id)
+            await self._ask(entry.key, "aborting the upload of", abort)
+            self.aborted += 1
+            log.info("aborted an unused upload of %s (version %d)", entry.key, entry.version)
+        transfer.fault("janitor:aborted")
+        with transfer.index.transaction():
+            transfer.multipart_table.remove(entry.id)
 
     async def _find_orphans(self, entry: UploadEntry) -> list[str] | None:
         """Returns the ID, if any, of an upload whose ID was never received.
 
         None: a newer upload to the same key is being started, and a listed upload may be that one.
         """
+        if entry.before is None:
+            return []  # no listed upload could be proved to be ours
         store = self._transfer.store
-        found = await self._transfer.caller.call(
-            entry.key, "listing uploads of", lambda: store.uploads(entry.key)
-        )
+        found = await self._ask(entry.key, "listing uploads of", lambda: store.uploads(entry.key))
         entries = self._transfer.multipart_table.entries()
         if any(
             each.key == entry.key and each.upload_id is None and each.id > entry.id

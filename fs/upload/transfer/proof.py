@@ -66,6 +66,7 @@ class GuardedChange:
 
     def __init__(self, objects: ObjectTable, key: str, wanted: StoredObject | None) -> None:
         old = objects.get(key)
+        self.attempts = 0
         self._key = key
         self._expect = ABSENT if old is None else old.etag
         self._deletes = wanted is None
@@ -88,6 +89,7 @@ class GuardedChange:
         The object of another program stays: a deletion counts as done, and any other change raises StoreRefused.
         """
         url = store.url(self._key)
+        self.attempts += 1
         for _ in range(ATTEMPTS):
             try:
                 return request(self._expect)

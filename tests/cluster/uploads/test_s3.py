@@ -12,6 +12,7 @@ from tests.cluster.replication.test_copies import kill_node, members_of, state, 
 from tests.cluster.uploads.test_durable import durable_of, leader_of, wait_durable
 from tests.fs.upload.test_killed import S3
 from tests.support.harness import wait_until
+from tests.support.services import s3_faults
 from tests.support.services.rgw import Rgw
 
 pytestmark = pytest.mark.timeout(200)
@@ -84,3 +85,35 @@ def test_nodes_upload_the_files_that_they_hold(nodes: NodeMaker, bucket: S3) -> 
     wait_durable(other)
     wait_until(lambda: sorted(bucket.objects()) == ["g"], 20, "the rename in the bucket")
     assert bucket.objects()["g"] == data
+
+
+def test_cluster_goes_on_after_refused_requests(nodes, bucket, rgw, proxy) -> None:
+    def is_about(name):
+        return lambda request: request.key.endswith(name)
+
+    for name in ("busy", "private"):
+        bucket._bucket.put(name, b"first")
+    denied = s3_faults.access_denied()
+    proxy.inject(s3_faults.slow_down(), operation="head_object", when=is_about("busy"))
+    proxy.inject(denied, when=is_about("private"), times=None)
+    proxy.inject(denied, operation="upload_part", when=is_about("refused"), times=None)
+    proxy.inject(denied, operation=("copy_object", "upload_part_copy"), times=None)
+    nodes.settings = nodes.settings.replace(rgw.endpoint_url, proxy.url)
+    one, two = (nodes.add(name, "--replicas", "0") for name in "ab")
+    other = two if leader_of(one) == "a" else one
+    assert sorted(os.listdir(other.path)) == ["busy", "private"]
+    assert (other.path / "busy").read_bytes() == b"first"
+    bucket._bucket.put("busy", b"updated by its owner")
+    other.cli("wait", str(other.path / "busy"), "--timeout", "60s")
+    (other.path / "busy").unlink()
+
+    data, run = os.urandom(9 * MIB), other.path / "run"
+    for path in (run / "step_1/refused", run / "step_2/model"):
+        path.parent.mkdir(parents=True)
+        path.write_bytes(data)
+    other.cli("wait", str(run / "step_2"), "--timeout", "60s")
+    (run / "step_2").rename(run / "step_3")
+    other.cli("wait", str(run / "step_3"), "--timeout", "60s")
+    assert bucket._bucket.get("run/step_3/model") == data
+    assert bucket._bucket.get("busy") == b"updated by its owner"
+    assert "ALARM: run/step_1/refused" in other.cli("status", str(other.path), check=False).stdout
