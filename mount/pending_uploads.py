@@ -26,7 +26,7 @@ from fs.integrity.object_check import (
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys
-from fs.metadata.store_identity import recorded_store
+from fs.metadata.store_identity import is_only_a_cache, recorded_store
 from fs.policy.rules import Policy
 from fs.policy.series import UploadAction
 from fs.storage.base import ObjectMissing, StoreError
@@ -84,6 +84,8 @@ def _read(run: RunDir, index: Index, *, confirm: bool) -> PendingUploads | None:
     store, in_cluster = recorded_store(index), belongs_to_cluster(index)
     if store is None and not in_cluster:
         return None
+    if is_only_a_cache(index):
+        return PendingUploads(store or "", [], [])
     index.index_names()
     objects, paths = ObjectTable(index), ObjectKeys(index)
     skipped: dict[str, UnsavedReport] = {}
