@@ -1,0 +1,217 @@
+"""`ckptfs rollback`: makes a job resume from an earlier checkpoint.
+
+Invariant: after exit status 0, a new mount of the object store shows the same checkpoint as the newest.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Iterator
+
+import click
+
+from fs.checkpoints.keeping.aside import is_aside
+from fs.checkpoints.names import is_log, recognise
+from fs.errors import CkptfsError
+from mount.cli.checkpoints.mount_tree import MountTree
+from mount.cli.checkpoints.mount_view import MountView, key_of
+from mount.cli.checkpoints.rollback_journal import JOURNAL, Rollbacks
+from mount.cli.checkpoints.rollback_plan import RollbackPlan, RollbackPlanner, path_of
+from mount.cli.files import answers, unsaved_line
+from mount.cli.output import Duration, json_option, print_json, say, say_error, say_warnings
+from mount.config import active
+from mount.control.client import Answer, Request, UnsavedReport
+from mount.system import run_dir
+from mount.system.exit_status import EXIT_TIMED_OUT
+
+POLL_S = 0.2
+
+
+@click.command(short_help="Make a job resume from an earlier checkpoint.")
+@click.argument("checkpoint", type=click.Path())
+@click.option("--dry-run", is_flag=True, help="List the changes, and make none.")
+@click.option(
+    "--undo", is_flag=True, help="Undo the last rollback to CHECKPOINT, or in this directory."
+)
+@click.option(
+    "--timeout",
+    "timeout_s",
+    type=Duration(),
+    default=600.0,
+    show_default="10m",
+    help="How long to wait for the object store.",
+)
+@json_option
+def rollback(checkpoint: str, dry_run: bool, undo: bool, timeout_s: float, as_json: bool) -> int:
+    """Make CHECKPOINT the newest of its series, on all nodes and in the object store. Stop the job first.
+
+    Newer checkpoints move to .ckptfs-aside at the top of the mount, and trackers such as `latest` name CHECKPOINT. For
+    a fixed name such as last.ckpt, the last whole save replaces an interrupted one. If the command was interrupted, run
+    it again.
+
+    Exit status 5: the mount has changed, but the object store has not yet.
+
+    Example: ckptfs rollback /ckpt/run-7/step_100 --dry-run
+    """
+    run, path = run_dir.find_by_path(os.path.realpath(checkpoint))
+    path = "" if path == "." else path
+    if is_aside(path):
+        raise CkptfsError(f"{checkpoint}: was set aside; to bring it back, pass --undo and its run")
+    command = _RollbackCommand(run.require_own(), is_dry_run=dry_run)
+    plan, folder = command.undo(path) if undo else command.roll_back(path)
+    pending = "" if dry_run else command.wait_for_store(plan, folder, timeout_s, is_undo=undo)
+    absolute = command.tree.absolute
+    warnings = [] if undo else plan.warnings
+    say_warnings(warnings)
+    if as_json:
+        lists = {
+            "paths": plan.chosen,
+            "moved": plan.aside,
+            "pointers": [*plan.pointers, *plan.copies],
+        }
+        print_json(
+            {name: list(map(absolute, paths)) for name, paths in lists.items()}
+            | {"folder": absolute(folder) if folder else None, "warnings": warnings}
+            | {"dry_run": dry_run, "undo": undo, "timed_out": bool(pending)}
+        )
+    else:
+        for moved in plan.aside:
+            say(f"{'move back' if undo else 'set aside'}: {absolute(moved)}")
+        for pointer in (*plan.pointers, *plan.copies):
+            say(f"rewrite: {absolute(pointer)}")
+        if dry_run or undo:
+            say("dry run: nothing was changed" if dry_run else "the rollback is undone")
+        else:
+            place = f"; newer ones are in {absolute(folder)}" if folder else ""
+            say(f"{absolute(plan.chosen[0])} is the newest checkpoint{place}")
+    if pending:
+        say_error(f"timed out: the object store follows in the background; it lacks {pending}")
+    return EXIT_TIMED_OUT if pending else 0
+
+
+class _RollbackCommand:
+    """The steps of the command. Those that change names return their plan, and the directory of moved checkpoints."""
+
+    def __init__(self, run: run_dir.RunDir, *, is_dry_run: bool) -> None:
+        self._run = run
+        self._is_dry_run = is_dry_run
+        self._settings = active.read(run).settings
+        if self._settings.read_only:
+            raise CkptfsError(
+                f"{run.mountpoint()}: mounted read-only; roll back where the job saves"
+            )
+        self.tree = MountTree(run.mountpoint())
+        self._rollbacks = Rollbacks(self.tree, run.path.stat().st_uid)
+
+    def _ask(
+        self, command: str, path: str, *, timeout_s: float | None = None, until: str = "durable"
+    ) -> Answer:
+        *_, answer = answers(
+            self._run, Request(command, os.fsencode(path), timeout_s=timeout_s, until=until)
+        )
+        return answer
+
+    def roll_back(self, path: str) -> tuple[RollbackPlan, str]:
+        planner = RollbackPlanner(self._run, self.tree, has_store=bool(self._settings.durable))
+        plan = planner.plan(path)
+        if plan is not None and plan.retained and not self._is_dry_run:
+            for retained in plan.retained:
+                self._restore(retained)
+            plan = planner.plan(path)
+        if plan is None:
+            return self._bring_back(path)
+        journal = None if self._is_dry_run else self._rollbacks.execute(plan)
+        return (plan, "") if journal is None else (journal.plan, journal.folder)
+
+    def _restore(self, path: str) -> None:
+        self._ask("restore", path)
+        with contextlib.suppress(FileExistsError):
+            # fails, and makes the kernel drop its cached answer that the path does not exist
+            os.mkdir(self.tree.absolute(path))
+
+    def _bring_back(self, path: str) -> tuple[RollbackPlan, str]:
+        """Asks the keeper for the last whole save under a fixed name."""
+        directory, key, shown = os.path.dirname(path), key_of(path), self.tree.absolute(path)
+        view = MountView(self._run, directory or ".", after_recovery=False)
+        if any(
+            f"{writing}/".startswith(f"{key}/") for writing in view.writing if not is_log(writing)
+        ):
+            raise CkptfsError(f"{shown}: it is being written: stop the job first")
+        report = {}
+        if (self._settings.durable or self._settings.cluster) and not (
+            view.group_of(key) or recognise(key)
+        ):
+            report = self._ask(
+                "bring_back", path, until="planned" if self._is_dry_run else "durable"
+            ).status
+        if not report:
+            why = (
+                "neither a numbered checkpoint nor an interrupted save"
+                if os.path.lexists(shown)
+                else "no such checkpoint"
+            )
+            raise CkptfsError(f"{shown}: {why}; `ckptfs ls` lists the checkpoints of a directory")
+        plan = RollbackPlan(
+            directory, [path_of(report["path"])], list(map(path_of, report["paths"]))
+        )
+        return plan, report["folder"]
+
+    def undo(self, path: str) -> tuple[RollbackPlan, str]:
+        journal = self._rollbacks.newest(path)
+        if journal is None:
+            raise CkptfsError(
+                f"{self.tree.absolute(path)}: no rollback to this checkpoint or in this directory is recorded"
+            )
+        self._rollbacks.check_undo(journal)
+        if not self._is_dry_run:
+            self._rollbacks.undo(journal)
+        return journal.plan, journal.folder
+
+    def wait_for_store(
+        self, plan: RollbackPlan, folder: str, timeout_s: float, *, is_undo: bool
+    ) -> str:
+        """Waits until the object store has the changes. Describes one that it lacks after *timeout_s*, else ""."""
+        if not self._settings.durable:
+            return ""
+        deadline_s = time.monotonic() + timeout_s
+        wanted = [*(plan.aside if is_undo else plan.chosen), *plan.pointers, *plan.copies]
+        wanted = list(filter(self._may_upload, wanted))
+        if wanted and folder and self.tree.exists(folder + JOURNAL):
+            wanted.append(folder + JOURNAL)
+        for path in wanted:
+            self._ask("persist", path)
+        for path in wanted:
+            answer = self._ask("wait", path, timeout_s=max(0.0, deadline_s - time.monotonic()))
+            if answer.timed_out:
+                return next(map(unsaved_line, answer.unsaved), path)
+        # a repeated command has nothing to move, but the store may still have the old names
+        last = None if is_undo else self._rollbacks.newest(plan.chosen[0])
+        moved = [
+            path
+            for path in (last.plan.aside if last and wanted else [])
+            if not self.tree.exists(path)
+        ]
+        while report := next(self._unsaved(moved), None):
+            if time.monotonic() > deadline_s:
+                return f"the removal of {unsaved_line(report)}"
+            time.sleep(POLL_S)
+        return ""
+
+    def _may_upload(self, path: str) -> bool:
+        policy = self._ask("policy", path).status
+        is_excluded = policy["settings"].lower().startswith("persist never")
+        return bool(policy["override"] == "always" or not (is_excluded or policy["override"]))
+
+    def _unsaved(self, paths: list[str]) -> Iterator[UnsavedReport]:
+        """Yields the changes that wait at or below paths which no longer exist."""
+        heads = tuple(f"{key_of(path)}/" for path in paths)
+        for directory in {os.path.dirname(path) for path in paths}:
+            request = Request("unsaved", os.fsencode(directory))
+            while True:
+                *_, answer = answers(self._run, request)
+                yield from (each for each in answer.unsaved if f"{each.key}/".startswith(heads))
+                if not answer.next_cookie:
+                    break
+                request.after_cookie = answer.next_cookie

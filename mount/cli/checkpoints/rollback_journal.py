@@ -1,0 +1,158 @@
+"""Executes and undoes the plan of a rollback. A journal beside the moved checkpoints records it.
+
+Invariants:
+- The journal is written before any name changes. An interrupted rollback or undo can be run again.
+- Trackers name an existing checkpoint at every moment.
+- No checkpoint is deleted or overwritten.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import time
+from collections.abc import Iterator
+
+import msgspec
+
+from fs.checkpoints.keeping.aside import ROLLBACK, folder_name
+from fs.checkpoints.names import ASIDE
+from fs.checkpoints.pointers import MAX_TRACKER_BYTES
+from fs.errors import CkptfsError
+from mount.cli.checkpoints.mount_tree import MountTree
+from mount.cli.checkpoints.rollback_plan import RollbackPlan
+
+JOURNAL = ".rollback.json"
+MAX_JOURNAL_BYTES = 64 << 20
+
+
+class RollbackJournal(msgspec.Struct):
+    """A rollback. *folder* ends in "/". *copied_ns*: the modification time of each copy in the plan."""
+
+    folder: str
+    plan: RollbackPlan
+    copied_ns: dict[str, int] = {}
+    is_done: bool = False
+
+
+class Rollbacks:
+    """The rollbacks of a mount that belongs to the user *uid*. Methods raise CkptfsError, OSError."""
+
+    def __init__(self, tree: MountTree, uid: int) -> None:
+        self._tree = tree
+        self._uid = uid
+        if tree.exists(ASIDE) and tree.status(ASIDE).st_uid != uid:
+            raise CkptfsError(
+                f"{tree.absolute(ASIDE)}: another user has taken this reserved name: rename it"
+            )
+
+    def newest(self, path: str) -> RollbackJournal | None:
+        """Returns the last rollback to the checkpoint *path*, or in the directory *path*."""
+        return next(
+            (each for each in self._journals() if path in (each.plan.directory, *each.plan.chosen)),
+            None,
+        )
+
+    def _journals(self) -> Iterator[RollbackJournal]:
+        for folder in reversed(self._tree.entries(ASIDE) if self._tree.exists(ASIDE) else []):
+            if folder.endswith(ROLLBACK):
+                # a lost or damaged journal of one job must not stop the rollbacks of others
+                with contextlib.suppress(
+                    OSError, ValueError, msgspec.ValidationError, RecursionError
+                ):
+                    fields = json.loads(self._tree.read(f"{folder}/{JOURNAL}", MAX_JOURNAL_BYTES))
+                    yield msgspec.convert(fields, RollbackJournal)
+
+    def _save(self, journal: RollbackJournal) -> None:
+        self._tree.write(journal.folder + JOURNAL, json.dumps(msgspec.to_builtins(journal)))
+
+    def execute(self, plan: RollbackPlan) -> RollbackJournal | None:
+        """Executes a plan, as a part of an interrupted rollback if there is one. None: there is nothing to do."""
+        tree = self._tree
+        journal = self._interrupted(plan)
+        if journal is None:
+            if not (plan.aside or plan.pointers or plan.copies):
+                return None
+            journal = RollbackJournal(folder_name(time.time_ns(), ROLLBACK), plan)
+            for directory in (ASIDE, journal.folder.rstrip("/")):
+                tree.make_directory(directory, self._uid, -1, 0o755)
+        whole = journal.plan
+        whole.aside = list(dict.fromkeys(whole.aside + plan.aside))
+        whole.pointers, whole.copies = whole.pointers | plan.pointers, whole.copies | plan.copies
+        journal.copied_ns = {path: tree.saved_ns(source) for path, source in whole.copies.items()}
+        self._save(journal)
+        for directory in _directories_above([*plan.aside, *plan.copies]):
+            tree.mirror_directory(directory, journal.folder + directory)
+        for path, source in whole.copies.items():
+            if path in plan.copies or not tree.exists(path):
+                # not a link: the job may overwrite this name in place
+                with tree.temporary(path) as temporary:
+                    tree.copy(source, temporary)
+                    if path in plan.copies:
+                        tree.rename(path, journal.folder + path)
+                    tree.rename(temporary, path)
+        for path, (_, text) in plan.pointers.items():
+            tree.write(path, text)
+        # the newest moves last, so that a job which starts too early does not resume from a third save
+        for path in reversed(plan.aside):
+            tree.rename(path, journal.folder + path)
+        journal.is_done = True
+        self._save(journal)
+        return journal
+
+    def _interrupted(self, plan: RollbackPlan) -> RollbackJournal | None:
+        journal = self.newest(plan.chosen[0])
+        if journal is None or journal.is_done:
+            return None
+        is_saved_again = any(
+            self._tree.exists(journal.folder + path) for path in (*plan.aside, *plan.copies)
+        )
+        return None if is_saved_again else journal
+
+    def check_undo(self, journal: RollbackJournal) -> None:
+        """Raises CkptfsError if an undo would replace something that was saved since, or lacks a checkpoint."""
+        tree, plan = self._tree, journal.plan
+        changed = [
+            path
+            for path, texts in plan.pointers.items()
+            if not tree.exists(path) or tree.read(path, MAX_TRACKER_BYTES) not in texts
+        ]
+        for path in (*plan.aside, *plan.copies):
+            is_aside, is_back = tree.exists(journal.folder + path), tree.exists(path)
+            if not is_aside and not is_back:
+                raise CkptfsError(
+                    f"{tree.absolute(journal.folder + path)}: no longer exists; move the other checkpoints back with mv"
+                )
+            if is_aside and is_back and journal.copied_ns.get(path) != tree.saved_ns(path):
+                changed.append(path)
+        if changed:
+            raise CkptfsError(
+                f"{tree.absolute(changed[0])}: has changed since the rollback, so nothing was undone; the earlier "
+                f"checkpoints are in {tree.absolute(journal.folder)}"
+            )
+
+    def undo(self, journal: RollbackJournal) -> None:
+        """Moves checkpoints back, and restores the trackers. Call `check_undo` first."""
+        tree, plan = self._tree, journal.plan
+        journal.is_done = False
+        self._save(journal)
+        for path in (*plan.aside, *plan.copies):
+            if tree.exists(journal.folder + path):
+                if tree.exists(path):
+                    tree.rename(path, f"{journal.folder}{path}.undone")
+                tree.rename(journal.folder + path, path)
+        for path, (text, _) in plan.pointers.items():
+            tree.write(path, text)
+        tree.remove(journal.folder + JOURNAL)
+        tree.remove_empty(journal.folder.rstrip("/"))
+
+
+def _directories_above(paths: list[str]) -> list[str]:
+    """Returns the directories that contain these paths, outer ones first."""
+    directories = set()
+    for path in paths:
+        above = path
+        while above := os.path.dirname(above):
+            directories.add(above)
+    return sorted(directories)
