@@ -15,14 +15,14 @@ from fs.types import Attr
 
 MAX_LOGS = 4096
 MAX_VERSIONS = 128  # of one log; those that were used last
-PROMPT_UPLOAD_BYTES = 8 << 20
+SMALL_LOG_BYTES = 8 << 20
 UPLOAD_BYTES_PER_S = 2 << 20
 MAX_UPLOAD_INTERVAL_NS = 480 * 10**9  # leaves two of ten minutes for the upload
 
 
 def upload_interval_ns(size_bytes: int, rule_interval_ns: int = 0) -> int:
     """Returns the time between two uploads of a log. Objects cannot be appended to, so each upload sends all of it."""
-    paced_ns = 0 if size_bytes <= PROMPT_UPLOAD_BYTES else size_bytes * 10**9 // UPLOAD_BYTES_PER_S
+    paced_ns = 0 if size_bytes <= SMALL_LOG_BYTES else size_bytes * 10**9 // UPLOAD_BYTES_PER_S
     return min(MAX_UPLOAD_INTERVAL_NS, max(paced_ns, rule_interval_ns))
 
 

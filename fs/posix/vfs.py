@@ -24,6 +24,7 @@ from fs.cache.open_files import OpenFiles, with_backing_status
 from fs.errors import FsError, not_found
 from fs.metadata.catalog import Catalog, SharedCatalog, no_fault
 from fs.metadata.database import Index
+from fs.posix.logs import SMALL_LOG_BYTES
 from fs.posix.orphans import Orphans
 from fs.posix.unclosed import UnclosedFiles
 from fs.posix.xattrs import PREFIX as VIRTUAL_XATTRS
@@ -386,7 +387,10 @@ class Vfs:
         if not self.open_files.is_open(attr.ino):
             self._free(attr.ino)
         elif self._cache is not None and not attr.cached:
-            self._cache.fetcher.on_unlink(attr.ino)
+            # a log that still has its name has only grown, and its writer keeps serving this version
+            is_large_log = attr.size > SMALL_LOG_BYTES and self.unclosed.is_log(attr.ino)
+            if not is_large_log:
+                self._cache.fetcher.on_unlink(attr.ino)
 
     def _free(self, ino: int) -> None:
         if self._cache is not None:

@@ -227,6 +227,9 @@ class ClusterCommands(FileCommands):
                 for path, record, copies in files
                 if copies & live and not copies & left
             }
+            for writer in await cluster.marks.read():
+                if writer.arena in live - left:
+                    sizes.setdefault(writer.key, 0)  # only its node knows the size
         except EtcdError as error:
             log.info("whatif knows only this node's files: %s", error)
         if cluster.node in excluded:

@@ -223,6 +223,14 @@ class ReplicaLocations:
         keys.sort(key=self._is_avoided)
         return [key.as_copy(ino, attr.size) for key in keys]
 
+    def older_log_copies(self, number: int, version: int) -> list[PeerKey]:
+        """Returns the copy of an older version of a log (inode number): its writer has it as a prefix."""
+        record, name = self._metadata.cache.published(number), self.arenas().get(arena_of(version))
+        if record is None or not record.is_log or record.version <= version:
+            return []
+        keys = [] if name is None or name == self._me.name else [PeerKey(name, number, version)]
+        return [key for key in keys if not self._is_avoided(key)]
+
     def _is_avoided(self, replica: PeerKey) -> bool:
         return time.monotonic() < self._avoided.get(replica, 0.0) or self._is_failing(replica.node)
 

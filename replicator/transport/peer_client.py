@@ -259,10 +259,6 @@ class PeerClient:
         found = self._ask(wanted.node, messages.Describe(*wanted[1:]), messages.Description)
         return Digests(found.size_bytes, found.block_bytes, found.blocks)
 
-    def pin(self, wanted: PeerKey) -> None:
-        """Asks a node to keep a version of a file while it is uploaded."""
-        self._ask(wanted.node, messages.PinVersion(*wanted[1:]), messages.Done)
-
     def send_part(self, node: str, part: RemotePart) -> str:
         """Asks a node to upload a part of a file to the object store. Returns the part's ETag.
 

@@ -1,0 +1,50 @@
+"""Files that are not closed through the mount, on a single mount with an object store."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+
+import pytest
+
+from tests.support.disk import Disk, durable_mount
+from tests.support.harness import wait_until, why_no_passthrough
+
+
+@pytest.mark.skipif(bool(why_no_passthrough()), reason="only passthrough outlives a mount")
+def test_writes_through_an_earlier_mount_are_uploaded(make_mount, tmp_path):
+    disk = Disk(tmp_path)
+    mount = durable_mount(make_mount, disk)
+    path, stored = mount.path / "data.bin", disk.path / "data.bin"
+    with contextlib.ExitStack() as stack:
+        fd = os.open(path, os.O_WRONLY | os.O_CREAT)
+        stack.callback(close_quietly, fd)
+        os.write(fd, b"before")
+        mount.kill_supervisor()
+        mount.mount(size="128MiB", extra_args=disk.option)
+        mount.cli("wait", str(mount.path))
+        mount.wait_new_worker(mount.kill_worker())
+        mount.cli("evict", str(path), check=False)
+        assert path.stat().st_size == 6
+        os.write(fd, b" and after")
+        assert path.stat().st_size == 16
+        assert os.getxattr(path, "user.ckptfs.state") == b"writing"
+    wait_until(lambda: stored.read_bytes() == b"before and after", 30, "the upload")
+
+
+def close_quietly(fd):
+    with contextlib.suppress(OSError):  # its mount is dead
+        os.close(fd)
+
+
+def test_drain_uploads_open_logs_and_no_other_open_file(make_mount, tmp_path):
+    disk = Disk(tmp_path)
+    mount = durable_mount(make_mount, disk)
+    os.close(os.open(mount.path / "DONE", os.O_RDONLY | os.O_CREAT))
+    with open(mount.path / "train.log", "wb", 0) as log, open(mount.path / "a.pt", "wb", 0) as save:
+        log.write(b"line\n")
+        save.write(b"half")
+        mount.ask("drain")
+        assert (disk.path / "train.log").read_bytes() == b"line\n"
+        assert (disk.path / "DONE").exists()
+        assert not (disk.path / "a.pt").exists()
