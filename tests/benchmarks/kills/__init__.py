@@ -1,0 +1,1 @@
+"""The benchmark of node kills: `python -m tests.benchmarks.kills`."""

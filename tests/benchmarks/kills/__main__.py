@@ -1,0 +1,102 @@
+"""Kills nodes under running jobs, and counts the jobs that resume by their own logic. Needs root and etcd.
+
+Four clusters of three nodes share the kills: with and without a store (a directory), and with copying between nodes
+faster and slower than saving. The lease is 2 s. Exit status 1 if any job did not resume.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import multiprocessing
+import random
+import statistics
+import sys
+
+from mount.cli.output import print_table
+from tests.benchmarks.kills.job import LAYOUTS, MIXTURE
+from tests.benchmarks.kills.trial import Kill, kill_once
+from tests.cluster.conftest import NodeMaker
+from tests.cluster.resume.site import Site
+from tests.support import harness
+from tests.support.services.etcd import EtcdCluster
+
+CLUSTERS = (
+    "store, fast copies",
+    "no store, slow copies",
+    "store, slow copies",
+    "no store, fast copies",
+)
+SLOW_COPIES = "peer_mib_s = 0.7\n"  # a node saves about 2 MiB/s
+
+
+def run_cluster(position: int, options: argparse.Namespace) -> list[Kill]:
+    """Makes the kills of one cluster. Runs in a process of its own."""
+    kind, kills = CLUSTERS[position], []
+    with contextlib.ExitStack() as stack:
+        stack.callback(harness.close_all)
+        etcd = stack.enter_context(contextlib.closing(EtcdCluster(harness.session_base() / "etcd")))
+        maker = stack.enter_context(contextlib.closing(NodeMaker(etcd)))
+        maker.settings = SLOW_COPIES if "slow" in kind else ""
+        store = harness.session_base() / "store"
+        store.mkdir()
+        site = Site(maker, store if kind.startswith("store") else None)
+        layouts = options.layout or list(LAYOUTS)
+        for turn, number in enumerate(range(position, options.kills, len(CLUSTERS))):
+            layout = layouts[(options.seed + turn + 2 * position) % len(layouts)]
+            kill = kill_once(site, number, layout, random.Random(f"{options.seed} {number}"))
+            outcome = (
+                f"FAILED: {kill.failure}"
+                if kill.failure
+                else f"resumed after {kill.resume_s:.1f} s"
+            )
+            print(f"kill {number} ({kind}, {layout}): {outcome}", file=sys.stderr, flush=True)
+            kills.append(kill)
+    return kills
+
+
+def summary(kills: list[Kill]) -> dict[str, float | None]:
+    resumed = [kill for kill in kills if not kill.failure]
+    figures: dict[str, float | None] = {
+        "kills": len(kills),
+        "in_save": sum(kill.in_save for kill in kills),
+        "elected": sum(kill.was_elected for kill in kills),
+        "resumed": len(resumed),
+        "mixtures": sum(MIXTURE in kill.failure for kill in kills),
+    }
+    for field in ("steps_lost", "resume_s"):
+        values = [getattr(kill, field) for kill in resumed]
+        for name, pick in (("median", statistics.median), ("max", max)):
+            figures[f"{name}_{field}"] = round(pick(values), 1) if values else None
+    return figures
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.benchmarks.kills", description=__doc__)
+    parser.add_argument("--kills", type=int, default=100)
+    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--layout", action="append", choices=LAYOUTS, help="default: all")
+    parser.add_argument("--parallel", type=int, default=2, help="clusters that run at once")
+    parser.add_argument("--json", action="store_true")
+    options = parser.parse_args()
+    if min(options.kills, options.parallel) < 1:
+        parser.error("--kills and --parallel must be at least 1")
+    tasks = [(position, options) for position in range(min(options.kills, len(CLUSTERS)))]
+    with multiprocessing.get_context("fork").Pool(options.parallel, maxtasksperchild=1) as pool:
+        groups = dict(zip(CLUSTERS, pool.starmap(run_cluster, tasks, chunksize=1), strict=False))
+    kills = [kill for group in groups.values() for kill in group]
+    for kill in kills:
+        groups.setdefault(kill.layout, []).append(kill)
+    rows = {name: summary(group) for name, group in (groups | {"all": kills}).items()}
+    if options.json:
+        print(json.dumps(rows))
+    else:
+        print_table(
+            ("", *rows["all"]), ([name, *map(str, row.values())] for name, row in rows.items())
+        )
+    return int(any(kill.failure for kill in kills))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
