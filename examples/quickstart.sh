@@ -1,106 +1,154 @@
 #!/usr/bin/env bash
-# Saves and loads torch checkpoints in RAM. Works on a fresh Debian or Ubuntu machine, as root:
+# Kills a node during a save, and resumes the unchanged job on a new node. Works on a fresh Debian or Ubuntu, as root:
 #
 #     sudo examples/quickstart.sh [MOUNTPOINT]
 #
-# Installs missing packages, and mounts ckptfs (default: at a temporary directory below /mnt). Saves a checkpoint, kills
-# the worker process of ckptfs, and loads the checkpoint. Then trains a small model, and shows where its files are.
-# Always unmounts at the end, also after an error. Needs no S3, etcd or cluster.
+# Installs missing packages. Starts its own etcd and three nodes on this machine, with a directory as the object store.
+# The job's node is mounted at MOUNTPOINT (default: a temporary directory below /mnt). Fails unless the job ends with
+# the same loss as an undisturbed run. Always stops and removes everything at the end, also after an error.
 #
 #   QUICKSTART_DAEMON_VENV   virtual environment for ckptfs (default: .venv-quickstart in the repository)
 #   QUICKSTART_TRAIN_VENV    virtual environment for torch, without ckptfs (default: .venv-train in the repository)
-#   QUICKSTART_SIZE          memory for files (default: 2GiB)
+#   QUICKSTART_SIZE          memory for files on each node (default: 512MiB)
 set -euo pipefail
 
 # shellcheck source=environment.sh
 source "$(dirname "${BASH_SOURCE[0]}")/environment.sh"
-size=${QUICKSTART_SIZE:-2GiB}
+install_packages etcd-server etcd-client openssl
+size=${QUICKSTART_SIZE:-512MiB}
+export CKPTFS_LEASE_S=${CKPTFS_LEASE_S:-3} # a dead node is noticed sooner than by default
 
-# --- Mount -------------------------------------------------------------------------------------------------------
-
+mkdir -p /mnt
+base=$(mktemp -d /mnt/ckptfs-quickstart-XXXXXX)
+mountpoint=$(realpath -m "${1:-$base/ckpt}")
 made=
-mounted=
+etcd_pid=
+job_pid=
+
+stop() {
+    kill -KILL "$1" 2>/dev/null || true
+    wait "$1" 2>/dev/null || true
+}
+discard_node() { "$ckptfs" umount "quickstart-$$-$1" --force --discard >/dev/null 2>&1; }
 clean_up() {
-    local status=$?
-    if [[ $mounted == perhaps ]]; then
-        "$ckptfs" umount "$mountpoint" --force --discard >/dev/null 2>&1 || true
-    elif [[ -n $mounted ]] && ! "$ckptfs" umount "$mountpoint" --force --discard; then
-        umount -l "$mountpoint" 2>/dev/null || true
-        status=1
-    fi
-    [[ -z $made ]] || rmdir "$made" 2>/dev/null || true
+    local status=$? name
+    [[ -z $job_pid ]] || stop "$job_pid"
+    for name in a b c d; do discard_node "$name" || true; done
+    [[ -z $etcd_pid ]] || stop "$etcd_pid"
+    [[ -z $made ]] || rmdir "$made" || status=1
+    rm -rf --one-file-system "$base" || status=1
     exit "$status"
 }
 trap clean_up EXIT
 trap 'exit 130' INT
 trap 'exit 143' TERM HUP
+[[ -d $mountpoint ]] || made=$mountpoint
+mkdir -p "$mountpoint" "$base"/{b,c,store}
 
-mountpoint=${1:-}
-if [[ -z $mountpoint ]]; then
-    mkdir -p /mnt
-    made=$(mktemp -d /mnt/ckptfs-quickstart-XXXXXX)
-    mountpoint=$made
-elif [[ ! -d $mountpoint ]]; then
-    mkdir -p "$mountpoint"
-    made=$mountpoint
-fi
+# --- etcd and three nodes ----------------------------------------------------------------------------------------
 
-say "ckptfs mount $mountpoint --size $size"
-mounted=perhaps # if interrupted during the next command
-"$ckptfs" mount "$mountpoint" --size "$size" --name "quickstart-$$"
-mounted=yes
+free_port() {
+    "$daemon_venv/bin/python" -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])'
+}
+address=127.0.0.1:$(free_port)
+peer_url=https://127.0.0.1:$(free_port)
+tls=$base/certs/127.0.0.1
 
-# --- Save and load -----------------------------------------------------------------------------------------------
-
-say "saving and loading with unmodified torch"
-worker_pid() { "$ckptfs" status "$mountpoint" --json | sed -n 's/.*"worker_pid": *\([0-9]*\).*/\1/p'; }
-"$trainer" - "$mountpoint" "$(worker_pid)" <<'PY'
-import os, signal, sys, time
-import torch
-
-mountpoint, worker = sys.argv[1], int(sys.argv[2])
-state = {f"layer{n}": torch.randn(5_000_000) for n in range(10)}
-path = os.path.join(mountpoint, "model.pt")
-
-
-def measure(name, action):
-    begin = time.perf_counter()
-    result = action()
-    took = time.perf_counter() - begin
-    print(f"  {name}: {os.path.getsize(path) / 1e6:.0f} MB in {took:.2f} s", flush=True)
-    return result
-
-
-measure("torch.save", lambda: torch.save(state, path))
-measure("torch.save, overwriting the file", lambda: torch.save(state, path))
-os.kill(worker, signal.SIGKILL)
-print(f"  kill -9 {worker}: killed the worker process of ckptfs", flush=True)
-loaded = measure("torch.load", lambda: torch.load(path, weights_only=True))
-assert all(torch.equal(loaded[name], state[name]) for name in state)
-mapped = torch.load(path, weights_only=True, mmap=True)
-assert all(torch.equal(mapped[name], state[name]) for name in state)
-print("  every value is as it was saved")
-PY
-
-say "killing a training job, and resuming it"
-train=("$trainer" "$repo/examples/train.py" "$mountpoint/run" --steps 60 --every 10 --keep 2)
-"${train[@]}" --pause-s 0.02 &
-pid=$!
-for _ in {1..600}; do
-    compgen -G "$mountpoint/run/step-*.pt" >/dev/null && break
-    kill -0 "$pid" 2>/dev/null || break
+say "starting etcd and the nodes a, b and c"
+"$ckptfs" certs "$base/certs" --node a --node b --node c --node d --node 127.0.0.1 >/dev/null
+etcd --data-dir "$base/etcd" --log-level error \
+    --listen-client-urls "https://$address" --advertise-client-urls "https://$address" \
+    --client-cert-auth --trusted-ca-file "$tls/ca.pem" --cert-file "$tls/node.pem" --key-file "$tls/node.key" \
+    --listen-peer-urls "$peer_url" --initial-advertise-peer-urls "$peer_url" --initial-cluster "default=$peer_url" \
+    --peer-client-cert-auth --peer-trusted-ca-file "$tls/ca.pem" \
+    --peer-cert-file "$tls/node.pem" --peer-key-file "$tls/node.key" >"$base/etcd.log" 2>&1 &
+etcd_pid=$!
+for _ in {1..100}; do
+    if ETCDCTL_API=3 etcdctl --endpoints "https://$address" --cacert "$tls/ca.pem" \
+        --cert "$tls/node.pem" --key "$tls/node.key" endpoint health >/dev/null 2>&1; then break; fi
+    kill -0 "$etcd_pid" 2>/dev/null || die "etcd did not start: $(tail -n 3 "$base/etcd.log")"
     sleep 0.1
 done
-kill -KILL "$pid" 2>/dev/null || true
-wait "$pid" 2>/dev/null || true
-"${train[@]}"
 
-say "where the files are stored"
-"$ckptfs" ls "$mountpoint"
-"$ckptfs" ls "$mountpoint/run"
-"$ckptfs" status "$mountpoint"
+mount_node() {
+    "$ckptfs" mount "$2" --size "$size" --name "quickstart-$$-$1" --durable "file://$base/store" \
+        --cluster "etcds://$address/quickstart" --node "$1" --domain "rack=r-$1" --tls "$base/certs/$1"
+}
+mount_node a "$mountpoint"
+mount_node b "$base/b"
+mount_node c "$base/c"
 
-say "unmounting, and freeing the memory"
-"$ckptfs" umount "$mountpoint" --discard
-mounted=
+# --- Train, and lose the node ------------------------------------------------------------------------------------
+
+# A plain job: torch.save to the final name, keep one checkpoint, load the highest number. One thread, for equal sums.
+export OMP_NUM_THREADS=1
+train=("$trainer" "$repo/examples/train.py" --in-place --keep 1 --every 10 --steps 90 --width 16384)
+run=$mountpoint/run
+
+say "for comparison: an undisturbed run on the local disk"
+"${train[@]}" "$base/undisturbed" | tail -n 1 | tee "$base/undisturbed.out"
+
+say "training on node a, until a first checkpoint is safe"
+"${train[@]}" "$run" --steps 20
+"$ckptfs" wait "$run" --timeout 60s
+"$ckptfs" ls "$run"
+
+say "training on"
+daemons=$("$ckptfs" status "$mountpoint" --json | sed -n 's/.*"\(supervisor\|worker\)_pid": *\([0-9]*\).*/\2/p')
+"${train[@]}" "$run" &
+job_pid=$!
+# Freezes the job while it has the file of step 40 or a later one open.
+torn=$("$trainer" - "$job_pid" <<'PY'
+import contextlib, glob, os, re, signal, sys, time
+
+pid = int(sys.argv[1])
+
+
+def open_checkpoint():
+    for descriptor in glob.glob(f"/proc/{pid}/fd/*"):
+        with contextlib.suppress(OSError):
+            if match := re.search(r"step-0000[4-9]0\.pt$", os.readlink(descriptor)):
+                return match[0]
+
+
+while os.path.lexists(f"/proc/{pid}/fd/1"):
+    if open_checkpoint():
+        os.kill(pid, signal.SIGSTOP)
+        time.sleep(0.05)
+        if name := open_checkpoint():
+            print(name)
+            break
+        os.kill(pid, signal.SIGCONT)
+    time.sleep(0.0005)
+PY
+)
+[[ -n $torn ]] || die "the job ended before a save could be interrupted"
+
+say "node a dies with its memory while the job writes $torn"
+# shellcheck disable=SC2086
+kill -STOP $daemons && kill -KILL $daemons
+stop "$job_pid"
+job_pid=
+discard_node a || die "cannot free the memory of node a"
+
+# --- Resume ------------------------------------------------------------------------------------------------------
+
+say "the new node d takes its place, and the cluster recovers"
+mount_node d "$mountpoint"
+for _ in {1..300}; do
+    members=$("$ckptfs" nodes "$mountpoint")
+    if ! grep -q '^ *a ' <<<"$members"; then break; fi
+    sleep 0.1
+done
+"$ckptfs" latest "$run" # waits for the recovery
+"$ckptfs" status "$mountpoint" || true
+
+say "the same command again, on node d"
+"${train[@]}" "$run" | tee "$base/resumed.out"
+grep -q '^resumed from' "$base/resumed.out" || die "the job started from scratch"
+[[ $(tail -n 1 "$base/resumed.out") == "$(<"$base/undisturbed.out")" ]] || die "the loss differs from the undisturbed run"
+say "the loss is exactly that of the undisturbed run"
+"$ckptfs" wait "$run" --timeout 60s
+"$ckptfs" ls "$run"
+
 say "done"

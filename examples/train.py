@@ -7,6 +7,9 @@ Every few steps it writes a checkpoint to a temporary file, syncs it and renames
 step-*.pt is always complete. Then it removes old checkpoints. After a restart, it loads the newest checkpoint with the
 state of the optimizer and of the random generator, so the final loss is the same as without an interruption.
 
+With --in-place it saves under the final name at once, as many scripts do. A crash during a save then leaves a newest
+checkpoint that cannot be loaded.
+
 The code is the same for every filesystem.
 """
 
@@ -41,9 +44,12 @@ def make_batch() -> tuple[torch.Tensor, torch.Tensor]:
     return inputs, inputs.sin().sum(dim=1, keepdim=True)
 
 
-def save(directory: Path, step: int, state: dict[str, Any]) -> Path:
-    """Writes a checkpoint atomically, and returns its path."""
+def save(directory: Path, step: int, state: dict[str, Any], *, in_place: bool = False) -> Path:
+    """Writes a checkpoint (atomically, unless *in_place*), and returns its path."""
     path = directory / f"step-{step:06d}.pt"
+    if in_place:
+        torch.save(state, path)
+        return path
     temporary = path.with_suffix(".pt.tmp")
     with open(temporary, "wb") as file:
         torch.save(state, file)
@@ -69,7 +75,16 @@ def remove_old(directory: Path, keep: int) -> None:
         path.unlink()
 
 
-def train(directory: Path, steps: int, every: int, keep: int, width: int, pause_s: float) -> float:
+def train(
+    directory: Path,
+    steps: int,
+    every: int,
+    keep: int,
+    width: int,
+    pause_s: float,
+    *,
+    in_place: bool = False,
+) -> float:
     """Trains until step *steps*, from the newest checkpoint if there is one. Returns the last loss."""
     directory.mkdir(parents=True, exist_ok=True)
     model, optimizer = make_model(width)
@@ -100,7 +115,7 @@ def train(directory: Path, steps: int, every: int, keep: int, width: int, pause_
                 "loss": loss_value,
             }
             begin = time.perf_counter()
-            path = save(directory, step, state)
+            path = save(directory, step, state, in_place=in_place)
             took_s = time.perf_counter() - begin
             size_mb = path.stat().st_size / 1e6
             print(
@@ -126,6 +141,7 @@ def main() -> None:
     parser.add_argument(
         "--pause-s", type=float, default=0.0, help="seconds to sleep after each step"
     )
+    parser.add_argument("--in-place", action="store_true", help="save without a temporary file")
     options = parser.parse_args()
     if options.every < 1 or options.keep < 1:
         parser.error("--every and --keep must be at least 1")
@@ -136,6 +152,7 @@ def main() -> None:
         options.keep,
         options.width,
         options.pause_s,
+        in_place=options.in_place,
     )
     print(f"done: step {options.steps}, loss {loss!r}")
 

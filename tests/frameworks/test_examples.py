@@ -65,7 +65,7 @@ def test_train_removes_unfinished_checkpoints(has_torch: None, ckpt: Path) -> No
 @pytest.fixture
 def quickstart_env(has_torch: None, tmp_path: Path) -> dict[str, str]:
     """Lets the quickstart use this environment for both venvs, because tests/run.sh already tests the installation."""
-    reason = harness.why_no_passthrough()
+    reason = harness.why_no_passthrough() or etcd.why_not()
     if reason is not None:
         pytest.skip(reason)
     if not (Path(sys.prefix) / "bin" / "ckptfs").exists():
@@ -105,14 +105,17 @@ def assert_no_daemons(run_dir: Path) -> None:
     )
 
 
-@pytest.mark.mount
-@pytest.mark.timeout(180)
+@pytest.mark.services
+@pytest.mark.timeout(240)
 def test_quickstart(forked_env: dict[str, str], tmp_path: Path) -> None:
     mountpoint = tmp_path / "ckpt"
-    output = lib.run(EXAMPLES / "quickstart.sh", mountpoint, env=forked_env, timeout_s=120)
-    assert "every value is as it was saved" in output
+    # The script looks at the open files of the job, which must therefore be its own child.
+    env = forked_env | {"QUICKSTART_TRAIN_VENV": sys.prefix}
+    output = lib.run(EXAMPLES / "quickstart.sh", mountpoint, env=env, timeout_s=200)
+    assert "node a dies with its memory while the job writes step-0000" in output
     assert "resumed from step-0000" in output
-    assert "model.pt" in output
+    undisturbed, _, resumed = (line for line in output.splitlines() if line.startswith("done: "))
+    assert resumed == undisturbed
     assert last_line(output) == "== done"
     assert_nothing_left(forked_env, mountpoint)
 
@@ -135,7 +138,7 @@ def test_three_nodes(forked_env: dict[str, str]) -> None:
     assert_no_daemons(Path(env["CKPTFS_RUN_DIR"]))
 
 
-@pytest.mark.mount
+@pytest.mark.services
 def test_quickstart_interrupted(quickstart_env: dict[str, str], tmp_path: Path) -> None:
     mountpoint = tmp_path / "ckpt"
     process = subprocess.Popen(
