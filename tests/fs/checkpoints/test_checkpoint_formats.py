@@ -14,8 +14,9 @@ import pytest
 
 from fs.checkpoints.completeness import unfinished
 from fs.checkpoints.formats import DCP, INDEX, SAFETENSORS, TORCH, Format, examine, is_torn
+from fs.integrity.checksums import Digests
 from fs.integrity.copy_reader import DAMAGED, MISSING, OK
-from fs.integrity.restore_drill import INCOMPLETE, DrillResult, find_missing
+from fs.integrity.restore_drill import INCOMPLETE, DrillResult, ExpectedFile, find_missing
 
 
 def examine_bytes(name: str, data: bytes) -> Format | None:
@@ -221,3 +222,11 @@ def test_a_huge_index_is_refused_unread():
 
     assert "32 MiB" in examine("a.index.json", 1 << 40, read).problem
     assert not is_torn("a.index.json", 1 << 40, read)
+
+
+def test_the_drill_compares_contents_and_not_version_numbers():
+    same, other = (Digests(9, 1 << 20, byte * 16) for byte in (b"a", b"b"))
+    stored = DrillResult("a", OK, "", 9, version=7, digests=same)
+    assert stored.has_contents_of(ExpectedFile("a", 9, 1, digests=same))
+    assert not stored.has_contents_of(ExpectedFile("a", 9, 7, digests=other))
+    assert not stored.has_contents_of(ExpectedFile("a", 9, 8))
