@@ -13,7 +13,6 @@ from pathlib import Path
 
 import torch
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments
-from transformers.trainer_utils import get_last_checkpoint
 
 
 class Tokens(torch.utils.data.Dataset):
@@ -66,10 +65,7 @@ def main() -> None:
         train_dataset=Tokens(),
         callbacks=[first_step],
     )
-    last = get_last_checkpoint(str(output)) if resume else None
-    if resume and last is None:
-        raise SystemExit(f"{output} has no checkpoint to resume from")
-    trainer.train(resume_from_checkpoint=last)
+    trainer.train(resume_from_checkpoint=resume)
 
     digest = hashlib.sha256()
     for name, value in sorted(model.state_dict().items()):
