@@ -168,6 +168,10 @@ class Durable:
         """Returns whether the object store has everything at or below a path, except files that are being written."""
         return self.differences.is_current and not self.differences.count(prefix)
 
+    def is_settled(self, prefix: str) -> bool:
+        """Like `is_saved`, and the manifests are written as well."""
+        return self.is_saved(prefix) and self.differences.book.is_settled(prefix)
+
     async def has_skipped(self, prefix: str) -> bool:
         """Returns whether rules keep something at or below a path out of the object store."""
         if not self.differences.count_skipped(prefix):

@@ -165,6 +165,8 @@ class Publisher:
         """Returns whether the store has everything that the rules allow."""
         differences = self.differences
         is_uploaded = differences.is_current and differences.count() == differences.count_skipped()
+        if is_uploaded and self.transfer.caller.troubles:
+            return not self.safe.units()  # a mark of an unfinished series is not worth waiting for
         return is_uploaded and self.schedule.book.is_settled("")
 
     async def _loop(self) -> None:

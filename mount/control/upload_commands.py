@@ -44,6 +44,7 @@ PAGE_ROWS = 256
 POLL_S = 1.0
 CONFIRM_S = 10.0  # the store gets this long to answer, even if the client's timeout is shorter
 WRITERS_POLL_S = 0.1
+MANIFEST_S = 3.0  # `wait` gives manifests, and the deletions that they allow, this long
 
 
 class Unconfirmed(StoreError):
@@ -216,11 +217,12 @@ class UploadCommands(FileCommands):
             is_saved = False
             with trio.move_on_at(deadline_s):
                 is_saved = await self._wait_durable(key)
-            has_files = self._durable.is_saved(key) and not self._first_open_file(key)
-            if not is_saved and not has_files:  # else only the manifests are late
+            if not is_saved:
                 answer = await self._summarize_unsaved(key)
                 answer.timed_out = not answer.counts["skipped"]
                 return answer
+            with trio.move_on_after(MANIFEST_S):
+                await self._durable.publisher.wait_until(lambda: self._durable.is_settled(key))
             try:
                 missing = await self.missing(lambda: objects.at_or_below(key), deadline_s)
             except Unconfirmed as error:
@@ -251,12 +253,9 @@ class UploadCommands(FileCommands):
 
     async def _wait_durable(self, key: str) -> bool:
         """Waits until everything at or below a key is durable; returns False if a rule excludes a part of it."""
-        book = self._durable.differences.book
         while not await self._durable.has_skipped(key):
             with trio.move_on_after(POLL_S):
-                await self._durable.publisher.wait_until(
-                    lambda: self._durable.is_saved(key) and book.is_settled(key)
-                )
+                await self._durable.publisher.wait_until(lambda: self._durable.is_saved(key))
                 if not self._first_open_file(key):
                     return True
                 await trio.sleep(WRITERS_POLL_S)

@@ -45,6 +45,7 @@ class _Written:
 
     has_manifest: bool | None = None
     is_marked: bool | None = None
+    accepted_ns: int = 0  # in the mark
     rounds: int = 0
     lock: trio.Lock = field(default_factory=trio.Lock)
 
@@ -189,11 +190,16 @@ class SafeStore(StoreTargets):
     async def _mark(self, series: KeptSeries, *, is_unfinished: bool) -> None:
         state = self._state(series)
         async with state.lock:
-            if state.is_marked is not is_unfinished and bool(state.rounds) is is_unfinished:
-                state.is_marked = None
+            is_outdated = state.is_marked is not is_unfinished or self._has_old_mark(series)
+            if is_outdated and (is_unfinished or not state.rounds):
+                state.is_marked, state.accepted_ns = None, series.record.accepted_ns
                 mark = self._manifest(series.record) if is_unfinished else None
                 if await self._write(unfinished_key(series.record.name), mark) or not mark:
                     state.is_marked = is_unfinished
+
+    def _has_old_mark(self, series: KeptSeries) -> bool:
+        state = self._state(series)
+        return bool(state.is_marked) and state.accepted_ns != series.record.accepted_ns
 
     async def tend(self, series: KeptSeries) -> None:
         state, key = self._state(series), manifest_key(series.record.name)
@@ -216,6 +222,8 @@ class SafeStore(StoreTargets):
                 state.has_manifest = False
             elif state.is_marked is not False and self._is_at_rest(series):
                 await self._mark(series, is_unfinished=False)
+            elif self._has_old_mark(series):
+                await self._mark(series, is_unfinished=True)
             else:
                 series.is_recording = False
                 self._book.progress.send()

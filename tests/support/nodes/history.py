@@ -21,8 +21,9 @@ import trio
 
 import fs.cache.pins
 import fs.integrity.checksums
+from fs.checkpoints.keeping.saves import PATIENCE_NS
 from fs.policy.rules import Policy, Rule
-from fs.storage.base import HIDDEN, ObjectStore, StoreError
+from fs.storage.base import HIDDEN, MANIFESTS, ObjectStore, StoreError
 from fs.types import FH_INO_MASK, RENAME_EXCHANGE
 from fs.upload.recorder import find_unrecorded
 from fs.upload.transfer.context import TransferSizes
@@ -75,7 +76,7 @@ class WatchedStore:
             if name == "uploads":
                 result = list(result)
             history.counts["requests"] += 1
-            if name in _CHANGES:
+            if name in _CHANGES and not args[_CHANGES[name]].startswith(MANIFESTS):
                 history.note_change(name, args[_CHANGES[name]])
             history.fail_at_random(f"the answer to {name} is lost")
             return result
@@ -248,6 +249,13 @@ class History:
         """Waits until nothing is left to do, and compares."""
         with trio.move_on_after(2000) as scope:
             await self.node.publisher.wait_until(self._is_at_rest)
+            await self.node.publisher.keeper.accept("")
+            await self.node.publisher.wait_until(self._is_at_rest)
+            if self._uploads_all and self.objects != self.files():
+                await trio.sleep(
+                    PATIENCE_NS / 1e9 + 60
+                )  # the last save is smaller than the safe one
+                await self.node.publisher.wait_until(self._is_at_rest)
         differences = self.node.differences
         left = [f"{each.key}: {differences.decisions.get(each.key)}" for each in differences]
         if scope.cancelled_caught:
@@ -268,7 +276,11 @@ class History:
 
     def _is_at_rest(self) -> bool:
         differences, node = self.node.differences, self.node
-        if not differences.is_current or node.objects.unsure():
+        if (
+            not differences.is_current
+            or node.objects.unsure()
+            or not differences.book.is_settled("")
+        ):
             return False
         if self._uploads_all:
             return not differences.count()
