@@ -35,6 +35,7 @@ MODULES = {
     "mount.cli.mount": ("mount", "restart", "umount", "install-helper"),
     "mount.cli.checkpoints.ls": ("ls",),
     "mount.cli.checkpoints.restore": ("restore",),
+    "mount.cli.checkpoints.rollback": ("rollback",),
     "mount.cli.status": ("status",),
     "mount.cli.monitor": ("top", "access-log"),
 }
