@@ -488,6 +488,8 @@ class ClusterNode(CachedMount):
     @cached_property
     def site(self) -> ClusterSite:
         def answers(name: str, address: str) -> bool:
+            if name == self.node:
+                return True  # a node refuses connections from itself
             return self.peers.is_reachable(name, parse_address("address", address, 0, "HOST:PORT"))
 
         return ClusterSite(
