@@ -22,6 +22,7 @@ import trio
 
 from fs.cache.pins import Pin
 from fs.checkpoints.keeping.aside import is_aside
+from fs.checkpoints.names import is_log
 from fs.checkpoints.pointers import is_tracker, may_point
 from fs.errors import FsError
 from fs.integrity.checksums import hash_file
@@ -229,17 +230,19 @@ class Round:
         )
         is_kept = self._publisher.schedule.book.is_kept(version)
         pin = None
-        if is_current and now is not None and now.cached:
+        is_prefix = open_files.logs.size_of(now, attr.version) is not None
+        if now is not None and now.cached and (is_current or (is_prefix and attr.size)):
             if len(self._pins) >= MAX_PINS and attr.size <= transfer.sizes.single_put_bytes:
                 return None
-            pin = open_files.pins.pin(attr, has_writers=open_files.has_writers(attr.ino))
+            may_change = open_files.has_writers(attr.ino) and not is_prefix
+            pin = open_files.pins.pin(attr, has_writers=may_change)
             is_current = False
         if pin := pin or open_files.pins.pin_held(attr, version):
             self._pins[key] = pin
             return None
-        if not (is_current or is_kept):
-            return _BEING_WRITTEN
         is_elsewhere = transfer.remote is not None and transfer.remote.has_version(attr)
+        if not (is_current or is_kept or (is_elsewhere and is_log(key))):
+            return _BEING_WRITTEN
         return None if is_elsewhere or not attr.size else _LOST
 
     def _version_of(self, file: Attr | StoredObject) -> tuple[int, int]:
@@ -276,7 +279,10 @@ class Round:
                 lost[found.key] = _BEING_WRITTEN
 
         large = [found async for found in in_slices(uploads) if self._is_large(found)]
-        await for_each(large, send, self._transfer.sizes.uploads)
+        remote = self._transfer.remote
+        elsewhere = [each.new.attr for each in large if each.new and each.key not in self._pins]
+        async with remote.holding(elsewhere) if remote and elsewhere else contextlib.nullcontext():
+            await for_each(large, send, self._transfer.sizes.uploads)
         return lost
 
     def _should_abandon(self, upload: MultipartUpload) -> bool:

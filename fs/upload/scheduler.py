@@ -12,10 +12,10 @@ from collections.abc import Mapping
 
 from fs.cache.eviction_policy import EvictionClass
 from fs.cache.open_files import OpenFiles
-from fs.checkpoints.names import has_temporary
+from fs.checkpoints.names import has_temporary, is_log
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable
-from fs.metadata.paths import ObjectKeys
+from fs.metadata.paths import ObjectKeys, paths_above
 from fs.policy.grouping import Grouping
 from fs.policy.keeping.book import SeriesBook
 from fs.policy.overrides import Overrides
@@ -23,6 +23,7 @@ from fs.policy.pointer_files import PointerFiles
 from fs.policy.rules import NumberedRule, PersistMode, Policy
 from fs.policy.series import UPLOAD, UploadAction, UploadDecision
 from fs.policy.series_table import SeriesTable
+from fs.posix.logs import upload_interval_ns
 from fs.upload.differences import Difference, Differences
 
 REMOVAL_NS = 10**9  # a checkpoint that has lost a file since then is probably being removed
@@ -50,6 +51,7 @@ class Schedule:
         self.differences = Differences(index, objects, paths, self.book, pointers)
         self.policy = policy
         self.draining = False
+        self.awaited: list[str] = []  # paths for which `ckptfs wait` is running
         self.has_memory_pressure = False
         self.overrides = Overrides(index)
         self._index = index
@@ -204,6 +206,8 @@ class Schedule:
         self, found: Difference, numbered: NumberedRule, now_ns: int
     ) -> UploadDecision:
         """Decides about a file that belongs to no checkpoint."""
+        if found.old is not None and is_log(found.key):
+            return self._decide_log(found, numbered, now_ns - found.old.at_ns)
         waited_ns = now_ns - found.since_ns
         is_due = numbered.max_age_ns and waited_ns >= numbered.max_age_ns
         if not numbered.by_group or self.draining or self.has_memory_pressure or is_due:
@@ -220,6 +224,17 @@ class Schedule:
             UploadAction.HOLD,
             f"{numbered.label()}: the next upload is due in {left_ns / 1e9:.0f} s",
         )
+
+    def _decide_log(self, found: Difference, numbered: NumberedRule, age_ns: int) -> UploadDecision:
+        """Decides about a log whose object is *age_ns* old."""
+        is_awaited = any(path in self.awaited for path in paths_above(found.key))
+        rule_ns = numbered.persist.every_ns if numbered.persist.mode is PersistMode.INTERVAL else 0
+        interval_ns = upload_interval_ns(found.size, rule_ns)
+        left_ns = min(interval_ns, numbered.max_age_ns or interval_ns) - max(0, age_ns)
+        if left_ns <= 0 or is_awaited or self.draining or self.has_memory_pressure:
+            return UPLOAD
+        text = f"it is a log: the next upload is due in {left_ns / 1e9:.0f} s"
+        return UploadDecision(UploadAction.HOLD, text)
 
     # memory
 

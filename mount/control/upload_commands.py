@@ -215,8 +215,13 @@ class UploadCommands(FileCommands):
         objects = self._durable.transfer.objects
         while True:
             is_saved = False
-            with trio.move_on_at(deadline_s):
-                is_saved = await self._wait_durable(key)
+            awaited = self._durable.publisher.schedule.awaited
+            awaited.append(key)
+            try:
+                with trio.move_on_at(deadline_s):
+                    is_saved = await self._wait_durable(key)
+            finally:
+                awaited.remove(key)
             if not is_saved:
                 answer = await self._summarize_unsaved(key)
                 answer.timed_out = not answer.counts["skipped"]

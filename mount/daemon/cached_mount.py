@@ -37,12 +37,11 @@ class CachedMount(LocalMount, CacheOwner):
 
     @cached_property
     def tree(self) -> FileTree:
-        return FileTree(
-            self.index,
-            self.paths,
-            lambda: self.vfs,
-            lambda parent, name: self.session.forget_name(parent, name),
-        )
+        def forget_name(parent: int, name: bytes) -> None:
+            if self.table.init_request:  # else the kernel has not asked for any name yet
+                self.session.forget_name(parent, name)
+
+        return FileTree(self.index, self.paths, lambda: self.vfs, forget_name)
 
     @cached_property
     def copies(self) -> ReplicaIndex:

@@ -135,7 +135,7 @@ class DurableClusterNode(ClusterNode, UploadingMount):
             self.peers,
             lambda ino: self.locations.replicas(ino),
             lambda found, error: self.locations.failed(found, error),
-            lambda version: self.site.copies_of(version),
+            lambda: self.site,
         )
 
     @cached_property

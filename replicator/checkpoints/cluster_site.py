@@ -8,16 +8,17 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import stat
-from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from functools import partial
 
 import trio
 
 from fs.checkpoints.keeping.records import OpenWriter, SavedFile, SeriesRecord, VersionId, series_id
 from fs.metadata.paths import ObjectKeys
-from fs.policy.keeping.book import SeriesBook
+from fs.policy.keeping.book import SeriesBook, Signal
 from fs.policy.keeping.local_site import OwnFiles
 from fs.policy.keeping.site import Recover
 from fs.storage.base import StoreError
@@ -26,7 +27,7 @@ from replicator.checkpoints import keys
 from replicator.checkpoints.keys import KEEPER, MEMBERS, WRITING, Hold, value_of
 from replicator.checkpoints.losses import KnownMembers, Losses
 from replicator.checkpoints.orders import HoldOrders
-from replicator.etcd import Kv, Txn, Unavailable, below, follow
+from replicator.etcd import RETRY_S, EtcdError, Kv, Txn, Unavailable, below, follow
 from replicator.membership import Membership
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.metadata.records import Record
@@ -35,6 +36,8 @@ from replicator.replication.locations import ReplicaLocations
 from replicator.replication.placement import ReplicaSet, relevant_fields
 from replicator.schema import node_key
 from replicator.transport.peer_client import PeerClient, PeerKey
+
+ANSWER_S = 1.0
 
 
 class BookFeed:
@@ -86,6 +89,9 @@ class ClusterSite:
         self._is_elected = is_elected
         self._orders = HoldOrders(self._etcd, self._commit)
         self._marks: dict[int, list[OpenWriter]] = {}
+        self._uploading: Counter[VersionId] = Counter()
+        self._uploads_changed = Signal()
+        self._answered = Signal()
         self._relevant: object = None
         self._live: dict[int, str] = {}
         self._capable: dict[int, str] = {}
@@ -122,6 +128,7 @@ class ClusterSite:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(follow, self._etcd, WRITING, self._on_marks)
             nursery.start_soon(self._orders.run, self._on_answers)
+            nursery.start_soon(self._hold_uploads)
             await self.losses.run(partial(self._on_loss, recover), partial(self.save, MEMBERS))
 
     def members_changed(self) -> None:
@@ -151,6 +158,7 @@ class ClusterSite:
                 self._marks[arena] = writers
 
     def _on_answers(self, ids: set[str]) -> None:
+        self._answered.send()
         for name, series in self._book.series.items():
             if series_id(name) in ids:
                 series.wake()
@@ -195,7 +203,8 @@ class ClusterSite:
     def copies_of(self, version: VersionId) -> list[PeerKey]:
         """Returns the copies of a version on other nodes."""
         others = (arena for arena in self._sources(version) if arena != self._own.arena)
-        return [PeerKey(self._live[arena], *version) for arena in others]
+        found = [PeerKey(self._live[arena], *version) for arena in others]
+        return found or self._locations.older_log_copies(*version)
 
     async def look_up(self, files: Collection[SavedFile]) -> None:
         await self._locations.refresh(file.ino for file in files if not self._named_copies(file.id))
@@ -261,6 +270,36 @@ class ClusterSite:
             names = () if placement is None else placement.holders
             arenas |= {self._membership.members[name].arena for name in names}
         return arenas
+
+    @contextlib.asynccontextmanager
+    async def uploading(self, versions: list[VersionId]) -> AsyncIterator[None]:
+        """Holds each version on one node until the block ends, whether or not it belongs to a series."""
+        self._uploading += Counter(versions)
+        self._uploads_changed.send()
+        try:
+            with trio.move_on_after(ANSWER_S):
+                while any(
+                    self._capable.keys() & self._sources(each) and not self._holding(each)
+                    for each in versions
+                ):
+                    await self._answered.next.wait()
+            yield
+        finally:
+            self._uploading -= Counter(versions)
+            self._uploads_changed.send()
+
+    async def _hold_uploads(self) -> None:
+        while True:
+            changed = self._uploads_changed.next
+            wanted: defaultdict[int, list[Hold]] = defaultdict(list)
+            for version in self._uploading:
+                for arena in self._capable.keys() & self._sources(version)[:1]:
+                    wanted[arena].append(Hold(version, 0))
+            try:
+                await self._orders.order(keys.UPLOADS, wanted)
+                await changed.wait()
+            except EtcdError:
+                await trio.sleep(RETRY_S)
 
     async def create(self, parent: int, name: bytes, file: SavedFile) -> None:
         metadata, holders = self._metadata, tuple(sorted(self._holding(file.id)))

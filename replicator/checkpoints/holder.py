@@ -116,7 +116,8 @@ class Holder:
 
     async def _execute(self, nursery: trio.Nursery) -> None:
         held = self._own.held
-        wanted = {hold.id: hold for holds in self._orders.values() for hold in holds}
+        holds = (hold for holds in self._orders.values() for hold in holds)
+        wanted = {hold.id: hold for hold in sorted(holds, key=lambda hold: len(hold.sources))}
         for hold in wanted.values():
             if hold.twin is not None:
                 held.hold_as(hold.id, hold.twin)

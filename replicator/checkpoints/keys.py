@@ -5,6 +5,7 @@
     keeper/members             the arenas whose loss would start a recovery: name and address by number
     keeper/followed            exists once the manifests of an earlier mount have been followed
     hold/<arena>/<series id>   list of Hold: the versions that the keeper wants this arena to hold
+    hold/<arena>/uploads       the same for large files whose parts are being uploaded
     held/<arena>/<series id>   HoldReport: the arena's answer
     writing/<arena>            list of OpenWriter; it outlives the arena's lease
 
@@ -25,7 +26,7 @@ T = TypeVar("T")
 log = logging.getLogger("ckptfs.keeper")
 
 KEEPER, HOLD, HELD, WRITING = b"keeper/", b"hold/", b"held/", b"writing/"
-MEMBERS = "members"
+MEMBERS, UPLOADS = "members", "uploads"
 
 
 class Hold(msgspec.Struct, frozen=True, array_like=True):

@@ -274,7 +274,11 @@ class ReplicaCopier:
 
     async def _copy(self, job: CopyJob) -> None:
         record = self._metadata.cache.published(job.ino)
-        if job.ino not in self._has_waited and record is not None and (turn := self._turn(record)):
+        if (
+            job.ino not in self._has_waited
+            and record is not None
+            and (turn := self._turn(record)) is not None
+        ):
             self._nursery.start_soon(self._queue_after, job, turn)
             return
         self._has_waited.discard(job.ino)

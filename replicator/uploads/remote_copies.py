@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
 
 import trio
 
@@ -16,6 +17,7 @@ from fs.storage.retry import StoreCaller
 from fs.threads import run_in_thread
 from fs.types import Attr
 from fs.upload.transfer.context import RemotePart
+from replicator.checkpoints.cluster_site import ClusterSite
 from replicator.transport.peer_client import PeerClient, PeerKey
 
 
@@ -23,7 +25,7 @@ class RemoteCopies:
     """Replicas on live nodes (fs.upload.transfer.context.RemoteFiles).
 
     *copies_of* returns the replicas of a file, the best one first. *on_failure* is called with a replica that no
-    longer exists. *held_copies* returns those of a version (inode number, version), also without a name.
+    longer exists. *site* returns the part that knows versions without a name.
     """
 
     def __init__(
@@ -34,7 +36,7 @@ class RemoteCopies:
         peers: PeerClient,
         copies_of: Callable[[int], list[StoredObject]],
         on_failure: Callable[[StoredObject, StoreError], None],
-        held_copies: Callable[[tuple[int, int]], list[PeerKey]],
+        site: Callable[[], ClusterSite],
     ) -> None:
         self._index = index
         self._objects = objects
@@ -42,7 +44,7 @@ class RemoteCopies:
         self._peers = peers
         self._copies_of = copies_of
         self._on_failure = on_failure
-        self._held_copies = held_copies
+        self._site = site
 
     def has(self, ino: int) -> bool:
         """Returns whether another live node has the current version of a file."""
@@ -50,6 +52,10 @@ class RemoteCopies:
 
     def has_version(self, attr: Attr) -> bool:
         return self._find(attr.ino, attr.version) is not None
+
+    def holding(self, attrs: list[Attr]) -> AbstractAsyncContextManager[None]:
+        ino = self._index.node_ids.ino
+        return self._site().uploading([(ino(attr.ino), attr.version) for attr in attrs])
 
     async def read(self, attr: Attr) -> bytes:
         """Returns the contents of a small file. Raises FsError."""
@@ -107,7 +113,7 @@ class RemoteCopies:
 
     def _find(self, ino: int, version: int) -> StoredObject | None:
         """Returns the best replica of a version, or None."""
-        held = self._held_copies((self._index.node_ids.ino(ino), version))
+        held = self._site().copies_of((self._index.node_ids.ino(ino), version))
         answering = (key for key in held if not self._peers.is_failing(key.node))
         attr = self._index.attr(ino)
         named = self._copies_of(ino) if attr is not None and attr.nlink else []

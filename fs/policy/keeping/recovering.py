@@ -134,7 +134,8 @@ class Recoverer:
             replaced = [
                 now.key
                 for file, _ in plan.restored
-                if (now := self._names.find(file.key)) and now.version != file.version
+                if (now := self._names.find(file.key))
+                and (now.version, now.mtime_ns) != (file.version, file.mtime_ns)
             ]
             await self._names.restore(plan, self._site.create)
             self._start_from(series, plan)

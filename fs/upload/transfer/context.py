@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
@@ -31,6 +32,10 @@ class RemoteFiles(Protocol):
 
     def has_version(self, attr: Attr) -> bool:
         """Returns whether a live node has this version, also if the file was deleted or overwritten."""
+        ...
+
+    def holding(self, attrs: list[Attr]) -> AbstractAsyncContextManager[None]:
+        """Makes other nodes hold these versions until the block ends, even if the files are deleted."""
         ...
 
     async def read(self, attr: Attr) -> bytes:
