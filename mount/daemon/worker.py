@@ -76,6 +76,10 @@ def _import_mount_class(settings: dict[str, Any]) -> type[LocalMount]:
         from mount.daemon.cluster_node import ClusterNode
 
         return ClusterNode
+    if settings["durable"] and settings.get("read_only"):
+        from mount.daemon.read_only_mount import ReadOnlyMount
+
+        return ReadOnlyMount
     if settings["durable"]:
         from mount.daemon.durable_mount import DurableMount
 
@@ -163,7 +167,14 @@ async def _serve(mount: LocalMount, link: SupervisorLink, control: socket.socket
     vfs, commands, session = mount.vfs, mount.commands, mount.session
     settings, errors = mount.settings, session.stats.failures
     metrics = Metrics(
-        settings.name, mount.run_dir, vfs, commands, mount.activity, errors, mount.store
+        settings.name,
+        mount.run_dir,
+        vfs,
+        commands,
+        mount.activity,
+        errors,
+        mount.store,
+        mount.keeping,
     )
     server = MetricsServer(settings.metrics, metrics, mount.run_dir)
     async with trio.open_nursery() as nursery:
