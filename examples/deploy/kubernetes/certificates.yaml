@@ -80,7 +80,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: signer
-          image: ckptfs:0.1.0
+          image: ckptfs:0.2.0
           command: [certificates.py, sign, /api, /authority]
           securityContext:
             allowPrivilegeEscalation: false

@@ -64,7 +64,7 @@ spec:
         - operator: Exists
       initContainers:
         - name: prepare
-          image: ckptfs:0.1.0
+          image: ckptfs:0.2.0
           # Creates the mountpoint, and requests a certificate for this node from the signer (certificates.yaml).
           command:
             - sh
@@ -85,7 +85,7 @@ spec:
             - {name: tls, mountPath: /tls}
       containers:
         - name: ckptfs
-          image: ckptfs:0.1.0
+          image: ckptfs:0.2.0
           # Size of the arena: the memory request below minus 1 GiB for ckptfs itself.
           command:
             - sh

@@ -72,7 +72,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       initContainers:
         - name: certificate
-          image: ckptfs:0.1.0
+          image: ckptfs:0.2.0
           command: [certificates.py, request, /api, /tls]
           securityContext: &closed
             allowPrivilegeEscalation: false

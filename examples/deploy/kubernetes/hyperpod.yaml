@@ -34,13 +34,13 @@ spec:
       automountServiceAccountToken: false
       initContainers:
         - name: mounted
-          image: ckptfs:0.1.0
+          image: ckptfs:0.2.0
           command: [sh, -c, "until stat -f -c %T /mnt/ckptfs/ckpt | grep -q fuse; do sleep 1; done"]
           volumeMounts: &checkpoints
             - {name: mnt, mountPath: /mnt/ckptfs, mountPropagation: HostToContainer}
       containers:
         - name: gateway
-          image: ckptfs:0.1.0
+          image: ckptfs:0.2.0
           command:
             - sh
             - -c
