@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from replicator.etcd import Etcd, Txn
+from replicator.etcd import Etcd, Kv, Txn, below
+from replicator.schema import prefix_of
 from tests.cluster.conftest import SHORT_LEASE, NodeMaker
 from tests.cluster.namespace.test_offline import AGREEMENT_S, Pair
 from tests.cluster.replication.test_copies import cluster_of, wait_replicated
@@ -32,8 +33,8 @@ def pair(nodes_own_etcd: NodeMaker) -> Pair:
 
 @pytest.mark.parametrize(
     ("backup", "mounted"),
-    [("older", True), ("none", False)],
-    ids=["old-backup", "no-backup-remounted"],
+    [("older", True), ("older", False), ("none", False)],
+    ids=["old-backup", "old-backup-remounted", "no-backup-remounted"],
 )
 def test_nodes_restore_etcd_after_it_lost_data(pair: Pair, backup: str, mounted: bool) -> None:
     data = pair.etcd.members[0].data
@@ -95,6 +96,58 @@ async def write_other_keys(etcd: EtcdCluster) -> None:
     client = Etcd(etcd.endpoints)
     for _ in range(200):
         await client.txn(Txn().put(b"of another program", b""))
+
+
+def restore_snapshot(etcd: EtcdCluster, snapshot: Path) -> None:
+    """Restores a snapshot with a raised revision; as etcd recommends, if its tool for that is installed."""
+    member = etcd.members[0]
+    etcd.kill()
+    shutil.rmtree(member.data)
+    options = [f"--name={member.name}", f"--data-dir={member.data}"]
+    options += [f"--initial-cluster={member.name}={member.peer_url}"]
+    options += [f"--initial-advertise-peer-urls={member.peer_url}"]
+    if tool := shutil.which("etcdutl"):
+        options += ["--bump-revision=1000000000", "--mark-compacted"]
+    subprocess.run([tool or "etcdctl", "snapshot", "restore", snapshot, *options], check=True)
+    etcd.again()
+    trio.run(write_other_keys, etcd)
+
+
+def test_node_that_only_read_restores_the_same_snapshot_twice(
+    nodes_own_etcd: NodeMaker, tmp_path: Path
+) -> None:
+    """Node a follows all names. It has no change of its own by which it could notice the loss."""
+    nodes_own_etcd.settings = "replicas = 0\nhang_timeout_s = 120.0\n"
+    pair = Pair(nodes_own_etcd)
+    pair.etcd.etcdctl("snapshot", "save", str(tmp_path / "snapshot"))
+    saved = {}
+    for name in ("step_1.pt", "step_2.pt"):
+        saved[name] = os.urandom(1000)
+        (pair.b / name).write_bytes(saved[name])
+        pair.agree(saved)
+        wait_until(lambda: has_current_witness(pair, b"a"), 30, "node a has written its witness")
+        workers = [mount.worker_pid for mount in (pair.one, pair.two)]
+        for pid in workers:
+            os.kill(pid, signal.SIGSTOP)
+        restore_snapshot(pair.etcd, tmp_path / "snapshot")
+        for pid in workers:
+            os.kill(pid, signal.SIGCONT)
+            wait_until(
+                lambda: len(keys_of(pair, b"name/")) == 1 + len(saved), 30, "etcd has all names"
+            )
+        for mount in (pair.one, pair.two):
+            wait_until(lambda m=mount: cluster_of(m)["etcd"] == "reachable", 60, "etcd is restored")
+        pair.agree(saved)
+
+
+def keys_of(pair: Pair, head: bytes) -> list[Kv]:
+    client = Etcd(pair.etcd.endpoints, prefix_of(pair.url.rpartition("/")[2]))
+    return trio.run(client.get_range, *below(head))[0]
+
+
+def has_current_witness(pair: Pair, node: bytes) -> bool:
+    last_change = max(kv.revision for kv in keys_of(pair, b"name/"))
+    return any(kv.revision > last_change for kv in keys_of(pair, b"_witness/" + node))
 
 
 def test_evicted_files_survive_the_loss_of_etcd(nodes_own_etcd: NodeMaker, store: Path) -> None:
