@@ -30,8 +30,6 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from fs.checkpoints.completeness import unfinished as unfinished
-
 Read = Callable[[int, int], bytes]
 
 MAX_DCP_BYTES = 1 << 30  # of .metadata, which is read in pieces

@@ -30,12 +30,13 @@ _TIMESTAMP = r"\d{4}-\d\d-\d\d(?:[-_T:.]\d+)*|\d{8}[-_T]\d{6}"
 _NUMBERED = re.compile(rf"(?<![a-z])({WORDS.pattern})[-_=.]?({_TIMESTAMP}|\d+)", re.IGNORECASE)
 _DIGITS = re.compile(r"\d+")
 _LETTERS = re.compile(r"[a-z]+", re.IGNORECASE)
-_LAST_NUMBER = re.compile(r"(.*?)(\d+)(?:[-_][a-z]+)*(?:\.[a-z][a-z0-9]*)*", re.IGNORECASE)
+_LAST_NUMBER = re.compile(r"(.*?)(?<!\d)(\d++)(?:[-_][a-z]+)*(?:\.[a-z][a-z0-9]*)*", re.IGNORECASE)
 _VERSION = re.compile(r"-v(\d+)(?=\.|$)")  # Lightning adds it if the name exists
 _RANK_DIRECTORY = re.compile(r"(?:[a-z]+_)?rank[-_=]?\d+", re.IGNORECASE)
 _RANK_SUFFIX = re.compile(r"[-_.](?:rank|shard|part)[-_=]?\d+", re.IGNORECASE)
 _BEST = _words("best")
-_EPOCH, _BATCH = _words("epoch|ep"), _words("batch|ba")  # also settings in the names of runs
+# these also occur in the names of runs
+_ROUND, _BATCH = re.compile(r"ep|iter\d", re.IGNORECASE), _words("batch|ba")
 _SAVE_WORD = _words("checkpoint|ckpt")
 _NEUTRAL = _words(
     "model|weights|state|saved?|snapshot|adapter|optim|optimizer|best|last|final|end|rank|v"
@@ -62,6 +63,9 @@ _LOG = re.compile(
     re.IGNORECASE,
 )
 _TABLE = re.compile(r".*\.(?:csv|tsv|jsonl|ndjson)|(?:scalars|result)\.json", re.IGNORECASE)
+_RUN_NAME = re.compile(r"[a-z]\w*[-_](?:[-\w]|\.\d)+", re.IGNORECASE)
+_PLAIN_ENGLISH = _words("temp|part|partial")
+_STAGED = _words("checkpoint|ckpt|model|weights|variables|state|save|best|last|latest|dir")
 _TEMPORARY = re.compile(
     r"(?:.*[-_.])?tmp(?:[-_.].*)?|.*[-_.](?:part|partial|incomplete)(?:\.[a-z]+)*"
     r"|.*\.(?:temp|partial|incomplete)[-_.].*|.*\.(?:tmp|tempstate)[0-9a-f]+"
@@ -163,7 +167,11 @@ def newest_first(times: Mapping[Group, int]) -> list[Group]:
 
 def is_temporary(name: str) -> bool:
     """Returns whether a file name is temporary, such as `model.pt.tmp`."""
-    return _TEMPORARY.fullmatch(name) is not None
+    if _TEMPORARY.fullmatch(name) is None:
+        return False
+    # high_temp and ft_partial are runs, but model_temp and step_5_partial will be renamed
+    may_be_run = _RUN_NAME.fullmatch(name) and _PLAIN_ENGLISH.search(name)
+    return not may_be_run or any(words.search(name) for words in (_STAGED, _NUMBERED))
 
 
 def has_temporary(key: str) -> bool:
@@ -268,12 +276,12 @@ def _is_run(outer: Group, groups: list[Group], key: str) -> bool:
         return False  # the Trainer and DeepSpeed count steps separately
     if is_plain and inner.entry == key and _SAVE_WORD.match(inner.label):
         return False  # step_100/checkpoint_0.pt: a rank
-    return not set(inner.numbers) & set(outer.numbers)
+    return int(inner.last) not in outer.numbers
 
 
 def _by_words(part: _Part) -> Group | None:
     matches = list(_NUMBERED.finditer(part.name))
-    if not matches or (part.is_directory and _names_settings(part.name, matches)):
+    if not matches or _names_settings(part, matches):
         return None
     label = part.name[matches[0].start() : matches[-1].end()]
     if is_best(part.name) and not is_best(label):
@@ -287,13 +295,17 @@ def _by_words(part: _Part) -> Group | None:
     return group
 
 
-def _names_settings(name: str, matches: list[re.Match[str]]) -> bool:
-    """Returns whether the numbers in the name of a directory may be the settings of a run, as in sft_epoch3."""
-    words = [match[1] for match in matches if not _BATCH.fullmatch(match[1])]
-    if _SAVE_WORD.search(name) or "loss=" in name or not all(map(_EPOCH.fullmatch, words)):
+def _names_settings(part: _Part, matches: list[re.Match[str]]) -> bool:
+    """Returns whether the numbers in a name may be the settings of a run, as in sft_epoch3 and bert_batch32.pt."""
+    if _SAVE_WORD.search(part.name) or "loss=" in part.name:
         return False
-    others = _LETTERS.findall(_NUMBERED.sub(" ", name))
-    return not words or not all(map(_NEUTRAL.fullmatch, others))
+    steps = [match[0] for match in matches if not _BATCH.fullmatch(match[1])]
+    if steps and not (part.is_directory and all(map(_ROUND.match, steps))):
+        return False
+    stem = part.name if part.is_directory else part.name.rsplit(".", 1)[0]
+    is_batch_size = part.is_directory and not steps and matches[0][1].lower() == "batch"
+    others = _LETTERS.findall(_NUMBERED.sub(" ", stem))
+    return is_batch_size or not all(map(_NEUTRAL.fullmatch, others))
 
 
 def _by_number(part: _Part) -> Group | None:

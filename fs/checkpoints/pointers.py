@@ -18,6 +18,7 @@ from fs.checkpoints.names import ASIDE, Group, has_temporary, is_log, recognise
 MAX_POINTER_BYTES = 1024
 MAX_TRACKER_BYTES = 64 << 10
 MAX_WORDS = 6  # {"path": "step_30", "step": 30, "loss": 0.4}
+MAX_PATH_BYTES, MAX_DEPTH = 4096, 32
 _WORD = re.compile(r"[^\s\"'`,;:()\[\]{}<>|\\\ufeff]+")
 _NUMBER = re.compile(r"[0-9]{1,255}")
 _BINARY = re.compile(r"[\0-\x08\ufffd]")
@@ -60,7 +61,7 @@ def paths_in(key: str, text: str) -> list[str]:
         return []
     for pattern in _NEWEST:
         if match := pattern.search(text):
-            return [match[1]]
+            return _plausible([match[1]])
     line = text.lstrip("\ufeff").strip()
     words = _WORD.findall(line)
     if len(words) > MAX_WORDS * (8 if is_tracker(key) else 1):
@@ -70,7 +71,12 @@ def paths_in(key: str, text: str) -> list[str]:
         words = [word for word in words if not _NUMBER.fullmatch(word)]
         words += [step[1]] if step else []
         words += [] if re.search(r'["\n]', line) else [line]  # a path with spaces
-    return list(dict.fromkeys(words))
+    return _plausible(words)
+
+
+def _plausible(paths: list[str]) -> list[str]:
+    distinct = dict.fromkeys(paths)
+    return [path for path in distinct if len(path) < MAX_PATH_BYTES and path.count("/") < MAX_DEPTH]
 
 
 def mentions(key: str, text: str, group: Group) -> bool:

@@ -45,6 +45,7 @@ def test_a_tracker_names_one_save_and_can_name_another(key, text, file):
         ("job.yaml", "resume: step_30"),
         ("diary", "the loss of step_30 is lower than that of all others"),
         ("base.txt", "/ckpt/other/step_30"),
+        ("latest", "a/" * 40 + "step_30"),
         ("last.pt", "PK\3\4 step_30"),
     ],
 )
