@@ -9,6 +9,7 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import errno
 import sqlite3
 import stat
 from collections.abc import Iterator
@@ -72,7 +73,7 @@ def replacing(path: Path) -> Iterator[Index]:
     _remove(new_path)
     try:
         _check(path)
-        with contextlib.closing(Index(new_path)) as index:
+        with contextlib.closing(_create(new_path)) as index:
             index.db.execute("PRAGMA journal_mode=MEMORY")  # a WAL would need the space twice
             index.db.execute("ATTACH ? AS old", (str(path),))
             yield index
@@ -84,6 +85,13 @@ def replacing(path: Path) -> Iterator[Index]:
         ) from error
     finally:
         _remove(new_path)
+
+
+def _create(path: Path) -> Index:
+    try:
+        return Index(path)
+    except IndexDamaged as error:  # for lack of space; the old index is not damaged
+        raise FsError(errno.ENOSPC, str(error)) from error
 
 
 def _check(path: Path) -> None:

@@ -1,0 +1,1 @@
+"""Upgrades from each release. docs/formats.md says how to record a release."""

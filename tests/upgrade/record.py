@@ -1,0 +1,131 @@
+"""Records the data and the interface of a release: `python -m tests.upgrade.record NAME VENV/bin/ckptfs`, as root."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import tempfile
+from pathlib import Path
+
+from tests.support import harness
+from tests.support.services import s3_faults
+from tests.support.services.etcd import EtcdCluster
+from tests.support.services.fault_proxy import FaultProxy
+from tests.support.services.rgw import Rgw
+from tests.upgrade.files import change, describe, fill
+from tests.upgrade.interface import list_interface
+from tests.upgrade.site import RECORDINGS, Site
+
+
+@contextlib.contextmanager
+def failing_uploads(site: Site):
+    with FaultProxy(site.rgw.port) as proxy:
+        proxy.inject(
+            s3_faults.slow_down(),
+            operation=("put_object", "copy_object", "delete_object"),
+            when=lambda request: not request.key.endswith("/owner"),
+            times=None,
+        )
+        site.endpoint = proxy.url
+        yield
+
+
+def killed(site: Site) -> None:
+    """A mount without a store is killed."""
+    mount = site.mount("a")
+    fill(mount.path)
+    change(mount.path)
+    mount.kill_supervisor()
+    harness.wait_until(lambda: not mount.pids(), 30, "the end of the worker")
+
+
+def s3(site: Site, kind: str = "s3") -> None:
+    """Only the store is left."""
+    mount = site.mount("a", kind)
+    fill(mount.path)
+    mount.umount()
+
+
+def directory(site: Site) -> None:
+    s3(site, "directory")
+
+
+def pending(site: Site) -> None:
+    """A mount knows a part of its bucket, and has changes that the store did not accept."""
+    s3(site)
+    mount = site.mount("a", "s3")
+    os.listdir(mount.path)
+    os.stat(mount.path / "cold/listed")
+    for name in ("x", "run", "hollow"):
+        describe(mount.path / name)
+    for name in ("x/renamed", "x/sub/a", "x/chmod"):
+        mount.run("evict", path=name)
+    mount.run("umount")
+    with failing_uploads(site):
+        change(site.mount("a", "s3").path)
+        mount.run("umount", "--no-drain", check=False)
+
+
+def cluster(site: Site) -> None:
+    """Two nodes have uploaded files, and changes that are only in their memory."""
+    a, b = (site.mount(name, "cluster", "s3") for name in "ab")
+    fill(a.path)
+    a.run("wait")
+    a.run("evict", path="run/step_1/large")
+    for mount in (b, a):
+        mount.run("umount")
+    with failing_uploads(site):
+        site.mount("a", "cluster", "s3")
+        change(site.mount("b", "cluster", "s3").path)
+        for mount in (b, a):
+            mount.run("umount", "--no-drain", check=False)
+
+
+def offline(site: Site) -> None:
+    """Two nodes have no store, and node a has changes that etcd does not know."""
+    a, b = (site.mount(name, "cluster") for name in "ab")
+    fill(a.path)
+    a.run("wait", "--until", "replicated")
+    describe(a.path)
+    site.etcd.members[0].kill()
+    change(a.path)
+    for mount in (a, b):
+        mount.run("umount", "--no-drain", check=False)
+    site.etcd.members[0].again()
+
+
+def main() -> None:
+    release, command = sys.argv[1:]
+    folder = RECORDINGS / release
+    folder.mkdir(exist_ok=True)
+    os.umask(0o022)
+    with contextlib.ExitStack() as stack:
+        stack.callback(harness.close_all)
+        base = harness.session_base()
+        rgw = stack.enter_context(contextlib.closing(Rgw.start(base / "rgw")))
+        etcd = stack.enter_context(contextlib.closing(EtcdCluster(base / "etcd")))
+
+        def new_site():
+            return contextlib.closing(Site(rgw, etcd, Path(tempfile.mkdtemp(dir=base)), (command,)))
+
+        for scenario in (killed, s3, directory, pending, cluster, offline):
+            if (path := folder / f"{scenario.__name__}.xz").exists():
+                continue
+            with new_site() as site:
+                scenario(site)
+                assert not any(mount.answers() for mount in site.mounts.values())
+                harness.wait_until(
+                    lambda: not {b"node/a", b"node/b"} & {*site.keys()},
+                    60,
+                    "the end of the leases",
+                    0.5,
+                )
+                site.record(path)
+        if not (path := folder / "interface.txt").exists():
+            with new_site() as site:
+                path.write_text("\n".join(sorted(list_interface(site))) + "\n")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,87 @@
+"""This version reads all data of each release, and offers everything that the release offered."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.support.harness import wait_until
+from tests.upgrade.files import change, describe, expected, fill, write
+from tests.upgrade.interface import list_interface
+from tests.upgrade.site import RECORDINGS, RELEASES
+
+each_release = pytest.mark.parametrize("release", RELEASES)
+
+
+def save(top):
+    write(top / "after/new", 5000)
+    write(top / "x/secret", 55)
+
+
+@each_release
+def test_arena_of_a_killed_mount(site, release):
+    site.restore(release, "killed")
+    mount = site.mount("a")
+    save(mount.path)
+    assert describe(mount.path) == expected(fill, change, save)
+
+
+@each_release
+@pytest.mark.parametrize("kind", ["s3", "directory"])
+def test_store_of_a_release(site, release, kind):
+    site.restore(release, kind)
+    mount = site.mount("a", kind)
+    assert describe(mount.path, from_store=True) == expected(fill, from_store=True)
+    mount.run("verify", "--from", "durable")
+
+
+@each_release
+def test_pending_uploads_are_finished(site, release):
+    site.restore(release, "pending")
+    mount = site.node("a")
+    refused = mount.cli("umount", mount.name, "--discard", check=False)
+    assert refused.returncode == 6 and "not durable" in refused.stderr
+    for _ in ("the old arena", "the bucket alone"):
+        site.mount("a", "s3")
+        assert describe(mount.path, from_store=True) == expected(fill, change, from_store=True)
+        mount.umount()
+
+
+@each_release
+def test_stopped_cluster_with_pending_uploads(site, release):
+    site.restore(release, "cluster")
+    with ThreadPoolExecutor() as pool:
+        a, b = pool.map(lambda name: site.mount(name, "cluster", "s3"), "ab")
+    save(a.path)
+    assert describe(a.path) == describe(b.path) == expected(fill, change, save)
+    for mount in (a, b):
+        mount.run("wait")
+    for mount in (a, b):
+        mount.umount()
+    alone = site.mount("c", "s3")
+    assert describe(alone.path, from_store=True) == expected(fill, change, save, from_store=True)
+
+
+@each_release
+def test_replicas_and_offline_changes(site, release):
+    site.restore(release, "offline")
+    new = site.mount("c", "cluster")
+    site.mount("b", "cluster")
+    assert describe(new.path) == expected(fill)
+    save(new.path)
+    late = site.mount("a", "cluster")
+    wait_until(lambda: not late.status()["cluster"]["waiting"], 60, "the offline changes")
+    for mount in site.mounts.values():
+        assert describe(mount.path) == expected(fill, change, save)
+
+
+def test_nothing_that_a_release_offered_is_missing(site):
+    offered = list_interface(site)
+    missing = [
+        f"{release}: {line}"
+        for release in RELEASES
+        for line in (RECORDINGS / release / "interface.txt").read_text().splitlines()
+        if line not in offered
+    ]
+    assert not missing, "\n".join(missing)
