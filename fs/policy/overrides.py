@@ -47,8 +47,9 @@ class Overrides:
         return "always" if "always" in found else "never" if "never" in found else None
 
     def _inherited(self, directory: int) -> Override | None:
-        while not (override := self._own(directory)) and directory != ROOT_INO:
-            directory = self._index.parent(directory)
+        node_of = self._index.node_ids.node  # a directory that another node moves gets a new id
+        while not (override := self._own(node_of(directory))) and directory != ROOT_INO:
+            directory = self._index.parent(node_of(directory))
         return override
 
     def _own(self, ino: int) -> Override | None:

@@ -99,5 +99,7 @@ def test_persist_attribute_works_on_another_node(nodes, store):
     os.setxattr(other.path / "scratch/now é%", PERSIST, b"now")
     wait_until(lambda: list(store.glob("scratch/now*")), 30, "upload after 'now'")
     assert not (store / "private/f").exists()
-    os.removexattr(other.path / "private", PERSIST)
-    wait_until((store / "private/f").exists, 30, "upload after the removal of 'never'")
+    moved = (other.path / "private").rename(other.path / "moved")
+    assert "persist = never" in other.cli("policy", str(moved / "f")).stdout
+    os.removexattr(moved, PERSIST)
+    wait_until((store / "moved/f").exists, 30, "upload after the removal of 'never'")
