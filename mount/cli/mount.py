@@ -63,7 +63,7 @@ S3_FLAGS = ("endpoint_url", "region", "profile")
     "--read-only",
     is_flag=True,
     default=None,
-    help="Mount read-only, and write nothing to --durable.",
+    help="Mount read-only; without --cluster, write nothing to --durable.",
 )
 @click.option(
     "--noexec", is_flag=True, default=None, help="Do not allow programs on the mount to run."

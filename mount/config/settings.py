@@ -118,7 +118,10 @@ DESCRIPTIONS = {
             "owner of the root directory, set at each mount: `USER`, `USER:GROUP` or `:GROUP`. Empty: unchanged (at "
             "first, the user who mounts)"
         ),
-        "read_only": "mount read-only, for evaluation and inference; nothing is written to the object store",
+        "read_only": (
+            "mount read-only, for evaluation and inference; without `cluster`, "
+            "nothing is written to the object store"
+        ),
         "noexec": "do not allow programs on the mount to be executed",
         "settle_s": (
             "a first save without a final marker or pointer counts as complete after this pause; above 0, up to 86400"
