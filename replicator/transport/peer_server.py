@@ -176,6 +176,8 @@ class PeerServer:
                 self._idle[link] = scope
                 try:
                     message = await link.receive()
+                except (EOFError, trio.BrokenResourceError):
+                    return  # the client has closed an idle connection
                 finally:
                     self._idle.pop(link, None)
             if scope.cancelled_caught:
