@@ -628,5 +628,7 @@ def main() -> int:
         )
         return 1
     finally:
-        if settings["is_new"] and not supervisor.mounted:
+        # programs can write files before the worker reports that it serves
+        has_files = any(supervisor.run_dir.glob("arena/data/*"))
+        if settings["is_new"] and not supervisor.mounted and not has_files:
             arena.remove_all(supervisor.run_dir, keep_log=True)
