@@ -82,7 +82,7 @@ class ObjectWriter:
         if ready.is_resumed:
             wanted = wanted._replace(mtime_ns=UNKNOWN_MTIME_NS)
 
-        def request(expect: str) -> str:
+        def request(expect: str | None) -> str:
             try:
                 return transfer.store.complete(key, ready.upload_id, ready.parts, expect)
             except UploadMissing:
@@ -127,13 +127,13 @@ class ObjectWriter:
         meta = metadata_of(attr, digests)
         sources = KnownObject(source, digests), KnownObject(wanted, digests)
 
-        def copy(etag: str, expect: str) -> str:
+        def copy(etag: str, expect: str | None) -> str:
             try:
                 return transfer.store.copy(source.key, key, meta, etag, expect)
             except StoreRefused as error:
                 raise _CopyRefused(str(error)) from error
 
-        def request(expect: str) -> str:
+        def request(expect: str | None) -> str:
             try:
                 return copy(source.etag, expect)
             except KeyTaken:
@@ -188,7 +188,7 @@ class ObjectWriter:
             self._record(key, None)  # a directory without an object of its own
             return
 
-        def request(expect: str) -> str:
+        def request(expect: str | None) -> str:
             self._transfer.store.delete(key, expect)
             return ""
 
@@ -199,7 +199,7 @@ class ObjectWriter:
         key: str,
         wanted: StoredObject | None,
         action: str,
-        request: Callable[[str], str],
+        request: Callable[[str | None], str],
         digests: Digests | None = None,
         entry_id: int | None = None,
     ) -> None:

@@ -93,4 +93,4 @@ class ReadOnlyCommands(FileCommands):
     async def do_persist(self, request: Request, job: Job) -> Answer:
         raise CkptfsError("this mount is read-only; use the mount that writes to the object store")
 
-    do_policy = do_restore = do_retained = do_rollback = do_persist
+    do_policy = do_restore = do_retained = do_persist

@@ -94,8 +94,8 @@ class S3Listing:
         if not answer.get("IsTruncated"):
             return Page(objects, prefixes, None)
         following = answer.get("NextContinuationToken")
-        if answer.get(CLEANED):
-            # Ceph's token is the last key, whose characters XML could not contain
+        if answer.get(CLEANED) or "\ufffd" in (following or ""):
+            # the token of Ceph and SeaweedFS is the last key, whose characters XML could not contain
             last = [found["Key"] for found in answer.get("Contents", ())]
             last += [found["Prefix"] + LAST_CHARACTER for found in answer.get("CommonPrefixes", ())]
             following = AFTER + max(last)[len(self._start) :] if last else None

@@ -68,7 +68,7 @@ class GuardedChange:
         old = objects.get(key)
         self.attempts = 0
         self._key = key
-        self._expect = ABSENT if old is None else old.etag
+        self._expect: str | None = ABSENT if old is None else old.etag
         self._deletes = wanted is None
         self._known = [KnownObject.of(objects, each) for each in (old, wanted) if each is not None]
         self._is_new = self._is_unchecked = False
@@ -83,7 +83,7 @@ class GuardedChange:
             return True
         return any(known.matches(info) for known in self._known)
 
-    def send(self, store: ObjectStore, request: Callable[[str], str]) -> str:
+    def send(self, store: ObjectStore, request: Callable[[str | None], str]) -> str:
         """Calls *request* with the ETag to expect, and returns its result. Blocks.
 
         The object of another program stays: a deletion counts as done, and any other change raises StoreRefused.
@@ -95,8 +95,10 @@ class GuardedChange:
                 return request(self._expect)
             except KeyTaken:
                 info = head_or_none(store, self._key)
-            if info is None or self._is_ours(info):
-                self._expect = ABSENT if info is None else info.etag
+            if info is None:
+                self._expect = ABSENT
+            elif self._is_ours(info):
+                self._expect = info.etag or None  # some services have no ETags for directories
             elif self._deletes:
                 log.warning("%s is not deleted, because another program has replaced it", url)
                 return ""

@@ -64,7 +64,7 @@ def directory(node: S3Mount) -> Iterator[Path]:
     shutil.rmtree(path)
     node.wait_durable()
     harness.wait_until(lambda: node.bucket.uploads() == [], 20, "no upload is left over")
-    assert node.bucket.keys() == []
+    harness.wait_until(lambda: node.bucket.keys() == [], 20, "the release of the last checkpoint")
     assert node.durable_status()["troubles"] == []
     assert node.proxy.errors == []
 

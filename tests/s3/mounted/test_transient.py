@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from fs.storage.base import HIDDEN
 from tests.s3.bucket import Bucket
 from tests.s3.mounted.lib import LARGE_BYTES, MIB, SMALL_BYTES, S3Mount, below, files, use
 from tests.support.harness import wait_until
@@ -67,6 +68,10 @@ LOST_ANSWERS: dict[str, tuple[str, Fault]] = {
 }
 
 
+def is_about_a_file(request) -> bool:
+    return HIDDEN not in request.key
+
+
 @pytest.mark.parametrize("name", FAULTS)
 def test_failing_upload_is_reported_and_loses_nothing(
     node: S3Mount, directory: Path, name: str
@@ -74,7 +79,7 @@ def test_failing_upload_is_reported_and_loses_nothing(
     operation, fault, reason = FAULTS[name]
     data = os.urandom(SMALL_BYTES if operation == PUT else LARGE_BYTES)
     model = directory / "model"
-    node.proxy.inject(fault, operation=operation, times=None)
+    node.proxy.inject(fault, operation=operation, when=is_about_a_file, times=None)
     model.write_bytes(data)
     kept = use(directory)
 
@@ -86,7 +91,7 @@ def test_failing_upload_is_reported_and_loses_nothing(
     # not shown during a new attempt
     wait_until(lambda: re.search(line, node.cli_status()), 20, f"{line} in the status")
     exit_status, output = node.cli_wait(model)
-    assert exit_status == 5
+    assert exit_status == 5, node.log()[-2000:]
     assert f"{model}: timed out" in output and node.key(model) in output
     assert re.search(reason, output)
 
@@ -105,7 +110,7 @@ def test_failing_upload_is_reported_and_loses_nothing(
 def test_upload_succeeds_after_lost_answer(node: S3Mount, directory: Path, name: str) -> None:
     operation, fault = LOST_ANSWERS[name]
     data = os.urandom(SMALL_BYTES if operation == PUT else LARGE_BYTES)
-    rule = node.proxy.inject(fault, operation=operation)
+    rule = node.proxy.inject(fault, operation=operation, when=is_about_a_file)
     (directory / "model").write_bytes(data)
     (directory / "marker").write_bytes(b"model")
     node.wait_durable()
