@@ -25,7 +25,7 @@ install_packages() {
 }
 
 python=
-for candidate in python3 python3.13 python3.12 python3.11; do
+for candidate in python3 python3.14 python3.13 python3.12 python3.11; do
     if "$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
         python=$candidate
         break
@@ -44,7 +44,8 @@ if [[ ! -x $daemon_venv/bin/ckptfs ]]; then
     fi
     install_packages "${packages[@]}"
     python=${python:-python3}
-    "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' || die "Python 3.11 or later is needed"
+    "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||
+        die "Python 3.11 or later is needed; get one as in docs/getting-started.md, and put it first on PATH"
     say "installing ckptfs into $daemon_venv"
     "$python" -m venv --clear "$daemon_venv"
     "$daemon_venv/bin/pip" install -q -e "$repo"

@@ -4,6 +4,7 @@
 #     ./tests/run.sh                                 all checks
 #     ./tests/run.sh -m "not mount and not slow"     quick tests, which need neither root nor /dev/fuse
 #     ./tests/run.sh tests/fs/posix -k rename        any arguments of pytest
+#     ./tests/run.sh --platforms [PART...]           other stores, etcd, Pythons and kernels (docs/platforms.md)
 #
 # Installs missing system packages, and Python packages into a virtual environment. A second run installs nothing and
 # needs no network. Fails if the tests leave a mount or a process behind.
@@ -19,6 +20,8 @@ cd "$repo"
 venv=${CKPTFS_TEST_VENV:-$repo/.venv-test}
 timeout_s=${CKPTFS_TEST_TIMEOUT_S:-4500}
 workers=${CKPTFS_TEST_WORKERS:-$(($(nproc) < 2 ? 2 : 4))}
+platforms=
+if [[ ${1:-} == --platforms ]]; then platforms=yes; shift; fi
 export PIP_DISABLE_PIP_VERSION_CHECK=1
 # The tests start thousands of Python processes, which would otherwise all compile the modules again.
 unset PYTHONDONTWRITEBYTECODE
@@ -61,6 +64,12 @@ chattr e2fsprogs
 systemd-analyze systemd
 promtool prometheus
 LIST
+    if [[ -n $platforms ]]; then
+        command -v qemu-system-x86_64 >/dev/null || echo qemu-system-x86
+        command -v qemu-system-aarch64 >/dev/null || echo qemu-system-arm
+        command -v cpio >/dev/null || echo cpio
+        [[ -e /usr/share/keyrings/debian-archive-keyring.gpg ]] || echo debian-archive-keyring
+    fi
     if command -v pkg-config >/dev/null && pkg-config --exists fuse3; then return; fi
     echo libfuse3-dev
 }
@@ -183,9 +192,11 @@ install_packages
 update_venv
 PATH=$venv/bin:$PATH
 
-check ruff check .
-check ruff format --check .
-check mypy --strict fs replicator mount
+if [[ -z $platforms ]]; then
+    check ruff check .
+    check ruff format --check .
+    check mypy --strict fs replicator mount
+fi
 
 if [[ $EUID == 0 ]]; then
     python -c 'from tests.support import harness; harness.close_stale()'
@@ -194,6 +205,12 @@ work=$(mktemp -d "${TMPDIR:-/tmp}/cfs-$$-XXXXXX")
 chmod 755 "$work" # some tests run as other users
 trap clean_up EXIT
 trap 'exit 130' INT TERM HUP
+
+if [[ -n $platforms ]]; then
+    TMPDIR=$work CKPTFS_TEST_RUN=$work python -m tests.deploy.platforms "$@"
+    check_leftovers
+    exit
+fi
 
 say "pytest $*"
 log=$work/pytest.log

@@ -55,3 +55,8 @@ def test_doctor_names_exactly_the_open_ports(tmp_path, pattern, replacement, ope
     warnings = [finding.found for finding in findings if finding.level == "warn"]
     assert [warning.split()[0] for warning in warnings] == open_ports
     assert all("is open without a certificate" in warning for warning in warnings)
+
+
+def test_doctor_checks_the_etcd_of_a_mounted_node(nodes):
+    output = nodes.add("a").cli("doctor").stdout
+    assert f"peer port {nodes.etcd.members[0].peer_url} is open without a certificate" in output

@@ -1,0 +1,120 @@
+"""Runs the parts that the arguments name, or all. Exit status 1: one of them failed."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from tests.deploy.platforms import downloads, virtual_machine
+
+CONTRACT = "tests/fs/storage/test_contract.py"
+RESUME = "tests/deploy/platforms/resume.py"  # its name keeps it out of the default suite
+ONLY_LOOPBACK = ("unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "-")
+
+
+def run_pytest(programs: Path, *arguments: str, python: str | Path = sys.executable) -> bool:
+    """Runs pytest with *programs* first on PATH. A skipped test fails."""
+    env = os.environ | {"PATH": f"{programs}:{os.environ['PATH']}", "CI": "true"}
+    return subprocess.call([*ONLY_LOOPBACK, python, "-m", "pytest", "-q", *arguments], env=env) == 0
+
+
+def show_versions(environment: Path, *packages: str) -> None:
+    for package in packages:
+        for record in environment.glob(f"conda-meta/{package}-[0-9]*.json"):
+            print(record.stem, flush=True)
+
+
+def on_store(name: str, package: str) -> bool:
+    environment = downloads.cached(name, lambda directory: downloads.conda(directory, package))
+    show_versions(environment, package)
+    server = ("-p", "tests.deploy.platforms.other_stores", f"--s3-server={name}")
+    return run_pytest(environment / "bin", *server, "-m", "services", CONTRACT, RESUME)
+
+
+def on_newest_etcd() -> bool:
+    def unpack(directory: Path) -> None:
+        architecture = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
+        downloads.debian(
+            directory, "sid", architecture, "etcd-server", "etcd-client", only="etcd-*"
+        )
+
+    programs = downloads.cached("etcd", unpack) / "usr/bin"
+    subprocess.run([programs / "etcd", "--version"], check=True)
+    return run_pytest(
+        programs,
+        f"{RESUME}::test_job_resumes_on_another_node",
+        "tests/replicator/test_etcd.py",
+        "tests/replicator/test_etcd_space.py",
+        "tests/cluster/network/test_etcd_ports.py",
+        "tests/cluster/namespace/test_etcd_restore.py::test_node_that_only_read_restores_the_same_snapshot_twice",
+    )
+
+
+def conda_python(version: str) -> Path:
+    """Returns a Python of conda-forge, with pyfuse3 built for conda-forge's libfuse."""
+
+    def install(directory: Path) -> None:
+        downloads.conda(directory, f"python={version}", "pip", "libfuse3")
+        env = os.environ | {"PKG_CONFIG_PATH": f"{directory}/lib/pkgconfig"}
+        options = ("--no-cache-dir", "--no-binary=pyfuse3", "--no-warn-script-location")
+        pip = [directory / "bin/python", *downloads.PIP_INSTALL, *options]
+        subprocess.run([*pip, "setuptools", *downloads.libraries()], env=env, check=True)
+
+    return downloads.cached(f"python{version}", install) / "bin/python"
+
+
+def on_python(version: str) -> bool:
+    python = conda_python(version)
+    show_versions(python.parents[1], "python", "libfuse3")
+    return run_pytest(
+        python.parent,
+        *(CONTRACT, RESUME, "tests/deploy/test_packaging.py", "tests/mount/cli/test_doctor.py"),
+        "tests/replicator/test_etcd.py::test_old_and_new_authorities_work_with_strict_defaults",
+        python=python,
+    )
+
+
+def on_kernel(machine: virtual_machine.Machine, *tests: str) -> bool:
+    selection = ("-m", "not services", "-k", "not memory and not sidecars")
+    compiler = conda_python(virtual_machine.PYTHON)
+    return virtual_machine.run_tests(machine, [*selection, RESUME, *tests, CONTRACT], compiler)
+
+
+PARTS: dict[str, Callable[[], bool]] = {
+    "minio": partial(on_store, "minio", "minio-server"),
+    "seaweedfs": partial(on_store, "seaweedfs", "seaweedfs"),
+    "etcd": on_newest_etcd,
+    "python3.13": partial(on_python, "3.13"),
+    "python3.14": partial(on_python, "3.14"),
+    "linux6.1": partial(
+        on_kernel, virtual_machine.LINUX_6_1, "tests/fs/fuse/test_without_resend.py"
+    ),
+    "pages16k": partial(on_kernel, virtual_machine.PAGES_16K),
+}
+
+
+def main(names: list[str]) -> int:
+    if unknown := [name for name in names if name not in PARTS]:
+        sys.exit(f"--platforms: there is no part {unknown[0]!r}; choose from {', '.join(PARTS)}")
+    if os.geteuid():
+        sys.exit("--platforms: the tests mount filesystems; run them as root")
+    results = {}
+    for name in names or PARTS:
+        print(f"\n-- {name}", flush=True)
+        try:
+            results[name] = PARTS[name]()
+        except (OSError, subprocess.CalledProcessError) as error:
+            print(f"cannot prepare {name}: {error}")
+            results[name] = False
+    print("\n-- result")
+    for name, has_passed in results.items():
+        print(f"{name}: {'passed' if has_passed else 'FAILED'}")
+    return 0 if all(results.values()) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

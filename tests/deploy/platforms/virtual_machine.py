@@ -1,0 +1,128 @@
+"""Runs pytest on another kernel, in qemu with software emulation, without a network or a disk.
+
+The guest has Debian 13's Python and a copy of the repository in RAM. Its clock counts instructions, so that slow
+emulation causes no timeouts.
+"""
+
+from __future__ import annotations
+
+import functools
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from tests.deploy.platforms import downloads
+from tests.support.harness import REPO_ROOT
+
+PYTHON = "3.13"
+TIMEOUT_S = 1800
+PASSED = "guest: tests passed"
+INIT = """#!/bin/sh
+export PATH=/usr/bin:/usr/sbin LANG=C.UTF-8 HOME=/tmp CI=true
+busybox mount -t proc proc /proc
+busybox mount -t sysfs sys /sys
+busybox mount -t devtmpfs dev /dev
+busybox mount -t tmpfs tmp /tmp
+ln -s /proc/self/fd /dev/fd
+busybox ip link set lo up
+for module in /modules/*; do [ ! -e "$module" ] || busybox insmod "$module"; done
+platform="Linux $(uname -rm), pages of $(python3 -Sc 'import mmap; print(mmap.PAGESIZE)') bytes"
+echo "$platform"
+cd /repo
+case "$platform" in *"{expected}"*) python3 -m pytest {arguments} && echo "{passed}" ;; esac
+busybox reboot -f
+"""
+
+
+class Machine(NamedTuple):
+    """A kernel package of Debian. *expected*: text that the guest's description of itself must contain."""
+
+    suite: str
+    architecture: str
+    kernel: str
+    cpu: str
+    qemu_options: str
+    console: str
+    expected: str
+
+
+LINUX_6_1 = Machine(
+    "bookworm", "amd64", "linux-image-amd64", "x86_64", "-cpu Nehalem", "ttyS0", "Linux 6.1."
+)
+PAGES_16K = Machine(
+    "trixie", "arm64", "linux-image-arm64-16k", "aarch64", "-M virt -cpu neoverse-n1", "ttyAMA0", "of 16384 bytes"
+)  # fmt: skip
+
+
+def run_tests(machine: Machine, arguments: Sequence[str], compiler: Path) -> bool:
+    """Boots, runs pytest, and returns whether it passed. *compiler*: the guest's version of Python, for this host."""
+    system = downloads.cached(machine.kernel, functools.partial(_build_system, machine, compiler))
+    with tempfile.TemporaryDirectory() as temporary:
+        root, initrd = Path(temporary, "root"), Path(temporary, "initrd")
+        shutil.copytree(
+            REPO_ROOT, root / "repo", ignore=shutil.ignore_patterns(".*", "__pycache__")
+        )
+        words = shlex.join(["--color=no", "--assert=plain", *arguments])
+        (root / "init").write_text(
+            INIT.format(arguments=words, expected=machine.expected, passed=PASSED)
+        )
+        (root / "init").chmod(0o755)
+        shutil.copy(system / "initrd", initrd)
+        _append(root, initrd, compiler)
+        command = [
+            *("timeout", "--foreground", str(TIMEOUT_S), f"qemu-system-{machine.cpu}"),
+            *machine.qemu_options.split(),
+            *"-accel tcg -icount shift=0,sleep=off -m 3072 -no-reboot".split(),
+            *"-nodefaults -nic none -display none -serial stdio".split(),
+            *("-kernel", str(system / "kernel"), "-initrd", str(initrd), "-append"),
+            f"console={machine.console} quiet panic=-1 mitigations=off cryptomgr.notests norandmaps",
+        ]
+        has_passed = False
+        with subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, errors="replace"
+        ) as qemu:
+            for line in qemu.stdout:
+                print(line, end="", flush=True)
+                has_passed |= line.strip() == PASSED
+        return has_passed
+
+
+def _build_system(machine: Machine, compiler: Path, system: Path) -> None:
+    """Creates the files `kernel` and `initrd` in *system*."""
+    root, kernel = system / "root", system / "package"
+    system.mkdir()
+    downloads.debian(kernel, machine.suite, machine.architecture, machine.kernel, only="linux-*")
+    downloads.debian(
+        root, "trixie", machine.architecture, "python3-pyfuse3", "coreutils", "dash", "busybox"
+    )
+    for name in ("proc", "sys", "dev", "tmp", "run", "modules"):
+        (root / name).mkdir(exist_ok=True)
+    for name in ("bin", "lib", "lib64"):
+        (root / name).symlink_to(f"usr/{name}")
+    (root / "etc/passwd").write_text("root:x:0:0::/tmp:/bin/sh\n")
+    shutil.copy(next(kernel.glob("boot/vmlinuz*")), system / "kernel")
+    for module in kernel.rglob("fuse.ko*"):
+        shutil.copy(module, root / "modules")
+    wheels = [name for name in downloads.libraries() if not name.startswith("pyfuse3")]
+    options = [f"--platform=manylinux{tag}_{machine.cpu}" for tag in ("2014", "_2_28")]
+    options += [f"--python-version={PYTHON}", "--only-binary=:all:", "--no-compile"]
+    options += [f"--target={root}/usr/local/lib/python{PYTHON}/dist-packages"]
+    subprocess.run([sys.executable, *downloads.PIP_INSTALL, *options, *wheels], check=True)
+    shutil.rmtree(root / "usr/share")
+    _append(root, system / "initrd", compiler)
+    for directory in (root, kernel):
+        shutil.rmtree(directory)
+
+
+def _append(root: Path, initrd: Path, compiler: Path) -> None:
+    """Appends a tree to an initramfs. Compiles its modules first, which would take minutes in the guest."""
+    subprocess.run([compiler, "-m", "compileall", "-qq", "-e", root, root], check=False)
+    with initrd.open("ab") as file:
+        subprocess.run(
+            "find . | cpio -o -H newc --quiet", shell=True, cwd=root, stdout=file, check=True
+        )
