@@ -13,7 +13,7 @@
     _imported                 whether the objects that existed before the cluster are in the namespace
     _summary                  files of the whole cluster without enough replicas (replicator.replication.report)
     _era                      HistoryRecord: changes when lost data is restored (replicator.metadata.restoring)
-    _witness/<node>           shows a node that etcd has lost data (replicator.etcd_witness)
+    _witness/<node>           shows a node that etcd has lost data (replicator.metadata.witness)
     _epoch/<node>             the worker that may make changes for a node; each of its transactions requires it
     _op/<node>/<slot>         last change of a node in each of its slots
 
