@@ -119,7 +119,7 @@ DESCRIPTIONS = {
             "first, the user who mounts)"
         ),
         "read_only": (
-            "mount read-only, for evaluation and inference; without `cluster`, "
+            "mount [read-only](stores.md#read-only-mounts), for evaluation and inference; without `cluster`, "
             "nothing is written to the object store"
         ),
         "noexec": "do not allow programs on the mount to be executed",
