@@ -3,6 +3,7 @@
 Invariants:
 - A key is marked as unsure before the request is sent, and its row is written after the answer. If the answer is
   lost (a crash, a cancelled round), `settle` asks the store.
+- Requests for one key never overlap, also if the key moves to another round. A late retry could undo a newer change.
 - Each call may be repeated. If the store refuses it, it raises KeyRefused. A refused copy becomes an upload.
 - Objects of other programs are neither replaced nor deleted (fs.upload.transfer.proof), and never get a row.
 """
@@ -13,6 +14,7 @@ import logging
 import stat
 from collections.abc import Callable
 from functools import partial
+from weakref import WeakValueDictionary
 
 import trio
 
@@ -51,6 +53,7 @@ class ObjectWriter:
     def __init__(self, transfer: TransferContext, differences: Differences) -> None:
         self._transfer = transfer
         self._differences = differences
+        self._locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
         self._copies: set[int] = set()
         self._reuploads: set[Reupload] = set()
         self.written_objects = 0
@@ -205,36 +208,37 @@ class ObjectWriter:
     ) -> None:
         """Sends a request that changes an object, and records the result. *entry_id*: its multipart upload, if any."""
         transfer = self._transfer
-        while not transfer.may_commit():  # noqa: ASYNC110 (no event to wait for)
-            await trio.sleep(PERMISSION_POLL_S)
-        transfer.fault("commit:before_begin")
-        was_sure = not transfer.objects.is_unsure(key)
-        with transfer.index.transaction():
-            transfer.objects.mark_unsure(key, wanted)
-            if wanted is not None and digests is not None:
-                transfer.objects.set_digests(wanted.ino, wanted.version, digests)
-        transfer.fault("commit:begun")
-        change = GuardedChange(transfer.objects, key, wanted)
-        try:
-            etag = await transfer.caller.attempt(
-                key, action, lambda: change.send(transfer.store, request)
-            )
-        except (KeyRefused, _CopyRefused):
-            if (
-                was_sure and change.attempts == 1
-            ):  # no answer was lost, so the object can still be copied
-                with transfer.index.transaction():
-                    transfer.objects.mark_sure(key)
-            raise
-        transfer.caller.accept(key)
-        transfer.fault("commit:visible")
-        if wanted is not None:
-            wanted = wanted._replace(etag=etag, at_ns=wanted.at_ns or transfer.now_ns())
-        before = self._record(key, wanted, entry_id)
-        self.written_objects += 1
-        self.written_bytes += 0 if wanted is None else wanted.size
-        transfer.fault("commit:finished")
-        await transfer.announce(before, wanted)
+        async with self._locks.setdefault(key, trio.Lock()):
+            while not transfer.may_commit():  # noqa: ASYNC110 (no event to wait for)
+                await trio.sleep(PERMISSION_POLL_S)
+            transfer.fault("commit:before_begin")
+            was_sure = not transfer.objects.is_unsure(key)
+            with transfer.index.transaction():
+                transfer.objects.mark_unsure(key, wanted)
+                if wanted is not None and digests is not None:
+                    transfer.objects.set_digests(wanted.ino, wanted.version, digests)
+            transfer.fault("commit:begun")
+            change = GuardedChange(transfer.objects, key, wanted)
+            try:
+                etag = await transfer.caller.attempt(
+                    key, action, lambda: change.send(transfer.store, request)
+                )
+            except (KeyRefused, _CopyRefused):
+                if (
+                    was_sure and change.attempts == 1
+                ):  # no answer was lost, so the object can still be copied
+                    with transfer.index.transaction():
+                        transfer.objects.mark_sure(key)
+                raise
+            transfer.caller.accept(key)
+            transfer.fault("commit:visible")
+            if wanted is not None:
+                wanted = wanted._replace(etag=etag, at_ns=wanted.at_ns or transfer.now_ns())
+            before = self._record(key, wanted, entry_id)
+            self.written_objects += 1
+            self.written_bytes += 0 if wanted is None else wanted.size
+            transfer.fault("commit:finished")
+            await transfer.announce(before, wanted)
 
     def _record(
         self,
@@ -268,17 +272,22 @@ class ObjectWriter:
     async def settle(self, key: str, wanted: StoredObject | None) -> None:
         """Asks the store which object an unsure key has. *wanted*: the object that the lost request was to create."""
         transfer = self._transfer
-        info = await transfer.caller.attempt(
-            key, "asking for", lambda: head_or_none(transfer.store, key)
-        )
-        old = transfer.objects.get(key)
-        found = None if info is None else self._identify(info, old, wanted)
-        if info is not None and found is None and old is not None:
-            log.warning("%s was replaced by another program, and stays", transfer.store.url(key))
-            with transfer.index.transaction():
-                transfer.objects.mark_replaced(old)
-        before = self._record(key, found, wanted=wanted)
-        await transfer.announce(before, found)
+        async with self._locks.setdefault(key, trio.Lock()):
+            if not transfer.objects.is_unsure(key):
+                return  # the request was still running
+            info = await transfer.caller.attempt(
+                key, "asking for", lambda: head_or_none(transfer.store, key)
+            )
+            old = transfer.objects.get(key)
+            found = None if info is None else self._identify(info, old, wanted)
+            if info is not None and found is None and old is not None:
+                log.warning(
+                    "%s was replaced by another program, and stays", transfer.store.url(key)
+                )
+                with transfer.index.transaction():
+                    transfer.objects.mark_replaced(old)
+            before = self._record(key, found, wanted=wanted)
+            await transfer.announce(before, found)
 
     def _identify(
         self, info: ObjectInfo, old: StoredObject | None, wanted: StoredObject | None

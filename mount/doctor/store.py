@@ -6,11 +6,12 @@ Invariant: it changes only its own objects below `.ckptfs-tier/probes/`, and not
 from __future__ import annotations
 
 import secrets
+import time
 from collections.abc import Callable
 from typing import TypeVar
 
 from fs.errors import CkptfsError
-from fs.storage.base import PROBES, ObjectStore, StoreRefused
+from fs.storage.base import PROBES, ObjectStore, StoreError, StoreRefused
 from fs.storage.options import S3Options, open_store
 from fs.storage.s3.store import S3Store
 from mount.config.settings import Settings
@@ -20,8 +21,20 @@ T = TypeVar("T")
 NAME = "object store"
 DATA = b"written by ckptfs doctor\n"
 TIMEOUT_S = 10.0
+RETRIES, RETRY_S = 2, 0.5
 _UPLOADED_AGAIN = "renamed files are uploaded again"
 _PARTS_STAY = "parts of interrupted uploads stay in the bucket"
+
+
+def _with_retries(request: Callable[[], T]) -> T:
+    for _ in range(RETRIES):
+        try:
+            return request()
+        except StoreRefused:
+            raise
+        except StoreError:
+            time.sleep(RETRY_S)
+    return request()
 
 
 class StoreTrial:
@@ -38,7 +51,7 @@ class StoreTrial:
     ) -> T | None:
         """Returns the result of a request, or None. *effect*: of a refusal, if a mount works nevertheless."""
         try:
-            result = request()
+            result = _with_retries(request)
         except StoreRefused as error:
             text = str(error)
             advice = "correct the store or its settings"

@@ -158,6 +158,7 @@ def test_doctor_leaves_nothing_in_the_store(doctor, bucket, proxy) -> None:
     bucket.put("f")
     assert "can list, read" in doctor(read_only=True)[0].found
     assert {request.method for request in proxy.requests} == {"GET"}
+    proxy.inject(s3_faults.slow_down(), operation="put_object")
     assert [finding.level for finding in doctor()] == ["ok"]
     assert (bucket.keys(), bucket.uploads()) == (["f"], [])
 

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from fs.storage.base import StoreRefused
+from fs.upload.differences import Version
 from fs.upload.transfer.context import TransferSizes
 from tests.support.nodes.discovery_node import DiscoveryNode
 from tests.support.nodes.durable_node import contents, run
@@ -136,6 +137,22 @@ def test_renamed_object_stays_if_it_cannot_be_read(tmp_path, memory) -> None:
             assert memory.head("archived").size == len(LARGE)
             await node.rename("moved", "archived")
             await until(lambda: not node.transfer.caller.troubles)
+        node.close()
+
+    run(main)
+
+
+def test_late_retry_does_not_undo_a_newer_version(tmp_path, memory) -> None:
+    async def main() -> None:
+        node = start(tmp_path, memory)
+        writer = node.publisher.writer
+        memory.plan.fail("put", when="after")
+        async with trio.open_nursery() as nursery:
+            for data in (b"old", b"new"):
+                await node.write("f", data)
+                nursery.start_soon(writer.put, "f", Version(await node.find("f")), data)
+                await until(lambda: memory.history)
+        assert contents(memory) == {"f": b"new"}
         node.close()
 
     run(main)
