@@ -77,7 +77,8 @@ def plan_recovery(
 
 
 def _is_broken(save: Save, damage: Damage) -> bool:
-    if any(map(damage.is_lost, save.listing.files.values())):
+    replaced = {writer.key for writer in save.listing.writing}
+    if any(damage.is_lost(file) for key, file in save.listing.files.items() if key not in replaced):
         return True
     is_accepted = not save.problem and save.last_ns <= damage.accepted_ns
     is_whole = (save.is_complete or is_accepted) and not save.listing.writing

@@ -3,7 +3,7 @@
 Invariants:
 - Writing a data file again begins the next save. Files of two saves are never evidence for each other.
 - A save is complete only if no file is open for writing, none is cut off, and the names show no unfinished save. It
-  also needs evidence: its pointer, its final marker, or as many and as large files as its predecessor.
+  also needs evidence: its pointer, its final marker, or as many and as large files as a predecessor without marker.
 - Without evidence, only a first save or a shape seen twice running is complete, once it has ended: after a pause, or
   when the next save begins. Any other takes PATIENCE_NS. No pause counts while a writer is silent.
 """
@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from fs.checkpoints.completeness import covers, has_final_marker, objection
+from fs.checkpoints.frameworks import FINAL_MARKERS
 from fs.checkpoints.keeping.records import MAX_FILES, OpenWriter, SavedFile, VersionId, WholeSave
 
 PATIENCE_NS = 600 * 10**9
@@ -72,6 +73,17 @@ class Save:
     def last_ns(self) -> int:
         return max((file.mtime_ns for file in self.written.values()), default=0)
 
+    def markers(self) -> set[str]:
+        """Returns the final markers that this save has written, and not an earlier one under the same names."""
+        first_ns = min((file.mtime_ns for file in self.written.values()), default=0)
+        keys = [
+            key
+            for key, file in self.listing.files.items()
+            if key in self.written or file.mtime_ns >= first_ns
+        ]
+        markers = {key for key in keys if FINAL_MARKERS.fullmatch(key.rpartition("/")[2])}
+        return markers if markers and has_final_marker(keys) else set()
+
     def longest_break(self) -> tuple[int, int]:
         """Returns the length and the start of the longest time in which no file of the save was open."""
         spans = sorted(
@@ -114,10 +126,18 @@ class SaveHistory:
             save = self._begin(checkpoint.label, now_ns)
             save.listing = SaveListing(files=files)
             carried = set(checkpoint.carried)
-            save.written = {key: file for key, file in files.items() if key not in carried}
+            save.written = {
+                key: file
+                for key, file in files.items()
+                if key not in carried and self._counts(file)
+            }
             save.pointers = {file.key: file for file in checkpoint.pointers}
             save.shape, save.is_complete, save.checkpoint = self._shape(save), True, checkpoint
             self._seen |= {key: (file, 0) for key, file in files.items()}
+
+    def _counts(self, file: SavedFile) -> bool:
+        """Returns whether writing a file is a part of saving. Beside fixed names, a job also writes its status."""
+        return file.is_data or not self.is_fixed
 
     # observing
 
@@ -160,7 +180,7 @@ class SaveHistory:
             self._seen[file.key] = file, seen_ns if is_same else now_ns
             if is_same and file.key in save.written:
                 save.written[file.key] = file
-            elif not is_same and (file.is_data or not self.is_fixed):
+            elif not is_same and self._counts(file):
                 save = self._add(save, file, now_ns - seen_ns, now_ns)
                 has_grown = True
         if save.written.keys() & (save.listing.files.keys() - listing.files.keys()):
@@ -238,6 +258,9 @@ class SaveHistory:
                 )
             if save.is_complete and is_current and self._is_ready(save, predecessor, facts):
                 self._record(save, facts)
+            is_repeated = not self.is_fixed and not is_current and save.label in self.current
+            if is_repeated and save.checkpoint is None:
+                continue  # the job crashed in it, so it is no model for the next attempt
             previous = save if save.written else previous
             predecessor = save if save.is_complete else predecessor
 
@@ -270,7 +293,7 @@ class SaveHistory:
     ) -> bool:
         if save.pointers and len(save.pointers) >= len(predecessor.pointers if predecessor else ()):
             return True
-        if self._has_marker(save):
+        if save.markers():
             return True
         is_followed = save is not self.saves[-1]
         break_ns, _ = save.longest_break()
@@ -278,23 +301,13 @@ class SaveHistory:
         may_be_two = self.is_fixed and self._is_break(break_ns) and not is_followed
         if may_be_two and not self._has_paused(save, facts, wait_ns):
             return False
-        if predecessor is not None and covers(save.shape, predecessor.shape):
+        if predecessor and not predecessor.markers() and covers(save.shape, predecessor.shape):
             return True
-        if predecessor is None or (previous is not None and covers(save.shape, previous.shape)):
+        if predecessor is None or (previous is not None and _repeats(save, previous)):
             has_ended = is_followed and (predecessor is None or not facts.has_silent_writer)
             if has_ended or self._has_paused(save, facts, self._settle_ns):
                 return True
         return facts.now_ns - save.changed_ns >= PATIENCE_NS and not facts.has_silent_writer
-
-    def _has_marker(self, save: Save) -> bool:
-        """Returns whether the save itself has written a final marker, and not an earlier one under the same names."""
-        first_ns = min(file.mtime_ns for file in save.written.values())
-        keys = [
-            key
-            for key, file in save.listing.files.items()
-            if key in save.written or file.mtime_ns >= first_ns
-        ]
-        return has_final_marker(keys)
 
     def _is_ready(self, save: Save, predecessor: Save | None, facts: Circumstances) -> bool:
         """Returns whether the names show the whole save now, with the pointers that its predecessor had."""
@@ -303,7 +316,7 @@ class SaveHistory:
         if objection(list(save.listing.files)):
             return False
         has_pointers = predecessor is None or len(save.pointers) >= len(predecessor.pointers)
-        return has_pointers or self._has_paused(save, facts, self._settle_ns)
+        return has_pointers or save.changed_ns <= facts.accepted_ns
 
     def _record(self, save: Save, facts: Circumstances) -> None:
         files, known = save.listing.files, save.checkpoint
@@ -325,7 +338,7 @@ class SaveHistory:
                 tuple(file for _, file in sorted(files.items())),
                 tuple(file for _, file in sorted(save.pointers.items())),
                 tuple(save.listing.directories),
-                tuple(sorted(files.keys() - save.written.keys())),
+                tuple(sorted(files.keys() - save.written.keys() - save.markers())),
             )
 
     def forget_pointers(self, existing: Container[str]) -> None:
@@ -346,7 +359,7 @@ class SaveHistory:
             and all(
                 save.listing.files.get(file.key) == file
                 for file in save.checkpoint.files
-                if file.is_data or not self.is_fixed
+                if self._counts(file)
             )
         ]
 
@@ -354,6 +367,12 @@ class SaveHistory:
         """Returns the last complete save, and all after it."""
         complete = [at for at, save in enumerate(self.saves) if save.is_complete]
         return self.saves[complete[-1] if complete else 0 :]
+
+
+def _repeats(save: Save, previous: Save) -> bool:
+    """Returns whether a shape is seen twice running. To exceed the remains of a crash is not enough."""
+    is_alike = len(save.shape) == len(previous.shape) and covers(save.shape, previous.shape)
+    return is_alike and not previous.problem
 
 
 def _is_same_contents(before: SavedFile, now: SavedFile) -> bool:

@@ -87,7 +87,8 @@ class SeriesReader:
         while found and len(listing.files) <= MAX_FILES:
             entry = found.pop()
             if not entry.key.endswith("/"):
-                listing.files[entry.key] = entry
+                if _was_closed(entry):
+                    listing.files[entry.key] = entry
                 continue
             listing.directories.append(entry)
             below = [
@@ -127,7 +128,7 @@ class SeriesReader:
         trackers = {}
         for directory in {*homes, *map(directory_of, homes)}:
             entries = in_slices(await self._names.entries(directory))
-            found = [each async for each in entries if is_tracker(each.key)]
+            found = [each async for each in entries if is_tracker(each.key) and _was_closed(each)]
             for file in filter(is_pointer, await self._names.complete(found)):
                 known = series.trackers.get(file.key)
                 text = known.text if known is not None and known.id == file.id else file.text
@@ -164,7 +165,8 @@ class SeriesReader:
             if verdict is not None:
                 series.verdicts[file.id] = verdict
 
-        await for_each(wanted, check, READS_AT_ONCE)
+        if wanted:
+            await for_each(wanted, check, READS_AT_ONCE)
         return {file.id for file in wanted} - series.verdicts.keys()
 
     def _is_only_stored(self, file: SavedFile) -> bool:
@@ -183,6 +185,11 @@ class SeriesReader:
             except (StoreError, OSError):
                 continue
         return None
+
+
+def _was_closed(file: SavedFile) -> bool:
+    """Returns whether a file has contents. One without is still an entry: a job would try to resume from it."""
+    return bool(file.version) or not stat.S_ISREG(file.mode)
 
 
 def is_pointer(file: SavedFile) -> bool:
