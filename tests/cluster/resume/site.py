@@ -75,8 +75,8 @@ class Site:
         return mount
 
 
-def start_logged(run: Path, *arguments: str | Path) -> lib.Process:
+def start_logged(run: Path, *arguments: str | Path, **env: str) -> lib.Process:
     """Starts a Python script whose output is appended to a log in the directory *run*."""
     run.mkdir(exist_ok=True)
     with open(run / LOG, "ab") as log:
-        return lib.start([sys.executable, *arguments], log, env=lib.LOOPBACK)
+        return lib.start([sys.executable, *arguments], log, env=lib.LOOPBACK | env)

@@ -4,7 +4,6 @@ The oracle is the framework's own resume code: the job must end with the weights
 CKPTFS_RESUME_SEEDS=N runs N kills for each framework, with and without a store, on the elected node and on another.
 """
 
-import contextlib
 import functools
 import itertools
 import json
@@ -35,11 +34,11 @@ KILLS = list(itertools.product(SAVE_STEPS, ("store", "ram"), ("elected", "other"
 ]
 
 
-def start(job, runs, saves, *resume):
+def start(job, runs, saves, *resume, **env):
     """Starts a job. *runs*: its directory on two nodes, of which only torchrun uses the second."""
     places = os.pathsep.join(map(str, runs)) if job == "torchrun_dcp" else runs[0]
     steps = str(saves * SAVE_STEPS[job])
-    return start_logged(runs[0], lib.JOBS / f"{job}.py", places, steps, *resume)
+    return start_logged(runs[0], lib.JOBS / f"{job}.py", places, steps, *resume, **env)
 
 
 def train(job, runs, saves, *resume):
@@ -61,11 +60,9 @@ def undisturbed(job):
 
 
 def wait_for_saves(run, process, count):
-    """Returns as soon as the job has created or truncated a checkpoint *count* times."""
+    """Returns as soon as the job has created *count* checkpoint directories."""
 
     def entries():
-        with contextlib.suppress(FileNotFoundError):
-            return {(run / "checkpoints/last.ckpt").stat().st_mtime_ns}
         return set(os.listdir(run))
 
     seen = entries()
@@ -87,9 +84,13 @@ def test_the_job_resumes_after_its_node_died(nodes, store, job, tier, role, seed
     train(job, runs, SAFE_SAVES)
     site.wait_safe(victim, "run")
 
-    process = start(job, runs, ALL_SAVES - 1, "resume")
+    saves = rng.randint(1, 3)
+    process = start(job, runs, ALL_SAVES - 1, "resume", STOP_IN_SAVE=str(saves))
     try:
-        wait_for_saves(runs[0], process, rng.randint(1, 4))
+        if job == "lightning_fit":
+            wait_until(lambda: "frozen\n" in (runs[0] / LOG).read_text(), 60, "a half-written save")
+        else:
+            wait_for_saves(runs[0], process, saves)
         time.sleep(rng.uniform(0, 0.2) ** 2)
     finally:
         site.destroy(victim, process)

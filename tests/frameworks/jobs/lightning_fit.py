@@ -1,12 +1,16 @@
 """A small Lightning run: lightning_fit.py DIRECTORY MAX_STEPS [resume].
 
 Prints as JSON: a digest of the final weights, the step at which it started, and the best and the last checkpoint.
+With STOP_IN_SAVE=N it freezes in the middle of the Nth last.ckpt: that moment is too short to hit from outside.
 """
 
 from __future__ import annotations
 
 import hashlib
+import itertools
 import json
+import os
+import signal
 import sys
 import warnings
 from pathlib import Path
@@ -40,7 +44,24 @@ class FirstStep(Callback):
         self.step = trainer.global_step
 
 
+def stop_in_save(number: int) -> None:
+    """Lightning writes a temporary file elsewhere, and copies it over last.ckpt with sendfile."""
+    sendfile, saves = os.sendfile, itertools.count(1)
+
+    def send(target: int, source: int, offset: int, count: int) -> int:
+        is_last = os.readlink(f"/proc/self/fd/{target}").endswith("/last.ckpt")
+        if is_last and not offset and next(saves) == number:
+            sendfile(target, source, 0, os.fstat(source).st_size // 2)
+            print("frozen", flush=True)
+            os.kill(os.getpid(), signal.SIGSTOP)
+        return sendfile(target, source, offset, count)
+
+    os.sendfile = send
+
+
 def main() -> None:
+    if "STOP_IN_SAVE" in os.environ:
+        stop_in_save(int(os.environ["STOP_IN_SAVE"]))
     root, max_steps, resume = Path(sys.argv[1]), int(sys.argv[2]), sys.argv[3:] == ["resume"]
     warnings.filterwarnings("ignore")
     torch.set_num_threads(1)
