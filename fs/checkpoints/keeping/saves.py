@@ -76,10 +76,11 @@ class Save:
     def markers(self) -> set[str]:
         """Returns the final markers that this save has written, and not an earlier one under the same names."""
         first_ns = min((file.mtime_ns for file in self.written.values()), default=0)
+        since_ns = max(first_ns, self.last_ns - SAME_WRITE_NS)  # the clocks of nodes differ
         keys = [
             key
             for key, file in self.listing.files.items()
-            if key in self.written or file.mtime_ns >= first_ns
+            if key in self.written or file.mtime_ns >= since_ns
         ]
         markers = {key for key in keys if FINAL_MARKERS.fullmatch(key.rpartition("/")[2])}
         return markers if markers and has_final_marker(keys) else set()
@@ -298,6 +299,8 @@ class SaveHistory:
         is_followed = save is not self.saves[-1]
         break_ns, _ = save.longest_break()
         wait_ns = min(break_ns // BREAK_RATIO, self._settle_ns)
+        if save.changed_ns - save.last_ns > SAME_WRITE_NS:
+            wait_ns = self._settle_ns  # no keeper has watched it, and its job may be dead
         may_be_two = self.is_fixed and self._is_break(break_ns) and not is_followed
         if may_be_two and not self._has_paused(save, facts, wait_ns):
             return False

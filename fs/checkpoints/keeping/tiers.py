@@ -2,6 +2,7 @@
 
 Invariants:
 - A target is finished, even if the job deletes it. It is given up only if it can no longer be copied.
+- While the job writes pointers, a checkpoint whose pointer is unknown does not replace one with a pointer.
 - An older checkpoint replaces the safe one only if the job has nothing newer: a user has deleted the newest.
 """
 
@@ -25,6 +26,8 @@ def choose_target(
     *has_newer*: whether the safe checkpoint, or a later save, has any names.
     """
     safe, target = tier.safe, tier.target
+    if safe is not None and safe.pointers and candidates and candidates[0].pointers:
+        candidates = [each for each in candidates if each.pointers]
     if target is not None:
         grown = (each for each in candidates if each.continues(target))
         for checkpoint in (*grown, target):

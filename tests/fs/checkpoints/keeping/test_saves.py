@@ -5,7 +5,7 @@ import random
 import pytest
 
 from fs.checkpoints.keeping.saves import PATIENCE_NS, REMEMBERED
-from tests.fs.checkpoints.keeping.scripted import LARGE, SETTLE_S, Script
+from tests.fs.checkpoints.keeping.scripted import LARGE, SETTLE_S, Script, saved_file
 
 PATIENCE_S = PATIENCE_NS // 10**9
 
@@ -122,6 +122,16 @@ def test_crashed_save_does_not_join_the_next_one():
     script.save("a.pt")
     script.save("b.pt", "a.pt")
     assert script.versions() == [[1, 2], [5, 4]]
+
+
+def test_new_keeper_does_not_join_two_saves_that_it_missed():
+    script = Script(is_fixed=True)
+    script.save("a.pt", "b.pt")
+    for key, version, after_s in (("b.pt", 4, 0), ("a.pt", 5, 80)):
+        script.listings[""].files[key] = saved_file(key, version, at_s=script.now_s + after_s)
+    script.wait(90)
+    script.wait(SETTLE_S - 1)
+    assert script.versions() == [[1, 2]]
 
 
 def test_limit_half_a_save_counts_after_ten_minutes():

@@ -35,6 +35,12 @@ def test_target_takes_in_files_that_were_added():
     assert target(TierRecord(ONE, TWO), [THREE, grown]) == grown
 
 
+def test_safe_checkpoint_does_not_lose_its_pointer():
+    one, two = (replace(each, pointers=(saved_file("latest"),)) for each in (ONE, TWO))
+    assert target(TierRecord(one), [two, ONE], skipped=[two]) is None
+    assert target(TierRecord(one), [TWO, ONE]) == TWO
+
+
 def test_older_checkpoint_follows_only_if_none_is_newer():
     assert target(TierRecord(TWO), [ONE]) is None
     assert target(TierRecord(TWO), [ONE], has_newer=False) == ONE
