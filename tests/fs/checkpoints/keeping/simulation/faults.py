@@ -1,0 +1,203 @@
+"""The faults of the simulation. Each is a story about a `Trial`, and ends with a job that has to resume."""
+
+import trio
+
+from tests.fs.checkpoints.keeping.simulation.nodes import LEASE_S
+
+FAULTS = {}
+NEED_A_STORE = "all nodes", "all nodes and etcd"
+
+
+def fault(story):
+    FAULTS[story.__name__.replace("_", " ")] = story
+    return story
+
+
+async def _lose_writer(trial):
+    await trial.job.until_any_moment()
+    trial.lose([trial.any_writer()])
+    await trial.resume()
+
+
+async def _until_warm(trial):
+    await trial.warm_up()
+    await trial.job.until_any_moment()
+
+
+@fault
+async def writer(trial):
+    await trial.warm_up()
+    await _lose_writer(trial)
+
+
+@fault
+async def elected_writer(trial):
+    await _until_warm(trial)
+    trial.lose([trial.any_writer()])
+    trial.elect()
+    await trial.resume()
+
+
+@fault
+async def elected(trial):
+    """The job goes on without the keeper's node, which also held replicas."""
+    await _until_warm(trial)
+    trial.lose([trial.bystander])
+    trial.elect()
+    await trio.sleep(2 * LEASE_S)
+    await trial.job.until_saved(trial.lag)
+    await _lose_writer(trial)
+
+
+@fault
+async def all_nodes(trial):
+    await _until_warm(trial)
+    trial.lose(list(trial.cluster.nodes))
+    trial.elect()
+    trial.cluster.join()
+    await trial.resume()
+
+
+@fault
+async def all_nodes_and_etcd(trial):
+    await _until_warm(trial)
+    trial.lose(list(trial.cluster.nodes))
+    trial.elect(after_s=LEASE_S + 1)
+    trial.cluster.lose_etcd()
+    trial.bucket.mount_again()
+    trial.cluster.join()
+    await trial.resume()
+
+
+@fault
+async def keeper_in_recovery(trial):
+    await _until_warm(trial)
+    trial.lose([trial.any_writer()])
+    with trio.move_on_after(2 * LEASE_S):
+        await trial.restoring.next.wait()
+        await trio.sleep(trial.rng.uniform(0, 0.03))
+    trial.elect()
+    await trial.resume()
+
+
+@fault
+async def two_writers(trial):
+    """The second dies when the replicas have had the time to be made again."""
+    await writer(trial)
+    await trial.job.until_saved(trial.lag - 2)
+    await _lose_writer(trial)
+
+
+@fault
+async def partition(trial):
+    """A writer is unreachable for less than its lease. The job waits for it."""
+    await _until_warm(trial)
+    arena = trial.any_writer()
+    trial.cluster.disconnect(arena)
+    trial.job.stalled_s = trial.rng.uniform(0, LEASE_S)
+    await trio.sleep(trial.job.stalled_s)
+    trial.cluster.reconnect(arena)
+    await trio.sleep(LEASE_S)
+    await _lose_writer(trial)
+
+
+@fault
+async def returning_node(trial):
+    """A partition outlasts the lease and the job. The node returns with its memory, before or after the restart."""
+    await _until_warm(trial)
+    arena = trial.any_writer()
+    trial.lose([arena])
+    trial.world.clock.after(trial.rng.uniform(1.5, 4) * LEASE_S, trial.cluster.reconnect, arena)
+    await trial.resume()
+    await trio.sleep(LEASE_S)
+    await trial.job.until_saved(trial.lag - 2)
+    await _lose_writer(trial)
+
+
+@fault
+async def full_memory(trial):
+    """Writers take the memory of all retired versions, several times. Later saves must be protected again."""
+    await trial.warm_up()
+    for _ in range(2):
+        await trial.job.until_inside_save()
+        trial.cluster.give_up_retired()
+    await trial.job.until_saved(trial.lag)
+    await _lose_writer(trial)
+
+
+@fault
+async def loss_with_full_memory(trial):
+    """Only the store can have a safe checkpoint."""
+    await _until_warm(trial)
+    trial.cluster.give_up_retired()
+    trial.is_protected = bool(trial.bucket.objects)
+    trial.lose([trial.any_writer()])
+    await trial.resume()
+
+
+@fault
+async def first_saves(trial):
+    trial.end_protection()
+    await trial.job.until_saved(trial.rng.randrange(3))
+    await _lose_writer(trial)
+    await writer(trial)
+
+
+@fault
+async def job_crash(trial):
+    """No node is lost, so no recovery runs. The job repeats the save, and then loses a node."""
+    await trial.warm_up()
+    await trial.job.until_inside_save()
+    trial.job.kill()
+    await trio.sleep(trial.rng.choice([5, 100]))
+    trial.restart(trial.job)
+    await trial.job.until_saved(trial.rng.randrange(3))
+    await _lose_writer(trial)
+
+
+async def _stop(trial):
+    await trial.warm_up()
+    trial.job.kill()
+    await trio.sleep(trial.rng.choice([5, 100]))
+
+
+@fault
+async def user_deletes(trial):
+    """The job starts from the checkpoint before the newest, or from scratch."""
+    job = trial.job
+    await _stop(trial)
+    trial.end_protection()
+    newest = max(job.finished.values())
+    for step in sorted(job.steps_in(trial.world.files)):
+        for entry in job.entries(step) if step >= newest else ():
+            trial.world.remove(entry)
+    job.finished = job.whole_saves(trial.view())
+    trial.world.remove(job.root + "latest")
+    if job.finished and job.layout.resume == "pointer":
+        job.point_to(max(job.finished.values()))
+    await trio.sleep(trial.rng.choice([5, 100, 700]))
+    trial.restart(job)
+    await writer(trial)
+
+
+@fault
+async def user_prunes(trial):
+    """All checkpoints but the newest lose a file, while the job runs."""
+    job = trial.job
+    await _until_warm(trial)
+    for step in sorted(job.steps_in(trial.world.files)):
+        if step < max(job.finished.values()):
+            trial.world.remove(job.files(step)[0])
+    await _lose_writer(trial)
+
+
+@fault
+async def user_moves(trial):
+    """The run gets another name. Nothing may return under the old one."""
+    job = trial.job
+    await _stop(trial)
+    trial.end_protection()
+    trial.world.rename(job.root, job.root[:-1] + "-moved/")
+    job.root = job.root[:-1] + "-moved/"
+    trial.restart(job)
+    await writer(trial)

@@ -1,0 +1,64 @@
+"""A sample of the simulation. To see a case: python -m tests.fs.checkpoints.keeping.simulation --trace CASE"""
+
+import itertools
+
+import pytest
+
+from tests.fs.checkpoints.keeping.simulation.faults import FAULTS
+from tests.fs.checkpoints.keeping.simulation.jobs import LAYOUTS
+from tests.fs.checkpoints.keeping.simulation.limits import LIMITS, limit_of
+from tests.fs.checkpoints.keeping.simulation.matrix import all_cases, parse_case
+from tests.fs.checkpoints.keeping.simulation.trial import (
+    FAILED,
+    LEAK,
+    MIXTURE,
+    SPEEDS,
+    Case,
+    run_trial,
+)
+
+pytestmark = pytest.mark.slow
+
+HARD_CASES = (
+    "DCP, one name/fast/rare/partition/0",
+    "keep 1/slow, no store/usual/writer/0",
+    "keep 2, pointer/every 5th/frequent/all nodes/0",
+    "straggler/fast/usual/job crash/0",
+    "pointer above/fast/usual/keeper in recovery/0",
+    "DCP, one name/slow/usual/all nodes and etcd/0",
+)
+
+
+def sample():
+    """Returns a case of each layout. Together they have each fault."""
+    pinned = {limit.example for limit in LIMITS.values()}
+    quick = (case for case in all_cases([0]) if case.pace != "rare" and SPEEDS[case.speed].lag < 3)
+    cases = {(case.layout, case.fault): case for case in quick if str(case) not in pinned}
+    return [cases[pair] for pair in zip(LAYOUTS, itertools.cycle(FAULTS))]
+
+
+@pytest.mark.parametrize("case", [*sample(), *map(parse_case, HARD_CASES)], ids=str)
+def test_job_resumes_from_one_whole_save(case):
+    assert run_trial(case).wrong == set()
+
+
+@pytest.mark.parametrize("name", LIMITS)
+def test_known_limit_still_exists(name):
+    case = parse_case(LIMITS[name].example)
+    result = run_trial(case)
+    assert result.wrong
+    assert limit_of(case, result) == name
+
+
+@pytest.mark.parametrize(
+    ("removed", "layout", "outcome"),
+    [
+        ("recovering.plan_recovery", "keep 1", FAILED),
+        ("recovering.plan_recovery", "straggler, in place", MIXTURE),
+        ("review.Reviewer._release_if_unused", "keep 1", LEAK),
+    ],
+)
+def test_oracle_notices_a_broken_keeper(monkeypatch, removed, layout, outcome):
+    monkeypatch.setattr(f"fs.policy.keeping.{removed}", lambda *args: None)
+    cases = (Case(layout, "no store", "usual", "writer", seed) for seed in range(30))
+    assert any(outcome in run_trial(case).wrong for case in cases)
