@@ -66,8 +66,9 @@ class Bucket:
         for lane, uploads in wanted.items():
             if file := self._lanes[lane].advance(uploads):
                 self._put(file)
+        spared = set(self._spared)
         for key in sorted(self.objects.keys() - self._world.files.keys() - self._unknown):
-            if self.objects[key].ino not in self._spared and not self._stays(key):
+            if self.objects[key].ino not in spared and not self._stays(key):
                 self._world.trace("delete object", key)
                 del self.objects[key]
                 self._changed()

@@ -1,9 +1,17 @@
-"""The known limits of the keeper, which SEMANTICS.md lists. They are counted apart, and each has an example."""
+"""The known limits of the keeper. They are counted apart, and each has an example."""
 
 from collections.abc import Callable
 from typing import NamedTuple
 
-from tests.fs.checkpoints.keeping.simulation.trial import BUCKET, FAILED, MIXTURE, MOVED
+from tests.fs.checkpoints.keeping.simulation.jobs import LAYOUTS
+from tests.fs.checkpoints.keeping.simulation.trial import (
+    BUCKET,
+    FAILED,
+    LEAK,
+    MIXTURE,
+    MOVED,
+    STALE,
+)
 
 
 class Limit(NamedTuple):
@@ -32,6 +40,18 @@ LIMITS = {
         lambda case, result: case.layout == "straggler, in place",
         {MOVED},
         "straggler, in place/fast/frequent/all nodes and etcd/0",
+    ),
+    "on a slow link, replacing lost replicas delays newer saves": Limit(
+        lambda case, result: (case.speed, case.fault) == ("slow, no store", "elected"),
+        {STALE},
+        "tmp file/slow, no store/usual/elected/0",
+    ),
+    "a new cluster never deletes spare objects that no manifest names": Limit(
+        lambda case, result: (
+            case.fault == "all nodes and etcd" and LAYOUTS[case.layout].resume == "fixed"
+        ),
+        {LEAK},
+        "status file/every 5th/frequent/all nodes and etcd/0",
     ),
 }
 
