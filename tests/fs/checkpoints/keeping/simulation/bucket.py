@@ -126,6 +126,9 @@ class Bucket:
 
     def _stays(self, key):
         file = self.objects[key]
+        targets = filter(None, map(self._book.target_of, self._book.series))
+        if any(key == pointer.key for target in targets for pointer in target.pointers):
+            return True  # StoreTargets.add_to takes its deletion out of the round
         if key.startswith(SPARE):
             stays = self._book.is_kept(file.id) and not self._is_in_place(file)
         elif moved := [each for each in self._world.names_of(file.ino) if each.id == file.id]:
