@@ -277,6 +277,8 @@ class Round:
             if upload.ready is None:
                 self._publisher.end_upload(upload)
                 lost[found.key] = _BEING_WRITTEN
+                if upload.refusal is not None:
+                    lost[found.key] = UploadDecision(UploadAction.HOLD, str(upload.refusal))
 
         large = [found async for found in in_slices(uploads) if self._is_large(found)]
         remote = self._transfer.remote
@@ -408,7 +410,7 @@ class Round:
                 data = transfer.arena.read(attr.ino, attr.size)
             elif (copy := self._find_copy(attr)) is not None:
                 read = functools.partial(transfer.store.read, copy.key, attr.size)
-                data, _ = await transfer.caller.call(copy.key, "reading", read)
+                data, _ = await transfer.caller.attempt(key, "reading", read)
             elif transfer.remote is not None:
                 data = await transfer.remote.read(attr)
             else:
