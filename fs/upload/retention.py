@@ -175,11 +175,12 @@ class Retention:
     def _is_moved(self, found: StoredObject, group: Group) -> bool:
         """Returns whether the checkpoint has another name now. Other names of single files do not count."""
         top = self._objects.get(group.entry + "/") or found
-        attr = self._index.attr(top.ino)
+        node_ids = self._index.node_ids  # a directory that another node moves gets a new id
+        attr = self._index.attr(node_ids.node(node_ids.ino(top.ino)))
         return (
             attr is not None
             and attr.nlink > 0
-            and (top.key.rstrip("/") not in self._paths.keys(top.ino))
+            and (top.key.rstrip("/") not in self._paths.keys(attr.ino))
         )
 
     # objects without a file
