@@ -104,7 +104,6 @@ class FileTree:
                 self._describe(directory + key_part(row.name), row.attr)
                 for row in rows
                 if stat.S_IFMT(row.attr.mode) in _KINDS
-                and (row.attr.version or not stat.S_ISREG(row.attr.mode))  # else never closed
             ]
             if len(rows) == PAGE_ENTRIES:
                 await let_others_run()
