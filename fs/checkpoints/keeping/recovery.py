@@ -16,7 +16,7 @@ from fs.checkpoints.keeping.records import Restoration, SavedFile, WholeSave
 from fs.checkpoints.keeping.saves import Save, SaveHistory, SaveListing
 
 
-class Damage(NamedTuple):
+class Aftermath(NamedTuple):
     """The state after a loss. *is_interrupted*: a node that wrote the series is dead.
 
     *is_lost*: whether reading a file by its name fails. *can_return*: whether all files of a checkpoint have a copy.
@@ -33,7 +33,7 @@ def plan_recovery(
     history: SaveHistory,
     complete: Iterable[WholeSave],
     trackers: Mapping[str, SavedFile],
-    damage: Damage,
+    damage: Aftermath,
 ) -> Restoration | None:
     """Returns the changes after which the job finds a whole checkpoint; None: none are needed, or none help.
 
@@ -76,7 +76,7 @@ def plan_recovery(
     return Restoration(back, tuple((file, 0) for file in restored), tuple(aside))
 
 
-def _is_broken(save: Save, damage: Damage) -> bool:
+def _is_broken(save: Save, damage: Aftermath) -> bool:
     replaced = {writer.key for writer in save.listing.writing}
     if any(damage.is_lost(file) for key, file in save.listing.files.items() if key not in replaced):
         return True
@@ -85,12 +85,12 @@ def _is_broken(save: Save, damage: Damage) -> bool:
     return damage.is_interrupted and not is_whole
 
 
-def _is_usable(save: Save, back: WholeSave, damage: Damage) -> bool:
+def _is_usable(save: Save, back: WholeSave, damage: Aftermath) -> bool:
     """Returns whether the names of a save that is not broken can stay as they are: it is not half deleted."""
     return not damage.is_interrupted or all(file.key in save.listing.files for file in back.files)
 
 
-def _differs(file: SavedFile, listing: SaveListing, damage: Damage) -> bool:
+def _differs(file: SavedFile, listing: SaveListing, damage: Aftermath) -> bool:
     now = listing.files.get(file.key)
     is_written = any(writer.key == file.key for writer in listing.writing)
     return now is None or now.id != file.id or is_written or damage.is_lost(now)

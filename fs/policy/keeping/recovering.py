@@ -24,7 +24,7 @@ from fs.checkpoints.keeping.records import (
     WholeSave,
     replace,
 )
-from fs.checkpoints.keeping.recovery import Damage, plan_recovery
+from fs.checkpoints.keeping.recovery import Aftermath, plan_recovery
 from fs.checkpoints.names import ASIDE
 from fs.checkpoints.pointers import mentions, retarget
 from fs.errors import CkptfsError
@@ -62,7 +62,7 @@ class Recoverer:
         writers = reviewer.writers(history.since_complete())
         await reviewer.judge(series, is_recovery=True)
         writers |= reviewer.writers(history.since_complete())
-        damage = Damage(
+        damage = Aftermath(
             dead is None or not writers.isdisjoint(dead),
             self._is_lost,
             lambda checkpoint: self._can_return(series, checkpoint),

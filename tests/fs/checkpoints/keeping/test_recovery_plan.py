@@ -1,12 +1,12 @@
 """Which files a recovery brings back, and which it sets aside."""
 
-from fs.checkpoints.keeping.recovery import Damage, plan_recovery
+from fs.checkpoints.keeping.recovery import Aftermath, plan_recovery
 from tests.fs.checkpoints.keeping.scripted import Script
 
 
 def plan(script, lost=(), *, is_interrupted=True):
     """Returns the versions that return by key, and the keys that move aside. *lost*: versions."""
-    damage = Damage(
+    damage = Aftermath(
         is_interrupted,
         lambda file: file.version in lost,
         lambda checkpoint: not any(file.version in lost for file in checkpoint.files),
