@@ -92,8 +92,7 @@ class Retention:
         """Returns whether an object stays although the filesystem has no file under its key."""
         version = self._index.node_ids.ino(found.ino), found.version
         if found.key.startswith(SPARE):
-            copies = [each for each in self._objects.of(found.ino) if each.version == found.version]
-            return len(copies) == 1 and self._book.is_kept(version)
+            return self._book.is_kept(version) and not self._is_back_in_place(found)
         rule, group = self._place(found.key)
         is_mirrored = group is None or rule.retain.mode is RetainMode.MIRROR
         promised = self.promises.group_of(found) if is_mirrored else None
@@ -110,6 +109,17 @@ class Retention:
         if promised is not None or (not is_mirrored and self._is_wanted(rule.retain, group)):
             return True
         return self._book.spares(found.key, version)
+
+    def _is_back_in_place(self, spare: StoredObject) -> bool:
+        """Returns whether the version of a spare object is also under the key of its file.
+
+        Any other copy does not count: the original of a new spare is about to be replaced.
+        """
+        attr = self._index.attr(spare.ino)
+        if attr is None or not spare.has_contents_of(attr):
+            return False
+        stored = filter(None, map(self._objects.get, self._paths.keys(spare.ino)))
+        return any(each.has_contents_of(attr) for each in stored)
 
     def _place(self, key: str) -> tuple[NumberedRule, Group | None]:
         """Like Grouping.place. With `retain`, deleted weights under an unknown numbered name count as a checkpoint.

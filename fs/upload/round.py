@@ -460,6 +460,10 @@ class Round:
             return False
         version = found.ino, found.version
         others = (each for each in self._objects.of(found.ino) if each.key != found.key)
+        if found.key.startswith(SPARE):  # another round may be about to replace its original
+            others = (
+                each for each in others if not self._publisher.differences.is_changing(each.key)
+            )
         if any((each.ino, each.version) == version for each in others):
             return False
         is_kept = found.size and self._publisher.schedule.book.is_kept(self._version_of(found))

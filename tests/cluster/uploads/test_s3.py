@@ -36,10 +36,11 @@ def test_files_in_a_bucket_survive_loss_of_nodes_and_etcd(nodes: NodeMaker, buck
     rng = random.Random(7)
     data = {}
     for step in range(4):
+        sizes = rng.sample([10, 3 * MIB, 12 * MIB], 3)  # a smaller save would not count as complete
         for name, mount in mounts.items():
             directory = mount.path / f"run/step-{step}"
             directory.mkdir(parents=True, exist_ok=True)
-            content = rng.randbytes(rng.choice([10, 3 * MIB, 12 * MIB]))
+            content = rng.randbytes(sizes.pop())
             (directory / f"rank-{name}").write_bytes(content)
             data[f"run/step-{step}/rank-{name}"] = content
         if step == 1:

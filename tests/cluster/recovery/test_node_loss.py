@@ -1,0 +1,125 @@
+"""After the loss of a node, unchanged jobs find one whole save."""
+
+import errno
+import os
+import shutil
+import stat
+
+import pytest
+
+from tests.cluster.conftest import SHORT_LEASE
+from tests.cluster.recovery.jobs import JOBS, SIZE, Numbered, resume_all, save_all, wait, weights
+from tests.support.harness import wait_until
+from tests.support.scrape import Scrape
+
+pytestmark = pytest.mark.timeout(200)
+
+SLOW_LINK = SHORT_LEASE + "peer_mib_s = 1.0\n"
+TOO_LARGE_TO_COPY = 30 << 20
+
+
+def wait_for_recovery(mount):
+    # it names no checkpoint, because torch has not written these files
+    mount.cli("latest", str(mount.path / "numbered"), check=False)
+
+
+def kept(mount):
+    return mount.status()["checkpoints"]
+
+
+@pytest.mark.parametrize("victim", ["a", "c"], ids=["elected", "other"])
+def test_a_rotated_or_overwritten_checkpoint_comes_back(nodes, victim):
+    nodes.settings = SLOW_LINK
+    mounts = {name: nodes.add(name) for name in "abc"}
+    ranks = [mounts[victim], mounts["b"]]
+    save_all(ranks, 1)
+    wait(ranks[1], "replicated")
+    save_all(ranks, 2, TOO_LARGE_TO_COPY)
+    mounts[victim].kill_supervisor()
+    ranks[0] = new = nodes.add("d", "--metrics", "127.0.0.1:0")
+    assert resume_all(ranks) == {1}
+    wait_until(lambda: kept(new)["recoveries"] == len(JOBS), 10, "the reports")
+    reports = {report["path"]: report for report in kept(new)["last_recoveries"]}
+    report = reports["numbered/step_1"]
+    assert report["paths"] == ["numbered/step_2"]
+    aside = ranks[1].path / report["folder"] / "numbered/step_2/rank_1.pt"
+    assert aside.read_bytes() == weights(2, 1, TOO_LARGE_TO_COPY)
+    assert any(f"the loss of node {victim}" in line for line in new.status()["warnings"])
+    assert any("resumes from numbered/step_1" in mount.log(100_000) for mount in nodes.mounts)
+    assert Scrape.of(new).value("ckptfs_recoveries_total") == len(JOBS)
+
+
+@pytest.mark.parametrize("persist", ["", "always", "every 1h"])
+def test_jobs_survive_two_losses_inside_saves(nodes, store, persist):
+    nodes.settings = SHORT_LEASE
+    if persist:
+        nodes.settings += f'[[rules]]\npath = "**"\npersist = "{persist}"\n'
+        nodes.options = ("--durable", f"file://{store}")
+    first, second, third = map(nodes.add, "abc")
+    ranks = [second, first]
+    for step in (1, 2):
+        save_all(ranks, step)
+        wait(third, "replicated")
+    (third.path / "numbered").chmod(0o700)
+    neighbour = third.path / "neighbour"
+    Numbered().save([neighbour] * 2, 1)
+    wait(third, "replicated")
+    Numbered().save([neighbour] * 2, 2, finishes=False)
+    for name, step in (("d", 3), ("e", 4)):
+        save_all(ranks, step, finishes=False)
+        ranks[1].kill_supervisor()
+        ranks[1] = nodes.add(name)
+        assert resume_all(ranks) == {step - 1}
+        save_all(ranks, step)
+        for job in JOBS:
+            third.cli(
+                "wait", str(third.path / job.name), "--until", "replicated", "--timeout", "30s"
+            )
+    assert sorted(os.listdir(neighbour / "numbered")) == ["step_1", "step_2"]
+    folders = list(third.path.glob(".ckptfs-aside/*/numbered"))
+    assert [stat.S_IMODE(each.stat().st_mode) for each in folders] == [0o700] * 2
+
+
+def test_on_loss_fail_changes_nothing(nodes):
+    nodes.settings = SLOW_LINK + '[[rules]]\npath = "**"\non_loss = "fail"\n'
+    one, two = map(nodes.add, "ab")
+    Numbered().save([two.path], 1)
+    wait(one, "replicated")
+    Numbered().save([two.path], 2, TOO_LARGE_TO_COPY)
+    two.kill_supervisor()
+    wait_for_recovery(one)
+    with pytest.raises(OSError) as raised:
+        Numbered().resume([one.path])
+    assert raised.value.errno == errno.EIO
+    assert os.listdir(one.path) == ["numbered"]
+
+
+def test_a_deleted_target_is_copied_and_then_freed(nodes):
+    nodes.settings = SLOW_LINK
+    one, two = map(nodes.add, "ab")
+    job, size = Numbered(), 3 << 20
+    job.save([two.path], 1)
+    wait(one, "replicated")
+    job.save([two.path], 2, size)
+    held = two.run_dir / two.name / "arena/held"
+    wait_until(lambda: len(os.listdir(held)) == 2, 20, "the choice of the target")
+    job.save([two.path], 3, TOO_LARGE_TO_COPY)
+    wait_until(lambda: kept(one)["retired_bytes"] == size, 25, "step 2 in place of step 1")
+    two.kill_supervisor()
+    wait_for_recovery(one)
+    assert job.resume([one.path]) == 2
+    shutil.rmtree(one.path / job.name)
+    assert kept(one)["retired_bytes"] == size
+    wait(one, "replicated")
+    wait_until(lambda: not kept(one)["retired_bytes"], 10, "the release")
+
+
+def test_retired_bytes_cause_no_enospc(nodes):
+    nodes.settings = SHORT_LEASE + "full_wait_s = 2.0\n"
+    one = nodes.add("a", "--replicas", "0", size="64MiB")
+    Numbered().save([one.path], 1, 320 * SIZE)
+    wait(one, "replicated")
+    shutil.rmtree(one.path / "numbered/step_1")
+    Numbered().save([one.path], 2, 320 * SIZE)
+    assert Numbered().resume([one.path]) == 2
+    assert any("40 MiB of RAM were missing" in line for line in one.status()["warnings"])

@@ -1,0 +1,106 @@
+"""After the loss of all nodes, a new mount follows the manifests in the object store."""
+
+import os
+import shutil
+
+import pytest
+
+from tests.cluster.conftest import SHORT_LEASE
+from tests.cluster.recovery.jobs import JOBS, InPlace, Numbered, resume_all, save_all, wait, weights
+from tests.support.harness import Mount, wait_until
+
+pytestmark = pytest.mark.timeout(200)
+
+
+@pytest.fixture
+def start_single(nodes, store):
+    def start(*options):
+        durable = "--durable", f"file://{store}", "--take-over"
+        nodes.mounts.append(Mount.start(extra_args=(*durable, *options)))
+        return nodes.mounts[-1]
+
+    return start
+
+
+def wait_for_first_ranks(store, step):
+    def count():
+        files = [path for job in JOBS for path in (store / job.name).glob("**/*_0.pt")]
+        return sum(path.read_bytes() == weights(step, 0) for path in files)
+
+    wait_until(lambda: count() == len(JOBS), 30, "the upload of half a save")
+
+
+@pytest.mark.parametrize("successor", ["same cluster", "new cluster", "single mount"])
+def test_half_a_save_in_the_store_is_set_aside(nodes, make_cluster, start_single, store, successor):
+    nodes.settings, nodes.options = SHORT_LEASE, ("--durable", f"file://{store}")
+    ranks = list(map(nodes.add, "ab"))[::-1]
+    save_all(ranks, 1)
+    wait(ranks[0])
+    save_all(ranks, 2, finishes=False)
+    wait_for_first_ranks(store, 2)
+    for mount in ranks:
+        mount.kill_supervisor()
+    cluster = nodes if successor == "same cluster" else make_cluster(nodes.etcd)
+    cluster.settings, cluster.options = nodes.settings, nodes.options
+    new = start_single() if successor == "single mount" else cluster.add("c", "--take-over")
+    assert resume_all([new, new]) == {1}
+    wait(new)
+    assert {job.resume([store] * 2) for job in JOBS} == {1}, "the store is usable by itself"
+    assert not list(store.glob(".ckptfs-tier/spare/*"))
+    save_all([new, new], 2)
+    wait(new)
+    assert {job.resume([store] * 2) for job in JOBS} == {2}
+
+
+def test_a_cold_mount_protects_the_checkpoint_that_it_finds(start_single, store):
+    first = start_single()
+    save_all([first, first], 1)
+    first.umount()
+    second = start_single()
+    shutil.rmtree(second.path / "numbered/step_1")
+    save_all([second, second], 2, finishes=False)
+    wait_for_first_ranks(store, 2)
+    second.kill_supervisor()
+    third = start_single()
+    assert resume_all([third, third]) == {1}
+
+
+def test_files_that_a_user_has_waited_for_are_not_rolled_back(start_single):
+    first = start_single()
+    for step, finishes in ((1, True), (2, False)):
+        save_all([first, first], step, finishes=finishes)
+        wait(first)
+    first.kill_supervisor()
+    second = start_single()
+    assert Numbered().resume([second.path]) == InPlace().resume([second.path]) == 2
+    assert not (second.path / ".ckptfs-aside").exists()
+
+
+def test_a_damaged_manifest_stops_no_mount(start_single, store):
+    first = start_single()
+    save_all([first, first], 1)
+    wait(first)
+    save_all([first, first], 2, finishes=False)
+    wait_for_first_ranks(store, 2)
+    first.kill_supervisor()
+    for path in store.glob(".ckptfs-tier/manifests/series/*.json"):
+        path.write_text('{"format": 99}')
+    second = start_single()
+    assert "damaged or from a newer ckptfs" in second.log()
+    assert Numbered().resume([second.path] * 2) == 1
+    save_all([second, second], 3)
+    wait(second)
+    assert {job.resume([store] * 2) for job in JOBS} == {3}
+
+
+def test_old_folders_are_deleted_and_rules_are_questioned(start_single, tmp_path):
+    (tmp_path / "rules.toml").write_text('[[rules]]\npath = "run*"\nretain = "all"\n')
+    mount = start_single("--config", str(tmp_path / "rules.toml"))
+    aside = mount.path / ".ckptfs-aside"
+    names = [f"{year}-01-01T00.00.00.000000Z-recovery" for year in (2020, 2200)] + ["notes"]
+    for root in (*(aside / name for name in names), mount.path / "run-a"):
+        Numbered().save([root], 1)
+    InPlace().save([mount.path / "run-b"], 1)
+    wait_until(lambda: sorted(os.listdir(aside)) == names[1:], 20, "the deletion")
+    (warning,) = wait_until(lambda: mount.status()["warnings"], 20, "the warning")
+    assert warning.startswith("run-b/in-place/: rule 1 has `retain`, but no numbered checkpoint")
