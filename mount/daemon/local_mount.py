@@ -2,6 +2,7 @@
 
     LocalMount                 files only in RAM
       CachedMount              files that have copies elsewhere, so that they can be evicted
+        ReadOnlyMount          follows an object store that another mount writes (--read-only)
         UploadingMount         files that are uploaded to an object store
           DurableMount         a single node with an object store (--durable)
         ClusterNode            a node of a cluster (--cluster)
