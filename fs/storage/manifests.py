@@ -25,7 +25,7 @@ _Id = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
 
 
 class ListedFile(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A file of a manifest. If the object under *path* has another *generation* or time, it is under *spare*."""
+    """A file of a manifest. If the object under *path* has another size or time, it is under *spare*."""
 
     path: str
     size: _Number
@@ -45,7 +45,7 @@ class ListedFile(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @classmethod
     def of(cls, file: SavedFile) -> ListedFile:
-        spare = spare_key(file.version, file.mtime_ns, file.key) if file.has_bytes else ""
+        spare = spare_key(file.size, file.mtime_ns, file.key) if file.has_bytes else ""
         attributes = file.mtime_ns, file.mode, file.uid, file.gid
         return cls(file.key, file.size, file.version, *attributes, spare, file.text)
 
@@ -93,9 +93,9 @@ class RetentionRecord(msgspec.Struct, frozen=True):
     periods: tuple[RetainingRules, ...]
 
 
-def spare_key(version: int, mtime_ns: int, key: str) -> str:
+def spare_key(size: int, mtime_ns: int, key: str) -> str:
     """Returns the key to which an object is copied before it is replaced. It is the same on every mount."""
-    return f"{SPARE}{series_id(key)[:16]}-{version}-{mtime_ns}"
+    return f"{SPARE}{series_id(key)[:16]}-{size}-{mtime_ns}"
 
 
 def manifest_key(series: str) -> str:

@@ -338,9 +338,8 @@ class Round:
             self._publisher.differences.decide(found, _PATH_TAKEN)
             return
         if now is not None and self._publisher.schedule.book.is_kept(self._version_of(now)):
-            with trio.move_on_after(
-                LOOK_S
-            ):  # the keeper may be about to make the spare copy unnecessary
+            # the keeper may be about to make the spare copy unnecessary
+            with trio.move_on_after(LOOK_S):
                 await self._publisher.keeper.until_reviewed(key)
         now = await self._require_expected(found)
         if now is not None and not now.has_contents_of(attr):
@@ -488,7 +487,7 @@ class Round:
 
     async def _save_copy(self, found: StoredObject) -> None:
         """Copies an object to a spare key, which is deleted when nothing needs it any more."""
-        key = spare_key(found.version, found.mtime_ns, found.key)
+        key = spare_key(found.size, found.mtime_ns, found.key)
         times = (found.mtime_ns,) * 3
         attr = Attr(
             found.ino, found.mode or stat.S_IFREG | 0o600, 1, found.uid, found.gid, 0,

@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import random
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from sqlite3 import Connection
 from typing import NamedTuple, Protocol
@@ -100,6 +101,7 @@ class ReplicaLocations:
         self.replicas_of = replicas_of
         self._is_failing = is_failing
         self._on_damage = on_damage
+        self._doubted: deque[int] = deque(maxlen=FILES_PER_READ)
         self._avoided: dict[PeerKey, float] = {}
         objects = self._objects = ObjectTable(self._index)
         self.get, self.is_uploaded = objects.get, objects.is_durable
@@ -170,7 +172,8 @@ class ReplicaLocations:
     def _with_unknown_uploads(self, numbers: list[int]) -> list[Record]:
         """Returns those files of which this node may not know whether the store has them.
 
-        Others have written them, or this node does not follow the records of its own files yet.
+        Others have written them, their objects could not be read, or this node does not follow
+        the records of its own files yet.
         """
         if self._uploads is None or self._uploads.compares:
             return []
@@ -179,6 +182,7 @@ class ReplicaLocations:
             record
             for record in filter(None, map(self._metadata.cache.published, numbers))
             if arena_of(record.version) != me
+            or node(record.ino) in self._doubted
             or not self.is_uploaded(node(record.ino), record.version)
         ]
 
@@ -277,6 +281,7 @@ class ReplicaLocations:
     def failed(self, found: StoredObject, error: StoreError) -> None:
         """Notes that reading a copy failed; reports a replica that is damaged."""
         if not PeerKey.is_peer_key(found.key):
+            self._doubted.append(found.ino)  # its object may have moved
             return
         key = PeerKey.parse(found.key)
         if isinstance(error, TransferDamaged | ObjectMissing | ObjectChanged):

@@ -21,6 +21,7 @@ import trio
 
 from fs.checkpoints.keeping.records import SavedFile, SeriesRecord, TierRecord, WholeSave, replace
 from fs.checkpoints.keeping.saves import PATIENCE_NS
+from fs.metadata.bucket_entries import MAX_VERSION
 from fs.metadata.object_table import StoredObject
 from fs.policy.keeping.book import KeptSeries, directory_of
 from fs.policy.keeping.site import Names
@@ -320,8 +321,10 @@ class SafeStore(StoreTargets):
     def _as_stored(self, file: ListedFile) -> SavedFile:
         """Returns a file with the inode of its object, or with 0."""
         for found in filter(None, map(self._objects.get, (file.path, file.spare))):
-            if (found.version, found.mtime_ns) == (file.generation, file.mtime_ns):
-                return file.as_file(self._node_ids.ino(found.ino))
+            # a new mount does not take over the version numbers of a cluster
+            is_other = file.generation < MAX_VERSION and found.version != file.generation
+            if found.mtime_ns == file.mtime_ns and found.size in (0, file.size) and not is_other:
+                return replace(file.as_file(self._node_ids.ino(found.ino)), version=found.version)
         return file.as_file(0)
 
     async def _find_spare(self, series: KeptSeries, file: ListedFile) -> SavedFile:
@@ -332,6 +335,7 @@ class SafeStore(StoreTargets):
         if info is None or info.size != file.size:
             return file.as_file(0)
         saved = file.as_file(*self._names.new_inos(1))
+        saved = saved if saved.version < MAX_VERSION else replace(saved, version=1)
         found = StoredObject(
             file.spare, saved.ino, saved.version, saved.size, info.etag, info.modified_ns,
             saved.mode, saved.uid, saved.gid, saved.mtime_ns,
