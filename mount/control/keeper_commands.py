@@ -15,11 +15,12 @@ import msgspec
 import trio
 
 from fs.checkpoints.keeping.records import KeeperNotes, OpenWriter
+from fs.checkpoints.names import has_weights_suffix, is_log, recognise
 from fs.errors import CkptfsError
 from fs.policy.keeping.keeper import Keeper
 from fs.policy.keeping.local_site import OwnFiles
 from fs.policy.rules import Policy
-from mount.control.client import Answer, Request
+from mount.control.client import Answer, Request, UnsavedReport
 from mount.control.file_commands import key_of
 from mount.control.permissions import HIDDEN, caller, visible
 from mount.control.server import Job
@@ -27,7 +28,8 @@ from mount.control.server import Job
 POLL_S = 0.1
 ACCEPT_S, HELD_S, BRING_BACK_S = 5.0, 2.0, 120.0
 SHOWN_S = 86_400.0  # a recovery is a warning for as long as its files are kept
-MAX_WARNINGS = 3
+MARK_S = 0.5  # the mark of a closed file disappears within this time
+MAX_WARNINGS, MAX_LISTED = 3, 20
 
 
 class KeeperCommands:
@@ -132,7 +134,10 @@ class KeeperCommands:
         accept, began_s, user = Request("accept", request.path), trio.current_time(), caller.get()
         if request.command == "drain" and self._is_last_node():
             await self._ask_until(accept, ACCEPT_S)
-        answer = await run(request)
+        if request.command == "wait":
+            answer = await self._wait(request, run)
+        else:
+            answer = await run(request)
         if request.command != "wait" or answer.error or answer.timed_out or answer.unsaved:
             return answer
         caller.set(user)  # a forwarded command has changed it
@@ -144,6 +149,38 @@ class KeeperCommands:
             )
             await run(msgspec.structs.replace(request, timeout_s=left_s))
         return answer
+
+    async def _wait(self, request: Request, run: Callable[[Request], Awaitable[Answer]]) -> Answer:
+        """Runs `wait` once no other node has a checkpoint's file at or below its path open for writing."""
+        below, user = f"{key_of(request.path)}/".lstrip("/"), caller.get()
+        began_s, timeout_s = trio.current_time(), request.timeout_s
+        while keys := [
+            each.key
+            for each in await self._writers()
+            if each.arena != self._own.arena
+            and f"{each.key}/".startswith(below)
+            and not is_log(each.key)
+            and (
+                has_weights_suffix(each.key)
+                or recognise(each.key, self._policy.rule_for(each.key).pattern)
+            )
+        ]:
+            if timeout_s is not None:
+                waited_s = trio.current_time() - began_s
+                request = msgspec.structs.replace(request, timeout_s=max(0.0, timeout_s - waited_s))
+                if waited_s > max(timeout_s, MARK_S):
+                    break
+            await trio.sleep(POLL_S)
+        answer = await run(request)
+        if not keys or answer.error or answer.unsaved:
+            return answer
+        caller.set(user)
+        reports = [
+            UnsavedReport(key, 0, 0, "writing", "it is open for writing on another node")
+            for key in keys
+        ]
+        counts = {"unsaved": len(keys), "skipped": 0}
+        return Answer(timed_out=True, unsaved=reports[:MAX_LISTED], counts=counts)
 
     # status
 

@@ -205,12 +205,18 @@ class Keeper:
         for series in found:
             while not series.is_loaded or series.needs_review:
                 await series.reviewed.next.wait()
-        # a job may have saved since, if the store did not answer at first
-        unused = [each for each in found if not _is_used_since(each, began_ns)]
+        unused = [each for each in found if not self._is_in_use(each, began_ns)]
         await self._recover_all(unused, None, "the loss of the previous mount")
         await self.site.save(FOLLOWED, b"")
         self.has_followed = True
         self.book.progress.send()
+
+    def _is_in_use(self, series: KeptSeries, since_ns: int) -> bool:
+        """Returns whether the job of a series runs here: the store has answered late, or only etcd was lost."""
+        saves = series.history.current.values()
+        files = (file for save in saves for file in save.written.values() if file.has_bytes)
+        is_saving = any(save.listing.writing or save.last_ns > since_ns for save in saves)
+        return is_saving or any(map(self.site.is_readable, files))
 
     async def _recover_all(
         self, found: list[KeptSeries], dead: Collection[int] | None, cause: str
@@ -310,11 +316,6 @@ class Keeper:
             for each in found
             for arena in self._reviewer.writers(each.history.since_complete())
         }
-
-
-def _is_used_since(series: KeptSeries, at_ns: int) -> bool:
-    saves = series.history.current.values()
-    return any(save.listing.writing or save.last_ns > at_ns for save in saves)
 
 
 async def _retried(action: str, step: Callable[[], Awaitable[T]]) -> T:

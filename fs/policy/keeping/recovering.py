@@ -15,7 +15,7 @@ from collections.abc import Collection
 
 import trio
 
-from fs.checkpoints.keeping.aside import RECOVERY, folder_name, folder_time_ns
+from fs.checkpoints.keeping.aside import RECOVERY, ROLLBACK, folder_name, folder_time_ns
 from fs.checkpoints.keeping.records import (
     RecoveryReport,
     Restoration,
@@ -222,6 +222,8 @@ class Recoverer:
             and any(each.saved_ns > report.at_ns for each in series.record.checkpoints())
         }
         for entry in await self._names.entries(top.key):
+            if entry.key.endswith(f"{ROLLBACK}/") and self._store and self._store.retains():
+                continue  # these checkpoints are whole, and a rule may have promised to keep them
             at_ns = folder_time_ns(entry.key)
             if entry.key in outdated or (at_ns and self._names.now_ns() - at_ns > ASIDE_NS):
                 log.info("deleting %s, which was set aside", entry.key)

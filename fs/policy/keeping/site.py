@@ -105,6 +105,9 @@ class StoreSide(Protocol):
     async def tend(self, series: KeptSeries) -> None:
         """Reads the manifest of a series, and writes it whenever its target is uploaded, until cancelled."""
 
+    def retains(self) -> bool:
+        """Returns whether a rule may retain checkpoints in this store, or has done so."""
+
     def has(self, file: SavedFile) -> bool:
         """Returns whether an object has a version, under any key."""
 

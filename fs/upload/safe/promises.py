@@ -45,6 +45,10 @@ class Promises:
         """Why nothing can be deleted now, or ""."""
         return "" if self._generation == self._grouping.policy.generation else self._problem
 
+    @property
+    def may_exist(self) -> bool:
+        return bool(self._past or self.problem or self._grouping.policy.retains)
+
     def group_of(self, found: StoredObject) -> Group | None:
         """Returns the checkpoint of an object if an earlier rule has retained it."""
         for policy, until_ns in self._past:

@@ -68,6 +68,9 @@ class SafeStore(StoreTargets):
         self._replan = replan
         self._written: WeakKeyDictionary[KeptSeries, _Written] = WeakKeyDictionary()
 
+    def retains(self) -> bool:
+        return self._differences.retention.promises.may_exist
+
     def has(self, file: SavedFile) -> bool:
         return bool(self.objects_of(file))
 

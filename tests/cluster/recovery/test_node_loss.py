@@ -123,3 +123,15 @@ def test_retired_bytes_cause_no_enospc(nodes):
     Numbered().save([one.path], 2, 320 * SIZE)
     assert Numbered().resume([one.path]) == 2
     assert any("40 MiB of RAM were missing" in line for line in one.status()["warnings"])
+
+
+def test_wait_includes_files_that_are_open_on_another_node(nodes):
+    one, two = map(nodes.add, "ab")
+    Numbered().save([one.path], 1)
+    wait(one, "replicated")
+    command = "wait", str(one.path), "--until", "replicated", "--timeout", "1s"
+    with open(two.path / "numbered/step_1/rank_1.pt", "wb"), open(two.path / "train.log", "w"):
+        wait_until(lambda: "rank_1.pt" in one.cli(*command, check=False).stderr, 20, "the mark")
+        refused = one.cli(*command, check=False)
+    assert refused.returncode == 5 and "train.log" not in refused.stderr
+    wait(one, "replicated")

@@ -96,10 +96,12 @@ def test_a_damaged_manifest_stops_no_mount(start_single, store):
 def test_old_folders_are_deleted_and_rules_are_questioned(start_single, tmp_path):
     (tmp_path / "rules.toml").write_text('[[rules]]\npath = "run*"\nretain = "all"\n')
     mount = start_single("--config", str(tmp_path / "rules.toml"))
-    aside = mount.path / ".ckptfs-aside"
-    names = [f"{year}-01-01T00.00.00.000000Z-recovery" for year in (2020, 2200)] + ["notes"]
-    for root in (*(aside / name for name in names), mount.path / "run-a"):
+    aside, prepared = mount.path / ".ckptfs-aside", mount.path / "prepared"
+    kinds = (2020, "recovery"), (2020, "rollback"), (2200, "recovery")
+    names = [f"{year}-01-01T00.00.00.000000Z-{kind}" for year, kind in kinds] + ["notes"]
+    for root in (*(prepared / name for name in names), mount.path / "run-a"):
         Numbered().save([root], 1)
+    prepared.rename(aside)
     InPlace().save([mount.path / "run-b"], 1)
     wait_until(lambda: sorted(os.listdir(aside)) == names[1:], 20, "the deletion")
     (warning,) = wait_until(lambda: mount.status()["warnings"], 20, "the warning")
