@@ -35,7 +35,7 @@ from fs.storage.retry import KeyRefused
 from fs.threads import for_each, in_slices, run_in_thread
 from fs.types import Attr
 from fs.upload.differences import Difference, Version
-from fs.upload.plan import Plan, make_plan
+from fs.upload.plan import PathSet, Plan, make_plan
 from fs.upload.transfer.multipart import MultipartUpload
 
 if TYPE_CHECKING:
@@ -49,6 +49,7 @@ STEPS_RECORDED = 1000  # at once, for the node that takes over
 MAX_PINS = min(10_000, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4)
 _BEING_WRITTEN = UploadDecision(UploadAction.HOLD, "it is being written")
 _LOST = UploadDecision(UploadAction.HOLD, "neither a node nor the object store has its contents")
+_NAMES_UPLOAD = UploadDecision(UploadAction.HOLD, "it names a file that is being uploaded")
 _MOVING = UploadDecision(UploadAction.HOLD, "files are still to be copied to their new names")
 _PATH_TAKEN = UploadDecision(
     UploadAction.HOLD, "an object with a part of this path is deleted first"
@@ -103,10 +104,9 @@ class Round:
         publisher.schedule.review(self._transfer.now_ns())
         changes = dict(publisher.differences.units.get(self._unit, {}))
         publisher.safe.add_to(changes, self._unit)
-        for key in publisher.claimed:
-            changes.pop(key, None)
+        beside = PathSet([key for key in publisher.claimed if changes.pop(key, None)])
         try:
-            plan = await self._plan_and_upload_parts(changes)
+            plan = await self._plan_and_upload_parts(changes, beside)
             if plan.uploads or plan.first or plan.last:
                 async with publisher.safe.changing(self._series):
                     await self._publish(plan)
@@ -145,11 +145,17 @@ class Round:
 
     # contents
 
-    async def _plan_and_upload_parts(self, changes: dict[str, Difference]) -> Plan:
-        """Plans the round, pins the contents and uploads the parts of large files. No object changes yet."""
+    async def _plan_and_upload_parts(self, changes: dict[str, Difference], beside: PathSet) -> Plan:
+        """Plans the round, pins the contents and uploads the parts of large files. No object changes yet.
+
+        *beside*: files of the snapshot that are uploaded outside of the round.
+        """
         publisher = self._publisher
         lost = await self._read_pointers(changes)
         held = await publisher.decide(self._unit, changes) | lost
+        async for found in in_slices(changes.values()):
+            if any(map(beside.overlaps, found.new_names)):
+                held[found.key] = _NAMES_UPLOAD
         while True:
             large_bytes = self._transfer.sizes.single_put_bytes
             plan = await run_in_thread(make_plan, changes, held, large_bytes)

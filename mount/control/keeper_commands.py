@@ -217,6 +217,11 @@ class KeeperCommands:
                 found.append(
                     f"recovery at {when} after {report.cause}: {report.path} came back{aside}"
                 )
+        earlier = self.notes.reports[:-MAX_WARNINGS]
+        if more := sum(time.time() - report.at_ns / 1e9 < SHOWN_S for report in earlier):
+            found.append(
+                f"earlier recoveries in the last day: {more}; `ckptfs status --json` lists them"
+            )
         if missing_bytes := self._own.open_files.pins.given_up_bytes:
             found.append(
                 f"checkpoints were deleted before they were uploaded or replicated, because {missing_bytes >> 20} MiB "

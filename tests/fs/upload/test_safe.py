@@ -121,6 +121,22 @@ def test_unknown_numbered_names_are_retained_from_the_start(tmp_path, store, nam
     with_node(tmp_path, store, [Rule("**", retain="all")], body)
 
 
+def test_a_pointer_waits_for_files_that_a_user_has_asked_for(tmp_path, store):
+    async def body(node):
+        store.plan.fail("put", times=-1, key="step_1/part1")
+        await save(node, "step_1")
+        await node.write("latest", b"step_1")
+        await node.durable.persist("")
+        await until(lambda: "step_1/part0" in contents(store))
+        await node.settled()
+        assert "latest" not in contents(store)
+        store.plan.clear()
+        node.publisher.retry_now()
+        await until(lambda: "latest" in contents(store))
+
+    with_node(tmp_path, store, [Rule("**", "every 100th")], body)
+
+
 def test_retention_counts_saves_and_not_uploads(tmp_path, store):
     async def body(node):
         for step in range(1, 5):
