@@ -215,7 +215,7 @@ class KeeperCommands:
                     else ""
                 )
                 found.append(
-                    f"recovery at {when} after {report.cause}: {report.path} came back{aside}"
+                    f"recovery at {when} after {report.cause}: the job resumes from {report.path}{aside}"
                 )
         earlier = self.notes.reports[:-MAX_WARNINGS]
         if more := sum(time.time() - report.at_ns / 1e9 < SHOWN_S for report in earlier):

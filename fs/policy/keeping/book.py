@@ -133,6 +133,8 @@ class SeriesBook:
             return None
         _, group = self.grouping.place(key)
         if group is not None and group.series not in self.notes.rewritten:
+            if has_temporary(key.removeprefix(group.entry)):
+                return None  # the job cannot load it under this name
             name = self.notes.joined.get(group.series, group.series)
             return SeriesPlace(name, directory_of(group.entry), group)
         if key.endswith("/") or has_temporary(key) or is_log(key):

@@ -206,7 +206,7 @@ class Keeper:
             while not series.is_loaded or series.needs_review:
                 await series.reviewed.next.wait()
         unused = [each for each in found if not self._is_in_use(each, began_ns)]
-        await self._recover_all(unused, None, "the loss of the previous mount")
+        await self._recover_all(unused, None, "the end of the previous mount")
         await self.site.save(FOLLOWED, b"")
         self.has_followed = True
         self.book.progress.send()

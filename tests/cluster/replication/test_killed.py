@@ -143,4 +143,6 @@ def test_saved_files_survive_kills_of_all_processes(
     for saver in savers.values():
         saved |= saver.saved
     tree = nodes.agree(saved)
-    assert {path for path in tree if tree[path][1] is not None} == saved.keys()
+    files = {path for path in tree if tree[path][1] is not None}
+    # a recovery sets aside the save that a killed node did not finish
+    assert {path for path in files if not path.startswith(".ckptfs-aside/")} == saved.keys()

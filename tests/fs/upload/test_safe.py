@@ -137,6 +137,20 @@ def test_a_pointer_waits_for_files_that_a_user_has_asked_for(tmp_path, store):
     with_node(tmp_path, store, [Rule("**", "every 100th")], body)
 
 
+def test_a_file_under_a_temporary_name_completes_no_save(tmp_path, store):
+    async def body(node):
+        await save(node, "step_1", parts=1)
+        await node.drained()
+        await node.mkdir("step_2")
+        await node.write("step_2/part0.tmp", b"as large as before")
+        await node.drained()
+        assert safe_label(store) == "step_1"
+        await node.rename("step_2/part0.tmp", "step_2/part0")
+        await until(lambda: safe_label(store) == "step_2")
+
+    with_node(tmp_path, store, [], body)
+
+
 def test_retention_counts_saves_and_not_uploads(tmp_path, store):
     async def body(node):
         for step in range(1, 5):
