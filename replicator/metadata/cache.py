@@ -394,7 +394,14 @@ class RecordCache:
         for key, value in rows:
             ino = _ino_of(etcd_names.get(key))
             number = int(key[6:], 16) if key.startswith(b"where/") else ino
-            if in_etcd.get(key) == value or number in newer or self.has_changed(key):
+            if self.has_changed(key):
+                # etcd has lost the value that was changed here; no other node has removed or rewritten the file
+                is_same_file = key in names and ino == names[key].ino == _ino_of(self.before(key))
+                if key not in in_etcd or is_same_file:
+                    query = "UPDATE before SET value=?,ino=? WHERE key=?"
+                    self._db.execute(query, (in_etcd.get(key), ino, key))
+                continue
+            if in_etcd.get(key) == value or number in newer:
                 continue
             row = key, in_etcd.get(key), ino, now_ns, sequence
             self._db.execute("INSERT INTO before VALUES(?,?,?,?,?)", row)

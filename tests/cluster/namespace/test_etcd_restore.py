@@ -91,6 +91,19 @@ def test_nodes_restore_etcd_after_it_lost_data(pair: Pair, backup: str, mounted:
         assert pair.agree(saved).keys() == after.keys()
 
 
+def test_lost_files_that_are_changed_before_the_restore_stay(pair: Pair) -> None:
+    saved = {"renamed": b"one", "protected": b"two"}
+    (pair.a / "temporary").write_bytes(saved["renamed"])
+    (pair.a / "protected").write_bytes(saved["protected"])
+    pair.agree()
+    pair.stop_etcd()
+    (pair.a / "temporary").rename(pair.a / "renamed")
+    (pair.a / "protected").chmod(0o400)
+    shutil.rmtree(pair.etcd.members[0].data)
+    pair.restart_etcd()
+    assert pair.agree(saved).keys() == saved.keys()
+
+
 async def write_other_keys(etcd: EtcdCluster) -> None:
     """Raises etcd's revision above the last one that the nodes have seen, so that it does not reveal the loss."""
     client = Etcd(etcd.endpoints)
