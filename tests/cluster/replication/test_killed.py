@@ -142,7 +142,8 @@ def test_saved_files_survive_kills_of_all_processes(
     saved: dict[str, bytes] = {}
     for saver in savers.values():
         saved |= saver.saved
+    # a recovery sets aside the save that a killed node did not finish, whose data may be lost
+    if (aside := other.path / ".ckptfs-aside").exists():
+        shutil.rmtree(aside)
     tree = nodes.agree(saved)
-    files = {path for path in tree if tree[path][1] is not None}
-    # a recovery sets aside the save that a killed node did not finish
-    assert {path for path in files if not path.startswith(".ckptfs-aside/")} == saved.keys()
+    assert {path for path in tree if tree[path][1] is not None} == saved.keys()
