@@ -52,6 +52,7 @@ GOALS = (
     *silent_store.GOALS,
 )
 FILES_PER_DIRECTORY = 1000
+EXAMINE_S = 60.0
 MAX_MOUNT_ROUNDS = 3
 BLOCK_BYTES = 1 << 20
 SPARE_BYTES = 256 << 20
@@ -291,7 +292,7 @@ class _StoreRun:
                 for _ in range(min(MAX_MOUNT_ROUNDS, options.rounds)):
                     for mounted, samples in self._rng.sample(sides, 2):
                         samples.append(mounted.mount())
-                        if mounted is full and mounted.count_pending() < count:
+                        if mounted is full and not _reports_pending(full, count):
                             raise CkptfsError(
                                 "files count as uploaded to a store that never replied"
                             )
@@ -306,6 +307,16 @@ class _StoreRun:
 def _ratios(seconds: dict[str, list[float]]) -> list[float]:
     pairs = zip(seconds[MOUNT], seconds[BOTO3], strict=True)
     return [ours / theirs for ours, theirs in pairs]
+
+
+def _reports_pending(mounted: PrivateMount, count: int) -> bool:
+    """Returns whether a new mount, which examines its files in the background, finds *count* to upload."""
+    deadline_s = time.monotonic() + EXAMINE_S
+    while mounted.count_pending() < count:
+        if time.monotonic() > deadline_s:
+            return False
+        time.sleep(0.05)
+    return True
 
 
 def _make_files(directory: Path, count: int) -> None:
