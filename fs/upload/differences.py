@@ -278,7 +278,8 @@ class Differences:
             keys = dict.fromkeys(key + suffix for key in self._paths.keys(ino))
         stored = {found.key: found for found in self._objects.of(ino)}
         row = self._db.execute("SELECT at_ns,forced FROM changed WHERE ino=?", (ino,)).fetchone()
-        since_ns, forced = row or (time.time_ns(), 0)
+        since_ns, forced = row or (0, 0)
+        since_ns = since_ns or time.time_ns()
         differs = False
         for key in {*keys, *stored, *self._keys_of.get(ino, ())}:
             now = attr if key in keys else self._find(key)
@@ -287,7 +288,11 @@ class Differences:
             old = stored.get(key) or self._objects.get(key)
             differs |= self._compare(key, old, now, since_ns, bool(forced))
         if row is not None and not differs and ino not in self._moved:
-            self._db.execute("DELETE FROM changed WHERE ino=?", (ino,))
+            if not keys and any(map(self.retention.is_spared, stored.values())):
+                # the next worker has to delete it in the end; until then, it does not count as waiting
+                self._db.execute("UPDATE changed SET at_ns=0 WHERE ino=?", (ino,))
+            else:
+                self._db.execute("DELETE FROM changed WHERE ino=?", (ino,))
         if not keys and not stored:
             self._db.execute("DELETE FROM digest WHERE ino=?", (ino,))
 

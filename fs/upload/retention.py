@@ -110,6 +110,12 @@ class Retention:
             return True
         return self._book.spares(found.key, version)
 
+    def is_spared(self, found: StoredObject) -> bool:
+        """Returns whether `keeps` has left it to the keeper to say when an object can be deleted."""
+        place = self._book.locate(found.key)
+        series = None if place is None else self._book.series.get(place.series)
+        return series is not None and self._index.node_ids.ino(found.ino) in series.spared
+
     def _is_back_in_place(self, spare: StoredObject) -> bool:
         """Returns whether the version of a spare object is also under the key of its file.
 
@@ -227,7 +233,7 @@ class Retention:
                     if found.ino and not self.keeps(found):
                         yield found
                     continue
-                if not self.keeps(found):
+                if not self.keeps(found) or (not self._has_reviewed_all and self.is_spared(found)):
                     yield from self.objects_beside(found.key)
                 entry = group.entry
                 if entry != found.key:

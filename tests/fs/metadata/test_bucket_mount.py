@@ -127,6 +127,18 @@ def test_ls_l_shows_the_saved_attributes(make_mount: MakeMount, large: Path) -> 
     assert ls(mount) == listing
 
 
+def test_a_new_worker_finishes_deletions_that_had_to_wait(
+    make_mount: MakeMount, kept: Path
+) -> None:
+    mount = mounted(make_mount, kept)
+    sh("rm -r step_100 step_200 && sleep 2", mount.path)
+    assert list(kept.glob("step_*/*"))
+    mount.wait_new_worker(mount.kill_worker(), 60)
+    sh("ls && sleep 2", mount.path)
+    mount.cli("wait", str(mount.path), "--until", "durable", "--timeout", "30")
+    assert not list(kept.glob("step_*/*"))
+
+
 def test_changes_reach_the_store_and_a_new_arena(make_mount: MakeMount, kept: Path) -> None:
     mount = mounted(make_mount, kept)
     wanted = (kept / "step_100" / "rank03.pt").read_bytes()
