@@ -120,6 +120,7 @@ class UploadingMount(CachedMount):
             self.fault,
             TransferSizes(part_bytes=self.settings.part_bytes()),
             stored=lambda: self.cache.evictor.wake(),
+            is_failing=lambda: self.store.failing() is not None,
             holds=lambda key: self.cache.fetcher.holds(key),
         )
 

@@ -62,7 +62,6 @@ class SafeStore(StoreTargets):
         replan: Callable[[], None],
     ) -> None:
         super().__init__(transfer, schedule)
-        self.problem = ""
         self._book = schedule.book
         self._names = names
         self._replan = replan

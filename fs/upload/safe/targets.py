@@ -22,6 +22,7 @@ class StoreTargets:
     """Compares the checkpoints of the book of *schedule* with the objects of *transfer*."""
 
     def __init__(self, transfer: TransferContext, schedule: Schedule) -> None:
+        self.problem = ""  # why the store refuses manifests
         self._transfer = transfer
         self._objects = transfer.objects
         self._node_ids = transfer.index.node_ids
@@ -106,11 +107,15 @@ class StoreTargets:
                 )
                 if (
                     is_moved
-                    or (problem and problem.permanent)
+                    or (problem and problem.permanent and not self._refuses_all())
                     or self._transfer.is_path_taken(file.key)
                 ):
                     return False
         return True
+
+    def _refuses_all(self) -> bool:
+        """Returns whether the store refuses more than single keys, so that another target would fail too."""
+        return bool(self.problem) and self._transfer.is_failing()
 
     def is_uploaded(self, checkpoint: WholeSave) -> bool:
         files = *checkpoint.files, *checkpoint.pointers

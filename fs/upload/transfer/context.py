@@ -91,6 +91,7 @@ class TransferContext:
     """Everything that the uploads of one node share.
 
     - *stored*: called after each upload.
+    - *is_failing*: whether the last request to the store has failed.
     - *holds*: whether an open file without a name still needs the object under a key.
 
     Only in a cluster:
@@ -110,6 +111,7 @@ class TransferContext:
     fault: Fault = no_fault
     sizes: TransferSizes = field(default_factory=TransferSizes)
     stored: Callable[[], None] = lambda: None
+    is_failing: Callable[[], bool] = lambda: False
     holds: Callable[[str], bool] = lambda key: False
     may_commit: Callable[[], bool] = lambda: True
     announce: Callable[[StoredObject | None, StoredObject | None], Awaitable[None]] = (
