@@ -23,6 +23,7 @@ from fs.threads import SLICE_S, in_slices
 from fs.types import Attr
 from fs.upload.differences import Difference
 from fs.upload.publisher import Publisher, UploadProgress
+from fs.upload.round import BEING_WRITTEN
 from fs.upload.transfer.context import TransferContext
 
 # states of a file, as users see them
@@ -96,7 +97,9 @@ class Durable:
         if self.publisher.is_uploading(found):
             return UPLOADING
         states = {UploadAction.UPLOAD: LOCAL, UploadAction.HOLD: HELD, UploadAction.SKIP: SKIPPED}
-        return states[self._decision(found).action]
+        decision = self._decision(found)
+        # a round that began just before the file was closed can last for a whole outage
+        return LOCAL if decision == BEING_WRITTEN else states[decision.action]
 
     def _decision(self, found: Difference) -> UploadDecision:
         known = self.differences.decisions.get(found.key)

@@ -47,7 +47,7 @@ ABANDON_AFTER_NS = 10 * 10**9
 STEPS_RECORDED = 1000  # at once, for the node that takes over
 # each pin is a descriptor; small files beyond that are read when it is their turn
 MAX_PINS = min(10_000, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4)
-_BEING_WRITTEN = UploadDecision(UploadAction.HOLD, "it is being written")
+BEING_WRITTEN = UploadDecision(UploadAction.HOLD, "it is being written")
 _LOST = UploadDecision(UploadAction.HOLD, "neither a node nor the object store has its contents")
 _NAMES_UPLOAD = UploadDecision(UploadAction.HOLD, "it names a file that is being uploaded")
 _MOVING = UploadDecision(UploadAction.HOLD, "files are still to be copied to their new names")
@@ -248,7 +248,7 @@ class Round:
             return None
         is_elsewhere = transfer.remote is not None and transfer.remote.has_version(attr)
         if not (is_current or is_kept or (is_elsewhere and is_log(key))):
-            return _BEING_WRITTEN
+            return BEING_WRITTEN
         return None if is_elsewhere or not attr.size else _LOST
 
     def _version_of(self, file: Attr | StoredObject) -> tuple[int, int]:
@@ -282,7 +282,7 @@ class Round:
                     await upload.done.wait()
             if upload.ready is None:
                 self._publisher.end_upload(upload)
-                lost[found.key] = _BEING_WRITTEN
+                lost[found.key] = BEING_WRITTEN
                 if upload.refusal is not None:
                     lost[found.key] = UploadDecision(UploadAction.HOLD, str(upload.refusal))
 
