@@ -17,6 +17,7 @@ from pathlib import Path
 
 import torch
 
+from mount.cli.bench.file_io import touch_memory
 from tests.support.services.etcd import EtcdCluster
 
 SAVES, WARM_UP = 9, 2
@@ -50,6 +51,7 @@ def main(programs):
             stalls_s = [], []
             for step in range(WARM_UP + SAVES):
                 for (path, wait), times in zip(mounts, stalls_s, strict=True):
+                    touch_memory(768 << 20)
                     began_s = time.perf_counter()
                     torch.save(weights, path / name.format(step))
                     (path / f"step_{step - 1}.pt").unlink(missing_ok=True)
@@ -58,6 +60,8 @@ def main(programs):
                     time.sleep(0.3)
             old_s, new_s = (statistics.median(times[WARM_UP:]) for times in stalls_s)
             print(f"{name}: {old_s:.3f} s, {new_s:.3f} s, ratio {new_s / old_s:.2f}", flush=True)
+            for times in stalls_s:
+                print("   ", *(f"{each:.3f}" for each in times[WARM_UP:]), flush=True)
 
 
 if __name__ == "__main__":
