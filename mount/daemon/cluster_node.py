@@ -307,7 +307,7 @@ class ClusterNode(CachedMount):
     def _keeps_names(self) -> bool:
         """Returns whether to keep following all names. Without etcd, no other node can have taken over."""
         is_connected = self.membership.has_valid_lease and not self.catalog.is_offline
-        # a node that leaves notes in its witness that it knew all names, and restores them first
+        # the last witness of a leaving node must say that it knew all names, so that it restores etcd first
         return self.needs_names() or not is_connected or self._is_leaving
 
     def needs_names(self) -> bool:
