@@ -119,7 +119,7 @@ class Worker:
             except BlockingIOError:
                 return messages
             except ConnectionResetError:
-                data = b""
+                continue  # it left messages unread: reported once, before those that it sent
             if not data:
                 return messages or None
             messages.append(json.loads(data))
