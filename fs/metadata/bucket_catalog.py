@@ -195,12 +195,16 @@ class BucketCatalog:
                 return rows
             await self._listing.read_metadata(symlinks, denied=self._denied)
 
+    async def prepare_name(self, parent: int, name: bytes, op: Op) -> None:
+        if self._needs_listing(parent) and not self._was_executed(op):
+            await self._resolve_new_name(parent, name)
+
     async def make(
         self, parent: int, name: bytes, new: Attr, target: bytes | None, inserted: Inserted, op: Op
     ) -> Attr:
         is_resolved = True
         if not name.startswith(NAMELESS) and not self._was_executed(op):
-            is_resolved = await self._resolve_new_name(parent, name)
+            is_resolved = self._is_resolved(parent, name)
             self._require_alive(parent)
         made = await self._local.make(parent, name, new, target, inserted, op)
         self._state.note_new_name(parent, is_resolved=is_resolved)
@@ -210,7 +214,7 @@ class BucketCatalog:
 
     async def link(self, ino: int, parent: int, name: bytes, now_ns: int, op: Op) -> Attr:
         if not self._was_executed(op):
-            is_resolved = await self._resolve_new_name(parent, name)
+            is_resolved = self._is_resolved(parent, name)
             self._state.note_new_name(parent, is_resolved=is_resolved)
         return await self._local.link(ino, parent, name, now_ns, op)
 
@@ -232,10 +236,8 @@ class BucketCatalog:
         self._listing.note_absent(parent, name)
         return done
 
-    async def rename(
-        self, source: Place, destination: Place, flags: int, now_ns: int, op: Op
-    ) -> Attr | None:
-        """Renames a file or directory. Reads each moved subtree first, because its objects are renamed one by one."""
+    async def prepare_rename(self, source: Place, destination: Place, flags: int, op: Op) -> None:
+        """Reads both names and each moved subtree, because its objects are renamed one by one."""
         if not self._was_executed(op):
             moved = [source, destination] if flags & RENAME_EXCHANGE else [source]
             is_new = False
@@ -250,6 +252,10 @@ class BucketCatalog:
                     await self._resolve_tree(place)
             self._keep_parent(*source)
             self._state.note_new_name(destination[0], is_resolved=not is_new)
+
+    async def rename(
+        self, source: Place, destination: Place, flags: int, now_ns: int, op: Op
+    ) -> Attr | None:
         done = await self._local.rename(source, destination, flags, now_ns, op)
         if not flags & RENAME_EXCHANGE:
             self._listing.note_absent(*source)

@@ -3,7 +3,7 @@
 Invariants:
 - Each change is one transaction that also records the kernel's request. If the kernel resends the request after a crash
   of the worker, it gets the first result, and the change is not made twice.
-- Rules that the kernel has already checked (name length, permissions, type of the parent) are not checked again. Rules
+- Rules that the kernel or the vfs has checked (names, permissions, type of the parent) are not checked again. Rules
   that depend on the namespace (name exists, directory is empty, no move into itself) are checked in the transaction.
 
 Changes are coroutines because a catalog that several nodes share needs the network for them. `LocalCatalog` never
@@ -70,6 +70,12 @@ class Catalog(Protocol):
     async def lookup(self, parent: int, name: bytes, request: int = 0) -> Attr | None: ...
 
     async def listed(self, ino: int, after_cookie: int = 0, limit: int | None = None) -> None: ...
+
+    async def prepare_name(self, parent: int, name: bytes, op: Op) -> None: ...
+
+    async def prepare_rename(
+        self, source: Place, destination: Place, flags: int, op: Op
+    ) -> None: ...
 
     async def make(
         self, parent: int, name: bytes, new: Attr, target: bytes | None, inserted: Inserted, op: Op
@@ -174,6 +180,12 @@ class LocalCatalog:
 
     def scan(self, parent: int, after_cookie: int, limit: int) -> list[DirEntry]:
         return self.index.scan(parent, after_cookie, limit)
+
+    async def prepare_name(self, parent: int, name: bytes, op: Op) -> None:
+        """Reads everything that `make` or `link` and their checks depend on: here, nothing."""
+
+    async def prepare_rename(self, source: Place, destination: Place, flags: int, op: Op) -> None:
+        """Reads everything that `rename` and its checks depend on: here, nothing."""
 
     def _executed(self, op: Op) -> int | None:
         """Returns the inode that a resent request changed (0: none), or None if it was not executed yet."""
@@ -300,10 +312,8 @@ class LocalCatalog:
     ) -> Attr | None:
         """Renames a file or directory; returns the new attributes of the inode whose name was replaced, or None.
 
-        Raises FsError ENOENT, EEXIST (NOREPLACE), EINVAL (into itself, unknown flags), EISDIR, ENOTDIR, ENOTEMPTY.
+        Raises FsError ENOENT, EEXIST (NOREPLACE), EINVAL (into itself), EISDIR, ENOTDIR, ENOTEMPTY.
         """
-        if flags & ~(RENAME_NOREPLACE | RENAME_EXCHANGE) or flags == 3:
-            raise FsError(errno.EINVAL, f"rename flags {flags:#x} are not supported")
         if (done := self._executed(op)) is not None:
             return self.index.attr(done)
         self._fault("rename:before_commit")

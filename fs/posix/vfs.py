@@ -5,6 +5,7 @@ Invariants:
   suid on chown, times) works as on tmpfs.
 - A method suspends only if the catalog has to ask another node, or if contents must be downloaded. Otherwise two
   requests never see each other half done. After a suspension, a method checks again what it had read before.
+- Each new name is checked here (`admit_name`, `rename`), and not in the catalogs.
 - An inode without links and opens is freed at unlink or at the last release. This can be repeated: recover() finds
   everything that a dead worker left.
 """
@@ -25,6 +26,7 @@ from fs.errors import FsError, not_found
 from fs.metadata.catalog import Catalog, SharedCatalog, no_fault
 from fs.metadata.database import Index
 from fs.posix.logs import SMALL_LOG_BYTES
+from fs.posix.names import KeyChecks, require_length, require_rename_flags
 from fs.posix.orphans import Orphans
 from fs.posix.unclosed import UnclosedFiles
 from fs.posix.xattrs import PREFIX as VIRTUAL_XATTRS
@@ -33,7 +35,6 @@ from fs.types import (
     FH_CACHED,
     FH_INO_MASK,
     FH_WRITABLE,
-    NAME_MAX_BYTES,
     SYMLINK_MAX_BYTES,
     Attr,
     Change,
@@ -63,11 +64,6 @@ def _require_xattr_namespace(xattr: bytes) -> None:
         raise FsError(errno.EOPNOTSUPP, "this namespace of extended attributes is not supported")
 
 
-def _require_length(name: bytes) -> None:
-    if len(name) > NAME_MAX_BYTES:
-        raise FsError(errno.ENAMETOOLONG)
-
-
 def _mode_without_privileges(mode: int) -> int:
     """Clears suid, and sgid if the group may execute, as a write by another user does."""
     mode &= ~stat.S_ISUID
@@ -81,6 +77,7 @@ class Vfs:
     - *virtual_xattrs* shows and controls the uploads; None if there are none.
     - *wait_copies*: fsync(2) also waits for this, for example until the file is replicated.
     - *check_contents*: called with the attributes and the flags before an open that keeps the contents.
+    - *key_checks* refuses names that the object store cannot store; None without an object store.
     """
 
     def __init__(
@@ -93,8 +90,10 @@ class Vfs:
         virtual_xattrs: VirtualXattrs | None = None,
         wait_copies: Callable[[int], Awaitable[None]] | None = None,
         check_contents: Callable[[Attr, int], Awaitable[None]] | None = None,
+        key_checks: KeyChecks | None = None,
     ) -> None:
         self.index = index
+        self._key_checks = key_checks
         self.catalog = catalog
         # the same catalog if other nodes change it too
         self.shared = cast("SharedCatalog", catalog) if catalog.is_shared else None
@@ -185,7 +184,7 @@ class Vfs:
 
     async def lookup(self, parent: int, name: bytes, request: int = 0) -> Attr | None:
         """Returns the attributes of a directory entry, or None. *request*: the kernel's number of this request."""
-        _require_length(name)
+        require_length(name)
         attr = await self.catalog.lookup(parent, name, request)
         return None if attr is None else self._current(attr)
 
@@ -323,10 +322,30 @@ class Vfs:
     def _create_backing_file(self, ino: int) -> int:
         return self.arena.create(ino).st_ctime_ns
 
+    async def admit_name(
+        self, parent: int, name: bytes, op: Op, *, is_directory: bool = False
+    ) -> None:
+        """Prepares the catalog for a new name, and checks it. Create the name next, without suspending in between."""
+        require_length(name)
+        if name.startswith(b"/"):  # O_TMPFILE has no name
+            return
+        await self.catalog.prepare_name(parent, name, op)
+        if self._key_checks is not None:
+            try:
+                self._key_checks.check_name(parent, name, is_directory=is_directory)
+            except FsError:
+                if not await self._was_executed(op):
+                    raise
+
+    async def _was_executed(self, op: Op) -> bool:
+        """Returns whether an earlier worker has executed a request. Its result then stands."""
+        await self.catalog.load_op_result(op)
+        return op.resent and self.index.recorded_op(op.op_id) is not None
+
     async def _create_entry(
         self, parent: int, name: bytes, new: Attr, op: Op, target: bytes | None = None
     ) -> Attr:
-        _require_length(name)
+        await self.admit_name(parent, name, op, is_directory=stat.S_ISDIR(new.mode))
         is_file = stat.S_ISREG(new.mode)
         inserted = self._create_backing_file if is_file else lambda ino: self.arena.now_ns()
         return await self.catalog.make(parent, name, new, target, inserted, op)
@@ -358,7 +377,7 @@ class Vfs:
 
     async def link(self, ino: int, parent: int, name: bytes, op: Op) -> Attr:
         """Adds a name to an inode, also to an open one that has none (O_TMPFILE)."""
-        _require_length(name)
+        await self.admit_name(parent, name, op)
         attr = await self.catalog.link(ino, parent, name, self.arena.now_ns(), op)
         return self._current(attr)
 
@@ -375,8 +394,16 @@ class Vfs:
         self, source: tuple[int, bytes], destination: tuple[int, bytes], flags: int, op: Op
     ) -> None:
         """Moves a name atomically, with everything below it. Supports RENAME_NOREPLACE and RENAME_EXCHANGE."""
-        _require_length(destination[1])
+        require_length(destination[1])
+        require_rename_flags(flags)
         now_ns = self.arena.now_ns()
+        await self.catalog.prepare_rename(source, destination, flags, op)
+        if self._key_checks is not None:
+            try:
+                self._key_checks.check_rename(source, destination, flags)
+            except FsError:
+                if not await self._was_executed(op):
+                    raise
         replaced = await self.catalog.rename(source, destination, flags, now_ns, op)
         self.on_name_removed(replaced)
 
@@ -429,7 +456,7 @@ class Vfs:
             if self.shared is None or flags & os.O_EXCL or not writable:
                 attr = await self._create_entry(parent, name, new, op)
             else:
-                _require_length(name)
+                await self.admit_name(parent, name, op)
                 inserted = self._create_backing_file
                 attr = await self.shared.create(parent, name, new, inserted, op)
         except FsError as error:

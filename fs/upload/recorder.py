@@ -17,10 +17,12 @@ from fs.metadata.catalog import ChangeRecorder, Place
 from fs.metadata.database import IS_DIRECTORY, Index
 from fs.metadata.paths import ObjectKeys
 from fs.metadata.store_identity import forget_untracked_mount
+from fs.policy.keeping.book import SeriesBook
 from fs.storage.base import HIDDEN
 from fs.storage.object_metadata import key_bytes
 from fs.types import ROOT_INO, Attr
 from fs.upload.differences import Differences, is_stored
+from fs.upload.publisher import Publisher
 
 # A rename must not hold up other operations: this visits directories one by one, but not files.
 _LONGEST_PATH = f"""
@@ -115,6 +117,75 @@ class Recorder(ChangeRecorder):
                 errno.ENAMETOOLONG,
                 f"{key}: the object store allows keys of {self._max_key_bytes} bytes, this would need {size}",
             )
+
+
+class ChangeNotices(ChangeRecorder):
+    """Passes the changes of any catalog on to *paths*, the keeper's *book* and, with an object store, *publisher*."""
+
+    def __init__(
+        self,
+        index: Index,
+        paths: ObjectKeys,
+        book: SeriesBook,
+        now_ns: Callable[[], int],
+        publisher: Publisher | None = None,
+    ) -> None:
+        self._index = index
+        self._paths = paths
+        self._book = book
+        self._now_ns = now_ns
+        self._publisher = publisher
+        self._is_paused = False
+
+    def pause(self) -> None:
+        """Keeps only the paths current from now on, because another node publishes."""
+        self._is_paused = True
+
+    def resume(self) -> None:
+        self._is_paused = False
+
+    def note(self, attr: Attr, *, moved: bool = False) -> None:
+        """Records that an inode has changed. *moved*: it has another name."""
+        if self._is_paused:
+            return
+        if self._publisher is not None:
+            self._publisher.wake()
+            if not is_stored(attr.mode):
+                return
+            is_directory = stat.S_ISDIR(attr.mode)
+            self._publisher.differences.note(attr.ino, self._now_ns(), moved=moved and is_directory)
+            moved = moved or not is_directory
+        self._book.note(self._index.node_ids.ino(attr.ino), moved=moved)
+
+    def made(self, parent: int, name: bytes, attr: Attr) -> None:
+        self.note(attr)
+
+    def removed(self, parent: int, name: bytes, attr: Attr) -> None:
+        self.note(attr, moved=True)
+
+    def renaming(self, source: Place, destination: Place, moved: Attr, old: Attr | None) -> None:
+        self.note_name(moved)
+        if old is not None:
+            self.note(old)
+
+    def changing(self, attr: Attr) -> None:
+        if (before := self._index.attr(attr.ino)) is not None:
+            self.note_attributes(before, attr)
+
+    def note_name(self, attr: Attr) -> None:
+        if stat.S_ISDIR(attr.mode):
+            self._paths.invalidate()
+        self.note(attr, moved=True)
+
+    def note_attributes(self, before: Attr, now: Attr) -> None:
+        if self._is_paused:
+            return
+        if self._publisher is None or (
+            now.nlink and _object_attributes(before) != _object_attributes(now)
+        ):
+            self.note(now)
+        else:
+            self._publisher.wake()
 
 
 def _object_attributes(attr: Attr) -> tuple[int, ...]:

@@ -528,6 +528,12 @@ class ClusterCatalog:
 
     # changes of names
 
+    async def prepare_name(self, parent: int, name: bytes, op: Op) -> None:
+        """Does nothing: the transaction reads the keys that it depends on."""
+
+    async def prepare_rename(self, source: Place, destination: Place, flags: int, op: Op) -> None:
+        """Does nothing: the transaction reads the keys that it depends on."""
+
     def _directory(self, parent: int) -> int:
         """Returns the directory in which a change is to be made.
 

@@ -248,8 +248,6 @@ class Namespace:
         self, view: View, source: Place, place: Place, flags: int, now_ns: int
     ) -> Record | None:
         """Renames a file or directory; returns the inode whose name was replaced, if any."""
-        if flags & ~(RENAME_NOREPLACE | RENAME_EXCHANGE) or flags == 3:
-            raise FsError(errno.EINVAL, f"rename flags {flags:#x} are not supported")
         view.need(name_key(source), name_key(place))
         moved, old = view.name(source), view.name(place)
         if moved is None:

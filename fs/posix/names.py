@@ -1,0 +1,78 @@
+"""Checks new names. The vfs does this for all catalogs, before they change anything.
+
+Invariant: with an object store, a name that cannot be an object key is refused. So nothing is acknowledged that could
+never be uploaded.
+"""
+
+from __future__ import annotations
+
+import errno
+import stat
+
+from fs.errors import FsError
+from fs.metadata.catalog import Place
+from fs.metadata.database import IS_DIRECTORY, Index
+from fs.metadata.paths import ObjectKeys
+from fs.storage.base import HIDDEN
+from fs.storage.object_metadata import key_bytes
+from fs.types import NAME_MAX_BYTES, RENAME_EXCHANGE, RENAME_NOREPLACE
+
+# A rename must not hold up other operations: this visits directories one by one, but not files.
+_LONGEST_PATH = f"""
+WITH RECURSIVE directory(ino,length) AS (VALUES(?,0) UNION ALL
+  SELECT i.ino,t.length+length(d.name)+1 FROM directory t JOIN inode i ON i.parent=t.ino JOIN dentry d ON d.ino=i.ino
+  WHERE i.{IS_DIRECTORY})
+SELECT ifnull(max(t.length+length(d.name)+1),0) FROM directory t JOIN dentry d ON d.parent=t.ino"""
+
+
+def require_length(name: bytes) -> None:
+    if len(name) > NAME_MAX_BYTES:
+        raise FsError(errno.ENAMETOOLONG)
+
+
+def require_rename_flags(flags: int) -> None:
+    if flags not in (0, RENAME_NOREPLACE, RENAME_EXCHANGE):
+        raise FsError(errno.EINVAL, f"rename flags {flags:#x} are not supported")
+
+
+class KeyChecks:
+    """Refuses paths that cannot be keys of an object store: raises FsError ENAMETOOLONG or EPERM."""
+
+    def __init__(self, index: Index, paths: ObjectKeys, max_key_bytes: int) -> None:
+        self._index = index
+        self._paths = paths
+        self._max_key_bytes = max_key_bytes
+
+    def check_name(self, parent: int, name: bytes, *, is_directory: bool) -> None:
+        key = self._paths.key(self._index.node_ids.ino(parent), name)
+        if key is not None:
+            self._check_key(key + "/" if is_directory else key, 0)
+
+    def check_rename(self, source: Place, destination: Place, flags: int) -> None:
+        """Checks the new paths of everything that a rename moves."""
+        self._check_move(source, destination)
+        if flags & RENAME_EXCHANGE:
+            self._check_move(destination, source)
+
+    def _check_move(self, source: Place, destination: Place) -> None:
+        number_of = self._index.node_ids.ino
+        before = self._paths.key(number_of(source[0]), source[1])
+        after = self._paths.key(number_of(destination[0]), destination[1])
+        if before is None or after is None:
+            return
+        below = 0
+        if key_bytes(after) > key_bytes(before):
+            moved = self._index.lookup(number_of(source[0]), source[1])
+            if moved is not None and stat.S_ISDIR(moved.mode):
+                below = self._index.db.execute(_LONGEST_PATH, (number_of(moved.ino),)).fetchone()[0]
+        self._check_key(after, below)
+
+    def _check_key(self, key: str, below_bytes: int) -> None:
+        if key.partition("/")[0] == HIDDEN:
+            raise FsError(errno.EPERM, f"{HIDDEN} is reserved for the object store")
+        size = key_bytes(key) + below_bytes
+        if size > self._max_key_bytes:
+            raise FsError(
+                errno.ENAMETOOLONG,
+                f"{key}: the object store allows keys of {self._max_key_bytes} bytes, this would need {size}",
+            )
