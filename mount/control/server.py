@@ -31,6 +31,7 @@ from fs.posix.vfs import Vfs
 from fs.storage.request_metrics import MeteredStore
 from fs.types import BLOCK_BYTES, ROOT_INO, Attr, SpaceUse
 from mount.control.client import CLIENT_S, LINE_BYTES, Answer, FileReport, FileResult, Request
+from mount.control.interfaces import CommandHandlers
 from mount.control.permissions import (
     FOR_EVERYBODY,
     FOR_MANAGERS,
@@ -47,7 +48,7 @@ from mount.monitoring.file_stats import FileStats
 from mount.system.run_dir import user_name
 
 if TYPE_CHECKING:
-    from mount.control.keeper_commands import KeeperCommands
+    from mount.control.handlers.keeper import KeeperCommands
 
 log = logging.getLogger("ckptfs.control")
 
@@ -130,40 +131,6 @@ async def refuse(request: Request, job: Job) -> Answer:
     if {"nodes", "whatif", "replicated", "peers"}.intersection(wanted):
         raise CkptfsError("this mount is not part of a cluster; remount with --cluster to join one")
     raise CkptfsError("this mount has no object store; remount with --durable URL")
-
-
-class CommandHandlers:
-    """Handlers of the commands that need an object store or a cluster, and their parts of `status` and `ls`.
-
-    The method `do_NAME` executes the command NAME. This base class serves a mount that has neither.
-    """
-
-    def status(self) -> dict[str, Any] | None:
-        """Returns the section "durable" of the status."""
-        return None
-
-    async def upload_status(self) -> dict[str, Any] | None:
-        """Like `status`, but with the uploads of all nodes of a cluster."""
-        return self.status()
-
-    def cluster_status(self) -> dict[str, Any] | None:
-        """Returns the section "cluster" of the status."""
-        return None
-
-    def warnings(self) -> list[str]:
-        """Returns problems that the operator should solve: one line each, with cause and remedy."""
-        return []
-
-    async def drain_before_exit(self, timeout_s: float) -> int:
-        """Copies or uploads the files that only this node has before the supervisor stops; returns how many remain."""
-        return 0
-
-    def copies_of(self, attr: Attr) -> dict[str, Any]:
-        """Returns the fields of a file's `FileReport` that say where its copies are."""
-        return {}
-
-    async def add_upload_states(self, reports: list[FileReport]) -> None:
-        """Adds the upload states that only the publishing node of a cluster knows."""
 
 
 def text_of(error: FsError | CkptfsError) -> str:

@@ -35,8 +35,10 @@ from fs.storage.base import RangeReader
 from fs.types import Attr
 from mount.config.cluster_rules import ClusterRules
 from mount.config.settings import parse_address, parse_cluster, wants_tls
-from mount.control.cluster_commands import ClusterCommands
-from mount.control.elected_keeper import ElectedKeeperCommands
+from mount.control.forwarding import PeerCommands
+from mount.control.handlers.cluster import ClusterCommands
+from mount.control.handlers.cluster_parts import ClusterParts
+from mount.control.handlers.elected_keeper import ElectedKeeperCommands
 from mount.control.permissions import caller
 from mount.daemon import preemption
 from mount.daemon.cached_mount import CachedMount
@@ -236,7 +238,9 @@ class ClusterNode(CachedMount):
         )
 
     async def _run_for_peer(self, message: RunCommand) -> bytes | None:
-        return self.peer_names.answer(message.command) or await self.keeping.run_for_peer(message)
+        return self.peer_names.answer(message.command) or await PeerCommands(
+            self.index, self.commands, self.keeping
+        ).run(message)
 
     # names
 
@@ -511,7 +515,14 @@ class ClusterNode(CachedMount):
 
     @cached_property
     def keeping(self) -> ElectedKeeperCommands:
-        return ElectedKeeperCommands(self)
+        return ElectedKeeperCommands(
+            self.own_files,
+            self.policy,
+            self.keeper,
+            self.parts,
+            losses=self.site.losses,
+            lease_s=self.settings.lease_s,
+        )
 
     def elected_name(self) -> str:
         """Returns the node that knows all names and keeps the checkpoints, as far as this node knows."""
@@ -642,7 +653,39 @@ class ClusterNode(CachedMount):
 
     @cached_property
     def commands(self) -> ClusterCommands:
-        return ClusterCommands(self.vfs, self)
+        return ClusterCommands(self.vfs, self.cache, self.scrubber, self.parts)
+
+    @cached_property
+    def parts(self) -> ClusterParts:
+        return ClusterParts(
+            name=self.identity.cluster,
+            replicas=self.settings.replicas,
+            drain_s=self.settings.umount_drain_s,
+            handover=self,
+            health=self,
+            election=self,
+            node=self.node,
+            etcd=self.etcd,
+            etcd_space=self.etcd_space,
+            metadata=self.metadata,
+            membership=self.membership,
+            locations=self.locations,
+            copier=self.copier,
+            holders=self.holders,
+            report=self.report,
+            marks=self.marks,
+            peers=self.peers,
+            peer_server=self.peer_server,
+            rules=self.rules,
+            paths=self.paths,
+            leader=self.leader,
+        )
+
+    def stored_only_on(self, nodes: set[str]) -> list[int]:
+        return self.handover.stored_only_on(nodes)
+
+    def open_for_writing(self) -> list[int]:
+        return self.handover.open_for_writing()
 
     def file_states(self) -> FileStates:
         return self.commands

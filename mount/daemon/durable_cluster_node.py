@@ -22,7 +22,7 @@ from fs.storage.base import RangeReader
 from fs.storage.ownership import Owner, Ownership
 from fs.types import ROOT_INO
 from fs.upload.transfer.context import TransferContext
-from mount.control.publishing_node import ClusterUploadCommands
+from mount.control.handlers.publishing_node import ClusterUploadCommands
 from mount.daemon.cluster_node import ClusterNode
 from mount.daemon.durable_mount import UploadingMount
 from replicator.etcd import Etcd, EtcdError, Kv, Txn, Unavailable
@@ -144,7 +144,16 @@ class DurableClusterNode(ClusterNode, UploadingMount):
 
     @cached_property
     def commands(self) -> ClusterUploadCommands:
-        return ClusterUploadCommands(self.vfs, self)
+        return ClusterUploadCommands(
+            self.vfs,
+            self.cache,
+            self.scrubber,
+            self.parts,
+            leader=self.leader,
+            uploads=self.make_upload_commands(self.parts.why_waiting),
+            durability=self.durability,
+            is_clean=self.is_clean,
+        )
 
     # uploads
 

@@ -35,8 +35,8 @@ from fs.upload.recorder import Recorder, find_unrecorded
 from fs.upload.scheduler import Schedule
 from fs.upload.transfer.context import TransferContext, TransferSizes
 from fs.upload.transfer.multipart_table import MultipartTable
-from mount.control.keeper_commands import KeeperCommands
-from mount.control.upload_commands import UploadCommands
+from mount.control.handlers.keeper import KeeperCommands
+from mount.control.handlers.uploads import UploadCommands
 from mount.daemon import preemption
 from mount.daemon.cached_mount import CachedMount
 from replicator.cluster_state import require_no_cluster
@@ -166,7 +166,18 @@ class UploadingMount(CachedMount):
 
     def make_upload_commands(self, why_waiting: Callable[[], str]) -> UploadCommands:
         """Creates the handlers of upload commands. *why_waiting*: why a change waits although no upload fails."""
-        return UploadCommands(self, why_waiting)
+        return UploadCommands(
+            self.vfs,
+            self.cache,
+            self.scrubber,
+            durability=self.durability,
+            object_check=self.object_check,
+            ownership=self.ownership,
+            verifier=self.verifier,
+            restore=self.restore,
+            drain_s=self.settings.umount_drain_s,
+            why_waiting=why_waiting,
+        )
 
     def count_changes(self) -> int:
         return self.schedule.differences.count()

@@ -40,8 +40,8 @@ from fs.posix.vfs import Vfs
 from fs.storage.request_metrics import MeteredStore
 from fs.types import Fault
 from mount.config.settings import Settings
-from mount.control.keeper_commands import KeeperCommands
-from mount.control.server import CommandHandlers
+from mount.control.handlers.keeper import KeeperCommands
+from mount.control.interfaces import CommandHandlers
 from mount.monitoring.file_stats import FileStats
 from replicator.cluster_state import require_no_cluster
 

@@ -21,7 +21,7 @@ from fs.storage.options import S3Options, open_store
 from fs.storage.ownership import require_known_format
 from fs.storage.request_metrics import MeteredStore
 from fs.threads import run_in_thread
-from mount.control.read_only_commands import ReadOnlyCommands
+from mount.control.handlers.read_only import ReadOnlyCommands
 from mount.daemon.cached_mount import CachedMount
 from replicator.cluster_state import require_no_cluster
 

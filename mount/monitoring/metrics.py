@@ -29,8 +29,8 @@ from fs.posix.vfs import Vfs
 from fs.storage.request_metrics import Histogram, MeteredStore
 from fs.types import BLOCK_BYTES
 from mount import VERSION
-from mount.control.keeper_commands import KeeperCommands
-from mount.control.server import CommandHandlers
+from mount.control.handlers.keeper import KeeperCommands
+from mount.control.interfaces import CommandHandlers
 from mount.monitoring.file_stats import FileStats
 from mount.upgrade import aliases
 

@@ -21,8 +21,8 @@ from fs.types import FH_INO_MASK
 from mount.control import client as asking
 from mount.control import server
 from mount.control.client import Answer, FileResult, Request
+from mount.control.handlers.publishing_node import ANSWER_S, ClusterUploadCommands, NotPublishing
 from mount.control.permissions import MOUNT_OWNER
-from mount.control.publishing_node import ANSWER_S, ClusterUploadCommands, NotPublishing
 from mount.control.server import PAGE_ENTRIES, ControlServer
 from replicator.uploads.leader import Leader
 from tests.support.nodes.command_node import CommandNode

@@ -20,8 +20,8 @@ from fs.upload.differences import Difference
 from fs.upload.scheduler import Schedule
 from mount.control import client
 from mount.control.client import Answer, Request
+from mount.control.handlers.uploads import UploadCommands
 from mount.control.server import ControlServer
-from mount.control.upload_commands import UploadCommands
 from tests.support.nodes.durable_node import DurableNode
 
 
@@ -69,7 +69,7 @@ class CommandNode(DurableNode, CacheOwner):
             CacheOptions(),
         )
         self.vfs._cache = self.cache
-        mount = SimpleNamespace(
+        self.commands = UploadCommands(
             vfs=self.vfs,
             cache=self.cache,
             scrubber=SimpleNamespace(status=dict),
@@ -77,10 +77,9 @@ class CommandNode(DurableNode, CacheOwner):
             object_check=TrustingCheck(),
             ownership=TrustingCheck(),
             verifier=verifier,
-            settings=SimpleNamespace(umount_drain_s=60.0),
+            drain_s=60.0,
             restore=None,
         )
-        self.commands = UploadCommands(mount)  # type: ignore[arg-type]
         self.control = ControlServer(self.vfs, self.commands)
         self.socket_path = directory / "s"
 

@@ -15,8 +15,8 @@ from fs.posix.vfs import Vfs
 from fs.types import Attr
 from fs.upload.durability import DURABLE, REMOTE
 from mount.control.client import Answer, Request
-from mount.control.file_commands import FileCommands, key_of
-from mount.control.restore_drill import RestoreDrillJob
+from mount.control.handlers.files import FileCommands, key_of
+from mount.control.handlers.restore_drill import RestoreDrillJob
 from mount.control.server import Job, refuse, walk
 
 _UPLOAD_COUNTS = """pending_objects pending_bytes written_objects written_bytes retries aborted_uploads skipped_files

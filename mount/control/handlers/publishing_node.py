@@ -10,30 +10,32 @@ import contextlib
 import errno
 import math
 import stat
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 import msgspec
 import trio
 
+from fs.cache.manager import CacheManager
 from fs.errors import CkptfsError, FsError
+from fs.integrity.scrubber import Scrubber
 from fs.metadata.object_table import StoredObject
 from fs.posix.vfs import Vfs
 from fs.storage.base import StoreError
 from fs.storage.object_metadata import name_of_part
 from fs.threads import run_in_thread
 from fs.types import Attr
-from fs.upload.durability import DURABLE, LOCAL, REMOTE
+from fs.upload.durability import DURABLE, LOCAL, REMOTE, Durable
 from mount.control.client import NO_SUCH_FILE, Answer, FileReport, Request
-from mount.control.cluster_commands import POLL_S, ClusterCommands
-from mount.control.file_commands import key_of
+from mount.control.handlers.cluster import POLL_S, ClusterCommands
+from mount.control.handlers.cluster_parts import ClusterParts
+from mount.control.handlers.files import key_of
+from mount.control.handlers.uploads import CONFIRM_S, UploadCommands
 from mount.control.permissions import MOUNT_OWNER, Caller, caller
 from mount.control.server import Job, answer_to, encoded, walk
-from mount.control.upload_commands import CONFIRM_S
 from replicator.etcd import EtcdError
 from replicator.transport.messages import RunCommand
-
-if TYPE_CHECKING:
-    from mount.daemon.durable_cluster_node import DurableClusterNode
+from replicator.uploads.leader import Leader
 
 # commands that the publishing node runs for other nodes: `publish_NAME` here, or else `do_NAME` of UploadCommands
 FORWARDED = frozenset("unsaved persist policy retained restore wait fsync uploads states".split())
@@ -58,12 +60,24 @@ class NotPublishing(CkptfsError):
 class ClusterUploadCommands(ClusterCommands):
     """Handlers for a node of a cluster with an object store."""
 
-    def __init__(self, vfs: Vfs, cluster: DurableClusterNode) -> None:
-        super().__init__(vfs, cluster)
-        self._durable_node = cluster
-        self._leader = cluster.leader
+    def __init__(
+        self,
+        vfs: Vfs,
+        cache: CacheManager,
+        scrubber: Scrubber,
+        cluster: ClusterParts,
+        *,
+        leader: Leader,
+        uploads: UploadCommands,
+        durability: Durable,
+        is_clean: Callable[[int], bool],
+    ) -> None:
+        super().__init__(vfs, cache, scrubber, cluster)
+        self._durable = durability
+        self._is_clean = is_clean
+        self._leader = leader
         self._problem = ""  # why the last status lacks the uploads of other nodes
-        self._upload_commands = cluster.make_upload_commands(self._why_waiting)
+        self._upload_commands = uploads
         self._limiter = trio.CapacityLimiter(MAX_FORWARDED)
         self._restoring = trio.Lock()
 
@@ -131,13 +145,6 @@ class ClusterUploadCommands(ClusterCommands):
         return None if answer is None else encoded(answer, self._vfs.index)
 
     # status
-
-    def _why_waiting(self) -> str:
-        if self._cluster.etcd_state() == "full":
-            return "waits for etcd, which is out of space and keeps the order of uploads"
-        if self._cluster.catalog.is_offline:
-            return "waits for etcd, which is unreachable and keeps the order of uploads"
-        return "queued behind other uploads"
 
     def warnings(self) -> list[str]:
         problem = [self._problem] if self._problem else []
@@ -271,7 +278,7 @@ class ClusterUploadCommands(ClusterCommands):
         """Waits in fsync(2) until a file is durable. Raises FsError EIO."""
         request = Request("fsync", b"%d" % self._cluster.metadata.inodes.ino(ino))
         while True:
-            deadline_s = trio.current_time() + self._durable_node.durability.refused_s
+            deadline_s = trio.current_time() + self._durable.refused_s
             try:
                 answer = await self._run_until(deadline_s, request, MOUNT_OWNER)
             except NotPublishing as error:
@@ -285,7 +292,7 @@ class ClusterUploadCommands(ClusterCommands):
         """Waits at most WAIT_S until a file is durable. The path holds its inode number."""
         ino = self._cluster.metadata.inodes.node(int(request.path))
         with trio.move_on_after(WAIT_S) as scope:
-            await self._durable_node.durability.until_durable(ino)
+            await self._durable.until_durable(ino)
         return Answer(timed_out=scope.cancelled_caught)
 
     def state_of(self, attr: Attr) -> str:
@@ -296,12 +303,12 @@ class ClusterUploadCommands(ClusterCommands):
         """
         if not stat.S_ISREG(attr.mode) or self._vfs.open_files.has_writers(attr.ino):
             return super().state_of(attr)
-        transfer = self._durable_node.transfer
+        transfer = self._durable.transfer
         if not transfer.objects.is_durable(attr.ino, attr.version):
             return super().state_of(attr)
         if not attr.cached and not self._cluster.locations.live(attr.ino):
             return REMOTE
-        return DURABLE if self._durable_node.is_clean(attr.ino) else super().state_of(attr)
+        return DURABLE if self._is_clean(attr.ino) else super().state_of(attr)
 
     def copies_of(self, attr: Attr) -> dict[str, Any]:
         return self._upload_commands.copies_of(attr) | super().copies_of(attr)
@@ -310,7 +317,7 @@ class ClusterUploadCommands(ClusterCommands):
         attr = self._vfs.index.attr(ino)
         if attr is None or self._vfs.open_files.has_writers(ino):
             return super()._is_replicated(ino)
-        is_durable = self._durable_node.transfer.objects.is_durable(ino, attr.version)
+        is_durable = self._durable.transfer.objects.is_durable(ino, attr.version)
         return is_durable or super()._is_replicated(ino)
 
     async def do_drain(self, request: Request, job: Job) -> Answer:
@@ -320,7 +327,7 @@ class ClusterUploadCommands(ClusterCommands):
 
     async def _confirm_last_copies(self) -> None:
         """Asks the object store if it has the files that no other node has. Raises Unconfirmed without an answer."""
-        transfer, locations = self._durable_node.transfer, self._cluster.locations
+        transfer, locations = self._durable.transfer, self._cluster.locations
 
         def is_last(found: StoredObject) -> bool:
             attr = transfer.index.attr(found.ino)

@@ -8,26 +8,26 @@ import math
 import stat
 import time
 from collections.abc import Container, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 
+from fs.cache.manager import CacheManager
 from fs.checkpoints.names import ASIDE
 from fs.errors import CkptfsError
 from fs.integrity.restore_drill import ExpectedFile
+from fs.integrity.scrubber import Scrubber
 from fs.posix.vfs import Vfs
 from fs.types import ROOT_INO, Attr
 from fs.upload.durability import LOCAL, REMOTE, WRITING
 from mount.control.client import Answer, Request, UnsavedReport
-from mount.control.file_commands import FileCommands, key_of
+from mount.control.handlers.cluster_parts import ClusterParts
+from mount.control.handlers.files import FileCommands, key_of
+from mount.control.handlers.restore_drill import RestoreDrillJob
 from mount.control.permissions import caller
-from mount.control.restore_drill import RestoreDrillJob
 from mount.control.server import PAGE_ENTRIES, Job, refuse, walk
 from replicator.etcd import EtcdError
 from replicator.transport.messages import RunCommand
-
-if TYPE_CHECKING:
-    from mount.daemon.cluster_node import ClusterNode
 
 log = logging.getLogger("ckptfs.cluster")
 
@@ -43,8 +43,10 @@ class ClusterCommands(FileCommands):
 
     drained_state = "on other nodes"
 
-    def __init__(self, vfs: Vfs, cluster: ClusterNode) -> None:
-        super().__init__(vfs, cluster.cache, cluster.scrubber)
+    def __init__(
+        self, vfs: Vfs, cache: CacheManager, scrubber: Scrubber, cluster: ClusterParts
+    ) -> None:
+        super().__init__(vfs, cache, scrubber)
         self._cluster = cluster
 
     async def run_for_peer(self, message: RunCommand) -> bytes | None:
@@ -124,9 +126,9 @@ class ClusterCommands(FileCommands):
         cache, space = cluster.metadata.cache, cluster.etcd_space
         oldest_ns = cache.waiting_since_ns()
         return self._cache_status() | {
-            "name": cluster.identity.cluster,
+            "name": cluster.name,
             "node": cluster.node,
-            "etcd": cluster.etcd_state(),
+            "etcd": cluster.health.etcd_state(),
             "etcd_used_bytes": 0 if space.status is None else space.status.used_bytes,
             "etcd_quota_bytes": space.quota_bytes or 0,
             "endpoints": cluster.etcd.names,
@@ -138,7 +140,7 @@ class ClusterCommands(FileCommands):
             "waiting_s": None if oldest_ns is None else max(0.0, time.time() - oldest_ns / 1e9),
             "conflicts": cluster.metadata.settler.conflicts,
             "members": sorted(cluster.membership.members),
-            "replicas": cluster.settings.replicas,
+            "replicas": cluster.replicas,
             "to_copy_files": cluster.copier.waiting_files,
             "to_copy_bytes": cluster.copier.waiting_bytes(),
             "under_replicated_files": summary.few_files,
@@ -146,7 +148,7 @@ class ClusterCommands(FileCommands):
             "lost_files": summary.lost_files,
             "lost_bytes": summary.lost_bytes,
             "lost": summary.lost,
-            "degraded": cluster.holders.is_degraded(cluster.settings.replicas),
+            "degraded": cluster.holders.is_degraded(cluster.replicas),
             "copied_files": cluster.copier.copied_files,
             "peer_sent_bytes": cluster.peer_server.sent_bytes,
             "peer_received_bytes": cluster.peers.received_bytes,
@@ -155,7 +157,7 @@ class ClusterCommands(FileCommands):
 
     def warnings(self) -> list[str]:
         lost = self._cluster.metadata.inodes.lost_lines.warnings(with_names=caller.get().is_manager)
-        return self._cluster.warnings() + self._copy_errors() + lost
+        return self._cluster.health.warnings() + self._copy_errors() + lost
 
     def _copy_errors(self, holders: Container[str] | None = None) -> list[str]:
         """Describes failing copies between nodes. *holders*: only copies from these nodes."""
@@ -191,7 +193,7 @@ class ClusterCommands(FileCommands):
             for name, record in sorted(self._cluster.membership.members.items())
         }
         unreplicated: list[int] = []
-        if self._cluster.store is None and self._cluster.report.summary.few_files:
+        if self._cluster.leader is None and self._cluster.report.summary.few_files:
             metadata, after = self._cluster.metadata, 0
             while len(unreplicated) < MAX_LISTED and (
                 page := metadata.cache.stored(after, PAGE_ENTRIES)
@@ -246,13 +248,9 @@ class ClusterCommands(FileCommands):
 
     async def do_drain(self, request: Request, job: Job) -> Answer:
         """Copies the files that only this node has to other nodes."""
-        timeout_s = (
-            self._cluster.settings.umount_drain_s
-            if request.timeout_s is None
-            else request.timeout_s
-        )
+        timeout_s = self._cluster.drain_s if request.timeout_s is None else request.timeout_s
         await self._vfs.unclosed.flush_logs()
-        return self._unreplicated_answer(await self._cluster.drain(max(0.0, timeout_s)))
+        return self._unreplicated_answer(await self._cluster.handover.drain(max(0.0, timeout_s)))
 
     def _unreplicated_answer(self, inos: list[int]) -> Answer:
         """Reports files that are on no other node, or on too few."""

@@ -25,7 +25,7 @@ from fs.storage.base import ObjectStore, RangeReader
 from fs.storage.object_metadata import name_of_part
 from fs.storage.single_flight import RetryingClient
 from mount.control.client import Answer, FileResult
-from mount.control.file_commands import PARALLEL_FILES, in_parallel, new_counts
+from mount.control.handlers.files import PARALLEL_FILES, in_parallel, new_counts
 from mount.control.server import Job
 
 STORE_TIMEOUT_S = 60.0

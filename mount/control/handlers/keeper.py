@@ -21,7 +21,7 @@ from fs.policy.keeping.keeper import Keeper
 from fs.policy.keeping.local_site import OwnFiles
 from fs.policy.rules import Policy
 from mount.control.client import Answer, Request, UnsavedReport
-from mount.control.file_commands import key_of
+from mount.control.handlers.files import key_of
 from mount.control.permissions import HIDDEN, caller, visible
 from mount.control.server import Job
 

@@ -22,8 +22,9 @@ from fs.posix.vfs import Vfs
 from fs.storage.object_metadata import key_part
 from fs.types import Attr
 from mount.control.client import Answer, FileResult, Request
+from mount.control.interfaces import CommandHandlers
 from mount.control.permissions import require_read
-from mount.control.server import PAGE_ENTRIES, CommandHandlers, Job, text_of, walk
+from mount.control.server import PAGE_ENTRIES, Job, text_of, walk
 
 log = logging.getLogger("ckptfs.drain")
 

@@ -13,28 +13,31 @@ import logging
 import math
 import posixpath
 import time
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable, Callable
+from typing import Any
 
 import msgspec
 import trio
 
+from fs.cache.manager import CacheManager
 from fs.errors import CkptfsError, FsError
+from fs.integrity.object_check import ObjectCheck
 from fs.integrity.restore_drill import ExpectedFile
+from fs.integrity.scrubber import Scrubber
+from fs.integrity.verifier import Verifier
 from fs.metadata.object_table import StoredObject
+from fs.posix.vfs import Vfs
 from fs.storage.base import StoreError
 from fs.storage.object_metadata import name_of_part
+from fs.storage.ownership import Ownership
 from fs.threads import in_slices
 from fs.types import ROOT_INO, Attr
-from fs.upload.durability import DURABLE, SKIPPED, Unsaved
+from fs.upload.durability import DURABLE, SKIPPED, Durable, Unsaved
 from mount.control.client import Answer, Request, RetainedReport, UnsavedReport
-from mount.control.file_commands import FileCommands, key_of
+from mount.control.handlers.files import FileCommands, key_of
+from mount.control.handlers.restore_drill import RestoreDrillJob
 from mount.control.permissions import caller, visible
-from mount.control.restore_drill import RestoreDrillJob
 from mount.control.server import PAGE_ENTRIES, Job, refuse, walk
-
-if TYPE_CHECKING:
-    from mount.daemon.durable_mount import UploadingMount
 
 log = logging.getLogger("ckptfs.tier")
 
@@ -68,21 +71,32 @@ class Unconfirmed(StoreError):
 class UploadCommands(FileCommands):
     """Handlers for a mount with an object store.
 
+    restore: creates a name in a directory, and all names below it, from the object store
+    drain_s: the default timeout of a drain
     why_waiting: says why a change waits although no upload fails
     """
 
     def __init__(
         self,
-        mount: UploadingMount,
+        vfs: Vfs,
+        cache: CacheManager,
+        scrubber: Scrubber,
+        *,
+        durability: Durable,
+        object_check: ObjectCheck,
+        ownership: Ownership,
+        verifier: Verifier,
+        restore: Callable[[int, bytes], Awaitable[None]],
+        drain_s: float,
         why_waiting: Callable[[], str] = lambda: "queued behind other uploads",
     ) -> None:
-        super().__init__(mount.vfs, mount.cache, mount.scrubber)
-        self._durable = mount.durability
-        self._check = mount.object_check
-        self._ownership = mount.ownership
-        self._verifier = mount.verifier
-        self._restore = mount.restore
-        self._drain_s = mount.settings.umount_drain_s
+        super().__init__(vfs, cache, scrubber)
+        self._durable = durability
+        self._check = object_check
+        self._ownership = ownership
+        self._verifier = verifier
+        self._restore = restore
+        self._drain_s = drain_s
         self._why_waiting = why_waiting
         self._drains = 0
 

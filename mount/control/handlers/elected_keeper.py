@@ -1,27 +1,27 @@
-"""Forwards the commands of mount.control.keeper_commands to the elected node of a cluster."""
+"""Forwards the commands of mount.control.handlers.keeper to the elected node of a cluster."""
 
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING
 
 import msgspec
 import trio
 
 from fs.checkpoints.keeping.records import KeeperNotes, OpenWriter
-from fs.policy.keeping.keeper import FOLLOWED, NOTES
+from fs.policy.keeping.keeper import FOLLOWED, NOTES, Keeper
+from fs.policy.keeping.local_site import OwnFiles
+from fs.policy.rules import Policy
 from fs.storage.base import StoreError
 from fs.threads import run_in_thread
 from mount.control.client import Answer, Request
-from mount.control.keeper_commands import ACCEPT_S, BRING_BACK_S, KeeperCommands
+from mount.control.handlers.cluster_parts import ClusterParts
+from mount.control.handlers.keeper import ACCEPT_S, BRING_BACK_S, KeeperCommands
 from mount.control.permissions import Caller, caller
 from mount.control.server import answer_to
 from replicator.checkpoints.keys import KEEPER, record_key, value_of
+from replicator.checkpoints.losses import Losses
 from replicator.etcd import EtcdError, Kv, Txn, below, follow
 from replicator.transport.messages import RunCommand
-
-if TYPE_CHECKING:
-    from mount.daemon.cluster_node import ClusterNode
 
 FORWARDED = {
     "accept": ACCEPT_S,
@@ -36,10 +36,21 @@ MARKS_S = 2.0
 class ElectedKeeperCommands(KeeperCommands):
     """Handlers for a node of a cluster. `run` must be running."""
 
-    def __init__(self, node: ClusterNode) -> None:
-        recovery_s = RECOVERY_LEASES * node.settings.lease_s + RECOVERY_MARGIN_S
-        super().__init__(node.own_files, node.policy, node.keeper, recovery_s)
-        self._node = node
+    def __init__(
+        self,
+        own: OwnFiles,
+        policy: Policy,
+        keeper: Keeper,
+        cluster: ClusterParts,
+        *,
+        losses: Losses,
+        lease_s: float,
+    ) -> None:
+        recovery_s = RECOVERY_LEASES * lease_s + RECOVERY_MARGIN_S
+        super().__init__(own, policy, keeper, recovery_s)
+        self._cluster = cluster
+        self._book = keeper.book
+        self._losses = losses
         self._notes = KeeperNotes()
         self._limiter = trio.CapacityLimiter(MAX_FORWARDED)
 
@@ -47,28 +58,30 @@ class ElectedKeeperCommands(KeeperCommands):
         async def on_change(kvs: list[Kv], snapshot_revision: int) -> None:
             self._notes = (value_of(KeeperNotes, kvs[-1]) if kvs else None) or KeeperNotes()
 
-        await follow(self._node.etcd, record_key(NOTES), on_change)
+        await follow(self._cluster.etcd, record_key(NOTES), on_change)
 
     @property
     def notes(self) -> KeeperNotes:
         return self._notes
 
     async def _writers(self) -> list[OpenWriter]:
-        if not self._node.catalog.is_offline:
+        if not self._cluster.metadata.catalog.is_offline:
             with trio.move_on_after(MARKS_S), contextlib.suppress(EtcdError):
-                return await self._node.marks.read()
+                return await self._cluster.marks.read()
         return self._own.writers()
 
     def _has_keeper(self) -> bool:
-        elected = self._node.membership.members.get(self._node.elected_name())
-        return not self._node.catalog.is_offline and (elected is None or bool(elected.release))
+        elected = self._cluster.membership.members.get(self._cluster.election.elected_name())
+        return not self._cluster.metadata.catalog.is_offline and (
+            elected is None or bool(elected.release)
+        )
 
     def _is_last_node(self) -> bool:
-        members = self._node.membership.members
-        return all(each.leaving for name, each in members.items() if name != self._node.node)
+        members = self._cluster.membership.members
+        return all(each.leaving for name, each in members.items() if name != self._cluster.node)
 
     def _suspects(self) -> set[int]:
-        return self._node.site.losses.without_lease()
+        return self._losses.without_lease()
 
     async def may_be_recovering(self) -> bool:
         """Returns whether the cluster has any series, or has not yet followed the manifests of its store."""
@@ -77,18 +90,18 @@ class ElectedKeeperCommands(KeeperCommands):
             Txn().get(below(KEEPER)[0], record_key("fg"), count_only=True).get(record_key(FOLLOWED))
         )
         try:
-            series, followed = (await self._node.etcd.txn(txn)).counts
+            series, followed = (await self._cluster.etcd.txn(txn)).counts
         except EtcdError:
             return False
-        return series > 0 or (self._node.store is not None and not followed)
+        return series > 0 or (self._cluster.leader is not None and not followed)
 
     async def _ask(self, request: Request) -> Answer | None:
-        name, user = self._node.elected_name(), caller.get()
-        if name in ("", self._node.node):
+        name, user = self._cluster.election.elected_name(), caller.get()
+        if name in ("", self._cluster.node):
             return await self._ask_here(request)
         try:
             data = await run_in_thread(
-                self._node.peers.run_command,
+                self._cluster.peers.run_command,
                 name,
                 msgspec.json.encode(request),
                 user.uid,
@@ -103,8 +116,8 @@ class ElectedKeeperCommands(KeeperCommands):
 
     async def _ask_here(self, request: Request) -> Answer | None:
         with trio.move_on_after(FORWARDED[request.command]), contextlib.suppress(EtcdError):
-            if self._node.book.is_open:
-                await self._node.metadata.catch_up()
+            if self._book.is_open:
+                await self._cluster.metadata.catch_up()
                 return await super()._ask(request)
         return None
 
@@ -112,7 +125,7 @@ class ElectedKeeperCommands(KeeperCommands):
         """Returns the answer to a command that another node forwards; None if this node cannot answer now."""
         request = msgspec.json.decode(message.command, type=Request)
         if request.command not in FORWARDED:
-            return await self._node.commands.run_for_peer(message)
+            return None
         caller.set(Caller(message.uid, frozenset(message.groups)))
 
         async def ask() -> Answer:
