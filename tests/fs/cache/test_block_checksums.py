@@ -6,7 +6,7 @@ import os
 import random
 import tempfile
 
-from fs.cache.block_checksums import BlockChecksum
+from fs.cache.blocks.block_checksums import BlockChecksum
 from fs.integrity.checksums import digest
 
 PIECE = 1000

@@ -1,0 +1,1 @@
+"""Parts of the fetcher: partly cached files, and the download of their blocks."""

@@ -1,0 +1,149 @@
+"""Downloads one block into its backing file and verifies it.
+
+Invariants:
+- No byte is returned before its block is verified, against the checksum of the block if there is one, else against
+  the object's ETag and length. A corrupt block is downloaded again, and after several attempts the read fails. A
+  read never returns corrupt data, or zeros in place of data.
+- The memory for downloads is limited, whatever the size of the file: one buffer of `RANGE_BYTES` per running
+  request. The backing file is written with pwrite, never through a mapping, so a full arena causes an error, not a
+  signal.
+"""
+
+from __future__ import annotations
+
+import errno
+import functools
+import itertools
+import logging
+import os
+from collections.abc import Awaitable, Callable
+
+import trio
+
+from fs.cache.arena import Arena
+from fs.cache.blocks.block_checksums import BlockChecksum
+from fs.cache.blocks.partial_file import RANGE_BYTES, PartialFile
+from fs.cache.options import CacheOptions
+from fs.cache.replica_reader import (
+    BAD_ATTEMPTS,
+    ReplicaReader,
+    Unreadable,
+)
+from fs.metadata.object_table import StoredObject
+from fs.storage.base import RangeReader
+
+log = logging.getLogger("ckptfs.fetch")
+
+CORRUPT_WAIT_S = 0.2  # the writer may be about to publish a new version
+MAX_REQUESTS = 10  # limits the buffers to 80 MiB, whatever concurrency is configured
+# Blocks from nodes that are still reading the file arrive one after the other. If they all arrived at the same time,
+# the next node in the chain could not start before.
+SHARED_REQUESTS = 1
+
+
+class BlockDownloader:
+    """Downloads blocks from *store*. *make_room*: see Fetcher."""
+
+    def __init__(
+        self,
+        arena: Arena,
+        store: RangeReader,
+        options: CacheOptions,
+        make_room: Callable[[int, bool], Awaitable[bool]],
+    ) -> None:
+        self._arena = arena
+        self._store = store
+        self._options = options
+        self._make_room = make_room
+        self.concurrency = min(options.fetch_concurrency, MAX_REQUESTS)
+        self._shared_limiter = trio.CapacityLimiter(SHARED_REQUESTS)
+        self._buffers: list[bytearray] = []
+
+    def free_buffers(self) -> None:
+        self._buffers.clear()
+
+    async def download(self, file: PartialFile, block: int) -> None:
+        """Downloads a block until its checksum is right. Raises Unreadable."""
+        offset, length = file.extent(block)
+        expected = None if file.digests is None else file.digests.block(block)
+        first, finder = None, self._options.finder
+        if finder is not None and expected is not None:
+            first = await finder.find(file.ino, file.version, file.size, offset)
+        source = file.source.for_block(first, self._shared_limiter)
+        for attempt in itertools.count(1):
+            if not await self._make_room(length, file.is_small or file.full_requests > 0):
+                message = f"no space in the arena for {length} bytes of inode {file.ino}"
+                log.error("%s: the other files cannot be evicted", message)
+                code = errno.ENOSPC if file.full_requests else errno.EIO
+                raise Unreadable(message, final=True, code=code)
+            # reserved without a wait since the check, so that concurrent downloads do not count on the same space
+            self._arena.reserved_bytes += length
+            try:
+                checksum = await self._download_ranges(file, source, offset, length)
+            finally:
+                self._arena.reserved_bytes -= length
+            if file.is_closed or expected is None or checksum.digest() == expected:
+                return
+            url = await source.report_corrupt()
+            message = f"{url}: wrong checksum at offset {offset}, length {length}"
+            log.warning("%s (attempt %d)", message, attempt)
+            if not source.are_all_bad():
+                continue
+            if attempt >= BAD_ATTEMPTS:
+                log.error("%s; reads fail with EIO", message)
+                raise Unreadable(message, final=True)
+            await trio.sleep(attempt * CORRUPT_WAIT_S)
+
+    async def _download_ranges(
+        self, file: PartialFile, source: ReplicaReader, offset: int, length: int
+    ) -> BlockChecksum:
+        """Downloads a block into the backing file, in concurrent ranges. Stops if the file is closed meanwhile."""
+        checksum = BlockChecksum(offset)
+        starts = iter(range(offset, offset + length, RANGE_BYTES))
+        errors: list[Unreadable] = []
+
+        def fetch(start: int, found: StoredObject) -> None:
+            fd = file.descriptor()
+            if fd is None:
+                return
+            try:
+                buffer = self._buffers.pop()
+            except IndexError:
+                buffer = bytearray(RANGE_BYTES)
+            try:
+                view = memoryview(buffer)[: offset + length - start]
+                self._store.read_into(found.key, start, view, found.etag)
+                _pwrite_all(fd, view, start)
+                if file.digests is not None:
+                    checksum.add(fd, start, view)
+            finally:
+                self._buffers.append(buffer)
+                os.close(fd)
+
+        async def download_some() -> None:
+            for start in starts:
+                if errors or file.is_closed:
+                    return
+                try:
+                    timeout_s = self._options.read_timeout_s
+                    call = functools.partial(fetch, start)
+                    await source.call_with_retries(call, timeout_s=timeout_s, what="reading")
+                except Unreadable as error:
+                    errors.append(error)
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(min(self.concurrency, -(-length // RANGE_BYTES))):
+                nursery.start_soon(download_some)
+        if errors:
+            raise errors[0]
+        return checksum
+
+
+def _pwrite_all(fd: int, view: memoryview, offset: int) -> None:
+    try:
+        while len(view):
+            count = os.pwrite(fd, view, offset)
+            view, offset = view[count:], offset + count
+    except OSError as error:  # another writer took the space
+        message = f"cannot write to the arena: {error}"
+        raise Unreadable(message, final=False, code=error.errno or errno.EIO) from None
