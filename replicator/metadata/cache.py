@@ -186,7 +186,7 @@ class RecordCache:
             if row is not None and (row[1] > as_of or row[0] == revision):
                 continue
             if self.has_changed(key):
-                continue  # replicator.metadata.settling decides
+                continue  # replicator.metadata.offline.settling decides
             try:
                 decoded = _decode(key, value)
             except BadRecord as error:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import trio
 import trio.lowlevel
@@ -18,15 +18,13 @@ from fs.metadata.catalog import LocalCatalog, no_fault
 from fs.types import ROOT_INO, Fault
 from fs.upload.recorder import Recorder
 from replicator.etcd import RETRY_S, Etcd, EtcdError, Kv, Txn, Unavailable, WentBack, follow
-from replicator.metadata.catalog import CACHE_S, ClusterCatalog
+from replicator.metadata.catalog.cluster_catalog import ClusterCatalog
+from replicator.metadata.catalog.name_reader import CACHE_S
 from replicator.metadata.changes import Namespace
 from replicator.metadata.inodes import Inodes
+from replicator.metadata.offline.settling import Settler
 from replicator.metadata.records import ROOT_PLACE, Found, decode, name_key
-from replicator.metadata.settling import Settler
 from replicator.metadata.transactions import Transactions
-
-if TYPE_CHECKING:
-    from replicator.metadata.restoring import Restorer
 
 log = logging.getLogger("ckptfs.cluster")
 
@@ -39,8 +37,16 @@ TRIM_S = 60.0
 MAX_NAMES = 100_000  # besides those of files that are stored here
 
 
+class LossCheck(Protocol):
+    """Detects and repairs a loss of data in etcd. replicator.metadata.restoring describes the methods."""
+
+    async def is_intact(self) -> bool: ...
+
+    async def check(self) -> None: ...
+
+
 class ClusterMetadata:
-    """A node's access to the cluster's namespace. *choose_holders*: see ClusterCatalog. `run` must be running."""
+    """A node's access to the cluster's namespace. *choose_holders*: see InodeWriter. `run` must be running."""
 
     def __init__(
         self,
@@ -95,7 +101,7 @@ class ClusterMetadata:
 
     async def run(
         self,
-        restorer: Restorer,
+        restorer: LossCheck,
         rejoin: Callable[[], Awaitable[None]],
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
@@ -134,7 +140,7 @@ class ClusterMetadata:
                 await event.wait()
                 nursery.cancel_scope.cancel()
 
-            nursery.start_soon(wait, self.catalog.went_offline)
+            nursery.start_soon(wait, self.catalog.access.went_offline)
             nursery.start_soon(wait, self.etcd.check_needed)
 
     async def follow_names(self, task_status: trio.TaskStatus[None]) -> None:
@@ -182,7 +188,7 @@ class ClusterMetadata:
         while self._followed_revision < revision:
             await self._has_followed.wait()
 
-    async def _reconnect(self, restorer: Restorer, rejoin: Callable[[], Awaitable[None]]) -> None:
+    async def _reconnect(self, restorer: LossCheck, rejoin: Callable[[], Awaitable[None]]) -> None:
         """Tries once to reach etcd and to settle the offline changes."""
         try:
             await restorer.check()
@@ -236,10 +242,13 @@ class ClusterMetadata:
         while True:
             await trio.sleep(FIRST_REFRESH_S)
             now_s = trio.current_time()
-            for table, age_s in ((self.catalog.in_use_s, UNUSED_S), (refreshed_s, REFRESH_S)):
+            for table, age_s in (
+                (self.catalog.reader.in_use_s, UNUSED_S),
+                (refreshed_s, REFRESH_S),
+            ):
                 for directory in [each for each, s in table.items() if s < now_s - age_s]:
                     del table[directory]
-            for directory in list(self.catalog.in_use_s)[:MAX_LISTED]:
+            for directory in list(self.catalog.reader.in_use_s)[:MAX_LISTED]:
                 if self.catalog.is_offline:
                     break
                 if directory in refreshed_s:

@@ -1,7 +1,7 @@
 """Restores the names that etcd has lost, after it came back empty or from a backup.
 
 Each node remembers the latest revision that it has seen. If etcd answers with an older one, or has lost the node's
-witness (replicator.metadata.witness), no node trusts its answers until one of them has restored the lost keys from its
+witness (offline/witness.py), no node trusts its answers until one of them has restored the lost keys from its
 own tables. That is the node that follows all names. If it is unreachable, another one takes its place after a while,
 and restores the names that it knows.
 
@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from fs.errors import FsError
 from replicator.etcd import Etcd, EtcdError, Kv, Txn, Unavailable, below
 from replicator.metadata.cluster_metadata import ClusterMetadata
-from replicator.metadata.witness import Witness
+from replicator.metadata.offline.witness import Witness
 from replicator.schema import HISTORY_KEY, HistoryRecord, decode, encode
 
 log = logging.getLogger("ckptfs.cluster")

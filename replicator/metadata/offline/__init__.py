@@ -1,0 +1,1 @@
+"""Outages of etcd: working without it, and checking and settling afterwards."""

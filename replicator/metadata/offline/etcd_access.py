@@ -1,0 +1,133 @@
+"""Tracks whether etcd is reachable, and executes changes there or on this node.
+
+Invariants:
+- While etcd is unreachable, changes are made on this node only, and settled afterwards (settling.py).
+- A name of which nothing is known is an error, never a missing file. Before a directory is first used, other nodes
+  are asked for its names (replicator.metadata.peer_names).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from typing import TypeVar
+
+import trio
+
+from fs.errors import FsError
+from fs.types import Op
+from replicator.etcd import EtcdError, OutOfSpace, Unavailable
+from replicator.metadata.inodes import Inodes
+from replicator.metadata.records import (
+    Unknown,
+    View,
+)
+from replicator.metadata.transactions import NO_OP, Transactions
+
+T = TypeVar("T")
+log = logging.getLogger("ckptfs.cluster")
+
+RETRY_S = 0.2
+MAX_LISTING_AGE_S = 150.0  # a missing name may exist if the listing is older
+MAX_REMEMBERED = 100_000
+
+
+class EtcdAccess:
+    """A node's access to the names in etcd. *ask_peers* learns the names in a directory from other nodes."""
+
+    def __init__(
+        self,
+        transactions: Transactions,
+        inodes: Inodes,
+        read_timeout_s: float,
+        ask_peers: Callable[[int], Awaitable[None]] | None,
+    ) -> None:
+        self._transactions = transactions
+        self._inodes = inodes
+        self._cache = inodes.cache
+        self._index = inodes.index
+        self._read_timeout_s = read_timeout_s
+        self._ask_peers = ask_peers
+        self._asked: dict[int, trio.Event] = {}  # directories, during this outage
+        self.is_offline = len(self._cache) > 0
+        self.went_offline = trio.Event()
+
+    def go_offline(self, error: Exception) -> None:
+        """Makes changes only on this node from now on, because etcd is unreachable or full."""
+        if not self.is_offline:
+            state = "out of space" if isinstance(error, OutOfSpace) else "unreachable"
+            log.error("etcd is %s; changes stay on this node until it is back: %s", state, error)
+            self.is_offline = True
+            with self._index.transaction():
+                self._cache.forget_listings(MAX_LISTING_AGE_S)
+        self.went_offline.set()
+
+    def go_online(self) -> None:
+        """Uses etcd again after an outage."""
+        self.is_offline = False
+        self.went_offline = trio.Event()
+        self._asked.clear()
+
+    async def read_from_peers(self, directory: int) -> None:
+        """Brings the names of a directory up to the beginning of the outage."""
+        if self._ask_peers is None or not self.is_offline:
+            return
+        done = self._asked.get(directory)
+        if done is None:
+            if len(self._asked) >= MAX_REMEMBERED:
+                self._asked.clear()
+            done = self._asked[directory] = trio.Event()
+            try:
+                await self._ask_peers(directory)
+            except BaseException:
+                self._asked.pop(directory, None)
+                raise
+            finally:
+                done.set()
+        elif not done.is_set():
+            await done.wait()
+
+    @contextlib.contextmanager
+    def noticing_outage(self) -> Iterator[None]:
+        """Leaves the block if etcd is unreachable, and continues without it."""
+        try:
+            yield
+        except Unavailable as error:
+            self.go_offline(error)
+
+    async def wait_for(self, keys: Iterable[bytes]) -> None:
+        """Reads keys that are not cached. Raises FsError EIO if an outage lasts too long."""
+        wanted = list(keys)
+        deadline_s = trio.current_time() + self._read_timeout_s
+        while True:
+            try:
+                self._inodes.learn(await self._transactions.read(wanted, lists=True))
+                return
+            except EtcdError as error:
+                if trio.current_time() > deadline_s:
+                    names = ", ".join(repr(key[22:]) for key in wanted if key[22:])
+                    log.warning(
+                        "etcd is unreachable, and %s may exist: EIO", names or "other names"
+                    )
+                    raise FsError(errno.EIO, str(error)) from None
+            await trio.sleep(RETRY_S)
+
+    async def change(self, decide: Callable[[View], T], op: Op = NO_OP) -> T:
+        """Executes a change in etcd or, while it is unreachable, on this node."""
+        while True:
+            if not self.is_offline:
+                with self.noticing_outage():
+                    return await self._transactions.change(self._inodes, decide, op)
+                # the change may have been executed; settling finds that out
+            view = View(self._inodes.get)
+            try:
+                result = decide(view)
+                view.need(*view.empty)
+            except Unknown as error:
+                await self.wait_for(error.keys)  # meanwhile etcd may have come back
+                continue
+            if view.writes:
+                self._inodes.applied(view, 0, op)
+            return result
