@@ -4,6 +4,7 @@ Invariants:
 - A key is marked as unsure before the request is sent, and its row is written after the answer. If the answer is
   lost (a crash, a cancelled round), `settle` asks the store.
 - Requests for one key never overlap, also if the key moves to another round. A late retry could undo a newer change.
+- *check* is called just before a key is marked. It raises if the change is no longer wanted.
 - Each call may be repeated. If the store refuses it, it raises KeyRefused. A refused copy becomes an upload.
 - Objects of other programs are neither replaced nor deleted (fs.upload.transfer.proof), and never get a row.
 """
@@ -41,6 +42,7 @@ from fs.upload.transfer.reupload import Reupload
 log = logging.getLogger("ckptfs.upload")
 
 PERMISSION_POLL_S = 0.1
+Check = Callable[[], None]
 
 
 class _CopyRefused(Exception):
@@ -64,7 +66,7 @@ class ObjectWriter:
         """The table entries of running copies in several parts."""
         return self._copies | {reupload.entry_id for reupload in self._reuploads}
 
-    async def put(self, key: str, version: Version, data: bytes) -> None:
+    async def put(self, key: str, version: Version, data: bytes, check: Check) -> None:
         """Uploads a small file, a symlink or a directory."""
         transfer, attr = self._transfer, version.attr
         digests, target = None, None
@@ -74,11 +76,12 @@ class ObjectWriter:
             target = data
         meta = metadata_of(attr, digests, target)
         wanted = StoredObject.of_version(key, attr, version.names)
-        await self._change(
-            key, wanted, "uploading", partial(transfer.store.put, key, data, meta), digests
-        )
+        request = partial(transfer.store.put, key, data, meta)
+        await self._change(key, wanted, "uploading", request, check, digests)
 
-    async def complete(self, key: str, version: Version, ready: CompletedParts) -> None:
+    async def complete(
+        self, key: str, version: Version, ready: CompletedParts, check: Check
+    ) -> None:
         """Creates the object from its uploaded parts."""
         transfer = self._transfer
         wanted = StoredObject.of_version(key, version.attr, version.names)
@@ -96,14 +99,20 @@ class ObjectWriter:
 
         try:
             await self._change(
-                key, wanted, "completing the upload of", request, ready.digests, ready.entry_id
+                key,
+                wanted,
+                "completing the upload of",
+                request,
+                check,
+                ready.digests,
+                ready.entry_id,
             )
         except (UploadMissing, ObjectMissing):
             with transfer.index.transaction():
                 transfer.multipart_table.remove(ready.entry_id)
             raise
 
-    async def copy(self, key: str, version: Version, source: StoredObject) -> None:
+    async def copy(self, key: str, version: Version, source: StoredObject, check: Check) -> None:
         """Copies an object, or replaces its metadata if the key is the same. Raises ObjectMissing, ObjectChanged."""
         transfer, attr = self._transfer, version.attr
         wanted = StoredObject.of_version(key, attr, version.names)
@@ -111,9 +120,9 @@ class ObjectWriter:
             wanted = wanted._replace(at_ns=source.at_ns)  # only attributes change
         try:
             try:
-                await self._copy(wanted, attr, source)
+                await self._copy(wanted, attr, source, check)
             except _CopyRefused as refusal:
-                await self._upload_instead(wanted, attr, source, str(refusal))
+                await self._upload_instead(wanted, attr, source, check, str(refusal))
         except ObjectChanged:
             if transfer.objects.get(source.key) == source:
                 with transfer.index.transaction():
@@ -124,7 +133,9 @@ class ObjectWriter:
                 transfer.caller.set_aside(source.key, "keeping a copy of", str(error))
             raise
 
-    async def _copy(self, wanted: StoredObject, attr: Attr, source: StoredObject) -> None:
+    async def _copy(
+        self, wanted: StoredObject, attr: Attr, source: StoredObject, check: Check
+    ) -> None:
         transfer, key = self._transfer, wanted.key
         digests = transfer.objects.digests(attr.ino, attr.version)
         meta = metadata_of(attr, digests)
@@ -150,17 +161,17 @@ class ObjectWriter:
             return copy(info.etag, expect)
 
         if source.size <= transfer.store.limits.max_copy_bytes:
-            await self._change(key, wanted, "copying to", request, digests)
+            await self._change(key, wanted, "copying to", request, check, digests)
             return
         entry_id, start = await begin_upload(transfer, key, attr, request)
         self._copies.add(entry_id)
         try:
-            await self._change(key, wanted, "copying to", start, digests, entry_id)
+            await self._change(key, wanted, "copying to", start, check, digests, entry_id)
         finally:
             self._copies.discard(entry_id)  # AbandonedUploads aborts it if it failed
 
     async def _upload_instead(
-        self, wanted: StoredObject, attr: Attr, source: StoredObject, reason: str
+        self, wanted: StoredObject, attr: Attr, source: StoredObject, check: Check, reason: str
     ) -> None:
         transfer, store, key = self._transfer, self._transfer.store, wanted.key
         info = await transfer.caller.attempt(key, "copying to", lambda: store.head(source.key))
@@ -179,12 +190,14 @@ class ObjectWriter:
                 request = partial(store.put, key, await reupload.read(), meta)
             else:
                 request = partial(store.complete, key, *await reupload.send_parts())
-            await self._change(key, wanted, "uploading", request, None, reupload.entry_id or None)
+            await self._change(
+                key, wanted, "uploading", request, check, None, reupload.entry_id or None
+            )
         finally:
             self._reuploads.discard(reupload)
             transfer.multipart_table.abandon(reupload.entry_id)
 
-    async def delete(self, key: str) -> None:
+    async def delete(self, key: str, check: Check) -> None:
         """Deletes an object."""
         found = self._transfer.objects.get(key)
         if found is not None and not found.etag:
@@ -195,7 +208,7 @@ class ObjectWriter:
             self._transfer.store.delete(key, expect)
             return ""
 
-        await self._change(key, None, "deleting", request)
+        await self._change(key, None, "deleting", request, check)
 
     async def _change(
         self,
@@ -203,6 +216,7 @@ class ObjectWriter:
         wanted: StoredObject | None,
         action: str,
         request: Callable[[str | None], str],
+        check: Check,
         digests: Digests | None = None,
         entry_id: int | None = None,
     ) -> None:
@@ -211,6 +225,7 @@ class ObjectWriter:
         async with self._locks.setdefault(key, trio.Lock()):
             while not transfer.may_commit():  # noqa: ASYNC110 (no event to wait for)
                 await trio.sleep(PERMISSION_POLL_S)
+            check()
             transfer.fault("commit:before_begin")
             was_sure = not transfer.objects.is_unsure(key)
             with transfer.index.transaction():

@@ -3,7 +3,8 @@
 Invariants:
 - The snapshot shows the targets of the keeper as they were saved (fs.upload.safe.targets).
 - Contents on this node are pinned before anything is sent. If some are lost, the rest is planned again without them.
-- Before each request, the object store must be as the plan expects. Otherwise the round ends, and a new one begins.
+- Before each request, the object store must be as the plan expects, and no recovery may have changed the series.
+  Otherwise the round ends, and a new one begins.
 - An object that is the only copy of something still needed is copied to a spare key before it is replaced or deleted.
 """
 
@@ -35,6 +36,7 @@ from fs.storage.retry import KeyRefused
 from fs.threads import for_each, in_slices, run_in_thread
 from fs.types import Attr
 from fs.upload.differences import Difference, Version
+from fs.upload.object_writer import Check
 from fs.upload.plan import PathSet, Plan, make_plan
 from fs.upload.transfer.multipart import MultipartUpload
 
@@ -77,6 +79,7 @@ class Round:
         self._uploads: dict[str, MultipartUpload] = {}
         self._checkpoints: set[str] = set()
         self._series: set[KeptSeries] = set()  # that get new objects
+        self._began_s = trio.current_time()
         self._is_alone = False
         self._has_changed = False
         self._refused_pointer = ""  # why the store does not delete one
@@ -97,7 +100,7 @@ class Round:
         }
         for key, wanted in unsure.items():
             with contextlib.suppress(KeyRefused):
-                await self._writer.settle(key, wanted)
+                await self._writer.settle(key, wanted or publisher.safe.target_object(key))
         if unsure:
             publisher.safe.review(publisher.safe.series_of(unsure))
             return True
@@ -333,6 +336,12 @@ class Round:
             raise SnapshotOutdated
         return now
 
+    def _require_unchanged(self, key: str, expected: StoredObject | None) -> None:
+        series = self._publisher.schedule.book.series_of(key)
+        is_recovered = series is not None and series.recovered_s >= self._began_s
+        if is_recovered or self._objects.get(key) != expected:
+            raise SnapshotOutdated
+
     async def _put(self, found: Difference) -> None:
         """Creates or replaces an object, by a copy inside the store if it has the contents already."""
         assert found.new is not None
@@ -348,48 +357,49 @@ class Round:
             with trio.move_on_after(LOOK_S):
                 await self._publisher.keeper.until_reviewed(key)
         now = await self._require_expected(found)
+        check = functools.partial(self._require_unchanged, key, now)
         if now is not None and not now.has_contents_of(attr):
             is_superseded = self._publisher.safe.replaces_safe(found)
             if self._is_needed(now, by_keeper=not is_superseded):
-                await self._save_copy(now)
+                await self._save_copy(now, check)
         try:
             if new.text is not None:
-                await self._writer.put(key, new, new.text)
+                await self._writer.put(key, new, new.text, check)
             elif not stat.S_ISREG(attr.mode):
                 target = self._transfer.index.target(attr.ino) if stat.S_ISLNK(attr.mode) else b""
-                await self._writer.put(key, new, target or b"")
+                await self._writer.put(key, new, target or b"", check)
             elif now is not None and now.has_contents_of(attr):
-                await self._copy(key, new, now)
+                await self._copy(key, new, now, check)
             elif (source := self._find_copy(attr)) is not None:
-                await self._copy(key, new, source)
+                await self._copy(key, new, source, check)
                 self._to_copy[attr.ino, attr.version] -= 1
             elif self._is_large(found):
-                await self._complete(found, new)
+                await self._complete(found, new, check)
             else:
-                await self._writer.put(key, new, await self._read(key, attr))
+                await self._writer.put(key, new, await self._read(key, attr), check)
         except (ObjectMissing, ObjectChanged, UploadMissing) as error:
             raise SnapshotOutdated from error
         self._has_changed = True
         self._publisher.report_progress()
         self._transfer.stored()
 
-    async def _copy(self, key: str, new: Version, source: StoredObject) -> None:
+    async def _copy(self, key: str, new: Version, source: StoredObject, check: Check) -> None:
         try:
-            await self._writer.copy(key, new, source)
+            await self._writer.copy(key, new, source, check)
         except (ObjectMissing, ObjectChanged):
             with self._transfer.index.transaction():  # the next round asks the store about it
                 self._objects.mark_unsure(source.key, None)
             raise
         self._publisher.review(source.key)
 
-    async def _complete(self, found: Difference, new: Version) -> None:
+    async def _complete(self, found: Difference, new: Version, check: Check) -> None:
         upload = self._uploads.get(found.key)
         if upload is None or upload.ready is None:
             raise SnapshotOutdated
         pin = self._pins.get(found.key)
         if pin is not None and not await self._is_unchanged(pin, upload.ready.digests.whole):
             raise SnapshotOutdated
-        await self._writer.complete(found.key, new, upload.ready)
+        await self._writer.complete(found.key, new, upload.ready, check)
         self._publisher.end_upload(upload)
 
     async def _is_unchanged(self, pin: Pin, whole: bytes) -> bool:
@@ -444,13 +454,14 @@ class Round:
         if self._is_moving and not must_delete:
             differences.decide(found, _MOVING)
             return
+        check = functools.partial(self._require_unchanged, found.key, now)
         if self._is_needed(now):
             is_of_file = self._is_needed(now, by_keeper=False) or found.key.startswith(SPARE)
             if not must_delete and not now.names and is_of_file:
                 differences.decide(found, _ONLY_COPY)
                 return
-            await self._save_copy(now)
-        await self._writer.delete(found.key)
+            await self._save_copy(now, check)
+        await self._writer.delete(found.key, check)
         self._deleted.add(found.key)
         self._has_changed = True
         if self._transfer.store.limits.names_are_paths:
@@ -464,7 +475,11 @@ class Round:
         if stat.S_IFMT(found.mode) not in (0, stat.S_IFREG) or not found.ino:
             return False
         version = found.ino, found.version
-        others = (each for each in self._objects.of(found.ino) if each.key != found.key)
+        others = (
+            each
+            for each in self._objects.of(found.ino)
+            if each.key != found.key and not self._objects.is_unsure(each.key)
+        )
         if found.key.startswith(SPARE):  # another round may be about to replace its original
             others = (
                 each for each in others if not self._publisher.differences.is_changing(each.key)
@@ -491,7 +506,7 @@ class Round:
             for each in differences.of(found.ino)
         )
 
-    async def _save_copy(self, found: StoredObject) -> None:
+    async def _save_copy(self, found: StoredObject, check: Check) -> None:
         """Copies an object to a spare key, which is deleted when nothing needs it any more."""
         key = spare_key(found.size, found.mtime_ns, found.key)
         times = (found.mtime_ns,) * 3
@@ -501,7 +516,7 @@ class Round:
         )  # fmt: skip
         await self._transfer.record_intent(key, [key])
         try:
-            await self._copy(key, Version(attr), found)
+            await self._copy(key, Version(attr), found, check)
             await self._transfer.record_intent(key, [])
         except (ObjectMissing, ObjectChanged) as error:
             raise SnapshotOutdated from error

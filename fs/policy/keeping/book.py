@@ -8,6 +8,7 @@ Invariants:
 
 from __future__ import annotations
 
+import math
 import posixpath
 from collections import Counter
 from dataclasses import dataclass, field
@@ -66,6 +67,7 @@ class KeptSeries:
     needs_review: bool = True
     used_ns: int = 0  # when it last had names or writers
     changed_ns: int = 0
+    recovered_s: float = -math.inf  # the end of its last recovery; infinite while one runs
     inos: set[int] = field(default_factory=set)  # a change of these may change the series
     trackers: dict[str, SavedFile] = field(default_factory=dict)
     verdicts: dict[VersionId, str] = field(default_factory=dict)
@@ -211,6 +213,11 @@ class SeriesBook:
     def is_kept(self, version: VersionId) -> bool:
         """Returns whether a version is part of a safe checkpoint or a target."""
         return version in self._kept
+
+    def is_returning(self, ino: int) -> bool:
+        """Returns whether a recovery is about to create an inode."""
+        plans = filter(None, (series.record.restoration for series in self.series.values()))
+        return any(new == ino for plan in plans for _, new in plan.restored)
 
     def spares(self, key: str, version: VersionId) -> bool:
         """Returns whether the object of a deleted file stays. The keeper reports when that may have ended."""

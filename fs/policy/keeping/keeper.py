@@ -60,6 +60,7 @@ class Keeper:
         self._recoverer = Recoverer(book, self._reviewer, names, site, store)
         self._advice = Advice(book, names)
         self._notes = pack(KeeperNotes())  # as they were saved
+        self._saving_notes = trio.Lock()  # two writes at once could arrive in the wrong order
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Keeps the series until cancelled. Started when the records are read."""
@@ -177,10 +178,11 @@ class Keeper:
         return series.is_released or {*series.record.checkpoints()} == newest == {safe}
 
     async def _save_notes(self) -> None:
-        notes = pack(self.book.notes)
-        if notes != self._notes:
-            await self.site.save(NOTES, notes)
-            self._notes = notes
+        while pack(self.book.notes) != self._notes:
+            async with self._saving_notes:
+                if (notes := pack(self.book.notes)) != self._notes:
+                    await self.site.save(NOTES, notes)
+                    self._notes = notes
 
     async def _tidy(self) -> None:
         while True:

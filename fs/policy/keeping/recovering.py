@@ -2,6 +2,7 @@
 
 Invariants:
 - The intent of a recovery is recorded before any name changes. A keeper that finds one executes it again.
+- A recovery relies on no object that a running request may replace. While it runs, no such request begins.
 - Checkpoints that were set aside stay for a day. Only if RAM is short do they go earlier, and only after their job
   has completed a newer one.
 """
@@ -9,6 +10,7 @@ Invariants:
 from __future__ import annotations
 
 import logging
+import math
 import os
 import time
 from collections.abc import Collection
@@ -68,9 +70,21 @@ class Recoverer:
             lambda checkpoint: self._can_return(series, checkpoint),
             series.record.accepted_ns,
         )
-        known = map(reviewer.available, [*history.candidates(), *series.record.checkpoints()])
-        plan = plan_recovery(history, known, series.trackers, damage)
-        return plan and self._with_pointers(series, plan)
+        deadline_s = trio.current_time() + HOLD_S
+        while True:
+            known = map(reviewer.available, [*history.candidates(), *series.record.checkpoints()])
+            plan = plan_recovery(history, known, series.trackers, damage)
+            doubted = next(filter(self._is_in_doubt, plan.back.files if plan else ()), None)
+            if doubted is None:
+                return plan and self._with_pointers(series, plan)
+            if trio.current_time() > deadline_s:
+                raise CkptfsError(f"the object store has not answered a request for {doubted.key}")
+            await trio.sleep(POLL_S)
+
+    def _is_in_doubt(self, file: SavedFile) -> bool:
+        if self._store is None or not file.has_bytes or self._site.has_copy(file):
+            return False
+        return self._store.is_in_doubt(file)
 
     def _is_lost(self, file: SavedFile) -> bool:
         has_bytes = replace(file, text=None).has_bytes
@@ -128,6 +142,7 @@ class Recoverer:
     async def finish(self, series: KeptSeries, plan: Restoration) -> RecoveryReport:
         """Executes a recorded plan."""
         self._book.restoring += 1
+        series.recovered_s = math.inf
         try:
             await self._reviewer.commit(series)
             await self._prepare_copies(series, plan)
@@ -142,6 +157,7 @@ class Recoverer:
             await self._reviewer.commit(series)
         finally:
             self._book.restoring -= 1
+            series.recovered_s = trio.current_time()
             series.wake(has_changed=True)
         return self._report(series, plan, replaced)
 

@@ -143,7 +143,10 @@ class Reviewer:
         if store is not None and series.is_loaded:
             safe = record.store.safe
             stored = prepared(record.store, list(map(store.select, candidates)))(
-                can_copy=lambda each: self.can_copy(each) and store.can_upload(each),
+                can_copy=lambda each: (
+                    all(self.has_copy(file) or store.is_in_doubt(file) for file in each.files)
+                    and store.can_upload(each)
+                ),
                 is_due=lambda each: store.is_due(each, safe),
             )
             record = replace(record, store=stored)

@@ -111,6 +111,9 @@ class StoreSide(Protocol):
     def has(self, file: SavedFile) -> bool:
         """Returns whether an object has a version, under any key."""
 
+    def is_in_doubt(self, file: SavedFile) -> bool:
+        """Returns whether it depends on a request without an answer if the store has a version."""
+
     def reader(self, file: SavedFile) -> Callable[[int, int], bytes] | None: ...
 
     def is_due(self, checkpoint: WholeSave, safe: WholeSave | None) -> bool:
@@ -122,7 +125,7 @@ class StoreSide(Protocol):
         """Returns a checkpoint without the files that rules exclude."""
 
     async def reassign(self, file: SavedFile, ino: int) -> None:
-        """Gives the objects of a version to a new inode."""
+        """Gives the objects of a version to a new inode, except those that are being replaced or deleted."""
 
     def on_change(self, series: KeptSeries, inos: Collection[int]) -> None:
         """Plans the uploads of a series again. The objects of *inos* may no longer be needed."""

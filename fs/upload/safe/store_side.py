@@ -86,18 +86,24 @@ class SafeStore(StoreTargets):
 
         return read if found else None
 
+    def _sure_objects_of(self, file: SavedFile) -> list[StoredObject]:
+        return [each for each in self.objects_of(file) if not self._objects.is_unsure(each.key)]
+
+    def is_in_doubt(self, file: SavedFile) -> bool:
+        may_have = self.has(file) or self._objects.is_unsure(file.key)
+        return may_have and not self._sure_objects_of(file)
+
     async def reassign(self, file: SavedFile, ino: int) -> None:
-        for before in self.objects_of(file):
-            digests, now = (
-                self._objects.digests(before.ino, before.version),
-                before._replace(ino=ino),
-            )
-            with self._transfer.index.transaction():
-                self._objects.put(now)
+        found = self._sure_objects_of(file)
+        with self._transfer.index.transaction():
+            for before in found:
+                digests = self._objects.digests(before.ino, before.version)
+                self._objects.put(before._replace(ino=ino))
                 if digests is not None:
-                    self._objects.set_digests(ino, now.version, digests)
+                    self._objects.set_digests(ino, before.version, digests)
                 self._differences.recheck(before.ino, ino)
-            await self._transfer.announce(before, now)
+        for before in found:
+            await self._transfer.announce(before, self._objects.get(before.key))
 
     def on_change(self, series: KeptSeries, inos: Collection[int]) -> None:
         series.is_recording = True

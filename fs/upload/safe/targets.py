@@ -140,6 +140,17 @@ class StoreTargets:
         found = (series.record.store.target for series in self._schedule.book.series.values())
         return list(filter(None, found))
 
+    def target_object(self, key: str) -> StoredObject | None:
+        """Returns the object that a target needs under a key: the previous publishing node may have created it."""
+        series = self._schedule.book.series_of(key)
+        target = None if series is None else series.record.store.target
+        for file in () if target is None else target.files:
+            if file.key == key and file.is_data and not is_index(key):
+                return StoredObject.of_version(
+                    key, attr_of(file, self._node_ids.node(file.ino)), ()
+                )
+        return None
+
     def units(self) -> set[str]:
         """Returns the units in which targets have files."""
         files = (each for target in self._targets() for each in (*target.files, *target.pointers))

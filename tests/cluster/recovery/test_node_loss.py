@@ -8,8 +8,17 @@ import stat
 import pytest
 
 from tests.cluster.conftest import SHORT_LEASE
-from tests.cluster.recovery.jobs import JOBS, SIZE, Numbered, resume_all, save_all, wait, weights
-from tests.support.harness import wait_until
+from tests.cluster.recovery.jobs import (
+    JOBS,
+    SIZE,
+    InPlace,
+    Numbered,
+    resume_all,
+    save_all,
+    wait,
+    weights,
+)
+from tests.support.harness import pid_alive, wait_until
 from tests.support.scrape import Scrape
 
 pytestmark = pytest.mark.timeout(200)
@@ -78,6 +87,19 @@ def test_jobs_survive_two_losses_inside_saves(nodes, store, persist):
     assert sorted(os.listdir(neighbour / "numbered")) == ["step_1", "step_2"]
     folders = list(third.path.glob(".ckptfs-aside/*/numbered"))
     assert [stat.S_IMODE(each.stat().st_mode) for each in folders] == [0o700] * 2
+
+
+def test_the_publishing_node_dies_just_after_it_replaced_the_safe_object(nodes, store):
+    nodes.settings, nodes.options = SLOW_LINK, ("--durable", f"file://{store}")
+    publisher = nodes.add("a")
+    InPlace().save([publisher.path], 1)
+    wait(publisher)
+    nodes.add("b")
+    pid = publisher.supervisor_pid
+    publisher.fault_file.write_text("node commit:visible")
+    InPlace().save([publisher.path], 2, TOO_LARGE_TO_COPY)
+    wait_until(lambda: not pid_alive(pid), 60, "the death of the node")
+    assert InPlace().resume([nodes.add("c").path]) == InPlace().resume([store])
 
 
 def test_on_loss_fail_changes_nothing(nodes):

@@ -12,6 +12,7 @@ from fs.storage.manifests import Manifest, manifest_key, read_record
 from tests.fs.upload.test_retention import has_steps, remove, save, until, with_node
 from tests.support.nodes.durable_node import OP, contents
 from tests.support.nodes.memory_store import MemoryStore
+from tests.support.nodes.store_faults import FaultPlan
 
 
 @pytest.fixture
@@ -103,6 +104,38 @@ def test_replaced_objects_of_the_safe_checkpoint_have_spares(tmp_path, store):
         await node.drained()
         assert spares(store) == []
 
+    with_node(tmp_path, store, [], body)
+
+
+@pytest.mark.parametrize("when", ["before", "after"])
+@pytest.mark.parametrize("operation", ["copy", "put"])
+def test_a_recovery_during_an_upload_loses_nothing(tmp_path, operation, when):
+    first = {"model.pt": b"first model", "optim.pt": b"first optim"}
+    armed, reports = [], []
+
+    async def recover(node):
+        reports.append(await node.publisher.keeper.bring_back("model.pt", is_dry_run=False))
+
+    def decide(call, now):
+        is_about_model = call.key == "model.pt" or call.key.startswith(SPARE)
+        if armed and is_about_model and (call.operation, now) == (operation, when):
+            trio.from_thread.run(recover, armed.pop())
+
+    async def body(node):
+        for name, data in first.items():
+            await node.write(name, data)
+        await node.drained()
+        await trio.sleep(0.02)  # the clock of files ticks coarsely
+        armed.append(node)
+        await node.write("model.pt", b"second model")
+        await until(lambda: reports)
+        await node.drained()
+        assert reports[0].paths == ("model.pt",)
+        assert first.items() <= contents(store).items()
+        assert node.objects.get("model.pt").ino == (await node.find("model.pt")).ino
+        assert spares(store) == []
+
+    store = MemoryStore(FaultPlan(decide))
     with_node(tmp_path, store, [], body)
 
 

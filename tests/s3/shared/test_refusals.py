@@ -150,7 +150,9 @@ def test_late_retry_does_not_undo_a_newer_version(tmp_path, memory) -> None:
         async with trio.open_nursery() as nursery:
             for data in (b"old", b"new"):
                 await node.write("f", data)
-                nursery.start_soon(writer.put, "f", Version(await node.find("f")), data)
+                nursery.start_soon(
+                    writer.put, "f", Version(await node.find("f")), data, lambda: None
+                )
                 await until(lambda: memory.history)
         assert contents(memory) == {"f": b"new"}
         node.close()

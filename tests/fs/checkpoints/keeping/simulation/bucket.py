@@ -256,6 +256,9 @@ class Bucket:
     def select(self, checkpoint):
         return checkpoint
 
+    def is_in_doubt(self, file):
+        return False  # its requests take no time
+
     async def reassign(self, file, ino):
         for key, stored in self.objects.items():
             if stored.id == file.id:
