@@ -270,8 +270,11 @@ def close(tree: Tree, entry: Entry, ino: int, data: bytes) -> Tree:
     return tree.with_contents(ino, data)
 
 
-def steps_of(call: Call, number: int) -> list[Step]:
-    """Returns the steps of a call. *number*: of the inode that it may create."""
+def steps_of(call: Call, number: int, *, target_first: bool = False) -> list[Step]:
+    """Returns the steps of a call. *number*: of the inode that it may create.
+
+    *target_first*: rename(2) resolves its second path first. POSIX leaves the order open.
+    """
     paths = [list(filter(None, path.split("/"))) for path in call.args if isinstance(path, str)]
     name = "".join(paths[0][-1:])
     data = call.args[-1]
@@ -325,10 +328,12 @@ def steps_of(call: Call, number: int) -> list[Step]:
             ]
         case "rename":
             new = paths[1][-1]
+            order = -1 if target_first else 1
+            walks = [parent, walk_to_parent(paths[1])][::order]
             return [
-                *parent,
-                *walk_to_parent(paths[1]),
-                lambda tree, v: (tree, (*v, tree.find((v[0], name)))),
+                *walks[0],
+                *walks[1],
+                lambda tree, v: (tree, (*v[::order], tree.find((v[::order][0], name)))),
                 lambda tree, v: (tree, check_target(tree, v[2], (v[0], name), (v[1], new)) or v),
                 lambda tree, v: (
                     tree if v == (None,) else rename(tree, (v[0], name), (v[1], new)),
@@ -351,6 +356,7 @@ class Begun(NamedTuple):
     number: int
     done: int = 0
     values: Values = ()
+    way: int = 0
 
 
 class Possibility(NamedTuple):
@@ -380,12 +386,15 @@ class History:
         self.calls = sorted(calls, key=lambda call: call.start_ns)
         self.tree = tree
         first = max(tree.contents) + 1
-        self._steps = [
-            [stop_with_estale]
-            if call.result == "ESTALE" and self._is_disturbed(call)
-            else without_starts(steps_of(call, first + n))
-            for n, call in enumerate(self.calls)
-        ]
+        self._ways = [self._ways_of(call, first + n) for n, call in enumerate(self.calls)]
+
+    def _ways_of(self, call: Call, ino: int) -> list[list[Step]]:
+        """Returns the sequences of steps that a call can take."""
+        if call.result == "ESTALE" and self._is_disturbed(call):
+            return [[stop_with_estale]]
+        has_two_walks = call.name == "rename" and all("/" in path for path in call.args)
+        orders = (False, True) if has_two_walks else (False,)
+        return [without_starts(steps_of(call, ino, target_first=each)) for each in orders]
 
     def _is_disturbed(self, call: Call) -> bool:
         """Returns whether names were changed twice during a call: then it can fail with ESTALE (SEMANTICS.md)."""
@@ -403,7 +412,11 @@ class History:
         possible = {Possibility(self.tree, frozenset())}
         for _, is_end, number in sorted(times):
             if not is_end:
-                possible = {each._replace(begun=each.begun | {Begun(number)}) for each in possible}
+                possible = {
+                    each._replace(begun=each.begun | {Begun(number, way=way)})
+                    for each in possible
+                    for way in range(len(self._ways[number]))
+                }
                 continue
             after = self._finish(possible, number)
             if not after:
@@ -423,7 +436,7 @@ class History:
         while left:
             each = left.pop()
             for begun in each.begun:
-                if begun.done < len(self._steps[begun.number]):
+                if begun.done < len(self._ways[begun.number][begun.way]):
                     after = self._step(each, begun)
                     if after is not None and after not in seen:
                         seen.add(after)
@@ -437,7 +450,7 @@ class History:
 
     def _step(self, before: Possibility, begun: Begun) -> Possibility | None:
         """Executes the next step of a call. Returns None if that contradicts the call's result."""
-        steps, wanted = self._steps[begun.number], self.calls[begun.number].result
+        steps, wanted = self._ways[begun.number][begun.way], self.calls[begun.number].result
         done = begun.done + 1
         try:
             tree, values = steps[begun.done](before.tree, begun.values)
@@ -445,5 +458,5 @@ class History:
             tree, values, done = before.tree, (str(error),), len(steps)
         if done == len(steps) and values != (wanted,):
             return None
-        now = Begun(begun.number, done, () if done == len(steps) else values)
+        now = Begun(begun.number, done, () if done == len(steps) else values, begun.way)
         return Possibility(tree, before.begun - {begun} | {now})

@@ -53,6 +53,13 @@ def test_a_directory_can_move_while_a_path_is_resolved() -> None:
     assert not is_explained(*begin, *moves, ("b", 9, 10, "unlink", ("d/f",), None))
 
 
+def test_rename_may_resolve_its_target_first() -> None:
+    begin = [("a", 0, 1, "mkdir", ("d",), None), ("a", 2, 3, "replace", ("d/f", b"1"), None)]
+    begin += [("a", 4, 5, "mkdir", ("d/s",), None), ("a", 7, 8, "rename", ("d", "e"), None)]
+    assert is_explained(*begin, ("b", 6, 9, "rename", ("e/f", "d/s"), "EISDIR"))
+    assert not is_explained(*begin, ("b", 9, 10, "rename", ("e/f", "d/s"), "EISDIR"))
+
+
 def test_a_new_file_is_visible_after_its_first_close() -> None:
     write = ("a", 0, 5, "write", ("f", b"12"), None)
     for result in ("ENOENT", ("file", 1, 2)):

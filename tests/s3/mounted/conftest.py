@@ -55,7 +55,10 @@ def node(_shared: S3Mount) -> Iterator[S3Mount]:
 @pytest.fixture
 def directory(node: S3Mount) -> Iterator[Path]:
     """An empty directory on the shared mount. After the test, deleting it must empty the bucket."""
-    path = node.path / f"d{next(_numbers)}"
+    # without digits: numbered directories that come and go are a series of checkpoints
+    path = node.path / (
+        "d" + str(next(_numbers)).translate(str.maketrans("0123456789", "ghijklmnop"))
+    )
     node.proxy.requests.clear()
     path.mkdir()
     node.wait_durable()
