@@ -4,12 +4,14 @@ Tests with a fixture that mounts get the marker `mount`. Tests with a real objec
 `services` and `mount`. So `-m "not mount and not slow"` is the quick suite, which needs neither root nor /dev/fuse.
 
 If a program or a privilege is missing, the test is skipped with the reason. With CI=true, every skipped test fails.
+A traceback in the log of a daemon fails the test, unless it matches the marker `expects_traceback(pattern)`.
 """
 
 from __future__ import annotations
 
 import itertools
 import os
+import re
 import subprocess
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
@@ -63,6 +65,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "mount: needs a real mount (root and /dev/fuse)")
     config.addinivalue_line("markers", "slow: takes long or needs much memory")
+    config.addinivalue_line("markers", "expects_traceback(pattern): a daemon may log such a one")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -120,6 +123,15 @@ def _guarded(request: pytest.FixtureRequest) -> Iterator[None]:
     guard.set((timeout_s or DEFAULT_TIMEOUT_S) + GUARD_GRACE_S)
     yield
     guard.set(None)
+
+
+@pytest.fixture(autouse=True)
+def _no_traceback(request: pytest.FixtureRequest) -> Iterator[None]:
+    yield
+    patterns = [marker.args[0] for marker in request.node.iter_markers("expects_traceback")]
+    for text in harness.take_tracebacks():
+        is_expected = any(re.search(pattern, text) for pattern in patterns)
+        assert is_expected, f"a daemon has logged a traceback:\n{text}"
 
 
 def _skip_if(reason: str | None) -> None:

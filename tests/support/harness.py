@@ -11,6 +11,7 @@ import contextlib
 import ctypes
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -39,6 +40,10 @@ CLOSE_TIMEOUT_S = 30.0
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _live: list[Mount] = []
+_tracebacks: list[str] = []
+_TRACEBACK = re.compile(
+    r"^(?:.*\n)?.*Traceback \(most recent call last\).*(?:\n[ \t].*)*\n?.*", re.MULTILINE
+)
 _session_base: Path | None = None
 prepared_count = 0
 
@@ -169,6 +174,7 @@ class Mount:
         self.prefix: tuple[str, ...] = ()
         self.first_pids: list[int] = []
         self.warnings = ""  # printed by the last `ckptfs mount`
+        self._tracebacks: set[str] = set()
 
     @classmethod
     def start(
@@ -223,6 +229,8 @@ class Mount:
         self, *args: str, check: bool = True, timeout: float = 30
     ) -> subprocess.CompletedProcess[str]:
         """Runs `ckptfs ARGS`. Output goes to files, because a daemon that keeps a pipe open would hang the test."""
+        if "umount" in args:
+            self.collect_tracebacks()  # the log may be deleted
         with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
             process = self._start_command(args, out, err)
             try:
@@ -288,6 +296,13 @@ class Mount:
             return (self.run_dir / self.name / "log").read_text(errors="replace")[-last_bytes:]
         except OSError as exc:
             return f"(no log: {exc})"
+
+    def collect_tracebacks(self) -> None:
+        """Notes the new tracebacks in the log for `take_tracebacks`."""
+        log = self.log(last_bytes=1 << 30)
+        found = set(_TRACEBACK.findall(log)) if "Traceback" in log else set()
+        _tracebacks.extend(sorted(found - self._tracebacks))
+        self._tracebacks |= found
 
     def state(self) -> dict[str, Any]:
         """Returns the supervisor's state file. Much faster than the command."""
@@ -362,6 +377,7 @@ class Mount:
         deadline = time.monotonic() + CLOSE_TIMEOUT_S
         if mounts_under(self.path) or self.pids():
             self.cli("umount", str(self.path), "--force", "--discard", check=False, timeout=15)
+        self.collect_tracebacks()
         _take_apart(self.base, self.path, deadline)
         if self in _live:
             _live.remove(self)
@@ -385,6 +401,14 @@ def _take_apart(base: Path, mountpoint: Path | None, deadline: float) -> None:
     shutil.rmtree(base, ignore_errors=True)
     if mountpoint is not None and mountpoint.exists():
         mountpoint.rmdir()
+
+
+def take_tracebacks() -> list[str]:
+    """Returns the tracebacks that daemons have logged since the last call."""
+    for mount in _live:
+        mount.collect_tracebacks()
+    found, _tracebacks[:] = _tracebacks.copy(), []
+    return found
 
 
 def abort_all() -> None:

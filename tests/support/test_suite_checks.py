@@ -1,4 +1,4 @@
-"""Tests that the test suite reports errors in threads and destructors, and skipped tests in CI."""
+"""Tests that the test suite reports errors in threads and destructors, tracebacks of daemons, and skipped tests in CI."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from tests.support.harness import REPO_ROOT
 TESTS = """
 import threading
 import pytest
+from tests.support.harness import Mount
 
 def test_thread():
     def check():
@@ -32,6 +33,16 @@ def test_skipped():
 @pytest.mark.skipif(True, reason="noticed when marked")
 def test_marked(): ...
 
+@pytest.mark.mount
+@pytest.mark.expects_traceback("KeyError")
+def test_daemon():
+    mount = Mount.prepare()
+    log = mount.run_dir / mount.name / "log"
+    log.parent.mkdir(parents=True)
+    head = "ERROR failed\\nTraceback (most recent call last):\\n  File x\\n"
+    log.write_text(f"{head}KeyError\\n{head}ValueError: noticed in a daemon\\n")
+    mount.close()
+
 @pytest.mark.xfail
 def test_expected():
     raise ValueError
@@ -50,6 +61,6 @@ def test_thread_errors_and_skips_in_ci_are_failures(tmp_path: Path) -> None:
         text=True,
         timeout=100,
     ).stdout
-    assert "3 failed, 1 xfailed, 1 error" in output, output
-    for noticed in ("in a thread", "in a destructor", "when skipped", "when marked"):
+    assert "3 failed, 1 passed, 1 xfailed, 2 errors" in output, output
+    for noticed in ("in a thread", "in a destructor", "in a daemon", "when skipped", "when marked"):
         assert f"noticed {noticed}" in output
