@@ -208,6 +208,7 @@ class FileTree:
         elif not file.has_bytes:
             await self._write(place, file, op)
         elif not self.names_of(file.ino):
+            await vfs.admit_name(*place, op)
             await create(*place, file)
         elif await self._walk(temporary) is None:
             await vfs.link(self._node_ids.node(file.ino), *place, _OP)
