@@ -1,4 +1,4 @@
-"""Tests that the test suite reports errors in threads and destructors, tracebacks of daemons, and skipped tests in CI."""
+"""Tests that the suite reports errors in threads, destructors and daemons, and skipped tests in CI."""
 
 from __future__ import annotations
 
