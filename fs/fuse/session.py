@@ -33,9 +33,9 @@ from fs.fuse.backing import BackingFiles
 from fs.fuse.callers import is_dying
 from fs.fuse.data_requests import DataRequests
 from fs.fuse.pending_calls import PendingCalls, PendingRequest
-from fs.fuse.syscalls import memfd_create, seqpacket_pair
 from fs.fuse.takeover import OpenTable, SuspendedRequests
 from fs.metadata.node_ids import NodeIds
+from fs.storage.files.syscalls import memfd_create, seqpacket_pair
 from fs.types import FH_INO_MASK
 
 log = logging.getLogger("ckptfs.session")

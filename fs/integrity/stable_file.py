@@ -12,9 +12,7 @@ Memory use is one chunk per file.
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
-import signal
 import stat
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
@@ -25,8 +23,9 @@ import xxhash
 
 from fs.cache.open_files import OpenFiles
 from fs.errors import FsError
-from fs.integrity.checksums import Digests
 from fs.metadata.database import Index
+from fs.storage.files.checksums import Digests
+from fs.storage.files.syscalls import is_open_for_writing
 from fs.threads import run_in_thread
 from fs.types import Attr
 
@@ -159,20 +158,3 @@ class StableFile:
                 raise
             self.require()
         return sums.digest()
-
-
-def is_open_for_writing(fd: int) -> bool:
-    """Returns whether any process has the file of *fd* (opened read-only) open or mapped for writing.
-
-    The kernel grants a read lease only if no process has. If leases are not supported, this returns False.
-    """
-    try:
-        # An open during the lease sends this signal to our process, which ignores it by default.
-        fcntl.fcntl(fd, fcntl.F_SETSIG, signal.SIGURG)
-        fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_RDLCK)
-    except BlockingIOError:
-        return True
-    except OSError:
-        return False
-    fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
-    return False

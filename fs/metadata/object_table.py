@@ -16,8 +16,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from fs.integrity.checksums import Digests
 from fs.metadata.database import Index
+from fs.storage.files.checksums import Digests
 from fs.types import Attr
 
 UNKNOWN_MTIME_NS = -1

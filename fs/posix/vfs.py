@@ -25,7 +25,7 @@ from fs.cache.open_files import OpenFiles, with_backing_status
 from fs.errors import FsError, not_found
 from fs.metadata.catalog import Catalog, SharedCatalog, no_fault
 from fs.metadata.database import Index
-from fs.posix.logs import SMALL_LOG_BYTES
+from fs.metadata.logs import SMALL_LOG_BYTES
 from fs.posix.names import KeyChecks, require_length, require_rename_flags
 from fs.posix.orphans import Orphans
 from fs.posix.unclosed import UnclosedFiles

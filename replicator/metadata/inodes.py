@@ -25,8 +25,6 @@ from fs.cache.open_files import OpenFiles
 from fs.metadata.catalog import ChangeRecorder
 from fs.metadata.database import Index
 from fs.types import ROOT_INO, Attr, Op
-from replicator.logs.lost_lines import LostLines
-from replicator.logs.previous import PreviousCopies
 from replicator.metadata.cache import RecordCache
 from replicator.metadata.records import (
     CONFLICT_MARK,
@@ -41,6 +39,8 @@ from replicator.metadata.records import (
     name_key,
     place_of,
 )
+from replicator.metadata.superseded.lost_lines import LostLines
+from replicator.metadata.superseded.previous_logs import PreviousCopies
 from replicator.metadata.transactions import NO_OP
 from replicator.replication.kept_versions import KeptVersions
 from replicator.schema import NodeId, OpRecord

@@ -77,7 +77,7 @@ class Record(
 
     @property
     def is_log(self) -> bool:
-        """Whether the writer of this version only appends (fs.posix.logs)."""
+        """Whether the writer of this version only appends (fs.metadata.logs)."""
         return self.target is not None and self.is_file
 
     def stands_in_for(self, version: int) -> bool:

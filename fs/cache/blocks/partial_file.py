@@ -23,8 +23,8 @@ from fs.cache.replica_reader import (
     ReplicaReader,
     Unreadable,
 )
-from fs.integrity.checksums import MIN_BLOCK_BYTES, Digests
 from fs.metadata.database import Index
+from fs.storage.files.checksums import MIN_BLOCK_BYTES, Digests
 from fs.types import Attr
 
 RANGE_BYTES = MIN_BLOCK_BYTES

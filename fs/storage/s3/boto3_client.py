@@ -41,7 +41,6 @@ from fs.storage.base import (
     TransferDamaged,
     UploadMissing,
 )
-from fs.storage.options import S3Options
 from fs.storage.s3.error_codes import (
     SKEWED,
     S3Error,
@@ -51,6 +50,7 @@ from fs.storage.s3.error_codes import (
     needs_checksum,
     needs_credentials,
 )
+from fs.storage.s3.options import S3Options
 
 _RANGE = re.compile(r"bytes (\d+)-(\d+)/(\d+|\*)")
 # Not allowed in XML 1.0: control characters except \t \n \r, and U+FFFE, U+FFFF; as characters or references.

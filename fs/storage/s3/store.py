@@ -34,11 +34,11 @@ from fs.storage.base import (
 )
 from fs.storage.nested_stores import prefixes_above
 from fs.storage.object_metadata import foreign_metadata, is_symlink
-from fs.storage.options import MAX_COPY_BYTES, S3Options
 from fs.storage.s3.boto3_client import S3Client, content_range, etag_text
 from fs.storage.s3.conditions import ConditionalRequests
 from fs.storage.s3.listing import AFTER, S3Listing, nanoseconds
 from fs.storage.s3.minio_versions import existing_prefixes, move_old_versions
+from fs.storage.s3.options import MAX_COPY_BYTES, S3Options
 from fs.storage.s3.symlink_markers import SymlinkMarkers
 from fs.storage.s3.unmarked_symlinks import UnmarkedSymlinks
 

@@ -7,7 +7,7 @@ import random
 import tempfile
 
 from fs.cache.blocks.block_checksums import BlockChecksum
-from fs.integrity.checksums import digest
+from fs.storage.files.checksums import digest
 
 PIECE = 1000
 

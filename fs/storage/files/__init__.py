@@ -1,0 +1,1 @@
+"""Checksums of local files, and system calls for them."""

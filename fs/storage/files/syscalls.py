@@ -1,0 +1,86 @@
+"""libc, leases, and socket pairs that preserve message boundaries. Standard library only.
+
+A Python that was built for an old libc, as conda's are, has neither os.memfd_create nor os.copy_file_range. The
+functions here call the libc of the machine, on every Python.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import fcntl
+import os
+import signal
+import socket
+
+SOCKET_BUFFER_BYTES = 4 << 20
+_SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33
+_MFD_CLOEXEC = 1
+
+
+def seqpacket_pair() -> tuple[socket.socket, socket.socket]:
+    """Returns a socket pair that keeps messages whole; the first end does not block."""
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    for end in (ours, theirs):
+        for forced, usual in (
+            (_SO_SNDBUFFORCE, socket.SO_SNDBUF),
+            (_SO_RCVBUFFORCE, socket.SO_RCVBUF),
+        ):
+            try:
+                end.setsockopt(socket.SOL_SOCKET, forced, SOCKET_BUFFER_BYTES)
+            except PermissionError:
+                end.setsockopt(socket.SOL_SOCKET, usual, SOCKET_BUFFER_BYTES)
+    ours.setblocking(False)
+    return ours, theirs
+
+
+libc = ctypes.CDLL(None, use_errno=True)
+
+
+def memfd_create(name: str) -> int:
+    """Creates a file in memory and returns its descriptor, which is closed on exec. Raises OSError."""
+    return _call("memfd_create", ctypes.c_int, os.fsencode(name), _MFD_CLOEXEC)
+
+
+def copy_file_range(
+    source: int,
+    target: int,
+    count: int,
+    source_offset: int | None = None,
+    target_offset: int | None = None,
+) -> int:
+    """Copies up to *count* bytes and returns their number. Offset None: the descriptor's position. Raises OSError."""
+    source_at, target_at = (
+        None if offset is None else ctypes.byref(ctypes.c_int64(offset))
+        for offset in (source_offset, target_offset)
+    )
+    arguments = source, source_at, target, target_at, ctypes.c_size_t(count), 0
+    return _call("copy_file_range", ctypes.c_ssize_t, *arguments)
+
+
+def is_open_for_writing(fd: int) -> bool:
+    """Returns whether any process has the file of *fd* (opened read-only) open or mapped for writing.
+
+    The kernel grants a read lease only if no process has. If leases are not supported, this returns False.
+    """
+    try:
+        # An open during the lease sends this signal to our process, which ignores it by default.
+        fcntl.fcntl(fd, fcntl.F_SETSIG, signal.SIGURG)
+        fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+    except BlockingIOError:
+        return True
+    except OSError:
+        return False
+    fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+    return False
+
+
+def _call(name: str, result_type: type, *arguments: object) -> int:
+    function = getattr(libc, name, None)
+    if function is None:
+        raise OSError(errno.ENOSYS, f"libc has no {name}; ckptfs needs glibc 2.27 or later")
+    function.restype = result_type
+    while (result := function(*arguments)) < 0:
+        if (code := ctypes.get_errno()) != errno.EINTR:
+            raise OSError(code, os.strerror(code))
+    return int(result)
