@@ -1,5 +1,9 @@
 """Converts listed objects to directory entries and attributes.
 
+A single mount and a cluster both read buckets with these functions, so they show the same files. Only their order
+differs: a mount lists each directory at its first use (bucket_listing.py), and a cluster imports all keys before any
+node serves files (replicator.uploads.bucket_import).
+
 Invariants:
 - A listing contains names, sizes and upload times, and which objects may be symlinks. Mode, owner, mtime and symlink
   targets come from the metadata.
@@ -32,6 +36,27 @@ NO_ETAG = ""  # the ETag of a directory without an object of its own
 Entry = tuple[bytes, ListedObject]  # a name, and its object; the key of a directory ends in "/"
 
 
+def _valid_name(part: str) -> bytes | None:
+    name = name_of_part(part)
+    return name if is_usable_part(part) and key_part(name) == part else None
+
+
+def path_of_key(key: str) -> tuple[bytes, ...] | None:
+    """Returns the names in a key; None: it cannot be a path."""
+    names = [_valid_name(part) for part in key.removesuffix("/").split("/")]
+    return None if None in names else tuple(filter(None, names))
+
+
+def listed_object(key: str, info: ObjectInfo) -> ListedObject:
+    """Returns an object as a listing would show it."""
+    return ListedObject(key, info.size, info.etag, info.modified_ns)
+
+
+def listed_directory(prefix: str) -> ListedObject:
+    """Returns the entry of a directory that may have no object of its own."""
+    return ListedObject(prefix, 0, NO_ETAG, 0)
+
+
 def split_page(page: Page, held: list[ListedObject]) -> tuple[Page, list[ListedObject]]:
     """Adds the objects *held* back from earlier pages, and holds back those that may still prove to be directories.
 
@@ -52,13 +77,12 @@ def parse_page(prefix: str, page: Page) -> tuple[list[Entry], list[str]]:
     """
     entries: list[Entry] = []
     invalid: list[str] = []
-    directories = [ListedObject(key, 0, NO_ETAG, 0) for key in page.prefixes]
+    directories = [listed_directory(key) for key in page.prefixes]
     for found in directories + page.objects:
         if found.key == prefix:
             continue  # the directory's own object
-        part = found.key[len(prefix) :].removesuffix("/")
-        name = name_of_part(part)
-        if is_usable_part(part) and key_part(name) == part:
+        name = _valid_name(found.key[len(prefix) :].removesuffix("/"))
+        if name is not None:
             entries.append((name, found))
         else:
             invalid.append(found.key)

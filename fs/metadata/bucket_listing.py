@@ -18,7 +18,14 @@ from functools import partial
 import trio
 
 from fs.errors import FsError
-from fs.metadata.bucket_entries import NO_ETAG, Entry, parse_page, read_object, split_page
+from fs.metadata.bucket_entries import (
+    Entry,
+    listed_directory,
+    listed_object,
+    parse_page,
+    read_object,
+    split_page,
+)
 from fs.metadata.bucket_state import ROWS_AT_ONCE, BucketState
 from fs.metadata.catalog import Place
 from fs.metadata.database import Index
@@ -197,9 +204,9 @@ class BucketListing:
         [(info, target)], [page] = found, pages
         entries: list[Entry] = []
         if page.objects or page.prefixes:
-            entries.append((name, ListedObject(key + "/", 0, NO_ETAG, 0)))
+            entries.append((name, listed_directory(key + "/")))
         if info is not None:
-            entries.append((name, ListedObject(key, info.size, info.etag, info.modified_ns)))
+            entries.append((name, listed_object(key, info)))
         self._insert(parent, entries)
         attr = self._index.lookup(parent, name)
         if attr is None:

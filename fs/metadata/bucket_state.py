@@ -18,7 +18,13 @@ import stat
 import time
 from collections.abc import Callable, Sequence
 
-from fs.metadata.bucket_entries import NO_ETAG, Entry, attr_from_listing, attr_from_metadata
+from fs.metadata.bucket_entries import (
+    NO_ETAG,
+    Entry,
+    attr_from_listing,
+    attr_from_metadata,
+    listed_directory,
+)
 from fs.metadata.database import IS_DIRECTORY, Index
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys
@@ -157,7 +163,7 @@ class BucketState:
         index.require_space()
         index.reserve(1)
         file = self._objects.get(key)
-        found = ListedObject(key + "/", 0, NO_ETAG, 0)
+        found = listed_directory(key + "/")
         if file is not None:
             found = ListedObject(key, file.size, file.etag, file.at_ns)
         with index.transaction():

@@ -20,7 +20,12 @@ import trio
 
 from fs.errors import FsError
 from fs.metadata.bucket_catalog import BucketCatalog
-from fs.metadata.bucket_entries import NO_ETAG, attr_from_metadata, parse_page
+from fs.metadata.bucket_entries import (
+    attr_from_metadata,
+    listed_directory,
+    listed_object,
+    parse_page,
+)
 from fs.metadata.bucket_state import ROWS_AT_ONCE
 from fs.metadata.catalog import LocalCatalog
 from fs.metadata.database import FIRST_COOKIE
@@ -155,9 +160,9 @@ class FollowingCatalog(BucketCatalog):
                 continue
             info, target = await self._listing.head_object(candidate)
             if info is not None:
-                return ListedObject(candidate, info.size, info.etag, info.modified_ns), info, target
+                return listed_object(candidate, info), info, target
             if candidate != key and (known is None or await self._has_objects(candidate)):
-                return ListedObject(candidate, 0, NO_ETAG, 0), None, None
+                return listed_directory(candidate), None, None
         return None, None, None
 
     async def _has_objects(self, prefix: str) -> bool:

@@ -22,8 +22,14 @@ from typing import NamedTuple, TypeVar
 
 import trio
 
-from fs.integrity.checksums import Digests
-from fs.metadata.bucket_entries import attr_from_listing, attr_from_metadata, read_object
+from fs.metadata.bucket_entries import (
+    attr_from_listing,
+    attr_from_metadata,
+    listed_directory,
+    listed_object,
+    path_of_key,
+    read_object,
+)
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import (
     OWNER_KEY,
@@ -35,11 +41,9 @@ from fs.storage.base import (
     StoreRefused,
     TransferDamaged,
 )
+from fs.storage.files.checksums import Digests
 from fs.storage.object_metadata import (
     PREFIX,
-    is_usable_part,
-    key_part,
-    name_of_part,
     parse_metadata,
 )
 from fs.storage.retry import Backoff
@@ -122,7 +126,7 @@ class Importer:
         """
         try:
             info = await self._ask(functools.partial(self._store.head, key))
-            await self._import_page([ListedObject(key, info.size, info.etag, info.modified_ns)])
+            await self._import_page([listed_object(key, info)])
         except ObjectMissing:
             await self._import(key + "/")
 
@@ -169,7 +173,7 @@ class Importer:
 
     def _describe(self, listed: ListedObject) -> _Found | None:
         """Returns the inode that an object describes, or None. Runs in a thread."""
-        parts = _parts(listed.key)
+        parts = path_of_key(listed.key)
         if parts is None:
             log.warning(
                 "not imported, because it cannot be a path: %s", self._store.url(listed.key)
@@ -224,7 +228,7 @@ class Importer:
             for depth in range(1, len(each.parts)):
                 parts = each.parts[:depth]
                 if parts not in self._directories:
-                    directory = ListedObject("/", 0, "", 0)
+                    directory = listed_directory("/")
                     attr = attr_from_listing(directory, self._owner, each.attr.mtime_ns)
                     yield _Found(parts, attr._replace(version=0), None)
 
@@ -282,11 +286,3 @@ class Importer:
 
 def _depth(found: _Found) -> int:
     return len(found.parts)
-
-
-def _parts(key: str) -> tuple[bytes, ...] | None:
-    """Returns the path of a key; None: it cannot be a path."""
-    parts = key.removesuffix("/").split("/")
-    names = tuple(map(name_of_part, parts))
-    usable = all(map(is_usable_part, parts)) and list(map(key_part, names)) == parts
-    return names if usable else None
