@@ -18,8 +18,8 @@ from fs.errors import CkptfsError
 from mount.config.loader import DEFAULT, GivenValue, LoadedSettings, load_with_overrides
 from mount.config.settings import RELOADABLE, ConfigError, Settings
 from mount.config.spellings import normalise
-from mount.daemon.worker_process import PORT_FILE, RELOAD_FILE
 from mount.system.run_dir import RunDir
+from mount.system.shared_state import PORT_FILE, RELOAD_FILE
 
 CONFIG_FILE = "config.json"
 

@@ -22,8 +22,8 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 
 from fs.threads import run_in_thread
 from mount.config.settings import METRICS_FORM, METRICS_PORT, parse_address
-from mount.daemon.worker_process import PORT_FILE
 from mount.monitoring.metrics import Metrics
+from mount.system.shared_state import PORT_FILE
 
 log = logging.getLogger("ckptfs.metrics")
 

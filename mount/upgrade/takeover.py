@@ -12,7 +12,7 @@ from pathlib import Path
 from fs.errors import CkptfsError
 from fs.metadata.database import SCHEMA_VERSION, read_version
 from mount import VERSION
-from mount.daemon.worker_process import SHARED_FORMAT
+from mount.system.shared_state import SHARED_FORMAT
 
 FORMATS_FILE = "index/formats.json"
 # a mount of 0.1.0 does not write the file

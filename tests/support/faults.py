@@ -16,6 +16,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import trio
+
 from fs.storage.base import ObjectStore
 from fs.types import Fault
 from mount.daemon import durable_mount, local_mount, worker
@@ -27,6 +29,8 @@ def install() -> None:
     """Prepares the worker that this process is about to run, as the environment demands."""
     if "CKPTFS_NO_RESEND" in os.environ:  # as with a kernel that does not send requests again
         local_mount.Session = functools.partial(local_mount.Session, resend=False)  # type: ignore
+    if "CKPTFS_NO_REPORT" in os.environ:  # the worker serves, but the supervisor does not learn it
+        worker._report_serving = lambda *args: trio.Event().wait()
     if "CKPTFS_FAULTS" in os.environ:
         fault = _make_fault(json.loads(sys.argv[1]))
         owned = durable_mount.OwnedStore

@@ -87,7 +87,7 @@ def test_failed_restart_leaves_the_old_version_serving(site, tmp_path):
     mount.prefix = ()
     defects = [
         ("fs/metadata/database.py", r"(SCHEMA_VERSION = \d+)", r"\1 + 1", "index format"),
-        ("mount/daemon/worker_process.py", r"(SHARED_FORMAT = \d+)", r"\1 + 1", "shared state"),
+        ("mount/system/shared_state.py", r"(SHARED_FORMAT = \d+)", r"\1 + 1", "shared state"),
         ("mount/daemon/worker.py", "import ctypes", "import missing", "new worker exited"),
         ("mount/daemon/worker.py", r"mount\.open\(\)", "raise OSError('too late')", "too late"),
     ]

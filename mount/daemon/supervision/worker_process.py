@@ -21,13 +21,7 @@ from typing import Any
 
 from fs.fuse.syscalls import seqpacket_pair
 
-# Version of all that a worker takes over: its arguments, the messages above, and the files of fs.fuse.takeover.
-# An argument or a message that the other side may ignore or omit needs no new version.
-SHARED_FORMAT = 1
 MESSAGE_BYTES = 1 << 20
-# in the run directory
-PORT_FILE = "metrics.port"  # the port of /metrics, which the next worker reuses
-RELOAD_FILE = "reload.json"  # changed settings for the next worker
 
 
 class ForkedProcess:

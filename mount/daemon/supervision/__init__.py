@@ -1,0 +1,1 @@
+"""The parts of the supervisor. Standard library only."""

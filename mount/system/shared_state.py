@@ -1,0 +1,8 @@
+"""Names and version of the state that supervisor, workers and commands share. Standard library only."""
+
+# Version of all that a worker takes over: its arguments, its messages, and the files of fs.fuse.takeover.
+# An argument or a message that the other side may ignore or omit needs no new version.
+SHARED_FORMAT = 1
+# in the run directory
+PORT_FILE = "metrics.port"  # the port of /metrics, which the next worker reuses
+RELOAD_FILE = "reload.json"  # changed settings for the next worker
