@@ -410,7 +410,5 @@ def main() -> int:
         )
         return 1
     finally:
-        # programs can write files before the worker reports that it serves
-        has_files = any(supervisor.run_dir.glob("arena/data/*"))
-        if settings["is_new"] and not supervisor.mounted and not has_files:
+        if settings["is_new"] and not supervisor.mounted:
             arena.remove_all(supervisor.run_dir, keep_log=True)

@@ -71,7 +71,9 @@ def is_unused(run_path: Path) -> bool:
 
 
 def remove_all(run_path: Path, *, keep_log: bool) -> None:
-    """Cleans up a previously unused run directory after a failed mount."""
+    """Cleans up a previously unused run directory after a failed mount, unless it has files by now."""
+    if any(run_path.glob("arena/data/*")):
+        return  # programs can write files before the worker reports that it serves
     unmount(run_path)
     with contextlib.suppress(FileNotFoundError):  # already removed by the supervisor
         for path in run_path.iterdir():
