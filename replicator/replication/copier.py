@@ -317,6 +317,8 @@ class ReplicaCopier:
         if record.is_log and record.size and self._logs is not None:
             await self._logs.copy(number)
             return
+        if record.size and self._has_no_known_copy(number):
+            raise CopyPostponed("no live node has it")
         await self._load_digests(ino, attr.version)
         if not await self._space.reserve(ino, attr.size):
             raise CopyPostponed("not enough free memory on this node")

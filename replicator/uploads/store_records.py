@@ -111,7 +111,9 @@ class StoreRecords:
 
     def _is_deleted(self, ino: int) -> bool:
         attr = self._transfer.index.attr(ino)
-        return attr is None or not attr.nlink
+        if attr is None:
+            return not self._publisher.schedule.book.is_returning(ino)
+        return not attr.nlink
 
     def _set(self, name: str, record: StoredObjectRecord | None) -> None:
         objects = self._transfer.objects
