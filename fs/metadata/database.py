@@ -146,6 +146,12 @@ _SQL_SCAN = (
     f"SELECT d.cookie,d.name,{_QUALIFIED} FROM dentry d JOIN inode i ON i.ino=d.ino"
     " WHERE d.parent=? AND d.cookie>? ORDER BY d.cookie LIMIT ?"
 )
+# A rename must not hold up other operations: this visits directories one by one, but not files.
+_SQL_LONGEST_PATH = f"""
+WITH RECURSIVE directory(ino,length) AS (VALUES(?,0) UNION ALL
+  SELECT i.ino,t.length+length(d.name)+1 FROM directory t JOIN inode i ON i.parent=t.ino JOIN dentry d ON d.ino=i.ino
+  WHERE i.{IS_DIRECTORY})
+SELECT ifnull(max(t.length+length(d.name)+1),0) FROM directory t JOIN dentry d ON d.parent=t.ino"""
 
 
 class Use(NamedTuple):
@@ -376,6 +382,18 @@ class Index:
             self._cache_attr(attr)
         return attr
 
+    def attr_by_number(self, number: int) -> Attr | None:
+        """Returns the attributes to which the names of an inode lead. `attr` takes a node id."""
+        return self.attr(self.node_ids.node(number))
+
+    def current_attr(self, node: int) -> Attr | None:
+        """Like `attr_by_number`, for any node id of the inode: another node may have rewritten or moved it."""
+        return self.attr_by_number(self.node_ids.ino(node))
+
+    def version_id(self, node: int, version: int) -> tuple[int, int]:
+        """Returns the inode number and the version, which identify contents on all nodes."""
+        return self.node_ids.ino(node), version
+
     def _cache_attr(self, attr: Attr) -> None:
         if len(self._attrs) >= MAX_CACHED_ATTRS:
             self._attrs.clear()
@@ -476,6 +494,18 @@ class Index:
     def lookup(self, parent: int, name: bytes) -> Attr | None:
         row = self.db.execute(_SQL_LOOKUP, (parent, name)).fetchone()
         return None if row is None else self.attr(row[0])
+
+    def child(self, node: int, name: bytes) -> Attr | None:
+        """Looks up a name by any node id of its directory. `lookup` takes the inode number."""
+        return self.lookup(self.node_ids.ino(node), name)
+
+    def children(self, node: int, after_cookie: int, limit: int) -> list[DirEntry]:
+        """Like `scan`, for any node id of the directory."""
+        return self.scan(self.node_ids.ino(node), after_cookie, limit)
+
+    def longest_path_below(self, node: int) -> int:
+        """Returns how many bytes the longest path below a directory adds to the path of the directory."""
+        return int(self.db.execute(_SQL_LONGEST_PATH, (self.node_ids.ino(node),)).fetchone()[0])
 
     def insert_dentry(self, parent: int, name: bytes, ino: int) -> None:
         """Inserts a name with a new cookie, larger than all others. Raises FsError EEXIST."""

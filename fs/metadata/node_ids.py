@@ -1,7 +1,14 @@
 """Translates between inode numbers and node ids, the numbers by which the kernel knows inodes.
 
 They differ only in a cluster, and only for some inodes (replicator.metadata.inodes). An inode can have several node
-ids, one of which is current. The entries of a directory are stored under its inode number.
+ids, one of which is current.
+
+- Node ids are valid on one node: `Attr.ino`, file handles, backing files, and the rows of inodes and objects.
+- Inode numbers are valid on all nodes: records in etcd, messages to peers, the keeper's records, and st_ino. The
+  entries of a directory are stored under its inode number.
+
+Prefer the queries that translate for you: `attr_by_number`, `current_attr`, `version_id`, `child` and `children` of
+Index, and `child_key` and `current_keys` of ObjectKeys.
 """
 
 from __future__ import annotations

@@ -62,6 +62,15 @@ class ObjectKeys:
         found = (self.key(parent, name) for parent, name in self._index.names(ino))
         return [key for key in found if key is not None]
 
+    def child_key(self, node: int, name: bytes) -> str | None:
+        """Like `key`, for any node id of the directory."""
+        return self.key(self._index.node_ids.ino(node), name)
+
+    def current_keys(self, ino: int) -> list[str]:
+        """Like `keys`, for the number or any node id of a file: another node's version may have the names now."""
+        node_ids = self._index.node_ids
+        return self.keys(node_ids.node(node_ids.ino(ino)))
+
     def find(self, path: str) -> Attr | None:
         """Returns the attributes of the file or directory at a path, or None."""
         attr, directory = None, ROOT_INO

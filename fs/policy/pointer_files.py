@@ -62,11 +62,11 @@ class PointerFiles:
         if not key:
             return ROOT_INO
         attr = self._paths.find(key)
-        return None if attr is None else self._index.node_ids.ino(attr.ino)
+        return None if attr is None else attr.ino
 
     def _siblings(self, directory: int) -> list[tuple[str, bool]]:
         """Returns (name, whether it is a file) of the entries of a directory."""
-        entries = self._index.scan(directory, 0, MAX_SIBLINGS)
+        entries = self._index.children(directory, 0, MAX_SIBLINGS)
         return [(key_part(entry.name), not stat.S_ISDIR(entry.attr.mode)) for entry in entries]
 
     def _resolve(self, directory: str, path: str) -> str:
@@ -87,10 +87,10 @@ class PointerFiles:
         for start in range(len(parts)):
             above, found = parent, []
             for part in parts[start:]:
-                attr = self._index.lookup(above, name_of_part(part))
+                attr = self._index.child(above, name_of_part(part))
                 if attr is None:
                     break
-                above = self._index.node_ids.ino(attr.ino)
+                above = attr.ino
                 found.append(part)
             if found:
                 return "/".join([*base, *found])

@@ -11,18 +11,11 @@ import stat
 
 from fs.errors import FsError
 from fs.metadata.catalog import Place
-from fs.metadata.database import IS_DIRECTORY, Index
+from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
 from fs.storage.base import HIDDEN
 from fs.storage.object_metadata import key_bytes
 from fs.types import NAME_MAX_BYTES, RENAME_EXCHANGE, RENAME_NOREPLACE
-
-# A rename must not hold up other operations: this visits directories one by one, but not files.
-_LONGEST_PATH = f"""
-WITH RECURSIVE directory(ino,length) AS (VALUES(?,0) UNION ALL
-  SELECT i.ino,t.length+length(d.name)+1 FROM directory t JOIN inode i ON i.parent=t.ino JOIN dentry d ON d.ino=i.ino
-  WHERE i.{IS_DIRECTORY})
-SELECT ifnull(max(t.length+length(d.name)+1),0) FROM directory t JOIN dentry d ON d.parent=t.ino"""
 
 
 def require_length(name: bytes) -> None:
@@ -44,7 +37,7 @@ class KeyChecks:
         self._max_key_bytes = max_key_bytes
 
     def check_name(self, parent: int, name: bytes, *, is_directory: bool) -> None:
-        key = self._paths.key(self._index.node_ids.ino(parent), name)
+        key = self._paths.child_key(parent, name)
         if key is not None:
             self._check_key(key + "/" if is_directory else key, 0)
 
@@ -55,16 +48,14 @@ class KeyChecks:
             self._check_move(destination, source)
 
     def _check_move(self, source: Place, destination: Place) -> None:
-        number_of = self._index.node_ids.ino
-        before = self._paths.key(number_of(source[0]), source[1])
-        after = self._paths.key(number_of(destination[0]), destination[1])
+        before, after = self._paths.child_key(*source), self._paths.child_key(*destination)
         if before is None or after is None:
             return
         below = 0
         if key_bytes(after) > key_bytes(before):
-            moved = self._index.lookup(number_of(source[0]), source[1])
+            moved = self._index.child(*source)
             if moved is not None and stat.S_ISDIR(moved.mode):
-                below = self._index.db.execute(_LONGEST_PATH, (number_of(moved.ino),)).fetchone()[0]
+                below = self._index.longest_path_below(moved.ino)
         self._check_key(after, below)
 
     def _check_key(self, key: str, below_bytes: int) -> None:

@@ -74,8 +74,7 @@ class UnclosedFiles:
         """Returns whether all names of a file are those of logs."""
         if not self._has_copies:
             return False
-        node_ids = self._index.node_ids  # another node's version may have the names now
-        keys = self._paths.keys(node_ids.node(node_ids.ino(ino)))
+        keys = self._paths.current_keys(ino)
         return bool(keys) and all(map(is_log, keys))
 
     def note_writer(self, attr: Attr, flags: int) -> None:

@@ -2,7 +2,7 @@
 
 Invariants:
 - The answer follows from the objects, the names in the filesystem, the rules (also earlier ones:
-  fs.upload.safe.promises), the keeper's records and the time. So it is the same on all nodes of a cluster.
+  fs.upload.promises), the keeper's records and the time. So it is the same on all nodes of a cluster.
 - A checkpoint stays or is deleted as a whole.
 - If a checkpoint is saved again under the same path, nothing of the earlier one stays. A checkpoint that was renamed
   was not deleted.
@@ -26,7 +26,7 @@ from fs.metadata.paths import ObjectKeys
 from fs.policy.keeping.book import SeriesBook, directory_of
 from fs.policy.rules import NumberedRule, Retain, RetainMode
 from fs.storage.base import SPARE
-from fs.upload.safe.promises import Promises
+from fs.upload.promises import Promises
 
 REVIEW_S = 1.0
 SLICE_S = 0.004  # of each review; the next one continues
@@ -90,7 +90,7 @@ class Retention:
 
     def keeps(self, found: StoredObject) -> bool:
         """Returns whether an object stays although the filesystem has no file under its key."""
-        version = self._index.node_ids.ino(found.ino), found.version
+        version = self._index.version_id(found.ino, found.version)
         if found.key.startswith(SPARE):
             return self._book.is_kept(version) and not self._is_back_in_place(found)
         rule, group = self._place(found.key)
@@ -191,8 +191,7 @@ class Retention:
     def _is_moved(self, found: StoredObject, group: Group) -> bool:
         """Returns whether the checkpoint has another name now. Other names of single files do not count."""
         top = self._objects.get(group.entry + "/") or found
-        node_ids = self._index.node_ids  # a directory that another node moves gets a new id
-        attr = self._index.attr(node_ids.node(node_ids.ino(top.ino)))
+        attr = self._index.current_attr(top.ino)
         return (
             attr is not None
             and attr.nlink > 0

@@ -122,7 +122,7 @@ class ClusterCatalog:
         await self._executed(op)
 
     def _attr(self, ino: int) -> Attr | None:
-        return self._index.attr(self._inodes.node(ino))
+        return self._index.attr_by_number(ino)
 
     def _present(self, ino: int) -> Attr:
         attr = self._attr(ino)

@@ -272,7 +272,7 @@ class NameReader:
         return self.scan(parent, after_cookie, limit)
 
     def scan(self, parent: int, after_cookie: int, limit: int) -> list[DirEntry]:
-        return self._index.scan(self._inodes.ino(parent), after_cookie, limit)
+        return self._index.children(parent, after_cookie, limit)
 
     # attributes of inodes that the kernel already knows
 

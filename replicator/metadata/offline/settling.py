@@ -303,7 +303,7 @@ class Settler:
         written = self._namespace.write(view, record, before, names, self._now_ns)
         if names and record.is_file:
             self._namespace.notify_holders(view, written)
-        attr = self._inodes.index.attr(self._inodes.node(record.ino)) if record.is_dir else None
+        attr = self._inodes.index.attr_by_number(record.ino) if record.is_dir else None
         if names and attr is not None and member.change.old not in (None, member.change.record):
             view.put(time_key(record.ino), attr.mtime_ns)
 

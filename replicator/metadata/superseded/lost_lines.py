@@ -38,7 +38,7 @@ class LostLines:
         last, now_s = self._losses.get(number), time.monotonic()
         if last is not None and last.reason == reason and now_s < last.at_s + REPEAT_S:
             return
-        keys = ObjectKeys(self._index).keys(self._index.node_ids.node(number))
+        keys = ObjectKeys(self._index).current_keys(number)
         path = keys[0] if keys else f"inode {number}"
         log.warning("lines of %s were lost: %s", path, reason)
         self._losses[number] = _Loss(now_s, path, reason)
