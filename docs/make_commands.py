@@ -12,7 +12,7 @@ import click
 PAGE = Path(__file__).with_name("commands.md")
 sys.path.insert(0, str(PAGE.parents[1]))
 
-from mount.cli.main import cli  # noqa: E402
+from mount.cli.main import TASKS, cli  # noqa: E402
 
 HEAD = """# Commands
 
@@ -61,7 +61,9 @@ def format_section(name: str, command: click.Command) -> str:
     lines = [f"## {name.removeprefix('ckptfs ')}", "", f"`{usage}`", "", text, ""]
     if options:
         lines += ["| option | meaning |", "| --- | --- |"]
-        lines += [f"| `{option}` | {escape_cell(meaning)} |" for option, meaning in options]
+        lines += [
+            f"| `{escape_cell(option)}` | {escape_cell(meaning)} |" for option, meaning in options
+        ]
         lines.append("")
     return "\n".join(lines)
 
@@ -74,7 +76,10 @@ def escape_cell(text: str) -> str:
 def page() -> str:
     """Returns the text of docs/commands.md."""
     subcommands = list(walk(cli, "ckptfs"))[1:]
-    return "\n".join([HEAD, *(format_section(name, each) for name, each in subcommands)])
+    tasks = "| to | commands |\n| --- | --- |\n"
+    for task, names in TASKS.items():
+        tasks += f"| {task.lower()} | {', '.join(f'[{name}](#{name})' for name in names)} |\n"
+    return "\n".join([HEAD, tasks, *(format_section(name, each) for name, each in subcommands)])
 
 
 if __name__ == "__main__":

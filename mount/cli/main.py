@@ -40,6 +40,16 @@ MODULES = {
     "mount.cli.monitor": ("top", "access-log"),
 }
 _MODULE_OF = {name: module for module, names in MODULES.items() for name in names}
+# the sections of --help and of docs/commands.md
+TASKS = {
+    "Mount and unmount": ("mount", "umount", "restart"),
+    "See what is going on": ("status", "top", "ls", "unsaved", "access-log"),
+    "Make checkpoints safe": ("wait", "persist", "policy", "verify", "scrub"),
+    "Resume a job": ("latest", "rollback", "restore"),
+    "Manage memory": ("prefetch", "evict"),
+    "Run a cluster": ("certs", "nodes", "whatif", "drain"),
+    "Set up a machine": ("doctor", "config", "bench", "install-helper", "completion", "gateway"),
+}
 
 
 class Commands(CommandGroup):
@@ -58,11 +68,24 @@ class Commands(CommandGroup):
             signal.signal(signal.SIGINT, signal.default_int_handler)  # lets the command clean up
         return command
 
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        width = max(map(len, _MODULE_OF))
+        for task, names in TASKS.items():
+            rows = [
+                (name.ljust(width), command.get_short_help_str())
+                for name in names
+                if (command := self.get_command(ctx, name))
+            ]
+            with formatter.section(task):
+                formatter.write_dl(rows)
+
 
 @click.group(cls=Commands, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(VERSION, message="ckptfs %(version)s")
 def cli() -> None:
     """A filesystem in RAM for training checkpoints.
+
+    Start with `ckptfs mount /ckpt`. `ckptfs COMMAND --help` has an example.
 
     Exit status: 0 success, 1 failed, 2 wrong usage or configuration, 3 no such mount, 4 busy, 5 timed out, 6 some files
     are not durable, 130 interrupted.

@@ -5,9 +5,16 @@ Invariant: one refresh of `top` costs the mount little more than one `ckptfs sta
 
 from __future__ import annotations
 
+import contextlib
 import datetime
+import itertools
 import os
+import select
+import signal
+import termios
 import time
+import tty
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import click
@@ -31,6 +38,7 @@ from mount.cli.output import (
     short,
     size_text,
     table_lines,
+    wrapped,
 )
 from mount.cli.status import NODE_COLUMNS, Lines, node_rows, report_lines, report_of
 from mount.control import client
@@ -40,7 +48,7 @@ from mount.system.run_dir import RunDir
 MAX_ROWS = 12
 BAR_COLUMNS = 30
 PIPE_COLUMNS = 1000  # nothing is shortened
-MIN_NAME_COLUMNS, OTHER_COLUMNS = 24, 50  # widths in tables: a name, and the rest of its row
+MIN_NAME_COLUMNS = 24
 
 
 class MountSnapshot(NamedTuple):
@@ -73,6 +81,44 @@ class MountSnapshot(NamedTuple):
 
 def render(now: MountSnapshot, before: MountSnapshot | None, width: int) -> Lines:
     """Describes a snapshot for a terminal of *width* columns. *before*: the previous one, for rates."""
+    if before is not None and "saving" not in before.status:
+        before = None
+    for text, colour in _summary(now, before):
+        yield from ((line, colour) for line in wrapped(text, width))
+    if "saving" not in now.status:
+        return
+    for columns, rows, right in _tables(now, before):
+        if rows:
+            yield "", ""
+            yield from ((line, "") for line in _fit(columns, rows[:MAX_ROWS], right, width))
+            if len(rows) > MAX_ROWS:
+                yield f"... and {len(rows) - MAX_ROWS} more", ""
+
+
+def _fit(
+    columns: tuple[str, ...], rows: list[list[str]], right: tuple[int, ...], width: int
+) -> Iterator[str]:
+    """Formats a table whose first column has names, and whose last has notes.
+
+    If it is too wide, the notes move below their rows. Only then are names shortened.
+    """
+    lines = table_lines(columns, rows, right)
+    if max(map(len, lines)) <= width:
+        yield from lines
+        return
+    middle = table_lines(("", *columns[1:-1]), [["", *row[1:-1]] for row in rows])
+    name_width = max(MIN_NAME_COLUMNS, width - max(map(len, middle)))
+    head, *lines = table_lines(
+        columns[:-1], [[short(row[0], name_width), *row[1:-1]] for row in rows], right
+    )
+    yield head
+    for note, group in itertools.groupby(zip(lines, rows, strict=True), lambda pair: pair[1][-1]):
+        yield from (line for line, _ in group)
+        if note:
+            yield from wrapped(f"  {note}", width)
+
+
+def _summary(now: MountSnapshot, before: MountSnapshot | None) -> Lines:
     status = now.status
     head = f"{status['name']} on {status['mountpoint']}"
     if "lane" in status:
@@ -89,19 +135,8 @@ def render(now: MountSnapshot, before: MountSnapshot | None, width: int) -> Line
         colour = "red" if share > 0.95 else "yellow" if share > 0.85 else "green"
         yield f"{text}, {count_text(status['files'], 'file')}", colour
     yield from report_lines(status)
-    if "saving" not in status:
-        return
-    if before is not None and "saving" not in before.status:
-        before = None
-    if before is not None:
+    if "saving" in status and before is not None:
         yield _rates(now, before), ""
-    for columns, rows, right in _tables(now, before, max(MIN_NAME_COLUMNS, width - OTHER_COLUMNS)):
-        if rows:
-            yield "", ""
-            for line in table_lines(columns, rows[:MAX_ROWS], right):
-                yield line, ""
-            if len(rows) > MAX_ROWS:
-                yield f"... and {len(rows) - MAX_ROWS} more", ""
 
 
 def _rates(now: MountSnapshot, before: MountSnapshot) -> str:
@@ -122,7 +157,7 @@ def _rates(now: MountSnapshot, before: MountSnapshot) -> str:
 
 
 def _tables(
-    now: MountSnapshot, before: MountSnapshot | None, name_width: int
+    now: MountSnapshot, before: MountSnapshot | None
 ) -> list[tuple[tuple[str, ...], list[list[str]], tuple[int, ...]]]:
     """Returns columns, rows, and numbers of the columns aligned to the right."""
     old_sizes = {} if before is None else before.sizes()
@@ -133,25 +168,26 @@ def _tables(
         if name in old_sizes:
             rate = f"{size_text(int(max(0, size - old_sizes[name]) / elapsed_s))}/s"
         age = "" if each["for_s"] is None else duration_text(each["for_s"])
-        saving.append([short(name, name_width), size_text(size), rate, age])
+        saving.append([name, size_text(size), rate, age, ""])
     uploading = [
         [
-            short(each["key"], name_width),
+            each["key"],
             size_text(each["sent_bytes"]),
             size_text(each["size_bytes"]),
             f"{each['sent_bytes'] / max(1, each['size_bytes']):.0%}",
+            "",
         ]
         for each in (now.status["durable"] or {}).get("uploading", ())
     ]
     unsafe = []
     for report in now.unsafe:
         size_and_age = size_text(report.size_bytes), age_text(report.since_ns)
-        unsafe.append([short(report.key, name_width), *size_and_age, report.state, report.reason])
+        unsafe.append([report.key, *size_and_age, report.state, report.reason])
     label = "not durable yet" if now.status["durable"] else "on too few nodes"
     return [
         (NODE_COLUMNS, list(node_rows(now.nodes)), (3, 4, 5)),
-        (("being saved", "so far", "rate", "for"), saving, (1, 2, 3)),
-        (("being uploaded", "sent", "of", ""), uploading, (1, 2)),
+        (("being saved", "so far", "rate", "for", ""), saving, (1, 2, 3)),
+        (("being uploaded", "sent", "of", "", ""), uploading, (1, 2)),
         ((label, "size", "for", "state", "reason"), unsafe, (1, 2)),
     ]
 
@@ -168,7 +204,7 @@ def _tables(
 )
 @click.option("--once", is_flag=True, help="Print the current state and exit.")
 def top(mountpoint: str, interval_s: float, once: bool) -> None:
-    """Show nodes, saves in progress and files that are not safe yet, refreshed live. Ctrl-C ends it.
+    """Show nodes, saves in progress and files that are not safe yet, refreshed live. Press q to quit.
 
     In scripts use `ckptfs status --json`; for monitoring use /metrics.
 
@@ -182,18 +218,49 @@ def top(mountpoint: str, interval_s: float, once: bool) -> None:
         for line, colour in render(MountSnapshot.take(run), None, width):
             say(line, colour)
         return
-    with Live(console=screen, screen=True, auto_refresh=False) as live:
+    with Live(console=screen, screen=True, auto_refresh=False) as live, _keyboard() as keys:
         try:
             while True:
                 now = MountSnapshot.take(run)
-                shown = Text(no_wrap=True, overflow="ellipsis")
+                shown = Text("ckptfs top: press q to quit\n", overflow="fold")
                 for line, colour in render(now, before, screen.width):
                     shown.append(f"{plain_text(line)}\n", style=colour or None)
                 live.update(shown, refresh=True)
                 before = now
-                time.sleep(max(0.1, interval_s))
+                if _wait_for_quit(keys, max(0.1, interval_s)):
+                    return
         except KeyboardInterrupt:
             return
+
+
+@contextlib.contextmanager
+def _keyboard() -> Iterator[list[int]]:
+    """Yields the descriptor from which single keys can be read, if this process may read the terminal."""
+    try:
+        is_foreground = os.tcgetpgrp(0) == os.getpgrp()
+    except OSError:
+        is_foreground = os.isatty(0)  # no job control
+    if not is_foreground:
+        yield []
+        return
+    modes = termios.tcgetattr(0)
+    on_sigterm = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        tty.setcbreak(0, termios.TCSANOW)
+        yield [0]
+    finally:
+        signal.signal(signal.SIGTERM, on_sigterm)
+        with contextlib.suppress(termios.error):  # the terminal may have been closed
+            termios.tcsetattr(0, termios.TCSANOW, modes)
+
+
+def _wait_for_quit(keys: list[int], timeout_s: float) -> bool:
+    """Returns whether q was pressed, or the terminal closed, within *timeout_s*."""
+    end_s = time.monotonic() + timeout_s
+    while select.select(keys, [], [], max(0.0, end_s - time.monotonic()))[0]:
+        if os.read(keys[0], 1) in (b"q", b"Q", b""):
+            return True
+    return False
 
 
 @click.command("access-log", short_help="Follow file operations live: path, time, error.")

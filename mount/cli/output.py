@@ -1,7 +1,7 @@
 """Options, lines, tables and progress bars that the commands share.
 
 Invariants: every number on the terminal has a unit. File names and errors cannot send control characters to it. Tables
-are never truncated; lines that are too long wrap, as those of df and ps do.
+are never truncated. Lines are wrapped only on a terminal, so that scripts can search them.
 """
 
 from __future__ import annotations
@@ -9,7 +9,9 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import sys
+import textwrap
 import time
 from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
@@ -31,6 +33,9 @@ else:
     _Parameter = click.ParamType  # not generic before click 8.2
 
 LISTED = 20
+_STEP = re.compile(
+    r"(steps?|iter[a-z]*|epoch|checkpoint|ckpt)[-_=]?\d+|(?<![^/])\d+(?![^/])", re.IGNORECASE
+)
 
 
 class Duration(_Parameter):
@@ -140,9 +145,45 @@ def plain_text(text: str) -> str:
 
 
 def short(text: str, characters: int = 48) -> str:
-    """Shortens a long path to its end, which distinguishes one shard from another."""
+    """Shortens a long path. The parts that name the step and the shard go last."""
     text = plain_text(text)
-    return text if len(text) <= characters else "..." + text[3 - characters :]
+    if len(text) <= characters:
+        return text
+    parts = text.split("/")
+    steps = [at for at, part in enumerate(parts) if _STEP.search(part)]
+    if not steps:
+        return "..." + text[3 - characters :]
+    text = "/".join(parts[steps[-1] :])
+    if len(text) + len(".../") <= characters:
+        return f".../{text}"
+    if len(text) <= characters:
+        return text
+    *_, step = _STEP.finditer(text)
+    head = text[: step.end()]
+    if len(head) > characters - 6:
+        head = "..." + head[9 - characters :]
+    rest, room = text[step.end() :], characters - len(head)
+    return head + (rest if len(rest) <= room else "..." + rest[3 - room :])
+
+
+def wrapped(text: str, columns: int) -> list[str]:
+    """Breaks a line between words. Paths and options stay whole."""
+    lines = textwrap.wrap(
+        plain_text(text),
+        columns,
+        subsequent_indent="  ",
+        break_long_words=False,
+        break_on_hyphens=False,
+    )
+    return lines or [""]
+
+
+def terminal_columns(*, err: bool = False) -> int:
+    """Returns the width of the terminal; for a file or pipe, more than any line has."""
+    try:
+        return os.get_terminal_size((sys.stderr if err else sys.stdout).fileno()).columns or 80
+    except (OSError, ValueError):
+        return sys.maxsize
 
 
 # lines, JSON and tables
@@ -153,10 +194,16 @@ def say(text: str, colour: str = "", *, err: bool = False) -> None:
     click.secho(plain_text(text), fg=colour or None, err=err)
 
 
+def say_wrapped(text: str, colour: str = "", *, err: bool = False) -> None:
+    """Prints a sentence, in several lines if the terminal is too narrow."""
+    for line in wrapped(text, terminal_columns(err=err)):
+        say(line, colour, err=err)
+
+
 def say_warnings(warnings: Iterable[str]) -> None:
     """Prints warnings to stderr."""
     for warning in warnings:
-        say(f"warning: {warning}", "yellow", err=True)
+        say_wrapped(f"warning: {warning}", "yellow", err=True)
 
 
 def say_error(text: str) -> None:

@@ -19,10 +19,12 @@ from mount.cli.output import (
     optional_mountpoint,
     outage_text,
     print_json,
-    print_table,
     say,
+    say_wrapped,
     size_text,
     skipped_text,
+    table_lines,
+    terminal_columns,
     trouble_text,
 )
 from mount.control import client
@@ -57,7 +59,7 @@ def status(mountpoint: str | None, as_json: bool) -> int:
     elif not others:
         say("no ckptfs mounts")
     for target in others:
-        say(f"{target}: mounted by another user (try sudo), or with another CKPTFS_RUN_DIR")
+        say_wrapped(f"{target}: mounted by another user (try sudo), or with another CKPTFS_RUN_DIR")
     return 0
 
 
@@ -70,10 +72,22 @@ def _print_status(reports: list[dict[str, Any]]) -> None:
         counts = [str(report.get(name, "")) for name in ("files", "worker_restarts")]
         rows.append(words + sizes + counts)
     columns = ("name", "mountpoint", "state", "lane", "used", "size", "files", "restarts")
-    print_table(columns, rows)
-    for report in reports:
+    table = table_lines(columns, rows)
+    if max(map(len, table)) <= terminal_columns():
+        for line in table:
+            say(line)
+        for report in reports:
+            for text, colour in report_lines(report):
+                say_wrapped(f"{report['name']}: {text}", colour)
+        return
+    for report, row in zip(reports, rows, strict=True):
+        if report is not reports[0]:
+            say("")
+        for column, value in zip(columns, row, strict=True):
+            if value:
+                say(f"{column:<12}{value}")
         for text, colour in report_lines(report):
-            say(f"{report['name']}: {text}", colour)
+            say_wrapped(text, colour)
 
 
 def report_of(run: run_dir.RunDir, command: str = "status") -> dict[str, Any]:
@@ -120,6 +134,8 @@ def _durable_lines(durable: dict[str, Any]) -> Lines:
     if durable["skipped_files"]:
         skipped = skipped_text(durable["skipped_files"], durable["skipped_bytes"])
     summary = f"every {'other ' if skipped else ''}closed file is uploaded"
+    if durable.get("read_only"):
+        summary = "read-only, this mount uploads nothing"
     if durable["pending_objects"]:
         size, age = size_text(durable["pending_bytes"]), duration_text(durable["oldest_age_s"] or 0)
         changes = count_text(durable["pending_objects"], "change")

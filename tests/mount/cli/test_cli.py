@@ -130,7 +130,7 @@ def test_the_list_of_commands_is_not_cut(
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     assert run(cli, [*group, "--help"]) == 0
-    assert "..." not in capsys.readouterr().out.partition("Commands:")[2]
+    assert "..." not in capsys.readouterr().out.partition("Options:")[2]
 
 
 def test_no_arguments_print_the_help(capfd: pytest.CaptureFixture[str]) -> None:
