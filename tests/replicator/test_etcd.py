@@ -8,6 +8,7 @@ import subprocess
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import trio
@@ -216,14 +217,24 @@ def test_lost_quorum_raises_unavailable_in_time(
     run(body)
 
 
+async def ask_once(endpoints, **options):
+    """Sends one request, and waits for its result even though the client has no time for a second one."""
+
+    async def post_patiently(post, number, path, data, timeout_s, **_):
+        return post(number, path, data, 30.0)
+
+    with mock.patch(f"{Etcd.__module__}.run_in_thread", post_patiently):
+        await Etcd(endpoints, give_up_s=0.0, **options).get(b"k")
+
+
 def test_unreachable_endpoint_is_explained() -> None:
     (port,) = free_ports(1)
 
     async def body() -> None:
         with pytest.raises(Unavailable, match="connection refused"):
-            await Etcd([("127.0.0.1", port)], give_up_s=0.2).get(b"k")
+            await ask_once([("127.0.0.1", port)])
         with pytest.raises(Unavailable, match=r"no\.such\.host\.invalid:2379: host name not found"):
-            await Etcd([("no.such.host.invalid", 2379)], give_up_s=0.2).get(b"k")
+            await ask_once([("no.such.host.invalid", 2379)])
 
     run(body)
 
@@ -268,12 +279,12 @@ def test_tls_authenticates_client_and_server(
             await seen.wait()
             nursery.cancel_scope.cancel()
         with pytest.raises(Unavailable, match=r"certificate rejected: .*certificate"):
-            await Etcd(etcd.endpoints, certificates=stranger, give_up_s=0.2).get(b"k")
+            await ask_once(etcd.endpoints, certificates=stranger)
         by_name = [("localhost", etcd.endpoints[0][1])]
         with pytest.raises(Unavailable, match="Hostname mismatch"):
-            await Etcd(by_name, certificates=ours, give_up_s=0.2).get(b"k")
+            await ask_once(by_name, certificates=ours)
         with pytest.raises(Unavailable, match=r"if etcd uses TLS, write etcds://"):
-            await Etcd(etcd.endpoints, give_up_s=0.2).get(b"k")
+            await ask_once(etcd.endpoints)
 
     try:
         run(body)

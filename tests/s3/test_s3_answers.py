@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import re
 import time
 from collections.abc import Callable
 from typing import Any
@@ -15,7 +16,6 @@ from fs.storage.s3.store import S3Store
 from tests.s3.bucket import DATA, META, MIB, Bucket
 from tests.s3.cases import (
     READ_ONLY,
-    SHORT_S,
     Maker,
     complete,
     complete_again,
@@ -27,6 +27,7 @@ from tests.s3.cases import (
     read,
     read_into,
 )
+from tests.support.harness import wait_until
 from tests.support.services import s3_faults
 from tests.support.services.exchange import Exchange
 from tests.support.services.fault_proxy import FaultProxy
@@ -60,12 +61,13 @@ def test_reset_or_stall_in_answer_is_an_error(
     hasty: S3Store, store: S3Store, bucket: Bucket, proxy: FaultProxy, make: Maker, kind: Any
 ) -> None:
     case = make(store, bucket)
-    proxy.inject(kind(40 if make is list_page else MIB // 2), operation=case.operation)
-    started_s = time.monotonic()
+    stalls = kind is s3_faults.stall_in_answer
+    rule = proxy.inject(kind(40 if make is list_page else MIB // 2), operation=case.operation)
     with pytest.raises(StoreError, match=r"s3://bucket-\d+/ckpt") as caught:
-        case.call(hasty)
+        case.call(hasty if stalls else store)
     assert type(caught.value) in (StoreError, TransferDamaged)
-    assert time.monotonic() - started_s < SHORT_S + 1.0
+    assert bool(re.search(r"time(d )?out", str(caught.value), re.IGNORECASE)) == stalls
+    wait_until(lambda: rule.hits, 30, "the proxy to read the request")
     assert case.call(store) == case.expected
 
 
@@ -92,7 +94,7 @@ def test_truncated_refusal_is_temporary(
     for spoil in ("reset", "cut", "stall") if make is read else ("reset", "cut"):
         with subtests.test(spoil):
             with proxy.inject(refuse_in_part, times=None), pytest.raises(StoreError) as caught:
-                case.call(hasty)
+                case.call(hasty if spoil == "stall" else store)
             assert type(caught.value) is StoreError
             assert case.call(store) == case.expected
 

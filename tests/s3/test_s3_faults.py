@@ -46,6 +46,7 @@ from tests.support.services import s3_faults
 from tests.support.services.exchange import Fault
 from tests.support.services.fault_proxy import FaultProxy
 from tests.support.services.rgw import Rgw
+from tests.support.workloads import seeds
 
 
 @pytest.mark.parametrize("make", CALLS)
@@ -207,18 +208,17 @@ def test_slow_answer_is_not_a_timeout(
 ) -> None:
     """read_timeout_s bounds silence, not the whole transfer."""
     etag = bucket.put("file")
-    proxy.inject(s3_faults.slow(bytes_per_s=0.8 * MIB), times=None)
+    proxy.inject(s3_faults.slow(bytes_per_s=0.3 * MIB), times=None)
     started_s = time.monotonic()
-    assert filled(make_store(read_timeout_s=0.7), "file", 0, MIB, etag) == DATA
-    assert time.monotonic() - started_s > 1.0
+    assert filled(make_store(read_timeout_s=3.0), "file", 0, MIB, etag) == DATA
+    assert time.monotonic() - started_s > 3.0
 
 
 def test_random_faults_do_not_change_results(
     make_store: Callable[..., S3Store], bucket: Bucket, proxy: FaultProxy
 ) -> None:
     """Four threads with random faults: if each call is retried until it succeeds, the bucket is as without faults."""
-    seed = random.randrange(1 << 32)
-    print(f"seed {seed}")
+    seed = seeds.seed()
     rng = random.Random(seed)
     faults = [
         *NOT_STORED.values(),

@@ -11,10 +11,22 @@ from fs.storage.base import StoreError, StoreRefused, TransferDamaged
 from fs.storage.s3.store import S3Store
 from tests.s3.bucket import DATA, META, MIB, PART, Bucket
 from tests.s3.cases import SHORT_S, filled
+from tests.support.harness import wait_until
 from tests.support.services import s3_faults
 from tests.support.services.certificates import server_context, write_bundle
 from tests.support.services.fault_proxy import FaultProxy
 from tests.support.services.rgw import Rgw
+
+BLACK_HOLE, STALL = s3_faults.black_hole(), s3_faults.stall_in_answer(MIB // 2)
+
+
+def time_limits(fault):
+    """Returns short limits if the call must time out. That for connecting also limits each write."""
+    return (
+        {"connect_timeout_s": 3.0, "read_timeout_s": SHORT_S}
+        if fault in (BLACK_HOLE, STALL)
+        else {}
+    )
 
 
 @pytest.fixture
@@ -83,16 +95,17 @@ def test_unsupported_checksums_error_names_the_option(
         s3_faults.truncate_request(MIB // 8),
         s3_faults.truncate_request(MIB // 8, consistent=True),
         s3_faults.flip_byte_of_request(MIB // 8),
-        s3_faults.black_hole(),
+        BLACK_HOLE,
     ],
 )
 def test_failed_upload_over_https_stores_nothing(
     make_secure: Callable[..., S3Store], secure: FaultProxy, bucket: Bucket, fault: s3_faults.Fault
 ) -> None:
-    secure.inject(fault)
+    rule = secure.inject(fault)
     with pytest.raises(StoreError) as caught:
-        make_secure(connect_timeout_s=SHORT_S, read_timeout_s=SHORT_S).put("file", DATA, META)
+        make_secure(**time_limits(fault)).put("file", DATA, META)
     assert type(caught.value) in (StoreError, TransferDamaged)
+    wait_until(lambda: rule.hits, 30, "the proxy to read the request")
     assert bucket.objects() == {}
     make_secure().put("file", DATA, META)
     assert bucket.objects() == {"file": DATA}
@@ -104,17 +117,18 @@ def test_failed_upload_over_https_stores_nothing(
         s3_faults.truncate_answer(MIB // 2),
         s3_faults.truncate_answer(MIB // 2, consistent=True),
         s3_faults.reset_in_answer(MIB // 2),
-        s3_faults.stall_in_answer(MIB // 2),
-        s3_faults.black_hole(),
+        STALL,
+        BLACK_HOLE,
     ],
 )
 def test_truncated_download_over_https_fails(
     make_secure: Callable[..., S3Store], secure: FaultProxy, bucket: Bucket, fault: s3_faults.Fault
 ) -> None:
     etag = bucket.put("file")
-    secure.inject(fault)
+    rule = secure.inject(fault)
     with pytest.raises(StoreError) as caught:
-        hasty = make_secure(connect_timeout_s=SHORT_S, read_timeout_s=SHORT_S)
+        hasty = make_secure(**time_limits(fault))
         filled(hasty, "file", 0, MIB, etag)
     assert type(caught.value) in (StoreError, TransferDamaged)
+    wait_until(lambda: rule.hits, 30, "the proxy to read the request")
     assert filled(make_secure(), "file", 0, MIB, etag) == DATA

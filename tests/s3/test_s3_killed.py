@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
 
 from fs.storage.base import StoreError
 from fs.storage.s3.store import S3Store
@@ -15,6 +16,7 @@ from fs.upload.recorder import find_unrecorded
 from tests.s3.bucket import MIB, Bucket
 from tests.s3.node import SIZES, drained, finished
 from tests.support.nodes.durable_node import DurableNode, run
+from tests.support.services import s3_faults
 from tests.support.services.exchange import CHANGES, Exchange
 from tests.support.services.fault_proxy import FaultProxy
 
@@ -60,6 +62,19 @@ async def story(node: DurableNode) -> None:
     await drained(node)
 
 
+async def abandon_an_upload(node: DurableNode, proxy: FaultProxy) -> None:
+    """Deletes a file whose parts the store refuses. Its multipart upload is then aborted."""
+    await node.write("kept", b"kept")
+    await drained(node)
+    with proxy.inject(s3_faults.access_denied(), operation="upload_part", times=None) as rule:
+        await node.write("abandoned.tmp", b"A" * (9 * MIB))
+        while not rule.hits:  # noqa: ASYNC110 (the proxy runs in threads)
+            await trio.sleep(0.02)
+        await node.unlink("abandoned.tmp")
+        await drained(node)
+        await node.tidied()
+
+
 @pytest.mark.parametrize(
     "operation", [*CHANGES, "create_multipart_upload", "upload_part", "abort_multipart_upload"]
 )
@@ -87,7 +102,10 @@ def test_a_kill_between_request_and_answer_loses_no_file(
 
         async def main() -> None:
             async with node.running():
-                await story(node)
+                if operation == "abort_multipart_upload":
+                    await abandon_an_upload(node, proxy)
+                else:
+                    await story(node)
 
         try:
             run(main)
@@ -118,7 +136,7 @@ def test_a_kill_between_request_and_answer_loses_no_file(
     while killed(nth):
         run(functools.partial(check_recovery, nth))
         nth += 1
-    assert nth > 1 or operation == "abort_multipart_upload"
+    assert nth > 1, "the node was never killed"
 
 
 def _is_of(error: BaseException, kind: type[BaseException]) -> bool:

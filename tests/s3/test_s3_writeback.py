@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import random
-import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -19,12 +18,14 @@ from fs.storage.s3.store import S3Store
 from tests.fs.upload.test_publisher import Job, check_pointers
 from tests.s3.bucket import MIB, Bucket
 from tests.s3.node import SIZES, drained, finished
+from tests.support.harness import wait_until
 from tests.support.nodes.durable_node import DurableNode, run
 from tests.support.services import s3_faults
 from tests.support.services.exchange import Fault
 from tests.support.services.fault_proxy import FaultProxy
 from tests.support.services.rgw import Rgw, User
 from tests.support.services.s3_requests import Request
+from tests.support.workloads import seeds
 
 STORM = [
     s3_faults.slow_down(),
@@ -59,8 +60,7 @@ def test_bucket_is_always_consistent_under_random_faults(
     bucket: Bucket,
     attempt: int,
 ) -> None:
-    seed = random.randrange(1 << 32)
-    print(f"seed {seed}")
+    seed = seeds.seed() + 2 * attempt
     rng, dice = random.Random(seed), random.Random(seed + 1)
     wrong: list[str] = []
     changes = 0
@@ -150,22 +150,39 @@ def test_problem_of_a_cancelled_upload_is_cleared(
 def test_local_writes_do_not_wait_for_s3(
     tmp_path: Path, make_store: Callable[..., S3Store], proxy: FaultProxy, bucket: Bucket
 ) -> None:
-    proxy.inject(s3_faults.black_hole(), times=None)
+    """Requests stay unanswered for longer than this test may run."""
+    rule = proxy.inject(s3_faults.black_hole(), times=None)
 
     async def main() -> None:
         node = DurableNode(
-            tmp_path, make_store(connect_timeout_s=1.0, read_timeout_s=1.0), sizes=SIZES
+            tmp_path, make_store(connect_timeout_s=600.0, read_timeout_s=600.0), sizes=SIZES
         )
         await node.mkdir("d")
         async with node.running():
-            slowest_s = 0.0
+            await node.write("d/first", b"first")
+            await trio.to_thread.run_sync(wait_until, lambda: rule.hits, 30, "a request")
             for number in range(40):
-                started_s = time.monotonic()
                 await node.write(f"d/{number}", bytes([number]) * 100_000)
                 await node.rename(f"d/{number}", f"d/renamed-{number}")
-                slowest_s = max(slowest_s, time.monotonic() - started_s)
-                await trio.sleep(0.04)
-            assert slowest_s < 0.5
+                await trio.sleep(0.01)
+            assert not node.transfer.caller.troubles  # no request has ended
+            assert bucket.keys() == []
+            proxy.heal()
+            await finished(node, bucket)
+        node.close()
+
+    run(main)
+
+
+def test_timeouts_are_reported_and_retried(
+    tmp_path: Path, make_store: Callable[..., S3Store], proxy: FaultProxy, bucket: Bucket
+) -> None:
+    proxy.inject(s3_faults.black_hole(), times=None)
+
+    async def main() -> None:
+        node = DurableNode(tmp_path, make_store(read_timeout_s=1.0), sizes=SIZES)
+        async with node.running():
+            await node.write("f", b"data")
             with trio.fail_after(10):
                 while not node.transfer.caller.troubles:  # noqa: ASYNC110 (there is no event to wait for)
                     await trio.sleep(0.02)

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import re
 import signal
 import socket
+import ssl
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -13,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from mount.cli.cluster import make_authority, make_node
+from replicator.transport.messages import VERSION, Hello, encode, take_message
 from tests.cluster.conftest import SHORT_LEASE, NodeMaker
 from tests.cluster.network import net
 from tests.cluster.network.net import Net
@@ -105,19 +109,27 @@ def test_isolated_node_continues_alone_and_rejoins(site: Site) -> None:
 
 
 def test_reads_use_a_third_node_if_a_link_fails(site: Site) -> None:
-    """Packets from a do not arrive at b. The other direction works."""
+    """The reader picks a holder at random. So both links fail at first, and the one that it tried stays broken."""
     data = os.urandom(3 * MIB)
     (site.path("a") / "f").write_bytes(data)
-    wait_replicated(site.path("a"), mount=site.mounts["a"])
-    assert (site.path("c") / "f").read_bytes() == data
-    site.net.block("a", "b")
-    (site.path("a") / "g").write_bytes(data[::-1])
-    (site.path("b") / "h").write_bytes(data[:MIB])
-    assert (site.path("c") / "g").read_bytes() == data[::-1]
-    assert (site.path("c") / "h").read_bytes() == data[:MIB]
-    site.net.unblock("a", "b")
-    assert (site.path("b") / "g").read_bytes() == data[::-1]
-    site.nodes.agree()
+    wait_replicated(site.path("a") / "f", mount=site.mounts["a"])
+    other, reader = sorted("bc", key=lambda name: not is_cached(site.mounts[name], "f"))
+    for holder in ("a", other):
+        site.net.block(holder, reader)
+
+    def failed_holders() -> list[str]:
+        return re.findall(r"on node (\w) failed", site.mounts[reader].log())
+
+    with ThreadPoolExecutor(1) as pool:
+        reading = pool.submit((site.path(reader) / "f").read_bytes)
+        wait_until(failed_holders, 30, "a read across a blocked link")
+        tried = failed_holders()[0]
+        site.net.unblock(other if tried == "a" else "a", reader)
+        try:
+            assert reading.result(40) == data
+        finally:
+            site.net.unblock(tried, reader)
+    site.nodes.agree({"f": data})
 
 
 def test_node_cut_off_from_etcd_publishes_its_files_later(site: Site) -> None:
@@ -151,6 +163,25 @@ def test_peer_without_a_certificate_gets_no_data(site: Site) -> None:
             pass
         assert b"secret" not in answer
         assert len(answer) < 4096
+
+    def greet(context):
+        with (
+            socket.create_connection((host, int(port)), timeout=30) as connection,
+            context.wrap_socket(connection) as encrypted,
+        ):
+            encrypted.sendall(encode(Hello(VERSION, cluster, "b")))
+            return take_message(bytearray(encrypted.recv(1 << 16)))
+
+    cluster = cluster_of(site.mounts["b"])["name"]
+    of_b = site.nodes.certificates / "b"
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.load_verify_locations(of_b / "ca.pem")
+    # TLS itself ends the connection, so there is not even a refusal
+    with contextlib.suppress(ssl.SSLError, ConnectionError):
+        assert greet(context) is None
+    context.load_cert_chain(of_b / "node.pem", of_b / "node.key")
+    assert greet(context).node == "a"
 
 
 @pytest.mark.parametrize("settings", [""], ids=["default lease"])

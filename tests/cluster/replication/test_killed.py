@@ -21,6 +21,7 @@ from tests.cluster.conftest import SHORT_LEASE, NodeMaker
 from tests.cluster.replication.test_copies import NODE_LOST_S, members_of
 from tests.support.harness import Mount, wait_until
 from tests.support.services.etcd import EtcdCluster
+from tests.support.workloads import seeds
 
 pytestmark = pytest.mark.timeout(400)
 
@@ -93,8 +94,7 @@ def test_saved_files_survive_kills_of_all_processes(
     own_etcd: Callable[[int], EtcdCluster],
     make_cluster: Callable[[EtcdCluster], NodeMaker],
 ) -> None:
-    seed = int(os.environ.get("CKPTFS_KILLED_SEED", time.time_ns() % 1000))
-    print(f"CKPTFS_KILLED_SEED={seed}")
+    seed = seeds.seed()
     rng = random.Random(seed)
     etcd = own_etcd(3)
     nodes = make_cluster(etcd)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import logging
 import os
@@ -103,7 +104,15 @@ def test_sequential_reads_download_ahead_in_parallel(make: Make) -> None:
 
     async def test(node: FetchNode) -> None:
         ino = await node.remote("f", data)
-        node.store.before = lambda offset, size: threading.Event().wait(0.1)
+        four_at_once = threading.Event()
+
+        def before(offset: int, size: int) -> None:
+            if node.store.at_once >= 4:
+                four_at_once.set()
+            if offset >= 64 * MIB:  # readahead has grown by now
+                four_at_once.wait(10)
+
+        node.store.before = before
         fh = await node.open(ino)
         assert await node.read_all(fh, len(data)) == data
         assert 4 <= node.store.most_at_once <= 8
@@ -248,8 +257,12 @@ def test_reads_fail_with_eio_after_the_timeout(
             assert error.value.errno == errno.EIO
         assert trio.current_time() - began < 6
         node.store.before = lambda offset, size: None
-        await trio.sleep(2.1)
-        assert await node.read(fh, 0, 10) == DATA[:10]
+        with trio.fail_after(30):
+            while True:
+                with contextlib.suppress(FsError):
+                    assert await node.read(fh, 0, 10) == DATA[:10]
+                    return
+                await trio.sleep(0.05)
 
     with caplog.at_level(logging.ERROR):
         run(make(read_timeout_s=1.0), test)

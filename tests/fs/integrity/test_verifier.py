@@ -19,6 +19,7 @@ from fs.integrity.verifier import Verifier
 from fs.storage.base import ObjectStore, StoreError
 from fs.storage.directory.store import DirectoryStore
 from fs.types import ROOT_INO
+from tests.fs.storage.lib import let_attempts_finish
 from tests.support.nodes.discovery_node import DiscoveryNode, filled
 from tests.support.nodes.durable_node import MIB, OP, DurableNode, run
 from tests.support.nodes.memory_store import MemoryStore
@@ -324,7 +325,9 @@ def test_an_attribute_update_in_progress_is_not_damage(
     run(main)
 
 
-def test_an_unreachable_store_is_not_damage(tmp_path: Path) -> None:
+def test_an_unreachable_store_is_not_damage(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     store = MemoryStore()
 
     async def main() -> None:
@@ -336,6 +339,7 @@ def test_an_unreachable_store_is_not_damage(tmp_path: Path) -> None:
         store.plan.fail("head", times=2)
         assert (await verifier(node).verify(ino)).outcome == "ok"
         store.plan.fail("", times=-1, error=StoreError("503 SlowDown"))
+        let_attempts_finish(monkeypatch)
         finding = await verifier(node, timeout_s=0.3).verify(ino)
         assert finding.outcome == "unknown"
         assert "503 SlowDown" in finding.text and "memory:f" in finding.text

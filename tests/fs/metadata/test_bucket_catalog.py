@@ -22,7 +22,7 @@ from fs.storage.directory.store import DirectoryStore
 from fs.storage.object_metadata import key_part
 from fs.storage.s3.store import S3Store
 from fs.types import RENAME_EXCHANGE, RENAME_NOREPLACE, ROOT_INO, Change
-from tests.fs.storage.lib import s3_store
+from tests.fs.storage.lib import let_attempts_finish, s3_store
 from tests.support.nodes.discovery_node import DiscoveryNode, calls, facts, filled
 from tests.support.nodes.durable_node import OP, DurableNode, contents, run
 from tests.support.nodes.memory_store import MemoryStore
@@ -678,12 +678,13 @@ def test_temporary_errors_are_retried(tmp_path: Path, operation: str) -> None:
 
 
 def test_permanent_error_is_eio_and_names_the_object(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     store = filled({"f": b"", "d/x": b""})
     failing = store.plan.fail("", times=-1, error=StoreError("503 SlowDown"))
 
     async def main() -> None:
+        let_attempts_finish(monkeypatch)
         node = DiscoveryNode(tmp_path, store, timeout_s=0.4)
         asked = (
             lambda: node.vfs.lookup(ROOT_INO, b"f"),

@@ -57,3 +57,12 @@ def pages(store: ObjectStore, prefix: str, deep: bool) -> Iterator[tuple[list[st
 def random_bytes(size: int) -> bytes:
     """Returns random bytes, so that no mistake can produce equal contents."""
     return os.urandom(size)
+
+
+def let_attempts_finish(monkeypatch):
+    """Makes a short time limit end the retries of a call, but never an attempt that a busy machine has delayed."""
+
+    async def run_here(call, **_):
+        return call()
+
+    monkeypatch.setattr("fs.storage.single_flight.run_in_thread", run_here)

@@ -5,13 +5,16 @@ from __future__ import annotations
 import datetime
 import logging
 import re
+import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import botocore.auth
 import pytest
+import urllib3
 
 from fs.storage.base import ObjectMissing, StoreError, StoreRefused
 from fs.storage.options import S3Options, open_store
@@ -103,14 +106,15 @@ def test_refused_calls_load_credentials_only_once(
     rgw: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
-    monkeypatch.setattr(boto3_client, "RENEW_EVERY_S", 0.2)
+    monkeypatch.setattr(boto3_client, "RENEW_EVERY_S", 600.0)
     store = s3_store(rgw)
     made = []
     make = boto3_client.S3Client._make
     monkeypatch.setattr(
         boto3_client.S3Client, "_make", lambda self: (made.append(1), make(self))[1]
     )
-    time.sleep(0.25)
+    later = mock.Mock(wraps=time, monotonic=lambda: time.monotonic() + 601)
+    monkeypatch.setattr(boto3_client, "time", later)
 
     def refused(_: int) -> None:
         with pytest.raises(StoreRefused):
@@ -228,15 +232,21 @@ def test_transfers_work_with_optional_checksums(rgw: Any) -> None:
 
 
 def test_refused_connection_fails_without_retries(rgw: Any) -> None:
-    store = S3Store(
-        "bucket", "", S3Options(endpoint_url="http://127.0.0.1:1", connect_timeout_s=1.0)
-    )
-    for call in calls(store):
-        started_s = time.monotonic()
-        with pytest.raises(StoreError, match=r"s3://bucket.*127.0.0.1:1") as caught:
-            call()
-        assert type(caught.value) is StoreError
-        assert time.monotonic() - started_s < 1  # no retries
+    connections = urllib3.util.connection
+    with socket.socket() as not_listening:
+        not_listening.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{not_listening.getsockname()[1]}"
+        store = S3Store("bucket", "", S3Options(endpoint_url=f"http://{address}"))
+        for call in calls(store):
+            with (
+                mock.patch.object(
+                    connections, "create_connection", wraps=connections.create_connection
+                ) as connect,
+                pytest.raises(StoreError, match=f"s3://bucket.*{address}") as caught,
+            ):
+                call()
+            assert type(caught.value) is StoreError
+            assert connect.call_count == 1
 
 
 def test_unknown_profile_is_refused(rgw: Any) -> None:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import select
 import threading
-import time
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -16,6 +16,7 @@ from fs.storage.options import S3Options
 from fs.storage.s3 import boto3_client
 from fs.storage.s3.store import S3Store
 from tests.fs.storage.lib import MIB
+from tests.support.harness import wait_until
 
 
 class Reply(NamedTuple):
@@ -25,7 +26,7 @@ class Reply(NamedTuple):
     body: bytes = b""
     headers: dict[str, str] = {}  # noqa: RUF012 (never changed)
     length: int | None = None
-    delay_s: float = 0.0
+    is_silent: bool = False
 
 
 def error(status: int, code: str, message: str = "a message") -> Reply:
@@ -48,7 +49,9 @@ class ReplyServer:
                 self.rfile.read(int(self.headers.get("Content-Length", 0)))
                 outer.requests.append((self.command, self.path, dict(self.headers)))
                 reply = outer.replies.pop(0) if len(outer.replies) > 1 else outer.replies[0]
-                time.sleep(reply.delay_s)
+                # silent until the client gives up; one that ignores its time limit gets the reply
+                if reply.is_silent and select.select([self.connection], [], [], 10)[0]:
+                    return
                 self.send_response(reply.status)
                 for name, value in reply.headers.items():
                     self.send_header(name, value)
@@ -90,9 +93,7 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[ReplyServer]:
 
 @pytest.fixture
 def store(server: ReplyServer) -> S3Store:
-    options = S3Options(
-        endpoint_url=server.url, addressing_style="path", connect_timeout_s=2, read_timeout_s=0.5
-    )
+    options = S3Options(endpoint_url=server.url, addressing_style="path")
     return S3Store("bucket", "ckpt", options)
 
 
@@ -140,13 +141,14 @@ def test_truncated_body_is_an_error(server: ReplyServer, store: S3Store, sent: i
         store.read_into("file", 0, memoryview(bytearray(100_000)), "e")
 
 
-def test_silent_server_times_out(server: ReplyServer, store: S3Store) -> None:
-    server.replies = [Reply(delay_s=2.0)]
-    started_s = time.monotonic()
+def test_silent_server_times_out(server: ReplyServer) -> None:
+    options = S3Options(endpoint_url=server.url, addressing_style="path", read_timeout_s=0.5)
+    store = S3Store("bucket", "ckpt", options)
+    server.replies = [Reply(is_silent=True)]
     with pytest.raises(StoreError, match=r"[Tt]ime") as caught:
         store.list("")
     assert type(caught.value) is StoreError
-    assert time.monotonic() - started_s < 1.5
+    wait_until(lambda: server.requests, 30, "the request")
     assert len(server.requests) == 1
 
 

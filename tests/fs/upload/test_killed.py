@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
-import random
 import threading
 import time
 from collections.abc import Iterator, Mapping
@@ -28,7 +27,7 @@ from tests.support import harness
 from tests.support.disk import Disk
 from tests.support.harness import Mount, pid_alive, wait_until
 from tests.support.services.rgw import Rgw
-from tests.support.workloads import training_story
+from tests.support.workloads import seeds, training_story
 from tests.support.workloads.training_story import Story, check_bucket
 
 POINTS = "upload: commit: janitor: store: make: unlink: rename: setattr:"
@@ -255,7 +254,7 @@ def test_the_store_is_consistent_after_a_worker_crash(
     assert isinstance(node.bucket, Directory)
     watcher = Watcher(node.bucket)
     stride = pytestconfig.getoption("--worker-kill-stride")
-    first = random.randint(1, stride)
+    first = 1 + seeds.seed() % stride
     print(f"first step: {first}")
     kills = 0
     for nth in itertools.count(first, stride):
@@ -268,8 +267,8 @@ def test_the_store_is_consistent_after_a_worker_crash(
 
 
 def kill_nodes(node: Node, stride: int) -> None:
-    """Kills the node at every *stride*-th step, from a random one on."""
-    first = random.randint(1, stride)
+    """Kills the node at every *stride*-th step, from the one that the seed selects."""
+    first = 1 + seeds.seed() % stride
     print(f"first step: {first}")
     for nth in itertools.count(first, stride):
         if not kill_node(node, nth):

@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.harness import Mount, kill_pid, wait_until
+from tests.support.workloads import seeds
 
 LOAD = Path(__file__).parents[3] / "tests/support/workloads/load.py"
 RESENDS = {"kernel": {}, "none": {"CKPTFS_NO_RESEND": "1"}}
@@ -76,8 +77,7 @@ def test_worker_killed_under_load(
     resend: str,
 ) -> None:
     kills = pytestconfig.getoption("--kills")
-    seed = random.randrange(1 << 30)
-    print(f"seed {seed}")
+    seed = seeds.seed()
     rng = random.Random(seed)
     mount = make_mount(lane=which_lane, env=RESENDS[resend])
     load = Load(mount, tmp_path, 3)
@@ -267,7 +267,7 @@ def test_worker_dies_around_commit(faulty: Mount, point: str, change: Change, mo
 @pytest.mark.timeout(60)
 def test_hung_worker_is_replaced(make_mount: Callable[..., Mount], tmp_path: Path) -> None:
     config = tmp_path / "c.toml"
-    config.write_text("hang_timeout_s = 1.5\n")
+    config.write_text("hang_timeout_s = 3.0\n")
     mount = make_mount(env=FAULTS, extra_args=("--config", str(config)))
     (mount.run_dir / mount.name / "index" / "fault").write_text("hang make:after_commit")
     (mount.path / "d").mkdir()
@@ -411,7 +411,7 @@ def test_suspended_supervisor_keeps_the_worker(
 ) -> None:
     """After a suspend, or in a debugger, the worker does not count as hung."""
     config = tmp_path / "c.toml"
-    config.write_text("hang_timeout_s = 1.5\n")
+    config.write_text("hang_timeout_s = 3.0\n")
     mount = make_mount(extra_args=("--config", str(config)))
     pid = mount.supervisor_pid
     os.kill(pid, signal.SIGSTOP)

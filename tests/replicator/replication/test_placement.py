@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 from collections import Counter
 
@@ -11,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from replicator.replication.placement import LEVELS, Member, Ring
+from tests.support.workloads import seeds
 
 
 def cluster(
@@ -111,8 +111,7 @@ def test_load_is_equal_in_equal_domains(levels: tuple[str, ...]) -> None:
 
 
 def test_few_copies_move_when_members_change() -> None:
-    seed = int(os.environ.get("CKPTFS_SEED", random.randrange(1 << 30)))
-    print(f"CKPTFS_SEED={seed}")
+    seed = seeds.seed()
     chance = random.Random(seed)
     members = {
         member.name: member for member in cluster(racks=20, nodes=16, levels=("rack", "host"))

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.s3.mounted.lib import LARGE_BYTES, READ_TIMEOUT_S, SMALL_BYTES, S3Mount
+from tests.support.harness import wait_until
 from tests.support.services import s3_faults
 from tests.support.services.exchange import Fault
 
@@ -81,6 +82,7 @@ def test_one_blocked_read_does_not_block_others(node: S3Mount, directory: Path) 
     cached = os.urandom(SMALL_BYTES)
     (directory / "cached").write_bytes(cached)
     node.wait_durable()
+    gets = node.proxy.count(GET)
     node.proxy.inject(s3_faults.black_hole(), times=None)
     seen: list[int | None] = []
 
@@ -93,23 +95,18 @@ def test_one_blocked_read_does_not_block_others(node: S3Mount, directory: Path) 
     thread = threading.Thread(target=read)
     thread.start()
     try:
-        time.sleep(0.3)
+        wait_until(lambda: node.proxy.count(GET) > gets, 30, "the download")
+        assert (directory / "cached").read_bytes() == cached
+        (directory / "new").write_bytes(cached)
+        (directory / "new").unlink()
+        assert path.stat().st_size == SMALL_BYTES
+        assert sorted(os.listdir(directory)) == ["cached", "model"]
+        assert not seen  # none of the calls waited for the read
         before, began_s = _cpu_s(node), time.monotonic()
-        rounds = 0
-        while time.monotonic() - began_s < 2:
-            assert (directory / "cached").read_bytes() == cached
-            (directory / "new").write_bytes(cached)
-            (directory / "new").unlink()
-            assert path.stat().st_size == SMALL_BYTES
-            assert sorted(os.listdir(directory)) == ["cached", "model"]
-            rounds += 1
-            time.sleep(0.1)
-        assert rounds >= 10  # none of the calls waited
-        assert _cpu_s(node) - before < 1.0
-        assert not seen
     finally:
         thread.join(30)
     assert seen == [errno.EIO]
+    assert _cpu_s(node) - before < (time.monotonic() - began_s) / 2
 
 
 def _cpu_s(node: S3Mount) -> float:

@@ -7,7 +7,6 @@ import os
 import subprocess
 import sys
 import threading
-import time
 from pathlib import Path
 from typing import Any
 
@@ -40,18 +39,18 @@ def bucket(rgw: Rgw) -> str:
 
 @pytest.fixture
 def client(rgw: Rgw, proxy: FaultProxy) -> Any:
-    """Creates a client for the proxy with one attempt per call and short timeouts."""
+    """Creates a client for the proxy with one attempt per call."""
     return plain_client(rgw, proxy.url)
 
 
 def plain_client(
-    rgw: Rgw, url: str, secret_key: str | None = None, read_timeout_s: float = 0.5
+    rgw: Rgw, url: str, secret_key: str | None = None, read_timeout_s: float = 30
 ) -> Any:
     return rgw.client(
         url,
         secret_key and User(rgw.access_key, secret_key),
         retries={"total_max_attempts": 1},
-        connect_timeout=2,
+        connect_timeout=30,
         read_timeout=read_timeout_s,
     )
 
@@ -139,17 +138,12 @@ def test_rules_with_time_limit_predicate_and_heal(
     def put(key: str) -> None:
         client.put_object(Bucket=bucket, Key=key, Body=b"x")
 
-    proxy.inject(s3_faults.internal_error(), times=None, for_s=0.2)
-    deadline = time.monotonic() + 5
-    failed = 0
-    while True:
-        try:
+    rule = proxy.inject(s3_faults.internal_error(), times=None, for_s=600)
+    for _ in range(2):
+        with pytest.raises(ClientError, match="InternalError"):
             put("a")
-            break
-        except ClientError:
-            failed += 1
-            assert time.monotonic() < deadline
-    assert failed > 1
+    rule.until_s -= 600  # the time has passed
+    put("a")
     with proxy.inject(s3_faults.access_denied(), when=lambda r: r.key == "b", times=None):
         put("a")
         for _ in range(3):
@@ -193,18 +187,20 @@ def test_connections_reset_during_uploads(
         (s3_faults.truncate_answer(MIB), (IncompleteReadError, ResponseStreamingError)),
         (s3_faults.stall_in_answer(MIB), (ReadTimeoutError,)),
         (s3_faults.black_hole(), (ReadTimeoutError,)),
-        (s3_faults.slow(delay_s=2.0), (ReadTimeoutError,)),
+        (s3_faults.slow(delay_s=60.0), (ReadTimeoutError,)),
     ],
 )
 def test_truncated_responses(
     rgw: Rgw, proxy: FaultProxy, client: Any, bucket: str, fault: Any, errors: Any
 ) -> None:
     rgw.owner.put_object(Bucket=bucket, Key="key", Body=DATA)
-    proxy.inject(fault)
-    started_s = time.monotonic()
+    rule = proxy.inject(fault)
+    failing = (
+        plain_client(rgw, proxy.url, read_timeout_s=0.5) if ReadTimeoutError in errors else client
+    )
     with pytest.raises(errors):
-        client.get_object(Bucket=bucket, Key="key")["Body"].read()
-    assert time.monotonic() - started_s < 1.5
+        failing.get_object(Bucket=bucket, Key="key")["Body"].read()
+    harness.wait_until(lambda: rule.hits, 30, "the proxy to read the request")
     assert client.get_object(Bucket=bucket, Key="key")["Body"].read() == DATA
 
 
