@@ -25,6 +25,7 @@ from fs.storage.base import ObjectStore, StoreError
 from fs.storage.directory.store import DirectoryStore
 from fs.types import ROOT_INO
 from tests.fs.integrity.test_verifier import data_of, flip
+from tests.fs.storage.lib import let_attempts_finish
 from tests.support.nodes.durable_node import MIB, OP, DurableNode, run
 from tests.support.nodes.memory_store import MemoryStore
 from tests.support.nodes.store_faults import Call, FaultPlan
@@ -232,7 +233,9 @@ def test_repair_uses_the_object_of_another_name(
     run(main)
 
 
-def test_repair_is_retried_when_the_store_answers_again(ram: Path) -> None:
+def test_repair_is_retried_when_the_store_answers_again(
+    monkeypatch: pytest.MonkeyPatch, ram: Path
+) -> None:
     store = MemoryStore()
     node = ScrubNode(ram, store)
 
@@ -240,6 +243,7 @@ def test_repair_is_retried_when_the_store_answers_again(ram: Path) -> None:
         ino = await node.saved("f", b"stored")
         node.spoil(ino, 2)
         store.plan.fail("read_into", times=-1, error=StoreError("503 SlowDown"))
+        let_attempts_finish(monkeypatch)
         node.timeout_s = 0.2
         impatient = node.scrubber_at(1e12)
         found = await impatient.scrub(ino)

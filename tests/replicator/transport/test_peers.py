@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import logging
 import os
 import socket
@@ -16,6 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -44,6 +46,7 @@ from replicator.transport.messages import VERSION, Fetch, Hello, ProtocolError, 
 from replicator.transport.peer_client import PeerClient, PeerKey
 from replicator.transport.peer_server import PeerServer
 from replicator.transport.tls import TlsContexts
+from tests.support.harness import wait_until
 from tests.support.nodes.memory_store import MemoryStore
 
 MIB = 1 << 20
@@ -165,9 +168,9 @@ def test_bandwidth_limit_slows_reads_without_failing_them(
     holder: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Eight concurrent readers wait for longer than the time limit for a silent peer, and all succeed."""
-    monkeypatch.setattr(peers_module, "CALL_S", 0.7)
+    monkeypatch.setattr(peers_module, "CALL_S", 3.0)
     a = holder(os.urandom(8 * MIB))
-    a.service.rate_bytes_s = 4.0 * MIB
+    a.service.rate_bytes_s = 2.0 * MIB
 
     def test() -> None:
         peers = a.peers()
@@ -175,7 +178,7 @@ def test_bandwidth_limit_slows_reads_without_failing_them(
         with ThreadPoolExecutor(8) as threads:
             pieces = threads.map(lambda number: read(peers, number * MIB, MIB), range(8))
             assert b"".join(pieces) == a.data
-        assert time.monotonic() - began_s > 1.7
+        assert time.monotonic() - began_s > 3.4
         peers.close()
 
     a.serve(test)
@@ -184,16 +187,18 @@ def test_bandwidth_limit_slows_reads_without_failing_them(
 def test_slow_node_is_given_up_if_another_has_the_file(
     holder: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(peers_module, "CALL_S", 0.5)
+    # the client's time passes with each piece that it receives
+    clock = SimpleNamespace(monotonic=partial(next, itertools.count(step=0.25)))
+    monkeypatch.setattr(peers_module, "time", clock)
     a = holder(bytes(4 * MIB))
     a.service.rate_bytes_s = 1.0 * MIB
 
     def test() -> None:
         peers = a.peers(has_other=lambda key: key.node == "a")
-        began_s = time.monotonic()
+        buffer = bytearray(b"?" * len(a.data))
         with pytest.raises(StoreError, match="too slow"):
-            read(peers, 0, 4 * MIB)
-        assert time.monotonic() - began_s < 3
+            peers.read_into(PeerKey("a", INO, FILE_VERSION).text(), 0, memoryview(buffer), None)
+        assert buffer.endswith(b"?" * MIB)
         assert peers.is_failing("a")
         peers.close()
 
@@ -218,14 +223,24 @@ def test_new_connection_replaces_an_idle_one(holder: Make, monkeypatch: pytest.M
 def test_client_that_receives_nothing_is_disconnected(
     holder: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(link_module, "STALL_S", 0.5)
+    gave_up, send_file = threading.Event(), Link.send_file
+
+    async def send_impatiently(*arguments):
+        monkeypatch.setattr(link_module, "STALL_S", 0.5)
+        try:
+            await send_file(*arguments)
+        except trio.TooSlowError:
+            gave_up.set()
+            raise
+
+    monkeypatch.setattr(Link, "send_file", send_impatiently)
     a = holder(bytes(16 * MIB))
 
     def test() -> None:
         with socket.create_connection(a.address) as taker:
             SECRET.check_server(taker)
             taker.sendall(encode(hello("b")) + encode(Fetch(INO, FILE_VERSION, 0, 16 * MIB)))
-            time.sleep(1.5)
+            assert gave_up.wait(30)
             taker.settimeout(5)
             got = 0
             try:
@@ -399,23 +414,22 @@ def silent_server() -> Iterator[tuple[tuple[str, int], list[socket.socket]]]:
 
 def test_silent_node_delays_one_reader_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers_module, "CONNECT_S", 0.3)
-    monkeypatch.setattr(peers_module, "PAUSE_S", 0.1)
+    monkeypatch.setattr(peers_module, "PAUSE_S", 0.0)
     with silent_server() as (address, callers):
         peers = PeerClient(hello("b"), SECRET, lambda name: address)
-        end_s = time.monotonic() + 3
-
-        def ask(_: int) -> int:
-            failed = 0
-            while time.monotonic() < end_s:
+        with pytest.raises(StoreError, match="timed out"):
+            read(peers, 0, 10)
+        monkeypatch.setattr(peers_module, "CONNECT_S", 30.0)
+        with ThreadPoolExecutor(1) as threads:
+            waiting = threads.submit(read, peers, 0, 10)
+            wait_until(lambda: len(callers) == 2, 30, "the second connection")
+            for _ in range(7):
                 with pytest.raises(StoreError, match="timed out"):
                     read(peers, 0, 10)
-                failed += 1
-                time.sleep(0.01)
-            return failed
-
-        with ThreadPoolExecutor(8) as threads:
-            assert sum(threads.map(ask, range(8))) > 100  # the other readers fail at once
-        assert len(callers) < 8 + 8
+                assert not waiting.done()
+            assert len(callers) == 2
+            callers[1].close()
+            assert isinstance(waiting.exception(), StoreError)
 
 
 def test_bandwidth_limit_counts_only_the_bytes_sent(holder: Make) -> None:
