@@ -2,12 +2,13 @@
 
     python -m tests.upgrade.stall OLD/bin/ckptfs NEW/bin/ckptfs
 
-Each gets two nodes and a directory as the store. Saves alternate between them, and include the deletion of the previous
-checkpoint. Each is uploaded before the next begins.
+Each gets two nodes and a directory as the store. They save in random order, and delete the previous
+checkpoint within the measured time. Each is uploaded before the next begins.
 """
 
 import contextlib
 import os
+import random
 import statistics
 import subprocess
 import sys
@@ -20,7 +21,7 @@ import torch
 from mount.cli.bench.file_io import touch_memory
 from tests.support.services.etcd import EtcdCluster
 
-SAVES, WARM_UP = 9, 2
+SAVES, WARM_UP = 31, 2
 
 
 def start(stack, program, base, url):
@@ -40,7 +41,7 @@ def start(stack, program, base, url):
 
 
 def main(programs):
-    weights = torch.rand(64 << 20)
+    weights, rng = torch.rand(64 << 20), random.Random(0)
     with contextlib.ExitStack() as stack:
         base = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm")))
         etcd = stack.enter_context(contextlib.closing(EtcdCluster(base / "etcd")))
@@ -50,7 +51,7 @@ def main(programs):
         for name in ("step_{}.pt", "last.ckpt"):
             stalls_s = [], []
             for step in range(WARM_UP + SAVES):
-                for (path, wait), times in zip(mounts, stalls_s, strict=True):
+                for (path, wait), times in rng.sample(list(zip(mounts, stalls_s, strict=True)), 2):
                     touch_memory(768 << 20)
                     began_s = time.perf_counter()
                     torch.save(weights, path / name.format(step))
