@@ -22,7 +22,6 @@ from typing import Protocol, TypeVar
 import trio
 
 from fs.errors import FsError
-from fs.integrity.checksums import Digests
 from fs.metadata.database import Index
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import (
@@ -34,6 +33,7 @@ from fs.storage.base import (
     StoreRefused,
     TransferDamaged,
 )
+from fs.storage.files.checksums import Digests
 from fs.storage.object_metadata import parse_metadata
 from fs.storage.retry import Backoff
 from fs.threads import run_in_thread

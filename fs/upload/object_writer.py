@@ -19,7 +19,6 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from fs.integrity.checksums import MIN_BLOCK_BYTES, Digests, digest
 from fs.metadata.object_table import UNKNOWN_MTIME_NS, StoredObject
 from fs.storage.base import (
     SPARE,
@@ -30,6 +29,7 @@ from fs.storage.base import (
     StoreRefused,
     UploadMissing,
 )
+from fs.storage.files.checksums import MIN_BLOCK_BYTES, Digests, digest
 from fs.storage.object_metadata import foreign_metadata, metadata_of, parse_metadata
 from fs.storage.retry import KeyRefused
 from fs.types import Attr

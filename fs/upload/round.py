@@ -16,8 +16,8 @@ import os
 import resource
 import stat
 from collections import Counter
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Protocol
 
 import trio
 
@@ -26,22 +26,23 @@ from fs.checkpoints.keeping.aside import is_aside
 from fs.checkpoints.names import is_log
 from fs.checkpoints.pointers import is_tracker, may_point
 from fs.errors import FsError
-from fs.integrity.checksums import hash_file
 from fs.metadata.object_table import StoredObject
 from fs.policy.keeping.book import KeptSeries
+from fs.policy.keeping.keeper import Keeper
 from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import SPARE, ObjectChanged, ObjectMissing, StoreError, UploadMissing
+from fs.storage.files.checksums import hash_file
 from fs.storage.manifests import spare_key
 from fs.storage.retry import KeyRefused
 from fs.threads import for_each, in_slices, run_in_thread
 from fs.types import Attr
-from fs.upload.differences import Difference, Version
-from fs.upload.object_writer import Check
+from fs.upload.differences import Difference, Differences, Version
+from fs.upload.object_writer import Check, ObjectWriter
 from fs.upload.plan import PathSet, Plan, make_plan
+from fs.upload.safe.store_side import SafeStore
+from fs.upload.scheduler import Schedule
+from fs.upload.transfer.context import TransferContext
 from fs.upload.transfer.multipart import MultipartUpload
-
-if TYPE_CHECKING:
-    from fs.upload.publisher import Publisher
 
 RETRY_S = 0.1
 LOOK_S = 1.0
@@ -66,10 +67,42 @@ class SnapshotOutdated(Exception):
     """The object store is not as the plan expects."""
 
 
+class RoundOwner(Protocol):
+    """The state that all rounds share. fs.upload.publisher describes the methods."""
+
+    transfer: TransferContext
+    writer: ObjectWriter
+    differences: Differences
+    schedule: Schedule
+    safe: SafeStore
+    claimed: dict[str, trio.Event]
+
+    @property
+    def keeper(self) -> Keeper: ...
+
+    async def decide(
+        self, unit: str, changes: Mapping[str, Difference]
+    ) -> dict[str, UploadDecision]: ...
+
+    async def record_decisions(
+        self, unit: str, changes: Mapping[str, Difference], stays: Mapping[str, UploadDecision]
+    ) -> None: ...
+
+    def start_upload(self, key: str, attr: Attr, pin: Pin | None) -> MultipartUpload: ...
+
+    def end_upload(self, upload: MultipartUpload) -> None: ...
+
+    def review(self, key: str) -> None: ...
+
+    def reconsider(self) -> None: ...
+
+    def report_progress(self) -> None: ...
+
+
 class Round:
     """Publishes one snapshot of *unit*."""
 
-    def __init__(self, publisher: Publisher, unit: str) -> None:
+    def __init__(self, publisher: RoundOwner, unit: str) -> None:
         self._publisher = publisher
         self._unit = unit
         self._transfer = publisher.transfer
@@ -255,7 +288,7 @@ class Round:
         return None if is_elsewhere or not attr.size else _LOST
 
     def _version_of(self, file: Attr | StoredObject) -> tuple[int, int]:
-        return self._transfer.index.node_ids.ino(file.ino), file.version
+        return self._transfer.index.version_id(file.ino, file.version)
 
     def _find_copy(self, attr: Attr) -> StoredObject | None:
         """Returns an object that has the contents of this version."""

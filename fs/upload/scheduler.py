@@ -14,16 +14,16 @@ from fs.cache.eviction_policy import EvictionClass
 from fs.cache.open_files import OpenFiles
 from fs.checkpoints.names import has_temporary, is_log
 from fs.metadata.database import Index
+from fs.metadata.logs import upload_interval_ns
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys, paths_above
 from fs.policy.grouping import Grouping
 from fs.policy.keeping.book import SeriesBook
-from fs.policy.overrides import Overrides
 from fs.policy.pointer_files import PointerFiles
 from fs.policy.rules import NumberedRule, PersistMode, Policy
 from fs.policy.series import UPLOAD, UploadAction, UploadDecision
 from fs.policy.series_table import SeriesTable
-from fs.posix.logs import upload_interval_ns
+from fs.posix.overrides import Overrides
 from fs.upload.differences import Difference, Differences
 
 REMOVAL_NS = 10**9  # a checkpoint that has lost a file since then is probably being removed

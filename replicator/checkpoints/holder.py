@@ -16,10 +16,10 @@ import time
 import trio
 
 from fs.checkpoints.keeping.records import VersionId, pack
-from fs.integrity.checksums import hash_file
 from fs.policy.keeping.book import Signal
 from fs.policy.keeping.local_site import OwnFiles
 from fs.storage.base import StoreError, TransferDamaged
+from fs.storage.files.checksums import hash_file
 from fs.threads import run_in_thread
 from replicator.checkpoints.keys import (
     HELD,
@@ -139,7 +139,7 @@ class Holder:
         await held.keep_only(wanted.keys())
 
     def _is_being_copied(self, version: VersionId) -> bool:
-        attr = self._own.index.attr(self._metadata.inodes.node(version[0]))
+        attr = self._own.index.attr_by_number(version[0])
         record = self._metadata.cache.published(version[0])
         if attr is None or record is None or not attr.nlink:
             return False
