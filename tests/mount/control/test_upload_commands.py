@@ -400,8 +400,6 @@ def test_commands_without_a_store(tmp_path: Path) -> None:
 def test_invalid_requests_do_not_stop_the_worker(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "CLIENT_S", 0.3)
-
     def talk(path: Path, data: bytes) -> bytes:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client:
             client.settimeout(5)
@@ -427,7 +425,10 @@ def test_invalid_requests_do_not_stop_the_worker(
                 (b"x" * (asking.LINE_BYTES + 10), b""),
                 (b'{"command":"st', b""),
             ):
-                received = await trio.to_thread.run_sync(talk, node.socket_path, data)
+                with monkeypatch.context() as patch:
+                    if not data.endswith(b"\n"):  # the server waits for the rest in vain
+                        patch.setattr(server, "CLIENT_S", 0.3)
+                    received = await trio.to_thread.run_sync(talk, node.socket_path, data)
                 assert expected in received if expected else received == b"", (data[:40], received)
             assert (await node.ask("status")).status["files"] == 0
 
