@@ -14,10 +14,10 @@ import tempfile
 from pathlib import Path
 
 import click
+import msgspec
 
 from fs.errors import CkptfsError
 from mount import lifecycle
-from mount.cli.files import answers, unsaved_line, unsaved_row
 from mount.cli.output import (
     count_text,
     json_option,
@@ -30,9 +30,12 @@ from mount.cli.output import (
     size_text,
     timeout_option,
 )
+from mount.cli.remote.calls import ask_worker
+from mount.cli.remote.unsaved import unsaved_line, unsaved_row
 from mount.cli.status import NODE_COLUMNS, cluster_lines, node_rows
 from mount.config.settings import check_node
-from mount.control import client
+from mount.control.protocol import client
+from mount.control.protocol.requests import DrainRequest, NodesRequest, StatusRequest, WhatifRequest
 from mount.system import run_dir
 from mount.system.exit_status import EXIT_NOT_DURABLE
 from replicator.transport.tls import CA, CERTIFICATE, KEY
@@ -126,7 +129,7 @@ def nodes(mountpoint: str, as_json: bool) -> None:
     Example: ckptfs nodes /ckpt
     """
     run = run_dir.find_containing(mountpoint).require_live(mountpoint)
-    status = client.ask(run.control, client.Request("nodes")).status
+    status = client.ask(run.control, NodesRequest()).status
     if as_json:
         print_json(status)
         return
@@ -172,17 +175,17 @@ def whatif(mountpoint: str, lose: str, as_json: bool) -> int:
 
     Example: ckptfs whatif /ckpt --lose a,b
     """
-    request = client.Request("whatif", lose.encode())
-    lost = client.ask(run_dir.find_live(mountpoint).control, request).status
+    request = WhatifRequest(lose.split(","))
+    lost = client.ask(run_dir.find_live(mountpoint).control, request)
     if as_json:
-        print_json(lost)
-    elif not lost["files"]:
+        print_json(msgspec.structs.asdict(lost))
+    elif not lost.files:
         say(f"without {lose}: no file would be lost")
     else:
-        files = f"{count_text(lost['files'], 'file')} ({size_text(lost['bytes'])})"
+        files = f"{count_text(lost.files, 'file')} ({size_text(lost.bytes)})"
         say(f"without {lose}: {files} would be lost:")
-        say_some(lost["paths"], lost["files"], err=False, limit=len(lost["paths"]))
-    return EXIT_NOT_DURABLE if lost["files"] else 0
+        say_some(lost.paths, lost.files, err=False, limit=len(lost.paths))
+    return EXIT_NOT_DURABLE if lost.files else 0
 
 
 @click.command(short_help="Copy files to other nodes, then unmount.")
@@ -199,13 +202,13 @@ def drain(mountpoint: str, timeout_s: float | None, stay: bool, as_json: bool) -
     Example: ckptfs drain /ckpt --timeout 2m
     """
     run = run_dir.find_live(mountpoint)
-    if client.ask(run.control, client.Request("status")).status["cluster"] is None:
+    if client.ask(run.control, StatusRequest()).status["cluster"] is None:
         raise CkptfsError(
             f"{mountpoint}: not part of a cluster, so there is no other node to copy to; use `ckptfs umount`, which "
             "uploads remaining files if the mount has an object store"
         )
-    *_, answer = answers(run, client.Request("drain", timeout_s=timeout_s))
-    left = answer.counts.get("unsaved", 0)
+    answer = ask_worker(run, DrainRequest(timeout_s=timeout_s))
+    left = answer.unsaved_count
     if not (left or stay):
         lifecycle.umount(
             mountpoint, timeout_s=UMOUNT_TIMEOUT_S, force=False, discard=False, check_pending=False

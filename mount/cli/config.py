@@ -20,7 +20,6 @@ from fs.policy.explain import Explanation, explain
 from fs.policy.rules import Policy, Rule
 from fs.storage.object_metadata import key_part
 from mount import lifecycle
-from mount.cli.files import answers, send_path_command
 from mount.cli.output import (
     CommandGroup,
     json_option,
@@ -32,11 +31,14 @@ from mount.cli.output import (
     say_warnings,
     worker_timeout_option,
 )
+from mount.cli.remote.calls import ask_about, ask_worker
 from mount.config import active
 from mount.config.loader import load_with_overrides, variables
 from mount.config.reference import reference
 from mount.config.settings import ConfigError, path_below
-from mount.control import client
+from mount.control.protocol import client, wire
+from mount.control.protocol.errors import UnknownCommand
+from mount.control.protocol.requests import PolicyRequest, RulesRequest
 from mount.system import run_dir
 
 
@@ -111,13 +113,11 @@ def show(mountpoint: str, as_json: bool) -> None:
 def _other_cluster_rules(run: run_dir.RunDir) -> active.EffectiveValue | None:
     """Returns the rules of the cluster, if the worker applies them instead of the mount's own."""
     try:
-        shared = client.ask(run.control, client.Request("rules")).status
+        shared = client.ask(run.control, RulesRequest())
     except CkptfsError:
         return None  # unmounted, or a worker of an older release
-    origin = f"the cluster (node {shared['node']})"
-    return (
-        None if shared["are_own"] else active.EffectiveValue("rules", shared["rules"], origin, True)
-    )
+    origin = f"the cluster (node {shared.node})"
+    return None if shared.are_own else active.EffectiveValue("rules", shared.rules, origin, True)
 
 
 def _value_lines(value: Any) -> list[str]:
@@ -179,21 +179,21 @@ def _share_rules(run: run_dir.RunDir, rules: list[Rule]) -> bool | None:
 
     Returns None if the worker is of a release that does not share rules.
     """
-    request = client.Request("rules", msgspec.json.encode([rule.given() for rule in rules]))
-    if len(msgspec.json.encode(request)) >= client.LINE_BYTES:
-        limit_kib = client.LINE_BYTES * 3 // 4 >> 10  # base64
+    request = RulesRequest([rule.given() for rule in rules])
+    if len(wire.encode_request(request)) >= wire.LINE_BYTES:
+        limit_kib = wire.LINE_BYTES * 3 // 4 >> 10  # base64
         raise ConfigError(
             f"rules: a cluster can reload at most {limit_kib} KiB of them: use wildcards"
         )
     try:
-        *_, answer = answers(run, request)
+        answer = ask_worker(run, request)
+    except UnknownCommand:
+        return None
     except CkptfsError as error:
-        if str(error).startswith("unknown command"):
-            return None
         raise CkptfsError(
             f"{run.mountpoint()}: cannot change the rules of the cluster: {error}; reload again later"
         ) from error
-    return bool(answer.status["changed"])
+    return answer.changed
 
 
 @config.command("reference", short_help="Print the documentation of all settings.")
@@ -278,8 +278,7 @@ def _object_key(path: str) -> str:
 
 def _explain_by_mount(path: str) -> Explanation:
     """Asks the mount that *path* is in."""
-    *_, answer = send_path_command(path, "policy")
-    return msgspec.convert(answer.status, Explanation)
+    return ask_about(path, PolicyRequest()).explanation
 
 
 def _print_explanation(path: str, found: Explanation) -> None:

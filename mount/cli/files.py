@@ -12,8 +12,7 @@ import contextlib
 import os
 import time
 from collections import Counter
-from collections.abc import Iterator
-from typing import Any
+from typing import Literal
 
 import click
 import msgspec
@@ -23,7 +22,6 @@ from fs.errors import CkptfsError
 from mount.cli.checkpoints.finder import unfinished_save
 from mount.cli.output import (
     Duration,
-    ProgressBar,
     age_text,
     count_text,
     json_option,
@@ -35,18 +33,35 @@ from mount.cli.output import (
     say,
     say_error,
     say_some,
-    short,
     size_text,
     timeout_option,
 )
-from mount.control import client
-from mount.control.client import Answer, FileResult, Request, UnsavedReport
+from mount.cli.remote.calls import ask_about
+from mount.cli.remote.progress import ProgressBar
+from mount.cli.remote.unsaved import unsaved_line, unsaved_row
+from mount.control.protocol.answers import (
+    EvictAnswer,
+    FileResult,
+    ProcessedFiles,
+    UnsavedReport,
+    WaitAnswer,
+)
+from mount.control.protocol.requests import (
+    DrillSource,
+    EvictRequest,
+    LsRequest,
+    PathRequest,
+    PersistRequest,
+    PrefetchRequest,
+    ScrubRequest,
+    Tier,
+    UnsavedRequest,
+    VerifyRequest,
+    WaitRequest,
+)
 from mount.system import run_dir
 from mount.system.exit_status import EXIT_FAILED, EXIT_TIMED_OUT
 
-ANSWER_TIMEOUT_S = 30.0  # the supervisor replaces a worker that hangs sooner
-RETRY_DELAY_S = 0.2
-MAX_ATTEMPTS = 150  # 30 s; the supervisor replaces a worker that died much sooner
 # by command: the verb of its summary, and the fields of its answer that count files and bytes
 SUMMARY_FIELDS = {
     "evict": ("evicted", "evicted", "evicted_bytes"),
@@ -78,55 +93,6 @@ def _with_link_targets(paths: tuple[str, ...]) -> list[str]:
     return found
 
 
-def answers(run: run_dir.RunDir, request: Request) -> Iterator[Answer]:
-    """Sends a request and yields the answers, up to the final one, which has all results.
-
-    If the worker dies, asks its successor, which starts again.
-    """
-    began_s = time.monotonic()
-    timeout_s = request.timeout_s
-    for _ in range(MAX_ATTEMPTS):
-        if timeout_s is not None:
-            request.timeout_s = max(0.0, timeout_s - (time.monotonic() - began_s))
-        try:
-            results: list[FileResult] = []
-            for answer in client.stream(run.control, request, ANSWER_TIMEOUT_S):
-                results += answer.results
-                answer.results = results if answer.final else []
-                yield answer
-            return
-        except client.ConnectionLost:
-            if not run.is_live():
-                raise
-        time.sleep(RETRY_DELAY_S)
-    raise CkptfsError(f"{run.mountpoint()}: the daemon does not answer; see {run.log}")
-
-
-def send_path_command(path: str, command: str, **fields: Any) -> Iterator[Answer]:
-    """Sends a command about a path, which need not exist, and yields the answers. *fields*: other request fields.
-
-    Raises CkptfsError with the path as the user wrote it.
-    """
-    run, relative = run_dir.find_by_path(path)
-    try:
-        yield from answers(run, Request(command, os.fsencode(relative), **fields))
-    except CkptfsError as error:
-        raise client.with_user_path(path, error) from error
-
-
-def unsaved_row(report: UnsavedReport) -> dict[str, Any]:
-    """Converts a report for JSON."""
-    fields = msgspec.structs.asdict(report)
-    return {"path": fields.pop("key")} | fields
-
-
-def unsaved_line(report: UnsavedReport) -> str:
-    """Formats a report as one line of text."""
-    size = size_text(report.size_bytes) if report.size_bytes else ""
-    facts = ", ".join(part for part in (size, report.state, age_text(report.since_ns)) if part)
-    return f"{report.key} ({facts}): {report.reason}"
-
-
 @click.command(short_help="Wait until files are durable or replicated.")
 @paths_argument
 @click.option(
@@ -140,7 +106,11 @@ def unsaved_line(report: UnsavedReport) -> str:
 @quiet_option
 @json_option
 def wait(
-    paths: tuple[str, ...], until: str, timeout_s: float | None, quiet: bool, as_json: bool
+    paths: tuple[str, ...],
+    until: Tier | Literal["local"],
+    timeout_s: float | None,
+    quiet: bool,
+    as_json: bool,
 ) -> int:
     """Wait until PATHS, and everything below them, are durable or replicated.
 
@@ -155,20 +125,25 @@ def wait(
 
 
 def wait_for(
-    paths: tuple[str, ...], until: str, timeout_s: float | None, *, quiet: bool, as_json: bool
+    paths: tuple[str, ...],
+    until: Tier | Literal["local"],
+    timeout_s: float | None,
+    *,
+    quiet: bool,
+    as_json: bool,
 ) -> int:
     """Runs `ckptfs wait` and returns its exit status."""
     deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
-    timed_out: list[tuple[str, Answer]] = []
-    skipped: list[tuple[str, Answer]] = []
-    # "local" only checks that the path exists
-    command = "ls" if until == "local" else "wait"
+    timed_out: list[tuple[str, WaitAnswer]] = []
+    skipped: list[tuple[str, WaitAnswer]] = []
     with ProgressBar("waiting", quiet=quiet or as_json) as bar:
         for path in _with_link_targets(paths):
+            if until == "local":
+                ask_about(path, LsRequest())  # only checks that the path exists
+                continue
             left_s = None if deadline_s is None else max(0.0, deadline_s - time.monotonic())
-            for answer in send_path_command(path, command, timeout_s=left_s, until=until):
-                bar.show_uploads(answer.progress)
-            if answer.counts.get("skipped"):
+            answer = ask_about(path, WaitRequest(timeout_s=left_s, until=until), bar.on_notice)
+            if answer.skipped_count:
                 skipped.append((path, answer))
             elif answer.timed_out:
                 timed_out.append((path, answer))
@@ -178,21 +153,21 @@ def wait_for(
         waited = {
             "reached": not failed,
             "timed_out": bool(timed_out),
-            "unsaved_count": sum(answer.counts["unsaved"] for answer in failed),
-            "skipped_count": sum(answer.counts["skipped"] for answer in failed),
+            "unsaved_count": sum(answer.unsaved_count for answer in failed),
+            "skipped_count": sum(answer.skipped_count for answer in failed),
             "unsaved": [unsaved_row(each) for answer in failed for each in answer.unsaved],
         }
         print_json(waited)
         return status
     for path, answer in skipped:
         first = next(each for each in answer.unsaved if each.state == "skipped")
-        more = answer.counts["skipped"] - 1
+        more = answer.skipped_count - 1
         say_error(
             f"{path}: a rule keeps {first.key}{f', and {more} more' if more else ''} from being uploaded "
             f"({first.reason}); to upload anyway: ckptfs persist {path}"
         )
     for path, answer in timed_out:
-        count = answer.counts["unsaved"]
+        count = answer.unsaved_count
         say_error(f"{path}: timed out; {count_text(count, 'file', 'is')} not {until}:")
         say_some([unsaved_line(each) for each in answer.unsaved], count)
     return status
@@ -215,10 +190,7 @@ def persist(
 
     Example: ckptfs persist /ckpt/step_100 --wait
     """
-    changes = 0
-    for path in _with_link_targets(paths):
-        for answer in send_path_command(path, "persist"):
-            changes += answer.counts.get("changes", 0)
+    changes = sum(ask_about(path, PersistRequest()).changes for path in _with_link_targets(paths))
     status = 0
     if and_wait:
         status = wait_for(paths, "durable", timeout_s, quiet=quiet, as_json=False)
@@ -242,7 +214,7 @@ def evict(paths: tuple[str, ...], recursive: bool, quiet: bool, as_json: bool) -
 
     Example: ckptfs evict -r /ckpt/step_100
     """
-    return _run("evict", paths, quiet=quiet, as_json=as_json, recursive=recursive)
+    return _run(EvictRequest(recursive=recursive), paths, quiet=quiet, as_json=as_json)
 
 
 @click.command(short_help="Download files into memory.")
@@ -256,7 +228,7 @@ def prefetch(paths: tuple[str, ...], quiet: bool, as_json: bool) -> int:
 
     Example: ckptfs prefetch /ckpt/step_100
     """
-    return _run("prefetch", paths, quiet=quiet, as_json=as_json)
+    return _run(PrefetchRequest(), paths, quiet=quiet, as_json=as_json)
 
 
 @click.command(short_help="Check all copies; test a restore.")
@@ -271,7 +243,7 @@ def prefetch(paths: tuple[str, ...], quiet: bool, as_json: bool) -> int:
 @quiet_option
 @json_option
 def verify(
-    paths: tuple[str, ...], source: str | None, all_files: bool, quiet: bool, as_json: bool
+    paths: tuple[str, ...], source: DrillSource | None, all_files: bool, quiet: bool, as_json: bool
 ) -> int:
     """Read the files at or below PATHS, in memory and in the object store, and compare the checksums.
 
@@ -284,7 +256,7 @@ def verify(
     Example: ckptfs verify /ckpt/step_100 --from durable
     """
     return _run(
-        "verify", paths, quiet=quiet, as_json=as_json, all_files=all_files, source=source or ""
+        VerifyRequest(source=source or ""), paths, quiet=quiet, as_json=as_json, all_files=all_files
     )
 
 
@@ -304,41 +276,45 @@ def scrub(paths: tuple[str, ...], all_files: bool, quiet: bool, as_json: bool) -
 
     Example: ckptfs scrub /ckpt
     """
-    return _run("scrub", paths, quiet=quiet, as_json=as_json, all_files=all_files)
+    return _run(ScrubRequest(), paths, quiet=quiet, as_json=as_json, all_files=all_files)
 
 
 def _run(
-    command: str,
+    request: PathRequest[EvictAnswer | ProcessedFiles],
     paths: tuple[str, ...],
     *,
     quiet: bool,
     as_json: bool,
     all_files: bool = False,
-    source: str = "",
-    recursive: bool = False,
 ) -> int:
     """Runs a command for the files at or below each path. Prints those that need attention, or all, and a summary."""
     counts: Counter[str] = Counter()
     formats: Counter[str] = Counter()
     results: list[FileResult] = []
+    command, source = (
+        request.command(),
+        request.source if isinstance(request, VerifyRequest) else "",
+    )
     verb, files, size = SUMMARY_FIELDS[command]
     with ProgressBar(command, quiet=quiet or as_json) as bar:
         for path in _with_link_targets(paths):
             mountpoint = os.fsencode(run_dir.find_by_path(path)[0].mountpoint())
-            for answer in send_path_command(path, command, source=source, recursive=recursive):
-                for each in answer.results:
-                    each.path = os.path.join(mountpoint, each.path)
-                results += answer.results
-                if "files" in (now := answer.progress):
-                    text = f"{now['done']} of {count_text(now['files'], 'file')}, {short(path)}"
-                    bar.show(now["done_bytes"], now["bytes"], text)
+            answer = ask_about(path, request, bar.on_notice)
+            for each in answer.results:
+                each.path = os.path.join(mountpoint, each.path)
+            results += answer.results
             if source:
                 run, relative = run_dir.find_by_path(path)
                 if problem := unfinished_save(run, relative):
                     whole = os.path.join(mountpoint, os.fsencode(relative))
                     results.append(FileResult(whole, "incomplete", problem))
-            counts.update(answer.counts)
-            formats.update(answer.status.get("formats", {}))
+            if isinstance(answer, EvictAnswer):
+                counts.update(
+                    evicted=answer.evicted, evicted_bytes=answer.evicted_bytes, kept=answer.kept
+                )
+            else:
+                counts.update(msgspec.structs.asdict(answer.counts))
+                formats.update(answer.formats)
     if source and not results:
         raise CkptfsError(f"{', '.join(paths)}: no files to verify")
     outcomes = Counter(each.outcome for each in results)
@@ -379,9 +355,9 @@ def unsaved(path: str, as_json: bool) -> int:
     by_key: dict[str, UnsavedReport] = {}  # a file can have several changes that are not uploaded
     cookie = -1
     while cookie:
-        for answer in send_path_command(path, "unsaved", after_cookie=max(0, cookie)):
-            for report in answer.unsaved:
-                by_key.setdefault(report.key, report)
+        answer = ask_about(path, UnsavedRequest(after_cookie=max(0, cookie)))
+        for report in answer.unsaved:
+            by_key.setdefault(report.key, report)
         cookie = answer.next_cookie
     if as_json:
         print_json({"path": path, "unsaved": [unsaved_row(each) for each in by_key.values()]})

@@ -23,7 +23,6 @@ from rich.live import Live
 from rich.text import Text
 
 from fs.errors import CkptfsError
-from mount.cli.files import answers
 from mount.cli.output import (
     Duration,
     age_text,
@@ -40,8 +39,11 @@ from mount.cli.output import (
     table_lines,
     wrapped,
 )
+from mount.cli.remote.calls import ask_worker
 from mount.cli.status import NODE_COLUMNS, Lines, node_rows, report_lines, report_of
-from mount.control import client
+from mount.control.protocol import client
+from mount.control.protocol.answers import AccessBatch, AccessRecord, Notice, UnsavedReport
+from mount.control.protocol.requests import AccessRequest, NodesRequest, TopRequest, UnsavedRequest
 from mount.system import run_dir
 from mount.system.run_dir import RunDir
 
@@ -57,19 +59,19 @@ class MountSnapshot(NamedTuple):
     at_s: float
     status: dict[str, Any]
     nodes: dict[str, Any]
-    unsafe: list[client.UnsavedReport]
+    unsafe: list[UnsavedReport]
 
     @classmethod
     def take(cls, run: RunDir) -> MountSnapshot:
-        status = report_of(run, "top")
+        status = report_of(run, TopRequest())
         nodes: dict[str, Any] = {}
-        unsafe: list[client.UnsavedReport] = []
+        unsafe: list[UnsavedReport] = []
         try:
             if status.get("cluster"):
-                answer = client.ask(run.control, client.Request("nodes"))
+                answer = client.ask(run.control, NodesRequest())
                 nodes, unsafe = answer.status["nodes"], answer.unsaved
             if status.get("durable"):
-                unsafe = client.ask(run.control, client.Request("unsaved")).unsaved
+                unsafe = client.ask(run.control, UnsavedRequest()).unsaved
         except CkptfsError as error:
             status["error"] = str(error)
         return cls(time.monotonic(), status, nodes, unsafe)
@@ -284,21 +286,26 @@ def access_log(mountpoint: str, for_s: float | None, slower_s: float | None, as_
     Example: ckptfs access-log /ckpt --slower-than 10ms
     """
     run = run_dir.find_containing(mountpoint).require_live(mountpoint)
+
+    def show(notice: Notice) -> None:
+        if not isinstance(notice, AccessBatch):
+            return
+        for access in notice.accesses:
+            if access.took_s >= (slower_s or 0.0):
+                if as_json:
+                    print_json(access, indent=None)
+                else:
+                    say(_access_line(access))
+        if notice.missed:
+            say_error(f"{notice.missed} operations left out: too many to print")
+
     try:
-        for answer in answers(run, client.Request("access", timeout_s=for_s)):
-            for access in answer.accesses:
-                if access.took_s >= (slower_s or 0.0):
-                    if as_json:
-                        print_json(access, indent=None)
-                    else:
-                        say(_access_line(access))
-            if missed := answer.counts.get("missed"):
-                say_error(f"{missed} operations left out: too many to print")
+        ask_worker(run, AccessRequest(for_s), show)
     except KeyboardInterrupt:
         return
 
 
-def _access_line(access: client.AccessRecord) -> str:
+def _access_line(access: AccessRecord) -> str:
     when = datetime.datetime.fromtimestamp(access.at_ns / 1e9).strftime("%H:%M:%S.%f")
     took = f"{access.took_s * 1e3:9.3f} ms" if access.took_s < 100 else duration_text(access.took_s)
     return (

@@ -19,10 +19,8 @@ import click
 
 from fs.errors import CkptfsError
 from mount import lifecycle
-from mount.cli.files import answers, unsaved_line
 from mount.cli.output import (
     Duration,
-    ProgressBar,
     count_text,
     json_option,
     mountpoint_argument,
@@ -36,10 +34,14 @@ from mount.cli.output import (
     skipped_text,
     worker_timeout_option,
 )
+from mount.cli.remote.calls import ask_worker
+from mount.cli.remote.progress import ProgressBar
+from mount.cli.remote.unsaved import unsaved_line
 from mount.cli.status import report_lines, report_of
 from mount.config import active, loader, settings
-from mount.control import client
-from mount.control.client import Answer, Request
+from mount.control.protocol import client
+from mount.control.protocol.answers import DrainAnswer
+from mount.control.protocol.requests import DrainRequest
 from mount.system import mount_helper, run_dir
 from mount.system.exit_status import EXIT_NOT_DURABLE
 from mount.system.mounts import find_users
@@ -248,7 +250,7 @@ def umount(
     """
     discard |= discard_skipped
     run = run_dir.find(mountpoint).require_own()
-    has_copies, drained = True, Answer(final=False)
+    has_copies, drained = True, None
     quiet = quiet or as_json
     if run.is_live():
         with contextlib.suppress(settings.ConfigError):
@@ -259,9 +261,9 @@ def umount(
                 # before the upload, so that they can be stopped while it runs
                 text = f"in use by {users}; uploading first, stop them meanwhile"
                 say(f"{run.mountpoint()}: {text}", err=True)
-            until = "confirmed" if discard else "durable"
-            drained = _drain(run, 0.0 if no_drain else drain_s, until, quiet)
-            if discard:
+            request = DrainRequest(0.0 if no_drain else drain_s, confirm=discard)
+            drained = _drain(run, request, quiet)
+            if discard and drained is not None:
                 _refuse_loss(run.mountpoint(), drained, discard_skipped=discard_skipped)
     done = lifecycle.umount(
         mountpoint,
@@ -270,11 +272,13 @@ def umount(
         discard=discard,
         discard_skipped=discard_skipped,
         check_pending=has_copies,
-        confirmed=drained.final,
+        confirmed=drained is not None,
     )
     if as_json:
         return _print_json(mountpoint, done, discard=discard)
-    return _print_unmounted(mountpoint, done, drained, discard=discard, quiet=quiet)
+    return _print_unmounted(
+        mountpoint, done, drained or DrainAnswer(), discard=discard, quiet=quiet
+    )
 
 
 def _print_json(mountpoint: str, done: lifecycle.Unmounted, *, discard: bool) -> int:
@@ -297,7 +301,7 @@ def _used_bytes(run: run_dir.RunDir) -> int:
 
 
 def _print_unmounted(
-    mountpoint: str, done: lifecycle.Unmounted, drained: Answer, *, discard: bool, quiet: bool
+    mountpoint: str, done: lifecycle.Unmounted, drained: DrainAnswer, *, discard: bool, quiet: bool
 ) -> int:
     if discard:
         say(f"unmounted {mountpoint} and erased its files from memory")
@@ -322,27 +326,24 @@ def _print_unmounted(
     return 0 if discard else EXIT_NOT_DURABLE
 
 
-def _drain(run: run_dir.RunDir, drain_s: float | None, until: str, quiet: bool) -> Answer:
-    """Uploads remaining files. The answer is not *final* if the worker did not report the result."""
-    answer = Answer(final=False)
+def _drain(run: run_dir.RunDir, request: DrainRequest, quiet: bool) -> DrainAnswer | None:
+    """Uploads remaining files. None: the worker did not report the result."""
     try:
         with ProgressBar("draining", quiet=quiet) as bar:
-            for answer in answers(run, Request("drain", timeout_s=drain_s, until=until)):
-                bar.show_uploads(answer.progress)
+            return ask_worker(run, request, bar.on_notice)
     except CkptfsError as error:
-        if until == "confirmed" and not isinstance(error, client.ConnectionLost):
+        if request.confirm and not isinstance(error, client.ConnectionLost):
             raise lifecycle.NotDurable(
                 f"{run.mountpoint()}: still mounted: {error}; unmount without --discard, or pass --force to erase "
                 "files that exist nowhere else"
             ) from error
         say_error(f"{run.mountpoint()}: cannot upload remaining files: {error}")
-    # otherwise lifecycle.umount reads the numbers from the index
-    return answer if answer.final else Answer(final=False)
+    return None  # lifecycle.umount reads the numbers from the index
 
 
-def _refuse_loss(mountpoint: str, drained: Answer, *, discard_skipped: bool) -> None:
+def _refuse_loss(mountpoint: str, drained: DrainAnswer, *, discard_skipped: bool) -> None:
     """Raises NotDurable if --discard would erase files that exist nowhere else."""
-    count, skipped = drained.counts.get("unsaved", 0), drained.status.get("skipped_files", 0)
+    count, skipped = drained.unsaved_count, drained.skipped_files
     if count:
         why = f"{count_text(count, 'change')} would be lost"
         remedy = (
@@ -350,7 +351,7 @@ def _refuse_loss(mountpoint: str, drained: Answer, *, discard_skipped: bool) -> 
         )
         listed = [each for each in drained.unsaved if each.state != "skipped"]
     elif skipped and not discard_skipped:
-        why = f"{skipped_text(skipped, drained.status['skipped_bytes'])}, and they would be lost"
+        why = f"{skipped_text(skipped, drained.skipped_bytes)}, and they would be lost"
         remedy = (
             f"upload them (`ckptfs persist {mountpoint}`), unmount without --discard, or erase them with "
             "--discard-skipped"

@@ -26,8 +26,6 @@ from mount.upgrade.aliases import add_old_keys
 
 # importing rich takes half of a command's start-up time, so it is imported only where it is needed
 if TYPE_CHECKING:
-    from rich.progress import Progress
-
     _Parameter = click.ParamType[float]
 else:
     _Parameter = click.ParamType  # not generic before click 8.2
@@ -256,80 +254,6 @@ def print_table(
     """Prints a table on stdout."""
     for line in table_lines(columns, rows, right):
         say(line)
-
-
-class ProgressBar:
-    """A progress bar in bytes, followed by a text. Shown only if stderr is a terminal."""
-
-    def __init__(self, title: str, *, quiet: bool) -> None:
-        self._quiet = quiet
-        self._progress: Progress | None = None
-        self._first_bytes: int | None = None
-        self._printed: set[str] = set()
-        if not quiet and sys.stderr.isatty():
-            from rich import progress
-            from rich.console import Console
-            from rich.table import Column
-
-            name, rest = Column(no_wrap=True, min_width=9), Column(no_wrap=True, ratio=1)
-            self._progress = progress.Progress(
-                progress.TextColumn("{task.description}", table_column=name),
-                progress.BarColumn(bar_width=20),
-                progress.DownloadColumn(binary_units=True),
-                progress.TransferSpeedColumn(),
-                progress.TimeRemainingColumn(),
-                progress.TextColumn("{task.fields[text]}", markup=False, table_column=rest),
-                expand=True,
-                console=Console(stderr=True),
-                transient=True,
-            )
-            self._task = self._progress.add_task(title, text="", total=None)
-
-    def __enter__(self) -> ProgressBar:
-        if self._progress is not None:
-            self._progress.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        if self._progress is not None:
-            self._progress.stop()
-
-    def show(self, done_bytes: int, total_bytes: int, text: str) -> None:
-        if self._progress is not None:
-            total = max(total_bytes, 1)
-            self._progress.update(self._task, completed=done_bytes, total=total, text=text)
-
-    def _say_once(self, problem: str, text: str) -> None:
-        """Prints a line that stays, above the bar if there is one."""
-        if problem in self._printed or self._quiet:
-            return
-        self._printed.add(problem)
-        if self._progress is None:
-            say(text, "red", err=True)
-        else:
-            self._progress.console.print(plain_text(text), style="red", markup=False)
-
-    def show_uploads(self, progress: dict[str, Any]) -> None:
-        """Shows a progress report of the worker's uploads (mount.control.upload_commands)."""
-        for error in progress.get("errors", ()):  # of copies to other nodes
-            self._say_once(error, error)
-        if "uploading" not in progress:
-            return
-        sent = sum(upload["sent_bytes"] for upload in progress["uploading"])
-        done = progress["written_bytes"] + sent
-        if self._first_bytes is None or done < self._first_bytes:  # a new worker counts from zero
-            self._first_bytes = done
-        done -= self._first_bytes
-        left = max(0, progress["pending_bytes"] - sent)
-        text = f"{progress['pending_objects']} left ({size_text(left)})"
-        if progress["uploading"]:
-            text += f", {short(progress['uploading'][0]['key'])}"
-        elif progress.get("writing"):
-            text += f", {short(progress['writing'])} is open for writing"
-        for trouble in progress.get("troubles", ())[:1]:
-            text += f", failing for {duration_text(trouble['age_s'])}"
-            self._say_once(trouble["reason"], trouble_text(trouble))
-        self.show(done, done + left, text)
 
 
 # arguments and options

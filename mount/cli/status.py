@@ -27,7 +27,8 @@ from mount.cli.output import (
     terminal_columns,
     trouble_text,
 )
-from mount.control import client
+from mount.control.protocol import client
+from mount.control.protocol.requests import StatusRequest, TopRequest
 from mount.system import run_dir
 from mount.system.exit_status import EXIT_NO_MOUNT
 
@@ -90,7 +91,7 @@ def _print_status(reports: list[dict[str, Any]]) -> None:
             say_wrapped(text, colour)
 
 
-def report_of(run: run_dir.RunDir, command: str = "status") -> dict[str, Any]:
+def report_of(run: run_dir.RunDir, request: TopRequest | None = None) -> dict[str, Any]:
     """Returns the status of one mount as in `ckptfs status --json`. It has "error" if the worker does not answer."""
     report: dict[str, Any] = {
         "name": run.name,
@@ -105,7 +106,7 @@ def report_of(run: run_dir.RunDir, command: str = "status") -> dict[str, Any]:
         return report
     report |= msgspec.to_builtins(supervisor) | {"arena": {"path": supervisor.arena}}
     try:
-        report |= client.ask(run.control, client.Request(command)).status
+        report |= client.ask(run.control, request or StatusRequest()).status
     except CkptfsError as error:
         report["error"] = str(error)
     return report

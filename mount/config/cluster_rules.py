@@ -121,11 +121,11 @@ class ClusterRules:
             replaces_invalid=True,
         )
 
-    async def answer(self, etcd: Etcd, new_rules: bytes) -> dict[str, object]:
-        """Executes the control command `rules`. *new_rules*: JSON, or empty to change nothing. Raises EtcdError."""
+    async def answer(self, etcd: Etcd, new_rules: list[Rule] | None) -> dict[str, object]:
+        """Executes the control command `rules`. *new_rules*: None changes nothing. Raises EtcdError."""
         changed = False
-        if new_rules:
-            changed = await self.reload(etcd, msgspec.json.decode(new_rules, type=list[Rule]))
+        if new_rules is not None:
+            changed = await self.reload(etcd, new_rules)
         rules = [numbered.rule for numbered in self.policy.rules]
         node = self._node if self.record is None else self.record.node
         return {"rules": rules, "node": node, "changed": changed, "are_own": rules == self._own}

@@ -1,25 +1,83 @@
-"""Runs the commands that other nodes forward to this one."""
+"""Forwards commands to the elected node of a cluster, and runs those that other nodes forward."""
 
 from __future__ import annotations
 
+from typing import Protocol
+
+import trio
+
 from fs.metadata.database import Index
-from mount.control.handlers.cluster import ClusterCommands
-from mount.control.handlers.elected_keeper import ElectedKeeperCommands
+from fs.storage.base import StoreError
+from fs.threads import run_in_thread
+from mount.control.commands import FORWARDED, ToKeeper
+from mount.control.job import outcome_of
+from mount.control.permissions import Caller, caller, hide_names
+from mount.control.protocol import wire
+from mount.control.protocol.answers import Answer, Notice
+from mount.control.protocol.errors import CommandError
+from mount.control.protocol.requests import AnswerT, Request
 from replicator.transport.messages import RunCommand
+from replicator.transport.peer_client import PeerClient
+
+MAX_FORWARDED = 8  # commands at the same time
+MARGIN_S = 2.0  # for the network, beyond the time limit of a command
+
+
+class Forwarder:
+    """Sends commands to other nodes."""
+
+    def __init__(self, peers: PeerClient) -> None:
+        self._peers = peers
+        self._limiter = trio.CapacityLimiter(MAX_FORWARDED)
+
+    async def ask(self, node: str, request: Request[AnswerT], user: Caller) -> AnswerT | None:
+        """Runs a command on a node. None: the node is unreachable, or not elected. Raises CommandError."""
+        try:
+            line = await run_in_thread(
+                self._peers.run_command,
+                node,
+                wire.encode_request(request),
+                user.uid,
+                tuple(user.groups),
+                FORWARDED[type(request)].limit_s + MARGIN_S,
+                limiter=self._limiter,
+                abandon_on_cancel=True,
+            )
+        except StoreError:
+            return None
+        reply = wire.decode_reply(line, request)
+        return None if isinstance(reply, Notice) else reply
+
+
+class ElectedRole(Protocol):
+    """The publisher or the keeper, which only the elected node runs."""
+
+    async def run_if_elected(self, request: Request[AnswerT]) -> AnswerT | None:
+        """Runs a forwarded command. None: this node does not have the role now."""
 
 
 class PeerCommands:
-    """Answers other nodes."""
+    """Answers the commands of other nodes."""
 
-    def __init__(
-        self, index: Index, handlers: ClusterCommands, keeping: ElectedKeeperCommands
-    ) -> None:
+    def __init__(self, index: Index, handlers: ElectedRole, keeping: ElectedRole) -> None:
         self._index = index
-        self._handlers = handlers
-        self._keeping = keeping
+        self._publisher = handlers
+        self._keeper = keeping
 
     async def run(self, message: RunCommand) -> bytes | None:
-        """Returns the answer to a command that another node forwards; None if this node cannot answer now."""
-        return await self._keeping.run_for_peer(message) or await self._handlers.run_for_peer(
-            message
-        )
+        """Returns the answer to a command that another node forwards; None if this node cannot answer it now."""
+        try:
+            request = wire.decode_request(message.command, FORWARDED)
+        except CommandError:
+            return None
+        # each connection of a node has its own task
+        caller.set(Caller(message.uid, frozenset(message.groups)))
+        outcome = await outcome_of(self._run(request))
+        return None if outcome is None else wire.encode_reply(outcome)
+
+    async def _run(self, request: Request[Answer]) -> Answer | None:
+        if isinstance(FORWARDED[type(request)], ToKeeper):
+            # only the answer to bring_back names files, and only a manager can ask for it
+            return await self._keeper.run_if_elected(request)
+        answer = await self._publisher.run_if_elected(request)
+        return None if answer is None else hide_names(answer, self._index)

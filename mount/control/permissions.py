@@ -1,8 +1,8 @@
 """Permissions on the control socket: each user can ask about the files that the kernel lets this user read.
 
 Invariants:
-- Root and the user who mounted may do everything. All others may use only the commands in `FOR_EVERYBODY`, none of
-  which changes the files of others.
+- Root and the user who mounted may do everything. All others may use only the commands that
+  mount.control.commands opens to everybody, none of which changes the files of others.
 - Paths are checked as by the kernel: search permission for each directory, read permission for the file.
 - An answer names only files that its receiver could find by listing directories.
 """
@@ -14,22 +14,18 @@ import socket
 import stat
 import struct
 from contextvars import ContextVar
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
+import msgspec
 import trio
 
-from fs.errors import CkptfsError
 from fs.metadata.database import Index
 from fs.storage.object_metadata import name_of_part
 from fs.types import ROOT_INO, Attr
+from mount.control.protocol.answers import Answer, Notice
+from mount.control.protocol.errors import Denied
 
 READ, SEARCH = 4, 1
-FOR_EVERYBODY = frozenset(
-    "status top ls unsaved policy nodes whatif wait verify checkpoints".split()
-)
-FOR_MANAGERS = frozenset(
-    "persist evict prefetch scrub drain retained restore bring_back peek access rules".split()
-)
 HIDDEN = "(hidden: no permission)"
 NAMING_FIELDS = frozenset("key path writing lost paths".split())  # hold names of files
 
@@ -38,8 +34,7 @@ _SO_PEERGROUPS = 59
 _GROUPS_BYTES = 1024  # the limit of Python's getsockopt: 256 groups
 
 
-class NotPermitted(CkptfsError):
-    """The caller may not read a path."""
+Reply = TypeVar("Reply", bound=Answer | Notice)
 
 
 class Caller(NamedTuple):
@@ -76,18 +71,26 @@ def caller_of(connection: trio.socket.SocketType) -> Caller:
 
 
 def require_search(directory: Attr, path: bytes) -> None:
-    """Raises NotPermitted unless the caller may look up names in a directory."""
+    """Raises Denied unless the caller may look up names in a directory."""
     _require(directory, SEARCH, path)
 
 
 def require_read(attr: Attr, path: bytes) -> None:
-    """Raises NotPermitted unless the caller may read a file, or list a directory with the attributes of its entries."""
+    """Raises Denied unless the caller may read a file, or list a directory with the attributes of its entries."""
     _require(attr, READ | SEARCH if stat.S_ISDIR(attr.mode) else READ, path)
 
 
 def _require(attr: Attr, wanted: int, path: bytes) -> None:
     if not caller.get().may(attr, wanted):
-        raise NotPermitted(f"permission denied: {path.decode(errors='replace') or '.'}")
+        raise Denied(f"permission denied: {path.decode(errors='replace') or '.'}")
+
+
+def hide_names(reply: Reply, index: Index) -> Reply:
+    """Returns an answer or a notice without the names of files that the caller may not see."""
+    if caller.get().is_manager:
+        return reply
+    shown = visible(msgspec.to_builtins(reply, builtin_types=(bytes,)), index)
+    return msgspec.convert(shown, type(reply))
 
 
 def visible(value: Any, index: Index, field: str = "") -> Any:

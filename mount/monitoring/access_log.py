@@ -20,8 +20,10 @@ from fs.fuse.request_stats import RequestStats
 from fs.metadata.database import Index
 from fs.posix.vfs import Vfs
 from fs.types import FH_INO_MASK
-from mount.control.client import AccessRecord, Answer, Request
-from mount.control.server import Job, path_of_inode
+from mount.control.job import Job
+from mount.control.paths import path_of_inode
+from mount.control.protocol.answers import AccessBatch, AccessRecord, Answer
+from mount.control.protocol.requests import AccessRequest
 
 MAX_BUFFERED_LINES = 10_000
 LINES_PER_MESSAGE = 500
@@ -39,7 +41,7 @@ class AccessLog:
         self._index = vfs.index
         self._stats = stats
 
-    async def do_access(self, request: Request, job: Job) -> Answer:
+    async def do_access(self, request: AccessRequest, job: Job) -> Answer:
         """Sends operations to a client until it disconnects or the request's timeout expires."""
         self._index.index_names()
         lines: list[AccessRecord] = []
@@ -62,9 +64,9 @@ class AccessLog:
                 found, lines = lines, []
                 for start in range(0, len(found), LINES_PER_MESSAGE):
                     batch = found[start : start + LINES_PER_MESSAGE]
-                    await job.send(Answer(final=False, accesses=batch))
+                    await job.send(AccessBatch(batch))
                 if missed:
-                    await job.send(Answer(final=False, counts={"missed": missed}))
+                    await job.send(AccessBatch(missed=missed))
                     missed = 0
         return Answer()
 

@@ -23,8 +23,9 @@ from fs.fuse.request_stats import RequestStats
 from fs.posix.vfs import Vfs
 from fs.storage.request_metrics import Histogram
 from mount import VERSION
-from mount.control.client import AccessRecord, Answer, Request
-from mount.control.server import Job
+from mount.control.job import Job
+from mount.control.protocol.answers import AccessBatch, AccessRecord
+from mount.control.protocol.requests import AccessRequest
 from mount.monitoring import log_format
 from mount.monitoring.access_log import SEND_INTERVAL_S, AccessLog
 from mount.monitoring.log_format import JsonFormatter, TextFormatter
@@ -248,7 +249,7 @@ def test_access_log_has_path_and_error() -> None:
 def test_access_log_has_the_last_operations_before_it_ends() -> None:
     stats, sent = RequestStats(), list[AccessRecord]()
 
-    async def send(answer: Answer) -> None:
+    async def send(answer: AccessBatch) -> None:
         sent.extend(answer.accesses)
 
     log = AccessLog(cast(Vfs, SimpleNamespace(index=SimpleNamespace(index_names=list))), stats)
@@ -256,7 +257,7 @@ def test_access_log_has_the_last_operations_before_it_ends() -> None:
 
     async def main() -> None:
         async with trio.open_nursery() as nursery:
-            request = Request("access", timeout_s=2.2 * SEND_INTERVAL_S)
+            request = AccessRequest(timeout_s=2.2 * SEND_INTERVAL_S)
             nursery.start_soon(log.do_access, request, job)
             await trio.sleep(2.1 * SEND_INTERVAL_S)
             stats.report("statfs", (), 0.0, 0)
@@ -305,7 +306,7 @@ def test_error_counters_survive_worker_restarts(
     assert value("checksum_failures_total") == value("repaired_files_total") == 1
     assert value("damaged_files") == 0
     # and in the store
-    assert it.ask("evict", b"model.pt").counts["evicted"] == 1
+    assert it.ask("evict", b"model.pt").evicted == 1
     assert value("evicted_bytes_total") == 3 * MIB
     flip(it.store / "model.pt", 7)
     with pytest.raises(OSError, match="Input/output error"):

@@ -23,11 +23,13 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any
 
+import msgspec
+
 from fs.errors import CkptfsError
 from mount.cli.status import report_of
-from mount.control import client
-from mount.control.client import Request
+from mount.control.protocol import client
 from mount.system.run_dir import RunDir
+from tests.mount.control.lib import request_of
 from tests.support.forking.warm_python import REPO_ROOT, Script
 
 RUN_CKPTFS = str(REPO_ROOT / "tests/support/forking/run_ckptfs.py")
@@ -286,7 +288,8 @@ class Mount:
             assert isinstance(answer, dict)
             return answer
         try:
-            return client.ask(RunDir(self.name, self.run_dir).control, Request(command)).status
+            answer = client.ask(RunDir(self.name, self.run_dir).control, request_of(command))
+            return getattr(answer, "status", None) or msgspec.to_builtins(answer)
         except CkptfsError as error:
             raise AssertionError(f"{command}: {error}\n{self.log()}") from error
 

@@ -30,15 +30,10 @@ from fs.checkpoints.names import (
 from fs.checkpoints.pointers import MAX_TRACKER_BYTES, earlier_save, is_tracker, may_point, mentions
 from fs.errors import CkptfsError
 from mount.cli.checkpoints.mount_view import MountView, key_of
-from mount.control.client import (
-    NO_SUCH_FILE,
-    Denied,
-    FileReport,
-    Request,
-    ask,
-    entries,
-    files_below,
-)
+from mount.control.protocol.answers import FileReport
+from mount.control.protocol.client import ask, entries, files_below
+from mount.control.protocol.errors import Denied, NoSuchFile
+from mount.control.protocol.requests import PeekRequest
 from mount.system.run_dir import RunDir
 
 Files = Mapping[str, FileReport]  # by path relative to the mount
@@ -165,10 +160,8 @@ class Directory:
         """Lists a directory, unless it is private or was just removed."""
         try:
             return self._list(directory)
-        except CkptfsError as error:
-            if isinstance(error, Denied) or str(error).startswith(NO_SUCH_FILE):
-                return {}
-            raise
+        except (Denied, NoSuchFile):
+            return {}
 
     def _assemble(self, listed: Files) -> list[CheckpointEntries]:
         """Returns the checkpoints that entries form, newest first."""
@@ -354,7 +347,7 @@ class Directory:
         pieces = b""
         while len(pieces) < length and not self._unreachable:
             at, left = offset + len(pieces), length - len(pieces)
-            request = Request("peek", os.fsencode(path), offset=at, length=left)
+            request = PeekRequest(os.fsencode(path), offset=at, length=left)
             try:
                 answer = ask(self._run.control, request)
             except CkptfsError:  # downloaded in the meantime, or the user does not own the mount

@@ -17,10 +17,12 @@ import msgspec
 from fs.checkpoints.formats import has_format
 from fs.errors import CkptfsError
 from mount.cli.checkpoints.finder import Directory, Safety, safety_of
-from mount.cli.files import send_path_command
 from mount.cli.output import age_text, json_option, print_json, print_table, say, size_text
-from mount.control import client
-from mount.control.client import FileReport
+from mount.cli.remote.calls import ask_about
+from mount.control.protocol import client
+from mount.control.protocol.answers import FileReport
+from mount.control.protocol.errors import Denied
+from mount.control.protocol.requests import RetainedRequest
 from mount.system import run_dir
 from mount.system.run_dir import NoSuchMount, RunDir
 
@@ -103,7 +105,7 @@ def ls(path: str, verbose: bool, in_store: bool, as_json: bool) -> None:
 
 
 def _list_retained(path: str, *, as_json: bool) -> None:
-    *_, answer = send_path_command(path, "retained")
+    answer = ask_about(path, RetainedRequest())
     found = sorted(answer.retained, key=lambda each: _natural_sort_key(each.keys[0]))
     if as_json:
         print_json({"path": path, "retained": found})
@@ -171,7 +173,7 @@ def _rows_of(run: RunDir, directory: Directory, only: str = "") -> Iterator[List
             yield ListRow([name], safety_of([entry]), complete, problem, entry)
         elif entry.kind == "directory" and not only:
             safety: Safety | None = None
-            with contextlib.suppress(client.Denied):
+            with contextlib.suppress(Denied):
                 below = itertools.islice(client.files_below(run, path), left + 1)
                 files = [each for _, each in below]
                 left = max(0, left - len(files))

@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 import posixpath
 from collections.abc import Iterable
-from typing import Any
 
 from fs.checkpoints.names import Group, Lessons, guess, recognise
 from fs.errors import CkptfsError
 from fs.policy.rules import Policy, Rule
 from fs.storage.object_metadata import key_part
-from mount.control.client import ConnectionLost, Request, ask
+from mount.control.protocol.answers import CheckpointsAnswer
+from mount.control.protocol.client import ConnectionLost, ask
+from mount.control.protocol.requests import CheckpointsRequest
 from mount.system.run_dir import RunDir
 
 
@@ -23,12 +24,12 @@ class MountView:
 
     def __init__(self, run: RunDir, relative: str, *, after_recovery: bool) -> None:
         facts = _ask_worker(run, relative, after_recovery=after_recovery)
-        self.writing: set[str] = set(facts.get("writing", ()))
+        self.writing: set[str] = set(facts.writing)
         self._prefix = "" if relative == "." else key_of(relative) + "/"
-        self._policy = Policy([Rule(path, group=group) for path, group in facts.get("rules", ())])
+        self._policy = Policy([Rule(path, group=group) for path, group in facts.rules])
         self._lessons = Lessons(
-            rotated=self._below(facts.get("rotated", ())),
-            rewritten=self._below(facts.get("rewritten", ())),
+            rotated=self._below(facts.rotated),
+            rewritten=self._below(facts.rewritten),
         )
 
     def _below(self, keys: Iterable[str]) -> set[str]:
@@ -67,11 +68,11 @@ def key_of(path: str) -> str:
     return "/".join(key_part(name) for name in os.fsencode(path).split(b"/"))
 
 
-def _ask_worker(run: RunDir, relative: str, *, after_recovery: bool) -> dict[str, Any]:
-    request = Request("checkpoints", os.fsencode(relative), timeout_s=None if after_recovery else 0)
+def _ask_worker(run: RunDir, relative: str, *, after_recovery: bool) -> CheckpointsAnswer:
+    request = CheckpointsRequest(os.fsencode(relative), timeout_s=None if after_recovery else 0)
     try:
-        return ask(run.control, request).status
+        return ask(run.control, request)
     except ConnectionLost:
         raise
     except CkptfsError:  # the worker is of an earlier release, or cannot reach the cluster
-        return {}
+        return CheckpointsAnswer()

@@ -12,8 +12,9 @@ from pathlib import Path
 import click
 
 from fs.errors import CkptfsError
-from mount.cli.files import send_path_command
 from mount.cli.output import count_text, json_option, path_argument, print_json, say, size_text
+from mount.cli.remote.calls import ask_about
+from mount.control.protocol.requests import RestoreRequest
 from mount.system import run_dir
 
 
@@ -43,7 +44,7 @@ def restore(path: str, new_path: str | None, as_json: bool) -> None:
         raise CkptfsError(f"{path}: exists already; copy it with `cp -a`")
     created = _make_directories(os.path.dirname(os.path.abspath(path)))
     try:
-        *_, answer = send_path_command(path, "restore")
+        answer = ask_about(path, RestoreRequest())
         with contextlib.suppress(FileExistsError):
             # fails, and makes the kernel drop its cached answer that the path does not exist
             os.mkdir(path)
@@ -56,11 +57,10 @@ def restore(path: str, new_path: str | None, as_json: bool) -> None:
         for directory in reversed(created):
             with contextlib.suppress(OSError):
                 os.rmdir(directory)  # unless it is in use now
-    counts = answer.counts
     if as_json:
-        print_json({"path": destination} | counts)
+        print_json({"path": destination, "files": answer.files, "bytes": answer.bytes})
         return
-    files, size = count_text(counts["files"], "file"), size_text(counts["bytes"])
+    files, size = count_text(answer.files, "file"), size_text(answer.bytes)
     say(f"{destination}: restored {files} ({size})")
 
 

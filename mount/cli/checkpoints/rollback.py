@@ -19,10 +19,19 @@ from mount.cli.checkpoints.mount_tree import MountTree
 from mount.cli.checkpoints.mount_view import MountView, key_of
 from mount.cli.checkpoints.rollback_journal import JOURNAL, Rollbacks
 from mount.cli.checkpoints.rollback_plan import RollbackPlan, RollbackPlanner, path_of
-from mount.cli.files import answers, unsaved_line
 from mount.cli.output import Duration, json_option, print_json, say, say_error, say_warnings
+from mount.cli.remote.calls import ask_worker
+from mount.cli.remote.unsaved import unsaved_line
 from mount.config import active
-from mount.control.client import Answer, Request, UnsavedReport
+from mount.control.protocol.answers import UnsavedReport
+from mount.control.protocol.requests import (
+    BringBackRequest,
+    PersistRequest,
+    PolicyRequest,
+    RestoreRequest,
+    UnsavedRequest,
+    WaitRequest,
+)
 from mount.system import run_dir
 from mount.system.exit_status import EXIT_TIMED_OUT
 
@@ -105,14 +114,6 @@ class _RollbackCommand:
         self.tree = MountTree(run.mountpoint())
         self._rollbacks = Rollbacks(self.tree, run.path.stat().st_uid)
 
-    def _ask(
-        self, command: str, path: str, *, timeout_s: float | None = None, until: str = "durable"
-    ) -> Answer:
-        *_, answer = answers(
-            self._run, Request(command, os.fsencode(path), timeout_s=timeout_s, until=until)
-        )
-        return answer
-
     def roll_back(self, path: str) -> tuple[RollbackPlan, str]:
         planner = RollbackPlanner(self._run, self.tree, has_store=bool(self._settings.durable))
         plan = planner.plan(path)
@@ -126,7 +127,7 @@ class _RollbackCommand:
         return (plan, "") if journal is None else (journal.plan, journal.folder)
 
     def _restore(self, path: str) -> None:
-        self._ask("restore", path)
+        ask_worker(self._run, RestoreRequest(os.fsencode(path)))
         with contextlib.suppress(FileExistsError):
             # fails, and makes the kernel drop its cached answer that the path does not exist
             os.mkdir(self.tree.absolute(path))
@@ -139,24 +140,21 @@ class _RollbackCommand:
             f"{writing}/".startswith(f"{key}/") for writing in view.writing if not is_log(writing)
         ):
             raise CkptfsError(f"{shown}: it is being written: stop the job first")
-        report = {}
+        report = None
         if (self._settings.durable or self._settings.cluster) and not (
             view.group_of(key) or recognise(key)
         ):
-            report = self._ask(
-                "bring_back", path, until="planned" if self._is_dry_run else "durable"
-            ).status
-        if not report:
+            request = BringBackRequest(os.fsencode(path), self._is_dry_run)
+            report = ask_worker(self._run, request).report
+        if report is None:
             why = (
                 "neither a numbered checkpoint nor an interrupted save"
                 if os.path.lexists(shown)
                 else "no such checkpoint"
             )
             raise CkptfsError(f"{shown}: {why}; `ckptfs ls` lists the checkpoints of a directory")
-        plan = RollbackPlan(
-            directory, [path_of(report["path"])], list(map(path_of, report["paths"]))
-        )
-        return plan, report["folder"]
+        plan = RollbackPlan(directory, [path_of(report.path)], list(map(path_of, report.paths)))
+        return plan, report.folder
 
     def undo(self, path: str) -> tuple[RollbackPlan, str]:
         journal = self._rollbacks.newest(path)
@@ -181,9 +179,10 @@ class _RollbackCommand:
         if wanted and folder and self.tree.exists(folder + JOURNAL):
             wanted.append(folder + JOURNAL)
         for path in wanted:
-            self._ask("persist", path)
+            ask_worker(self._run, PersistRequest(os.fsencode(path)))
         for path in wanted:
-            answer = self._ask("wait", path, timeout_s=max(0.0, deadline_s - time.monotonic()))
+            left_s = max(0.0, deadline_s - time.monotonic())
+            answer = ask_worker(self._run, WaitRequest(os.fsencode(path), left_s))
             if answer.timed_out:
                 return next(map(unsaved_line, answer.unsaved), path)
         # a repeated command has nothing to move, but the store may still have the old names
@@ -200,17 +199,17 @@ class _RollbackCommand:
         return ""
 
     def _may_upload(self, path: str) -> bool:
-        policy = self._ask("policy", path).status
-        is_excluded = policy["settings"].lower().startswith("persist never")
-        return bool(policy["override"] == "always" or not (is_excluded or policy["override"]))
+        policy = ask_worker(self._run, PolicyRequest(os.fsencode(path))).explanation
+        is_excluded = policy.settings.lower().startswith("persist never")
+        return bool(policy.override == "always" or not (is_excluded or policy.override))
 
     def _unsaved(self, paths: list[str]) -> Iterator[UnsavedReport]:
         """Yields the changes that wait at or below paths which no longer exist."""
         heads = tuple(f"{key_of(path)}/" for path in paths)
         for directory in {os.path.dirname(path) for path in paths}:
-            request = Request("unsaved", os.fsencode(directory))
+            request = UnsavedRequest(os.fsencode(directory))
             while True:
-                *_, answer = answers(self._run, request)
+                answer = ask_worker(self._run, request)
                 yield from (each for each in answer.unsaved if f"{each.key}/".startswith(heads))
                 if not answer.next_cookie:
                     break

@@ -30,8 +30,8 @@ from fs.storage.object_metadata import name_of_part
 from mount.cli.checkpoints.finder import Directory
 from mount.cli.checkpoints.mount_tree import MountTree
 from mount.cli.checkpoints.mount_view import MountView, key_of
-from mount.cli.files import answers
-from mount.control.client import Request
+from mount.cli.remote.calls import ask_worker
+from mount.control.protocol.requests import RetainedRequest
 from mount.system.run_dir import RunDir
 
 
@@ -106,7 +106,7 @@ class RollbackPlanner:
         if not self._has_store:
             return saves
         view = MountView(self._run, directory or ".", after_recovery=False)
-        *_, answer = answers(self._run, Request("retained", os.fsencode(directory)))
+        answer = ask_worker(self._run, RetainedRequest(os.fsencode(directory)))
         for report in answer.retained:
             key = report.keys[0]
             # a name that is only a number needs a sign that it is a checkpoint

@@ -10,6 +10,7 @@ import time
 from collections.abc import Container, Sequence
 from typing import Any
 
+import msgspec
 import trio
 
 from fs.cache.manager import CacheManager
@@ -17,17 +18,39 @@ from fs.checkpoints.names import ASIDE
 from fs.errors import CkptfsError
 from fs.integrity.restore_drill import ExpectedFile
 from fs.integrity.scrubber import Scrubber
+from fs.policy.rules import Rule
 from fs.posix.vfs import Vfs
 from fs.types import ROOT_INO, Attr
 from fs.upload.durability import LOCAL, REMOTE, WRITING
-from mount.control.client import Answer, Request, UnsavedReport
 from mount.control.handlers.cluster_parts import ClusterParts
-from mount.control.handlers.files import FileCommands, key_of
+from mount.control.handlers.files import FileCommands
 from mount.control.handlers.restore_drill import RestoreDrillJob
+from mount.control.interfaces import NO_STORE
+from mount.control.job import Job
+from mount.control.paths import PAGE_ENTRIES, key_of, walk
 from mount.control.permissions import caller
-from mount.control.server import PAGE_ENTRIES, Job, refuse, walk
+from mount.control.protocol.answers import (
+    DrainAnswer,
+    NodesAnswer,
+    ProcessedFiles,
+    ReplicaProgress,
+    RulesAnswer,
+    UnsavedReport,
+    WaitAnswer,
+    WhatifAnswer,
+)
+from mount.control.protocol.errors import Unsupported
+from mount.control.protocol.requests import (
+    AnswerT,
+    DrainRequest,
+    NodesRequest,
+    Request,
+    RulesRequest,
+    VerifyRequest,
+    WaitRequest,
+    WhatifRequest,
+)
 from replicator.etcd import EtcdError
-from replicator.transport.messages import RunCommand
 
 log = logging.getLogger("ckptfs.cluster")
 
@@ -49,18 +72,19 @@ class ClusterCommands(FileCommands):
         super().__init__(vfs, cache, scrubber)
         self._cluster = cluster
 
-    async def run_for_peer(self, message: RunCommand) -> bytes | None:
-        """Returns the answer to a command that another node forwards; None if this node does not publish."""
+    async def run_if_elected(self, request: Request[AnswerT]) -> AnswerT | None:
+        """Runs a command as the publishing node. None: this node does not publish."""
         return None
 
-    async def do_rules(self, request: Request, job: Job) -> Answer:
-        """Returns the rules of the cluster. If the path holds rules as JSON, they apply from now on."""
-        return Answer(status=await self._cluster.rules.answer(self._cluster.etcd, request.path))
+    async def do_rules(self, request: RulesRequest, job: Job) -> RulesAnswer:
+        new_rules = msgspec.convert(request.rules, list[Rule] | None)
+        shared = await self._cluster.rules.answer(self._cluster.etcd, new_rules)
+        return msgspec.convert(msgspec.to_builtins(shared), RulesAnswer)
 
-    async def do_verify(self, request: Request, job: Job) -> Answer:
+    async def do_verify(self, request: VerifyRequest, job: Job) -> ProcessedFiles:
         """Tests whether files could be restored from the memory of other nodes alone."""
         if request.source != "peers":
-            raise CkptfsError(
+            raise Unsupported(
                 "this mount has no object store to compare with; to check copies on other nodes, pass --from peers"
             )
         attr, _ = await walk(self._vfs, request.path)
@@ -176,7 +200,7 @@ class ClusterCommands(FileCommands):
         keys = (self._cluster.paths.keys(inodes.node(inodes.ino(ino))) for ino in inos)
         return [found[0] for found in keys if found]
 
-    async def do_nodes(self, request: Request, job: Job) -> Answer:
+    async def do_nodes(self, request: NodesRequest, job: Job) -> NodesAnswer:
         """Describes the members. The answer also lists the first files that are on fewer nodes than configured."""
         nodes = {
             name: {
@@ -205,13 +229,11 @@ class ClusterCommands(FileCommands):
             with contextlib.suppress(EtcdError):  # other nodes may have copied them in the meantime
                 unreplicated = await self._find_unreplicated(unreplicated)
         status = {"nodes": nodes, "warnings": self.warnings()} | (self.cluster_status() or {})
-        return Answer(
-            status=status, unsaved=[self._report_of(ino) for ino in unreplicated[:MAX_LISTED]]
-        )
+        return NodesAnswer(status=status, unsaved=self._first_reports(unreplicated))
 
-    async def do_whatif(self, request: Request, job: Job) -> Answer:
-        """Lists the files that would be lost without some nodes; the path holds their names, separated by commas."""
-        excluded = set(request.path.decode(errors="replace").split(","))
+    async def do_whatif(self, request: WhatifRequest, job: Job) -> WhatifAnswer:
+        """Lists the files that would be lost without some nodes."""
+        excluded = set(request.nodes)
         cluster = self._cluster
         unknown = excluded - set(cluster.membership.members)
         if unknown:
@@ -244,19 +266,18 @@ class ClusterCommands(FileCommands):
                 sizes |= dict.fromkeys(self._paths([ino]), self._vfs.getattr(ino).size)
         sizes = {path: size for path, size in sizes.items() if not path.startswith(ASIDE + "/")}
         paths = sorted(sizes)[:WHATIF_LISTED]
-        return Answer(status={"files": len(sizes), "bytes": sum(sizes.values()), "paths": paths})
+        return WhatifAnswer(len(sizes), sum(sizes.values()), paths)
 
-    async def do_drain(self, request: Request, job: Job) -> Answer:
+    async def do_drain(self, request: DrainRequest, job: Job) -> DrainAnswer:
         """Copies the files that only this node has to other nodes."""
         timeout_s = self._cluster.drain_s if request.timeout_s is None else request.timeout_s
         await self._vfs.unclosed.flush_logs()
-        return self._unreplicated_answer(await self._cluster.handover.drain(max(0.0, timeout_s)))
+        left = await self._cluster.handover.drain(max(0.0, timeout_s))
+        return DrainAnswer(self._first_reports(left), len(left), timed_out=bool(left))
 
-    def _unreplicated_answer(self, inos: list[int]) -> Answer:
+    def _first_reports(self, inos: list[int]) -> list[UnsavedReport]:
         """Reports files that are on no other node, or on too few."""
-        reports = [self._report_of(ino) for ino in inos[:MAX_LISTED]]
-        counts = {"unsaved": len(inos), "skipped": 0}
-        return Answer(unsaved=reports, counts=counts, timed_out=bool(inos))
+        return [self._report_of(ino) for ino in inos[:MAX_LISTED]]
 
     # waiting
 
@@ -279,23 +300,22 @@ class ClusterCommands(FileCommands):
         attr = self._vfs.index.attr(ino)
         return attr is None or not attr.nlink or self.state_of(attr) == REPLICATED
 
-    async def do_wait(self, request: Request, job: Job) -> Answer:
+    async def do_wait(self, request: WaitRequest, job: Job) -> WaitAnswer:
         """Waits until as many live nodes as configured have each file at or below a path."""
         if request.until == "durable":
-            return await refuse(request, job)
+            raise Unsupported(NO_STORE)
         attr, _ = await walk(self._vfs, request.path)
         timeout_s = math.inf if request.timeout_s is None else max(0.0, request.timeout_s)
-        job.report(lambda: {"errors": self._copy_errors()})
+        job.report(lambda: ReplicaProgress(self._copy_errors()))
         with trio.move_on_after(timeout_s) as scope:
             left = await self._inodes_below(attr)
             # polling, because it depends on members, replicas and files: there is no single event
             while left := await self._find_unreplicated(left):  # noqa: ASYNC110
                 await trio.sleep(POLL_S if len(left) > FEW_FILES else POLL_S / 20)
         if not scope.cancelled_caught:
-            return Answer()
-        return self._unreplicated_answer(
-            [ino for ino in await self._inodes_below(attr) if not self._is_replicated(ino)]
-        )
+            return WaitAnswer()
+        left = [ino for ino in await self._inodes_below(attr) if not self._is_replicated(ino)]
+        return WaitAnswer(self._first_reports(left), len(left), timed_out=bool(left))
 
     def _report_of(self, ino: int) -> UnsavedReport:
         attr, replication = self._vfs.getattr(ino), self._cluster.locations.state(ino)

@@ -4,31 +4,22 @@ from __future__ import annotations
 
 import contextlib
 
-import msgspec
 import trio
 
 from fs.checkpoints.keeping.records import KeeperNotes, OpenWriter
 from fs.policy.keeping.keeper import FOLLOWED, NOTES, Keeper
 from fs.policy.keeping.local_site import OwnFiles
 from fs.policy.rules import Policy
-from fs.storage.base import StoreError
-from fs.threads import run_in_thread
-from mount.control.client import Answer, Request
+from mount.control.commands import FORWARDED
+from mount.control.forwarding import Forwarder
 from mount.control.handlers.cluster_parts import ClusterParts
-from mount.control.handlers.keeper import ACCEPT_S, BRING_BACK_S, KeeperCommands
-from mount.control.permissions import Caller, caller
-from mount.control.server import answer_to
+from mount.control.handlers.keeper import KeeperCommands
+from mount.control.permissions import caller
+from mount.control.protocol.requests import AnswerT, Request
 from replicator.checkpoints.keys import KEEPER, record_key, value_of
 from replicator.checkpoints.losses import Losses
 from replicator.etcd import EtcdError, Kv, Txn, below, follow
-from replicator.transport.messages import RunCommand
 
-FORWARDED = {
-    "accept": ACCEPT_S,
-    "recovered": ACCEPT_S,
-    "bring_back": BRING_BACK_S,
-}  # with time limits
-MAX_FORWARDED = 8
 RECOVERY_LEASES, RECOVERY_MARGIN_S = 3, 10.0
 MARKS_S = 2.0
 
@@ -52,7 +43,7 @@ class ElectedKeeperCommands(KeeperCommands):
         self._book = keeper.book
         self._losses = losses
         self._notes = KeeperNotes()
-        self._limiter = trio.CapacityLimiter(MAX_FORWARDED)
+        self._forwarder = Forwarder(cluster.peers)
 
     async def run(self) -> None:
         async def on_change(kvs: list[Kv], snapshot_revision: int) -> None:
@@ -95,41 +86,15 @@ class ElectedKeeperCommands(KeeperCommands):
             return False
         return series > 0 or (self._cluster.leader is not None and not followed)
 
-    async def _ask(self, request: Request) -> Answer | None:
+    async def _ask(self, request: Request[AnswerT]) -> AnswerT | None:
         name, user = self._cluster.election.elected_name(), caller.get()
         if name in ("", self._cluster.node):
-            return await self._ask_here(request)
-        try:
-            data = await run_in_thread(
-                self._cluster.peers.run_command,
-                name,
-                msgspec.json.encode(request),
-                user.uid,
-                tuple(user.groups),
-                FORWARDED[request.command] + MARKS_S,
-                limiter=self._limiter,
-                abandon_on_cancel=True,
-            )
-        except StoreError:
-            return None
-        return msgspec.json.decode(data, type=Answer)
+            return await self.run_if_elected(request)
+        return await self._forwarder.ask(name, request, user)
 
-    async def _ask_here(self, request: Request) -> Answer | None:
-        with trio.move_on_after(FORWARDED[request.command]), contextlib.suppress(EtcdError):
+    async def run_if_elected(self, request: Request[AnswerT]) -> AnswerT | None:
+        with trio.move_on_after(FORWARDED[type(request)].limit_s), contextlib.suppress(EtcdError):
             if self._book.is_open:
                 await self._cluster.metadata.catch_up()
                 return await super()._ask(request)
         return None
-
-    async def run_for_peer(self, message: RunCommand) -> bytes | None:
-        """Returns the answer to a command that another node forwards; None if this node cannot answer now."""
-        request = msgspec.json.decode(message.command, type=Request)
-        if request.command not in FORWARDED:
-            return None
-        caller.set(Caller(message.uid, frozenset(message.groups)))
-
-        async def ask() -> Answer:
-            return await self._ask_here(request) or Answer(final=False)
-
-        answer = await answer_to(ask())
-        return msgspec.json.encode(answer) if answer.final else None

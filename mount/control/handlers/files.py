@@ -12,6 +12,7 @@ import stat
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from typing import Any, TypeVar
 
+import msgspec
 import trio
 
 from fs.cache.manager import CacheManager
@@ -19,12 +20,25 @@ from fs.errors import CkptfsError, FsError
 from fs.integrity.scrubber import Scrubber
 from fs.integrity.stable_file import Finding
 from fs.posix.vfs import Vfs
-from fs.storage.object_metadata import key_part
 from fs.types import Attr
-from mount.control.client import Answer, FileResult, Request
 from mount.control.interfaces import CommandHandlers
+from mount.control.job import Job, text_of
+from mount.control.paths import PAGE_ENTRIES, walk
 from mount.control.permissions import require_read
-from mount.control.server import PAGE_ENTRIES, Job, text_of, walk
+from mount.control.protocol.answers import (
+    EvictAnswer,
+    FileResult,
+    FilesProgress,
+    PeekAnswer,
+    ProcessedFiles,
+)
+from mount.control.protocol.requests import (
+    DrainRequest,
+    EvictRequest,
+    PeekRequest,
+    PrefetchRequest,
+    ScrubRequest,
+)
 
 log = logging.getLogger("ckptfs.drain")
 
@@ -64,25 +78,21 @@ class FileCommands(CommandHandlers):
             "scrub": self._scrubber.status(),
         }
 
-    async def do_drain(self, request: Request, job: Job) -> Answer:
-        """Copies or uploads the files that only this node has. The answer lists those that are left."""
-        raise NotImplementedError
-
     async def drain_before_exit(self, timeout_s: float) -> int:
         """Drains before the supervisor stops, logs the changes that are left, and returns their number."""
         # the supervisor calls this again as long as the mount is in use
         level, self._log_level = self._log_level, logging.DEBUG
         log.log(level, "draining for at most %.0f s", timeout_s)
         await self._vfs.unclosed.catch_up()
-        answer = await self.do_drain(Request("drain", timeout_s=timeout_s), Job(self._vfs.index))
-        left = answer.counts["unsaved"]
+        answer = await self.do_drain(DrainRequest(timeout_s=timeout_s), Job())
+        left = answer.unsaved_count
         for each in answer.unsaved:
             if each.state != "skipped":
                 log.warning("not %s: %s (%s)", self.drained_state, each.key, each.reason)
         if left:
             log.warning("changes that exist only here: %d; the next mount has them", left)
         else:
-            excluded = answer.counts["skipped"]
+            excluded = answer.skipped_count
             text = f", except files that rules exclude: {excluded}" if excluded else ""
             log.log(level, "everything is %s%s", self.drained_state, text)
         return left
@@ -93,7 +103,7 @@ class FileCommands(CommandHandlers):
         """Yields the regular files at or below a path.
 
         *list_store*: list directories in the object store first, if necessary. A cluster's names always come from etcd.
-        Raises NotPermitted at the first file that the caller may not read.
+        Raises Denied at the first file that the caller may not read.
         """
         if stat.S_ISREG(attr.mode):
             yield path, attr
@@ -116,23 +126,22 @@ class FileCommands(CommandHandlers):
                         yield name, row.attr
                 cookie = rows[-1].cookie
 
-    async def do_peek(self, request: Request, job: Job) -> Answer:
+    async def do_peek(self, request: PeekRequest, job: Job) -> PeekAnswer:
         """Reads a few bytes of a file that is not in this node's memory. `timed_out`: no other copy can be read."""
         attr, _ = await walk(self._vfs, request.path)
         length = min(request.length, PEEK_BYTES, attr.size - request.offset)
         if not stat.S_ISREG(attr.mode) or attr.cached or request.offset < 0 or length <= 0:
             raise CkptfsError("peek: invalid range, or not an uncached regular file")
         try:
-            return Answer(data=await self._fetcher.peek(attr.ino, request.offset, length))
+            return PeekAnswer(data=await self._fetcher.peek(attr.ino, request.offset, length))
         except FsError:
-            return Answer(timed_out=True)
+            return PeekAnswer(timed_out=True)
 
-    async def do_evict(self, request: Request, job: Job) -> Answer:
+    async def do_evict(self, request: EvictRequest, job: Job) -> EvictAnswer:
         attr, _ = await walk(self._vfs, request.path)
         if stat.S_ISDIR(attr.mode) and not request.recursive:
             raise CkptfsError("is a directory; pass -r to evict all files below it")
-        counts = {"evicted": 0, "evicted_bytes": 0, "kept": 0}
-        job.report(lambda: dict(counts))
+        answer = EvictAnswer()
         wanted = [each async for each in self._files(request.path, attr, list_store=False)]
         for start in range(0, len(wanted), EVICTED_AT_ONCE):
             batch = wanted[start : start + EVICTED_AT_ONCE]
@@ -141,14 +150,14 @@ class FileCommands(CommandHandlers):
                 if not found.cached:
                     continue
                 if reason is None:
-                    counts["evicted"] += 1
-                    counts["evicted_bytes"] += found.size
+                    answer.evicted += 1
+                    answer.evicted_bytes += found.size
                 else:
-                    counts["kept"] += 1
+                    answer.kept += 1
                     await job.add(FileResult(path, "kept", reason, found.size))
-        return Answer(counts=counts)
+        return answer
 
-    async def do_prefetch(self, request: Request, job: Job) -> Answer:
+    async def do_prefetch(self, request: PrefetchRequest, job: Job) -> ProcessedFiles:
         attr, _ = await walk(self._vfs, request.path)
         files = self._files(request.path, attr, list_store=True)
         wanted = [(path, found) async for path, found in files if not found.cached]
@@ -161,7 +170,7 @@ class FileCommands(CommandHandlers):
             )
         return await self._process_files(job, wanted, self._fetcher.ensure_cached)
 
-    async def do_scrub(self, request: Request, job: Job) -> Answer:
+    async def do_scrub(self, request: ScrubRequest, job: Job) -> ProcessedFiles:
         attr, _ = await walk(self._vfs, request.path)
         files = self._files(request.path, attr, list_store=False)
         wanted = [(path, found) async for path, found in files if found.cached]
@@ -169,12 +178,14 @@ class FileCommands(CommandHandlers):
 
     async def _process_files(
         self, job: Job, wanted: list[tuple[bytes, Attr]], work: FileWork
-    ) -> Answer:
+    ) -> ProcessedFiles:
         """Calls *work* for each file, several at once. Returns the counts; sends findings and errors to the client."""
-        counts = new_counts(len(wanted), sum(found.size for _, found in wanted))
+        counts = FilesProgress(len(wanted), sum(found.size for _, found in wanted))
         in_progress: dict[int, int] = {}
         job.report(
-            lambda: counts | {"done_bytes": counts["done_bytes"] + sum(in_progress.values())}
+            lambda: msgspec.structs.replace(
+                counts, done_bytes=counts.done_bytes + sum(in_progress.values())
+            )
         )
 
         async def work_on(each: tuple[bytes, Attr]) -> None:
@@ -187,24 +198,19 @@ class FileCommands(CommandHandlers):
                 finding = await work(found.ino, on_progress)
                 if finding is not None:
                     await job.add(FileResult(path, finding.outcome, finding.text, found.size))
-                counts["done"] += 1
+                counts.done += 1
             except (FsError, CkptfsError) as error:
                 if isinstance(error, FsError) and error.errno in DELETED_ERRNOS:
-                    counts["done"] += 1
+                    counts.done += 1
                 else:
-                    counts["failed"] += 1
+                    counts.failed += 1
                     await job.add(FileResult(path, "failed", text_of(error), found.size))
             finally:
                 in_progress.pop(found.ino, None)
-            counts["done_bytes"] += found.size
+            counts.done_bytes += found.size
 
         await in_parallel(wanted, work_on)
-        return Answer(counts=counts)
-
-
-def new_counts(files: int, size_bytes: int) -> dict[str, int]:
-    """Returns the initial progress of a command that processes *files* files."""
-    return {"files": files, "bytes": size_bytes, "done": 0, "done_bytes": 0, "failed": 0}
+        return ProcessedFiles(counts=counts)
 
 
 async def in_parallel(items: Iterable[Item], work: Callable[[Item], Awaitable[None]]) -> None:
@@ -218,9 +224,3 @@ async def in_parallel(items: Iterable[Item], work: Callable[[Item], Awaitable[No
     async with trio.open_nursery() as nursery:
         for _ in range(PARALLEL_FILES):
             nursery.start_soon(work_through_rest)
-
-
-def key_of(path: bytes) -> str:
-    """Returns the object key of a path relative to the mount; "" for the mount itself."""
-    parts = (part for part in path.split(b"/") if part not in (b"", b"."))
-    return "/".join(key_part(part) for part in parts)

@@ -7,29 +7,75 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import time
-from collections.abc import Awaitable, Callable
-from typing import Any
+from collections.abc import Callable
+from typing import Any, cast
 
 import msgspec
 import trio
 
 from fs.checkpoints.keeping.records import KeeperNotes, OpenWriter
 from fs.checkpoints.names import has_weights_suffix, is_log, recognise
-from fs.errors import CkptfsError
 from fs.policy.keeping.keeper import Keeper
 from fs.policy.keeping.local_site import OwnFiles
 from fs.policy.rules import Policy
-from mount.control.client import Answer, Request, UnsavedReport
-from mount.control.handlers.files import key_of
+from mount.control.commands import ACCEPT_S, BRING_BACK_S, FORWARDED, ToKeeper
+from mount.control.interfaces import Handler
+from mount.control.job import Job
+from mount.control.paths import key_of
 from mount.control.permissions import HIDDEN, caller, visible
-from mount.control.server import Job
+from mount.control.protocol.answers import (
+    AcceptAnswer,
+    Answer,
+    BringBackAnswer,
+    CheckpointsAnswer,
+    DrainAnswer,
+    UnsavedReport,
+    WaitAnswer,
+)
+from mount.control.protocol.errors import CommandError, NoElectedNode, Unsupported
+from mount.control.protocol.requests import (
+    AcceptRequest,
+    AnswerT,
+    BringBackRequest,
+    CheckpointsRequest,
+    DrainRequest,
+    RecoveredRequest,
+    Request,
+    WaitRequest,
+)
 
 POLL_S = 0.1
-ACCEPT_S, HELD_S, BRING_BACK_S = 5.0, 2.0, 120.0
+HELD_S = 2.0
 SHOWN_S = 86_400.0  # a recovery is a warning for as long as its files are kept
 MARK_S = 0.5  # the mark of a closed file disappears within this time
 MAX_WARNINGS, MAX_LISTED = 3, 20
+
+
+class RunningKeeper:
+    """The handlers that run where the keeper is. *suspects*: returns the arenas of nodes that may be lost."""
+
+    def __init__(self, keeper: Keeper, suspects: Callable[[], set[int]]) -> None:
+        self._keeper = keeper
+        self._suspects = suspects
+
+    async def accept(self, request: AcceptRequest) -> AcceptAnswer:
+        key, user = key_of(request.path), caller.get()
+        is_news = await self._keeper.accept(key, None if user.is_manager else user.uid)
+        with trio.move_on_after(HELD_S):
+            await self._keeper.until_held(key)
+        return AcceptAnswer(int(is_news))
+
+    async def recovered(self, request: RecoveredRequest) -> Answer | None:
+        keeper, key = self._keeper, key_of(request.path)
+        await keeper.until_reviewed(key)
+        silent = await keeper.site.find_silent(keeper.writers_below(key) | self._suspects())
+        return Answer() if keeper.has_followed and not silent else None
+
+    async def bring_back(self, request: BringBackRequest) -> BringBackAnswer:
+        key = key_of(request.path)
+        return BringBackAnswer(await self._keeper.bring_back(key, is_dry_run=request.is_dry_run))
 
 
 class KeeperCommands:
@@ -64,25 +110,16 @@ class KeeperCommands:
     def _suspects(self) -> set[int]:
         return set()
 
-    async def _ask(self, request: Request) -> Answer | None:
+    async def _ask(self, request: Request[AnswerT]) -> AnswerT | None:
         """Runs a command on the keeper. None: there is none now."""
-        keeper, key = self._keeper, key_of(request.path)
-        if keeper is None or not keeper.book.is_open:
+        if self._keeper is None or not self._keeper.book.is_open:
             return None
-        if request.command == "accept":
-            user = caller.get()
-            is_news = await keeper.accept(key, None if user.is_manager else user.uid)
-            with trio.move_on_after(HELD_S):
-                await keeper.until_held(key)
-            return Answer(counts={"series": int(is_news)})
-        if request.command == "recovered":
-            await keeper.until_reviewed(key)
-            silent = await keeper.site.find_silent(keeper.writers_below(key) | self._suspects())
-            return Answer() if keeper.has_followed and not silent else None
-        report = await keeper.bring_back(key, is_dry_run=request.until == "planned")
-        return Answer(status=msgspec.to_builtins(report or {}))
+        forwarding = FORWARDED[type(request)]
+        assert isinstance(forwarding, ToKeeper)
+        handler = forwarding.handler(RunningKeeper(self._keeper, self._suspects))
+        return cast("AnswerT | None", await handler(request))
 
-    async def _ask_until(self, request: Request, timeout_s: float) -> Answer | None:
+    async def _ask_until(self, request: Request[AnswerT], timeout_s: float) -> AnswerT | None:
         with trio.move_on_after(timeout_s):
             while self._has_keeper():
                 if (answer := await self._ask(request)) is not None:
@@ -96,9 +133,10 @@ class KeeperCommands:
         """Waits until no recovery is pending at or below a path, for a limited time."""
         timeout_s = self._recovery_s if timeout_s is None else min(timeout_s, self._recovery_s)
         if timeout_s > 0:
-            await self._ask_until(Request("recovered", path), timeout_s)
+            with contextlib.suppress(CommandError):
+                await self._ask_until(RecoveredRequest(path), timeout_s)
 
-    async def do_checkpoints(self, request: Request, job: Job) -> Answer:
+    async def do_checkpoints(self, request: CheckpointsRequest, job: Job) -> CheckpointsAnswer:
         """Waits for a pending recovery. Returns the facts about checkpoints that their names do not show."""
         await self.until_recovered(request.path, request.timeout_s)
         path, index = key_of(request.path), self._own.index
@@ -115,44 +153,57 @@ class KeeperCommands:
                 name: [key for key in keys if visible(key, index, "key") != HIDDEN]
                 for name, keys in found.items()
             }
-        rules = [[each.rule.path, each.rule.group] for each in self._policy.rules]
-        return Answer(status=found | {"rules": rules if any(group for _, group in rules) else []})
+        rules = [(each.rule.path, each.rule.group) for each in self._policy.rules]
+        return CheckpointsAnswer(**found, rules=rules if any(group for _, group in rules) else [])
 
-    async def do_bring_back(self, request: Request, job: Job) -> Answer:
-        """Brings back the last whole save of the series of a path. With `until` "planned", only describes that."""
+    async def do_bring_back(self, request: BringBackRequest, job: Job) -> BringBackAnswer:
+        """Brings back the last whole save of the series of a path."""
         if self._keeper is None:
-            raise CkptfsError(
+            raise Unsupported(
                 "this mount keeps no earlier saves; mount with --durable or --cluster"
             )
         answer = await self._ask_until(request, BRING_BACK_S)
         if answer is None:
-            raise CkptfsError("the node that keeps the checkpoints does not answer; try again")
+            raise NoElectedNode("the node that keeps the checkpoints does not answer; try again")
         return answer
 
-    async def around(self, request: Request, run: Callable[[Request], Awaitable[Answer]]) -> Answer:
-        """Runs any command with *run*, and tells the keeper if the command shows that a user has finished."""
-        accept, began_s, user = Request("accept", request.path), trio.current_time(), caller.get()
-        if request.command == "drain" and self._is_last_node():
-            await self._ask_until(accept, ACCEPT_S)
-        if request.command == "wait":
-            answer = await self._wait(request, run)
-        else:
-            answer = await run(request)
-        if request.command != "wait" or answer.error or answer.timed_out or answer.unsaved:
+    async def _accept(self, path: bytes) -> bool:
+        """Tells the keeper that a user has finished saving. Returns whether this has changed a series."""
+        try:
+            answer = await self._ask_until(AcceptRequest(path), ACCEPT_S)
+        except CommandError:
+            return False
+        return answer is not None and bool(answer.series)
+
+    async def around_drain(
+        self, run: Handler[DrainRequest, DrainAnswer], request: DrainRequest, job: Job
+    ) -> DrainAnswer:
+        """Runs `drain`. On the last node, it shows that all users have finished."""
+        if self._is_last_node():
+            await self._accept(b"")
+        return await run(request, job)
+
+    async def around_wait(
+        self, run: Handler[WaitRequest, WaitAnswer], request: WaitRequest, job: Job
+    ) -> WaitAnswer:
+        """Runs `wait`. Its success shows that the user has finished."""
+        began_s = trio.current_time()
+        answer = await self._wait(run, request, job)
+        if answer.timed_out or answer.unsaved:
             return answer
-        caller.set(user)  # a forwarded command has changed it
-        accepted = await self._ask_until(accept, ACCEPT_S)
-        if request.until == "durable" and accepted is not None and accepted.counts.get("series"):
+        if await self._accept(request.path) and request.until == "durable":
             # the files are durable; this waits for the manifests, and for the deletions that they allow
             left_s = request.timeout_s and max(
                 HELD_S, request.timeout_s + began_s - trio.current_time()
             )
-            await run(msgspec.structs.replace(request, timeout_s=left_s))
+            await run(msgspec.structs.replace(request, timeout_s=left_s), job)
         return answer
 
-    async def _wait(self, request: Request, run: Callable[[Request], Awaitable[Answer]]) -> Answer:
+    async def _wait(
+        self, run: Handler[WaitRequest, WaitAnswer], request: WaitRequest, job: Job
+    ) -> WaitAnswer:
         """Runs `wait` once no other node has a checkpoint's file at or below its path open for writing."""
-        below, user = f"{key_of(request.path)}/".lstrip("/"), caller.get()
+        below = f"{key_of(request.path)}/".lstrip("/")
         began_s, timeout_s = trio.current_time(), request.timeout_s
         while keys := [
             each.key
@@ -171,16 +222,14 @@ class KeeperCommands:
                 if waited_s > max(timeout_s, MARK_S):
                     break
             await trio.sleep(POLL_S)
-        answer = await run(request)
-        if not keys or answer.error or answer.unsaved:
+        answer = await run(request, job)
+        if not keys or answer.unsaved:
             return answer
-        caller.set(user)
         reports = [
             UnsavedReport(key, 0, 0, "writing", "it is open for writing on another node")
             for key in keys
         ]
-        counts = {"unsaved": len(keys), "skipped": 0}
-        return Answer(timed_out=True, unsaved=reports[:MAX_LISTED], counts=counts)
+        return WaitAnswer(reports[:MAX_LISTED], len(keys), timed_out=True)
 
     # status
 

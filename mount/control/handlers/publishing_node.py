@@ -11,50 +11,64 @@ import errno
 import math
 import stat
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 import trio
 
 from fs.cache.manager import CacheManager
-from fs.errors import CkptfsError, FsError
+from fs.errors import FsError
 from fs.integrity.scrubber import Scrubber
 from fs.metadata.object_table import StoredObject
 from fs.posix.vfs import Vfs
-from fs.storage.base import StoreError
 from fs.storage.object_metadata import name_of_part
-from fs.threads import run_in_thread
 from fs.types import Attr
 from fs.upload.durability import DURABLE, LOCAL, REMOTE, Durable
-from mount.control.client import NO_SUCH_FILE, Answer, FileReport, Request
+from mount.control.commands import FORWARDED, ToPublisher
+from mount.control.forwarding import Forwarder
 from mount.control.handlers.cluster import POLL_S, ClusterCommands
 from mount.control.handlers.cluster_parts import ClusterParts
-from mount.control.handlers.files import key_of
 from mount.control.handlers.uploads import CONFIRM_S, UploadCommands
-from mount.control.permissions import MOUNT_OWNER, Caller, caller
-from mount.control.server import Job, answer_to, encoded, walk
+from mount.control.job import Job, outcome_of
+from mount.control.paths import key_of, walk
+from mount.control.permissions import MOUNT_OWNER, Caller, caller, hide_names
+from mount.control.protocol.answers import (
+    DrainAnswer,
+    FileReport,
+    FsyncAnswer,
+    Notice,
+    PersistAnswer,
+    ProcessedFiles,
+    RestoreAnswer,
+    StatesAnswer,
+    StatusAnswer,
+    StoreProgress,
+    UnsavedAnswer,
+    UnsavedReport,
+    WaitAnswer,
+)
+from mount.control.protocol.errors import CommandError, NoElectedNode, NoSuchFile
+from mount.control.protocol.requests import (
+    AnswerT,
+    DrainRequest,
+    FsyncRequest,
+    PersistRequest,
+    Request,
+    RestoreRequest,
+    StatesRequest,
+    UnsavedRequest,
+    UploadsRequest,
+    VerifyRequest,
+    WaitRequest,
+)
 from replicator.etcd import EtcdError
-from replicator.transport.messages import RunCommand
 from replicator.uploads.leader import Leader
 
-# commands that the publishing node runs for other nodes: `publish_NAME` here, or else `do_NAME` of UploadCommands
-FORWARDED = frozenset("unsaved persist policy retained restore wait fsync uploads states".split())
-ANSWER_S = 60.0  # then another node may have been elected
-RESTORE_S = 86_400.0  # creates all names of a checkpoint
-MAX_FORWARDED = 8  # commands at the same time
 WAIT_S = 2.0  # ask the publishing node again after this long: it may be another one
 ELECTION_S = 5.0  # commands wait this long for a publishing node, for example in a new cluster
 STATUS_S = 5.0  # `ckptfs status` waits at most this long for the publishing node
 STATES_S = 2.0  # `ckptfs ls` waits at most this long for the publishing node
 STATES_AT_ONCE = 200  # files in one message, which has at most 6 KiB
-
-
-def _time_limit_s(request: Request) -> float:
-    return RESTORE_S if request.command == "restore" else ANSWER_S
-
-
-class NotPublishing(CkptfsError):
-    """No node publishes now, or it does not answer."""
 
 
 class ClusterUploadCommands(ClusterCommands):
@@ -77,183 +91,156 @@ class ClusterUploadCommands(ClusterCommands):
         self._is_clean = is_clean
         self._leader = leader
         self._problem = ""  # why the last status lacks the uploads of other nodes
-        self._upload_commands = uploads
-        self._limiter = trio.CapacityLimiter(MAX_FORWARDED)
+        self.uploads = uploads
+        self._forwarder = Forwarder(cluster.peers)
         self._restoring = trio.Lock()
 
     # running commands on the publishing node
 
-    async def _run(self, request: Request, user: Caller) -> Answer:
-        """Runs a command for a user. The answer names only files that the user may see. Raises NotPublishing."""
+    async def _run(self, request: Request[AnswerT], user: Caller) -> AnswerT:
+        """Runs a command for a user. The answer names only files that the user may see. Raises CommandError."""
         answer = None
-        with trio.move_on_after(_time_limit_s(request)):
-            here = self._leader.is_here
-            answer = await (self._run_here(request) if here else self._ask(request, user))
+        here = self._leader.is_here
+        with trio.move_on_after(FORWARDED[type(request)].limit_s):
+            answer = await (self.run_if_elected(request) if here else self._ask(request, user))
         if answer is None:
             node = self._leader.node
             reason = f"node {node} does not answer" if node else "there is none"
-            raise NotPublishing(
+            raise NoElectedNode(
                 f"only the node that publishes to the object store knows this, and {reason}; try again"
             )
-        return self._hide_names(answer) if here else answer
+        return hide_names(answer, self._vfs.index) if here else answer
 
-    def _hide_names(self, answer: Answer) -> Answer:
-        """Returns an answer of this node without the names that the caller may not see."""
-        if caller.get().is_manager:
-            return answer
-        return msgspec.json.decode(encoded(answer, self._vfs.index), type=Answer)
-
-    async def _run_here(self, request: Request) -> Answer | None:
-        term = self._leader.term
+    async def run_if_elected(self, request: Request[AnswerT]) -> AnswerT | None:
+        term, forwarding = self._leader.term, FORWARDED[type(request)]
+        assert isinstance(forwarding, ToPublisher)
+        if not self._leader.is_here:
+            return None
         try:
             await self._cluster.metadata.catch_up()
         except EtcdError:
             return None
-        job = Job(self._vfs.index)
-        handler = getattr(self, f"publish_{request.command}", None)
-        handler = handler or getattr(self._upload_commands, f"do_{request.command}")
-        answer = await answer_to(handler(request, job))
-        if answer.timed_out:
-            answer.progress = job.progress()
-        return answer if self._leader.is_here and self._leader.term == term else None
+        outcome = await outcome_of(forwarding.handler(self)(request, Job()))
+        if self._leader.term != term or not self._leader.is_here:
+            return None
+        if isinstance(outcome, CommandError):
+            raise outcome
+        return cast(AnswerT, outcome)
 
-    async def _ask(self, request: Request, user: Caller) -> Answer | None:
+    async def _ask(self, request: Request[AnswerT], user: Caller) -> AnswerT | None:
         if self._leader.node in ("", self._cluster.node):
             return None  # none is elected, or this node is, but does not know all files yet
-        try:
-            data = await run_in_thread(
-                self._cluster.peers.run_command,
-                self._leader.node,
-                msgspec.json.encode(request),
-                user.uid,
-                tuple(user.groups),
-                _time_limit_s(request),
-                limiter=self._limiter,
-                abandon_on_cancel=True,
-            )
-        except StoreError:
-            return None
-        return msgspec.json.decode(data, type=Answer)
-
-    async def run_for_peer(self, message: RunCommand) -> bytes | None:
-        request = msgspec.json.decode(message.command, type=Request)
-        if not self._leader.is_here or request.command not in FORWARDED:
-            return None
-        # each connection of a node has its own task
-        caller.set(Caller(message.uid, frozenset(message.groups)))
-        answer = await self._run_here(request)
-        return None if answer is None else encoded(answer, self._vfs.index)
+        return await self._forwarder.ask(self._leader.node, request, user)
 
     # status
 
     def warnings(self) -> list[str]:
         problem = [self._problem] if self._problem else []
-        return problem + self._upload_commands.warnings() + super().warnings()
+        return problem + self.uploads.warnings() + super().warnings()
 
-    async def do_verify(self, request: Request, job: Job) -> Answer:
+    async def do_verify(self, request: VerifyRequest, job: Job) -> ProcessedFiles:
         if request.source == "peers":
             return await super().do_verify(request, job)
-        return await self._upload_commands.do_verify(request, job)
+        return await self.uploads.do_verify(request, job)
 
     def status(self) -> dict[str, Any]:
-        return self._upload_commands.status() | {"publishing_node": self._leader.node}
+        return self.uploads.status() | {"publishing_node": self._leader.node}
 
     async def upload_status(self) -> dict[str, Any] | None:
         """Returns the section "durable" of the status, with the uploads of all nodes."""
-        answer = Answer()
+        answer = StatusAnswer()
         problem = ""
         if not self._leader.is_here:
             problem = (
                 "the publishing node does not answer, so the uploads of other nodes are unknown"
             )
-            with trio.move_on_after(STATUS_S), contextlib.suppress(NotPublishing):
-                answer = await self._run(Request("uploads"), caller.get())
+            with trio.move_on_after(STATUS_S), contextlib.suppress(CommandError):
+                answer = await self._run(UploadsRequest(), caller.get())
                 problem = ""
         self._problem = problem
         return self.status() | answer.status
 
-    async def publish_uploads(self, request: Request, job: Job) -> Answer:
+    async def publish_uploads(self, request: UploadsRequest, job: Job) -> StatusAnswer:
         """Returns the uploads of the whole cluster, for the status of another node."""
-        return Answer(status=self._upload_commands.uploads())
+        return StatusAnswer(self.uploads.uploads())
 
     async def add_upload_states(self, reports: list[FileReport]) -> None:
         """Asks the publishing node about files that are not durable. Without an answer, their state stays "local"."""
         inodes = self._cluster.metadata.inodes
-        waiting = {str(inodes.ino(each.ino)): each for each in reports if each.store == LOCAL}
+        waiting = {inodes.ino(each.ino): each for each in reports if each.store == LOCAL}
         if self._leader.is_here or not waiting:
             return
         numbers = list(waiting)
-        with trio.move_on_after(STATES_S), contextlib.suppress(NotPublishing):
+        with trio.move_on_after(STATES_S), contextlib.suppress(CommandError):
             for start in range(0, len(numbers), STATES_AT_ONCE):
-                part = ",".join(numbers[start : start + STATES_AT_ONCE])
-                answer = await self._run(Request("states", part.encode()), MOUNT_OWNER)
-                for number, (store, since_ns) in answer.status.items():
+                part = numbers[start : start + STATES_AT_ONCE]
+                answer = await self._run(StatesRequest(part), MOUNT_OWNER)
+                for number, (store, since_ns) in answer.states.items():
                     waiting[number].store, waiting[number].since_ns = store, since_ns
 
-    async def publish_states(self, request: Request, job: Job) -> Answer:
-        """Returns the upload states of files, and since when they wait. The path holds their inode numbers."""
+    async def publish_states(self, request: StatesRequest, job: Job) -> StatesAnswer:
+        """Returns the upload states of files, and since when they wait."""
         states = {}
-        for number in request.path.decode().split(","):
-            attr = self._vfs.index.attr(self._cluster.metadata.inodes.node(int(number)))
+        for number in request.inos:
+            attr = self._vfs.index.attr(self._cluster.metadata.inodes.node(number))
             if attr is not None:
-                found = self._upload_commands.copies_of(attr)
+                found = self.uploads.copies_of(attr)
                 states[number] = found["store"], found["since_ns"]
-        return Answer(status=states)
+        return StatesAnswer(states)
 
     # commands that need to know all files
 
-    async def _ask_publisher(self, request: Request, job: Job) -> Answer:
-        answer = await self._run_until(trio.current_time() + ELECTION_S, request, caller.get())
-        if request.command == "unsaved" and request.after_cookie <= 0:
-            self._add_open_files(key_of(request.path), answer)
-        caller.set(MOUNT_OWNER)  # the answer names nothing that the user may not see
-        return answer
+    async def _ask_publisher(self, request: Request[AnswerT], job: Job) -> AnswerT:
+        deadline_s = trio.current_time() + ELECTION_S
+        return job.pass_on(await self._run_until(deadline_s, request, caller.get()))
 
-    do_persist = do_policy = do_retained = do_restore = do_unsaved = _ask_publisher
+    do_persist = do_policy = do_retained = do_restore = _ask_publisher
+
+    async def do_unsaved(self, request: UnsavedRequest, job: Job) -> UnsavedAnswer:
+        answer = await self._ask_publisher(request, job)
+        if request.after_cookie <= 0:
+            answer.unsaved[:0] = self._open_files(key_of(request.path))
+        return answer
 
     async def persist(self, key: str) -> None:
         """Asks the publishing node to upload everything at or below a key. Raises FsError EIO."""
-        request = Request("persist", b"/".join(map(name_of_part, key.split("/"))))
+        request = PersistRequest(b"/".join(map(name_of_part, key.split("/"))))
         try:
-            answer = await self._run_until(trio.current_time() + ELECTION_S, request, MOUNT_OWNER)
-        except NotPublishing as error:
+            await self._run_until(trio.current_time() + ELECTION_S, request, MOUNT_OWNER)
+        except NoSuchFile:
+            pass  # a new file that is still open has no version to upload, and other nodes do not know it
+        except CommandError as error:
             raise FsError(errno.EIO, str(error)) from None
-        # a new file that is still open has no version to upload, and other nodes do not know it
-        if answer.error and not answer.error.startswith(NO_SUCH_FILE):
-            raise FsError(errno.EIO, answer.error)
 
-    async def publish_persist(self, request: Request, job: Job) -> Answer:
+    async def publish_persist(self, request: PersistRequest, job: Job) -> PersistAnswer:
         """Uploads files now. If this node dies first, the next publishing node uploads them."""
-        answer = await self._upload_commands.do_persist(request, job)
+        answer = await self.uploads.do_persist(request, job)
         await self._leader.requests.record()
         return answer
 
-    async def publish_restore(self, request: Request, job: Job) -> Answer:
+    async def publish_restore(self, request: RestoreRequest, job: Job) -> RestoreAnswer:
         """Restores one path at a time: a user may repeat a command that is still running here."""
         async with self._restoring:
-            return await self._upload_commands.do_restore(request, job)
+            return await self.uploads.do_restore(request, job)
 
-    def _add_open_files(self, key: str, answer: Answer) -> str:
-        """Adds the files that are open for writing here, which other nodes do not know. Returns the first, or ""."""
-        reports = [] if self._leader.is_here else self._upload_commands.open_file_reports(key)
-        if reports and not answer.error:
-            answer.timed_out = True
-            answer.unsaved = self._hide_names(Answer(unsaved=reports)).unsaved + answer.unsaved
-            counts = {"unsaved": 0, "skipped": 0} | answer.counts
-            answer.counts = counts | {"unsaved": counts["unsaved"] + len(reports)}
-        return reports[0].key if reports else ""
+    def _open_files(self, key: str) -> list[UnsavedReport]:
+        """Returns the files that are open for writing here, unless the publishing node knows them. Hides names."""
+        reports = [] if self._leader.is_here else self.uploads.open_file_reports(key)
+        return hide_names(UnsavedAnswer(reports), self._vfs.index).unsaved
 
-    async def _run_until(self, deadline_s: float, request: Request, user: Caller) -> Answer:
+    async def _run_until(
+        self, deadline_s: float, request: Request[AnswerT], user: Caller
+    ) -> AnswerT:
         """Like `_run`, but tries again if no node publishes, until the deadline."""
         while True:
             try:
                 return await self._run(request, user)
-            except NotPublishing:
+            except NoElectedNode:
                 if trio.current_time() >= deadline_s:
                     raise
                 await trio.sleep(POLL_S)
 
-    async def do_wait(self, request: Request, job: Job) -> Answer:
+    async def do_wait(self, request: WaitRequest, job: Job) -> WaitAnswer:
         """Waits until everything at or below a path is durable, whichever nodes publish meanwhile."""
         if request.until == "replicated":
             return await super().do_wait(request, job)
@@ -261,39 +248,48 @@ class ClusterUploadCommands(ClusterCommands):
         await walk(self._vfs, request.path)
         timeout_s = math.inf if request.timeout_s is None else max(0.0, request.timeout_s)
         deadline_s = trio.current_time() + timeout_s
+        progress = Notice()
+        job.report(lambda: progress)
         while True:
             left_s = max(0.0, deadline_s - trio.current_time())
             part = msgspec.structs.replace(request, timeout_s=min(left_s, WAIT_S))
             answer = await self._run_until(deadline_s, part, user)
-            writing = self._add_open_files(key, answer)
+            if writing := self._open_files(key):
+                answer.unsaved[:0] = writing
+                answer.unsaved_count += len(writing)
+                answer.timed_out = True
             if not answer.timed_out or not left_s:
-                caller.set(MOUNT_OWNER)  # the answer names nothing that the user may not see
-                return answer
-            progress = answer.progress | ({"writing": writing} if writing else {})
-            job.report(lambda found=progress: found)  # type: ignore[misc]
+                return job.pass_on(answer)
+            progress = answer.progress or StoreProgress()
             if writing:
+                progress.writing = writing[0].key
                 await trio.sleep(POLL_S)
+
+    async def publish_wait(self, request: WaitRequest, job: Job) -> WaitAnswer:
+        """Waits for uploads. Notices are not forwarded, so the answer after a timeout has the progress."""
+        answer = await self.uploads.do_wait(request, job)
+        if answer.timed_out and isinstance(progress := job.progress(), StoreProgress):
+            answer.progress = progress
+        return answer
 
     async def until_durable(self, ino: int) -> None:
         """Waits in fsync(2) until a file is durable. Raises FsError EIO."""
-        request = Request("fsync", b"%d" % self._cluster.metadata.inodes.ino(ino))
+        request = FsyncRequest(self._cluster.metadata.inodes.ino(ino))
         while True:
             deadline_s = trio.current_time() + self._durable.refused_s
             try:
                 answer = await self._run_until(deadline_s, request, MOUNT_OWNER)
-            except NotPublishing as error:
+            except CommandError as error:
                 raise FsError(errno.EIO, str(error)) from None
-            if answer.error:
-                raise FsError(errno.EIO, answer.error)
             if not answer.timed_out:
                 return
 
-    async def publish_fsync(self, request: Request, job: Job) -> Answer:
-        """Waits at most WAIT_S until a file is durable. The path holds its inode number."""
-        ino = self._cluster.metadata.inodes.node(int(request.path))
+    async def publish_fsync(self, request: FsyncRequest, job: Job) -> FsyncAnswer:
+        """Waits at most WAIT_S until a file is durable."""
+        ino = self._cluster.metadata.inodes.node(request.ino)
         with trio.move_on_after(WAIT_S) as scope:
             await self._durable.until_durable(ino)
-        return Answer(timed_out=scope.cancelled_caught)
+        return FsyncAnswer(timed_out=scope.cancelled_caught)
 
     def state_of(self, attr: Attr) -> str:
         """Returns the state of a file as one word: "durable", or a state of a cluster without an object store.
@@ -311,7 +307,7 @@ class ClusterUploadCommands(ClusterCommands):
         return DURABLE if self._is_clean(attr.ino) else super().state_of(attr)
 
     def copies_of(self, attr: Attr) -> dict[str, Any]:
-        return self._upload_commands.copies_of(attr) | super().copies_of(attr)
+        return self.uploads.copies_of(attr) | super().copies_of(attr)
 
     def _is_replicated(self, ino: int) -> bool:
         attr = self._vfs.index.attr(ino)
@@ -320,8 +316,8 @@ class ClusterUploadCommands(ClusterCommands):
         is_durable = self._durable.transfer.objects.is_durable(ino, attr.version)
         return is_durable or super()._is_replicated(ino)
 
-    async def do_drain(self, request: Request, job: Job) -> Answer:
-        if request.until == "confirmed":
+    async def do_drain(self, request: DrainRequest, job: Job) -> DrainAnswer:
+        if request.confirm:
             await self._confirm_last_copies()
         return await super().do_drain(request, job)
 
@@ -335,7 +331,7 @@ class ClusterUploadCommands(ClusterCommands):
             return attr is not None and bool(attr.cached) and not others
 
         deadline_s = trio.current_time() + CONFIRM_S
-        missing = await self._upload_commands.missing(
+        missing = await self.uploads.missing(
             lambda: [found for found in transfer.objects.all() if is_last(found)], deadline_s
         )
         with trio.move_on_at(deadline_s):

@@ -7,17 +7,27 @@ from collections.abc import Sequence
 from typing import Any
 
 from fs.cache.manager import CacheManager
-from fs.errors import CkptfsError
 from fs.integrity.restore_drill import ExpectedFile
 from fs.integrity.scrubber import Scrubber
 from fs.integrity.verifier import StoredFiles, Verifier
 from fs.posix.vfs import Vfs
 from fs.types import Attr
 from fs.upload.durability import DURABLE, REMOTE
-from mount.control.client import Answer, Request
-from mount.control.handlers.files import FileCommands, key_of
+from mount.control.handlers.files import FileCommands
 from mount.control.handlers.restore_drill import RestoreDrillJob
-from mount.control.server import Job, refuse, walk
+from mount.control.interfaces import NO_CLUSTER
+from mount.control.job import Job
+from mount.control.paths import key_of, walk
+from mount.control.protocol.answers import DrainAnswer, ProcessedFiles, UnsavedAnswer, WaitAnswer
+from mount.control.protocol.errors import Unsupported
+from mount.control.protocol.requests import (
+    AnswerT,
+    DrainRequest,
+    Request,
+    UnsavedRequest,
+    VerifyRequest,
+    WaitRequest,
+)
 
 _UPLOAD_COUNTS = """pending_objects pending_bytes written_objects written_bytes retries aborted_uploads skipped_files
     skipped_bytes trouble_count missing_ram_bytes ledger_uploads""".split()
@@ -61,22 +71,23 @@ class ReadOnlyCommands(FileCommands):
     def copies_of(self, attr: Attr) -> dict[str, Any]:
         return {"store": DURABLE, "durable": True} if stat.S_ISREG(attr.mode) else {}
 
-    async def do_drain(self, request: Request, job: Job) -> Answer:
-        return Answer(counts={"unsaved": 0, "skipped": 0}, status=self.status())
+    async def do_drain(self, request: DrainRequest, job: Job) -> DrainAnswer:
+        return DrainAnswer()
 
-    async def do_unsaved(self, request: Request, job: Job) -> Answer:
+    async def do_unsaved(self, request: UnsavedRequest, job: Job) -> UnsavedAnswer:
         await walk(self._vfs, request.path)
-        return Answer()
+        return UnsavedAnswer()
 
-    async def do_wait(self, request: Request, job: Job) -> Answer:
+    async def do_wait(self, request: WaitRequest, job: Job) -> WaitAnswer:
         if request.until != "durable":
-            return await refuse(request, job)
-        return await self.do_unsaved(request, job)
+            raise Unsupported(NO_CLUSTER)
+        await walk(self._vfs, request.path)
+        return WaitAnswer()
 
-    async def do_verify(self, request: Request, job: Job) -> Answer:
+    async def do_verify(self, request: VerifyRequest, job: Job) -> ProcessedFiles:
         """Checks all copies of files, or runs a restore drill from the object store."""
         if request.source == "peers":
-            return await refuse(request, job)
+            raise Unsupported(NO_CLUSTER)
         attr, _ = await walk(self._vfs, request.path)
         files = [file async for file in self._files(request.path, attr, list_store=True)]
         if not request.source:
@@ -90,7 +101,7 @@ class ReadOnlyCommands(FileCommands):
         ]
         return await RestoreDrillJob(job).read_store(self._store, key_of(request.path), expected)
 
-    async def do_persist(self, request: Request, job: Job) -> Answer:
-        raise CkptfsError("this mount is read-only; use the mount that writes to the object store")
+    async def _refuse(self, request: Request[AnswerT], job: Job) -> AnswerT:
+        raise Unsupported("this mount is read-only; use the mount that writes to the object store")
 
-    do_policy = do_restore = do_retained = do_persist
+    do_policy = do_restore = do_retained = do_persist = _refuse

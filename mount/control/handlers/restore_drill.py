@@ -24,9 +24,9 @@ from fs.metadata.object_table import StoredObject
 from fs.storage.base import ObjectStore, RangeReader
 from fs.storage.object_metadata import name_of_part
 from fs.storage.single_flight import RetryingClient
-from mount.control.client import Answer, FileResult
-from mount.control.handlers.files import PARALLEL_FILES, in_parallel, new_counts
-from mount.control.server import Job
+from mount.control.handlers.files import PARALLEL_FILES, in_parallel
+from mount.control.job import Job
+from mount.control.protocol.answers import FileResult, FilesProgress, ProcessedFiles
 
 STORE_TIMEOUT_S = 60.0
 PEER_TIMEOUT_S = 10.0  # a node that died does not come back during the drill
@@ -44,13 +44,15 @@ class RestoreDrillJob:
         self._job = job
         self._found: list[DrillResult] = []
         self._unanswered = 0
-        self._counts = new_counts(0, 0)
-        job.report(lambda: dict(self._counts))
+        self._counts = FilesProgress()
+        job.report(lambda: self._counts)
 
     def _add_bytes(self, count: int) -> None:
-        self._counts["done_bytes"] += count
+        self._counts.done_bytes += count
 
-    async def read_store(self, store: ObjectStore, key: str, wanted: list[ExpectedFile]) -> Answer:
+    async def read_store(
+        self, store: ObjectStore, key: str, wanted: list[ExpectedFile]
+    ) -> ProcessedFiles:
         """Reads everything at or below *key* from the object store. *wanted*: the files that the mount has there."""
         client = RetryingClient(store, concurrency=CONCURRENCY, timeout_s=STORE_TIMEOUT_S)
         rows = await objects_below(store, client, key)
@@ -72,15 +74,17 @@ class RestoreDrillJob:
                 text = "the object store has other contents than the mount"
             return found._replace(outcome=OLD, text=text)
 
-        self._counts["files"] = len(stored | known.keys())
+        self._counts.files = len(stored | known.keys())
         for each in wanted:
             if each.key not in stored:
                 text = "not in the object store"
                 await self._done(DrillResult(each.key, MISSING, text, each.size))
-                self._counts["done"] += 1
+                self._counts.done += 1
         return await self._read_all(key, rows, read)
 
-    async def read_peers(self, peers: RangeReader, key: str, wanted: list[ExpectedFile]) -> Answer:
+    async def read_peers(
+        self, peers: RangeReader, key: str, wanted: list[ExpectedFile]
+    ) -> ProcessedFiles:
         """Reads all *wanted* files from the memory of other nodes."""
         client = RetryingClient(peers, concurrency=CONCURRENCY, timeout_s=PEER_TIMEOUT_S)
         drill = RestoreDrill(peers, client, self._add_bytes)
@@ -95,13 +99,13 @@ class RestoreDrillJob:
                     break
             return found
 
-        self._counts["files"] = len(wanted)
+        self._counts.files = len(wanted)
         return await self._read_all(key, wanted, read)
 
     async def _read_all(
         self, key: str, files: list[File], read: Callable[[File], Awaitable[DrillResult]]
-    ) -> Answer:
-        self._counts["bytes"] = sum(each.size for each in files)
+    ) -> ProcessedFiles:
+        self._counts.bytes = sum(each.size for each in files)
 
         async def work(each: File) -> None:
             found = DrillResult(each.key, UNKNOWN, SKIPPED_TEXT, each.size)
@@ -109,17 +113,17 @@ class RestoreDrillJob:
                 found = await read(each)
             self._unanswered = self._unanswered + 1 if found.outcome == UNKNOWN else 0
             await self._done(found)
-            self._counts["done"] += 1
+            self._counts.done += 1
 
         await in_parallel(files, work)
         if [each.key for each in self._found] != [key]:
             for each in find_missing(self._found):
                 await self._done(each)
         formats = Counter(each.format.kind for each in self._found if each.format is not None)
-        return Answer(counts=self._counts, status={"formats": dict(formats)})
+        return ProcessedFiles(counts=self._counts, formats=dict(formats))
 
     async def _done(self, found: DrillResult) -> None:
         self._found.append(found)
-        self._counts["failed"] += found.outcome not in GOOD
+        self._counts.failed += found.outcome not in GOOD
         path = b"/".join(name_of_part(part) for part in found.key.split("/"))
         await self._job.add(FileResult(path, found.outcome, found.text, found.size))

@@ -14,7 +14,7 @@ import math
 import posixpath
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 import trio
@@ -33,11 +33,37 @@ from fs.storage.ownership import Ownership
 from fs.threads import in_slices
 from fs.types import ROOT_INO, Attr
 from fs.upload.durability import DURABLE, SKIPPED, Durable, Unsaved
-from mount.control.client import Answer, Request, RetainedReport, UnsavedReport
-from mount.control.handlers.files import FileCommands, key_of
+from mount.control.handlers.files import FileCommands
 from mount.control.handlers.restore_drill import RestoreDrillJob
+from mount.control.interfaces import NO_CLUSTER
+from mount.control.job import Job
+from mount.control.paths import PAGE_ENTRIES, key_of, walk
 from mount.control.permissions import caller, visible
-from mount.control.server import PAGE_ENTRIES, Job, refuse, walk
+from mount.control.protocol.answers import (
+    DrainAnswer,
+    PersistAnswer,
+    PolicyAnswer,
+    ProcessedFiles,
+    RemainingFiles,
+    RestoreAnswer,
+    RetainedAnswer,
+    RetainedReport,
+    StoreProgress,
+    UnsavedAnswer,
+    UnsavedReport,
+    WaitAnswer,
+)
+from mount.control.protocol.errors import NoSuchFile, Unsupported
+from mount.control.protocol.requests import (
+    DrainRequest,
+    PersistRequest,
+    PolicyRequest,
+    RestoreRequest,
+    RetainedRequest,
+    UnsavedRequest,
+    VerifyRequest,
+    WaitRequest,
+)
 
 log = logging.getLogger("ckptfs.tier")
 
@@ -48,6 +74,8 @@ POLL_S = 1.0
 CONFIRM_S = 10.0  # the store gets this long to answer, even if the client's timeout is shorter
 WRITERS_POLL_S = 0.1
 MANIFEST_S = 3.0  # `wait` gives manifests, and the deletions that they allow, this long
+
+_Remaining = TypeVar("_Remaining", bound=RemainingFiles)
 
 
 class Unconfirmed(StoreError):
@@ -63,8 +91,7 @@ class Unconfirmed(StoreError):
             UnsavedReport(key, 0, 0, "unconfirmed", f"{text}: {error}")
             for key, error in found.items()
         ]
-        counts = {"unsaved": len(unsaved), "skipped": 0}
-        self.answer = Answer(timed_out=True, unsaved=unsaved[:MAX_LISTED], counts=counts)
+        self.answer = WaitAnswer(unsaved[:MAX_LISTED], len(unsaved), timed_out=True)
         super().__init__(unsaved[0].reason)
 
 
@@ -135,6 +162,10 @@ class UploadCommands(FileCommands):
             "missing_ram_bytes": self._durable.transfer.open_files.pins.given_up_bytes,
         }
 
+    def progress(self, writing: str = "") -> StoreProgress:
+        """Returns the progress of all uploads. *writing*: an open file that the command waits for."""
+        return msgspec.convert(self.uploads() | {"writing": writing}, StoreProgress)
+
     def warnings(self) -> list[str]:
         lost = self._check.warnings(with_name=caller.get().is_manager)
         return [
@@ -155,14 +186,14 @@ class UploadCommands(FileCommands):
         await walk(self._vfs, path)
         return key_of(path)
 
-    async def do_unsaved(self, request: Request, job: Job) -> Answer:
+    async def do_unsaved(self, request: UnsavedRequest, job: Job) -> UnsavedAnswer:
         """Returns a page of the changes that are not durable, in order. The first page includes files being written."""
         key = await self._key(request.path)
         await self._durable.differences.update()
         after = max(0, request.after_cookie)
         writing = [] if after else self.open_file_reports(key)
         page = await self._durable.unsaved_page(key, after, PAGE_ENTRIES)
-        return Answer(
+        return UnsavedAnswer(
             unsaved=writing + [self._report(unsaved) for _, unsaved in page],
             next_cookie=page[-1][0] if len(page) == PAGE_ENTRIES else 0,
         )
@@ -180,7 +211,7 @@ class UploadCommands(FileCommands):
         """Returns the files at or below a key that are open for writing on this node."""
         return [self._report(unsaved) for unsaved in self._durable.unsaved_written(key)]
 
-    async def _summarize_unsaved(self, key: str) -> Answer:
+    async def _summarize_unsaved(self, key: str, kind_of_answer: type[_Remaining]) -> _Remaining:
         """Counts the unsaved and the skipped files at or below a key, and lists the first of each."""
         listed: list[UnsavedReport] = []
         counts = {"unsaved": 0, "skipped": 0}
@@ -201,28 +232,28 @@ class UploadCommands(FileCommands):
             await trio.lowlevel.checkpoint()
             page = await self._durable.unsaved_page(key, after_seq, PAGE_ROWS)
             if not page:
-                return Answer(unsaved=listed, counts=counts)
+                return kind_of_answer(listed, counts["unsaved"], counts["skipped"])
             found = [unsaved for _, unsaved in page]
             after_seq = page[-1][0]
 
-    async def do_policy(self, request: Request, job: Job) -> Answer:
+    async def do_policy(self, request: PolicyRequest, job: Job) -> PolicyAnswer:
         """Explains the policy for a path, which need not exist yet."""
         attr = None
-        with contextlib.suppress(FsError):
+        with contextlib.suppress(NoSuchFile, FsError):
             attr, _ = await walk(self._vfs, request.path)
         explanation = self._durable.explain_policy(key_of(request.path), attr)
         if attr is not None:
             explanation.override = self._durable.publisher.schedule.overrides.of(attr.ino) or ""
-        return Answer(status=msgspec.to_builtins(explanation))
+        return PolicyAnswer(explanation)
 
     # wait, persist, drain
 
-    async def do_wait(self, request: Request, job: Job) -> Answer:
+    async def do_wait(self, request: WaitRequest, job: Job) -> WaitAnswer:
         """Waits until everything at or below a path is durable."""
         if request.until != "durable":
-            return await refuse(request, job)
+            raise Unsupported(NO_CLUSTER)
         key = await self._key(request.path)
-        job.report(lambda: self.uploads() | {"writing": self._first_open_file(key)})
+        job.report(lambda: self.progress(self._first_open_file(key)))
         self._durable.publisher.retry_now()
         timeout_s = math.inf if request.timeout_s is None else max(0.0, request.timeout_s)
         deadline_s = trio.current_time() + timeout_s
@@ -237,8 +268,8 @@ class UploadCommands(FileCommands):
             finally:
                 awaited.remove(key)
             if not is_saved:
-                answer = await self._summarize_unsaved(key)
-                answer.timed_out = not answer.counts["skipped"]
+                answer = await self._summarize_unsaved(key, WaitAnswer)
+                answer.timed_out = not answer.skipped_count
                 return answer
             with trio.move_on_after(MANIFEST_S):
                 await self._durable.publisher.wait_until(lambda: self._durable.is_settled(key))
@@ -250,7 +281,7 @@ class UploadCommands(FileCommands):
                 text = "lost: neither the object store nor a live node has it"
                 raise StoreError(f"{visible(lost[0], self._vfs.index, 'key')}: {text}")
             if not missing:
-                return Answer()
+                return WaitAnswer()
             await trio.sleep(WRITERS_POLL_S)  # in a cluster, the publishing node queues them again
 
     async def missing(
@@ -284,24 +315,25 @@ class UploadCommands(FileCommands):
         """Returns a file at or below *key* that is open for writing, or ""."""
         return next((each.key for each in self._durable.unsaved_written(key)), "")
 
-    async def do_persist(self, request: Request, job: Job) -> Answer:
+    async def do_persist(self, request: PersistRequest, job: Job) -> PersistAnswer:
         """Uploads everything at or below a path, whatever the rules say."""
         key = await self._key(request.path)
         self._durable.publisher.retry_now()
-        return Answer(counts={"changes": await self._durable.persist(key)})
+        return PersistAnswer(await self._durable.persist(key))
 
-    async def do_drain(self, request: Request, job: Job) -> Answer:
+    async def do_drain(self, request: DrainRequest, job: Job) -> DrainAnswer:
         """Uploads everything that rules allow, without the delays that they ask for."""
         timeout_s = self._drain_s if request.timeout_s is None else max(0.0, request.timeout_s)
-        job.report(self.uploads)
+        job.report(self.progress)
         await self._vfs.unclosed.flush_logs()
         deadline_s = trio.current_time() + timeout_s
         drained = await self._drain_until(deadline_s)
         objects = self._durable.transfer.objects
-        if drained and request.until == "confirmed" and await self.missing(objects.all, deadline_s):
+        if drained and request.confirm and await self.missing(objects.all, deadline_s):
             drained = await self._drain_until(deadline_s)
-        answer = await self._summarize_unsaved("")
-        answer.status = self.uploads()
+        answer = await self._summarize_unsaved("", DrainAnswer)
+        answer.skipped_files = self._durable.differences.skipped_files
+        answer.skipped_bytes = self._durable.differences.skipped_bytes
         answer.timed_out = not drained
         return answer
 
@@ -334,13 +366,13 @@ class UploadCommands(FileCommands):
 
     # checkpoints that only the object store has
 
-    async def do_retained(self, request: Request, job: Job) -> Answer:
+    async def do_retained(self, request: RetainedRequest, job: Job) -> RetainedAnswer:
         """Returns the retained checkpoints at or below a path."""
         await self._durable.differences.update()
         found = await self._durable.differences.retention.checkpoints(key_of(request.path))
-        return Answer(retained=[RetainedReport(*each) for each in found])
+        return RetainedAnswer([RetainedReport(*each) for each in found])
 
-    async def do_restore(self, request: Request, job: Job) -> Answer:
+    async def do_restore(self, request: RestoreRequest, job: Job) -> RestoreAnswer:
         """Restores a deleted path, or its missing files. Its parent directory must exist."""
         key, transfer = key_of(request.path), self._durable.transfer
         differences = self._durable.differences
@@ -364,14 +396,14 @@ class UploadCommands(FileCommands):
             raise CkptfsError("its directory was changed in the meantime; try again")
         await self._restore(parent.ino, name_of_part(name))
         files = [found for found in objects if not found.key.endswith("/")]
-        return Answer(counts={"files": len(files), "bytes": sum(each.size for each in files)})
+        return RestoreAnswer(len(files), sum(each.size for each in files))
 
     # verify
 
-    async def do_verify(self, request: Request, job: Job) -> Answer:
+    async def do_verify(self, request: VerifyRequest, job: Job) -> ProcessedFiles:
         """Checks all copies of files, or runs a restore drill from the object store."""
         if request.source == "peers":
-            return await refuse(request, job)
+            raise Unsupported(NO_CLUSTER)
         attr, _ = await walk(self._vfs, request.path)
         files = self._files(request.path, attr, list_store=not request.source)
         found = [each async for each in files]

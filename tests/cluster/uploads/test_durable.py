@@ -19,9 +19,9 @@ import pytest
 
 from fs.storage.object_metadata import parse_metadata
 from fs.storage.options import S3Options, open_store
-from mount.control import client
-from mount.control.client import Request
 from mount.control.permissions import HIDDEN
+from mount.control.protocol import client
+from mount.control.protocol.requests import UnsavedRequest, WaitRequest
 from tests.cluster.conftest import SHORT_LEASE, NodeMaker
 from tests.cluster.replication.test_copies import cluster_of, kill_node, state, wait_replicated
 from tests.mount.control.test_permissions import BOB, acting_as
@@ -671,9 +671,8 @@ def test_no_node_shows_private_file_names_to_other_users(nodes: NodeMaker) -> No
     wait_durable(mounts[0])
     for mount in mounts:
         with open(mount.path / "private" / f"secret-{mount.name}", "wb"):
-            for command in ("unsaved", "wait"):
-                request = Request(command, timeout_s=0.0)
+            for request in (UnsavedRequest(), WaitRequest(timeout_s=0.0)):
                 with acting_as(BOB):
                     answer = client.ask(mount.run_dir / mount.name / "control.sock", request)
-                assert HIDDEN in repr(answer), command
-                assert "secret" not in repr(answer), command
+                assert HIDDEN in repr(answer), request
+                assert "secret" not in repr(answer), request

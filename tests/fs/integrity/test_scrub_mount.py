@@ -13,9 +13,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from mount.control import client
-from mount.control.client import Answer, Request
+from mount.control.protocol import client
+from mount.control.protocol.answers import Answer
 from tests.fs.integrity.test_verifier import flip
+from tests.mount.control.lib import request_of
 from tests.support.harness import Mount, wait_until
 
 MakeMount = Callable[..., Mount]
@@ -44,7 +45,7 @@ class Scrubbed:
         for _ in range(100):
             with contextlib.suppress(client.ConnectionLost):  # the worker was killed
                 return client.ask(
-                    self.private / "control.sock", Request(command, path, **fields), 30
+                    self.private / "control.sock", request_of(command, path, **fields), 30
                 )
             time.sleep(0.1)
         raise AssertionError(f"{command}: no worker answers\n{self.mount.log()}")

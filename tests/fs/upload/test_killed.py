@@ -19,8 +19,9 @@ from typing import Protocol
 import pytest
 
 from fs.errors import CkptfsError
-from mount.control import client
-from mount.control.client import Answer, Request
+from mount.control.protocol import client
+from mount.control.protocol.answers import WaitAnswer
+from mount.control.protocol.requests import WaitRequest
 from mount.system.run_dir import RunDir
 from tests.s3.bucket import PREFIX, Bucket
 from tests.support import harness
@@ -112,9 +113,9 @@ class Node:
         """Waits until all files are uploaded. Raises OSError if the node dies."""
         deadline_s = time.monotonic() + 60
         while True:
-            answer = Answer(timed_out=True)
+            answer = WaitAnswer(timed_out=True)
             try:
-                *_, answer = client.stream(self._run.control, Request("wait", timeout_s=5.0))
+                answer = client.ask(self._run.control, WaitRequest(timeout_s=5.0))
             except (CkptfsError, OSError):  # the worker was killed
                 time.sleep(0.02)
             if not answer.timed_out:

@@ -16,11 +16,12 @@ import pytest
 
 from mount import VERSION
 from mount.cli.completion import SHELLS, VARIABLE
-from mount.cli.files import answers
 from mount.cli.main import MODULES, cli, run
 from mount.cli.output import count_text
-from mount.control import client
-from mount.control.client import Answer, FileResult, Request
+from mount.cli.remote.calls import ask_worker
+from mount.control.protocol import client
+from mount.control.protocol.answers import Answer, FileResult, Notice, ProcessedFiles, ResultBatch
+from mount.control.protocol.requests import VerifyRequest
 from mount.system.run_dir import RunDir
 from tests.support.harness import REPO_ROOT
 
@@ -235,15 +236,15 @@ def test_version_is_known_without_an_installation(
 def test_results_of_a_worker_that_died_do_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
     attempts = iter("ab")
 
-    def stream(*_: object) -> Iterator[Answer]:
+    def stream(*_: object) -> Iterator[Notice | Answer]:
         attempt = next(attempts)
-        yield Answer(final=False, results=[FileResult(b"f", attempt)])
+        yield ResultBatch([FileResult(b"f", attempt)])
         if attempt == "a":
             raise client.ConnectionLost
-        yield Answer(results=[FileResult(b"g", attempt)])
+        yield ProcessedFiles([FileResult(b"g", attempt)])
 
-    monkeypatch.setattr(client, "stream", stream)
+    monkeypatch.setattr(client, "_replies", stream)
     monkeypatch.setattr(RunDir, "is_live", lambda run: True)
-    found = answers(RunDir("x"), Request("verify"))
-    results = [(each.path, each.outcome) for answer in found for each in answer.results]
+    answer = ask_worker(RunDir("x"), VerifyRequest())
+    results = [(each.path, each.outcome) for each in answer.results]
     assert results == [(b"f", "b"), (b"g", "b")]

@@ -12,16 +12,18 @@ import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from fs.errors import CkptfsError
 from mount.cli import main
-from mount.control import client, permissions, server
-from mount.control.client import Answer, Request
+from mount.control import permissions, server
+from mount.control.protocol import client, wire
+from mount.control.protocol.errors import TooManyCommands
+from mount.control.protocol.requests import LsRequest
 from mount.system.unix_socket import short_address
 from tests.fs.checkpoints.test_checkpoint_formats import archive
 from tests.fs.posix.lib import in_child
+from tests.mount.control.lib import request_of
 from tests.support.disk import Disk, MakeMount
 from tests.support.harness import Mount, wait_until
 
@@ -73,7 +75,9 @@ def refusal(mount: Mount, uid: int, command: str, path: str) -> str:
     """Sends a command directly to the control socket as this user. Returns the error, or ""."""
     with acting_as(uid):
         try:
-            client.ask(mount.run_dir / mount.name / "control.sock", Request(command, path.encode()))
+            client.ask(
+                mount.run_dir / mount.name / "control.sock", request_of(command, path.encode())
+            )
         except CkptfsError as error:
             return str(error)
     return ""
@@ -159,7 +163,7 @@ def test_refusal_of_unread_request_is_reported(tmp_path: Path) -> None:
 
     def refuse(listener: socket.socket) -> None:
         with listener.accept()[0] as connection:
-            connection.sendall(msgspec.json.encode(Answer(error="too many commands")) + b"\n")
+            connection.sendall(wire.encode_reply(TooManyCommands("too many commands")) + b"\n")
 
     with socket.socket(socket.AF_UNIX) as listener:
         with short_address(address) as short:
@@ -168,7 +172,7 @@ def test_refusal_of_unread_request_is_reported(tmp_path: Path) -> None:
         thread = threading.Thread(target=refuse, args=(listener,))
         thread.start()
         with pytest.raises(CkptfsError, match="too many commands"):
-            client.ask(address, Request("status", bytes(1_000_000)))
+            client.ask(address, LsRequest(bytes(1_000_000)))
         thread.join()
 
 

@@ -18,12 +18,16 @@ from fs.integrity.checksums import digest
 from fs.policy.overrides import PERSIST
 from fs.storage.base import StoreError, StoreRefused
 from fs.types import FH_INO_MASK
-from mount.control import client as asking
 from mount.control import server
-from mount.control.client import Answer, FileResult, Request
-from mount.control.handlers.publishing_node import ANSWER_S, ClusterUploadCommands, NotPublishing
+from mount.control.commands import ANSWER_S
+from mount.control.handlers.publishing_node import ClusterUploadCommands
+from mount.control.interfaces import CommandHandlers
+from mount.control.paths import PAGE_ENTRIES
 from mount.control.permissions import MOUNT_OWNER
-from mount.control.server import PAGE_ENTRIES, ControlServer
+from mount.control.protocol import wire
+from mount.control.protocol.answers import Answer, FilesProgress
+from mount.control.protocol.errors import NoElectedNode, NoSuchFile
+from mount.control.protocol.requests import PersistRequest, Request, RestoreRequest
 from replicator.uploads.leader import Leader
 from tests.support.nodes.command_node import CommandNode
 from tests.support.nodes.durable_node import MIB, OP, run
@@ -36,10 +40,6 @@ async def until(condition: object, timeout_s: float = 10.0) -> None:
             await trio.sleep(0.01)
 
 
-def outcomes(answers: list[asking.Answer]) -> list[FileResult]:
-    return [result for answer in answers for result in answer.results]
-
-
 def test_wait_for_a_directory(tmp_path: Path) -> None:
     store = MemoryStore()
 
@@ -50,11 +50,11 @@ def test_wait_for_a_directory(tmp_path: Path) -> None:
             await node.mkdir("run")
             await node.write("run/a", b"a" * 1000)
             await node.write("run/b", b"b")
-            answers = await node.all_answers("wait", "run", timeout_s=20.0)
-            assert [answer.final for answer in answers] == [False] * (len(answers) - 1) + [True]
-            assert len(answers) > 1, "no progress reports"
-            assert answers[0].progress["pending_objects"] >= 2
-            assert not answers[-1].timed_out and not answers[-1].unsaved
+            notices = []
+            answer = await node.ask("wait", "run", notices.append, timeout_s=20.0)
+            assert notices, "no progress reports"
+            assert notices[0].pending_objects >= 2
+            assert not answer.timed_out and not answer.unsaved
             assert store.head("run/a").size == 1000
             assert store.head("run/b").size == 1
             again = await node.ask("wait", "run/a", timeout_s=0.0)
@@ -76,7 +76,7 @@ def test_wait_timeout_lists_files_and_reasons(tmp_path: Path) -> None:
             with trio.fail_after(5):
                 answer = await node.ask("wait", "run", timeout_s=0.5)
             assert answer.timed_out
-            assert answer.counts == {"unsaved": 2, "skipped": 0}
+            assert (answer.unsaved_count, answer.skipped_count) == (2, 0)
             by_key = {each.key: each for each in answer.unsaved}
             assert set(by_key) == {"run/", "run/a"}
             assert "AccessDenied" in by_key["run/"].reason
@@ -100,14 +100,14 @@ def test_persist_uploads_files_that_rules_skip(tmp_path: Path) -> None:
             await node.vfs.setxattr(attr.ino, PERSIST, b"never", OP)
             await until(lambda: node.differences.count_skipped("run/a"))
             answer = await node.ask("wait", "run")
-            assert answer.counts["skipped"] == 1 and not answer.timed_out
+            assert answer.skipped_count == 1 and not answer.timed_out
             [skipped] = [each for each in answer.unsaved if each.state == "skipped"]
             assert skipped.key == "run/a"
-            assert (await node.ask("persist", "run")).counts == {"changes": 2}
+            assert (await node.ask("persist", "run")).changes == 2
             answer = await node.ask("wait", "run", timeout_s=10.0)
             assert not answer.timed_out and not answer.unsaved
             assert store.head("run/a").size == 1
-            assert (await node.ask("persist", "run")).counts == {"changes": 0}
+            assert (await node.ask("persist", "run")).changes == 0
 
     run(main)
 
@@ -145,7 +145,7 @@ def test_errors_name_the_cause(tmp_path: Path) -> None:
         async with node.serving():
             await node.write("a", b"a")
             for command in ("wait", "persist", "evict", "prefetch", "unsaved"):
-                with pytest.raises(CkptfsError, match="no such file: a/b"):
+                with pytest.raises(NoSuchFile, match="no such file: a/b"):
                     await node.ask(command, "a/b")
             with pytest.raises(CkptfsError, match="not part of a cluster"):
                 await node.ask("wait", "a", until="replicated")
@@ -184,14 +184,14 @@ def test_drain_uploads_delayed_files(tmp_path: Path) -> None:
             await node.vfs.setxattr(ino, PERSIST, b"never", OP)
             answer = await node.ask("drain", timeout_s=10.0)
             assert not answer.timed_out
-            assert answer.counts == {"unsaved": 0, "skipped": 1}
+            assert (answer.unsaved_count, answer.skipped_count) == (0, 1)
             assert store.head("run/a").size == 1
             assert not node.schedule.draining
             store.plan.fail("put", times=-1, error=StoreError("memory: 503 SlowDown"))
             await node.write("run/b", b"b")
             answer = await node.ask("drain", timeout_s=2.0)
             assert answer.timed_out
-            assert answer.counts == {"unsaved": 1, "skipped": 1}
+            assert (answer.unsaved_count, answer.skipped_count) == (1, 1)
             [left] = [each for each in answer.unsaved if each.state != "skipped"]
             assert left.key == "run/b"
             assert "SlowDown" in left.reason
@@ -218,9 +218,9 @@ def test_evict_explains_what_it_keeps(tmp_path: Path) -> None:
             fh = await node.vfs.open(opened.ino, os.O_RDONLY, OP)
             with pytest.raises(CkptfsError, match="-r"):
                 await node.ask("evict", "run")
-            answers = await node.all_answers("evict", "run", recursive=True)
-            assert answers[-1].counts == {"evicted": 1, "evicted_bytes": 2 * MIB, "kept": 2}
-            kept = {result.path: result.text for result in outcomes(answers)}
+            answer = await node.ask("evict", "run", recursive=True)
+            assert (answer.evicted, answer.evicted_bytes, answer.kept) == (1, 2 * MIB, 2)
+            kept = {result.path: result.text for result in answer.results}
             assert set(kept) == {b"run/open", b"run/held"}
             assert "open" in kept[b"run/open"]
             assert "durable" in kept[b"run/held"]
@@ -231,7 +231,7 @@ def test_evict_explains_what_it_keeps(tmp_path: Path) -> None:
             assert not (tmp_path / "arena" / "data" / str(ino)).exists()
             await node.vfs.release(fh)
             again = await node.ask("evict", "run/whole")
-            assert again.counts["kept"] == 0
+            assert again.kept == 0
 
     run(main)
 
@@ -248,17 +248,15 @@ def test_prefetch_restores_contents(tmp_path: Path) -> None:
                 await node.write(path, data)
             await node.drained()
             answer = await node.ask("evict", "run", recursive=True)
-            assert answer.counts["evicted"] == 8
-            answers = await node.all_answers("prefetch", "run")
+            assert answer.evicted == 8
+            answer = await node.ask("prefetch", "run")
             total = sum(map(len, files.values()))
-            assert answers[-1].counts == {
-                "files": 8, "bytes": total, "done": 8, "done_bytes": total, "failed": 0,
-            }  # fmt: skip
+            assert answer.counts == FilesProgress(8, total, done=8, done_bytes=total, failed=0)
             for path, data in files.items():
                 attr = await node.find(path)
                 assert attr is not None and attr.cached
                 assert (tmp_path / "arena" / "data" / str(attr.ino)).read_bytes() == data
-            assert (await node.ask("prefetch", "run")).counts["files"] == 0
+            assert (await node.ask("prefetch", "run")).counts.files == 0
 
     run(main)
 
@@ -275,9 +273,9 @@ def test_prefetch_lists_failed_files(tmp_path: Path) -> None:
             await node.drained()
             await node.ask("evict", "run", recursive=True)
             store.delete("run/gone")
-            answers = await node.all_answers("prefetch", "run")
-            assert (answers[-1].counts["done"], answers[-1].counts["failed"]) == (1, 1)
-            [failed] = outcomes(answers)
+            answer = await node.ask("prefetch", "run")
+            assert (answer.counts.done, answer.counts.failed) == (1, 1)
+            [failed] = answer.results
             assert failed.path == b"run/gone"
             assert failed.text
 
@@ -316,9 +314,9 @@ def test_verify_reports_each_file(tmp_path: Path) -> None:
             bad = await node.find("run/17")
             assert bad is not None
             node.store_bytes(bad.ino, b"71")
-            answers = await node.all_answers("verify", "run")
-            assert answers[-1].counts["done"] == 105
-            results = {result.path: result for result in outcomes(answers)}
+            answer = await node.ask("verify", "run")
+            assert answer.counts.done == 105
+            results = {result.path: result for result in answer.results}
             assert len(results) == 105
             assert [path for path, result in results.items() if result.outcome != "ok"] == [
                 b"run/17"
@@ -386,7 +384,7 @@ def test_unsaved_comes_in_pages(tmp_path: Path) -> None:
 def test_commands_without_a_store(tmp_path: Path) -> None:
     async def main() -> None:
         node = CommandNode(tmp_path, MemoryStore())
-        node.control = ControlServer(node.vfs)
+        node.control = node.server_of(CommandHandlers())
         async with node.serving():
             await node.write("a", b"a")
             assert (await node.ask("status")).status["durable"] is None
@@ -422,7 +420,7 @@ def test_invalid_requests_do_not_stop_the_worker(
                 (b'{"command":"nothing"}\n', b"unknown command"),
                 (b'{"command":"unsaved","after_cookie":-5}\n', b"{}"),
                 (b'{"command":"drain","timeout_s":-1}\n', b"counts"),
-                (b"x" * (asking.LINE_BYTES + 10), b""),
+                (b"x" * (wire.LINE_BYTES + 10), b""),
                 (b'{"command":"st', b""),
             ):
                 with monkeypatch.context() as patch:
@@ -458,7 +456,7 @@ def test_drill_stops_if_the_store_does_not_answer(tmp_path: Path) -> None:
                 await node.write(f"run/{number}", b"x")
             await node.drained()
             store.plan.fail("read_into", times=-1, error=StoreRefused("AccessDenied"))
-            found = outcomes(await node.all_answers("verify", "run", source="durable"))
+            found = (await node.ask("verify", "run", source="durable")).results
             assert {each.outcome for each in found} == {"unknown"}
             assert len(found) == 30
             asked = [each for each in found if "AccessDenied" in each.text]
@@ -472,16 +470,17 @@ class SlowPublisher(ClusterUploadCommands):
 
     def __init__(self) -> None:
         self._leader = cast(Leader, SimpleNamespace(is_here=True, node="a"))
+        self._vfs = SimpleNamespace(index=None)
 
-    async def _run_here(self, request: Request) -> Answer:
+    async def run_if_elected(self, request: Request) -> Answer:
         await trio.sleep(10 * ANSWER_S)
         return Answer()
 
 
 def test_only_restore_may_take_long_on_the_publishing_node() -> None:
     async def main() -> None:
-        assert await SlowPublisher()._run(Request("restore"), MOUNT_OWNER) == Answer()
-        with pytest.raises(NotPublishing):
-            await SlowPublisher()._run(Request("persist"), MOUNT_OWNER)
+        assert await SlowPublisher()._run(RestoreRequest(), MOUNT_OWNER) == Answer()
+        with pytest.raises(NoElectedNode):
+            await SlowPublisher()._run(PersistRequest(), MOUNT_OWNER)
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

@@ -11,9 +11,11 @@ from typing import Any
 
 import msgspec
 
-from mount.control import client
-from mount.control.client import Answer, Request
+from mount.control.protocol import client
+from mount.control.protocol.answers import Answer
+from mount.control.protocol.requests import StatusRequest
 from mount.system.run_dir import RunDir
+from tests.mount.control.lib import request_of
 from tests.s3.bucket import PREFIX, Bucket
 from tests.support.harness import Mount, wait_until
 from tests.support.services.fault_proxy import FaultProxy
@@ -99,13 +101,12 @@ class S3Mount:
     def ask(self, command: str, path: Path | None = None, **fields: Any) -> Answer:
         """Sends a command to the worker. Returns its last answer."""
         relative = os.fsencode(path.relative_to(self.path)) if path is not None else b""
-        request = Request(command, relative, **fields)
-        *_, answer = client.stream(self._run.control, request, 30.0)
-        return answer
+        request = request_of(command, relative, **fields)
+        return client.ask(self._run.control, request, 30.0)
 
     def durable_status(self) -> dict[str, Any]:
         """Returns the field "durable" of `ckptfs status --json`."""
-        status = client.ask(self._run.control, Request("status")).status["durable"]
+        status = client.ask(self._run.control, StatusRequest()).status["durable"]
         assert isinstance(status, dict)
         return status
 
@@ -148,8 +149,8 @@ class S3Mount:
         """Evicts a file, so that only the object store has it."""
 
         def evicted() -> bool:
-            answer = self.ask("evict", path)
-            return answer.counts.get("failed", 0) == 0 and _state(path) == "remote"
+            self.ask("evict", path)
+            return _state(path) == "remote"
 
         wait_until(evicted, 20, f"{path} evicted; it is {_state(path)}")
 

@@ -22,8 +22,8 @@ def test_files_are_not_evicted_if_their_objects_are_missing(node: S3Mount, direc
         )
     node.bucket.put(node.key(directory / "f08"), b"somebody else's")
     node.proxy.requests.clear()
-    counts = node.ask("evict", directory, recursive=True).counts
-    assert counts["kept"] == len(gone) + 1 and counts["evicted"] == len(files) - len(gone) - 1
+    answer = node.ask("evict", directory, recursive=True)
+    assert answer.kept == len(gone) + 1 and answer.evicted == len(files) - len(gone) - 1
     assert node.proxy.count("head_object") < 15  # a listing confirms the others
     node.trouble("written by another program")
     assert node.stored(directory / "f08") == b"somebody else's"

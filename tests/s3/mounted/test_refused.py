@@ -36,7 +36,7 @@ def test_refused_upload_raises_an_alarm_and_keeps_the_data(
     assert exit_status == 5 and code in output
     # a file without an object is not evicted
     answer = node.ask("evict", directory / "model")
-    assert answer.counts.get("evicted", 0) == 0
+    assert answer.evicted == 0
     node.mount.wait_new_worker(node.mount.kill_worker())
     assert files(directory) == {"model": small, "large": large} | kept
     node.proxy.heal()

@@ -12,16 +12,23 @@ import trio
 
 from fs.cache.manager import CacheManager
 from fs.cache.options import CacheOptions, CacheOwner
+from fs.fuse.request_stats import RequestStats
 from fs.integrity.object_check import CheckResult
 from fs.metadata.object_table import StoredObject
+from fs.policy.keeping.local_site import OwnFiles
+from fs.policy.rules import Policy
 from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import ObjectStore
 from fs.upload.differences import Difference
 from fs.upload.scheduler import Schedule
-from mount.control import client
-from mount.control.client import Answer, Request
+from mount.control.handlers.keeper import KeeperCommands
 from mount.control.handlers.uploads import UploadCommands
+from mount.control.interfaces import CommandHandlers
+from mount.control.protocol import client
+from mount.control.protocol.answers import Answer, Notice
 from mount.control.server import ControlServer
+from mount.monitoring.access_log import AccessLog
+from tests.mount.control.lib import request_of
 from tests.support.nodes.durable_node import DurableNode
 
 
@@ -80,8 +87,14 @@ class CommandNode(DurableNode, CacheOwner):
             drain_s=60.0,
             restore=None,
         )
-        self.control = ControlServer(self.vfs, self.commands)
+        self.control = self.server_of(self.commands)
         self.socket_path = directory / "s"
+
+    def server_of(self, handlers: CommandHandlers) -> ControlServer:
+        own = OwnFiles(self.index, self.vfs.open_files, self.paths, 0)
+        keeping = KeeperCommands(own, Policy([]), None, 0.0)
+        access_log = AccessLog(self.vfs, RequestStats())
+        return ControlServer(self.vfs, handlers, keeping=keeping, access_log=access_log)
 
     def is_clean(self, ino: int) -> bool:
         return self.differences.is_clean(ino)
@@ -102,13 +115,16 @@ class CommandNode(DurableNode, CacheOwner):
         self.socket_path.unlink()
         self.close()
 
-    async def all_answers(self, command: str, path: str = "", **fields: object) -> list[Answer]:
-        """Sends a command; returns all messages that a client receives."""
-        request = Request(command, path.encode(), **fields)  # type: ignore[arg-type]
+    async def ask(
+        self,
+        command: str,
+        path: str = "",
+        on_notice: Callable[[Notice], None] | None = None,
+        **fields: object,
+    ) -> Answer:
+        """Sends a command, and returns its answer."""
+        request = request_of(command, path.encode(), **fields)
         return await trio.to_thread.run_sync(
-            lambda: list(client.stream(self.socket_path, request)), abandon_on_cancel=True
+            lambda: client.ask(self.socket_path, request, on_notice=on_notice),
+            abandon_on_cancel=True,
         )
-
-    async def ask(self, command: str, path: str = "", **fields: object) -> Answer:
-        """Sends a command; returns the final message."""
-        return (await self.all_answers(command, path, **fields))[-1]

@@ -23,7 +23,14 @@ from mount import lifecycle
 from mount.cli.bench.targets import PREFIX
 from mount.config.loader import LoadedSettings
 from mount.config.settings import Settings
-from mount.control import client
+from mount.control.protocol import client
+from mount.control.protocol.requests import (
+    AnswerT,
+    EvictRequest,
+    Request,
+    StatusRequest,
+    WaitRequest,
+)
 from mount.system import run_dir
 
 NAME = "bench-{pid}-{label}"
@@ -60,8 +67,8 @@ class PrivateMount:
 
     def wait_durable(self, name: str = "") -> None:
         """Waits until a file, or everything, is uploaded. Raises CkptfsError on a timeout, or if no rule uploads it."""
-        answer = self._ask("wait", name, timeout_s=DURABLE_TIMEOUT_S, until="durable")
-        if answer.timed_out or answer.counts.get("skipped"):
+        answer = self._ask(WaitRequest(os.fsencode(name), DURABLE_TIMEOUT_S))
+        if answer.timed_out or answer.skipped_count:
             reason = answer.unsaved[0].reason if answer.unsaved else "unknown reason"
             raise CkptfsError(
                 f"{self.path / name}: not uploaded within {DURABLE_TIMEOUT_S:.0f} s: {reason}"
@@ -69,20 +76,16 @@ class PrivateMount:
 
     def evict(self, name: str) -> None:
         """Frees the memory of an uploaded file. Raises CkptfsError."""
-        answer = self._ask("evict", name)
+        answer = self._ask(EvictRequest(os.fsencode(name)))
         if answer.results:
             raise CkptfsError(f"cannot evict {self.path / name}: {answer.results[0].text}")
 
     def count_pending(self) -> int:
         """Returns the number of changes that are not uploaded."""
-        status = client.ask(self.run.control, client.Request("status"), REPLY_TIMEOUT_S).status
+        status = client.ask(self.run.control, StatusRequest(), REPLY_TIMEOUT_S).status
         return int(status["durable"]["pending_objects"])
 
-    def _ask(self, command: str, name: str, **fields: object) -> client.Answer:
-        request = msgspec.convert(
-            {"command": command, "path": b"", **fields}, client.Request, strict=False
-        )
-        request.path = os.fsencode(name)
+    def _ask(self, request: Request[AnswerT]) -> AnswerT:
         return client.ask(self.run.control, request, REPLY_TIMEOUT_S)
 
     def reset_peak(self) -> None:

@@ -32,7 +32,8 @@ from mount.cli.bench.site.private_mount import PrivateMount, private_mount
 from mount.cli.bench.targets import SHM_DIRECTORY, Target, describe_machine, temporary_directory
 from mount.cli.cluster import make_authority, make_node
 from mount.config.settings import ConfigError, Settings, parse_cluster, wants_tls
-from mount.control import client
+from mount.control.protocol import client
+from mount.control.protocol.requests import StatusRequest, WaitRequest
 from replicator.etcd import Etcd, Txn, below
 from replicator.schema import prefix_of
 
@@ -83,13 +84,11 @@ class _Pair:
 
     def status(self, node: PrivateMount | None = None) -> dict[str, Any]:
         control = (node or self.one).run.control
-        status = client.ask(control, client.Request("status")).status["cluster"]
+        status = client.ask(control, StatusRequest()).status["cluster"]
         return dict(status)
 
     def wait_replicated(self, name: str) -> None:
-        request = client.Request(
-            "wait", os.fsencode(name), timeout_s=REPLICATED_TIMEOUT_S, until="replicated"
-        )
+        request = WaitRequest(os.fsencode(name), timeout_s=REPLICATED_TIMEOUT_S, until="replicated")
         if client.ask(self.one.run.control, request, REPLICATED_TIMEOUT_S + 10).timed_out:
             raise CkptfsError(
                 f"{self.one.path / name}: not replicated within {REPLICATED_TIMEOUT_S:.0f} s"

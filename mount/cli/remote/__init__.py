@@ -1,0 +1,1 @@
+"""Runs commands in the worker of a mount, and shows their progress."""

@@ -1,0 +1,59 @@
+"""Converts between paths relative to the mount, inodes and object keys."""
+
+from __future__ import annotations
+
+import stat
+
+from fs.metadata.database import Index
+from fs.posix.vfs import Vfs
+from fs.storage.object_metadata import key_part
+from fs.types import ROOT_INO, Attr
+from mount.control.permissions import (
+    require_read,
+    require_search,
+)
+from mount.control.protocol.errors import NoSuchFile
+
+PAGE_ENTRIES = 1000
+PATH_PARTS = 4096
+
+
+def path_of_inode(index: Index, ino: int) -> bytes:
+    """Returns a path of an inode, relative to the mount. It begins with "(inode N)" below an unlinked inode.
+
+    Slow with many files unless `index.index_names` was called before.
+    """
+    parts: list[bytes] = []
+    while ino != ROOT_INO:
+        names = index.names(ino)
+        if not names or len(parts) > PATH_PARTS:
+            return b"/".join([b"(inode %d)" % ino, *reversed(parts)])
+        ino, name = names[0]
+        parts.append(name)
+    return b"/".join(reversed(parts)) or b"."
+
+
+async def walk(vfs: Vfs, path: bytes) -> tuple[Attr, bytes]:
+    """Looks up a path relative to the mount; returns its attributes and last name.
+
+    Raises NoSuchFile, or Denied if the caller may not read it.
+    """
+    attr, name = vfs.getattr(ROOT_INO), b"."
+    for part in path.split(b"/"):
+        if part in (b"", b"."):
+            continue
+        found = None
+        if stat.S_ISDIR(attr.mode):
+            require_search(attr, path)
+            found = await vfs.lookup(attr.ino, part)
+        if found is None:
+            raise NoSuchFile(f"no such file: {path.decode(errors='replace')}")
+        attr, name = found, part
+    require_read(attr, path)
+    return attr, name
+
+
+def key_of(path: bytes) -> str:
+    """Returns the object key of a path relative to the mount; "" for the mount itself."""
+    parts = (part for part in path.split(b"/") if part not in (b"", b"."))
+    return "/".join(key_part(part) for part in parts)

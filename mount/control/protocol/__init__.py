@@ -1,0 +1,1 @@
+"""The messages and the client of the control socket. They import neither trio nor the index, so commands start fast."""

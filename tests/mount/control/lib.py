@@ -1,0 +1,14 @@
+"""Builds requests of the control socket from the names of commands."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from mount.control.commands import COMMANDS
+from mount.control.protocol.requests import PathRequest, Request
+
+
+def request_of(command: str, path: bytes = b"", **fields: Any) -> Request[Any]:
+    """Returns the request of a command. *path* applies only if the command has one."""
+    [kind] = [kind for kind in COMMANDS if kind.command() == command]
+    return kind(path, **fields) if issubclass(kind, PathRequest) else kind(**fields)
