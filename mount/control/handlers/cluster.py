@@ -197,7 +197,7 @@ class ClusterCommands(FileCommands):
         inodes = (
             self._cluster.metadata.inodes
         )  # an open file may have been replaced by another node
-        keys = (self._cluster.paths.keys(inodes.node(inodes.ino(ino))) for ino in inos)
+        keys = (self._cluster.paths.current_keys(ino) for ino in inos)
         return [found[0] for found in keys if found]
 
     async def do_nodes(self, request: NodesRequest, job: Job) -> NodesAnswer:

@@ -182,7 +182,7 @@ class ClusterUploadCommands(ClusterCommands):
         """Returns the upload states of files, and since when they wait."""
         states = {}
         for number in request.inos:
-            attr = self._vfs.index.attr(self._cluster.metadata.inodes.node(number))
+            attr = self._vfs.index.attr_by_number(number)
             if attr is not None:
                 found = self.uploads.copies_of(attr)
                 states[number] = found["store"], found["since_ns"]

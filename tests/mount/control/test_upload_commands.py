@@ -14,9 +14,9 @@ import trio
 import trio.testing
 
 from fs.errors import CkptfsError
-from fs.integrity.checksums import digest
-from fs.policy.overrides import PERSIST
+from fs.posix.overrides import PERSIST
 from fs.storage.base import StoreError, StoreRefused
+from fs.storage.files.checksums import digest
 from fs.types import FH_INO_MASK
 from mount.control import server
 from mount.control.commands import ANSWER_S
