@@ -194,9 +194,7 @@ class ClusterCommands(FileCommands):
 
     def _paths(self, inos: list[int]) -> list[str]:
         self._cluster.paths.invalidate()
-        inodes = (
-            self._cluster.metadata.inodes
-        )  # an open file may have been replaced by another node
+        # an open file may have been replaced by another node
         keys = (self._cluster.paths.current_keys(ino) for ino in inos)
         return [found[0] for found in keys if found]
 
