@@ -58,7 +58,7 @@ log = logging.getLogger("ckptfs.tier")
 
 CALLS_AT_ONCE = 16
 ENTRIES_AT_ONCE = 16  # etcd accepts 128 operations in a transaction
-LOGGED_OBJECTS = 5000  # between two log lines
+LOG_EVERY_S = 5.0
 PROGRESS_S = 2.0
 RETRY_FOR_S = 60.0
 
@@ -102,6 +102,7 @@ class Importer:
         self._on_progress = on_progress
         self._on_objects = on_objects
         self._reported_s = 0.0
+        self._logged_s = float("-inf")
         self._etcd = etcd
         self._store = store
         self._next_inos = next_inos
@@ -170,6 +171,9 @@ class Importer:
         if trio.current_time() > self._reported_s + PROGRESS_S:
             self._reported_s = trio.current_time()
             self._on_progress()
+        if trio.current_time() > self._logged_s + LOG_EVERY_S:
+            self._logged_s = trio.current_time()
+            log.info("imported %d files and directories so far", self.imported)
 
     def _describe(self, listed: ListedObject) -> _Found | None:
         """Returns the inode that an object describes, or None. Runs in a thread."""
@@ -246,8 +250,6 @@ class Importer:
         if (await self._etcd.txn(txn)).succeeded:
             for each in found:
                 self.imported += 1
-                if self.imported % LOGGED_OBJECTS == 0:
-                    log.info("imported %d files and directories so far", self.imported)
                 if stat.S_ISDIR(each.attr.mode):
                     self._directories[each.parts] = each.attr.ino
         elif len(found) > 1:  # some of the names exist: create the others one by one
