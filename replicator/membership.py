@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable
+from typing import Protocol
 
 import msgspec
 import trio
@@ -46,11 +46,21 @@ def needs_update(
     return published != record and age_s >= members / STATISTICS_PER_S
 
 
+class LocalNode(Protocol):
+    """This node, as its membership sees it."""
+
+    def describe(self) -> NodeRecord:
+        """Returns the record that this node publishes about itself."""
+
+    def members_changed(self) -> None:
+        """Called after nodes have joined, left or changed their records."""
+
+
 class Membership:
     """Keeps this node's record in etcd and knows the live nodes.
 
-    *describe* returns this node's current record. `members`: the live nodes by name, as far as this node knows. They
-    are also stored in *state*, so that a new worker knows them at once.
+    `members`: the live nodes by name, as far as this node knows. They are also stored in *state*, so that a new worker
+    knows them at once.
     """
 
     def __init__(
@@ -58,14 +68,12 @@ class Membership:
         etcd: Etcd,
         node: str,
         state: ClusterState,
-        describe: Callable[[], NodeRecord],
+        local: LocalNode,
         lease_s: float,
-        on_change: Callable[[], None] = lambda: None,
     ) -> None:
-        self._on_change = on_change
         self._etcd = etcd
         self._node = node
-        self._describe = describe
+        self._local = local
         self._lease_s = lease_s
         self._has_left = False
         self._valid_until_s = 0.0
@@ -114,7 +122,7 @@ class Membership:
             self.lease = await self._etcd.grant(math.ceil(self._lease_s))
             self._published = None
         self._valid_until_s = began_s + self._lease_s * VALID_SHARE
-        record = self._describe()
+        record = self._local.describe()
         now_s = trio.current_time()
         if needs_update(self._published, record, now_s - self._published_s, len(self.members)):
             await self._etcd.txn(Txn().put(node_key(self._node), encode(record), self.lease))
@@ -158,7 +166,7 @@ class Membership:
         self.members = members
         with self._state.index.transaction():
             self._state.set_members(members)
-        self._on_change()
+        self._local.members_changed()
 
     @property
     def is_known(self) -> bool:

@@ -72,8 +72,7 @@ class Admission:
         full_wait_s: float,
     ) -> None:
         self.full_wait_s = full_wait_s
-        self._uses_passthrough = owner.uses_passthrough
-        self._has_passthrough = owner.has_passthrough
+        self._owner = owner
         self._arena = open_files.arena
         self._open_files = open_files
         self._paths = paths
@@ -90,11 +89,11 @@ class Admission:
 
     async def make_room_for_writer(self, ino: int) -> None:
         """Frees space for the expected size of a file, and decides whether the kernel writes to it directly."""
-        if self._uses_passthrough(ino) is None and ino in self._writers:
+        if self._owner.uses_passthrough(ino) is None and ino in self._writers:
             self._learn_size(ino)  # it was closed and opened again
         self._update()
         writer = self._writers[ino]
-        if self._uses_passthrough(ino) is not None or not self._has_passthrough():
+        if self._owner.uses_passthrough(ino) is not None or not self._owner.has_passthrough():
             return
         needed_bytes = self._needed_for_passthrough(ino, writer)
         if writer.predicted is not None and self._free_bytes < needed_bytes <= self._size_bytes:
@@ -224,7 +223,7 @@ class Admission:
             if ino == except_ino:
                 came_before = False
                 continue
-            is_moved_by_kernel = self._uses_passthrough(ino)
+            is_moved_by_kernel = self._owner.uses_passthrough(ino)
             uses_passthrough = (
                 writer.uses_passthrough if is_moved_by_kernel is None else is_moved_by_kernel
             )

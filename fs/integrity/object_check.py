@@ -16,7 +16,7 @@ import stat
 import threading
 from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import trio
 import trio.lowlevel
@@ -125,37 +125,43 @@ def is_updated_by_its_owner(
     return isinstance(answer, ObjectInfo) and stat.S_ISREG(found.mode) and is_foreign
 
 
+class ObjectRecords(Protocol):
+    """Keeps the records of objects, for one mount or for a cluster."""
+
+    def is_publisher(self) -> bool:
+        """Returns whether this node uploads, and so is responsible for checking all objects."""
+
+    def is_elsewhere(self, ino: int, version: int) -> bool:
+        """Returns whether another node has this version of a file, so that an eviction need not ask the store."""
+
+    def renew(self, stored: StoredObject) -> None:
+        """Records an object of which only the ETag has changed."""
+
+    def upload_again(self, stored: StoredObject) -> None:
+        """Uploads a file whose object is missing."""
+
+
 class ObjectCheck:
     """Checks the objects recorded in *transfer*.
 
     - *is_pending* returns whether a change of a key is in progress, which makes the store's answer meaningless.
-    - *upload_again* is called for missing objects, *renew* for objects of which only the ETag changed.
-    - *is_elsewhere* returns whether another node stores this version of a file, so that it can be evicted here without
-      asking the store.
     - *refusals* returns how many requests the store has refused so far.
-    - *may_check* returns whether this node is responsible for checking all objects.
     """
 
     def __init__(
         self,
         transfer: TransferContext,
+        records: ObjectRecords,
         *,
         is_pending: Callable[[str], bool],
-        upload_again: Callable[[StoredObject], None],
-        renew: Callable[[StoredObject], None],
-        is_elsewhere: Callable[[int, int], bool] = lambda ino, version: False,
-        refusals: Callable[[], int] = int,
-        may_check: Callable[[], bool] = lambda: True,
+        refusals: Callable[[], int],
     ) -> None:
         self._store = transfer.store
         self._transfer = transfer
         self._objects = transfer.objects
         self._is_pending = is_pending
-        self._upload_again = upload_again
-        self._renew = renew
-        self._is_elsewhere = is_elsewhere
+        self._records = records
         self._refusals = refusals
-        self._may_check = may_check
         self._trusts_until_s = float("-inf")
         self._timeout_s = ANSWER_TIMEOUT_S
         self._is_due = False  # an object was missing, so others may be missing too
@@ -183,7 +189,7 @@ class ObjectCheck:
             return  # the file changed during the request
         elif isinstance(answer, ObjectInfo) and has_same_contents(self._objects, found, answer):
             self._lost.pop(found.key, None)
-            self._renew(found._replace(etag=answer.etag))
+            self._records.renew(found._replace(etag=answer.etag))
         elif is_updated_by_its_owner(self._objects, found, answer):
             self._outdated[found.key] = found
         elif isinstance(answer, ObjectInfo | ObjectMissing):
@@ -214,7 +220,7 @@ class ObjectCheck:
             log.warning(
                 "%s was deleted or replaced in the object store; it counts as not uploaded", url
             )
-            self._upload_again(found)
+            self._records.upload_again(found)
 
     async def _has_other_object(self, found: StoredObject) -> bool:
         """Returns whether the object store has the same contents under another name of the file."""
@@ -241,7 +247,7 @@ class ObjectCheck:
                 found for found in self._objects.of(attr.ino) if found.version == attr.version
             ]
             for attr in files
-            if not self._is_elsewhere(attr.ino, attr.version)
+            if not self._records.is_elsewhere(attr.ino, attr.version)
         }
         inos = {attr.ino for attr in files}
         if not objects or trio.current_time() < self._trusts_until_s:
@@ -281,7 +287,9 @@ class ObjectCheck:
         refusals = self._refusals()
         while True:
             await trio.sleep(POLL_INTERVAL_S)
-            if not self._may_check() or (not self._is_due and self._refusals() == refusals):
+            if not self._records.is_publisher() or (
+                not self._is_due and self._refusals() == refusals
+            ):
                 continue
             refusals, self._is_due = self._refusals(), False
             began_s = trio.current_time()

@@ -19,16 +19,14 @@ from __future__ import annotations
 import logging
 import stat
 import time
-from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 import trio
 
 from fs.cache.open_files import OpenFiles
 from fs.cache.replica_reader import ReplicaIndex
-from fs.integrity.checksums import Digests
 from fs.integrity.copy_reader import describe_blocks
 from fs.integrity.repair import Repairer, RepairFailed
 from fs.integrity.stable_file import (
@@ -45,6 +43,7 @@ from fs.integrity.stable_file import (
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
 from fs.storage.base import RangeReader
+from fs.storage.files.checksums import Digests
 from fs.threads import run_in_thread
 from fs.types import Attr, Fault
 
@@ -100,42 +99,49 @@ class ScrubState(msgspec.Struct):
 
 @dataclass(frozen=True)
 class ScrubContext:
-    """The files to verify, and the other copies for repairs (*objects*, read from *store*).
-
-    *is_clean* returns whether an inode has no pending changes in the object store.
-    """
+    """The files to verify, and the other copies for repairs (*objects*, read from *store*)."""
 
     index: Index
     open_files: OpenFiles
     objects: ReplicaIndex
     store: RangeReader
     paths: ObjectKeys
-    is_clean: Callable[[int], bool]
     fault: Fault
+
+
+class ScrubOwner(Protocol):
+    """The node, as its scrubber sees it."""
+
+    def is_clean(self, ino: int) -> bool:
+        """Returns whether an inode has no pending changes in the object store."""
+
+    def is_busy(self) -> bool:
+        """Returns whether transfers are running, so that scrubbing should be slow."""
+
+    def on_repaired(self, ino: int) -> None:
+        """Called in a thread after a file was repaired."""
 
 
 class Scrubber:
     """Verifies the arena of one node.
 
-    `run` makes the background passes; a *rate_bytes_s* of 0 turns them off. *busy* returns whether transfers to or
-    from the object store run. *timeout_s* limits how long a repair waits for an unreachable store. *on_repaired* is
-    called in a thread with the inode of each repaired file.
+    `run` makes the background passes; a *rate_bytes_s* of 0 turns them off. *timeout_s* limits how long a repair waits
+    for an unreachable store.
     """
 
     def __init__(
         self,
         context: ScrubContext,
+        owner: ScrubOwner,
         *,
         rate_bytes_s: float,
         period_s: float,
-        busy: Callable[[], bool] = lambda: False,
         timeout_s: float = 60.0,
-        on_repaired: Callable[[int], None] = lambda ino: None,
     ) -> None:
         self._context = context
         self._rate_bytes_s = rate_bytes_s
         self._period_s = period_s
-        self._busy = busy
+        self._owner = owner
         self._limiter = trio.CapacityLimiter(2)  # its own threads, so that uploads do not wait
         self._repairer = Repairer(
             context.store, context.objects, context.fault, timeout_s=timeout_s
@@ -146,7 +152,6 @@ class Scrubber:
         query = "SELECT value FROM note WHERE key=?"
         row = context.index.db.execute(query, (NOTE,)).fetchone()
         self._state = ScrubState() if row is None else msgspec.json.decode(row[0], type=ScrubState)
-        self._on_repaired = on_repaired
 
     # background passes
 
@@ -195,7 +200,7 @@ class Scrubber:
         log.info("scrub pass finished: %d files, %d bytes", state.last_files, state.last_bytes)
 
     async def _limit_rate(self, count: int) -> None:
-        rate = self._rate_bytes_s / (BUSY_DIVISOR if self._busy() else 1)
+        rate = self._rate_bytes_s / (BUSY_DIVISOR if self._owner.is_busy() else 1)
         now_s = trio.current_time()
         self._next_s = max(now_s, self._next_s) + count / rate
         await trio.sleep_until(self._next_s)
@@ -274,14 +279,14 @@ class Scrubber:
             text += ": damaged again after its repair; check this node's memory"
             return self._record_damage(attr, text, lasting=False)
         # Drop the kernel's cached pages before the file counts as intact, so that readers see the repaired bytes.
-        await run_in_thread(self._on_repaired, attr.ino, abandon_on_cancel=True)
+        await run_in_thread(self._owner.on_repaired, attr.ino, abandon_on_cancel=True)
         self._state.repaired_bytes += sum(digests.extent(block)[1] for block in wrong)
         return self._record_repair(attr.ino, text)
 
     def _restore_missing(self, attr: Attr, text: str) -> Finding:
         """Handles a backing file that is missing or unreadable: evicts the file if another copy exists."""
         context = self._context
-        if not context.is_clean(attr.ino) or not self._repairer.copies(attr):
+        if not self._owner.is_clean(attr.ino) or not self._repairer.copies(attr):
             return self._record_damage(attr, f"{text}, and there is no other copy", lasting=True)
         if context.open_files.is_open(attr.ino):
             text += "; it will be repaired when the file is closed"

@@ -17,8 +17,8 @@ import logging
 import os
 import stat
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterable
-from typing import cast
+from collections.abc import Iterable
+from typing import Protocol, cast
 
 from fs.cache.manager import CacheManager
 from fs.cache.open_files import OpenFiles, with_backing_status
@@ -70,13 +70,22 @@ def _mode_without_privileges(mode: int) -> int:
     return mode & ~stat.S_ISGID if mode & stat.S_IXGRP else mode
 
 
+class CopyChecks(Protocol):
+    """Delays calls until the copies of a file, in the store or on other nodes, allow them. Raises FsError."""
+
+    async def wait_fsync(self, ino: int) -> None:
+        """Waits in fsync(2) for the copies that the rules require."""
+
+    async def check_contents(self, attr: Attr, flags: int) -> None:
+        """Checks a file of a cluster before an open that keeps its contents."""
+
+
 class Vfs:
     """The filesystem of one node. Errors are FsError with the errno of the system call.
 
     - *cache* loads contents that are not in the arena; None if all files are only here.
     - *virtual_xattrs* shows and controls the uploads; None if there are none.
-    - *wait_copies*: fsync(2) also waits for this, for example until the file is replicated.
-    - *check_contents*: called with the attributes and the flags before an open that keeps the contents.
+    - *copies*: None if all files are only here.
     - *key_checks* refuses names that the object store cannot store; None without an object store.
     """
 
@@ -88,8 +97,7 @@ class Vfs:
         fault: Fault = no_fault,
         cache: CacheManager | None = None,
         virtual_xattrs: VirtualXattrs | None = None,
-        wait_copies: Callable[[int], Awaitable[None]] | None = None,
-        check_contents: Callable[[Attr, int], Awaitable[None]] | None = None,
+        copies: CopyChecks | None = None,
         key_checks: KeyChecks | None = None,
     ) -> None:
         self.index = index
@@ -100,9 +108,8 @@ class Vfs:
         self.open_files = open_files
         self.arena = open_files.arena
         self._cache = cache
-        self.virtual_xattrs = virtual_xattrs or VirtualXattrs(index, open_files, None, lambda: None)
-        self._wait_copies = wait_copies
-        self._check_contents = check_contents
+        self.virtual_xattrs = virtual_xattrs or VirtualXattrs(index, open_files, None, None)
+        self._copies = copies
         self.unclosed = UnclosedFiles(
             index, open_files, self.flush, self.release, has_copies=cache is not None
         )
@@ -480,8 +487,8 @@ class Vfs:
         """
         attr = self._attr_with_contents(ino)
         if self.shared is not None:
-            if self._check_contents is not None and attr.size and not flags & os.O_TRUNC:
-                await self._check_contents(attr, flags)
+            if self._copies is not None and attr.size and not flags & os.O_TRUNC:
+                await self._copies.check_contents(attr, flags)
             await self.shared.open_file(attr, op.op_id)
             attr = self._attr_with_contents(ino)
         writable = flags & os.O_ACCMODE != os.O_RDONLY
@@ -540,10 +547,10 @@ class Vfs:
         ino = fh & FH_INO_MASK
         if fh & FH_WRITABLE:
             # stores through a mapping do not change the mtime, but must be replicated or uploaded too
-            mapped = self._wait_copies is not None and self.open_files.may_be_mapped(ino)
+            mapped = self._copies is not None and self.open_files.may_be_mapped(ino)
             await self._finish_version(ino, mapped=mapped)
-        if self._wait_copies is not None:
-            await self._wait_copies(ino)
+        if self._copies is not None:
+            await self._copies.wait_fsync(ino)
 
     async def release(self, fh: int) -> None:
         """Ends one open, after all its descriptors and mappings are closed."""

@@ -2,7 +2,7 @@
 
     user.ckptfs.state       read only: writing, local, uploading, held, skipped, durable, remote
                             (fs.upload.durability); in a cluster writing, local, replicated, remote,
-                            lost (mount.control.cluster_commands)
+                            lost (mount.control.handlers.cluster)
     user.ckptfs.generation  read only: the version number of the contents
     user.ckptfs.digest      read only: XXH3-128 of this version in hex; ENODATA until it is known
     user.ckptfs.persist     "always" or "never": overrides the policy for this file, or for everything
@@ -31,7 +31,7 @@ from fs.cache.open_files import OpenFiles
 from fs.errors import FsError
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
-from fs.policy.overrides import OVERRIDES, PERSIST
+from fs.posix.overrides import OVERRIDES, PERSIST
 from fs.types import ROOT_INO, Attr
 
 PREFIX = b"user.ckptfs."
@@ -62,7 +62,7 @@ class VirtualXattrs:
     """Reads and sets the virtual attributes for the VFS.
 
     - *durable*: controls the uploads; None without an object store.
-    - *states* returns the object that knows the states of files; None if they have no copies elsewhere.
+    - *states* knows the states of files; None if they have no copies elsewhere.
     - *persist* uploads everything at or below a key, on whichever node publishes; default: that of *durable*.
     """
 
@@ -71,7 +71,7 @@ class VirtualXattrs:
         index: Index,
         open_files: OpenFiles,
         durable: DurabilityControl | None,
-        states: Callable[[], FileStates | None],
+        states: FileStates | None,
         persist: Callable[[str], Awaitable[object]] | None = None,
     ) -> None:
         self._persist = persist
@@ -84,21 +84,20 @@ class VirtualXattrs:
 
     def state_of(self, attr: Attr) -> str:
         """Returns the state in one word, or "" for an inode without contents."""
-        if (states := self._states()) is not None:
-            return states.state_of(attr)
+        if self._states is not None:
+            return self._states.state_of(attr)
         if not stat.S_ISREG(attr.mode):
             return ""
         return "writing" if self._open_files.has_writers(attr.ino) else "local"
 
     def digest_of(self, attr: Attr) -> str | None:
         """Returns the checksum of a file, if it is known."""
-        states = self._states()
-        return None if states is None else states.digest_of(attr)
+        return None if self._states is None else self._states.digest_of(attr)
 
     async def look_up(self, inos: Sequence[int]) -> None:
         """Asks other nodes for the states of files."""
-        if (states := self._states()) is not None:
-            await states.look_up(inos)
+        if self._states is not None:
+            await self._states.look_up(inos)
 
     def get(self, attr: Attr, name: bytes) -> bytes | None:
         """Returns the value of a read-only attribute, None for any other name. Raises FsError ENODATA."""

@@ -159,7 +159,6 @@ class Ownership:
 
     - *knows*: the arena was the last owner, and has recorded the contents of the store.
     - *takes_over*: replace any other owner.
-    - *is_active*: whether this node renews the claim of its cluster.
     """
 
     def __init__(
@@ -169,9 +168,7 @@ class Ownership:
         *,
         knows: bool = False,
         takes_over: bool = False,
-        is_active: Callable[[], bool] = lambda: True,
     ) -> None:
-        self._is_active = is_active
         self._store = store
         self._me = me
         self._was_last_owner = knows
@@ -287,10 +284,10 @@ class Ownership:
         self._store.put(OWNER_KEY, msgspec.json.encode(record), {}, etag)
         self._valid_until_s = float("-inf") if released else began_s + VALID_S
 
-    async def run(self) -> None:
-        """Renews the claim until cancelled."""
+    async def run(self, is_active: Callable[[], bool] = lambda: True) -> None:
+        """Renews the claim until cancelled. *is_active*: whether this node renews the claim of its cluster."""
         while True:
-            if not self._is_active():
+            if not is_active():
                 await trio.sleep(RETRY_S)
                 continue
             wait_s = RENEW_S

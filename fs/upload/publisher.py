@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Mapping
-from functools import cached_property, partial
+from functools import partial
 from typing import NamedTuple, TypeVar
 
 import trio
@@ -65,15 +65,14 @@ class Publisher:
     """Publishes according to *schedule*, and runs the keeper of *names* and *site*. `run` must be running."""
 
     def __init__(
-        self, transfer: TransferContext, schedule: Schedule, names: Names, site: Callable[[], Site]
+        self, transfer: TransferContext, schedule: Schedule, names: Names, site: Site
     ) -> None:
         self.differences = schedule.differences
         self.schedule = schedule
         self.transfer = transfer
         self.writer = ObjectWriter(transfer, schedule.differences)
         self.safe = SafeStore(transfer, schedule, names, self.reconsider)
-        self._names = names
-        self._site = site
+        self.keeper = Keeper(schedule.book, names, site, self.safe)
         self.claimed: dict[str, trio.Event] = {}  # keys that are uploaded beside a round
         self._uploads: dict[tuple[str, int, int], MultipartUpload] = {}  # by key, inode, version
         self._abandoned = AbandonedUploads(transfer, self._is_wanted)
@@ -83,11 +82,6 @@ class Publisher:
         self._wakeup = trio.Event()
         self._progress = trio.Event()
         self.nursery: trio.Nursery | None = None
-
-    @cached_property
-    def keeper(self) -> Keeper:
-        # created late, because the site of a cluster needs the publisher
-        return Keeper(self.schedule.book, self._names, self._site(), self.safe)
 
     # events
 

@@ -83,19 +83,13 @@ def after_reload(
 
 
 class ClusterRules:
-    """Keeps `policy` equal to the rules of the cluster. *own*: the rules in the settings of this *node*.
+    """Keeps `policy` equal to the rules of the cluster. *own*: the rules in the settings of this *node*."""
 
-    *on_change* is called when `policy` changes after `run` has started.
-    """
-
-    def __init__(
-        self, index: Index, node: str, own: list[Rule], on_change: Callable[[], None]
-    ) -> None:
+    def __init__(self, index: Index, node: str, own: list[Rule]) -> None:
         self._index = index
         self._node = node
         self._own = own
-        self._on_change = on_change
-        self._is_running = False
+        self._on_change: Callable[[], None] | None = None  # while `run` runs
         self._problem = ""
         self.own_fingerprint = fingerprint(own)
         self.record = self._decode(index.note(RECORD_NOTE))
@@ -130,14 +124,14 @@ class ClusterRules:
         node = self._node if self.record is None else self.record.node
         return {"rules": rules, "node": node, "changed": changed, "are_own": rules == self._own}
 
-    async def run(self, etcd: Etcd) -> None:
-        """Follows changes until cancelled."""
-        self._is_running = True
+    async def run(self, etcd: Etcd, on_change: Callable[[], None]) -> None:
+        """Follows changes until cancelled. *on_change* is called when `policy` changes."""
+        self._on_change = on_change
 
-        async def on_change(kvs: list[Kv], snapshot_revision: int) -> None:
+        async def on_event(kvs: list[Kv], snapshot_revision: int) -> None:
             await self.refresh(etcd)
 
-        await follow(etcd, RULES_KEY, on_change)
+        await follow(etcd, RULES_KEY, on_event)
 
     async def _offer(self, etcd: Etcd, *, may_replace: bool) -> None:
         kvs, _ = await etcd.get_range(*below(NODES))
@@ -195,7 +189,7 @@ class ClusterRules:
             if record.rules == self._own:
                 self._index.set_note(AGREED_NOTE, self.own_fingerprint.encode())
         self.record = record
-        if self.policy.replace(record.rules) and self._is_running:
+        if self.policy.replace(record.rules) and self._on_change is not None:
             log.info("applying the rules from node %s: %s", record.node, _summary(record.rules))
             self._on_change()
 

@@ -31,7 +31,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from fs.fuse.syscalls import libc
+from fs.storage.files.syscalls import libc
 from mount.daemon.supervision.refusal import RequestRefusal
 from mount.daemon.supervision.restarts import Restarts
 from mount.daemon.supervision.shutdown import Shutdown

@@ -41,7 +41,9 @@ from fs.threads import run_in_thread
 from fs.types import ROOT_INO, Change, Op
 from mount.config.settings import Settings
 from mount.control.server import ControlServer
-from mount.daemon.local_mount import LocalMount
+from mount.daemon.builder import WorkerParts, build_worker, import_stages
+from mount.daemon.opening import open_resources, settings_in
+from mount.daemon.parts.kind import MountKind
 from mount.monitoring import log_format
 from mount.monitoring.access_log import AccessLog
 from mount.monitoring.metrics import Metrics
@@ -64,27 +66,6 @@ def _exit_with_supervisor(supervisor_pid: int) -> None:
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != supervisor_pid:
         sys.exit("the supervisor exited before its worker started")
-
-
-def _import_mount_class(settings: dict[str, Any]) -> type[LocalMount]:
-    """Returns the class for a mount with these settings. Imports only its modules, because imports are slow."""
-    if settings["cluster"] and settings["durable"]:
-        from mount.daemon.durable_cluster_node import DurableClusterNode
-
-        return DurableClusterNode
-    if settings["cluster"]:
-        from mount.daemon.cluster_node import ClusterNode
-
-        return ClusterNode
-    if settings["durable"] and settings.get("read_only"):
-        from mount.daemon.read_only_mount import ReadOnlyMount
-
-        return ReadOnlyMount
-    if settings["durable"]:
-        from mount.daemon.durable_mount import DurableMount
-
-        return DurableMount
-    return LocalMount
 
 
 class SupervisorLink:
@@ -142,7 +123,7 @@ class SupervisorLink:
         _exit_with_supervisor(self._supervisor_pid)
         self.report_standby()
 
-    async def serve(self, mount: LocalMount) -> None:
+    async def serve(self, mount: MountKind) -> None:
         """Answers the supervisor: a pong shows that the event loop runs. Exits the process if the link closes."""
         self._socket.setblocking(False)
         link = trio.socket.from_stdlib_socket(self._socket)
@@ -158,25 +139,32 @@ class SupervisorLink:
             await mount.leave()
             os._exit(0)
 
-    async def _drain(self, mount: LocalMount, timeout_s: float) -> None:
+    async def _drain(self, mount: MountKind, timeout_s: float) -> None:
         left = await mount.commands.drain_before_exit(timeout_s)
         self.send(type="drained", left=left)
 
 
-async def _serve(mount: LocalMount, link: SupervisorLink, control: socket.socket) -> None:
-    vfs, commands, session = mount.vfs, mount.commands, mount.session
-    settings, errors = mount.settings, session.stats.failures
+async def _serve(
+    parts: WorkerParts,
+    session: Session,
+    arguments: dict[str, Any],
+    link: SupervisorLink,
+    control: socket.socket,
+) -> None:
+    vfs, mount, resources = parts.vfs, parts.kind, parts.core.resources
+    commands, settings, errors = mount.commands, resources.settings, session.stats.failures
+    run_dir = Path(arguments["run_dir"])
     metrics = Metrics(
         settings.name,
-        mount.run_dir,
+        run_dir,
         vfs,
         commands,
-        mount.activity,
+        parts.core.activity,
         errors,
-        mount.store,
+        resources.store,
         mount.keeping,
     )
-    server = MetricsServer(settings.metrics, metrics, mount.run_dir)
+    server = MetricsServer(settings.metrics, metrics, run_dir)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(link.serve, mount)
         await nursery.start(session.run)
@@ -185,21 +173,21 @@ async def _serve(mount: LocalMount, link: SupervisorLink, control: socket.socket
         except CkptfsError as error:
             link.send(type="failed", error=str(error))
             os._exit(1)
-        await _set_root(vfs, mount.arguments["root"] if mount.fresh else {})
+        await _set_root(vfs, arguments["root"] if resources.fresh else {})
         control_server = ControlServer(
             vfs,
             commands,
             metrics_url=server.url,
-            activity=mount.activity,
-            store=mount.store,
+            activity=parts.core.activity,
+            store=resources.store,
             keeping=mount.keeping,
-            evictor=None if mount.cache is None else mount.cache.evictor,
+            evictor=None if parts.cache is None else parts.cache.manager.evictor,
             access_log=AccessLog(vfs, session.stats),
         )
         nursery.start_soon(control_server.serve, control)
         nursery.start_soon(server.serve)
         nursery.start_soon(_report_serving, session, link)
-        nursery.start_soon(_sweep, mount)
+        nursery.start_soon(_sweep, parts, run_dir)
         nursery.start_soon(vfs.unclosed.run)
         gc.freeze()  # a full collection would examine the clients of etcd and S3 for 40 ms
         # a catalog that never waits is faster with a single task
@@ -226,26 +214,25 @@ async def _report_serving(session: Session, link: SupervisorLink) -> None:
     link.send(type="serving", lane=session.lane, why_plain=session.why_plain())
 
 
-async def _sweep(mount: LocalMount) -> None:
+async def _sweep(parts: WorkerParts, run_dir: Path) -> None:
     """Frees unused files, collects garbage and rotates the log from time to time, until cancelled."""
-    vfs = mount.vfs
+    vfs = parts.vfs
     collected_s = time.monotonic()
     while True:
         await trio.sleep(SWEEP_PERIOD_S)
         vfs.sweep()
-        period_s = GC_PERIOD_S if mount.count_changes() < MANY_CHANGES else GC_LONG_PERIOD_S
+        changes = 0 if parts.uploads is None else parts.uploads.differences.count()
+        period_s = GC_PERIOD_S if changes < MANY_CHANGES else GC_LONG_PERIOD_S
         if time.monotonic() > collected_s + period_s and not vfs.open_files.writing_inodes():
             gc.collect()  # it delays all requests
             collected_s = time.monotonic()
-        await run_in_thread(log_format.rotate, mount.run_dir / "log")
+        await run_in_thread(log_format.rotate, run_dir / "log")
 
 
 def _exit_unless_compatible(arguments: dict[str, Any], link: SupervisorLink) -> None:
     """Exits if this worker cannot take over. It then never reports "standby", so the running one continues."""
     try:
-        # a supervisor of another version may pass keys that do not exist in this one
-        keys = arguments["settings"].keys() & Settings.__struct_fields__
-        settings = msgspec.convert({key: arguments["settings"][key] for key in keys}, Settings)
+        settings = settings_in(arguments)
         require_same_formats(Path(arguments["run_dir"]), in_cluster=bool(settings.cluster))
     except (CkptfsError, msgspec.ValidationError) as error:
         link.send(type="failed", error=str(error))
@@ -272,7 +259,7 @@ def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     link = SupervisorLink(arguments["link_fd"], arguments["supervisor_pid"])
     control = socket.socket(fileno=arguments["control_fd"])
-    mount_class = _import_mount_class(arguments["settings"])
+    import_stages(arguments["settings"])
     if not arguments.get("is_first"):
         _exit_unless_compatible(arguments, link)
     gc.collect()
@@ -287,10 +274,11 @@ def main() -> None:
         on_progress = functools.partial(link.send, type="opening")
         if message["fresh"]:
             _prepare_formats(arguments, on_progress)
-        mount = mount_class(
-            arguments, table, fault, fresh=message["fresh"], on_progress=on_progress
+        resources, access = open_resources(
+            arguments, fault, fresh=message["fresh"], on_progress=on_progress
         )
-        mount.open()
+        parts = build_worker(resources, access)
+        parts.kind.recover(parts.vfs, table.opens())
     except IndexDamaged as error:
         advice = "nothing was changed; to start with an empty mount and keep the old files, pass --set-aside"
         link.send(type="failed", error=f"{error}; {advice}")
@@ -300,11 +288,12 @@ def main() -> None:
         sys.exit(1)
     link.send(type="opened")
     _, (device_fd,) = link.wait_for("serve")
-    mount.open_session(device_fd)
-    pyfuse3.trio = trio_for_pyfuse3(mount.session)  # type: ignore[attr-defined]
-    ops = FuseOps(mount.vfs, mount.session.stats)
-    pyfuse3.init(ops, f"/dev/fd/{mount.session.theirs.fileno()}", {"default_permissions"})
+    cache = None if parts.cache is None else parts.cache.manager
+    session = parts.core.kernel.connect(device_fd, table, cache, is_shared=access is not None)
+    pyfuse3.trio = trio_for_pyfuse3(session)  # type: ignore[attr-defined]
+    ops = FuseOps(parts.vfs, session.stats)
+    pyfuse3.init(ops, f"/dev/fd/{session.theirs.fileno()}", {"default_permissions"})
     try:
-        trio.run(_serve, mount, link, control)
+        trio.run(_serve, parts, session, arguments, link, control)
     finally:
         pyfuse3.close(unmount=False)

@@ -7,26 +7,25 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import trio
 
 from fs.checkpoints.keeping.records import OpenWriter, pack
 from fs.policy.keeping.local_site import OwnFiles
 from replicator.checkpoints.keys import WRITING, arena_key, value_of
 from replicator.etcd import RETRY_S, Etcd, EtcdError, Txn, below
+from replicator.membership import Membership
 
 POLL_S = 0.05
 MAX_MARKS = 1000
 
 
 class OpenMarks:
-    """The marks of the files in *own*. *lease* returns this node's lease: with a new one, its key may be gone."""
+    """The marks of the files in *own*. With a new lease in *membership*, this node's key may be gone."""
 
-    def __init__(self, etcd: Etcd, own: OwnFiles, lease: Callable[[], int]) -> None:
+    def __init__(self, etcd: Etcd, own: OwnFiles, membership: Membership) -> None:
         self._etcd = etcd
         self._own = own
-        self._lease = lease
+        self._membership = membership
 
     async def run(self) -> None:
         key = arena_key(WRITING, self._own.arena)
@@ -35,9 +34,9 @@ class OpenMarks:
         while True:
             writers = set(self._own.writers())
             marks, before = sorted(writers & before)[:MAX_MARKS], writers
-            if (marks, self._lease()) != published:
+            if (marks, self._membership.lease) != published:
                 try:
-                    published = marks, self._lease()
+                    published = marks, self._membership.lease
                     await self._etcd.txn(
                         Txn().put(key, pack(marks)) if marks else Txn().delete(key)
                     )

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import contextlib
 import stat
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Protocol
 
 from fs.cache.open_files import OpenFiles
@@ -60,12 +60,21 @@ class InodeListener(Protocol):
     def note_attributes(self, before: Attr, now: Attr) -> None: ...
 
 
+class LocalContents(Protocol):
+    """Deletes files (node ids) on this node after other nodes have changed them."""
+
+    def drop(self, ino: int) -> None:
+        """Deletes the local contents of a file, which are those of another version."""
+
+    def free(self, ino: int) -> None:
+        """Deletes an inode that has lost its last name, unless it is open."""
+
+
 class Inodes(ChangeRecorder):
     """The inodes of a cluster that this node knows. Implements replicator.metadata.transactions.Learner.
 
     Records the files that fs.metadata.catalog.LocalCatalog creates on this node, which etcd does not have yet. *kept*
-    keeps versions that are overwritten. *uploads* notes changes, if this node can upload. *on_dropped* is called with
-    node ids whose bytes are outdated, *on_freed* with those that lost their last name.
+    keeps versions that are overwritten. *uploads* notes changes, if this node can upload.
     """
 
     def __init__(
@@ -74,15 +83,13 @@ class Inodes(ChangeRecorder):
         index: Index,
         open_files: OpenFiles,
         kept: KeptVersions,
-        on_dropped: Callable[[int], None],
-        on_freed: Callable[[int], None],
+        contents: LocalContents,
         uploads: InodeListener | None = None,
     ) -> None:
         self.kept = kept
         self.previous_logs = PreviousCopies(open_files.arena)
         self.lost_lines = LostLines(index)
-        self._on_dropped = on_dropped
-        self._on_freed = on_freed
+        self._contents = contents
         self._uploads = uploads
         self.cache = RecordCache(index, me.arena)
         self.get = self.cache.get
@@ -111,9 +118,9 @@ class Inodes(ChangeRecorder):
             raise
         dropped, freed = self._dropped, self._freed
         for node in dropped:
-            self._on_dropped(node)
+            self._contents.drop(node)
         for node in freed:
-            self._on_freed(node)
+            self._contents.free(node)
 
     # replicator.metadata.transactions.Learner
 

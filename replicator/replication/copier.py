@@ -13,18 +13,18 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
+from typing import Protocol
 
 import trio
 from trio.lowlevel import ParkingLot
 
+from fs.cache.fetcher import Fetcher
 from fs.errors import FsError
-from fs.integrity.checksums import Digests
 from fs.storage.base import StoreError
 from fs.storage.retry import Backoff
 from fs.threads import run_in_thread
 from replicator.etcd import RETRY_S, EtcdError, Kv, Txn, follow
-from replicator.logs.copying import LogCopier
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.metadata.records import (
     Record,
@@ -38,7 +38,7 @@ from replicator.replication.copy_queue import NEW, REPAIR, CopyJob, CopyQueue
 from replicator.replication.locations import FILES_PER_READ, ReplicaLocations
 from replicator.replication.replica_space import ReplicaSpace
 from replicator.schema import BadRecord
-from replicator.transport.peer_client import PeerKey
+from replicator.transport.peer_client import PeerClient, PeerKey
 
 log = logging.getLogger("ckptfs.copies")
 
@@ -53,10 +53,19 @@ class CopyPostponed(Exception):
     """A file cannot be copied now; the message says why."""
 
 
+class LogCopies(Protocol):
+    """Copies growing logs (replicator.logs.copying), by inode number."""
+
+    def pause_s(self, number: int) -> float:
+        """Returns how long the next copy of a file has to wait."""
+
+    async def copy(self, number: int) -> None:
+        """Copies the current version of a log from another node. Raises FsError."""
+
+
 class ReplicaCopier:
     """Fetches the files that this node is to store, and publishes its copies in etcd.
 
-    *fetch* downloads a file into the cache. *describe* asks another node for checksums, and runs in a thread.
     *turn* returns an event if a file has to wait for the copy of a more important one.
     *logs* copies logs; without it, they are copied like other files.
     """
@@ -65,10 +74,10 @@ class ReplicaCopier:
         self,
         metadata: ClusterMetadata,
         locations: ReplicaLocations,
-        fetch: Callable[[int], Awaitable[None]],
-        describe: Callable[[PeerKey], Digests],
+        fetcher: Fetcher,
+        peers: PeerClient,
         space: ReplicaSpace,
-        logs: LogCopier | None = None,
+        logs: LogCopies | None = None,
         turn: Callable[[Record], trio.Event | None] = lambda record: None,
     ) -> None:
         self._turn = turn
@@ -77,8 +86,8 @@ class ReplicaCopier:
         self._metadata = metadata
         self._locations = locations
         self._me = metadata.me
-        self._fetch = fetch
-        self._describe = describe
+        self._fetcher = fetcher
+        self._peers = peers
         self._space = space
         self._logs = logs
         self._notes: dict[int, tuple[Record, int]] = {}  # by inode number, with the revision
@@ -200,7 +209,7 @@ class ReplicaCopier:
     def _stored_version(self, number: int) -> int:
         """Returns the version of a file that this node stores as one of its holders; 0: none."""
         record = self._metadata.cache.published(number)
-        attr = self._index.attr(self._metadata.inodes.node(number))
+        attr = self._index.attr_by_number(number)
         if record is None or attr is None or not attr.cached or not record.links:
             return 0
         is_holder = self._me.arena in record.holders and attr.version == record.version
@@ -220,7 +229,7 @@ class ReplicaCopier:
         if number in self._queued:
             return
         record = self._metadata.cache.published(number)
-        attr = self._index.attr(self._metadata.inodes.node(number))
+        attr = self._index.attr_by_number(number)
         if record is None or attr is None or self._me.arena not in record.holders:
             self._complete_note(number)
             return
@@ -246,7 +255,7 @@ class ReplicaCopier:
         return len(self._queued)
 
     def waiting_bytes(self) -> int:
-        attrs = (self._index.attr(self._metadata.inodes.node(each)) for each in self._queued)
+        attrs = (self._index.attr_by_number(each) for each in self._queued)
         return sum(attr.size for attr in attrs if attr is not None)
 
     async def _work(self, repairs: bool) -> None:
@@ -323,7 +332,7 @@ class ReplicaCopier:
         if not await self._space.reserve(ino, attr.size):
             raise CopyPostponed("not enough free memory on this node")
         try:
-            await self._fetch(ino)
+            await self._fetcher.ensure_cached(ino)
         finally:
             self._space.release(ino)
 
@@ -342,7 +351,7 @@ class ReplicaCopier:
         best = replicas[0]
         try:
             digests = await run_in_thread(
-                self._describe, PeerKey.parse(best.key), abandon_on_cancel=True
+                self._peers.describe, PeerKey.parse(best.key), abandon_on_cancel=True
             )
         except StoreError as error:
             self._locations.failed(best, error)

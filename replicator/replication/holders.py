@@ -19,11 +19,11 @@ import trio
 
 from fs.errors import FsError
 from replicator.etcd import EtcdError
+from replicator.membership import Membership
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.metadata.records import Record, View, where_key
 from replicator.replication.locations import FILES_PER_READ, ReplicaLocations
 from replicator.replication.placement import ReplicaSet, relevant_fields
-from replicator.schema import NodeRecord
 
 log = logging.getLogger("ckptfs.copies")
 
@@ -41,7 +41,7 @@ class HolderChange(NamedTuple):
 
 
 class HolderManager:
-    """Chooses the holders of files. *members* returns the live nodes.
+    """Chooses the holders of files.
 
     *on_adopted* is called with the number of an inode of which this node has become a holder.
     """
@@ -50,13 +50,13 @@ class HolderManager:
         self,
         metadata: ClusterMetadata,
         locations: ReplicaLocations,
-        members: Callable[[], dict[str, NodeRecord]],
+        membership: Membership,
         on_adopted: Callable[[int], None],
     ) -> None:
         self._metadata = metadata
         self._locations = locations
         self._me = metadata.me
-        self._members = members
+        self._membership = membership
         self._relevant: object = None
         self._replica_set = ReplicaSet({})
         self._scan_now = trio.Event()
@@ -67,7 +67,7 @@ class HolderManager:
 
     def members_changed(self) -> None:
         """Reacts to a change of the live nodes or of their records."""
-        members = self._members()
+        members = self._membership.members
         relevant = relevant_fields(members)
         if relevant != self._relevant:
             self._relevant = relevant
@@ -82,7 +82,7 @@ class HolderManager:
 
     def _choose(self, ino: int, size: int, owner: str, having: list[str]) -> tuple[int, ...]:
         """Returns the arenas that are to store a file. *having*: live nodes that have it or are copying it."""
-        members = self._members()
+        members = self._membership.members
         copies = self._locations.replicas_of(ino)
         placement = self._replica_set.of(owner, having, copies, size) if size else None
         chosen = having if placement is None else placement.holders
@@ -177,7 +177,7 @@ class HolderManager:
         ino = self._metadata.inodes.node(record.ino)
         if self._locations.is_uploaded(ino, record.version):
             return record.holders  # readers find it in the object store
-        names, members = self._locations.arenas(), self._members()
+        names, members = self._locations.arenas(), self._membership.members
         complete = self._locations.copies(record)
         having = [
             names[arena]

@@ -13,8 +13,8 @@ from collections import OrderedDict, deque
 from typing import NamedTuple
 
 from fs.cache.arena import Arena
-from fs.fuse.syscalls import memfd_create
 from fs.metadata.node_ids import NodeIds
+from fs.storage.files.syscalls import memfd_create
 from fs.types import Attr
 
 MAX_KEPT = 256

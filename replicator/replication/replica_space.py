@@ -15,12 +15,13 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import NamedTuple
 
 import trio
 import trio.lowlevel
 
+from fs.cache.manager import CacheManager
 from fs.errors import FsError
 from fs.types import BLOCK_BYTES
 from replicator.etcd import EtcdError
@@ -47,20 +48,16 @@ class _Replica(NamedTuple):
 class ReplicaSpace:
     """Reserves space for replicas, and frees it for local writes.
 
-    *share*: part of the arena to keep free. *free* evicts uploaded files and returns the number of bytes freed.
-    *evict* evicts one file, if it is not in use. *expected_write_bytes* returns the number of bytes that local writers
-    are expected to write.
+    *share*: part of the arena to keep free. *is_promised* returns whether fsync(2) waits for the replicas of a file.
     """
 
     def __init__(
         self,
         metadata: ClusterMetadata,
         locations: ReplicaLocations,
+        cache: CacheManager,
         *,
         share: float,
-        free: Callable[[int], Awaitable[int]],
-        evict: Callable[[int], Awaitable[int]],
-        expected_write_bytes: Callable[[], int],
         is_promised: Callable[[int], bool],
     ) -> None:
         self._metadata = metadata
@@ -69,9 +66,8 @@ class ReplicaSpace:
         self._locations = locations
         self._me = metadata.me
         self._share = share
-        self._free = free
-        self._evict = evict
-        self._expected_write_bytes = expected_write_bytes
+        self._evictor = cache.evictor
+        self._admission = cache.admission
         self._is_promised = is_promised
         self._refuse_until_s = float("-inf")
         self._refused_bytes = 0
@@ -99,14 +95,16 @@ class ReplicaSpace:
         """Returns how many bytes must be freed for a replica; negative: so many bytes remain free."""
         space = self._arena.space()
         spare = int(space.size_bytes * self._share)
-        expected_bytes = self._arena.incoming_bytes() + self._expected_write_bytes()
+        expected_bytes = self._arena.incoming_bytes() + self._admission.expected_write_bytes()
         return size + spare + expected_bytes - space.free_bytes
 
     async def reserve(self, ino: int, size: int) -> bool:
         """Reserves space for a replica until `release`. Returns False if there is no room."""
         missing = self._missing(size)
         fits = size < self._arena.space().size_bytes * (1 - self._share)
-        if missing > 0 and not (fits and await self._free(missing) >= missing):
+        if missing > 0 and not (
+            fits and await self._evictor.free(missing, for_local_use=False) >= missing
+        ):
             self._refuse(size)
             return False
         self._arena.replicas[ino] = size
@@ -132,7 +130,7 @@ class ReplicaSpace:
             try:
                 if await self._drop(replica.ino):
                     self._refuse(replica.size_bytes)  # keep the freed space for local writers
-                    freed_bytes += await self._evict(replica.ino)
+                    freed_bytes += await self._evictor.evict_replicated(replica.ino)
             except EtcdError as error:
                 log.warning(
                     "memory is full, but cannot drop replicas of other nodes' files: %s", error
@@ -147,7 +145,7 @@ class ReplicaSpace:
         after = 0
         while page := self._metadata.cache.stored(after, SCAN_ROWS):
             for record in page:
-                attr = self._metadata.index.attr(self._metadata.inodes.node(record.ino))
+                attr = self._metadata.index.attr_by_number(record.ino)
                 if record.writer != self._me.arena and attr is not None and attr.cached:
                     is_held = bool(self._open_files.pins.held.of_file(attr.ino))
                     found.append(

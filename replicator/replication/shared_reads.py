@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import functools
 import logging
-from collections.abc import Callable, Collection
 
 import trio
 
@@ -19,6 +18,7 @@ from fs.metadata.node_ids import NodeIds
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import StoreError
 from fs.threads import run_in_thread
+from replicator.membership import Membership
 from replicator.replication.broker import BlockKey, Broker, broker_of
 from replicator.replication.locations import ReplicaLocations
 from replicator.transport.peer_client import PeerClient, PeerKey
@@ -31,28 +31,28 @@ MAX_QUESTIONS = 16  # at a time
 
 
 class SharedReads:
-    """Implements fs.cache.replica_reader.BlockFinder for *node*. *members* returns the live nodes."""
+    """Implements fs.cache.replica_reader.BlockFinder for *node*."""
 
     def __init__(
         self,
         node: str,
         broker: Broker,
         peers: PeerClient,
-        members: Callable[[], Collection[str]],
+        membership: Membership,
         locations: ReplicaLocations,
         node_ids: NodeIds,
     ) -> None:
         self._node = node
         self._broker = broker
         self._peers = peers
-        self._members = members
+        self._membership = membership
         self._locations = locations
         self._node_ids = node_ids
         self._limiter = trio.CapacityLimiter(MAX_QUESTIONS)
 
     async def find(self, ino: int, version: int, size: int, offset: int) -> StoredObject | None:
         """Returns a copy on a node that has the block at *offset*. None: read it from the source."""
-        members = _sorted(tuple(self._members()))
+        members = _sorted(tuple(self._membership.members))
         if size < MIN_FILE_BYTES or len(members) <= len({self._node, *self._locations.live(ino)}):
             return None  # no other node can have read the file
         number = self._node_ids.ino(ino)

@@ -12,8 +12,8 @@ from collections import OrderedDict
 
 import trio
 
-from fs.integrity.checksums import hash_file
 from fs.storage.base import ObjectStore, StoreError, StoreRefused, UploadMissing
+from fs.storage.files.checksums import hash_file
 from fs.threads import run_in_thread
 from fs.upload.transfer.multipart import PART_REFUSED, FileBody
 from replicator.transport.messages import PartUploaded, Refused, UploadPart

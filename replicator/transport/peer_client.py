@@ -21,11 +21,11 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
-from fs.integrity.checksums import Digests
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import ObjectInfo, ObjectMissing, RangeReader, StoreError, UploadMissing
+from fs.storage.files.checksums import Digests
 from fs.storage.object_metadata import digests_as_metadata
 from fs.upload.transfer.context import RemotePart
 from replicator.transport import messages
@@ -177,26 +177,33 @@ class _Failure(NamedTuple):
     is_silent: bool
 
 
+class PeerDirectory(Protocol):
+    """Knows the other nodes. The client calls it from threads."""
+
+    def address_of(self, node: str) -> tuple[str, int] | None:
+        """Returns the address of a node; None if it is not alive."""
+
+    def has_other(self, key: PeerKey) -> bool:
+        """Returns whether another node holds a file too."""
+
+
 class PeerClient:
     """Calls other nodes over pooled connections. Threads can share it. All requests raise StoreError.
 
-    *address_of* returns a node's address; None: it is not alive. *has_other* returns whether another node holds a file
-    too, and is called in a thread. *store*: the object store, if there is one; `read_into` reads objects from it.
+    *store*: the object store, if there is one; `read_into` reads objects from it.
     """
 
     def __init__(
         self,
         ours: Hello,
         credentials: Credentials,
-        address_of: Callable[[str], tuple[str, int] | None],
-        has_other: Callable[[PeerKey], bool] = lambda key: False,
+        directory: PeerDirectory,
         store: RangeReader | None = None,
     ) -> None:
-        self._has_other = has_other
         self._store = store
         self._ours = ours
         self._credentials = credentials
-        self._address_of = address_of
+        self._directory = directory
         self._lock = threading.Lock()
         self._idle: defaultdict[str, list[PeerConnection]] = defaultdict(list)
         self._calling: dict[PeerConnection, str] = {}
@@ -244,7 +251,7 @@ class PeerClient:
         request = messages.Fetch(*wanted[1:], offset, len(buffer))
 
         def is_only_source() -> bool:
-            return not self._has_other(wanted)
+            return not self._directory.has_other(wanted)
 
         self._send(
             wanted.node,
@@ -296,7 +303,7 @@ class PeerClient:
 
     def is_member(self, node: str) -> bool:
         """Returns whether a node is alive."""
-        return self._address_of(node) is not None
+        return self._directory.address_of(node) is not None
 
     def is_reachable(self, node: str, address: tuple[str, int]) -> bool:
         """Returns whether a node accepts a new connection. It need not be a member."""
@@ -319,7 +326,7 @@ class PeerClient:
 
     def _send(self, node: str, call: _Call) -> _Answered:
         """Runs *call* with a connection to a node, unless it failed recently."""
-        address = self._address_of(node)
+        address = self._directory.address_of(node)
         if address is None:
             raise StoreError(f"node {node} is not alive")
         with self._lock:
@@ -354,7 +361,7 @@ class PeerClient:
             try:
                 return self._use(node, idle, call)
             except (OSError, ProtocolError) as error:
-                if isinstance(error, TimeoutError) or self._address_of(node) is None:
+                if isinstance(error, TimeoutError) or self._directory.address_of(node) is None:
                     raise
                 # the peer may have closed an idle connection: try a new one
         return self._use(node, PeerConnection(address, self._ours, node, self._credentials), call)
@@ -382,10 +389,10 @@ class PeerClient:
         with self._lock:
             calling = list(self._calling.items())
             for node, idle in self._idle.items():
-                while idle and idle[0].address != self._address_of(node):
+                while idle and idle[0].address != self._directory.address_of(node):
                     idle.pop(0).close()
         for connection, node in calling:
-            if self._address_of(node) != connection.address:
+            if self._directory.address_of(node) != connection.address:
                 connection.abort()
 
     def close(self) -> None:

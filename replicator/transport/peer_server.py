@@ -5,7 +5,7 @@ Invariants:
   version, and was not written since. Writes through a memory mapping are not visible here. They change the checksum, so
   the receiver rejects the data. The server does not refuse files that are merely mapped, because the writer may be
   waiting in fsync for the replica.
-- Versions of a growing log are prefixes of its backing file (fs.posix.logs), and are served while it is written.
+- Versions of a growing log are prefixes of its backing file (fs.metadata.logs), and are served while it is written.
 - Peers can read only regular files, by inode number.
 - Files that are only partly cached are served, too: each block as soon as it is verified.
 - Peers can ask for parts of such files to be uploaded to the object store, for a multipart upload that they have begun.
@@ -31,12 +31,12 @@ from collections.abc import Awaitable, Callable, Iterator
 import trio
 
 from fs.cache.fetcher import Fetcher
-from fs.integrity.checksums import Digests, hash_file
 from fs.metadata.object_table import ObjectTable
+from fs.storage.files.checksums import Digests, hash_file
 from fs.threads import run_in_thread
 from fs.types import Attr
-from replicator.logs.previous import ANY_VERSION
 from replicator.metadata.inodes import Inodes
+from replicator.metadata.superseded.previous_logs import ANY_VERSION
 from replicator.metadata.versions import age_s
 from replicator.replication.broker import BlockKey, Broker
 from replicator.transport import messages
@@ -233,7 +233,7 @@ class PeerServer:
             os.close(fd)
 
     def _find(self, ino: int, version: int) -> tuple[int, int]:
-        kept = self._held.open((self._index.node_ids.ino(ino), version))
+        kept = self._held.open(self._index.version_id(ino, version))
         if kept is None:
             kept = self._kept.open(ino, version)
         if kept is not None:

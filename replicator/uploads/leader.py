@@ -15,7 +15,8 @@ Invariants:
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
+from typing import Protocol
 
 import msgspec
 import trio
@@ -47,11 +48,21 @@ OBJECTS = b"object/"  # head of the records of all objects
 PAGE_OBJECTS = 200  # applied at once
 
 
+class ClusterView(Protocol):
+    """This node's knowledge of its cluster."""
+
+    def is_offline(self) -> bool:
+        """Returns whether etcd is unreachable."""
+
+    async def catch_up(self) -> None:
+        """Returns when this node knows all names and the rules. Raises EtcdError."""
+
+
 class Leader:
     """Takes part in the election as the node *me* (replicator.schema.owner_name), and publishes if elected.
 
-    *know_names* returns when this node knows all names. It follows them while `needs_names` is true. *is_offline*:
-    whether etcd is unreachable. *arena*: the number of this node's arena. `run` must be running.
+    The node must follow all names while `needs_names` is true. *arena*: the number of this node's arena. `run` must be
+    running.
     """
 
     def __init__(
@@ -62,8 +73,7 @@ class Leader:
         membership: Membership,
         records: StoreRecords,
         publisher: Publisher,
-        know_names: Callable[[], Awaitable[None]],
-        is_offline: Callable[[], bool],
+        view: ClusterView,
         lease_s: float,
     ) -> None:
         self._etcd = etcd
@@ -74,8 +84,7 @@ class Leader:
         self._transfer = publisher.transfer
         self._publisher = publisher
         self.requests = UploadRequests(etcd, self._me, publisher)
-        self._know_names = know_names
-        self._is_offline = is_offline
+        self._view = view
         self._lease_s = lease_s
         self._writer: bytes | None = None  # the publishing node, as far as known
         self._lease = 0  # the lease with which this node was last elected
@@ -146,12 +155,12 @@ class Leader:
 
     def _is_elected(self) -> bool:
         is_writer = self._writer == self._me and self._lease == self._membership.lease
-        return is_writer and not self._is_offline()
+        return is_writer and not self._view.is_offline()
 
     async def _try_election(self) -> None:
         """Becomes the publishing node if there is none. Raises EtcdError."""
         writer, lease = self._writer, self._membership.lease
-        if self._is_offline() or not self._membership.has_valid_lease:
+        if self._view.is_offline() or not self._membership.has_valid_lease:
             return
         if writer not in (None, NOBODY, self._me):
             await self._resolve_unsure()
@@ -237,7 +246,7 @@ class Leader:
 
     async def _catch_up(self) -> int:
         """Learns all names, and all objects at the revision that is returned. Raises EtcdError."""
-        await self._know_names()
+        await self._view.catch_up()
         self._records.know_all()
         found, revision = await self._etcd.get_range(*below(OBJECTS))
         await self._replace_known(OBJECTS, found)

@@ -3,59 +3,49 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 
 import trio
 
 from fs.errors import FsError
-from fs.integrity.checksums import Digests
-from fs.metadata.database import Index
-from fs.metadata.object_table import ObjectTable, StoredObject
+from fs.metadata.object_table import StoredObject
 from fs.storage.base import ObjectChanged, ObjectMissing, StoreError
-from fs.storage.retry import StoreCaller
+from fs.storage.files.checksums import Digests
 from fs.threads import run_in_thread
 from fs.types import Attr
-from fs.upload.transfer.context import RemotePart
+from fs.upload.transfer.context import RemotePart, TransferContext
 from replicator.checkpoints.cluster_site import ClusterSite
+from replicator.replication.locations import ReplicaLocations
 from replicator.transport.peer_client import PeerClient, PeerKey
 
 
 class RemoteCopies:
-    """Replicas on live nodes (fs.upload.transfer.context.RemoteFiles).
-
-    *copies_of* returns the replicas of a file, the best one first. *on_failure* is called with a replica that no
-    longer exists. *site* returns the part that knows versions without a name.
-    """
+    """Replicas on live nodes (fs.upload.transfer.context.RemoteFiles). *site* knows versions without a name."""
 
     def __init__(
         self,
-        index: Index,
-        objects: ObjectTable,
-        caller: StoreCaller,
+        transfer: TransferContext,
         peers: PeerClient,
-        copies_of: Callable[[int], list[StoredObject]],
-        on_failure: Callable[[StoredObject, StoreError], None],
-        site: Callable[[], ClusterSite],
+        locations: ReplicaLocations,
+        site: ClusterSite,
     ) -> None:
-        self._index = index
-        self._objects = objects
-        self._caller = caller
+        self._index = transfer.index
+        self._objects = transfer.objects
+        self._caller = transfer.caller
         self._peers = peers
-        self._copies_of = copies_of
-        self._on_failure = on_failure
+        self._locations = locations
         self._site = site
 
     def has(self, ino: int) -> bool:
         """Returns whether another live node has the current version of a file."""
-        return bool(self._copies_of(ino))
+        return bool(self._locations.replicas(ino))
 
     def has_version(self, attr: Attr) -> bool:
         return self._find(attr.ino, attr.version) is not None
 
     def holding(self, attrs: list[Attr]) -> AbstractAsyncContextManager[None]:
         ino = self._index.node_ids.ino
-        return self._site().uploading([(ino(attr.ino), attr.version) for attr in attrs])
+        return self._site.uploading([(ino(attr.ino), attr.version) for attr in attrs])
 
     async def read(self, attr: Attr) -> bytes:
         """Returns the contents of a small file. Raises FsError."""
@@ -95,7 +85,7 @@ class RemoteCopies:
         try:
             return self._peers.describe(PeerKey.parse(found.key))
         except ObjectMissing as error:
-            self._on_failure(found, error)
+            self._locations.failed(found, error)
             raise StoreError(str(error)) from None
 
     def put_part(self, part: RemotePart) -> str:
@@ -108,15 +98,15 @@ class RemoteCopies:
         try:
             return self._peers.send_part(replica.node, part._replace(ino=replica.ino))
         except ObjectMissing as error:
-            self._on_failure(found, error)
+            self._locations.failed(found, error)
             raise StoreError(str(error)) from None
 
     def _find(self, ino: int, version: int) -> StoredObject | None:
         """Returns the best replica of a version, or None."""
-        held = self._site().copies_of((self._index.node_ids.ino(ino), version))
+        held = self._site.copies_of(self._index.version_id(ino, version))
         answering = (key for key in held if not self._peers.is_failing(key.node))
         attr = self._index.attr(ino)
-        named = self._copies_of(ino) if attr is not None and attr.nlink else []
+        named = self._locations.replicas(ino) if attr is not None and attr.nlink else []
         found = (
             *(key.as_copy(ino, 0) for key in answering),
             *(copy for copy in named if copy.version == version),

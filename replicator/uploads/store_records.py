@@ -12,8 +12,8 @@ from __future__ import annotations
 import stat
 from collections.abc import Callable, Iterable
 
-from fs.integrity.checksums import Digests
 from fs.metadata.object_table import StoredObject
+from fs.storage.files.checksums import Digests
 from fs.types import Attr
 from fs.upload.publisher import Publisher
 from fs.upload.recorder import Recorder, record_everything

@@ -17,6 +17,7 @@ from replicator.etcd import Etcd, OutOfSpace, Txn
 from replicator.etcd_space import REMEDY, EtcdSpace
 from replicator.membership import Membership
 from replicator.schema import NodeRecord
+from tests.support.nodes.etcd_model import FixedNode
 from tests.support.services.etcd import EtcdCluster
 
 pytestmark = pytest.mark.services
@@ -49,7 +50,7 @@ def test_history_does_not_fill_etcd(
     async def main() -> None:
         client, index = Etcd(small_etcd.endpoints), Index(tmp_path / "index.sqlite")
         record = NodeRecord("a:1", "i")
-        member = Membership(client, "a", ClusterState(index), lambda: record, 60)
+        member = Membership(client, "a", ClusterState(index), FixedNode(record), 60)
         await member.refresh()
         member.members = {"a": record}  # normally set by the watch
         space = EtcdSpace(client, index, member)
@@ -97,7 +98,7 @@ def test_history_is_compacted_every_five_minutes(
         client, index = Etcd(small_etcd.endpoints, b"/ckptfs/c/"), Index(tmp_path / "index.sqlite")
         record = NodeRecord("a:1", "i")
         members = [
-            Membership(client, name, ClusterState(index), lambda: record, 60) for name in "ab"
+            Membership(client, name, ClusterState(index), FixedNode(record), 60) for name in "ab"
         ]
         for member in (*members, *members):
             await member.refresh()

@@ -22,7 +22,7 @@ from replicator.schema import WRITER_KEY, NodeRecord, node_key
 from replicator.uploads.leader import Leader
 from replicator.uploads.store_records import StoreRecords
 from tests.support.nodes.durable_node import DurableNode, contents, run
-from tests.support.nodes.etcd_model import EtcdModel, ModelClient
+from tests.support.nodes.etcd_model import EtcdModel, FixedNode, ModelClient
 from tests.support.nodes.memory_store import MemoryStore
 from tests.support.nodes.offline_nodes import Node
 
@@ -36,14 +36,8 @@ def connect_to(model: EtcdModel) -> Etcd:
 def space_of(node: Node, arenas: dict[int, str]) -> ReplicaSpace:
     """Returns the `ReplicaSpace` of a node that considers the nodes with *arenas* alive."""
     locations = ReplicaLocations(node.metadata, SimpleNamespace(arenas=arenas))
-
-    async def evict(ino: int) -> int:
-        return 1
-
-    return ReplicaSpace(
-        node.metadata, locations, share=0.1, free=evict, evict=evict, expected_write_bytes=lambda: 0,
-        is_promised=lambda ino: False,
-    )  # fmt: skip
+    cache = node.parts.cache.manager
+    return ReplicaSpace(node.metadata, locations, cache, share=0.1, is_promised=lambda ino: False)
 
 
 @pytest.mark.parametrize("lost", ["none", "writer", "writer-unnoticed"])
@@ -101,17 +95,17 @@ def test_only_the_elected_node_publishes(tmp_path: Path) -> None:
     async def main() -> None:
         model, store = EtcdModel(), MemoryStore()
         node = DurableNode(tmp_path, store)
-        records = StoreRecords(node.transfer, node.publisher, node.recorder, lambda found: None)
+        records = StoreRecords(
+            node.transfer, node.publisher, node.parts.uploads.recorder, lambda found: None
+        )
         etcd = connect_to(model)
         membership = Membership(
-            etcd, "a", ClusterState(node.index), lambda: NodeRecord("", "1"), lease_s=60.0
+            etcd, "a", ClusterState(node.index), FixedNode(NodeRecord("", "1")), lease_s=60.0
         )
-        leader = Leader(
-            etcd, "a@1", 1, membership, records, node.publisher,
-            trio.lowlevel.checkpoint, lambda: False, 60.0,
-        )  # fmt: skip
-        node.transfer.may_commit, node.transfer.announce = leader.may_commit, leader.announce
-        node.transfer.record_intent = leader.record_intent
+        view = SimpleNamespace(catch_up=trio.lowlevel.checkpoint, is_offline=lambda: False)
+        node.transfer.commits = Leader(
+            etcd, "a@1", 1, membership, records, node.publisher, view, 60.0
+        )
         async with node.running():
             await node.write("early", b"1")
             await trio.sleep(0.3)

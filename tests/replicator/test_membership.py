@@ -15,6 +15,7 @@ from replicator.cluster_state import ClusterState
 from replicator.etcd import Etcd, Kv
 from replicator.membership import Membership, needs_update
 from replicator.schema import NodeRecord, encode, node_key
+from tests.support.nodes.etcd_model import FixedNode
 from tests.support.services.etcd import EtcdCluster
 
 RECORD = NodeRecord("a:1", "i", {"rack": "r"}, 100, 10, 0)
@@ -53,7 +54,7 @@ def test_lease_expires_while_the_machine_is_suspended(
         nonlocal suspended_s
         state = ClusterState(Index(tmp_path / "index.sqlite"))
         client = Etcd(etcd.endpoints)
-        member = Membership(client, "a", state, lambda: RECORD, 60)
+        member = Membership(client, "a", state, FixedNode(RECORD), 60)
         await member.refresh()
         assert member.has_valid_lease
         suspended_s = 60.0
@@ -71,7 +72,7 @@ def test_late_event_does_not_hide_a_node_that_has_returned(
     async def scenario() -> None:
         client = Etcd(etcd.endpoints, b"/returned/")
         one, two = (
-            Membership(client, name, ClusterState(Index(tmp_path / name)), lambda: RECORD, 60)
+            Membership(client, name, ClusterState(Index(tmp_path / name)), FixedNode(RECORD), 60)
             for name in "ab"
         )
         await one.refresh()
@@ -102,7 +103,7 @@ def test_slow_answers_do_not_delay_the_next_heartbeat(tmp_path: Path) -> None:
     async def scenario() -> None:
         state = ClusterState(Index(tmp_path / "index.sqlite"))
         with trio.move_on_after(9):
-            await SlowMember(Etcd([]), "a", state, lambda: RECORD, 10)._renew_regularly()
+            await SlowMember(Etcd([]), "a", state, FixedNode(RECORD), 10)._renew_regularly()
 
     trio.run(scenario, clock=trio.testing.MockClock(autojump_threshold=0))
     assert began_s == [0, 2.5, 5, 7.5]

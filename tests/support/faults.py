@@ -20,7 +20,9 @@ import trio
 
 from fs.storage.base import ObjectStore
 from fs.types import Fault
-from mount.daemon import durable_mount, local_mount, worker
+from mount.daemon import worker
+from mount.daemon.parts import kernel
+from mount.daemon.parts import store as claiming
 
 _CALLS = frozenset("put start put_part complete abort copy delete head read_into list".split())
 
@@ -28,14 +30,14 @@ _CALLS = frozenset("put start put_part complete abort copy delete head read_into
 def install() -> None:
     """Prepares the worker that this process is about to run, as the environment demands."""
     if "CKPTFS_NO_RESEND" in os.environ:  # as with a kernel that does not send requests again
-        local_mount.Session = functools.partial(local_mount.Session, resend=False)  # type: ignore
+        kernel.Session = functools.partial(kernel.Session, resend=False)  # type: ignore
     if "CKPTFS_NO_REPORT" in os.environ:  # the worker serves, but the supervisor does not learn it
         worker._report_serving = lambda *args: trio.Event().wait()
     if "CKPTFS_FAULTS" in os.environ:
         fault = _make_fault(json.loads(sys.argv[1]))
-        owned = durable_mount.OwnedStore
+        owned = claiming.OwnedStore
         worker.no_fault = fault
-        durable_mount.OwnedStore = lambda *args: CrashPointStore(owned(*args), fault)  # type: ignore
+        claiming.OwnedStore = lambda *args: CrashPointStore(owned(*args), fault)  # type: ignore
 
 
 def _make_fault(arguments: dict[str, Any]) -> Fault:

@@ -89,7 +89,12 @@ def test_failed_restart_leaves_the_old_version_serving(site, tmp_path):
         ("fs/metadata/database.py", r"(SCHEMA_VERSION = \d+)", r"\1 + 1", "index format"),
         ("mount/system/shared_state.py", r"(SHARED_FORMAT = \d+)", r"\1 + 1", "shared state"),
         ("mount/daemon/worker.py", "import ctypes", "import missing", "new worker exited"),
-        ("mount/daemon/worker.py", r"mount\.open\(\)", "raise OSError('too late')", "too late"),
+        (
+            "mount/daemon/worker.py",
+            r"parts\.kind\.recover\(.*",
+            "raise OSError('too late')",
+            "too late",
+        ),
     ]
     with job(mount, mount, "run"):
         for file, pattern, replacement, reason in defects:

@@ -53,7 +53,7 @@ class OwnFiles:
 
     def node_of(self, version: VersionId) -> int | None:
         """Returns the file that has all of a version in this arena, and that no process is changing."""
-        attr = self.index.attr(self.index.node_ids.node(version[0]))
+        attr = self.index.attr_by_number(version[0])
         if attr is None or not (attr.nlink and attr.cached) or attr.version != version[1]:
             return None
         return None if self.open_files.has_writers(attr.ino) else attr.ino
@@ -100,7 +100,7 @@ class LocalSite:
 
     has_replicas = False
 
-    def __init__(self, book: SeriesBook, own: OwnFiles, catalog: Callable[[], Catalog]) -> None:
+    def __init__(self, book: SeriesBook, own: OwnFiles, catalog: Catalog) -> None:
         self._book = book
         self._own = own
         self._index = own.index
@@ -180,4 +180,4 @@ class LocalSite:
         blocks = self._own.held.bring_back(file.id, file.ino)
         new = attr_of(file, file.ino, cached=int(blocks > 0))._replace(blocks=blocks)
         op = Op(file.uid, file.gid)
-        await self._catalog().make(parent, name, new, None, lambda ino: file.mtime_ns, op)
+        await self._catalog.make(parent, name, new, None, lambda ino: file.mtime_ns, op)

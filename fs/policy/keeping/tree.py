@@ -38,8 +38,8 @@ class FileTree:
         self,
         index: Index,
         paths: ObjectKeys,
-        vfs: Callable[[], Vfs],
-        forget_name: Callable[[int, bytes], None] = lambda parent, name: None,
+        vfs: Vfs,
+        forget_name: Callable[[int, bytes], None],
     ) -> None:
         self._index = index
         self._node_ids = index.node_ids
@@ -65,7 +65,7 @@ class FileTree:
         return None if attr is None else self._describe(key, attr)
 
     def names_of(self, ino: int) -> list[SavedFile]:
-        attr = self._index.attr(self._node_ids.node(ino))
+        attr = self._index.attr_by_number(ino)
         if attr is None or not attr.nlink or stat.S_IFMT(attr.mode) not in _KINDS:
             return []
         return [self._describe(key, attr) for key in self._paths.keys(attr.ino)]
@@ -81,15 +81,15 @@ class FileTree:
     async def _walk(self, key: str) -> Attr | None:
         """Looks up a path. The elected node of a cluster knows all names; a single mount may ask its store."""
         attr = self._paths.find(key) if key else self._index.attr(ROOT_INO)
-        if self._vfs().shared is not None or (attr is not None and not attr.is_provisional):
+        if self._vfs.shared is not None or (attr is not None and not attr.is_provisional):
             return attr
         parent = await self._walk(directory_of(key))
         if parent is None or not stat.S_ISDIR(parent.mode):
             return None
-        return await self._vfs().catalog.lookup(parent.ino, _last_name(key))
+        return await self._vfs.catalog.lookup(parent.ino, _last_name(key))
 
     async def entries(self, directory: str) -> list[SavedFile]:
-        attr, catalog = await self._walk(directory), self._vfs().catalog
+        attr, catalog = await self._walk(directory), self._vfs.catalog
         found: list[SavedFile] = []
         cookie = 0
         while attr is not None and stat.S_ISDIR(attr.mode):
@@ -159,7 +159,7 @@ class FileTree:
 
     async def _rename(self, old: str, new: str) -> None:
         places = await self._place(old), await self._place(new)
-        await self._vfs().rename(*places, 0, _OP)
+        await self._vfs.rename(*places, 0, _OP)
         for place in places:
             await self._announce(place)
 
@@ -174,7 +174,7 @@ class FileTree:
         model, place = models.get(key), await self._place(key)
         mode, op = (0o755, _OP) if model is None else (model.mode, Op(model.uid, model.gid))
         try:
-            made = await self._vfs().mkdir(*place, stat.S_IMODE(mode), op)
+            made = await self._vfs.mkdir(*place, stat.S_IMODE(mode), op)
         except FsError as error:
             if error.errno == errno.EEXIST:
                 return
@@ -184,7 +184,7 @@ class FileTree:
 
     async def _set_owner(self, made: Attr, mode: int, op: Op) -> None:
         if made.gid != op.gid:  # it has inherited the group of its directory
-            await self._vfs().setattr(made.ino, Change(mode=mode, gid=op.gid), _OP)
+            await self._vfs.setattr(made.ino, Change(mode=mode, gid=op.gid), _OP)
 
     async def _make_aside(self, folder: str, directory: str) -> None:
         models, above = {}, directory
@@ -196,7 +196,7 @@ class FileTree:
 
     async def _put_back(self, folder: str, file: SavedFile, create: Create) -> None:
         """Gives a name to the inode of *file*, and sets aside the file that has it now."""
-        vfs, now = self._vfs(), self.find(file.key)
+        vfs, now = self._vfs, self.find(file.key)
         if now is not None and now.ino == file.ino:
             return
         temporary = f"{folder}{directory_of(file.key)}.returning-{file.ino}"
@@ -220,7 +220,7 @@ class FileTree:
         await self._rename(temporary, file.key)
 
     async def _write(self, place: tuple[int, bytes], file: SavedFile, op: Op) -> None:
-        vfs = self._vfs()
+        vfs = self._vfs
         fh, attr = await vfs.create(*place, stat.S_IMODE(file.mode), os.O_WRONLY, op)
         try:
             with vfs.arena.opened(attr.ino) as fd:
@@ -230,7 +230,7 @@ class FileTree:
         await self._set_owner(attr, file.mode, op)
 
     async def remove_tree(self, directory: str) -> None:
-        vfs, attr = self._vfs(), await self._walk(directory)
+        vfs, attr = self._vfs, await self._walk(directory)
         while attr is not None and (rows := await vfs.catalog.entries(attr.ino, 0, PAGE_ENTRIES)):
             for row in rows:
                 if stat.S_ISDIR(row.attr.mode):

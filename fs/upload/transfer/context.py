@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
@@ -12,12 +12,12 @@ import trio
 
 from fs.cache.arena import Arena
 from fs.cache.open_files import OpenFiles
-from fs.integrity.checksums import Digests
 from fs.metadata.catalog import no_fault
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys, paths_above
 from fs.storage.base import ObjectStore
+from fs.storage.files.checksums import Digests
 from fs.storage.retry import StoreCaller
 from fs.types import Attr, Fault
 from fs.upload.transfer.multipart_table import MultipartTable
@@ -66,12 +66,17 @@ class RemotePart(NamedTuple):
     whole: bytes
 
 
-async def _announce_nothing(before: StoredObject | None, now: StoredObject | None) -> None:
-    pass
+class Commits(Protocol):
+    """Coordinates the changes of objects with the other nodes of a cluster."""
 
+    def may_commit(self) -> bool:
+        """Returns whether this node may change objects."""
 
-async def _record_no_intent(unit: str, keys: list[str]) -> None:
-    pass
+    async def announce(self, before: StoredObject | None, now: StoredObject | None) -> None:
+        """Notifies the other nodes of a change: the previous object, and the new one."""
+
+    async def record_intent(self, unit: str, keys: list[str]) -> None:
+        """Records which keys of a unit are about to change, for the node that takes over after a crash."""
 
 
 HASHERS = 2
@@ -93,12 +98,7 @@ class TransferContext:
     - *stored*: called after each upload.
     - *is_failing*: whether the last request to the store has failed.
     - *holds*: whether an open file without a name still needs the object under a key.
-
-    Only in a cluster:
-    - *may_commit*: whether this node may change objects.
-    - *announce*: notifies the other nodes of a change: the previous object, and the new one.
-    - *record_intent*: records which keys of a unit are about to change, for the node that takes over after a crash.
-    - *remote*: the replicas of other nodes.
+    - *commits*, *remote*: only in a cluster.
     """
 
     index: Index
@@ -113,11 +113,7 @@ class TransferContext:
     stored: Callable[[], None] = lambda: None
     is_failing: Callable[[], bool] = lambda: False
     holds: Callable[[str], bool] = lambda key: False
-    may_commit: Callable[[], bool] = lambda: True
-    announce: Callable[[StoredObject | None, StoredObject | None], Awaitable[None]] = (
-        _announce_nothing
-    )
-    record_intent: Callable[[str, list[str]], Awaitable[None]] = _record_no_intent
+    commits: Commits | None = None
     remote: RemoteFiles | None = None
     hashing: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(HASHERS))
 
@@ -125,6 +121,17 @@ class TransferContext:
     def arena(self) -> Arena:
         """The arena of the files."""
         return self.open_files.arena
+
+    def may_commit(self) -> bool:
+        return self.commits is None or self.commits.may_commit()
+
+    async def announce(self, before: StoredObject | None, now: StoredObject | None) -> None:
+        if self.commits is not None:
+            await self.commits.announce(before, now)
+
+    async def record_intent(self, unit: str, keys: list[str]) -> None:
+        if self.commits is not None:
+            await self.commits.record_intent(unit, keys)
 
     def is_path_taken(self, key: str) -> bool:
         """Returns whether the store has a file where a directory is needed, or the reverse, and cannot have both."""

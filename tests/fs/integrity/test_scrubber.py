@@ -12,6 +12,7 @@ import tempfile
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -20,7 +21,7 @@ import trio
 from fs.errors import FsError
 from fs.integrity import scrubber as scrub
 from fs.integrity import stable_file
-from fs.integrity.scrubber import Scrubber, ScrubContext
+from fs.integrity.scrubber import Scrubber
 from fs.storage.base import ObjectStore, StoreError
 from fs.storage.directory.store import DirectoryStore
 from fs.types import ROOT_INO
@@ -60,16 +61,10 @@ class ScrubNode(DurableNode):
             raise Killed(point)
 
     def scrubber_at(self, rate_bytes_s: float, period_s: float = 1e6) -> Scrubber:
+        built = self.parts.cache.scrubber
         return Scrubber(
-            ScrubContext(
-                self.index,
-                self.transfer.open_files,
-                self.objects,
-                self.store,
-                self.paths,
-                self.differences.is_clean,
-                self.transfer.fault,
-            ),
+            replace(built._context, fault=self.transfer.fault),
+            built._owner,
             rate_bytes_s=rate_bytes_s,
             period_s=period_s,
             timeout_s=self.timeout_s,
@@ -455,7 +450,8 @@ def test_scrubbing_slows_down_during_transfers(ram: Path) -> None:
         ino = await node.saved("f", data_of(4 * MIB))
         for busy in (False, True):
             scrubber = node.scrubber_at(160 * MIB)
-            scrubber._busy = lambda busy=busy: busy
+            if busy:
+                node.transfer.caller.limiter.acquire_on_behalf_of_nowait("an upload")
             began_s = trio.current_time()
             await scrubber._scrub(ino, scrubber._limit_rate)
             least_s[busy] = trio.current_time() - began_s

@@ -10,9 +10,9 @@ import pytest
 import trio
 
 from fs.errors import FsError
-from fs.integrity.checksums import digest
-from fs.policy.overrides import PERSIST, Overrides
+from fs.posix.overrides import PERSIST, Overrides
 from fs.posix.vfs import Vfs
+from fs.storage.files.checksums import digest
 from fs.types import Op
 from tests.support.nodes.command_node import CommandNode
 from tests.support.nodes.durable_node import OP, DurableNode, run

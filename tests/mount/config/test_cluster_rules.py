@@ -29,7 +29,7 @@ class Nodes:
     def worker(self, name, rules):
         if name not in self.indexes:
             self.indexes[name] = Index(self.directory / name)
-        return ClusterRules(self.indexes[name], name, rules, lambda: None)
+        return ClusterRules(self.indexes[name], name, rules)
 
     def mount(self, name, rules):
         node = self.worker(name, rules)

@@ -6,7 +6,6 @@ import os
 import stat
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from types import SimpleNamespace
 
 import trio
 import trio.testing
@@ -15,7 +14,7 @@ from fs.metadata.database import Index
 from fs.types import FH_INO_MASK, ROOT_INO, Op
 from replicator.etcd import Txn, TxnResult, Unavailable
 from replicator.metadata.cache import RecordCache
-from replicator.metadata.catalog import CACHE_S, MAX_KEPT_NAMES
+from replicator.metadata.catalog.name_reader import CACHE_S, MAX_KEPT_NAMES
 from replicator.metadata.records import (
     Found,
     Record,
@@ -26,8 +25,6 @@ from replicator.metadata.records import (
     replace,
 )
 from replicator.metadata.transactions import SLOTS
-from replicator.replication.holders import HolderManager
-from replicator.replication.locations import ReplicaLocations
 from tests.support.nodes.etcd_model import EtcdModel
 from tests.support.nodes.offline_nodes import OP, ModelCache, Node
 
@@ -360,7 +357,7 @@ def test_latest_record_of_a_file_counts_if_it_arrives_first(tmp_path: Path) -> N
 def test_copies_of_deleted_files_are_forgotten(tmp_path: Path) -> None:
     async def scenario(nodes: list[Node], nursery: trio.Nursery) -> None:
         (node,) = nodes
-        locations = ReplicaLocations(node.metadata, SimpleNamespace(arenas={}))
+        locations = node.parts.kind.replicas.locations
         records = []
         for name in ("kept", "deleted"):
             await node.write_file(name, b"contents")
@@ -369,8 +366,7 @@ def test_copies_of_deleted_files_are_forgotten(tmp_path: Path) -> None:
         await node.unlink("deleted")
         for _ in range(2):  # the second one deletes the inode
             node.vfs.sweep()
-        holders = HolderManager(node.metadata, locations, dict, lambda ino: None)
-        nursery.start_soon(holders.run)
+        nursery.start_soon(node.parts.kind.replicas.holders.run)
         await trio.sleep(1)
         assert [9 in locations.copies(record) for record in records] == [True, False]
 

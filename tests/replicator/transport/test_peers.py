@@ -26,11 +26,11 @@ from fs.cache.arena import Arena
 from fs.cache.manager import CacheManager
 from fs.cache.open_files import OpenFiles
 from fs.cache.options import CacheOptions, CacheOwner
-from fs.integrity.checksums import digest
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys
 from fs.storage.base import StoreError
+from fs.storage.files.checksums import digest
 from fs.types import ROOT_INO, Attr
 from mount.cli.cluster import make_authority, make_node
 from replicator.metadata.inodes import Inodes
@@ -61,6 +61,10 @@ def hello(node: str) -> Hello:
 SECRET = LoopbackSecret(b"the secret of this user's nodes")
 
 
+def directory_of(address_of, has_other=lambda key: False):
+    return SimpleNamespace(address_of=address_of, has_other=has_other)
+
+
 class Holder:
     """A node "a" that holds one file of *data*."""
 
@@ -80,9 +84,7 @@ class Holder:
             CacheOptions(),
         ).fetcher
         kept = KeptVersions(self.arena, self.index.node_ids)
-        inodes = Inodes(
-            NodeId("a", 1), self.index, content, kept, lambda ino: None, lambda ino: None
-        )
+        inodes = Inodes(NodeId("a", 1), self.index, content, kept, SimpleNamespace())
         accept = partial(Link.accept, credentials, hello("a"))
         self.service = PeerServer(inodes, accept, Broker(), self.fetcher)
         self.data = data
@@ -102,7 +104,9 @@ class Holder:
         credentials: Credentials = SECRET,
         has_other: Callable[[PeerKey], bool] = lambda key: False,
     ) -> PeerClient:
-        return PeerClient(hello(node), credentials, lambda name: self.address, has_other)
+        return PeerClient(
+            hello(node), credentials, directory_of(lambda name: self.address, has_other)
+        )
 
     def serve(self, test: Callable[[], None]) -> None:
         """Serves while *test* runs in a thread."""
@@ -347,7 +351,7 @@ def test_man_in_the_middle_cannot_reuse_proofs(holder: Make) -> None:
 
             thread = threading.Thread(target=relay)
             thread.start()
-            peers = PeerClient(hello("b"), SECRET, lambda name: between.getsockname())
+            peers = PeerClient(hello("b"), SECRET, directory_of(lambda name: between.getsockname()))
             with pytest.raises(StoreError, match="does not know the loopback secret"):
                 read(peers, 0, 7)
             thread.join()
@@ -416,7 +420,7 @@ def test_silent_node_delays_one_reader_at_a_time(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(peers_module, "CONNECT_S", 0.3)
     monkeypatch.setattr(peers_module, "PAUSE_S", 0.0)
     with silent_server() as (address, callers):
-        peers = PeerClient(hello("b"), SECRET, lambda name: address)
+        peers = PeerClient(hello("b"), SECRET, directory_of(lambda name: address))
         with pytest.raises(StoreError, match="timed out"):
             read(peers, 0, 10)
         monkeypatch.setattr(peers_module, "CONNECT_S", 30.0)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 import trio
 
-from fs.integrity.object_check import ObjectCheck
 from tests.support.nodes.discovery_node import DiscoveryNode, filled
 from tests.support.nodes.durable_node import contents, run
 
@@ -22,20 +21,7 @@ async def until_refused_or_done(node) -> None:
 
 async def check_objects(node) -> None:
     """Does what `ckptfs wait` and the eviction do."""
-
-    def upload_again(found) -> None:
-        with node.index.transaction():
-            node.objects.drop(found.key)
-            node.differences.note(found.ino, 0)
-        node.publisher.wake()
-
-    check = ObjectCheck(
-        node.transfer,
-        is_pending=node.differences.is_changing,
-        upload_again=upload_again,
-        renew=node.objects.put,
-    )
-    await check.check(node.objects.all())
+    await node.parts.uploads.object_check.check(node.objects.all())
 
 
 ACTIONS = {

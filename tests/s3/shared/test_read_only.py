@@ -10,8 +10,6 @@ import pytest
 
 from fs.errors import FsError
 from fs.metadata import following_catalog
-from fs.metadata.catalog import LocalCatalog
-from fs.metadata.following_catalog import FollowingCatalog
 from fs.metadata.store_identity import WrongStore, adopt, adopt_read_only
 from fs.storage.base import StoreRefused
 from tests.support.nodes.discovery_node import DiscoveryNode, filled
@@ -19,16 +17,7 @@ from tests.support.nodes.durable_node import contents, run
 
 
 def follower(directory, store):
-    node = DiscoveryNode(directory, store)
-    node.catalog = node.vfs.catalog = FollowingCatalog(
-        LocalCatalog(node.index),
-        node.objects,
-        node.paths,
-        store,
-        node.vfs.on_name_removed,
-        timeout_s=20,
-    )
-    return node
+    return DiscoveryNode(directory, store, timeout_s=20, claim=None)
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -9,7 +9,9 @@ import sys
 from mount import pending_uploads
 from mount.cli import files, main, mount, status
 from mount.cli.checkpoints import latest, ls
-from mount.daemon import durable_cluster_node, supervisor, worker
+from mount.daemon import supervisor, worker
+from mount.daemon.cluster import node
+from mount.daemon.parts import durable_mount
 from tests.support.forking import forked_daemons
 
 # imported before the fork
@@ -20,7 +22,8 @@ _ = (
     mount,
     pending_uploads,
     status,
-    durable_cluster_node,
+    node,
+    durable_mount,
     supervisor,
     worker,
 )

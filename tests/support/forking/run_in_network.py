@@ -11,12 +11,14 @@ import runpy
 import sys
 
 from mount.cli import mount, status
-from mount.daemon import durable_cluster_node, supervisor, worker
+from mount.daemon import supervisor, worker
+from mount.daemon.cluster import node
+from mount.daemon.parts import durable_mount
 from tests.support.forking import forked_daemons
 from tests.support.harness import RUN_CKPTFS
 
 # imported before the fork
-_ = mount, status, durable_cluster_node, supervisor, worker, forked_daemons
+_ = mount, status, node, durable_mount, supervisor, worker, forked_daemons
 
 CLONE_NEWNET = 0x40000000
 

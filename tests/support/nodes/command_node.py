@@ -3,26 +3,17 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import AsyncIterator, Callable, Collection, Iterable
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
-from types import SimpleNamespace
 
 import trio
 
-from fs.cache.manager import CacheManager
-from fs.cache.options import CacheOptions, CacheOwner
 from fs.fuse.request_stats import RequestStats
-from fs.integrity.object_check import CheckResult
-from fs.metadata.object_table import StoredObject
-from fs.policy.keeping.local_site import OwnFiles
-from fs.policy.rules import Policy
 from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import ObjectStore
 from fs.upload.differences import Difference
 from fs.upload.scheduler import Schedule
-from mount.control.handlers.keeper import KeeperCommands
-from mount.control.handlers.uploads import UploadCommands
 from mount.control.interfaces import CommandHandlers
 from mount.control.protocol import client
 from mount.control.protocol.answers import Answer, Notice
@@ -45,20 +36,7 @@ class Holding(Schedule):
         return UploadDecision(UploadAction.HOLD, "the test holds it")
 
 
-class TrustingCheck:
-    """Replaces the object check and the ownership. It finds no missing objects and has no warnings."""
-
-    async def check(self, objects: Collection[StoredObject]) -> CheckResult:
-        return CheckResult(set(), {})
-
-    def lost(self, keys: Iterable[str]) -> list[str]:
-        return []
-
-    def warnings(self, *, with_name: bool = False) -> list[str]:
-        return []
-
-
-class CommandNode(DurableNode, CacheOwner):
+class CommandNode(DurableNode):
     """A node that executes commands from `socket_path` inside of `serving`."""
 
     make_schedule = Holding
@@ -66,38 +44,16 @@ class CommandNode(DurableNode, CacheOwner):
 
     def __init__(self, directory: Path, store: ObjectStore, *, verifier: object = None) -> None:
         super().__init__(directory, store)
-        self.cache = CacheManager(
-            self.index,
-            self.transfer.open_files,
-            self.objects,
-            self.paths,
-            store,
-            self,
-            CacheOptions(),
-        )
-        self.vfs._cache = self.cache
-        self.commands = UploadCommands(
-            vfs=self.vfs,
-            cache=self.cache,
-            scrubber=SimpleNamespace(status=dict),
-            durability=self.durable,
-            object_check=TrustingCheck(),
-            ownership=TrustingCheck(),
-            verifier=verifier,
-            drain_s=60.0,
-            restore=None,
-        )
+        self.commands = self.parts.kind.commands
+        if verifier is not None:
+            self.commands._verifier = verifier
         self.control = self.server_of(self.commands)
         self.socket_path = directory / "s"
 
     def server_of(self, handlers: CommandHandlers) -> ControlServer:
-        own = OwnFiles(self.index, self.vfs.open_files, self.paths, 0)
-        keeping = KeeperCommands(own, Policy([]), None, 0.0)
+        keeping = self.parts.kind.keeping
         access_log = AccessLog(self.vfs, RequestStats())
         return ControlServer(self.vfs, handlers, keeping=keeping, access_log=access_log)
-
-    def is_clean(self, ino: int) -> bool:
-        return self.differences.is_clean(ino)
 
     @asynccontextmanager
     async def serving(self) -> AsyncIterator[None]:

@@ -8,59 +8,40 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import trio
+from msgspec.structs import force_setattr
 
-from fs.cache.manager import CacheManager
-from fs.cache.options import CacheOptions, CacheOwner
-from fs.fuse.pending_calls import PendingCalls
-from fs.metadata.bucket_catalog import BucketCatalog
 from fs.storage.base import ObjectStore
 from fs.types import ROOT_INO, Attr
+from mount.config.settings import Settings
 from tests.support.nodes.durable_node import OP, DurableNode
 from tests.support.nodes.memory_store import MemoryStore
 
 PAGE_ROWS = 1024
 
 
-class DiscoveryNode(DurableNode, CacheOwner):
-    """Assembles the parts like the worker does at mount."""
+class DiscoveryNode(DurableNode):
+    """Lists the store like a new mount."""
 
-    def __init__(self, directory: Path, store: ObjectStore, *, timeout_s: float = 60.0) -> None:
-        super().__init__(directory, store)
-        self.catalog = BucketCatalog(
-            self.vfs.catalog,  # type: ignore[arg-type]
-            self.objects,
-            self.paths,
-            store,
-            self.recorder.note,
-            PendingCalls().creates,
-            timeout_s=timeout_s,
-        )
+    def __init__(
+        self, directory: Path, store: ObjectStore, *, timeout_s: float = 60.0, **fields: Any
+    ) -> None:
+        settings = Settings()
+        force_setattr(settings, "read_timeout_s", timeout_s)  # may be less than users can set
+        super().__init__(directory, store, settings=settings, **fields)
+        self.catalog = self.parts.kind.catalog
         self.begun = self.catalog.begin()
-        self.vfs.catalog = self.catalog
-        cache = CacheManager(
-            self.index,
-            self.transfer.open_files,
-            self.objects,
-            self.paths,
-            store,
-            self,
-            CacheOptions(),
-        )
-        self.fetcher = cache.fetcher
-        self.vfs._cache = cache
-
-    def is_clean(self, ino: int) -> bool:
-        return self.differences.is_clean(ino)
+        self.fetcher = self.cache.fetcher
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Publishes and downloads until the block ends."""
         async with trio.open_nursery() as nursery:
             await nursery.start(self.fetcher.run)
-            nursery.start_soon(self.publisher.run)
+            if self.parts.uploads is not None:
+                nursery.start_soon(self.publisher.run)
             yield
             nursery.cancel_scope.cancel()
 

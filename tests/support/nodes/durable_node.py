@@ -6,29 +6,24 @@ import os
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import Any
+from unittest import mock
 
 import trio
 
 from fs.cache.arena import Arena
-from fs.cache.open_files import OpenFiles
-from fs.metadata.catalog import LocalCatalog, no_fault
 from fs.metadata.database import Index
-from fs.metadata.object_table import ObjectTable
-from fs.metadata.paths import ObjectKeys
-from fs.policy.keeping.local_site import LocalSite, OwnFiles
-from fs.policy.keeping.tree import FileTree
 from fs.policy.rules import Policy
-from fs.posix.vfs import Vfs
-from fs.posix.xattrs import VirtualXattrs
 from fs.storage.base import ObjectStore
-from fs.storage.retry import StoreCaller
-from fs.types import FH_INO_MASK, ROOT_INO, Attr, Change, Fault, Op
-from fs.upload.durability import Durable
-from fs.upload.publisher import Publisher
-from fs.upload.recorder import Recorder
+from fs.storage.ownership import Owner, Ownership
+from fs.storage.request_metrics import MeteredStore
+from fs.types import FH_INO_MASK, ROOT_INO, Attr, Change, Op
 from fs.upload.scheduler import Schedule
-from fs.upload.transfer.context import TransferContext, TransferSizes
-from fs.upload.transfer.multipart_table import MultipartTable
+from fs.upload.transfer.context import TransferSizes
+from mount.config.settings import Settings
+from mount.daemon.builder import build_worker
+from mount.daemon.parts import uploads
+from mount.daemon.parts.resources import Resources, StoreClaim
 
 OP = Op(0, 0)
 MIB = 1 << 20
@@ -36,8 +31,17 @@ LOOKS = 6
 ROUND_S = 0.05  # longest wait for a round, which can itself wait for the test
 
 
+def resources_of(index: Index, arena: Arena, store: ObjectStore | None, **fields: Any) -> Resources:
+    """Returns the input of `build_worker`. Nobody claims *store*, so it gets only the requests that a test causes."""
+    defaults: dict[str, Any] = {"settings": Settings(), "policy": Policy(), "fresh": True}
+    if store is not None:
+        claim = StoreClaim(Ownership(store, Owner("test", "a test")), store, was_reachable=True)
+        defaults |= {"store": MeteredStore(store), "claim": claim}
+    return Resources(index=index, arena=arena, **defaults | fields)
+
+
 class DurableNode:
-    """One node. Paths are strings relative to the root."""
+    """One node. Paths are strings relative to the root. *fields*: those of `Resources`."""
 
     make_arena = Arena
     make_schedule = Schedule
@@ -47,9 +51,9 @@ class DurableNode:
         directory: Path,
         store: ObjectStore,
         *,
-        fault: Fault = no_fault,
         sizes: TransferSizes | None = None,
         policy: Policy | None = None,
+        **fields: Any,
     ) -> None:
         for name in ("arena", "index"):
             (directory / name).mkdir(exist_ok=True, parents=True)
@@ -58,40 +62,23 @@ class DurableNode:
         self.index = Index(directory / "index" / "index.sqlite")
         self.index.index_names()
         self.arena = self.make_arena(directory / "arena")
-        self.objects = ObjectTable(self.index)
-        self.paths = ObjectKeys(self.index)
-        content = OpenFiles(self.arena)
-        self.schedule = self.make_schedule(
-            self.index, content, self.objects, self.paths, policy or Policy()
+        resources = resources_of(
+            self.index, self.arena, store, policy=policy or Policy(), fresh=fresh, **fields
         )
-        self.differences = self.schedule.differences
-        self.transfer = TransferContext(
-            self.index,
-            content,
-            self.objects,
-            self.paths,
-            MultipartTable(self.index),
-            store,
-            StoreCaller(trio.CapacityLimiter(8)),
-            fault,
-            sizes or TransferSizes(),
-        )
-        self.own_files = OwnFiles(self.index, content, self.paths, 0)
-        site = LocalSite(self.schedule.book, self.own_files, lambda: self.vfs.catalog)
-        tree = FileTree(self.index, self.paths, lambda: self.vfs)
-        self.publisher = Publisher(self.transfer, self.schedule, tree, lambda: site)
-        self.durable = Durable(self.transfer, self.publisher)
-        self.recorder = recorder = Recorder(
-            self.index,
-            self.differences,
-            self.paths,
-            self.arena.now_ns,
-            store.limits.max_key_bytes,
-            self.publisher.wake,
-        )
-        catalog = LocalCatalog(self.index, fault, recorder)
-        xattrs = VirtualXattrs(self.index, content, self.durable, lambda: self.durable)
-        self.vfs = Vfs(self.index, catalog, content, fault, virtual_xattrs=xattrs)
+        with mock.patch.object(uploads, "Schedule", self.make_schedule):
+            self.parts = parts = build_worker(resources)
+        self.vfs = parts.vfs
+        self.objects = parts.core.objects
+        self.paths = parts.core.paths
+        self.own_files = parts.core.own_files
+        self.cache = parts.cache.manager
+        if parts.uploads is not None:
+            self.schedule = parts.uploads.schedule
+            self.differences = parts.uploads.differences
+            self.transfer = parts.uploads.transfer
+            self.transfer.sizes = sizes or self.transfer.sizes
+            self.publisher = parts.uploads.publisher
+            self.durable = parts.uploads.durability
         self.fresh = fresh
 
     def close(self) -> None:

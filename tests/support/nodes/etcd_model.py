@@ -13,6 +13,7 @@ from typing import Any
 import trio
 
 from replicator.etcd import Compacted, Kv, Txn, TxnResult, Unavailable
+from replicator.schema import NodeRecord
 
 MAX_OPERATIONS = 128
 MAX_REQUEST_BYTES = 3 << 19  # 1.5 MiB
@@ -227,3 +228,16 @@ class ModelClient:
 async def _first(event: trio.Event, scope: trio.CancelScope) -> None:
     await event.wait()
     scope.cancel()
+
+
+class FixedNode:
+    """The replicator.membership.LocalNode of a member without other parts."""
+
+    def __init__(self, record: NodeRecord) -> None:
+        self._record = record
+
+    def describe(self) -> NodeRecord:
+        return self._record
+
+    def members_changed(self) -> None:
+        pass

@@ -5,24 +5,25 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import trio
 
 from fs.cache.arena import Arena
-from fs.cache.manager import CacheManager
-from fs.cache.open_files import OpenFiles
-from fs.cache.options import CacheOptions, CacheOwner
-from fs.integrity.checksums import hash_file
-from fs.metadata.catalog import LocalCatalog
+from fs.cache.options import CacheOptions
+from fs.cache.replica_reader import BlockFinder
 from fs.metadata.database import Index
-from fs.metadata.object_table import ObjectTable, StoredObject
-from fs.metadata.paths import ObjectKeys
-from fs.posix.vfs import Vfs
+from fs.metadata.object_table import StoredObject
+from fs.storage.files.checksums import hash_file
 from fs.storage.object_metadata import metadata_of
 from fs.types import FH_CACHED, FH_INO_MASK, ROOT_INO, Attr, Op
+from mount.config.settings import Settings
+from mount.daemon.builder import build_worker
+from mount.daemon.parts import cache
+from tests.support.nodes.durable_node import resources_of
 from tests.support.nodes.memory_store import MemoryStore
 
 MIB = 1 << 20
@@ -54,8 +55,15 @@ class OddStore(MemoryStore):
                 self.at_once -= 1
 
 
-class FetchNode(CacheOwner):
-    """A node with files in one directory. *options* are those of the cache."""
+def with_finder(finder: BlockFinder | None) -> AbstractContextManager[object]:
+    """Makes `build_worker` give the cache another finder of blocks."""
+    return mock.patch.object(
+        cache, "CacheOptions", lambda *args: CacheOptions(*args)._replace(finder=finder)
+    )
+
+
+class FetchNode:
+    """A node with files in one directory. It uploads nothing: only the files in `dirty` count as changed."""
 
     def __init__(
         self,
@@ -63,30 +71,25 @@ class FetchNode(CacheOwner):
         *,
         size_bytes: int = 1 << 30,
         store: OddStore | None = None,
-        **options: Any,
+        finder: BlockFinder | None = None,
+        **settings: Any,
     ) -> None:
         for name in ("arena", "index"):
             (directory / name).mkdir(exist_ok=True)
         self.store = store or OddStore()
         self.arena = Arena(directory / "arena", size_bytes=size_bytes)
         self.index = Index(directory / "index" / "index.sqlite")
-        self.open_files = OpenFiles(self.arena)
-        self.objects = ObjectTable(self.index)
-        self.dirty: set[int] = set()
-        self.cache = CacheManager(
-            self.index,
-            self.open_files,
-            self.objects,
-            ObjectKeys(self.index),
-            self.store,
-            self,
-            CacheOptions(**options),
-        )
+        with with_finder(finder):
+            parts = build_worker(
+                resources_of(self.index, self.arena, self.store, settings=Settings(**settings))
+            )
+        self.vfs = parts.vfs
+        self.open_files = parts.core.open_files
+        self.objects = parts.core.objects
+        self.cache = parts.cache.manager
         self.fetcher = self.cache.fetcher
-        self.vfs = Vfs(self.index, LocalCatalog(self.index), self.open_files, cache=self.cache)
-
-    def is_clean(self, ino: int) -> bool:
-        return ino not in self.dirty
+        self.dirty: set[int] = set()
+        parts.uploads.differences.is_clean = lambda ino: ino not in self.dirty
 
     def close(self) -> None:
         self.index.close()

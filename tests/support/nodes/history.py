@@ -20,7 +20,7 @@ from unittest import mock
 import trio
 
 import fs.cache.pins
-import fs.integrity.checksums
+import fs.storage.files.checksums
 from fs.checkpoints.keeping.saves import PATIENCE_NS
 from fs.policy.rules import Policy, Rule
 from fs.storage.base import HIDDEN, MANIFESTS, ObjectStore, StoreError
@@ -180,7 +180,7 @@ class History:
         try:
             with (
                 mock.patch.object(fs.cache.pins, "COPY_BYTES", 2 * PART),
-                mock.patch.object(fs.integrity.checksums, "_PIECE_BYTES", PART),
+                mock.patch.object(fs.storage.files.checksums, "_PIECE_BYTES", PART),
             ):
                 self.simulation.run(main)
         finally:

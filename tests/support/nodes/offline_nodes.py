@@ -14,36 +14,51 @@ import stat
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, TypeVar, cast
+from unittest import mock
 
 import trio
 
 from fs.cache.arena import Arena
-from fs.cache.open_files import OpenFiles
 from fs.errors import FsError
 from fs.metadata.database import Index
 from fs.posix.vfs import Vfs
 from fs.types import FH_INO_MASK, ROOT_INO, Attr, Change, Op
-from replicator.cluster_state import ClusterState
+from mount.config.cluster_rules import ClusterRules
+from mount.config.settings import Settings
+from mount.daemon.builder import build_worker
+from mount.daemon.cluster.joining import ClusterAccess
+from replicator.cluster_state import ClusterState, Identity
 from replicator.etcd import Etcd
 from replicator.joining import JoinRequest, join
-from replicator.metadata.catalog import CACHE_S
-from replicator.metadata.cluster_metadata import ClusterMetadata
-from replicator.metadata.inodes import Inodes
-from replicator.metadata.restoring import Restorer
+from replicator.metadata.catalog.name_reader import CACHE_S
+from replicator.replication.holders import HolderManager
 from replicator.replication.kept_versions import KeptVersions
-from replicator.schema import NodeId
+from replicator.transport.loopback import LoopbackSecret
+from tests.support.nodes.durable_node import resources_of
 from tests.support.nodes.etcd_model import EtcdModel, ModelClient
 
 T = TypeVar("T")
 OP = Op(0, 0)
 
 
+def access_of(index: Index, identity: Identity, etcd: Etcd) -> ClusterAccess:
+    """Returns the input of `build_worker` for a node whose tasks the test starts itself."""
+    return ClusterAccess(
+        identity=identity,
+        has_new_arena=False,
+        etcd=etcd,
+        rules=ClusterRules(index, identity.node, []),
+        credentials=LoopbackSecret(b"the nodes of one test"),
+        listening=None,
+        address="",
+    )
+
+
 class ModelCache:
-    """Replaces fs.cache.manager.CacheManager: copies from the other nodes' arenas."""
+    """Replaces downloads: copies from the other nodes' arenas."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self.fetcher = self.admission = self
 
     async def ensure_cached(self, ino: int) -> None:
         """Copies a file from a node that has the current version. Raises FsError ESTALE, EIO."""
@@ -77,20 +92,8 @@ class ModelCache:
             return
         raise FsError(errno.EIO, f"no node has version {attr.version} of inode {ino}")
 
-    async def make_room_for_writer(self, ino: int) -> None:
-        pass
 
-    def drop(self, ino: int) -> None:
-        pass
-
-    def on_last_close(self, ino: int) -> None:
-        pass
-
-    def on_unlink(self, ino: int) -> None:
-        pass
-
-
-async def _restore_nothing(etcd: Etcd) -> None:
+async def _check_nothing(attr: Attr, flags: int) -> None:
     pass
 
 
@@ -191,38 +194,48 @@ class Node:
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Runs a worker until it is killed."""
         index = self.index
-        self.open_files = OpenFiles(self.arena)
-        inodes = Inodes(
-            NodeId(self.name, self.number),
-            index,
-            self.open_files,
-            AllVersions(self),
-            self.arena.remove,
-            self._on_freed,
-        )
-        self.metadata = ClusterMetadata(
-            self.etcd, inodes, lambda ino, size: self.holders or (self.number,),
-            fresh=self._is_fresh, cache_s=self._cache_s,
-        )  # fmt: skip
+        settings = Settings(directory_cache_s=self._cache_s)
+        with mock.patch.object(HolderManager, "choose", self._choose_holders):
+            parts = build_worker(
+                resources_of(index, self.arena, None, settings=settings, fresh=self._is_fresh),
+                access_of(index, ClusterState(index).identity(), self.etcd),
+            )
+        self.parts = parts
+        self.vfs = vfs = parts.vfs
+        self.open_files = parts.core.open_files
+        self.metadata = parts.kind.names.metadata
         self.catalog = self.metadata.catalog
-        self.vfs = vfs = Vfs(index, self.catalog, self.open_files, cache=ModelCache(self))
+        self._replace_transport()
         held = {handle: 1 for handle in self.handles.values() if handle}
         vfs.recover(held.items(), fresh_mount=self._is_fresh)
         self._is_fresh = False
         self._ended = trio.Event()
         with trio.CancelScope() as self._scope:
             async with trio.open_nursery() as nursery:
-                restorer = Restorer(self.metadata, _restore_nothing, lambda: None)
+                restorer = parts.kind.restorer
                 await nursery.start(self.metadata.run, restorer, trio.lowlevel.checkpoint)
                 self._nursery = nursery
                 self._up.set()
                 task_status.started()
         self._ended.set()
 
-    def _on_freed(self, ino: int) -> None:
-        if self.catalog.is_offline:
-            self.removed_offline.add(self.metadata.inodes.ino(ino))
-        self.vfs.on_name_removed(self.index.attr(ino))
+    def _replace_transport(self) -> None:
+        """Copies contents between the arenas, and notes the files that are removed without etcd."""
+        inodes, cluster = self.metadata.inodes, self.parts.kind
+        inodes.kept = AllVersions(self)
+        self.parts.cache.manager.fetcher.ensure_cached = ModelCache(self).ensure_cached
+        cluster.checks.check_contents = _check_nothing
+        free = inodes._contents.free
+
+        def note_and_free(ino: int) -> None:
+            if self.catalog.is_offline:
+                self.removed_offline.add(inodes.ino(ino))
+            free(ino)
+
+        inodes._contents.free = note_and_free
+
+    def _choose_holders(self, ino: int, size: int) -> tuple[int, ...]:
+        return self.holders or (self.number,)
 
     async def kill(self) -> None:
         """Kills the worker and all requests it executes. `run` starts the next one."""

@@ -14,38 +14,27 @@ import stat
 import sys
 import tempfile
 import time
-from functools import partial
+from contextlib import nullcontext
 from pathlib import Path
-from types import SimpleNamespace
 
 import msgspec
 import trio
 import xxhash
 
 from fs.cache.arena import Arena
-from fs.cache.manager import CacheManager
-from fs.cache.open_files import OpenFiles
-from fs.cache.options import CacheOptions, CacheOwner
-from fs.integrity.checksums import Digests
 from fs.metadata.database import Index
-from fs.metadata.object_table import ObjectTable, StoredObject
-from fs.metadata.paths import ObjectKeys
+from fs.metadata.object_table import StoredObject
+from fs.storage.files.checksums import Digests
 from fs.storage.s3.store import S3Options, S3Store
 from fs.types import ROOT_INO, Attr
+from mount.daemon.builder import build_worker
+from replicator.cluster_state import ClusterState, Identity
 from replicator.etcd import Etcd
-from replicator.metadata.cluster_metadata import ClusterMetadata
-from replicator.metadata.inodes import Inodes
 from replicator.metadata.records import Found, Record, encode, name_key
-from replicator.replication.broker import Broker
-from replicator.replication.kept_versions import KeptVersions
-from replicator.replication.locations import ReplicaLocations
-from replicator.replication.shared_reads import SharedReads
-from replicator.schema import NodeId
-from replicator.transport.link import Link
-from replicator.transport.loopback import LoopbackSecret
-from replicator.transport.messages import VERSION, Hello
-from replicator.transport.peer_client import PeerClient
-from replicator.transport.peer_server import PeerServer
+from replicator.schema import NodeRecord
+from tests.support.nodes.durable_node import resources_of
+from tests.support.nodes.fetch_node import with_finder
+from tests.support.nodes.offline_nodes import access_of
 
 PORT = 7117
 FIRST_INO, FILE_VERSION = 100, 1
@@ -79,7 +68,7 @@ class Result(msgspec.Struct, frozen=True):
 
 
 class ReadingNode:
-    """The parts of a node that reads need, connected as in mount.daemon.cluster_node."""
+    """A node of which only the fetcher and the peer server run."""
 
     def __init__(self, directory: Path, spec: Spec, name: str) -> None:
         for part in ("arena", "index"):
@@ -87,40 +76,23 @@ class ReadingNode:
         self.spec = spec
         self.arena = Arena(directory / "arena", size_bytes=4 << 30)
         index = self.index = Index(directory / "index" / "index.sqlite")
-        content = OpenFiles(self.arena)
-        arenas = dict(enumerate(spec.addresses, 1))
-        numbers = {node: number for number, node in arenas.items()}
-        me = NodeId(name, numbers[name])
-        etcd = Etcd([("127.0.0.1", 1)])  # never asked
-        kept = KeptVersions(self.arena, index.node_ids)
-        inodes = Inodes(me, index, content, kept, self.drop, self.drop)
-        metadata = ClusterMetadata(etcd, inodes, lambda ino, size: (), fresh=True)
-        hello = Hello(VERSION, "c", name)
-        secret = LoopbackSecret(b"the nodes of one test")
+        numbers = {node: number for number, node in enumerate(spec.addresses, 1)}
+        members = {
+            node: NodeRecord(f"{host}:{PORT}", "1", arena=numbers[node])
+            for node, host in spec.addresses.items()
+        }
+        with index.transaction():
+            ClusterState(index).set_members(members)
         store = None
         if spec.endpoint:
             store = S3Store(spec.bucket, "", S3Options(endpoint_url=spec.endpoint))
-        self.peers = PeerClient(
-            hello, secret, lambda node: (spec.addresses[node], PORT), store=store
-        )
-        locations = ReplicaLocations(
-            metadata,
-            SimpleNamespace(arenas=arenas),
-            is_failing=self.peers.is_failing,
-        )
-        objects = ObjectTable(index)
-        broker = Broker()
-        shared = SharedReads(name, broker, self.peers, lambda: numbers, locations, index.node_ids)
-        self.fetcher = CacheManager(
-            index,
-            content,
-            locations,
-            ObjectKeys(index),
-            self.peers,
-            CacheOwner(),
-            CacheOptions(finder=shared if spec.shares else None),
-        ).fetcher
-        self.server = PeerServer(inodes, partial(Link.accept, secret, hello), broker, self.fetcher)
+        etcd = Etcd([("127.0.0.1", 1)])  # never asked
+        access = access_of(index, Identity("c", "c", name, "1", numbers[name]), etcd)
+        with nullcontext() if spec.shares else with_finder(None):
+            parts = build_worker(resources_of(index, self.arena, store), access)
+        metadata, objects = parts.kind.names.metadata, parts.core.objects
+        self.server = parts.kind.replicas.peer_server
+        self.fetcher = parts.cache.manager.fetcher
         has_contents = name == spec.holder
         holder = numbers[spec.holder] if spec.holder else 0
         with index.transaction():

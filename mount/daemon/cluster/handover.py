@@ -10,15 +10,13 @@ Invariants:
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 
 import trio
 
+from mount.daemon.cluster.names import ClusterNames
+from mount.daemon.cluster.publishing import ClusterPublishing
 from replicator.etcd import EtcdError
-from replicator.membership import Membership
-from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.replication.locations import ReplicaLocations
-from replicator.uploads.leader import Leader
 
 log = logging.getLogger("ckptfs.cluster")
 
@@ -28,22 +26,18 @@ CANCEL_S = 60.0  # after a drain, a node that is still mounted no longer counts 
 
 
 class Handover:
-    """Prepares this node for its exit. *is_uploading*: whether files that rules upload may not be in the store yet."""
+    """Prepares this node for its exit. *publishing*: None without an object store."""
 
     def __init__(
-        self,
-        membership: Membership,
-        metadata: ClusterMetadata,
-        locations: ReplicaLocations,
-        leader: Leader | None,
-        is_uploading: Callable[[], bool],
+        self, names: ClusterNames, locations: ReplicaLocations, publishing: ClusterPublishing | None
     ) -> None:
-        self._me = metadata.me
-        self._membership = membership
-        self._metadata = metadata
+        self._me = names.metadata.me
+        self._membership = names.membership
+        self._metadata = names.metadata
+        self._leader = names.leader
+        self._background = names.background
         self._locations = locations
-        self._leader = leader
-        self._is_uploading = is_uploading
+        self._publishing = publishing
         self._draining = False
         self._drains = 0
         self._preempted = False
@@ -54,7 +48,7 @@ class Handover:
         return self._draining or self._preempted
 
     async def on_preemption(self, is_preempted: bool) -> None:
-        """Handles a preemption notice, or its withdrawal (mount.daemon.preemption)."""
+        """Handles a preemption notice, or its withdrawal (mount.daemon.parts.preemption)."""
         self._preempted = is_preempted
         if is_preempted:
             log.warning("preemption notice: other nodes copy the files of this node")
@@ -103,7 +97,7 @@ class Handover:
         await self._locations.refresh([inodes.ino(ino) for ino in unsafe])
         return self.stored_only_on(leaving)
 
-    async def drain(self, nursery: trio.Nursery, timeout_s: float) -> list[int]:
+    async def drain(self, timeout_s: float) -> list[int]:
         """Waits until other nodes have copied this node's files. Returns those that are left (node ids)."""
         self._draining = True
         self._drains += 1
@@ -117,7 +111,7 @@ class Handover:
         except EtcdError as error:
             log.warning("%s", error)
         finally:
-            nursery.start_soon(self._cancel_later, self._drains)
+            self._background.start_soon(self._cancel_later, self._drains)
         members = self._membership.members
         left = self.stored_only_on({name for name, record in members.items() if record.leaving})
         return list(dict.fromkeys([*left, *self.open_for_writing()]))
@@ -128,14 +122,14 @@ class Handover:
 
     async def _hurry_uploads(self) -> bool:
         """Ends the delays that rules ask for, because no node stays. Returns whether uploads may be left."""
-        if self._leader is None:
+        if self._leader is None or self._publishing is None:
             return False
         if not self._leader.is_draining:
             self._leader.is_draining = True
             await self._membership.refresh()
             if self._leader.is_here:
                 await self._metadata.catch_up()
-        return self._is_uploading()
+        return self._publishing.is_uploading()
 
     async def _finish_uploads(self) -> None:
         """Lets the last node upload changes without contents, such as symlinks, empty files and renames."""

@@ -1,0 +1,60 @@
+"""Describes this node to the other members, and passes their changes to its parts."""
+
+from __future__ import annotations
+
+import mount
+from mount.daemon.cluster.handover import Handover
+from mount.daemon.cluster.joining import ClusterAccess
+from mount.daemon.cluster.names import ClusterNames
+from mount.daemon.cluster.replicas import ClusterReplicas
+from mount.daemon.parts.core import Core
+from replicator.schema import NodeRecord
+
+
+class Presence:
+    """Implements replicator.membership.LocalNode."""
+
+    def __init__(
+        self,
+        core: Core,
+        access: ClusterAccess,
+        names: ClusterNames,
+        replicas: ClusterReplicas,
+        handover: Handover,
+    ) -> None:
+        self._core = core
+        self._access = access
+        self._names = names
+        self._replicas = replicas
+        self._handover = handover
+
+    def describe(self) -> NodeRecord:
+        access, leader = self._access, self._names.leader
+        space = self._core.resources.arena.space()
+        step = max(1, space.size_bytes // 100)  # publish only changes of 1 %
+        return NodeRecord(
+            address=access.address,
+            incarnation=access.identity.incarnation,
+            arena=access.identity.number,
+            domain=self._core.settings.domain,
+            release=mount.VERSION,
+            rules=access.rules.own_fingerprint,
+            arena_bytes=space.size_bytes,
+            used_bytes=space.used_bytes // step * step,
+            lag_bytes=self._replicas.copier.waiting_bytes(),
+            leaving=self._handover.is_leaving,
+            refuses_bytes=self._replicas.space.refuses_bytes,
+            has_memory_pressure=leader is not None and leader.has_memory_pressure,
+            draining=leader is not None and leader.is_draining,
+            unreachable={
+                name: reason
+                for name, reason in self._names.peers.failures().items()
+                if name in self._names.membership.members
+            },
+        )
+
+    def members_changed(self) -> None:
+        self._replicas.holders.members_changed()
+        self._replicas.copier.members_changed()
+        self._names.peers.members_changed()
+        self._replicas.site.members_changed()

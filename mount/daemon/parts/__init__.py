@@ -1,0 +1,1 @@
+"""The stages of mount.daemon.builder that need no cluster."""

@@ -1,0 +1,29 @@
+"""The first stage of a worker: the parts that every mount has."""
+
+from __future__ import annotations
+
+from fs.cache.open_files import OpenFiles
+from fs.metadata.object_table import ObjectTable
+from fs.metadata.paths import ObjectKeys
+from fs.policy.keeping.local_site import OwnFiles
+from fs.policy.keeping.tree import FileTree
+from mount.daemon.parts.cycles import Cycles
+from mount.daemon.parts.kernel import Kernel
+from mount.daemon.parts.resources import Resources
+from mount.monitoring.file_stats import FileStats
+
+
+class Core:
+    """The files of this node. *arena_number*: the number of the arena in its cluster; 0 without one."""
+
+    def __init__(self, resources: Resources, cycles: Cycles, arena_number: int) -> None:
+        self.resources = resources
+        self.settings = resources.settings
+        self.index = index = resources.index
+        self.activity = FileStats(index)
+        self.open_files = OpenFiles(resources.arena, self.activity)
+        self.kernel = Kernel(resources, self.open_files)
+        self.paths = ObjectKeys(index)
+        self.objects = ObjectTable(index)
+        self.own_files = OwnFiles(index, self.open_files, self.paths, arena_number)
+        self.tree = FileTree(index, self.paths, cycles.vfs.stand_in(), self.kernel.forget_name)
