@@ -81,6 +81,7 @@ def build_worker(resources: Resources, access: ClusterAccess | None = None) -> W
         cache.manager,
         VirtualXattrs(core.index, core.open_files, durability, kind.states, tiers.persist),
         tiers,
+        None if uploads is None else uploads.key_checks,
     )
     return _finish(WorkerParts(core, cache, uploads, kind, vfs), cycles)
 

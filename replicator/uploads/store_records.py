@@ -9,14 +9,12 @@ Invariants:
 
 from __future__ import annotations
 
-import stat
 from collections.abc import Callable, Iterable
 
 from fs.metadata.object_table import StoredObject
 from fs.storage.files.checksums import Digests
-from fs.types import Attr
 from fs.upload.publisher import Publisher
-from fs.upload.recorder import Recorder, record_everything
+from fs.upload.recorder import ChangeNotices, record_everything
 from fs.upload.transfer.context import TransferContext
 from replicator.etcd import Kv
 from replicator.metadata.records import object_key, object_of
@@ -35,7 +33,7 @@ class StoreRecords:
         self,
         transfer: TransferContext,
         publisher: Publisher,
-        recorder: Recorder,
+        notices: ChangeNotices,
         on_missing: Callable[[StoredObject], None],
     ) -> None:
         self.is_publisher = False
@@ -44,9 +42,10 @@ class StoreRecords:
         self._transfer = transfer
         self._node_ids = transfer.index.node_ids
         self._publisher = publisher
-        self._recorder = recorder
+        self._notices = notices
+        notices.pause()
 
-    # changes of the namespace; called inside transactions
+    # changes of the namespace
 
     def know_all(self) -> None:
         """Keeps the records of all objects from now on, also if their files are deleted."""
@@ -55,29 +54,17 @@ class StoreRecords:
 
     def begin(self) -> None:
         """Compares all names with the objects, now that this node knows them, and follows their changes."""
+        self._notices.resume()
         self.compares = True
         record_everything(self._transfer.index, self._publisher.differences)
 
     def end(self) -> None:
         """Stops comparing, because this node no longer follows the names."""
+        self._notices.pause()
         self.compares = self.knows_all = False
         with self._transfer.index.transaction():
             self._publisher.differences.clear()
             self._transfer.objects.enable_cascade_delete()
-
-    def note_name(self, attr: Attr) -> None:
-        """Notes that an inode has gained or lost a name."""
-        if stat.S_ISDIR(attr.mode):
-            self._transfer.paths.invalidate()
-        if self.compares:
-            self._recorder.note(attr, moved=True)
-            self._publisher.wake()
-
-    def note_attributes(self, before: Attr, now: Attr) -> None:
-        """Notes that the attributes or contents of an inode have changed."""
-        if self.compares:
-            self._recorder.compare(before, now)
-            self._publisher.wake()
 
     # records in etcd
 

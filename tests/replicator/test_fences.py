@@ -96,8 +96,9 @@ def test_only_the_elected_node_publishes(tmp_path: Path) -> None:
         model, store = EtcdModel(), MemoryStore()
         node = DurableNode(tmp_path, store)
         records = StoreRecords(
-            node.transfer, node.publisher, node.parts.uploads.recorder, lambda found: None
+            node.transfer, node.publisher, node.parts.uploads.notices, lambda found: None
         )
+        records.begin()
         etcd = connect_to(model)
         membership = Membership(
             etcd, "a", ClusterState(node.index), FixedNode(NodeRecord("", "1")), lease_s=60.0

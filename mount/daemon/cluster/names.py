@@ -10,6 +10,7 @@ from fs.metadata.object_table import StoredObject
 from fs.policy.grouping import Grouping
 from fs.policy.keeping.book import SeriesBook
 from fs.posix.vfs import Vfs
+from fs.upload.recorder import ChangeNotices
 from mount.config.cluster_rules import ClusterRules
 from mount.config.settings import parse_address
 from mount.daemon.cluster.background import BackgroundTasks
@@ -19,7 +20,6 @@ from mount.daemon.parts.cache import Cache
 from mount.daemon.parts.core import Core
 from mount.daemon.parts.cycles import Cycles
 from mount.daemon.parts.uploads import Uploads
-from replicator.checkpoints.cluster_site import BookFeed
 from replicator.cluster_state import ClusterState
 from replicator.membership import Membership
 from replicator.metadata.cluster_metadata import ClusterMetadata
@@ -64,27 +64,25 @@ class ClusterNames:
         if uploads is None:
             grouping = Grouping(core.objects, core.paths, resources.policy)
             self.book = SeriesBook(grouping, settings.settle_s)
+            notices = ChangeNotices(index, core.paths, self.book, resources.arena.now_ns)
         else:
-            self.book = uploads.schedule.book
+            self.book, notices = uploads.schedule.book, uploads.notices
             on_missing = partial(self.background.start_soon, _check_reported, uploads)
-            self.records = StoreRecords(
-                uploads.transfer, uploads.publisher, uploads.recorder, on_missing
-            )
+            self.records = StoreRecords(uploads.transfer, uploads.publisher, notices, on_missing)
         inodes = Inodes(
             NodeId(identity.node, identity.number),
             index,
             core.open_files,
             KeptVersions(resources.arena, index.node_ids),
             CachedContents(core, cache, cycles.vfs.stand_in()),
-            self.records or BookFeed(self.book, core.paths, index.node_ids.ino),
+            notices,
         )
         self.metadata = ClusterMetadata(
             etcd,
             inodes,
             cycles.choose_holders.stand_in(),
             resources.fault,
-            None if uploads is None else uploads.recorder,
-            core.kernel.calls,
+            calls=core.kernel.calls,
             fresh=resources.fresh,
             read_timeout_s=settings.read_timeout_s,
             cache_s=settings.directory_cache_s,

@@ -36,11 +36,11 @@ class DurableMount:
         self._uploads = uploads
         self._fresh = resources.fresh
         self.catalog = BucketCatalog(
-            LocalCatalog(core.index, resources.fault, uploads.recorder),
+            LocalCatalog(core.index, resources.fault, uploads.notices),
             core.objects,
             core.paths,
             uploads.transfer.store,
-            uploads.recorder.note,
+            uploads.notices.note,
             core.kernel.calls.creates,
             timeout_s=core.settings.read_timeout_s,
             is_offline=self._has_outage,

@@ -6,10 +6,11 @@ import trio
 
 from fs.integrity.object_check import ObjectCheck
 from fs.metadata.object_table import StoredObject
+from fs.posix.names import KeyChecks
 from fs.storage.retry import StoreCaller
 from fs.upload.durability import Durable
 from fs.upload.publisher import Publisher
-from fs.upload.recorder import Recorder
+from fs.upload.recorder import ChangeNotices
 from fs.upload.scheduler import Schedule
 from fs.upload.transfer.context import TransferContext, TransferSizes
 from fs.upload.transfer.multipart_table import MultipartTable
@@ -54,14 +55,10 @@ class Uploads:
             remote=cycles.remote_files.stand_in() if in_cluster else None,
         )
         self.publisher = Publisher(self.transfer, self.schedule, core.tree, cycles.site.stand_in())
-        self.recorder = Recorder(
-            core.index,
-            self.differences,
-            core.paths,
-            resources.arena.now_ns,
-            store.limits.max_key_bytes,
-            self.publisher.wake,
+        self.notices = ChangeNotices(
+            core.index, core.paths, self.schedule.book, resources.arena.now_ns, self.publisher
         )
+        self.key_checks = KeyChecks(core.index, core.paths, store.limits.max_key_bytes)
         self.durability = Durable(self.transfer, self.publisher, refused_s=settings.read_timeout_s)
         self.own_records = OwnObjectRecords(self.publisher)
         self.object_check = ObjectCheck(
