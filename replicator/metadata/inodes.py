@@ -39,10 +39,10 @@ from replicator.metadata.records import (
     name_key,
     place_of,
 )
+from replicator.metadata.superseded.kept_versions import KeptVersions
 from replicator.metadata.superseded.lost_lines import LostLines
 from replicator.metadata.superseded.previous_logs import PreviousCopies
 from replicator.metadata.transactions import NO_OP
-from replicator.replication.kept_versions import KeptVersions
 from replicator.schema import NodeId, OpRecord
 
 TRIMMED_AT_ONCE = 200

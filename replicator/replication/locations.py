@@ -29,8 +29,8 @@ from replicator.metadata.cache import RecordCache
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.metadata.records import Record, copy_key, decode, number_of, object_key
 from replicator.metadata.versions import age_s, arena_of
+from replicator.replication.store_records import StoreRecords
 from replicator.transport.peer_client import PeerKey
-from replicator.uploads.store_records import StoreRecords
 
 AVOID_S = 30.0  # do not use a missing or damaged replica for this long
 MAX_AVOIDED = 4096
@@ -222,7 +222,7 @@ class ReplicaLocations:
             holders.insert(0, arena_of(attr.version))
         number = self._metadata.inodes.ino(ino)
         names = [arenas[arena] for arena in dict.fromkeys(holders) if arena in arenas]
-        # a descriptor may still read an older version (replicator.replication.kept_versions)
+        # a descriptor may still read an older version (replicator.metadata.superseded.kept_versions)
         keys = [PeerKey(name, number, attr.version) for name in names if name != self._me.name]
         keys.sort(key=self._is_avoided)
         return [key.as_copy(ino, attr.size) for key in keys]

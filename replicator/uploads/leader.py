@@ -28,6 +28,7 @@ from fs.upload.publisher import Publisher
 from replicator.etcd import RETRY_S, Etcd, EtcdError, Kv, Txn, Unavailable, below, follow
 from replicator.membership import Membership
 from replicator.metadata.records import object_key, object_of
+from replicator.replication.store_records import StoreRecords
 from replicator.schema import (
     STORE_KEY,
     UNSURE,
@@ -36,7 +37,6 @@ from replicator.schema import (
     decode,
     unsure_key,
 )
-from replicator.uploads.store_records import StoreRecords
 from replicator.uploads.upload_requests import UploadRequests
 
 log = logging.getLogger("ckptfs.upload")

@@ -18,9 +18,9 @@ from replicator.membership import Membership
 from replicator.metadata.records import copy_key, decode, encode, name_key, object_of
 from replicator.replication.locations import ReplicaLocations
 from replicator.replication.replica_space import ReplicaSpace
+from replicator.replication.store_records import StoreRecords
 from replicator.schema import WRITER_KEY, NodeRecord, node_key
 from replicator.uploads.leader import Leader
-from replicator.uploads.store_records import StoreRecords
 from tests.support.nodes.durable_node import DurableNode, contents, run
 from tests.support.nodes.etcd_model import EtcdModel, FixedNode, ModelClient
 from tests.support.nodes.memory_store import MemoryStore

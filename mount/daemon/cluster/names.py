@@ -25,13 +25,13 @@ from replicator.membership import Membership
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.metadata.inodes import Inodes
 from replicator.metadata.peer_names import PeerNames
-from replicator.replication.kept_versions import KeptVersions
+from replicator.metadata.superseded.kept_versions import KeptVersions
 from replicator.replication.locations import ReplicaLocations
+from replicator.replication.store_records import StoreRecords
 from replicator.schema import NodeId, owner_name
 from replicator.transport.messages import VERSION, Hello
 from replicator.transport.peer_client import PeerClient, PeerKey
 from replicator.uploads.leader import Leader
-from replicator.uploads.store_records import StoreRecords
 
 
 class ClusterNames:

@@ -25,6 +25,7 @@ from replicator.replication.broker import Broker
 from replicator.replication.copier import ReplicaCopier
 from replicator.replication.holders import HolderManager
 from replicator.replication.locations import ReplicaLocations
+from replicator.replication.peer_server import PeerServer
 from replicator.replication.read_repair import ReadRepair
 from replicator.replication.replica_space import ReplicaSpace
 from replicator.replication.report import ReplicaReport
@@ -32,7 +33,6 @@ from replicator.replication.shared_reads import SharedReads
 from replicator.transport.link import Link
 from replicator.transport.part_upload import PartSender
 from replicator.transport.peer_client import PeerClient
-from replicator.transport.peer_server import PeerServer
 
 PROBE_S = 2.0  # for a node without a lease to answer
 

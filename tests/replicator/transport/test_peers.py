@@ -34,17 +34,17 @@ from fs.storage.files.checksums import digest
 from fs.types import ROOT_INO, Attr
 from mount.cli.cluster import make_authority, make_node
 from replicator.metadata.inodes import Inodes
+from replicator.metadata.superseded.kept_versions import KeptVersions
+from replicator.replication import peer_server as serving_module
 from replicator.replication.broker import Broker
-from replicator.replication.kept_versions import KeptVersions
+from replicator.replication.peer_server import PeerServer
 from replicator.schema import NodeId
 from replicator.transport import link as link_module
 from replicator.transport import peer_client as peers_module
-from replicator.transport import peer_server as serving_module
 from replicator.transport.link import Credentials, Link
 from replicator.transport.loopback import NONCE_BYTES, PROOF_BYTES, LoopbackSecret
 from replicator.transport.messages import VERSION, Fetch, Hello, ProtocolError, encode
 from replicator.transport.peer_client import PeerClient, PeerKey
-from replicator.transport.peer_server import PeerServer
 from replicator.transport.tls import TlsContexts
 from tests.support.harness import wait_until
 from tests.support.nodes.memory_store import MemoryStore

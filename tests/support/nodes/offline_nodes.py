@@ -31,8 +31,8 @@ from replicator.cluster_state import ClusterState, Identity
 from replicator.etcd import Etcd
 from replicator.joining import JoinRequest, join
 from replicator.metadata.catalog.name_reader import CACHE_S
+from replicator.metadata.superseded.kept_versions import KeptVersions
 from replicator.replication.holders import HolderManager
-from replicator.replication.kept_versions import KeptVersions
 from replicator.transport.loopback import LoopbackSecret
 from tests.support.nodes.durable_node import resources_of
 from tests.support.nodes.etcd_model import EtcdModel, ModelClient
@@ -160,7 +160,7 @@ class Node:
         return [node for node in self._all if node is not self]
 
     def served(self, number: int, version: int) -> bytes | None:
-        """Returns a file's contents like replicator.transport.peer_server, or None if this node has no copy."""
+        """Returns a file's contents like replicator.replication.peer_server, or None if this node has no copy."""
         ino = self.metadata.inodes.node(number)
         if (number, version) in self.kept:
             return self.kept[number, version]

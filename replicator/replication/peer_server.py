@@ -1,0 +1,383 @@
+"""Serves files to other nodes.
+
+Invariants:
+- Only the requested version of a file is sent, as far as the server knows: the file is completely cached, has this
+  version, and was not written since. Writes through a memory mapping are not visible here. They change the checksum, so
+  the receiver rejects the data. The server does not refuse files that are merely mapped, because the writer may be
+  waiting in fsync for the replica.
+- Versions of a growing log are prefixes of its backing file (fs.metadata.logs), and are served while it is written.
+- Peers can read only regular files, by inode number.
+- Files that are only partly cached are served, too: each block as soon as it is verified.
+- Peers can ask for parts of such files to be uploaded to the object store, for a multipart upload that they have begun.
+- Resources are bounded: MAX_LINKS connections with one request at a time each. A new connection replaces the one that
+  was idle for longest.
+- Clients that have not authenticated do not count against MAX_LINKS. They have AUTHENTICATION_S to do so, and
+  MAX_UNAUTHENTICATED connections. When these are used up, a new client replaces the oldest one from the address that
+  has the most.
+- Held versions (fs.cache.pins) are served also if their files are deleted or rewritten.
+- Every request is answered soon. If the checksums of a file are not known yet, the answer is a refusal with *retry*.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import os
+import stat
+from collections import Counter, OrderedDict
+from collections.abc import Awaitable, Callable, Iterator
+
+import trio
+
+from fs.cache.fetcher import Fetcher
+from fs.metadata.object_table import ObjectTable
+from fs.storage.files.checksums import Digests, hash_file
+from fs.threads import run_in_thread
+from fs.types import Attr
+from replicator.metadata.inodes import Inodes
+from replicator.metadata.superseded.previous_logs import ANY_VERSION
+from replicator.metadata.versions import age_s
+from replicator.replication.broker import BlockKey, Broker
+from replicator.transport import messages
+from replicator.transport.link import Link
+from replicator.transport.messages import MAX_TEXT, AnyMessage, ProtocolError, Refused
+from replicator.transport.part_upload import PartSender
+
+log = logging.getLogger("ckptfs.peers")
+
+MAX_LINKS = 512
+MAX_COUNTED = 4096  # files whose sent bytes are remembered
+MAX_UNAUTHENTICATED = 256  # a handshake of 0.1 s survives 2,500 new connections a second
+AUTHENTICATION_S = 5.0
+REFUSAL_LOG_S = 60.0  # minimum time between log lines about refused connections
+IDLE_S = 300.0  # shorter than firewalls remember a connection
+MAX_OLD_DIGESTS = 4096
+HASHES_AT_ONCE = 1
+HASH_WAIT_S = 5.0  # less than the client's time limit (replicator.transport.peer_client.CALL_S)
+BLOCK_WAIT_S = 2.0  # less than the client's time limit (replicator.transport.peer_client.CALL_S)
+UNKNOWN_S = 5.0  # an older file of which a node knows nothing was deleted
+PIECE_BYTES = 4 << 20  # sent at a time
+PIECES_PER_S = 16  # with a bandwidth limit: small pieces, so that all readers make progress
+MIN_PIECE_BYTES = 64 << 10
+BROKEN = (EOFError, OSError, ProtocolError, trio.BrokenResourceError, trio.TooSlowError)
+
+
+async def _refuse_command(message: messages.RunCommand) -> bytes | None:
+    return None
+
+
+class PeerServer:
+    """Answers the requests of other nodes.
+
+    *accept* authenticates a client (`Link.accept`).
+    *broker* knows which node has a block. *blocks* has the blocks of partly cached files.
+    *rate_bytes_s*: bandwidth limit (0: none).
+    *on_damage* is called with the inode and version of a file that another node reports as damaged.
+    *on_command* runs a command of another node, and returns None if this node does not publish.
+    """
+
+    def __init__(
+        self,
+        inodes: Inodes,
+        accept: Callable[[trio.SocketStream], Awaitable[Link]],
+        broker: Broker,
+        blocks: Fetcher,
+        sender: PartSender | None = None,
+        *,
+        rate_bytes_s: float = 0.0,
+        on_damage: Callable[[int, int], None] = lambda ino, version: None,
+        on_command: Callable[[messages.RunCommand], Awaitable[bytes | None]] = _refuse_command,
+    ) -> None:
+        self._on_command = on_command
+        self.rate_bytes_s = rate_bytes_s
+        self._on_damage = on_damage
+        self._broker = broker
+        self._blocks = blocks
+        self._sender = sender
+        self._kept = inodes.kept
+        self._previous_logs = inodes.previous_logs
+        self._index = inodes.index
+        self._open_files = inodes.open_files
+        self._accept = accept
+        self._digests = ObjectTable(inodes.index)
+        self._held = inodes.open_files.pins.held
+        # by inode and version; the table has only the current version of each file
+        self._old_digests: OrderedDict[tuple[int, int], Digests] = OrderedDict()
+        self._hash_limiter = trio.CapacityLimiter(HASHES_AT_ONCE)
+        self._hashing: dict[tuple[int, int], trio.Event] = {}
+        self._links = trio.CapacityLimiter(MAX_LINKS)
+        self._idle: OrderedDict[Link, trio.CancelScope] = OrderedDict()
+        self._unauthenticated: dict[trio.CancelScope, str] = {}  # addresses, the oldest first
+        self._refusal_logged_s = -math.inf
+        self.sent_bytes = 0
+        self._sent_by_file: OrderedDict[int, int] = OrderedDict()
+        self._next_send_s = 0.0
+
+    async def run(
+        self,
+        listener: trio.SocketListener,
+        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+    ) -> None:
+        """Accepts connections until cancelled."""
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            task_status.started()
+            await trio.serve_listeners(self._serve, [listener])
+
+    # connections
+
+    async def _serve(self, stream: trio.SocketStream) -> None:
+        """Serves one connection. Errors end this connection only."""
+        try:
+            link = await self._authenticate(stream)
+            if link is None:
+                return
+            if not self._links.available_tokens and self._idle:
+                _, scope = self._idle.popitem(last=False)
+                scope.cancel()
+            async with self._links:
+                await self._serve_requests(link)
+        except BROKEN as error:
+            log.info("connection from another node ended: %s", error.__cause__ or error)
+        except Exception:
+            log.exception("connection from another node failed")
+        finally:
+            with trio.CancelScope(shield=True):
+                await trio.aclose_forcefully(stream)
+
+    async def _authenticate(self, stream: trio.SocketStream) -> Link | None:
+        """Checks that the client is the node that it claims to be. Returns None if it is refused."""
+        address = str(stream.socket.getpeername()[0])
+        if len(self._unauthenticated) >= MAX_UNAUTHENTICATED:
+            most, _ = Counter(self._unauthenticated.values()).most_common(1)[0]
+            oldest = next(scope for scope, of in self._unauthenticated.items() if of == most)
+            del self._unauthenticated[oldest]
+            oldest.cancel()
+        reason = "authentication timed out"
+        with trio.move_on_after(AUTHENTICATION_S) as scope:
+            self._unauthenticated[scope] = address
+            try:
+                # allocate no TLS buffers for silent clients
+                await trio.lowlevel.wait_readable(stream.socket)
+                return await self._accept(stream)
+            except BROKEN as error:
+                reason = str(error.__cause__ or error)
+            finally:
+                self._unauthenticated.pop(scope, None)
+        if trio.current_time() > self._refusal_logged_s + REFUSAL_LOG_S:
+            log.warning("refused a connection from %s: %s", address, reason)
+            self._refusal_logged_s = trio.current_time()
+        return None
+
+    async def _serve_requests(self, link: Link) -> None:
+        while True:
+            with trio.move_on_after(IDLE_S) as scope:
+                self._idle[link] = scope
+                try:
+                    message = await link.receive()
+                except (EOFError, trio.BrokenResourceError):
+                    return  # the client has closed an idle connection
+                finally:
+                    self._idle.pop(link, None)
+            if scope.cancelled_caught:
+                return  # also if another client needs the connection
+            try:
+                answer = await self._answer(link, message)
+            except Refused as error:
+                answer = messages.Refusal(str(error)[:MAX_TEXT], error.retry)
+            if answer is not None:
+                await link.send(answer)
+            if self._links.statistics().tasks_waiting:
+                return
+
+    # requests
+
+    async def _answer(self, link: Link, message: AnyMessage) -> AnyMessage | None:
+        """Returns the answer to a request; None: it has been sent. Raises Refused."""
+        if isinstance(message, messages.WhoHas):
+            # the broker knows files by their number in the cluster
+            block = BlockKey(message.ino, message.version, message.offset)
+            return messages.ReadFrom(self._broker.name_reader(block, link.peer))
+        if isinstance(message, messages.RunCommand):
+            output = await self._on_command(message)
+            if output is None:
+                raise Refused("this node does not publish", retry=True)
+            await link.send(messages.Chunk(len(output)), output)
+            return None
+        if not isinstance(message, messages.FileRequest):
+            raise ProtocolError(f"unexpected request: {type(message).__name__}")
+        ino, version = self._index.node_ids.node(message.ino), message.version
+        if isinstance(message, messages.Fetch):
+            await self._send_range(link, ino, message)
+            return None
+        if isinstance(message, messages.Describe):
+            return await self._describe(ino, version)
+        if isinstance(message, messages.AwaitBlock):
+            return await self._await_block(ino, version, message.offset)
+        if isinstance(message, messages.UploadPart):
+            return await self._upload_part(ino, message)
+        if isinstance(message, messages.PinVersion):  # from a publishing node of an earlier release
+            os.close(self._find(ino, version)[0])
+        elif isinstance(message, messages.ReportDamage):
+            self._on_damage(ino, version)
+        return messages.Done()
+
+    @contextlib.contextmanager
+    def _open(self, ino: int, version: int) -> Iterator[tuple[int, int]]:
+        """Opens a version of a file; yields the descriptor and the size. Raises Refused if it cannot be read now."""
+        fd, size = self._find(ino, version)
+        try:
+            yield fd, size
+        finally:
+            os.close(fd)
+
+    def _find(self, ino: int, version: int) -> tuple[int, int]:
+        kept = self._held.open(self._index.version_id(ino, version))
+        if kept is None:
+            kept = self._kept.open(ino, version)
+        if kept is not None:
+            return kept, os.fstat(kept).st_size
+        previous = self._previous_logs.get(self._index.node_ids.ino(ino))
+        if previous is not None and version in (ANY_VERSION, previous.version):
+            return os.open(self._previous_logs.path(previous), os.O_RDONLY), previous.size
+        attr = self._index.attr(ino)
+        if attr is None or attr.version < version:
+            is_coming = attr is not None or age_s(version) < UNKNOWN_S
+            raise Refused("this node does not know the file yet", retry=is_coming)
+        if not stat.S_ISREG(attr.mode):
+            raise Refused("not a regular file")
+        size = self._open_files.logs.size_of(attr, version)
+        if size is None:
+            size = attr.size
+            is_unchanged = ino not in self._open_files.logs and self._kept.is_unchanged_since(
+                version, attr
+            )
+            if not attr.cached or not is_unchanged:
+                raise Refused(f"version {version} of the file is not on this node")
+            if self._open_files.has_writers(ino) and self._is_changing(attr):
+                raise Refused("the file is being written", retry=True)
+        try:
+            return self._open_files.arena.open(ino, os.O_RDONLY), size
+        except FileNotFoundError:
+            raise Refused("the file is no longer on this node") from None
+
+    def _require_unchanged(self, ino: int, version: int, fd: int) -> None:
+        """Raises Refused unless *fd* still has a version. A saved version moves to another file before a change."""
+        with self._open(ino, version) as (now_fd, _):
+            if not os.path.sameopenfile(fd, now_fd):
+                raise Refused("the file was overwritten meanwhile", retry=True)
+
+    def _is_changing(self, recorded: Attr) -> bool:
+        """Returns whether the file was written since its version was recorded."""
+        now = self._open_files.observe(recorded)
+        return (now.size, now.mtime_ns) != (recorded.size, recorded.mtime_ns)
+
+    async def _await_block(self, ino: int, version: int, offset: int) -> messages.Done:
+        with trio.move_on_after(BLOCK_WAIT_S):
+            if await self._blocks.await_block(ino, version, offset):
+                return messages.Done()
+            raise Refused("the block is not on this node")
+        return messages.Done(is_complete=False)
+
+    async def _upload_part(self, ino: int, message: messages.UploadPart) -> AnyMessage:
+        if self._sender is None:
+            raise Refused("this node has no object store")
+        with self._open(ino, message.version) as (fd, size):
+            answer = await self._sender.send(message, fd, size)
+            self._require_unchanged(ino, message.version, fd)
+        return answer
+
+    def _known_digests(self, ino: int, version: int) -> Digests | None:
+        return self._digests.digests(ino, version) or self._old_digests.get((ino, version))
+
+    def _remember_digests(self, ino: int, version: int, digests: Digests) -> None:
+        attr = self._index.attr(ino)
+        if attr is not None and attr.version == version:
+            with self._index.transaction():
+                self._digests.set_digests(ino, version, digests)
+            return
+        self._old_digests[ino, version] = digests
+        if len(self._old_digests) > MAX_OLD_DIGESTS:
+            self._old_digests.popitem(last=False)
+
+    async def _describe(self, ino: int, version: int) -> messages.Description:
+        with self._open(ino, version):
+            digests = self._known_digests(ino, version)
+        if digests is None:
+            with trio.move_on_after(HASH_WAIT_S):
+                await self._compute_digests(ino, version)
+            digests = self._known_digests(ino, version)
+        if digests is None:
+            raise Refused("its checksums are not known yet", retry=True)
+        return messages.Description(*digests)
+
+    async def _compute_digests(self, ino: int, version: int) -> None:
+        """Waits until the checksums of a file are computed.
+
+        This continues in the background if the wait is cancelled.
+        """
+        key = ino, version
+        if key not in self._hashing:
+            if len(self._hashing) >= MAX_LINKS:
+                return
+            self._hashing[key] = trio.Event()
+            self._nursery.start_soon(self._store_digests, ino, version)
+        await self._hashing[key].wait()
+
+    async def _store_digests(self, ino: int, version: int) -> None:
+        try:
+            with self._open(ino, version) as (fd, size):
+                digests, _ = await run_in_thread(
+                    hash_file, fd, size, limiter=self._hash_limiter, abandon_on_cancel=True
+                )
+                self._require_unchanged(ino, version, fd)
+            self._remember_digests(ino, version, digests)
+        except (OSError, EOFError, Refused) as error:
+            log.info("cannot compute the checksums of inode %d: %s", ino, error)
+        except Exception:
+            log.exception("cannot compute the checksums of inode %d", ino)
+        finally:
+            self._hashing.pop((ino, version)).set()
+
+    async def _send_range(self, link: Link, ino: int, wanted: messages.Fetch) -> None:
+        """Sends a range of a file.
+
+        A writer that replaces the file meanwhile creates another backing file. The receiver detects writes in place by
+        the checksum.
+        """
+        offset, count = wanted.offset, wanted.size_bytes
+        with self._blocks.lend(ino, wanted.version, offset, count) as partly_cached:
+            if partly_cached is not None:
+                await self._send_file(link, ino, partly_cached, offset, count)
+                return
+        with self._open(ino, wanted.version) as (fd, size):
+            if offset + count > size:
+                raise Refused("the range exceeds the end of the file")
+            await self._send_file(link, ino, fd, offset, count)
+
+    async def _send_file(self, link: Link, ino: int, fd: int, offset: int, count: int) -> None:
+        await link.send(messages.Chunk(count))
+        end = offset + count
+        while offset < end:
+            piece = await self._limit_rate(min(end - offset, PIECE_BYTES))
+            await link.send_file(fd, offset, piece)
+            offset += piece
+            self._sent_by_file[ino] = self._sent_by_file.pop(ino, 0) + piece
+            if len(self._sent_by_file) > MAX_COUNTED:
+                self._sent_by_file.popitem(last=False)
+        self.sent_bytes += count
+
+    def sent_bytes_of(self, ino: int) -> int:
+        """Returns how many bytes of a file were sent recently."""
+        return self._sent_by_file.get(ino, 0)
+
+    async def _limit_rate(self, wanted_bytes: int) -> int:
+        """Waits until the bandwidth limit allows more data, and returns how many of *wanted_bytes*."""
+        if not self.rate_bytes_s:
+            return wanted_bytes
+        count = int(min(wanted_bytes, max(MIN_PIECE_BYTES, self.rate_bytes_s / PIECES_PER_S)))
+        send_s = max(trio.current_time(), self._next_send_s)
+        self._next_send_s = send_s + count / self.rate_bytes_s
+        await trio.sleep_until(send_s)
+        return count
