@@ -112,15 +112,15 @@ class _RollbackCommand:
                 f"{run.mountpoint()}: mounted read-only; roll back where the job saves"
             )
         self.tree = MountTree(run.mountpoint())
+        self._planner = RollbackPlanner(run, self.tree, has_store=bool(self._settings.durable))
         self._rollbacks = Rollbacks(self.tree, run.path.stat().st_uid)
 
     def roll_back(self, path: str) -> tuple[RollbackPlan, str]:
-        planner = RollbackPlanner(self._run, self.tree, has_store=bool(self._settings.durable))
-        plan = planner.plan(path)
+        plan = self._planner.plan(path)
         if plan is not None and plan.retained and not self._is_dry_run:
             for retained in plan.retained:
                 self._restore(retained)
-            plan = planner.plan(path)
+            plan = self._planner.plan(path)
         if plan is None:
             return self._bring_back(path)
         journal = None if self._is_dry_run else self._rollbacks.execute(plan)
@@ -162,7 +162,7 @@ class _RollbackCommand:
             raise CkptfsError(
                 f"{self.tree.absolute(path)}: no rollback to this checkpoint or in this directory is recorded"
             )
-        self._rollbacks.check_undo(journal)
+        self._rollbacks.check_undo(journal, self._planner.saved_since(journal.plan))
         if not self._is_dry_run:
             self._rollbacks.undo(journal)
         return journal.plan, journal.folder

@@ -110,8 +110,8 @@ class Rollbacks:
         )
         return None if is_saved_again else journal
 
-    def check_undo(self, journal: RollbackJournal) -> None:
-        """Raises CkptfsError if an undo would replace something that was saved since, or lacks a checkpoint."""
+    def check_undo(self, journal: RollbackJournal, saved_since: list[str]) -> None:
+        """Raises CkptfsError if an undo would replace or mix with something saved since, or lacks a checkpoint."""
         tree, plan = self._tree, journal.plan
         changed = [
             path
@@ -130,6 +130,12 @@ class Rollbacks:
             raise CkptfsError(
                 f"{tree.absolute(changed[0])}: has changed since the rollback, so nothing was undone; the earlier "
                 f"checkpoints are in {tree.absolute(journal.folder)}"
+            )
+        if added := [path for path in saved_since if path not in plan.aside]:
+            more = f" and {len(added) - 1} more" if len(added) > 1 else ""
+            raise CkptfsError(
+                f"{tree.absolute(added[0])}{more}: saved since the rollback, so an undo would mix two histories; "
+                "stop the job, move the new checkpoints to another directory, and try again"
             )
 
     def undo(self, journal: RollbackJournal) -> None:

@@ -43,6 +43,7 @@ class RollbackPlan(msgspec.Struct):
     pointers: the old and the new text of each tracker
     copies: saves under a fixed name (`last.ckpt`), each with the entry whose copy replaces it
     retained: entries that only the object store has
+    series: all entries that each series had before the rollback
     """
 
     directory: str
@@ -52,6 +53,7 @@ class RollbackPlan(msgspec.Struct):
     copies: dict[str, str] = {}
     retained: list[str] = []
     warnings: list[str] = []
+    series: dict[str, list[str]] = {}
 
 
 class _NumberedSave(NamedTuple):
@@ -73,9 +75,7 @@ class RollbackPlanner:
 
     def plan(self, path: str) -> RollbackPlan | None:
         """Returns the plan, or None if *path* is no numbered checkpoint."""
-        directory = os.path.dirname(path)
-        if is_rank_directory(os.path.basename(directory)):
-            directory = os.path.dirname(directory)
+        directory = _series_directory(path)
         saves = self._saves_in(directory, after_recovery=True)
         chosen = next((save for save in saves if path in save.paths), None)
         if chosen is None:
@@ -96,6 +96,18 @@ class RollbackPlanner:
         for home in sorted(homes):
             self._add_fixed_names(plan, home, pointers, saves)
         return plan
+
+    def saved_since(self, plan: RollbackPlan) -> list[str]:
+        """Returns the entries that the series of an executed plan have gained in the mount."""
+        added: set[str] = set()
+        for series, before in plan.series.items():
+            listing = Directory(
+                self._run, _series_directory(before[0]) or ".", after_recovery=False
+            )
+            for entries in listing.newest_first():
+                if entries.group.series == series:
+                    added |= entries.members.keys() - before
+        return sorted(added)
 
     def _saves_in(self, directory: str, *, after_recovery: bool = False) -> list[_NumberedSave]:
         listing = Directory(self._run, directory or ".", after_recovery=after_recovery)
@@ -174,6 +186,9 @@ class RollbackPlanner:
             if save.group.series == group.series and save.group.numbers > group.numbers
         ]
         newer.sort(key=lambda save: save.group.numbers, reverse=True)
+        plan.series[group.series] = [
+            path for save in saves if save.group.series == group.series for path in save.paths
+        ]
         plan.chosen += chosen.paths
         plan.aside += [path for save in newer for path in save.paths]
         plan.retained += [
@@ -287,3 +302,11 @@ def _retarget_ray(text: str, chosen: Group, newer: list[_NumberedSave]) -> str |
         result for name, result in results.items() if name not in leaving
     ]
     return json.dumps(state)
+
+
+def _series_directory(path: str) -> str:
+    """Returns the directory whose listing shows the checkpoint of an entry."""
+    directory = os.path.dirname(path)
+    return (
+        os.path.dirname(directory) if is_rank_directory(os.path.basename(directory)) else directory
+    )

@@ -127,6 +127,24 @@ def test_refused_rollback_or_undo_changes_nothing(mount, run):
     assert "step_20: has changed" in refusal(mount, run / "step_10", "--undo")
 
 
+@pytest.mark.parametrize(
+    ("name", "step"), [("step_#/w.pt", 15), ("rank_0/step_#.pt", 40), ("epoch=1-step=#.ckpt", 25)]
+)
+def test_undo_does_not_mix_two_histories(mount, run, name, step):
+    def entry(number):
+        return run / name.replace("#", str(number)).removesuffix("/w.pt")
+
+    save(run, {name: None}, *STEPS)
+    roll_back(mount, entry(10))
+    save(run, {name: None, "best_step_#.pt": None, "train.log": "#"}, step)
+    assert f"{entry(step)}: saved since" in refusal(mount, entry(10), "--undo")
+    entry(10).rename(mount.path / f"rotated-{step}")
+    assert "two histories" in refusal(mount, entry(10), "--undo", "--dry-run")
+    entry(step).rename(mount.path / f"moved-{step}")
+    roll_back(mount, run, "--undo")
+    assert entry(30).exists()
+
+
 def test_owners_stay_and_no_symlink_is_followed(mount, run):
     save(run, {"step_#/w.pt": None, "latest": "step_#"}, 10, 20)
     for path in (run, run / "latest"):
