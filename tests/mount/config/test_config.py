@@ -14,7 +14,8 @@ from mount.config import active
 from mount.config.loader import load, load_all, load_with_overrides, variables
 from mount.config.reference import reference
 from mount.config.settings import ConfigError, Settings, parse_size
-from mount.system import mount_helper, mounts, run_dir
+from mount.launcher import mount_helper
+from mount.system import mounts, run_dir
 
 
 @pytest.mark.parametrize(
