@@ -8,6 +8,7 @@ import math
 import stat
 import time
 from collections.abc import Container, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -32,6 +33,7 @@ from mount.control.permissions import caller
 from mount.control.protocol.answers import (
     DrainAnswer,
     NodesAnswer,
+    Notice,
     ProcessedFiles,
     ReplicaProgress,
     RulesAnswer,
@@ -270,8 +272,26 @@ class ClusterCommands(FileCommands):
         """Copies the files that only this node has to other nodes."""
         timeout_s = self._cluster.drain_s if request.timeout_s is None else request.timeout_s
         await self._vfs.unclosed.flush_logs()
+        job.report(partial(self._drain_progress, {}))
         left = await self._cluster.handover.drain(max(0.0, timeout_s))
         return DrainAnswer(self._first_reports(left), len(left), timed_out=bool(left))
+
+    def _drain_progress(self, sent_before: dict[int, int]) -> Notice:
+        members = self._cluster.membership.members
+        leaving = {name for name, record in members.items() if record.leaving}
+        return self._replica_progress(self._cluster.handover.stored_only_on(leaving), sent_before)
+
+    def _replica_progress(self, inos: list[int], sent_before: dict[int, int]) -> ReplicaProgress:
+        """Estimates the bytes that other nodes still have to copy. Files of other nodes count until they are whole.
+
+        *sent_before* keeps the first count of each file's sent bytes, which includes its earlier versions.
+        """
+        left_bytes, copies = 0, max(1, self._cluster.replicas)
+        for attr in filter(None, map(self._vfs.index.attr, inos)):
+            sent_bytes = self._cluster.peer_server.sent_bytes_of(attr.ino)
+            sent_bytes = max(0, sent_bytes - sent_before.setdefault(attr.ino, sent_bytes))
+            left_bytes += max(0, attr.size - sent_bytes // copies)
+        return ReplicaProgress(self._copy_errors(), len(inos), left_bytes)
 
     def _first_reports(self, inos: list[int]) -> list[UnsavedReport]:
         """Reports files that are on no other node, or on too few."""
@@ -304,7 +324,9 @@ class ClusterCommands(FileCommands):
             raise Unsupported(NO_STORE)
         attr, _ = await walk(self._vfs, request.path)
         timeout_s = math.inf if request.timeout_s is None else max(0.0, request.timeout_s)
-        job.report(lambda: ReplicaProgress(self._copy_errors()))
+        left: list[int] = []
+        sent_before: dict[int, int] = {}
+        job.report(lambda: self._replica_progress(left, sent_before))
         with trio.move_on_after(timeout_s) as scope:
             left = await self._inodes_below(attr)
             # polling, because it depends on members, replicas and files: there is no single event

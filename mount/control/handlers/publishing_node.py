@@ -67,6 +67,7 @@ from replicator.uploads.leader import Leader
 WAIT_S = 2.0  # ask the publishing node again after this long: it may be another one
 ELECTION_S = 5.0  # commands wait this long for a publishing node, for example in a new cluster
 STATUS_S = 5.0  # `ckptfs status` waits at most this long for the publishing node
+STATUS_ELECTION_S = 3.0  # and this long for the end of an election
 STATES_S = 2.0  # `ckptfs ls` waits at most this long for the publishing node
 STATES_AT_ONCE = 200  # files in one message, which has at most 6 KiB
 
@@ -148,17 +149,27 @@ class ClusterUploadCommands(ClusterCommands):
 
     async def upload_status(self) -> dict[str, Any] | None:
         """Returns the section "durable" of the status, with the uploads of all nodes."""
-        answer = StatusAnswer()
-        problem = ""
+        uploads, problem = {}, ""
         if not self._leader.is_here:
-            problem = (
-                "the publishing node does not answer, so the uploads of other nodes are unknown"
-            )
+            # an election is no problem, so wait for its end, unless an earlier status has waited in vain
+            may_end = not self._problem and not self._cluster.metadata.catalog.is_offline
+            deadline_s = trio.current_time() + (STATUS_ELECTION_S if may_end else 0.0)
+            answer = None
             with trio.move_on_after(STATUS_S), contextlib.suppress(CommandError):
-                answer = await self._run(UploadsRequest(), caller.get())
-                problem = ""
+                answer = await self._run_until(deadline_s, UploadsRequest(), caller.get())
+            if answer is None:
+                problem = f"{self._why_unanswered()}, so the uploads of other nodes are unknown"
+            else:
+                uploads = answer.status
         self._problem = problem
-        return self.status() | answer.status
+        return self.status() | uploads
+
+    def _why_unanswered(self) -> str:
+        if not self._leader.node:
+            return "no publishing node is elected yet"
+        if self._leader.node == self._cluster.node:
+            return "this node is elected to publish, but has not read all names from etcd yet"
+        return "the publishing node does not answer"
 
     async def publish_uploads(self, request: UploadsRequest, job: Job) -> StatusAnswer:
         """Returns the uploads of the whole cluster, for the status of another node."""
@@ -320,6 +331,11 @@ class ClusterUploadCommands(ClusterCommands):
         if request.confirm:
             await self._confirm_last_copies()
         return await super().do_drain(request, job)
+
+    def _drain_progress(self, sent_before: dict[int, int]) -> Notice:
+        if self._leader.is_here and self._leader.is_draining:
+            return self.uploads.progress()  # no node stays, so the files go to the object store
+        return super()._drain_progress(sent_before)
 
     async def _confirm_last_copies(self) -> None:
         """Asks the object store if it has the files that no other node has. Raises Unconfirmed without an answer."""

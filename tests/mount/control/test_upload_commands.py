@@ -25,7 +25,7 @@ from mount.control.interfaces import CommandHandlers
 from mount.control.paths import PAGE_ENTRIES
 from mount.control.permissions import MOUNT_OWNER
 from mount.control.protocol import wire
-from mount.control.protocol.answers import Answer, FilesProgress
+from mount.control.protocol.answers import Answer, FilesProgress, StatusAnswer
 from mount.control.protocol.errors import NoElectedNode, NoSuchFile
 from mount.control.protocol.requests import PersistRequest, Request, RestoreRequest
 from replicator.uploads.leader import Leader
@@ -482,5 +482,35 @@ def test_only_restore_may_take_long_on_the_publishing_node() -> None:
         assert await SlowPublisher()._run(RestoreRequest(), MOUNT_OWNER) == Answer()
         with pytest.raises(NoElectedNode):
             await SlowPublisher()._run(PersistRequest(), MOUNT_OWNER)
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+class NewNode(ClusterUploadCommands):
+    """A node whose cluster has a publishing node after *election_s*."""
+
+    def __init__(self, election_s: float) -> None:
+        self._elected_s, self._problem = trio.current_time() + election_s, ""
+        self._leader = SimpleNamespace(is_here=False, node="")
+        self._cluster = SimpleNamespace(
+            metadata=SimpleNamespace(catalog=SimpleNamespace(is_offline=False))
+        )
+        self.uploads = SimpleNamespace(status=dict)
+
+    async def _ask(self, request: Request, user: object) -> Answer | None:
+        return (
+            StatusAnswer({"pending_objects": 7}) if trio.current_time() > self._elected_s else None
+        )
+
+
+def test_status_warns_only_about_a_long_election() -> None:
+    async def main() -> None:
+        quick, stuck = NewNode(1.0), NewNode(600.0)
+        assert (await quick.upload_status())["pending_objects"] == 7
+        assert not quick._problem
+        await stuck.upload_status()
+        with trio.fail_after(0.01):  # on the mock clock: later commands do not wait again
+            await stuck.upload_status()
+        assert "no publishing node is elected" in stuck._problem
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
