@@ -27,10 +27,12 @@ from mount.cli.output import (
     say,
     say_error,
     say_some,
+    say_wrapped,
     size_text,
     timeout_option,
 )
 from mount.cli.remote.calls import ask_worker
+from mount.cli.remote.progress import ProgressBar
 from mount.cli.remote.unsaved import unsaved_line, unsaved_row
 from mount.cli.status import NODE_COLUMNS, cluster_lines, node_rows
 from mount.config.settings import check_node
@@ -135,9 +137,9 @@ def nodes(mountpoint: str, as_json: bool) -> None:
         return
     print_table(NODE_COLUMNS, node_rows(status["nodes"]))
     for text, colour in cluster_lines(status):
-        say(text, colour)
+        say_wrapped(text, colour)
     for warning in status["warnings"]:
-        say(f"warning: {warning}", "yellow")
+        say_wrapped(f"warning: {warning}", "yellow")
 
 
 @click.command(short_help="Create certificates for the nodes of a cluster.")
@@ -207,7 +209,8 @@ def drain(mountpoint: str, timeout_s: float | None, stay: bool, as_json: bool) -
             f"{mountpoint}: not part of a cluster, so there is no other node to copy to; use `ckptfs umount`, which "
             "uploads remaining files if the mount has an object store"
         )
-    answer = ask_worker(run, DrainRequest(timeout_s=timeout_s))
+    with ProgressBar("draining", quiet=as_json) as bar:
+        answer = ask_worker(run, DrainRequest(timeout_s), bar.on_notice)
     left = answer.unsaved_count
     if not (left or stay):
         lifecycle.umount(

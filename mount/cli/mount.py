@@ -30,6 +30,7 @@ from mount.cli.output import (
     say_error,
     say_some,
     say_warnings,
+    say_wrapped,
     size_text,
     skipped_text,
     worker_timeout_option,
@@ -148,8 +149,7 @@ def mount(
     ):
         say_warnings(["preemption_command has nowhere to copy files: set durable or cluster"])
     if dry_run:
-        loaded.check_mountpoint(os.path.realpath(mountpoint))
-        loaded.settings.root_attributes()
+        lifecycle.dry_run(mountpoint, loaded)
         if as_json:
             print_json({"mountpoint": os.path.abspath(mountpoint), "dry_run": True})
         else:
@@ -157,20 +157,22 @@ def mount(
         return
     # lifecycle.mount polls for these signals and undoes everything; after it returns they have no effect
     signal.pthread_sigmask(signal.SIG_BLOCK, lifecycle.STOP_SIGNALS)
-    lane = lifecycle.mount(
-        mountpoint,
-        loaded,
-        foreground=foreground,
-        nonempty=nonempty,
-        set_aside=set_aside,
-        take_over=take_over,
-    )
+    with ProgressBar("mounting", quiet=as_json or foreground) as bar:
+        lane = lifecycle.mount(
+            mountpoint,
+            loaded,
+            foreground=foreground,
+            nonempty=nonempty,
+            set_aside=set_aside,
+            take_over=take_over,
+            on_waiting=bar.show_step,
+        )
     if as_json:
         print_json({"mountpoint": os.path.abspath(mountpoint), "lane": lane})
         return
     say(f"ckptfs on {mountpoint} ({lane} lane)")
     for text, colour in report_lines(report_of(run_dir.find(mountpoint))):
-        say(text, colour, err=bool(colour))
+        say_wrapped(text, colour, err=bool(colour))
 
 
 @click.command(short_help="Restart the daemon without interrupting jobs.")

@@ -6,6 +6,7 @@ import contextlib
 import os
 import secrets
 import shutil
+import stat
 import subprocess
 from pathlib import Path
 
@@ -14,8 +15,12 @@ import click
 from fs.errors import CkptfsError
 from mount.cli.output import count_text, json_option, path_argument, print_json, say, size_text
 from mount.cli.remote.calls import ask_about
+from mount.cli.remote.progress import ProgressBar
+from mount.control.protocol.answers import RestoreAnswer
 from mount.control.protocol.requests import RestoreRequest
 from mount.system import run_dir
+
+POLL_S = 0.5
 
 
 @click.command(short_help="Restore a deleted checkpoint from the object store.")
@@ -44,13 +49,19 @@ def restore(path: str, new_path: str | None, as_json: bool) -> None:
         raise CkptfsError(f"{path}: exists already; copy it with `cp -a`")
     created = _make_directories(os.path.dirname(os.path.abspath(path)))
     try:
-        answer = ask_about(path, RestoreRequest())
+        with ProgressBar("restoring", quiet=as_json) as bar:
+            answer = ask_about(
+                path,
+                RestoreRequest(),
+                lambda _: bar.show_step("reading the names in the object store"),
+            )
         with contextlib.suppress(FileExistsError):
             # fails, and makes the kernel drop its cached answer that the path does not exist
             os.mkdir(path)
         if new_path is not None:
             try:
-                _copy(os.path.abspath(path), os.path.abspath(new_path))
+                with ProgressBar("copying", quiet=as_json) as bar:
+                    _copy(os.path.abspath(path), os.path.abspath(new_path), answer, bar)
             finally:
                 _remove(path)
     finally:
@@ -64,21 +75,48 @@ def restore(path: str, new_path: str | None, as_json: bool) -> None:
     say(f"{destination}: restored {files} ({size})")
 
 
-def _copy(source: str, destination: str) -> None:
+def _copy(source: str, destination: str, whole: RestoreAnswer, bar: ProgressBar) -> None:
     """Copies with owners, modes and times. The destination appears only when it is whole."""
     parent = os.path.dirname(destination)
     _make_directories(parent)
     temporary = os.path.join(parent, f".restore-{secrets.token_hex(4)}.tmp")
     try:
-        done = subprocess.run(["cp", "-a", source, temporary], capture_output=True, check=False)
-        if done.returncode:
-            reason = done.stderr.decode(errors="replace").partition("\n")[0]
+        with subprocess.Popen(["cp", "-a", source, temporary], stderr=subprocess.PIPE) as process:
+            try:
+                while (errors := _errors_at_exit(process)) is None:
+                    if bar.is_shown:
+                        bar.show(
+                            count_text(whole.files, "file"), _bytes_below(temporary), whole.bytes
+                        )
+            finally:
+                process.kill()
+                process.wait()
+        if process.returncode:
+            reason = errors.decode(errors="replace").partition("\n")[0]
             raise CkptfsError(
                 f"{destination}: cannot copy the checkpoint, which stays retained: {reason}"
             )
         os.rename(temporary, destination)
     finally:
         _remove(temporary)
+
+
+def _errors_at_exit(process: subprocess.Popen[bytes]) -> bytes | None:
+    """Returns the stderr of a process; None if it still runs after POLL_S."""
+    try:
+        return process.communicate(timeout=POLL_S)[1]
+    except subprocess.TimeoutExpired:
+        return None
+
+
+def _bytes_below(path: str) -> int:
+    try:
+        status = os.lstat(path)
+        if stat.S_ISDIR(status.st_mode):
+            return sum(_bytes_below(os.path.join(path, name)) for name in os.listdir(path))
+    except OSError:
+        return 0
+    return status.st_size
 
 
 def _remove(path: str) -> None:

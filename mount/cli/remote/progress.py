@@ -6,6 +6,7 @@ Invariant: the line fits into 80 columns, and shows no number that is unknown.
 from __future__ import annotations
 
 import sys
+import time
 from typing import TYPE_CHECKING
 
 from mount.cli.output import (
@@ -28,6 +29,7 @@ class ProgressBar:
 
     def __init__(self, title: str, *, quiet: bool) -> None:
         self._quiet = quiet
+        self._began_s = time.monotonic()
         self._progress: Progress | None = None
         self._first_bytes: int | None = None
         self._most_bytes = 0
@@ -45,6 +47,7 @@ class ProgressBar:
                 expand=True,
                 console=Console(stderr=True),
                 transient=True,
+                redirect_stdout=False,
             )
             self._task = self._progress.add_task(title, text="", total=None)
 
@@ -57,20 +60,29 @@ class ProgressBar:
         if self._progress is not None:
             self._progress.stop()
 
-    def show(self, text: str, done_bytes: int = 0, total_bytes: int = 0) -> None:
-        """Shows a text, after the bytes if their total is known."""
+    @property
+    def is_shown(self) -> bool:
+        return self._progress is not None
+
+    def show_step(self, text: str) -> None:
+        """Shows the elapsed time and a text, for work of an unknown size."""
+        elapsed = duration_text(time.monotonic() - self._began_s)
+        self.show(f"{elapsed}, {text}" if text else elapsed)
+
+    def show(self, text: str, done_bytes: int = 0, total_bytes: int = 0, detail: str = "") -> None:
+        """Shows a text, after the bytes if their total is known. A narrow terminal cuts *detail* off."""
         if self._progress is None:
             return
         if total_bytes:
             self._progress.update(self._task, completed=done_bytes, total=total_bytes)
-            parts = [f"{size_text(done_bytes)} of {size_text(total_bytes)}"]
+            parts = [f"{size_text(done_bytes)} of {size_text(total_bytes)}", text]
             [task] = self._progress.tasks
             if task.speed and task.time_remaining:
                 parts += (
                     f"{size_text(int(task.speed))}/s",
                     f"ETA {duration_text(task.time_remaining)}",
                 )
-            text = ", ".join(filter(None, [*parts, text]))
+            text = ", ".join(filter(None, [*parts, detail]))
         self._progress.update(self._task, text=plain_text(text))
 
     def on_notice(self, notice: Notice) -> None:
@@ -102,11 +114,10 @@ class ProgressBar:
         for trouble in progress.troubles[:1]:
             text += f", failing for {duration_text(trouble['age_s'])}"
             self._say_once(trouble["reason"], trouble_text(trouble))
-        if progress.uploading:
-            text += f", {short(progress.uploading[0].key)}"
-        elif progress.writing:
+        key = short(progress.uploading[0].key) if progress.uploading else ""
+        if progress.writing and not key:
             text += f", open for writing: {short(progress.writing)}"
-        self.show(text, done, done + max(0, progress.pending_bytes - sent))
+        self.show(text, done, done + max(0, progress.pending_bytes - sent), key)
 
     def _say_once(self, problem: str, text: str) -> None:
         """Prints a line that stays, above the bar if there is one."""

@@ -1,0 +1,66 @@
+"""The progress of long commands: the worker's reports, and their line on a terminal of 80 columns."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import re
+import sys
+
+import pytest
+
+from mount.cli.remote.progress import ProgressBar
+from mount.control.protocol import client
+from mount.control.protocol.answers import Notice, ReplicaProgress
+from mount.control.protocol.requests import DrainRequest, WaitRequest
+from mount.system.run_dir import RunDir
+from tests.cluster.conftest import NodeMaker
+
+MIB = 1 << 20
+
+
+class Terminal(io.StringIO):
+    def isatty(self):
+        return True
+
+
+def last_line(monkeypatch, *notices):
+    monkeypatch.setattr(sys, "stderr", terminal := Terminal())
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setenv("COLUMNS", "80")
+    with ProgressBar("waiting", quiet=False) as bar:
+        for notice in notices:
+            bar.on_notice(notice)
+    return re.sub(r"\x1b\[[?\d;]*\w", "", terminal.getvalue()).strip().splitlines()[-1]
+
+
+def test_line_has_only_known_numbers(monkeypatch):
+    assert not re.search(r"[\d?]", last_line(monkeypatch, Notice(), ReplicaProgress()))
+    line = last_line(monkeypatch, ReplicaProgress([], 3, 9 * MIB), ReplicaProgress([], 2, 5 * MIB))
+    assert "4.0 MiB of 9.0 MiB, 2 files left" in line
+
+
+class Advanced(Exception):
+    """Ends a command."""
+
+
+@pytest.mark.mount
+def test_wait_and_drain_report_the_bytes_to_copy(etcd):
+    seen = []
+
+    def on_notice(notice):
+        if isinstance(notice, ReplicaProgress) and notice.left_files:
+            seen.append(notice)
+            if notice.left_bytes < seen[0].left_bytes:
+                raise Advanced
+
+    with contextlib.closing(NodeMaker(etcd)) as nodes:
+        nodes.settings = "peer_mib_s = 1\numount_drain_s = 0\n"
+        a, _ = nodes.add("a"), nodes.add("b")
+        (a.path / "f").write_bytes(b"x" * 64 * MIB)
+        for request in (WaitRequest(b"f", 20, "replicated"), DrainRequest(20)):
+            seen.clear()
+            with pytest.raises(Advanced):
+                client.ask(RunDir(a.name, a.run_dir).control, request, on_notice=on_notice)
+            assert seen[0] == ReplicaProgress([], 1, 64 * MIB)
+        (a.path / "f").unlink()
