@@ -8,6 +8,7 @@ import secrets
 import shutil
 import stat
 import subprocess
+import time
 from pathlib import Path
 
 import click
@@ -21,6 +22,7 @@ from mount.control.protocol.requests import RestoreRequest
 from mount.system import run_dir
 
 POLL_S = 0.5
+MEASURING_SHARE = 0.1  # of the time of a copy: listing many files slows it down
 
 
 @click.command(short_help="Restore a deleted checkpoint from the object store.")
@@ -83,11 +85,7 @@ def _copy(source: str, destination: str, whole: RestoreAnswer, bar: ProgressBar)
     try:
         with subprocess.Popen(["cp", "-a", source, temporary], stderr=subprocess.PIPE) as process:
             try:
-                while (errors := _errors_at_exit(process)) is None:
-                    if bar.is_shown:
-                        bar.show(
-                            count_text(whole.files, "file"), _bytes_below(temporary), whole.bytes
-                        )
+                errors = _follow_copy(process, temporary, whole, bar)
             finally:
                 process.kill()
                 process.wait()
@@ -101,12 +99,17 @@ def _copy(source: str, destination: str, whole: RestoreAnswer, bar: ProgressBar)
         _remove(temporary)
 
 
-def _errors_at_exit(process: subprocess.Popen[bytes]) -> bytes | None:
-    """Returns the stderr of a process; None if it still runs after POLL_S."""
-    try:
-        return process.communicate(timeout=POLL_S)[1]
-    except subprocess.TimeoutExpired:
-        return None
+def _follow_copy(
+    process: subprocess.Popen[bytes], path: str, whole: RestoreAnswer, bar: ProgressBar
+) -> bytes:
+    """Shows the size of *path* until the process exits. Returns its stderr."""
+    pause_s = POLL_S if bar.is_shown else None
+    while True:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            return process.communicate(timeout=pause_s)[1]
+        began_s = time.monotonic()
+        bar.show(count_text(whole.files, "file"), _bytes_below(path), whole.bytes)
+        pause_s = max(POLL_S, (time.monotonic() - began_s) / MEASURING_SHARE)
 
 
 def _bytes_below(path: str) -> int:

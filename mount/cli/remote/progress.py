@@ -23,6 +23,8 @@ from mount.control.protocol.answers import FilesProgress, Notice, ReplicaProgres
 if TYPE_CHECKING:
     from rich.progress import Progress
 
+ESTIMATE_PERCENT = 1  # before that, a few small files can give an absurd speed
+
 
 class ProgressBar:
     """A title, a bar and a text. Shown only if stderr is a terminal."""
@@ -77,7 +79,7 @@ class ProgressBar:
             self._progress.update(self._task, completed=done_bytes, total=total_bytes)
             parts = [f"{size_text(done_bytes)} of {size_text(total_bytes)}", text]
             [task] = self._progress.tasks
-            if task.speed and task.time_remaining:
+            if task.speed and task.time_remaining and task.percentage >= ESTIMATE_PERCENT:
                 parts += (
                     f"{size_text(int(task.speed))}/s",
                     f"ETA {duration_text(task.time_remaining)}",
