@@ -338,7 +338,7 @@ class UploadCommands(FileCommands):
         return answer
 
     async def on_preemption(self, is_preempted: bool) -> None:
-        """Uploads without delays from a preemption notice until its withdrawal (mount.daemon.preemption)."""
+        """Uploads without delays from a preemption notice until its withdrawal (mount.daemon.parts.preemption)."""
         log.warning("preemption notice%s", ": uploading at once" if is_preempted else " withdrawn")
         publisher = self._durable.publisher
         self._drains += 1 if is_preempted else -1
