@@ -36,7 +36,7 @@ class ProgressBar:
         self._first_bytes: int | None = None
         self._most_bytes = 0
         self._printed: set[str] = set()
-        if not quiet and sys.stderr.isatty():
+        if not quiet and sys.stderr is not None and sys.stderr.isatty():
             from rich import progress
             from rich.console import Console
             from rich.table import Column
