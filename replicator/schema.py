@@ -13,7 +13,7 @@
     _imported                 whether the objects that existed before the cluster are in the namespace
     _summary                  files of the whole cluster without enough replicas (replicator.replication.report)
     _era                      HistoryRecord: changes when lost data is restored (replicator.metadata.restoring)
-    _witness/<node>           shows a node that etcd has lost data (replicator.metadata.witness)
+    _witness/<node>           shows a node that etcd has lost data (replicator.metadata.offline.witness)
     _epoch/<node>             the worker that may make changes for a node; each of its transactions requires it
     _op/<node>/<slot>         last change of a node in each of its slots
 
@@ -90,7 +90,7 @@ class OpRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 class StoredObjectRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """Object in the object store: the uploaded inode, version and attributes, and the time of the upload.
 
-    The digests (fs.integrity.checksums.Digests) are empty unless it is a regular file.
+    The digests (fs.storage.files.checksums.Digests) are empty unless it is a regular file.
     """
 
     ino: Annotated[int, msgspec.Meta(ge=1, lt=1 << 61)]

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 
 from fs.cache.arena import Arena
 from fs.cache.pins import Pins
-from fs.posix.logs import GrowingLogs
+from fs.metadata.logs import GrowingLogs
 from fs.types import FH_INO_MASK, FH_WRITABLE, Attr
 
 USED_KEPT = 1 << 16  # inodes whose last use is remembered

@@ -23,7 +23,7 @@ import time
 from collections.abc import Collection
 
 from fs.cache.arena import DATA, HELD, Arena
-from fs.fuse.syscalls import copy_file_range
+from fs.storage.files.syscalls import copy_file_range
 from fs.threads import run_in_thread
 from fs.types import BLOCK_BYTES, Attr
 

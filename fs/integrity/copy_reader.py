@@ -15,7 +15,6 @@ from typing import NamedTuple
 import xxhash
 
 from fs.errors import FsError
-from fs.integrity.checksums import MIN_BLOCK_BYTES, Digests, block_bytes_for
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import (
     ObjectChanged,
@@ -25,6 +24,7 @@ from fs.storage.base import (
     StoreError,
     TransferDamaged,
 )
+from fs.storage.files.checksums import MIN_BLOCK_BYTES, Digests, block_bytes_for
 from fs.storage.object_metadata import ObjectMeta, parse_metadata
 from fs.storage.single_flight import RetryingClient
 from fs.threads import for_each, run_in_thread

@@ -16,7 +16,6 @@ from dataclasses import dataclass
 import trio
 
 from fs.cache.open_files import OpenFiles
-from fs.integrity.checksums import Digests, block_bytes_for, hash_file
 from fs.integrity.copy_reader import (
     DAMAGED,
     MISSING,
@@ -39,6 +38,7 @@ from fs.integrity.stable_file import (
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.storage.base import ObjectStore
+from fs.storage.files.checksums import Digests, block_bytes_for, hash_file
 from fs.storage.single_flight import RetryingClient
 from fs.threads import run_in_thread
 from fs.types import Attr

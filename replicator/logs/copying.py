@@ -18,13 +18,13 @@ from weakref import WeakValueDictionary
 import trio
 
 from fs.errors import FsError
-from fs.fuse.syscalls import copy_file_range
-from fs.integrity.checksums import MIN_BLOCK_BYTES, hash_file
 from fs.storage.base import ObjectInfo, RangeReader, StoreError, TransferDamaged
+from fs.storage.files.checksums import MIN_BLOCK_BYTES, hash_file
+from fs.storage.files.syscalls import copy_file_range
 from fs.storage.object_metadata import parse_metadata
 from fs.threads import run_in_thread
-from replicator.logs.previous import PreviousCopy
 from replicator.metadata.inodes import Inodes
+from replicator.metadata.superseded.previous_logs import PreviousCopy
 from replicator.replication.locations import ReplicaLocations
 from replicator.replication.replica_space import ReplicaSpace
 
@@ -149,7 +149,7 @@ class LogCopier:
 
     def install(self, number: int) -> bool:
         """Caches a log if its previous copy has the current version. Returns whether it is cached. Raises FsError."""
-        attr, copy = self._index.attr(self._inodes.node(number)), self._previous.get(number)
+        attr, copy = self._index.attr_by_number(number), self._previous.get(number)
         if attr is None or attr.cached:
             return attr is not None
         if copy is None or (copy.version, copy.size) != (attr.version, attr.size):

@@ -24,9 +24,9 @@ from fs.threads import run_in_thread
 from fs.types import Attr
 from replicator.etcd import EtcdError
 from replicator.logs.copying import LogCopier
-from replicator.logs.previous import ANY_VERSION, PreviousCopy
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.metadata.records import Record, View, fallback_mark, replace
+from replicator.metadata.superseded.previous_logs import ANY_VERSION, PreviousCopy
 from replicator.metadata.versions import age_s
 from replicator.replication.locations import ReplicaLocations
 from replicator.transport.peer_client import PeerKey
@@ -148,7 +148,7 @@ class LogFallback:
             except (EtcdError, StoreError) as error:
                 log.info("cannot restore the log with inode %d, will retry: %s", number, error)
                 await trio.sleep(OPEN_POLL_S)
-        now = self._index.attr(self._inodes.node(number))
+        now = self._index.attr_by_number(number)
         return has_waited and (now is None or now.version != attr.version)
 
     async def _is_readable(self, record: Record) -> bool:

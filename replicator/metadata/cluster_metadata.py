@@ -16,7 +16,6 @@ from fs.errors import FsError
 from fs.fuse.pending_calls import PendingCalls
 from fs.metadata.catalog import LocalCatalog, no_fault
 from fs.types import ROOT_INO, Fault
-from fs.upload.recorder import Recorder
 from replicator.etcd import RETRY_S, Etcd, EtcdError, Kv, Txn, Unavailable, WentBack, follow
 from replicator.metadata.catalog.cluster_catalog import ClusterCatalog
 from replicator.metadata.catalog.name_reader import CACHE_S
@@ -54,7 +53,6 @@ class ClusterMetadata:
         inodes: Inodes,
         choose_holders: Callable[[int, int], tuple[int, ...]],
         fault: Fault = no_fault,
-        guard: Recorder | None = None,
         calls: PendingCalls | None = None,
         *,
         fresh: bool,
@@ -74,7 +72,7 @@ class ClusterMetadata:
         self.settler = Settler(inodes, self.namespace, self.transactions)
         local = LocalCatalog(self.index, fault, inodes)
         self.catalog = ClusterCatalog(
-            self.transactions, self.namespace, inodes, local, choose_holders, guard,
+            self.transactions, self.namespace, inodes, local, choose_holders,
             calls or PendingCalls(), read_timeout_s=read_timeout_s, cache_s=cache_s,
             ask_peers=ask_peers,
         )  # fmt: skip

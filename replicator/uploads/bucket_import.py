@@ -51,8 +51,8 @@ from fs.threads import for_each, run_in_thread
 from fs.types import ROOT_INO, Attr
 from replicator.etcd import Etcd, Kv, Txn
 from replicator.metadata import records
+from replicator.replication.store_records import encode_object
 from replicator.schema import IMPORTED_KEY
-from replicator.uploads.store_records import encode_object
 
 log = logging.getLogger("ckptfs.tier")
 

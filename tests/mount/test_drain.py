@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from fs.metadata.store_identity import adopt
-from fs.policy.overrides import PERSIST
+from fs.posix.overrides import PERSIST
 from mount import lifecycle
 from mount.pending_uploads import find_pending_uploads
 from mount.system.run_dir import RunDir

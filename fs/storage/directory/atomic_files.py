@@ -20,7 +20,6 @@ import threading
 import time
 from collections.abc import Iterator
 
-from fs.fuse.syscalls import copy_file_range
 from fs.storage.base import (
     ABSENT,
     HIDDEN,
@@ -38,6 +37,7 @@ from fs.storage.base import (
     require_etag,
 )
 from fs.storage.directory.attributes import AttributeTable, ObjectAttributes, object_info
+from fs.storage.files.syscalls import copy_file_range
 from fs.storage.object_metadata import (
     ObjectMeta,
     is_usable_part,

@@ -21,8 +21,8 @@ import xxhash
 
 from fs.cache.pins import Pin
 from fs.errors import FsError
-from fs.integrity.checksums import Digests, hash_file
 from fs.storage.base import ObjectChanged, StoreError, StoreRefused, UploadMissing
+from fs.storage.files.checksums import Digests, hash_file
 from fs.storage.object_metadata import metadata_of
 from fs.storage.retry import Backoff, KeyRefused
 from fs.threads import for_each, run_in_thread

@@ -14,7 +14,6 @@ import stat
 from collections.abc import Callable
 from typing import NamedTuple
 
-from fs.integrity.checksums import Digests
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.storage.base import (
     ABSENT,
@@ -25,6 +24,7 @@ from fs.storage.base import (
     StoreError,
     StoreRefused,
 )
+from fs.storage.files.checksums import Digests
 from fs.storage.object_metadata import parse_metadata
 
 log = logging.getLogger("ckptfs.upload")

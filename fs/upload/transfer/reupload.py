@@ -14,9 +14,9 @@ from functools import partial
 
 from fs.cache.pins import Pin
 from fs.errors import FsError
-from fs.integrity.checksums import digest
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import Meta
+from fs.storage.files.checksums import digest
 from fs.storage.object_metadata import foreign_metadata, parse_metadata
 from fs.threads import run_in_thread
 from fs.types import Attr
@@ -49,7 +49,7 @@ class Reupload:
         pins, now = transfer.open_files.pins, transfer.index.attr(attr.ino)
         if now is not None and now.cached and now.version == attr.version:
             return pins.pin(attr, has_writers=transfer.open_files.has_writers(attr.ino))
-        return pins.pin_held(attr, (transfer.index.node_ids.ino(attr.ino), attr.version))
+        return pins.pin_held(attr, transfer.index.version_id(attr.ino, attr.version))
 
     def _is_elsewhere(self) -> bool:
         return self._transfer.remote is not None and self._transfer.remote.has_version(self._attr)

@@ -14,8 +14,7 @@ from collections.abc import Awaitable, Callable
 from fs.errors import FsError, exists, not_found
 from fs.fuse.pending_calls import PendingCalls
 from fs.metadata.catalog import Inserted, LocalCatalog
-from fs.types import RENAME_EXCHANGE, Attr, Op
-from fs.upload.recorder import Recorder
+from fs.types import Attr, Op
 from replicator.metadata.catalog.inode_writer import InodeWriter, record_of
 from replicator.metadata.catalog.listed_files import ListedFiles
 from replicator.metadata.catalog.name_reader import NameReader
@@ -44,7 +43,6 @@ class ClusterCatalog:
         inodes: Inodes,
         local: LocalCatalog,
         choose_holders: Callable[[int, int], tuple[int, ...]],
-        guard: Recorder | None,
         calls: PendingCalls,
         *,
         read_timeout_s: float,
@@ -60,7 +58,6 @@ class ClusterCatalog:
         self._open_files = inodes.open_files
         self._arena_number = inodes.me.arena
         self.listing_timeout_s = cache_s
-        self._guard = guard
 
         self.access = access = EtcdAccess(transactions, inodes, read_timeout_s, ask_peers)
         self.change, self.go_offline = access.change, access.go_offline
@@ -143,17 +140,12 @@ class ClusterCatalog:
         found = self._index.lookup(*place)
         return found if found is not None and self._inodes.is_unpublished(found.ino) else None
 
-    def _check_new(self, place: Place, new: Attr) -> None:
-        if self._guard is not None:
-            self._guard.check_name(place, is_directory=stat.S_ISDIR(new.mode))
-        self._index.require_space(new.uid)
-
     async def create(self, parent: int, name: bytes, new: Attr, inserted: Inserted, op: Op) -> Attr:
         if (done := await self._executed(op)) is not None:
             return self._present(done)
         if not name.startswith(b"/"):
             parent = self.reader.directory_to_change(parent)
-            self._check_new((parent, name), new)
+            self._index.require_space(new.uid)
         made = await self._local.make(parent, name, new, None, inserted, op)
         if not made.nlink:  # O_TMPFILE
             with self._index.transaction():
@@ -172,7 +164,7 @@ class ClusterCatalog:
                 return await self._local.make(parent, b"/", new, target, inserted, NO_OP)
             return self._present(done)
         place = self.reader.directory_to_change(parent), name
-        self._check_new(place, new)
+        self._index.require_space(new.uid)
         if self._hidden(place) is not None:
             raise exists()
         self._index.reserve(1)
@@ -198,7 +190,7 @@ class ClusterCatalog:
         attr = self._index.attr(ino)
         if attr is None:
             raise not_found()
-        self._check_new(place, attr)
+        self._index.require_space(attr.uid)
         if self._inodes.is_unpublished(ino) and attr.nlink:
             await self._writer.publish(attr)
         number = self._inodes.ino(ino)
@@ -250,11 +242,6 @@ class ClusterCatalog:
         new_place = self.reader.directory_to_change(destination[0]), destination[1]
         if old_place == new_place:
             return None
-        source_attr = self._index.lookup(*old_place)
-        if self._guard is not None and source_attr is not None:
-            self._guard.check_rename(old_place, new_place, source_attr)
-            if flags & RENAME_EXCHANGE and (other := self._index.lookup(*new_place)) is not None:
-                self._guard.check_rename(new_place, old_place, other)
         # also the replaced file: otherwise its first close would take the name back
         for place in (old_place, new_place):
             if (hidden := self._hidden(place)) is not None:

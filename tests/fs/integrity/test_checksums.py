@@ -1,4 +1,4 @@
-"""Tests of fs.integrity.checksums."""
+"""Tests of fs.storage.files.checksums."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from fs.integrity.checksums import MIN_BLOCK_BYTES, digest, hash_file
+from fs.storage.files.checksums import MIN_BLOCK_BYTES, digest, hash_file
 
 MIB = 1 << 20
 

@@ -19,11 +19,11 @@ import pytest
 import trio
 
 from fs.errors import FsError
-from fs.integrity.checksums import digest
 from fs.metadata.catalog import LocalCatalog
 from fs.metadata.store_identity import adopt, record_untracked_mount
 from fs.posix.vfs import Vfs
 from fs.storage.base import MANIFESTS, StoreError
+from fs.storage.files.checksums import digest
 from fs.storage.object_metadata import parse_metadata
 from fs.storage.retry import UploadProblem
 from fs.types import RENAME_EXCHANGE, Change

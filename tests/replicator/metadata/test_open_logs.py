@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from fs.errors import FsError
-from fs.posix.logs import upload_interval_ns
+from fs.metadata.logs import upload_interval_ns
 from fs.types import FH_INO_MASK
 from tests.replicator.metadata.test_races_and_outages import with_nodes
 from tests.support.nodes.offline_nodes import OP

@@ -1,1 +1,0 @@
-from fs.storage.files.syscalls import *  # noqa: F403

@@ -1,1 +1,0 @@
-from fs.posix.overrides import *  # noqa: F403

@@ -1,1 +1,0 @@
-from fs.metadata.logs import *  # noqa: F403

@@ -1,1 +1,0 @@
-from replicator.metadata.superseded.lost_lines import *  # noqa: F403

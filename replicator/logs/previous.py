@@ -1,1 +1,0 @@
-from replicator.metadata.superseded.previous_logs import *  # noqa: F403

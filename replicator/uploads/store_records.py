@@ -1,3 +1,0 @@
-"""Moved to replicator.replication.store_records."""
-
-from replicator.replication.store_records import *  # noqa: F403
