@@ -3,7 +3,8 @@
 
     sudo python3 examples/failover_svg.py docs/failover.svg
 
-The animation shows the real text and timing, but pauses are at most two seconds long. Standard library only.
+The animation shows the real text and timing, but pauses are at most two seconds long. It leaves out the measured
+times, which belong to docs/benchmarks.md. Standard library only.
 """
 
 from __future__ import annotations
@@ -18,8 +19,8 @@ from typing import NamedTuple
 
 # The animation starts with the first of these headings, and ends before the second.
 FIRST, LAST = "torch.save on node a", "the lease of node a"
-OMITTED = re.compile(r"total |real|user|sys|/mnt/|backing files|\s*$")
-COLUMNS, LINE_PX, CHARACTER_PX = 100, 20, 8.43
+OMITTED = re.compile(r"  took |real|user|sys|/mnt/|backing files|\s*$")
+COLUMNS, LINE_PX, CHARACTER_PX = 80, 20, 8.43
 PAUSE_S, READING_S = 2.0, 6.0
 
 
@@ -74,7 +75,7 @@ def draw(lines: list[Line]) -> str:
         )
         kind = "heading" if line.is_heading else "output"
         text = escape(line.text.removeprefix("== ")[:COLUMNS])
-        attributes = f'x="16" y="{(number + 2) * LINE_PX}" class="{kind}"'
+        attributes = f'x="16" y="{(number + 2) * LINE_PX}" class="{kind}" xml:space="preserve"'
         texts.append(
             f'<text {attributes} style="animation:l{number} {total_s:.2f}s infinite">{text}</text>'
         )

@@ -5,12 +5,14 @@
 
 A small training loop saves every few steps (write, fsync, rename), in turns to the mount and to the baseline directory.
 The times depend on this machine, so only their ratio is meaningful. The *stall* is the time for which a save blocks
-training. The *goodput* is the share of the time that is spent on training.
+training. The *goodput* is the share of the time that is spent on training. Before each save, to either target, the
+script touches free memory: a virtual machine may otherwise have to get it from its host during the save.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import shutil
 import statistics
@@ -75,6 +77,7 @@ def measure(targets: dict[str, Path], saves: int, every: int, size_mib: int) -> 
     for number in range(saves + 1):
         for name, directory in targets.items():
             trained_s = train(every, layer, inputs)
+            torch.ones(2 * size_mib << 20, dtype=torch.uint8)  # touches memory, and frees it
             stall_s = save(state, directory / f"step_{number}.pt")
             if number:
                 training[name] += trained_s
@@ -84,27 +87,24 @@ def measure(targets: dict[str, Path], saves: int, every: int, size_mib: int) -> 
 
 
 def draw(measured: list[Measurement], path: Path, size_mib: int) -> None:
-    """Draws the stalls on the left and the goodput on the right."""
-    figure, (left, right) = plt.subplots(1, 2, figsize=(9, 4), layout="constrained")
-    names = [each.name for each in measured]
-    for each, colour in zip(measured, COLOURS, strict=True):
-        left.plot(
-            range(1, len(each.stalls_s) + 1),
-            [stall_s * 1000 for stall_s in each.stalls_s],
-            "o-",
-            color=colour,
-            label=each.name,
+    """Draws the median stall of each target as a bar, and each save as a dot."""
+    figure, axes = plt.subplots(figsize=(8, 2.6), layout="constrained")
+    labels = []
+    for place, (target, colour) in enumerate(zip(measured, COLOURS, strict=True)):
+        median_s = statistics.median(target.stalls_s)
+        axes.barh(place, median_s, height=0.6, color=colour)
+        axes.plot(
+            target.stalls_s,
+            [place] * len(target.stalls_s),
+            "o",
+            color="black",
+            markerfacecolor="white",
         )
-    left.set(
-        xlabel="save",
-        ylabel="stall (ms)",
-        title=f"Stall per save of {size_mib} MiB",
-        ylim=(0, None),
-    )
-    left.legend()
-    bars = right.bar(names, [each.goodput * 100 for each in measured], color=COLOURS, width=0.5)
-    right.bar_label(bars, fmt="%.0f%%")
-    right.set(ylabel="time spent training (%)", title="Goodput", ylim=(0, 110))
+        labels.append(f"{target.name}\n{median_s:.3g} s")
+    axes.set_yticks(range(len(labels)), labels, fontsize=11)
+    axes.set_title(f"How long training waits for a save of {size_mib} MiB (torch.save and fsync)")
+    axes.set_xlabel("seconds; shorter is better. Bar: median. Dots: all saves.")
+    axes.spines[["top", "right"]].set_visible(False)
     figure.savefig(path, dpi=120)
 
 
@@ -117,12 +117,13 @@ def main() -> None:
         "--baseline",
         type=existing_directory,
         default=Path("/var/tmp"),
-        help="directory on another filesystem",
+        help="directory on the disk to compare with",
     )
     parser.add_argument("--saves", type=int, default=8, help="number of saves to measure")
     parser.add_argument("--every", type=int, default=50, help="training steps between saves")
     parser.add_argument("--size-mib", type=int, default=128, help="size of a checkpoint")
     parser.add_argument("--png", type=Path, default=Path("stall_and_goodput.png"))
+    parser.add_argument("--json", action="store_true", help="print the time of each save as JSON")
     options = parser.parse_args()
     if min(options.saves, options.every, options.size_mib) < 1:
         parser.error("--saves, --every and --size-mib must be at least 1")
@@ -130,12 +131,18 @@ def main() -> None:
     run.mkdir(exist_ok=True)
     baseline = Path(tempfile.mkdtemp(prefix="stall-", dir=options.baseline))
     try:
-        targets = {f"{options.baseline} (fsync)": baseline, "ckptfs": run}
+        targets = {"disk": baseline, "ckptfs": run}
         measured = measure(targets, options.saves, options.every, options.size_mib)
     except OSError as error:
         sys.exit(f"{error.filename or options.directory}: {error.strerror}")
     finally:
         shutil.rmtree(baseline)
+    draw(measured, options.png, options.size_mib)
+    if options.json:
+        samples = {target.name: target.stalls_s for target in reversed(measured)}
+        row = {"name": "stall", "unit": "s", "more_is_better": False, "samples": samples}
+        print(json.dumps({"rows": [row]}))
+        return
     for each in measured:
         median_ms = statistics.median(each.stalls_s) * 1000
         worst_ms = max(each.stalls_s) * 1000
@@ -144,7 +151,6 @@ def main() -> None:
         )
     without, with_it = (statistics.median(each.stalls_s) for each in measured)
     print(f"the median stall is {without / with_it:.1f} times as long without ckptfs")
-    draw(measured, options.png, options.size_mib)
     print(f"chart: {options.png}")
     show(run)
 

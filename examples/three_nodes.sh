@@ -82,16 +82,17 @@ path = os.path.join(sys.argv[1], "model.pt")
 state = {f"layer{n}": torch.full((5_000_000,), float(n)) for n in range(10)}
 begin = time.perf_counter()
 torch.save(state, path)
-print(f"  {os.path.getsize(path) / 1e6:.0f} MB in {time.perf_counter() - begin:.2f} s")
+print(f"  saved model.pt, {os.path.getsize(path) / 2**20:.1f} MiB\n  took {time.perf_counter() - begin:.2f} s")
 PY
 
-say "the other nodes see the file at once"
-ls -l "$base/b" "$base/c"
+say "nodes b and c see the file at once"
+(cd "$base" && ls b/* c/*)
 
-say "ckptfs wait --until replicated: another node has a replica"
+say "ckptfs wait --until replicated: another node has a copy in its RAM"
 time "$ckptfs" wait "$base/a/model.pt" --until replicated --timeout 60s
 "$ckptfs" ls "$base/a"
-"$ckptfs" nodes "$base/a"
+
+say "ckptfs whatif --lose a"
 "$ckptfs" whatif "$base/a" --lose a
 
 # --- Lose a ------------------------------------------------------------------------------------------------------
@@ -111,7 +112,7 @@ begin = time.perf_counter()
 state = torch.load(os.path.join(sys.argv[1], "model.pt"), weights_only=True)
 took = time.perf_counter() - begin
 assert all(bool((state[f"layer{n}"] == n).all()) for n in range(10))
-print(f"  every value is as it was saved, {took:.2f} s")
+print(f"  every value is as it was saved\n  took {took:.2f} s")
 PY
 
 say "when the lease of node a expires, the other nodes create a new replica"

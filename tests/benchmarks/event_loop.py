@@ -17,7 +17,10 @@ from typing import NamedTuple
 import click
 import trio
 
+from mount.cli.bench.report import Row
+from mount.cli.output import json_option
 from mount.daemon.worker import GC_THRESHOLDS
+from tests.benchmarks.rows import print_rows
 from tests.support.nodes.durable_node import DurableNode
 from tests.support.nodes.memory_store import MemoryStore
 
@@ -33,7 +36,7 @@ class Step(NamedTuple):
 
 
 class Steps(trio.abc.Instrument):
-    """The steps of all tasks that take more than a millisecond, by phase."""
+    """The steps of all tasks that take more than a millisecond, and the first one, by phase."""
 
     def __init__(self) -> None:
         self.phase = ""
@@ -59,7 +62,7 @@ class Steps(trio.abc.Instrument):
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         """Called by trio."""
         step = Step(*map(operator.sub, self._now(), self._began))
-        if self._step_phase == self.phase and step.wall_s > 0.001:
+        if self._step_phase == self.phase and (step.wall_s > 0.001 or not self.found[self.phase]):
             self.found[self.phase].append(step)
 
 
@@ -96,21 +99,26 @@ async def measure(directory: Path, files: int, upload_s: float, steps: Steps) ->
 @click.option(
     "--seconds", default=5.0, show_default=True, help="Duration of each of the two uploads."
 )
-def main(files: int, seconds: float) -> None:
+@json_option
+def main(as_json: bool, files: int, seconds: float) -> None:
     """Print the longest delays while changed files are uploaded."""
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
     steps = Steps()
     with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
         trio.run(measure, Path(directory), files, seconds, steps, instruments=[steps])
-    click.echo("longest CPU time (garbage collection) | longest time (CPU time), ms")
+    rows = []
     for phase, found in steps.found.items():
         if phase:
-            cpu, wall = max(found), max(found, key=lambda step: step.wall_s)
-            times_ms = [
-                1000 * each for each in (cpu.cpu_s, cpu.collecting_s, wall.wall_s, wall.cpu_s)
-            ]
-            click.echo("{:6.1f} ({:4.1f}) | {:6.1f} ({:4.1f})  ".format(*times_ms) + phase)
+            longest = {
+                "longest step": max(step.wall_s for step in found),
+                "most CPU time": max(found).cpu_s,
+                "of this, garbage collection": max(found).collecting_s,
+            }
+            rows.append(
+                Row(phase, "ms", False, {name: [1000 * time_s] for name, time_s in longest.items()})
+            )
+    print_rows(rows, as_json)
 
 
 if __name__ == "__main__":

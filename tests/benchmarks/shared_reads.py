@@ -11,11 +11,19 @@ from pathlib import Path
 
 import click
 
-from fs.integrity.checksums import block_bytes_for
+from fs.storage.files.checksums import block_bytes_for
+from mount.cli.output import json_option
+from tests.benchmarks.rows import print_rows, row
 from tests.cluster.network.net import Net
 from tests.cluster.network.reading_nodes import ReadingNodes
 
 HOLDER, READERS = "h", "abcdefgi"
+MEASURES = (
+    ("one reader", "s"),
+    ("eight readers", "s"),
+    ("eight readers / one reader", "x"),
+    ("sent by the source to eight readers", "files"),
+)
 
 
 @click.command(help=__doc__)
@@ -24,8 +32,9 @@ HOLDER, READERS = "h", "abcdefgi"
 @click.option("--mbit-s", default=200, help="speed of each link", show_default=True)
 @click.option("--rounds", default=3, show_default=True)
 @click.option("--alone", is_flag=True, help="all readers read from the holder")
-def main(mib: int, blocks: int, mbit_s: int, rounds: int, alone: bool) -> None:
-    """Print one line for each round."""
+@json_option
+def main(as_json: bool, mib: int, blocks: int, mbit_s: int, rounds: int, alone: bool) -> None:
+    results = []
     size = mib << 20
     net = Net(HOLDER + READERS)
     try:
@@ -46,15 +55,13 @@ def main(mib: int, blocks: int, mbit_s: int, rounds: int, alone: bool) -> None:
                     before = nodes.sent_files(HOLDER)
                     all_s = nodes.read(READERS, nodes.new_file())
                     sent = nodes.sent_files(HOLDER) - before
-                    print(
-                        f"one reader {one_s:.1f} s, eight {all_s:.1f} s: {all_s / one_s:.2f} times as long; "
-                        f"the holder sent {sent:.2f} files",
-                        flush=True,
-                    )
+                    results.append((one_s, all_s, all_s / one_s, sent))
             finally:
                 nodes.close()
     finally:
         net.close()
+    columns = zip(MEASURES, zip(*results, strict=True), strict=True)
+    print_rows([row(*measure, *values) for measure, values in columns], as_json)
 
 
 if __name__ == "__main__":

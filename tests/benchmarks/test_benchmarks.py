@@ -133,14 +133,15 @@ def test_event_loop() -> None:
         "tests.benchmarks.event_loop",
         "--files",
         "200",
+        "--json",
         "--seconds",
         "1",
     ]
     done = subprocess.run(
         command, cwd=harness.REPO_ROOT, capture_output=True, text=True, timeout=100, check=True
     )
-    # a phase without steps of a millisecond has no line
-    assert done.stdout.startswith("longest CPU time")
+    rows = {row["name"]: row["samples"] for row in json.loads(done.stdout)["rows"]}
+    assert rows["uploading"]["longest step"][0] > 0
 
 
 @pytest.mark.mount

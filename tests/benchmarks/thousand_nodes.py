@@ -16,10 +16,12 @@ from pathlib import Path
 import click
 import trio
 
+from mount.cli.output import json_option
 from replicator.etcd import Etcd, Txn
 from replicator.metadata.records import copy_key, encode
 from replicator.schema import NodeRecord, node_key, prefix_of
 from replicator.schema import encode as encode_record
+from tests.benchmarks.rows import print_rows, row
 from tests.cluster.conftest import NodeMaker
 from tests.support.nodes.etcd_model import EtcdModel
 from tests.support.nodes.offline_nodes import Node
@@ -86,7 +88,8 @@ async def save_all(directory: Path, client: Etcd, nodes: int, files: int) -> Non
 @click.command(help=__doc__)
 @click.option("--nodes", default=999, help="nodes besides the real one", show_default=True)
 @click.option("--files", default=8, help="files that each of them saves", show_default=True)
-def main(nodes: int, files: int) -> None:
+@json_option
+def main(as_json: bool, nodes: int, files: int) -> None:
     """Print the load on etcd and on the real node."""
     with tempfile.TemporaryDirectory(prefix="cfs-", dir="/dev/shm") as scratch:
         cluster = EtcdCluster(Path(scratch) / "etcd")
@@ -110,22 +113,21 @@ def main(nodes: int, files: int) -> None:
             used_s = cpu_s(real.worker_pid) - used_s
             count = nodes * files
             received_bytes = after["etcd_watched_bytes"] - before["etcd_watched_bytes"]
-            print(f"{count} files saved by {nodes} nodes in {took_s:.0f} s")
-            print(
-                f"etcd: {client.requests} requests ({client.requests / count:.1f} for each file), "
-                f"{client.transactions} of them transactions; {client.sent_bytes / count:.0f} bytes for each file"
-            )
-            print(
-                f"the real node: {used_s:.2f} s of CPU (idle for the same time: {idle_s * took_s:.2f} s), "
-                f"{received_bytes} bytes from etcd"
-            )
+            rows = [
+                row(f"{nodes} nodes save {count:,} files", "s", took_s),
+                row("etcd requests per file, joining included", "", client.requests / count),
+                row("etcd transactions per file", "", client.transactions / count),
+                row("sent to etcd per file", "B", client.sent_bytes / count),
+                row("the real node: received from watches, in total", "B", received_bytes),
+                row("the real node: CPU time", "s", used_s),
+                row("the real node: CPU time if idle for as long", "s", idle_s * took_s),
+            ]
             start_s, requests = time.monotonic(), real.status()["cluster"]["etcd_requests"]
             found = sum(entry.stat().st_size for entry in os.scandir(real.path / DIRECTORY))
+            rows.append(row("the real node: listing all files", "s", time.monotonic() - start_s))
+            assert found == count * len(b"shard")
             requests = real.status()["cluster"]["etcd_requests"] - requests
-            print(
-                f"listing all files on the real node: {time.monotonic() - start_s:.1f} s, "
-                f"{requests} requests, {found} bytes"
-            )
+            print_rows([*rows, row("etcd requests of this listing", "", requests)], as_json)
         finally:
             for mount in maker.mounts:
                 mount.kill_supervisor()

@@ -92,6 +92,14 @@ def test_link_targets_exist() -> None:
             assert known, f"{name_of(page)} links to {target}#{anchor}, which does not exist"
 
 
+def test_all_rows_of_a_table_have_the_same_cells() -> None:
+    """A pipe ends a cell even inside backticks."""
+    for page in PAGES:
+        for table in re.findall(r"(?:^\|.*\n)+", page.read_text(), re.MULTILINE):
+            counts = {len(re.findall(r"(?<!\\)\|", line)) for line in table.splitlines()}
+            assert len(counts) == 1, f"{name_of(page)}:\n{table}"
+
+
 def test_explained_messages_exist_in_the_code() -> None:
     sources = "".join(
         path.read_text()

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 import trio
 
-from fs.cache.readahead import FIRST_BYTES, ReadaheadStreams
+from fs.cache.blocks.readahead import FIRST_BYTES, ReadaheadStreams
 from fs.cache.replica_reader import BAD_ATTEMPTS
 from fs.errors import FsError
 from fs.metadata.object_table import StoredObject

@@ -4,8 +4,7 @@ Each simulated node uses replicator.replication.placement to decide which files 
 and new copies with a delay, which differs between nodes. A node receives one copy and sends one copy at a time. A
 failure prints its seed.
 
-CKPTFS_REPAIR_SEEDS="3 4 5" runs other histories. `python -m tests.replicator.replication.test_repair_simulation` prints
-how long repair takes.
+CKPTFS_REPAIR_SEEDS="3 4 5" runs other histories. `python -m tests.benchmarks.repair` prints how long repair takes.
 """
 
 from __future__ import annotations
@@ -243,10 +242,3 @@ def test_full_and_returning_nodes_get_no_copies() -> None:
         world.step(files)
     assert not world.copied
     assert not world.transfers
-
-
-if __name__ == "__main__":
-    results = [found for seed in range(5) for found in lose_racks(seed)]
-    for number, label in enumerate(("seconds", "copied", "most by one node")):
-        values = [found[number] for found in results]
-        print(f"{label}: {min(values)} to {max(values)}, median {sorted(values)[len(values) // 2]}")

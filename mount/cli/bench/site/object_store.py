@@ -19,7 +19,7 @@ from pathlib import Path
 import msgspec
 
 from fs.errors import CkptfsError
-from fs.integrity.checksums import hash_file
+from fs.storage.files.checksums import hash_file
 from fs.storage.options import S3Options, S3Url, parse_url
 from mount.cli.bench import file_io
 from mount.cli.bench.goals import Goal, GoalReport, check_goals

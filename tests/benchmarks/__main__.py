@@ -1,0 +1,88 @@
+"""Runs the benchmarks, and rewrites the figures in docs/benchmarks.md and README.md, and the chart. Needs root.
+
+Results stay in build/benchmarks. Name parts to repeat only these, and to keep the results of the others.
+"""
+
+import shutil
+import sys
+import time
+
+import click
+import msgspec
+
+from tests.benchmarks import page
+from tests.benchmarks.parts import CHART, CLEAN_UP_S, PARTS, Result, measure
+from tests.support import harness
+
+PART_S = 200  # a part that hangs leaves time for the others
+SERVICES_S = 10  # to stop a server, and to write the documents
+
+
+def run_parts(names, directory, end_s, tiny):
+    for name in names:
+        began_s = time.monotonic()
+        if began_s > end_s - SERVICES_S:
+            click.echo(f"== {name}: no time left")
+            continue
+        deadline_s = end_s if name == list(names)[-1] else min(end_s, began_s + PART_S)
+        try:
+            result = measure(PARTS[name], directory, deadline_s, tiny=tiny)
+        except Exception as error:
+            click.echo(f"== {name}: failed: {error}")
+        else:
+            (directory / f"{name}.json").write_bytes(msgspec.json.encode(result))
+            click.echo(f"== {name}: {time.monotonic() - began_s:.0f} s")
+
+
+def write_documents(directory, root):
+    """Writes the documents below *root* from the results in *directory*. Returns the parts without a result."""
+    files = [directory / f"{name}.json" for name in PARTS]
+    results = {
+        file.stem: msgspec.json.decode(file.read_bytes(), type=Result)
+        for file in files
+        if file.exists()
+    }
+    if results:
+        (root / "docs").mkdir(exist_ok=True)
+        for name in ("README.md", "docs/benchmarks.md"):
+            (root / name).write_text(page.fill((harness.REPO_ROOT / name).read_text(), results))
+            click.echo(f"wrote {root / name}")
+    if "stall" in results:
+        shutil.copyfile(directory / CHART, root / "docs" / CHART)
+    return [name for name in PARTS if name not in results]
+
+
+@click.command(help=__doc__)
+@click.argument("parts", nargs=-1, type=click.Choice(list(PARTS)))
+@click.option("--minutes", default=12.0, show_default=True, help="Time limit of the whole run.")
+@click.option("--tiny", is_flag=True, help="Try it with little data; write only below build/.")
+@click.option("--write-only", is_flag=True, help="Measure nothing; use the results that exist.")
+def main(parts, minutes, tiny, write_only):
+    directory = harness.REPO_ROOT / "build" / ("benchmarks-tiny" if tiny else "benchmarks")
+    directory.mkdir(parents=True, exist_ok=True)
+    if not write_only:
+        if reason := harness.why_no_passthrough():
+            raise click.ClickException(reason)
+        for name in parts or PARTS:
+            (directory / f"{name}.json").unlink(missing_ok=True)
+        try:
+            run_parts(
+                parts or PARTS,
+                directory,
+                time.monotonic() + 60 * minutes - CLEAN_UP_S - SERVICES_S,
+                tiny,
+            )
+        finally:
+            harness.close_all()
+    try:
+        missing = write_documents(directory, directory if tiny else harness.REPO_ROOT)
+    except ValueError as error:
+        raise click.ClickException(str(error)) from None
+    if missing:
+        sys.exit(
+            f"some parts have no result; run: python -m tests.benchmarks {'--tiny ' * tiny}{' '.join(missing)}"
+        )
+
+
+if __name__ == "__main__":
+    main()

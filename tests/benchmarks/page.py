@@ -1,0 +1,94 @@
+"""Writes results into the documents, between `<!-- results: NAME -->` and `<!-- end -->`. Other text stays."""
+
+import re
+import statistics
+
+from mount.cli.bench.report import CYCLE, MOUNT, SHM, WRITE_1M
+from mount.cli.bench.site import object_store, two_nodes
+from mount.cli.bench.worker import PAUSE_KILL
+from mount.upgrade import aliases
+
+BLOCK = re.compile(r"(<!-- results: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+LABELS = {MOUNT: "ckptfs", two_nodes.TLS: "ckptfs with TLS", two_nodes.COPY: "plain copy"}
+# part, row, and a sentence with the medians by target
+HEADLINES = (
+    (
+        "stall",
+        "stall",
+        "The save in the chart stops training for {ckptfs}, against {disk} on the local disk.",
+    ),
+    ("passthrough", WRITE_1M, f"Large writes reach {{mount}}, against {{{SHM}}} on /dev/shm."),
+    (
+        "passthrough",
+        CYCLE,
+        f"Small files are slow: creating, renaming and deleting one takes {{mount}}, against {{{SHM}}}.",
+    ),
+    ("passthrough", PAUSE_KILL, "A crash of the worker process pauses a job for {mount}."),
+    (
+        "store",
+        object_store.UPLOAD_RATIO,
+        "An upload takes {mount} the time of boto3's `upload_file`.",
+    ),
+)
+
+
+def number(value):
+    return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
+
+
+def cell(samples):
+    if not samples:
+        return ""
+    median, least, most = (number(pick(samples)) for pick in (statistics.median, min, max))
+    return median if least == most else f"**{median}** ({least} to {most})"
+
+
+def table(result):
+    old_names = aliases.renamed(aliases.ROWS).values()
+    rows = [row for row in result.rows if row.name not in old_names]
+    targets = list(dict.fromkeys(target for row in rows for target in row.samples))
+    targets.sort(key=lambda target: target != MOUNT)
+    lines = [
+        ["", "unit", *(LABELS.get(target, target) for target in targets)],
+        ["---"] * (len(targets) + 2),
+    ]
+    lines += [
+        [row.name, row.unit, *(cell(row.samples.get(target)) for target in targets)] for row in rows
+    ]
+    text = "\n".join(f"| {' | '.join(line)} |" for line in lines)
+    return "\n\n".join([f"`{result.command}`", text, *(f"Note: {note}." for note in result.notes)])
+
+
+def hardware(results):
+    """Raises ValueError if the results are of several machines."""
+    machines = {
+        "{cpus}, {memory} of RAM, Linux {kernel}, Python {python}".format(**result.machine)
+        for result in results.values()
+    }
+    if len(machines) > 1:
+        raise ValueError(
+            f"the results are of several machines ({'; '.join(machines)}): run all parts again"
+        )
+    dates = " and ".join(sorted({result.date for result in results.values()}))
+    return "".join(f"Measured on {dates} with {machine}." for machine in machines)
+
+
+def headlines(results):
+    lines = []
+    for part, name, sentence in HEADLINES:
+        if part in results:
+            (row,) = (row for row in results[part].rows if row.name == name)
+            medians = {
+                target: f"{number(row.median(target))} {row.unit}"
+                for target in row.samples
+                if row.samples[target]
+            }
+            lines.append(f"- {sentence.format(**medians)}")
+    return "\n".join(lines)
+
+
+def fill(text, results):
+    """Returns a document with *results* (by part). No figure of an earlier run stays."""
+    blocks = {name: table(result) for name, result in results.items()}
+    blocks |= {"hardware": hardware(results), "headlines": headlines(results)}
+    return BLOCK.sub(lambda at: f"{at[1]}\n{blocks.get(at[2]) or 'Not measured.'}\n\n{at[3]}", text)

@@ -1,0 +1,142 @@
+"""The benchmarks behind docs/benchmarks.md: the command of each, and the mount or server that it needs."""
+
+import contextlib
+import datetime
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+import msgspec
+
+from mount.cli.bench.report import Row
+from mount.cli.bench.targets import describe_machine
+from tests.support import harness
+from tests.support.services.etcd import EtcdCluster
+from tests.support.services.rgw import Rgw
+
+CLEAN_UP_S = 20
+CHART = "stall.png"
+
+
+class Result(msgspec.Struct):
+    """The measurements of one part, and where they come from."""
+
+    rows: list[Row]
+    notes: list[str] = []
+    command: str = ""
+    date: str = ""
+    machine: dict[str, str] = {}
+
+
+# Each of these returns the values of the placeholders in a command, and its environment.
+
+
+def no_service(stack):
+    return {}, {}
+
+
+def a_mount(lane, stack):
+    mount = stack.enter_context(contextlib.closing(harness.Mount.start(size="4GiB", lane=lane)))
+    return {"/ckpt": mount.path}, mount.env
+
+
+def a_store(stack):
+    rgw = stack.enter_context(contextlib.closing(Rgw.start(harness.session_base() / "rgw")))
+    return {
+        "s3://BUCKET": f"s3://{rgw.new_bucket()}",
+        "URL": rgw.endpoint_url,
+    }, rgw.credentials_env()
+
+
+def an_etcd(stack):
+    etcd = stack.enter_context(contextlib.closing(EtcdCluster(harness.session_base() / "etcd")))
+    return {"etcd://HOST": etcd.url}, {}
+
+
+class Part(NamedTuple):
+    """*tiny*: options that override the sizes in *command*."""
+
+    command: str
+    tiny: str
+    start: Callable = no_service
+
+
+_TINY = "--size-mib 8 --rounds 1"
+PARTS = {
+    "stall": Part(
+        f"python examples/stall_and_goodput.py /ckpt --size-mib 1024 --saves 7 --png {CHART}",
+        "--size-mib 16 --saves 3 --every 1",
+        partial(a_mount, "passthrough"),
+    ),
+    "passthrough": Part(
+        "ckptfs bench /ckpt --size-mib 256 --rounds 5 --entries 10000 --baseline --restarts 10 --memory-files 20000",
+        f"{_TINY} --entries 50 --operations 20 --restarts 1 --memory-files 100",
+        partial(a_mount, "passthrough"),
+    ),
+    "plain": Part(
+        "ckptfs bench /ckpt --size-mib 256 --rounds 3 --entries 1000",
+        f"{_TINY} --entries 50 --operations 20",
+        partial(a_mount, "plain"),
+    ),
+    "store": Part(
+        "ckptfs bench --durable s3://BUCKET --s3-endpoint URL --size-mib 512 --rounds 4"
+        " --large-mib 1024 --undurable-files 10000",
+        f"{_TINY} --large-mib 16 --undurable-files 20",
+        a_store,
+    ),
+    "cluster": Part("ckptfs bench --cluster etcd://HOST --size-mib 512 --rounds 5", _TINY, an_etcd),
+    "event_loop": Part(
+        "python -m tests.benchmarks.event_loop --files 50000", "--files 200 --seconds 1"
+    ),
+    "shared_reads": Part(
+        "python -m tests.benchmarks.shared_reads --mib 64 --blocks 64 --mbit-s 80 --rounds 2",
+        "--mib 4 --blocks 4 --rounds 1",
+    ),
+    "repair": Part("python -m tests.benchmarks.repair --seeds 3", "--seeds 1"),
+    "thousand_nodes": Part(
+        "python -m tests.benchmarks.thousand_nodes --nodes 999 --files 8", "--nodes 5"
+    ),
+}
+
+
+def measure(part, directory, deadline_s, *, tiny):
+    """Runs one part. A chart goes to *directory*. Raises SubprocessError."""
+    command = f"{part.command} {part.tiny}" if tiny else part.command
+    program, *words = command.split()
+    start = [sys.executable, *(["-m", "mount.cli.main"] if program == "ckptfs" else [])]
+    with contextlib.ExitStack() as stack:
+        values, env = part.start(stack)
+        values[CHART] = directory / CHART
+        env = os.environ | {"CKPTFS_RUN_DIR": str(harness.session_base() / "run")} | env
+        output = _run(
+            [*start, *(values.get(word, word) for word in words), "--json"], env, deadline_s
+        )
+    result = msgspec.json.decode(output, type=Result)
+    return Result(
+        result.rows, result.notes, command, str(datetime.date.today()), describe_machine()
+    )
+
+
+def _run(arguments, env, deadline_s):
+    # a shell starts background jobs with SIGINT ignored, and children would inherit that
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    with subprocess.Popen(
+        arguments, env=env, cwd=harness.REPO_ROOT, stdout=subprocess.PIPE
+    ) as process:
+        try:
+            output, _ = process.communicate(timeout=round(deadline_s - time.monotonic()))
+        except subprocess.TimeoutExpired:
+            process.send_signal(signal.SIGINT)
+            raise
+        finally:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(CLEAN_UP_S)
+            process.kill()
+    if process.returncode:
+        raise subprocess.CalledProcessError(process.returncode, arguments)
+    return output

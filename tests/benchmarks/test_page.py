@@ -1,0 +1,33 @@
+"""Writing results into the documents."""
+
+import pytest
+
+from mount.cli.bench.report import Row
+from tests.benchmarks import page
+from tests.benchmarks.parts import PARTS, Result
+from tests.support.harness import REPO_ROOT
+
+MACHINE = {"cpus": "2 x CPU", "memory": "1 GiB", "kernel": "6.9", "python": "3.11"}
+STALL = Result([Row("stall", "s", False, {"ckptfs": [1, 9, 2], "disk": [1234.4]})], machine=MACHINE)
+
+
+def test_each_part_has_one_place_on_the_page():
+    blocks = page.BLOCK.findall((REPO_ROOT / "docs/benchmarks.md").read_text())
+    assert sorted(name for _, name, _ in blocks) == sorted([*PARTS, "hardware"])
+
+
+def test_results_replace_all_old_figures_and_no_prose():
+    text = "".join(
+        f"prose\n<!-- results: {name} -->\nold\n<!-- end -->\n"
+        for name in ("stall", "headlines", "store")
+    )
+    filled = page.fill(text, {"stall": STALL})
+    assert "| stall | s | **2** (1 to 9) | 1,234 |" in filled
+    assert "for 2 s, against 1,234 s" in filled
+    assert [filled.count(word) for word in ("prose", "old", "Not measured")] == [3, 0, 1]
+    assert page.fill(filled, {"stall": STALL}) == filled
+
+
+def test_results_of_two_machines_are_refused():
+    with pytest.raises(ValueError, match="several machines"):
+        page.fill("", {"stall": STALL, "plain": Result([], machine=MACHINE | {"cpus": "other"})})
