@@ -268,9 +268,9 @@ def verify(
 def scrub(paths: tuple[str, ...], all_files: bool, quiet: bool, as_json: bool) -> int:
     """Compare the files at or below PATHS in memory with their checksums, and repair damaged ones.
 
-    Every mount does this slowly in the background (settings scrub_mib_s, scrub_period_s); this command runs at full
-    speed. Damaged data is replaced from an intact copy. Files that are not uploaded yet have no checksum and are
-    skipped.
+    A mount with --durable or --cluster does this slowly in the background (settings scrub_mib_s, scrub_period_s); this
+    command runs at full speed. Damaged data is replaced from an intact copy. Files that are not uploaded yet have no
+    checksum and are skipped.
 
     Exit status: 1 if a damaged file could not be repaired.
 

@@ -180,7 +180,7 @@ def terminal_columns(*, err: bool = False) -> int:
     """Returns the width of the terminal; for a file or pipe, more than any line has."""
     try:
         return os.get_terminal_size((sys.stderr if err else sys.stdout).fileno()).columns or 80
-    except (OSError, ValueError):
+    except (OSError, ValueError, AttributeError):  # a closed stream is None
         return sys.maxsize
 
 
