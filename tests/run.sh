@@ -196,6 +196,7 @@ if [[ -z $platforms ]]; then
     check ruff check .
     check ruff format --check .
     check mypy --strict fs replicator mount
+    check lint-imports --no-cache
 fi
 
 if [[ $EUID == 0 ]]; then

@@ -1,1 +1,0 @@
-from fs.cache.blocks.readahead import *  # noqa: F403

@@ -1,1 +1,0 @@
-from fs.storage.files.checksums import *  # noqa: F403
