@@ -21,11 +21,15 @@ def command(module: str, *arguments: str) -> list[str]:
 
 
 def run(module: str) -> None:
-    """Exits with the result of *module*'s main(), or with one line that names a missing library."""
+    """Exits with the result of *module*'s main(), or with one line that names a missing or broken library."""
     try:
         main = importlib.import_module(module).main
     except ModuleNotFoundError as error:
         sys.exit(f"ckptfs: {explain_missing(error)}")
+    except ImportError as error:
+        if error.path is None or error.path.endswith(".py"):
+            raise  # not the fault of a shared library
+        sys.exit(f"ckptfs: cannot load {error.path}: {error}; reinstall that library, then ckptfs")
     sys.exit(main())
 
 

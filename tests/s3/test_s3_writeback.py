@@ -208,6 +208,7 @@ def test_refusal_is_logged_and_keeps_the_data(
 ) -> None:
     rule = proxy.inject(refusal, times=None)
     code = refusal.__qualname__
+    keys = ("small", "d/large")
 
     async def main() -> None:
         node = DurableNode(tmp_path, make_store(), sizes=SIZES)
@@ -215,16 +216,17 @@ def test_refusal_is_logged_and_keeps_the_data(
             await node.write("small", b"s")
             await node.mkdir("d")
             await node.write("d/large", b"l" * (3 * MIB))
-            with trio.fail_after(10):
-                while len(node.transfer.caller.troubles) < 2:  # noqa: ASYNC110 (there is no event to wait for)
+            troubles = node.transfer.caller.troubles
+            with trio.fail_after(30):
+                while not all(key in troubles and troubles[key].attempts > 1 for key in keys):  # noqa: ASYNC110 (there is no event to wait for)
                     await trio.sleep(0.02)
-            for key in ("small", "d/large"):
-                trouble = node.transfer.caller.troubles[key]
-                assert trouble.permanent
-                assert code in trouble.reason
-            before = len(proxy.requests)
-            await trio.sleep(1.0)
-            assert len(proxy.requests) - before <= 2  # refused calls are retried rarely
+            for key in keys:
+                assert troubles[key].permanent
+                assert code in troubles[key].reason
+                # refused calls are retried rarely
+                first, *later = (seen for seen in proxy.requests if seen.key.endswith(f"/{key}"))
+                again = next(seen for seen in later if seen.operation == first.operation)
+                assert again.at_s - first.at_s >= 1
             rule.remove()
             await finished(node, bucket)
         node.close()

@@ -15,9 +15,9 @@ from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.replication.copier import ReplicaCopier
 from replicator.replication.holders import HolderManager
 from replicator.replication.locations import ReplicaLocations
+from replicator.replication.peer_server import PeerServer
 from replicator.replication.report import ReplicaReport
 from replicator.transport.peer_client import PeerClient
-from replicator.transport.peer_server import PeerServer
 from replicator.uploads.leader import Leader
 
 

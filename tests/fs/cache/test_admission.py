@@ -209,10 +209,11 @@ def test_writers_wait_until_the_store_is_back(
     assert len(os.listdir(paths[0].parent)) == 1
     assert time.monotonic() - began_s < 10
     # every writer may wait for a moment before the arena is full
-    wait_until(lambda: mount.ask("status")["warnings"], 20, "a warning")
+    warning = "full of files that cannot be evicted"
+    wait_until(lambda: warning in str(mount.ask("status")["warnings"]), 20, "the warning")
     status = mount.cli("status", str(mount.path)).stdout
     assert re.search(r"\d requests wait for free memory", status)
-    assert "full of files that cannot be evicted" in status
+    assert warning in status
 
     disk.go_online()
     assert writers.codes() == [0] * 8

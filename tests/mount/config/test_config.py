@@ -14,7 +14,7 @@ from mount.config import active
 from mount.config.loader import load, load_all, load_with_overrides, variables
 from mount.config.reference import reference
 from mount.config.settings import ConfigError, Settings, parse_size
-from mount.launcher import mount_helper
+from mount.launcher.fstab import mount_helper
 from mount.system import mounts, run_dir
 
 

@@ -21,7 +21,7 @@ from mount.config.loader import load_all, load_with_overrides, variables
 from mount.config.settings import ConfigError, parse_size
 from mount.config.spellings import normalise
 from mount.gateway import dcp_metadata
-from mount.launcher import mount_helper
+from mount.launcher.fstab import mount_helper
 from tests.support.harness import Mount
 
 SAMPLE = 'size = "1Gi"\nmode = 1777\nlease_s = "1m"\n[[rules]]\npath = "é/*.{pt,bin}"\nretain = "30 days"'

@@ -1,3 +1,0 @@
-"""Moved to replicator.replication.peer_server."""
-
-from replicator.replication.peer_server import *  # noqa: F403
