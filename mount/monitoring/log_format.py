@@ -57,6 +57,15 @@ class JsonFormatter(logging.Formatter):
         return json.dumps(fields, ensure_ascii=True)
 
 
+def parse(line: str) -> tuple[str, str]:
+    """Returns the logger and the message of a line in either format. Raises ValueError, KeyError."""
+    if line.startswith("{"):
+        event = json.loads(line)
+        return event["logger"], event["message"]
+    head, _, message = line.partition(": ")
+    return head.rpartition(" ")[2], message
+
+
 def rotate(log: Path) -> None:
     """Copies a long log file to NAME.old and truncates it. Processes that append to it continue in the same file."""
     with contextlib.suppress(OSError):

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import io
+import logging
 import re
 import sys
 
 import pytest
 
+from fs.integrity import scrubber
+from mount import lifecycle
 from mount.cli.remote.progress import ProgressBar
 from mount.control.protocol import client
 from mount.control.protocol.answers import Notice, ReplicaProgress
 from mount.control.protocol.requests import DrainRequest, WaitRequest
+from mount.monitoring.log_format import JsonFormatter, TextFormatter
 from mount.system.run_dir import RunDir
 from tests.cluster.conftest import NodeMaker
 
@@ -38,6 +42,24 @@ def test_line_has_only_known_numbers(monkeypatch):
     assert not re.search(r"[\d?]", last_line(monkeypatch, Notice(), ReplicaProgress()))
     line = last_line(monkeypatch, ReplicaProgress([], 3, 9 * MIB), ReplicaProgress([], 2, 5 * MIB))
     assert "4.0 MiB of 9.0 MiB, 2 files left" in line
+
+
+@pytest.mark.parametrize("formatter", [TextFormatter(), JsonFormatter("m", "worker")])
+def test_a_slow_mount_shows_only_messages_of_its_start(tmp_path, formatter):
+    def append(logger, message):
+        record = logging.makeLogRecord({"name": logger, "levelname": "INFO", "msg": message})
+        with open(run.log, "a") as log:
+            log.write(f"{formatter.format(record)}\n")
+
+    run = RunDir("m", tmp_path)
+    run.path.mkdir()
+    append("ckptfs.supervisor", "unmounted /ckpt")
+    start = run.log.stat().st_size
+    assert lifecycle._last_message(run, start) == ""
+    for count in range(200):  # more than the end of the log that is read
+        append("ckptfs.tier", f"imported: {count}")
+    append(scrubber.log.name, "scrub pass finished: 0 files, 0 bytes")
+    assert lifecycle._last_message(run, start) == "imported: 199"
 
 
 class Advanced(Exception):
