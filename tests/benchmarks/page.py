@@ -21,7 +21,7 @@ HEADLINES = (
     (
         "passthrough",
         CYCLE,
-        f"Small files are slow: creating, renaming and deleting one takes {{mount}}, against {{{SHM}}}.",
+        f"Small files are slow: creating, renaming and deleting one takes {{mount}}, against {{{SHM}}} on /dev/shm.",
     ),
     ("passthrough", PAUSE_KILL, "A crash of the worker process pauses a job for {mount}."),
     (
