@@ -246,7 +246,7 @@ def umount(
     uploaded. They are listed and stay in RAM, and the next mount continues the upload.
 
     --discard frees the memory, but fails while a file is not in the object store. --discard-skipped also erases files
-    that a rule excludes from the upload. --discard --force erases everything.
+    that a rule excludes from the upload, except in a cluster. --discard --force erases everything.
 
     Example: ckptfs umount /ckpt --drain-timeout 5m
     """
