@@ -17,6 +17,7 @@ import trio
 from fs.cache.blocks.block_download import BlockDownloader
 from fs.cache.blocks.download_queue import DownloadQueue
 from fs.cache.blocks.partial_file import PartialFile, PartialFiles
+from fs.cache.hedged_request import Request, RequestSlots
 from fs.cache.open_files import OpenFiles
 from fs.cache.options import CacheOptions, CacheOwner
 from fs.cache.replica_reader import (
@@ -78,8 +79,8 @@ class Fetcher:
         self._downloads = DownloadQueue(self._files, downloader)
         self.drop_blocks, self.lend = self._files.drop_blocks, self._files.lend
         self.await_block, self.drop = self._files.await_block, self._files.drop
-        self._limiter = trio.CapacityLimiter(downloader.concurrency)
-        self._peek_limiter = trio.CapacityLimiter(PEEKS)
+        self._slots = RequestSlots(downloader.concurrency)
+        self._peek_slots = RequestSlots(PEEKS)
         self._opening: dict[int, trio.Event] = {}
         self._unlinked: set[int] = set()
         self.wrong_answers = 0  # responses with corrupt data
@@ -141,9 +142,9 @@ class Fetcher:
             self._store.read_into(found.key, offset, memoryview(buffer), found.etag)
             return bytes(buffer)
 
-        source = self._source(self.attr(ino), self._peek_limiter)
+        source = self._source(self.attr(ino), self._peek_slots)
         timeout_s = min(PEEK_S, self._options.read_timeout_s)
-        return await source.call_with_retries(read, timeout_s=timeout_s, what="reading")
+        return await source.call_with_retries(Request(read), timeout_s=timeout_s, what="reading")
 
     async def ensure_cached(self, ino: int, progress: Progress | None = None) -> None:
         """Downloads all missing blocks of a file. Calls *progress* with (cached bytes, total bytes).
@@ -241,15 +242,16 @@ class Fetcher:
                 opening.set()
         return file
 
-    def _source(self, attr: Attr, limiter: trio.CapacityLimiter) -> ReplicaReader:
+    def _source(self, attr: Attr, slots: RequestSlots) -> ReplicaReader:
         return ReplicaReader(
             self._store,
             self._objects,
             self._index,
             attr,
-            limiter,
+            slots,
             self._owner.is_clean,
             self._count_corrupt,
+            self._options.rank_of,
         )
 
     def _count_corrupt(self) -> None:
@@ -257,7 +259,7 @@ class Fetcher:
 
     async def _open(self, attr: Attr) -> None:
         """Gets the checksums of a file and creates its backing file, into which blocks can then be downloaded."""
-        source = self._source(attr, self._limiter)
+        source = self._source(attr, self._slots)
         digests = None
         if attr.size:
             try:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from fs.cache.eviction_policy import EvictionClass
-from fs.cache.replica_reader import BlockFinder
+from fs.cache.replica_reader import BlockFinder, CopyRank
 from fs.metadata.catalog import no_fault
+from fs.metadata.object_table import StoredObject
 from fs.types import Attr, Fault
 
 
@@ -53,6 +54,7 @@ class CacheOptions(NamedTuple):
     - *full_wait_s*: how long a write waits for free space.
     - *reserve_share*: the share of the arena that is always kept free.
     - *finder*: finds other nodes that have cached a block.
+    - *rank_of*: how soon a copy is expected to answer, if files have copies on other nodes.
     """
 
     fetch_concurrency: int = 8
@@ -61,3 +63,4 @@ class CacheOptions(NamedTuple):
     reserve_share: float = 0.05
     finder: BlockFinder | None = None
     fault: Fault = no_fault
+    rank_of: Callable[[StoredObject], CopyRank] | None = None

@@ -6,6 +6,7 @@ Invariants:
   never returns bytes of another version.
 - A copy that was missing, replaced or corrupt is read again only after all other copies. A file with several hard
   links has one object for each name, and each of them is a copy.
+- While a copy is late, a better one is asked too (fs.cache.hedged_request).
 - An object may be moved (the file was renamed) or replaced during a read. Each attempt therefore looks up again
   which object holds the version, and accepts only data with the recorded ETag.
 """
@@ -13,14 +14,16 @@ Invariants:
 from __future__ import annotations
 
 import copy
+import enum
 import errno
 import logging
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Protocol, TypeVar
 
 import trio
 
+from fs.cache.hedged_request import Failure, HedgedRequest, Request, RequestSlots
 from fs.errors import FsError
 from fs.metadata.database import Index
 from fs.metadata.object_table import StoredObject
@@ -36,7 +39,6 @@ from fs.storage.base import (
 from fs.storage.files.checksums import Digests
 from fs.storage.object_metadata import parse_metadata
 from fs.storage.retry import Backoff
-from fs.threads import run_in_thread
 from fs.types import Attr
 
 log = logging.getLogger("ckptfs.fetch")
@@ -46,6 +48,16 @@ BAD_ATTEMPTS = 3  # minimum reads of missing, replaced or corrupt copies before 
 BAD_WAIT_S = 0.2
 MAX_WAIT_S = 5.0
 POLL_S = 0.5  # between checks whether a copy still exists, while waiting for the next attempt
+
+_BAD_COPY = (ObjectMissing, ObjectChanged, TransferDamaged)
+
+
+class CopyRank(enum.IntEnum):
+    """How soon a copy is expected to answer. The lowest rank is the best."""
+
+    REPLICA = 0
+    STORE = 1
+    LATE = 2  # its node is late, or reading it has failed recently
 
 
 class ReplicaIndex(Protocol):
@@ -102,6 +114,7 @@ class ReplicaReader:
 
     - *is_clean*: whether all changes of an inode are uploaded.
     - *on_corrupt*: called when a copy returned corrupt data.
+    - *rank_of*: the current rank of a copy. None: all copies are in one object store.
     """
 
     def __init__(
@@ -110,30 +123,32 @@ class ReplicaReader:
         objects: ReplicaIndex,
         index: Index,
         attr: Attr,
-        limiter: trio.CapacityLimiter,
+        slots: RequestSlots,
         is_clean: Callable[[int], bool],
         on_corrupt: Callable[[], None],
+        rank_of: Callable[[StoredObject], CopyRank] | None,
     ) -> None:
         self._store = store
         self._objects = objects
         self._index = index
-        self._limiter = limiter
+        self._slots = slots
+        self._rank_of = rank_of
         self._is_clean = is_clean
         self._on_corrupt = on_corrupt
         self._ino = attr.ino
         self._version = attr.version
         self._bad: Counter[str] = Counter()  # how often each copy was missing, replaced or corrupt
         self._last: StoredObject | None = None
-        self._first: tuple[StoredObject, trio.CapacityLimiter] | None = None
+        self._first: tuple[StoredObject, RequestSlots] | None = None
 
-    def for_block(self, first: StoredObject | None, limiter: trio.CapacityLimiter) -> ReplicaReader:
+    def for_block(self, first: StoredObject | None, slots: RequestSlots) -> ReplicaReader:
         """Returns a reader for one block, which remembers the bad copies and the one that it read last.
 
-        It tries *first* once, within *limiter*, before the other copies.
+        It tries *first* once, within *slots*, before the other copies.
         """
         reader = copy.copy(self)
         reader._bad = Counter()
-        reader._first = None if first is None else (first, limiter)
+        reader._first = None if first is None else (first, slots)
         return reader
 
     def is_current(self) -> bool:
@@ -142,8 +157,35 @@ class ReplicaReader:
 
     def _choose_copy(self) -> StoredObject | None:
         """Returns the copy to read next, or None if no copy is known."""
-        copies = [copy for copy in self._objects.of(self._ino) if copy.version == self._version]
-        return min(copies, key=lambda copy: self._bad[copy.key], default=None)
+        return min(self._copies(), key=lambda copy: self._bad[copy.key], default=None)
+
+    def _copies(self) -> list[StoredObject]:
+        return [copy for copy in self._objects.of(self._ino) if copy.version == self._version]
+
+    def better_copy(
+        self, running: Collection[StoredObject], asked: Collection[StoredObject]
+    ) -> StoredObject | None:
+        """Returns a copy that was not *asked* yet, and has a better rank than all that are *running*."""
+        rank_of = self._rank_of
+        if rank_of is None or (rank := min(map(rank_of, running))) is CopyRank.REPLICA:
+            return None
+        unused = (copy for copy in self._copies() if copy not in asked and not self._bad[copy.key])
+        return next((copy for copy in unused if rank_of(copy) < rank), None)
+
+    def is_late(self, found: StoredObject) -> bool:
+        return self._rank_of is not None and self._rank_of(found) is CopyRank.LATE
+
+    async def look_up(self) -> bool:
+        """Finds copies that are unknown to this node. Returns False if there may be others."""
+        return await self._objects.look_up([self._ino])
+
+    def note_failure(self, failure: Failure) -> None:
+        """Records that a copy could not be read."""
+        self._objects.failed(*failure)
+        if isinstance(failure.error, TransferDamaged):
+            self._on_corrupt()
+        if isinstance(failure.error, _BAD_COPY):
+            self._bad[failure.copy.key] += 1
 
     def are_all_bad(self) -> bool:
         """Returns whether every known copy was missing, replaced or corrupt."""
@@ -154,7 +196,7 @@ class ReplicaReader:
         """Returns the best copy, and waits for one if there may be copies unknown to this node."""
         while True:
             found = self._choose_copy()
-            is_known = found is not None or await self._objects.look_up([self._ino])
+            is_known = found is not None or await self.look_up()
             found = found or self._choose_copy()
             if found is not None:
                 return found
@@ -175,33 +217,29 @@ class ReplicaReader:
         self._first = None
         self._bad[self._last.key] += 1
         self._objects.failed(self._last, TransferDamaged("wrong bytes"))
-        await self._objects.look_up([self._ino])
+        await self.look_up()
         if not self.is_current():
             raise Superseded
         return self._store.url(self._last.key)
 
-    async def call_with_retries(
-        self, call: Callable[[StoredObject], T], *, timeout_s: float, what: str
-    ) -> T:
-        """Runs *call* in a thread with one copy after the other until it succeeds, and returns its result.
+    async def call_with_retries(self, request: Request[T], *, timeout_s: float, what: str) -> T:
+        """Sends *request* to one copy after the other until it succeeds, and returns the answer.
 
         Raises Superseded, or Unreadable, for example after `BAD_ATTEMPTS` if all copies are bad.
-        *what* describes the call in messages.
+        *what* describes the request in messages.
         """
         deadline_s = trio.current_time() + timeout_s
         backoff = Backoff()
         bad_attempts = 0
         while True:
             first = self._first
-            found, limiter = first or (await self._find_copy(deadline_s), self._limiter)
-            self._last = found
-            try:
-                return await run_in_thread(call, found, limiter=limiter, abandon_on_cancel=True)
-            except StoreError as error:
-                failure = error
-            self._objects.failed(found, failure)
-            if isinstance(failure, TransferDamaged):
-                self._on_corrupt()
+            found, slots = first or (await self._find_copy(deadline_s), self._slots)
+            hedged = HedgedRequest(request, self, slots)
+            outcome = await hedged.run(found, may_hedge=self._rank_of is not None)
+            if not isinstance(outcome, Failure):
+                self._last = outcome.copy
+                return outcome.value
+            found, failure = outcome
             failed = f"{what} {self._store.url(found.key)} failed: {failure}"
             if first:
                 self._first = None
@@ -209,17 +247,18 @@ class ReplicaReader:
                 continue
             wait_s = min(backoff.next_s(), MAX_WAIT_S)
             is_final = False
-            if isinstance(failure, ObjectMissing | ObjectChanged | TransferDamaged):
-                self._bad[found.key] += 1
+            if isinstance(failure, _BAD_COPY):
                 bad_attempts += 1
                 wait_s = BAD_WAIT_S
                 may_move = self._objects.is_store_only and not self._is_clean(self._ino)
                 is_final = bad_attempts >= BAD_ATTEMPTS and self.are_all_bad() and not may_move
             elif isinstance(failure, StoreRefused):
                 wait_s = max(wait_s, 1.0)
+            if self.better_copy([found], [found]):
+                wait_s = 0.0
             if backoff.attempts == 1:
                 log.warning("%s; retrying", failed)
-            await self._objects.look_up([self._ino])
+            await self.look_up()
             if not self.is_current():
                 raise Superseded
             end_s = trio.current_time() + wait_s
@@ -239,7 +278,7 @@ class ReplicaReader:
         if known is not None:
             return known
         info = await self.call_with_retries(
-            self._head, timeout_s=timeout_s, what="getting metadata of"
+            Request(self._head), timeout_s=timeout_s, what="getting metadata of"
         )
         digests = parse_metadata(info.meta, info.size).digests
         if digests is not None:

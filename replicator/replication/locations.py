@@ -3,8 +3,8 @@
 Invariants:
 - A replica counts only while its node is alive with the same arena, and only if it is known to be complete: the node
   has written that version, or has published its copy.
-- Reads prefer other nodes, then the object store, then replicas that could not be read recently. They are spread over
-  all replicas.
+- Reads prefer other nodes, then the object store, then replicas that are late or could not be read recently. They
+  are spread over all replicas.
 - Files are identified by node id (replicator.metadata.inodes) on this node, and by inode number towards other nodes.
 """
 
@@ -20,6 +20,7 @@ from typing import NamedTuple, Protocol
 
 import trio
 
+from fs.cache.replica_reader import CopyRank
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.storage.base import ObjectChanged, ObjectMissing, StoreError, TransferDamaged
@@ -75,6 +76,7 @@ class ReplicaLocations:
     - *members*: the live nodes.
     - *replicas_of* returns how many nodes should hold a file besides its owner.
     - *is_failing*: whether calls to a node failed recently.
+    - *is_late*: whether a node has stopped answering.
     - *on_damage* is called with a damaged replica.
     - *uploads*: knows the objects in the store, if there is one.
     """
@@ -88,6 +90,7 @@ class ReplicaLocations:
         *,
         replicas_of: Callable[[int], int] = lambda ino: 1,
         is_failing: Callable[[str], bool] = lambda node: False,
+        is_late: Callable[[str], bool] = lambda node: False,
         on_damage: Callable[[PeerKey], None] = lambda key: None,
         uploads: StoreRecords | None = None,
     ) -> None:
@@ -100,6 +103,7 @@ class ReplicaLocations:
         self._members = members
         self.replicas_of = replicas_of
         self._is_failing = is_failing
+        self._is_late = is_late
         self._on_damage = on_damage
         self._doubted: deque[int] = deque(maxlen=FILES_PER_READ)
         self._avoided: dict[PeerKey, float] = {}
@@ -201,9 +205,15 @@ class ReplicaLocations:
 
     def of(self, ino: int) -> list[StoredObject]:
         """Returns the copies of a file that this node can read, the best first."""
-        replicas = self.replicas(ino)
-        good = sum(map(self.is_good, replicas))  # these come first
-        return [*replicas[:good], *self._objects.of(ino), *replicas[good:]]
+        return sorted([*self.replicas(ino), *self._objects.of(ino)], key=self.rank_of)
+
+    def rank_of(self, found: StoredObject) -> CopyRank:
+        """Returns how soon a copy is expected to answer."""
+        if not PeerKey.is_peer_key(found.key):
+            return CopyRank.STORE
+        key = PeerKey.parse(found.key)
+        is_late = self._is_avoided(key) or self._is_late(key.node)
+        return CopyRank.LATE if is_late else CopyRank.REPLICA
 
     def replicas(self, ino: int) -> list[StoredObject]:
         """Returns the replicas of a file on other nodes, the best first."""
@@ -224,7 +234,7 @@ class ReplicaLocations:
         names = [arenas[arena] for arena in dict.fromkeys(holders) if arena in arenas]
         # a descriptor may still read an older version (replicator.metadata.superseded.kept_versions)
         keys = [PeerKey(name, number, attr.version) for name in names if name != self._me.name]
-        keys.sort(key=self._is_avoided)
+        keys.sort(key=lambda key: (self._is_avoided(key), self._is_late(key.node)))
         return [key.as_copy(ino, attr.size) for key in keys]
 
     def older_log_copies(self, number: int, version: int) -> list[PeerKey]:

@@ -43,6 +43,7 @@ from replicator.transport import messages
 from replicator.transport.link import Link
 from replicator.transport.messages import MAX_TEXT, AnyMessage, ProtocolError, Refused
 from replicator.transport.part_upload import PartSender
+from replicator.transport.peer_client import BLOCK_WAIT_S
 
 log = logging.getLogger("ckptfs.peers")
 
@@ -55,7 +56,6 @@ IDLE_S = 300.0  # shorter than firewalls remember a connection
 MAX_OLD_DIGESTS = 4096
 HASHES_AT_ONCE = 1
 HASH_WAIT_S = 5.0  # less than the client's time limit (replicator.transport.peer_client.CALL_S)
-BLOCK_WAIT_S = 2.0  # less than the client's time limit (replicator.transport.peer_client.CALL_S)
 UNKNOWN_S = 5.0  # an older file of which a node knows nothing was deleted
 PIECE_BYTES = 4 << 20  # sent at a time
 PIECES_PER_S = 16  # with a bandwidth limit: small pieces, so that all readers make progress

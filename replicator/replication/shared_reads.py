@@ -1,8 +1,8 @@
 """Finds out from which node to read a block, so that not every reader of a file reads it from its source.
 
 Invariants:
-- No read depends on it. If the broker or the node that it names does not answer in time, does not have the block, or
-  sends wrong bytes, the block is read from its source: a replica, or the object store.
+- No read depends on it. If the broker or the node that it names is late, does not have the block, or sends
+  wrong bytes, the block is read from its source: a replica, or the object store.
 - Every wait is bounded. While the named node answers that it is still downloading the block, the reader waits for up to
   MAX_WAIT_S.
 """
@@ -11,9 +11,12 @@ from __future__ import annotations
 
 import functools
 import logging
+from collections.abc import Callable
+from typing import TypeVar, TypeVarTuple
 
 import trio
 
+from fs.cache.hedged_request import CHECK_S, RequestSlots
 from fs.metadata.node_ids import NodeIds
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import StoreError
@@ -25,6 +28,8 @@ from replicator.transport.peer_client import PeerClient, PeerKey
 
 log = logging.getLogger("ckptfs.peers")
 
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 MIN_FILE_BYTES = 4 << 20  # takes 1.6 ms or more; a question takes 0.1 ms
 MAX_WAIT_S = 60.0
 MAX_QUESTIONS = 16  # at a time
@@ -48,7 +53,7 @@ class SharedReads:
         self._membership = membership
         self._locations = locations
         self._node_ids = node_ids
-        self._limiter = trio.CapacityLimiter(MAX_QUESTIONS)
+        self._slots = RequestSlots(MAX_QUESTIONS)
 
     async def find(self, ino: int, version: int, size: int, offset: int) -> StoredObject | None:
         """Returns a copy on a node that has the block at *offset*. None: read it from the source."""
@@ -66,7 +71,7 @@ class SharedReads:
                 found = key.as_copy(ino, size)
                 if not self._locations.is_good(found):
                     return None
-                while not await self._await_block(key, offset):
+                while not await self._ask(node, self._peers.await_block, key, offset):
                     pass  # the node waits before it answers
                 return found
             except StoreError as error:
@@ -76,14 +81,33 @@ class SharedReads:
     async def _ask_broker(self, block: BlockKey, broker: str) -> str | None:
         if broker == self._node:
             return self._broker.name_reader(block, self._node)
-        return await run_in_thread(
-            self._peers.who_has, broker, *block, limiter=self._limiter, abandon_on_cancel=True
-        )
+        return await self._ask(broker, self._peers.who_has, broker, *block)
 
-    async def _await_block(self, key: PeerKey, offset: int) -> bool:
-        return await run_in_thread(
-            self._peers.await_block, key, offset, limiter=self._limiter, abandon_on_cancel=True
-        )
+    async def _ask(self, node: str, question: Callable[[*Ts], T], *arguments: *Ts) -> T:
+        """Returns the answer of a node. Raises StoreError, also as soon as the node is late."""
+        outcomes: list[T | StoreError] = []
+
+        async def call() -> None:
+            try:
+                outcomes.append(
+                    await run_in_thread(
+                        question, *arguments, limiter=self._slots.threads, abandon_on_cancel=True
+                    )
+                )
+            except StoreError as error:
+                outcomes.append(error)
+            nursery.cancel_scope.cancel()
+
+        async with self._slots.requests, trio.open_nursery() as nursery:
+            if not self._peers.is_late(node):
+                nursery.start_soon(call)
+                while not self._peers.is_late(node):  # noqa: ASYNC110 (no event reports silence)
+                    await trio.sleep(CHECK_S)
+                nursery.cancel_scope.cancel()
+        outcome = outcomes[0] if outcomes else StoreError(f"node {node} is late")
+        if isinstance(outcome, StoreError):
+            raise outcome
+        return outcome
 
 
 @functools.lru_cache(1)  # sorting a thousand names takes longer than comparing them

@@ -7,6 +7,7 @@ Invariants:
 - A connection serves one call at a time and then returns to the pool.
 - After a failure a node is not called for some time, so a dead node delays one reader, not all of them. A node that did
   not answer is then called by one reader at a time.
+- A node counts as late long before its calls time out (replicator.transport.lateness).
 - Messages from peers are validated (replicator.transport.messages). Callers verify file contents with checksums.
 
 Keys of replicas have the form NODE/INODE/VERSION after a NUL byte, with which keys of objects never begin.
@@ -15,6 +16,7 @@ Keys of replicas have the form NODE/INODE/VERSION after a NUL byte, with which k
 from __future__ import annotations
 
 import contextlib
+import functools
 import socket
 import ssl
 import threading
@@ -29,6 +31,7 @@ from fs.storage.files.checksums import Digests
 from fs.storage.object_metadata import digests_as_metadata
 from fs.upload.transfer.context import RemotePart
 from replicator.transport import messages
+from replicator.transport.lateness import Lateness
 from replicator.transport.link import Credentials
 from replicator.transport.messages import (
     RECEIVE_BYTES,
@@ -41,6 +44,9 @@ from replicator.transport.messages import (
 from replicator.transport.tls import TlsContexts, names_of
 
 CALL_S = 10.0  # time limit for an answer, and for the next bytes of a body
+BLOCK_WAIT_S = (
+    2.0  # a node answers AwaitBlock after this time, if it is still downloading the block
+)
 MIN_BYTES_PER_S = 32 << 10  # for a whole body that no other node has
 UPLOAD_S = 600.0  # time limit for the upload of one part by another node
 TCP_CONNECT_S = 2.0  # the kernel tries again after 1 s, and then only after 3 s
@@ -83,11 +89,20 @@ class PeerKey(NamedTuple):
 
 
 class PeerConnection:
-    """Blocking connection to one node. Raises OSError, ProtocolError."""
+    """Blocking connection to one node. Raises OSError, ProtocolError.
+
+    *on_bytes* is called whenever bytes have arrived.
+    """
 
     def __init__(
-        self, address: tuple[str, int], ours: Hello, node: str, credentials: Credentials
+        self,
+        address: tuple[str, int],
+        ours: Hello,
+        node: str,
+        credentials: Credentials,
+        on_bytes: Callable[[], None] = lambda: None,
     ) -> None:
+        self._on_bytes = on_bytes
         self.address = address
         self._received = bytearray()
         self._buffer = memoryview(bytearray(RECEIVE_BYTES))
@@ -154,6 +169,7 @@ class PeerConnection:
         count = self._socket.recv_into(view)
         if not count:
             raise ConnectionError("connection closed by peer")
+        self._on_bytes()
         return count
 
     def abort(self) -> None:
@@ -209,6 +225,7 @@ class PeerClient:
         self._calling: dict[PeerConnection, str] = {}
         self._failures: dict[str, _Failure] = {}
         self._probing: set[str] = set()  # silent nodes that are being called now
+        self._lateness = Lateness()
         self.received_bytes = 0
 
     def is_failing(self, node: str) -> bool:
@@ -217,6 +234,10 @@ class PeerClient:
         if failure is None:
             return False
         return time.monotonic() < failure.at_s + failure.pause_s or node in self._probing
+
+    def is_late(self, node: str) -> bool:
+        """Returns whether a node failed recently, or has stopped answering the running calls."""
+        return self.is_failing(node) or self._lateness.is_late(node)
 
     def failures(self) -> dict[str, str]:
         """Returns some of the nodes that could not be read recently, with the reasons."""
@@ -275,7 +296,7 @@ class PeerClient:
             part.ino, part.version, part.whole, part.key, part.upload_id, part.number,
             part.part_bytes,
         )  # fmt: skip
-        answer = self._ask(node, request, messages.PartUploaded, UPLOAD_S)
+        answer = self._ask(node, request, messages.PartUploaded, UPLOAD_S, work_s=UPLOAD_S)
         if answer.etag is None:
             raise UploadMissing(f"{part.key}: the multipart upload no longer exists")
         return answer.etag
@@ -292,14 +313,17 @@ class PeerClient:
     def await_block(self, wanted: PeerKey, offset: int) -> bool:
         """Waits until a node has a block. False: it is still downloading it."""
         request = messages.AwaitBlock(*wanted[1:], offset)
-        return self._ask(wanted.node, request, messages.Done).is_complete
+        return self._ask(wanted.node, request, messages.Done, work_s=BLOCK_WAIT_S).is_complete
 
     def run_command(
         self, node: str, command: bytes, uid: int, groups: tuple[int, ...], timeout_s: float
     ) -> bytes:
         """Asks a node to run a command, and returns its answer."""
         request = messages.RunCommand(command, uid, groups)
-        return bytes(self._send(node, lambda connection: connection.call(request, timeout_s))[1])
+        _, output = self._send(
+            node, lambda connection: connection.call(request, timeout_s), work_s=timeout_s
+        )
+        return bytes(output)
 
     def is_member(self, node: str) -> bool:
         """Returns whether a node is alive."""
@@ -316,16 +340,27 @@ class PeerClient:
     # connections
 
     def _ask(
-        self, node: str, request: AnyMessage, kind: type[Answer], timeout_s: float = CALL_S
+        self,
+        node: str,
+        request: AnyMessage,
+        kind: type[Answer],
+        timeout_s: float = CALL_S,
+        *,
+        work_s: float = 0.0,
     ) -> Answer:
         """Sends a request and returns its answer, a *kind*."""
-        answer, _ = self._send(node, lambda connection: connection.call(request, timeout_s))
+        answer, _ = self._send(
+            node, lambda connection: connection.call(request, timeout_s), work_s=work_s
+        )
         if not isinstance(answer, kind):
             raise StoreError(f"node {node}: unexpected answer: {type(answer).__name__}")
         return answer
 
-    def _send(self, node: str, call: _Call) -> _Answered:
-        """Runs *call* with a connection to a node, unless it failed recently."""
+    def _send(self, node: str, call: _Call, *, work_s: float = 0.0) -> _Answered:
+        """Runs *call* with a connection to a node, unless it failed recently.
+
+        *work_s*: how long a healthy node may need before it answers.
+        """
         address = self._directory.address_of(node)
         if address is None:
             raise StoreError(f"node {node} is not alive")
@@ -337,7 +372,8 @@ class PeerClient:
             if is_probe:
                 self._probing.add(node)
         try:
-            answer, body = self._call(node, address, call)
+            with self._lateness.expect_answer(node, work_s):
+                answer, body = self._call(node, address, call)
             self._failures.pop(node, None)
         except (OSError, ProtocolError) as error:
             is_silent = isinstance(error, TimeoutError)
@@ -364,7 +400,9 @@ class PeerClient:
                 if isinstance(error, TimeoutError) or self._directory.address_of(node) is None:
                     raise
                 # the peer may have closed an idle connection: try a new one
-        return self._use(node, PeerConnection(address, self._ours, node, self._credentials), call)
+        on_bytes = functools.partial(self._lateness.note_bytes, node)
+        connection = PeerConnection(address, self._ours, node, self._credentials, on_bytes)
+        return self._use(node, connection, call)
 
     def _use(self, node: str, connection: PeerConnection, call: _Call) -> _Answered:
         """Runs *call*, and keeps the connection if that succeeds."""

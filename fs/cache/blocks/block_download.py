@@ -12,17 +12,18 @@ Invariants:
 from __future__ import annotations
 
 import errno
-import functools
 import itertools
 import logging
 import os
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 import trio
 
 from fs.cache.arena import Arena
 from fs.cache.blocks.block_checksums import BlockChecksum
 from fs.cache.blocks.partial_file import RANGE_BYTES, PartialFile
+from fs.cache.hedged_request import Request, RequestSlots
 from fs.cache.options import CacheOptions
 from fs.cache.replica_reader import (
     BAD_ATTEMPTS,
@@ -56,7 +57,7 @@ class BlockDownloader:
         self._options = options
         self._make_room = make_room
         self.concurrency = min(options.fetch_concurrency, MAX_REQUESTS)
-        self._shared_limiter = trio.CapacityLimiter(SHARED_REQUESTS)
+        self._shared_slots = RequestSlots(SHARED_REQUESTS)
         self._buffers: list[bytearray] = []
 
     def free_buffers(self) -> None:
@@ -69,7 +70,7 @@ class BlockDownloader:
         first, finder = None, self._options.finder
         if finder is not None and expected is not None:
             first = await finder.find(file.ino, file.version, file.size, offset)
-        source = file.source.for_block(first, self._shared_limiter)
+        source = file.source.for_block(first, self._shared_slots)
         for attempt in itertools.count(1):
             if not await self._make_room(length, file.is_small or file.full_requests > 0):
                 message = f"no space in the arena for {length} bytes of inode {file.ino}"
@@ -102,17 +103,22 @@ class BlockDownloader:
         starts = iter(range(offset, offset + length, RANGE_BYTES))
         errors: list[Unreadable] = []
 
-        def fetch(start: int, found: StoredObject) -> None:
-            fd = file.descriptor()
-            if fd is None:
-                return
+        def receive(start: int, found: StoredObject) -> bytearray | None:
+            if file.is_closed:
+                return None
             try:
                 buffer = self._buffers.pop()
             except IndexError:
                 buffer = bytearray(RANGE_BYTES)
+            view = memoryview(buffer)[: offset + length - start]
+            self._store.read_into(found.key, start, view, found.etag)
+            return buffer
+
+        def keep(start: int, buffer: bytearray | None) -> None:
+            if buffer is None or (fd := file.descriptor()) is None:
+                return
             try:
                 view = memoryview(buffer)[: offset + length - start]
-                self._store.read_into(found.key, start, view, found.etag)
                 _pwrite_all(fd, view, start)
                 if file.digests is not None:
                     checksum.add(fd, start, view)
@@ -126,8 +132,8 @@ class BlockDownloader:
                     return
                 try:
                     timeout_s = self._options.read_timeout_s
-                    call = functools.partial(fetch, start)
-                    await source.call_with_retries(call, timeout_s=timeout_s, what="reading")
+                    request = Request(partial(receive, start), partial(keep, start))
+                    await source.call_with_retries(request, timeout_s=timeout_s, what="reading")
                 except Unreadable as error:
                     errors.append(error)
 

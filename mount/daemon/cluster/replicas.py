@@ -60,6 +60,7 @@ class ClusterReplicas:
             membership,
             replicas_of=self.rules.replicas_of,
             is_failing=peers.is_failing,
+            is_late=peers.is_late,
             on_damage=self.read_repair.report,
             uploads=names.records,
         )

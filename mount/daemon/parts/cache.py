@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from fs.cache.manager import CacheManager
 from fs.cache.options import CacheOptions
-from fs.cache.replica_reader import ReplicaIndex
+from fs.cache.replica_reader import CopyRank, ReplicaIndex
 from fs.integrity.scrubber import Scrubber, ScrubContext
+from fs.metadata.object_table import StoredObject
 from fs.storage.base import RangeReader
 from mount.daemon.parts.core import Core
 from mount.daemon.parts.cycles import Cycles
@@ -18,8 +19,14 @@ class Cache:
         resources, settings = core.resources, core.settings
         copies: ReplicaIndex
         reader: RangeReader
+        rank_of = None
         if in_cluster:
-            copies, reader = cycles.locations.stand_in(), cycles.peers.stand_in()
+            locations = cycles.locations.stand_in()
+            copies, reader = locations, cycles.peers.stand_in()
+
+            def rank_of(found: StoredObject) -> CopyRank:
+                return locations.rank_of(found)
+
         else:
             assert resources.store is not None
             copies = core.objects
@@ -38,6 +45,7 @@ class Cache:
                 settings.reserve_share(),
                 cycles.block_finder.stand_in() if in_cluster else None,
                 resources.fault,
+                rank_of,
             ),
         )
         self.scrubber = Scrubber(

@@ -436,6 +436,16 @@ def test_silent_node_delays_one_reader_at_a_time(monkeypatch: pytest.MonkeyPatch
             assert isinstance(waiting.exception(), StoreError)
 
 
+def test_silent_node_is_late_before_its_call_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peers_module, "CONNECT_S", 60.0)
+    with silent_server() as (address, callers), ThreadPoolExecutor(1) as threads:
+        peers = PeerClient(hello("b"), SECRET, directory_of(lambda name: address))
+        waiting = threads.submit(read, peers, 0, 10)
+        wait_until(lambda: callers and peers.is_late("a"), 30, "node a is late")
+        assert not waiting.done() and not peers.is_failing("a")
+        callers[0].close()
+
+
 def test_bandwidth_limit_counts_only_the_bytes_sent(holder: Make) -> None:
     """If each read counted as a whole piece, the second one would time out."""
     a = holder(b"small")

@@ -1,0 +1,151 @@
+"""Sends one request to further copies of a file while the first is late, and uses the first answer.
+
+Invariants:
+- Only the first answer is passed to `Request.keep`. So two copies never write the same range, and an answer that
+  arrives after the request has ended changes nothing.
+- A late call is not ended: it may still be the first to succeed. The request fails only when all its calls have failed.
+- Each copy is asked at most once.
+- A call that has lost keeps its thread until its own time limit, but no slot. So it delays no later request.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Awaitable, Callable, Collection
+from typing import Generic, NamedTuple, Protocol, TypeVar
+
+import trio
+
+from fs.metadata.object_table import StoredObject
+from fs.storage.base import StoreError
+from fs.threads import run_in_thread
+
+T = TypeVar("T")
+CHECK_S = 0.1  # between checks whether a call is late
+THREADS_PER_SLOT = 3  # one for the request, and two for calls that have lost
+
+
+class RequestSlots:
+    """Limits concurrent requests to *count*, and the threads of their calls."""
+
+    def __init__(self, count: int) -> None:
+        self.requests = trio.CapacityLimiter(count)
+        self.threads = trio.CapacityLimiter(count * THREADS_PER_SLOT)
+
+
+class Request(NamedTuple, Generic[T]):
+    """The two steps of a request. Both run in a thread.
+
+    *receive* gets the answer from a copy, changes nothing, and raises StoreError. *keep* stores the answer.
+    """
+
+    receive: Callable[[StoredObject], T]
+    keep: Callable[[T], None] = lambda answer: None
+
+
+class Answer(NamedTuple, Generic[T]):
+    """The result of a request, and the copy that sent it."""
+
+    copy: StoredObject
+    value: T
+
+
+class Failure(NamedTuple):
+    """The error of one copy."""
+
+    copy: StoredObject
+    error: StoreError
+
+
+class CopyChooser(Protocol):
+    """Decides which copies a request asks."""
+
+    def better_copy(
+        self, running: Collection[StoredObject], asked: Collection[StoredObject]
+    ) -> StoredObject | None:
+        """Returns a copy that was not *asked* yet, and should answer sooner than all that are *running*."""
+
+    def is_late(self, found: StoredObject) -> bool: ...
+
+    def look_up(self) -> Awaitable[bool]:
+        """Finds copies that are unknown to this node."""
+
+    def note_failure(self, failure: Failure) -> None: ...
+
+
+class HedgedRequest(Generic[T]):
+    """One run of *request*."""
+
+    def __init__(self, request: Request[T], chooser: CopyChooser, slots: RequestSlots) -> None:
+        self._request = request
+        self._chooser = chooser
+        self._slots = slots
+        self._asked: list[StoredObject] = []
+        self._running: list[StoredObject] = []
+        self._first_answer = threading.Lock()  # never released
+        self._outcome: Answer[T] | Failure | Exception
+
+    async def run(self, first: StoredObject, *, may_hedge: bool) -> Answer[T] | Failure:
+        """Returns the first answer, or the last failure. Raises other errors of the request than StoreError."""
+        async with self._slots.requests, trio.open_nursery() as nursery:
+            if may_hedge:
+                # the copy may have become late during the wait for a slot
+                if self._chooser.is_late(first):
+                    first = self._chooser.better_copy([first], [first]) or first
+                nursery.start_soon(self._hedge, nursery)
+            self._start(nursery, first)
+        if isinstance(self._outcome, Exception):
+            raise self._outcome
+        return self._outcome
+
+    def _start(self, nursery: trio.Nursery, found: StoredObject) -> None:
+        self._asked.append(found)
+        self._running.append(found)
+        nursery.start_soon(self._ask, nursery, found)
+
+    async def _hedge(self, nursery: trio.Nursery) -> None:
+        has_looked_up = False
+        while True:
+            await trio.sleep(CHECK_S)
+            if nursery.cancel_scope.cancel_called:
+                return  # the request has ended since this task was woken
+            if better := self._chooser.better_copy(self._running, self._asked):
+                self._start(nursery, better)
+            elif not has_looked_up and all(map(self._chooser.is_late, self._running)):
+                has_looked_up = True
+                await self._chooser.look_up()
+
+    async def _ask(self, nursery: trio.Nursery, found: StoredObject) -> None:
+        try:
+            answer = await run_in_thread(
+                self._call, found, limiter=self._slots.threads, abandon_on_cancel=True
+            )
+        except StoreError as error:
+            failure = Failure(found, error)
+            self._chooser.note_failure(failure)
+            self._running.remove(found)
+            if not self._running:
+                self._end(nursery, failure)
+        except Exception as error:
+            self._end(nursery, error)
+        else:
+            if answer is not None:
+                self._end(nursery, answer)
+
+    def _end(self, nursery: trio.Nursery, outcome: Answer[T] | Failure | Exception) -> None:
+        self._outcome = outcome
+        nursery.cancel_scope.cancel()
+
+    def _call(self, found: StoredObject) -> Answer[T] | None:
+        """Asks one copy. Returns None if another one has answered first."""
+        try:
+            value = self._request.receive(found)
+        except Exception as error:
+            # an unexpected error ends the request like an answer, so not while another answer is being stored
+            if isinstance(error, StoreError) or self._first_answer.acquire(blocking=False):
+                raise
+            return None
+        if not self._first_answer.acquire(blocking=False):
+            return None
+        self._request.keep(value)
+        return Answer(found, value)
