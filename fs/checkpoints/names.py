@@ -6,6 +6,7 @@ Invariants:
 - A checkpoint is a directory with its contents, a single file, or several entries with the same words and numbers in
   their names: side by side (netG_epoch_5.pth, netD_epoch_5.pth) or in one directory for each rank.
 - A directory that holds another step number is a run. Otherwise the outermost numbered directory is the checkpoint.
+- Each seed or fold in a name (fold0_epoch_5.pt) has a series of its own, as if it were a directory.
 - Logs, samples and temporary names belong to no checkpoint.
 - A name that may be a run (sft_epoch3, snap7) is no checkpoint until the job has shown otherwise: see `Lessons`.
 """
@@ -17,7 +18,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from fs.checkpoints.frameworks import SIGNS, WORDS
+from fs.checkpoints.frameworks import SIGNS, TRACKERS, WORDS
 
 ASIDE = ".ckptfs-aside"
 
@@ -34,7 +35,16 @@ _LAST_NUMBER = re.compile(r"(.*?)(?<!\d)(\d++)(?:[-_][a-z]+)*(?:\.[a-z][a-z0-9]*
 _VERSION = re.compile(r"-v(\d+)(?=\.|$)")  # Lightning adds it if the name exists
 _RANK_DIRECTORY = re.compile(r"(?:[a-z]+_)?rank[-_=]?\d+", re.IGNORECASE)
 _RANK_SUFFIX = re.compile(r"[-_.](?:rank|shard|part)[-_=]?\d+", re.IGNORECASE)
+_RANK_NUMBER = re.compile(
+    r"(?:rank|shard|part|-of|gpu|node|worker|process|(?<![a-z])[dmpt]p)[-_=]?\d|/[-_.]\d",
+    re.IGNORECASE,
+)
 _BEST = _words("best")
+_JOB = re.compile(r"(?<![a-z])(?:seed|fold|trial|run|exp)[-_=]?\d+", re.IGNORECASE)
+_SETTING = re.compile(
+    r"(?<![a-z])(?:warmup|decay|acc?um[a-z]*|max|num|total)[-_]?(?:step|iter|epoch|batch)",
+    re.IGNORECASE,
+)
 # these also occur in the names of runs
 _ROUND, _BATCH = re.compile(r"ep|iter\d", re.IGNORECASE), _words("batch|ba")
 _SAVE_WORD = _words("checkpoint|ckpt")
@@ -47,7 +57,7 @@ _NOT_A_STEP = re.compile(
     r"|rank|node|worker|process|gpu|shard|part|of)[-_=.]?(?:\d[-\d._e]*)?$|^__\d+_$",
     re.IGNORECASE,
 )
-_SAMPLES = _words("samples?|images|imgs|plots|preds|predictions|generations|rollouts")
+_SAMPLES = _words("samples?|images|imgs|plots|preds|predictions|generations|generated|rollouts")
 _REPORT = _words("eval|results?|metrics|trace|profile")
 _MEDIA = re.compile(
     r".*\.(?:png|jpe?g|gif|webp|bmp|svg|pdf|html|mp[34]|webm|wav|flac)", re.IGNORECASE
@@ -63,6 +73,13 @@ _LOG = re.compile(
     re.IGNORECASE,
 )
 _TABLE = re.compile(r".*\.(?:csv|tsv|jsonl|ndjson)|(?:scalars|result)\.json", re.IGNORECASE)
+_TEXT_LOG = re.compile(
+    r"(?:^|/)(?:(?:[^/]*[-_.])?"
+    r"(?:train(?:ing)?(?:log)?|loss(?:es)?|metrics|history|results|stats|logfile|logging)\.txt"
+    r"|logs?/(?![^/]*(?:latest|last|best|newest|current))[^/]*\.txt"
+    r"|log\.\d+|[^/]+\.[oe]\d+)$",  # the last: output of PBS and Grid Engine
+    re.IGNORECASE,
+)
 _RUN_NAME = re.compile(r"[a-z]\w*[-_](?:[-\w]|\.\d)+", re.IGNORECASE)
 _PLAIN_ENGLISH = _words("temp|part|partial")
 _STAGED = _words("checkpoint|ckpt|model|weights|variables|state|save|best|last|latest|dir")
@@ -181,7 +198,7 @@ def has_temporary(key: str) -> bool:
 def is_log(key: str) -> bool:
     """Returns whether a file is named like a text log, a table of metrics, or a file of TensorBoard or wandb."""
     name = key.rpartition("/")[2]
-    if _LOG.fullmatch(name) or _TABLE.fullmatch(name):
+    if _LOG.fullmatch(name) or _TABLE.fullmatch(name) or _TEXT_LOG.search(key):
         return True
     # jobs also save checkpoints in the directory "files" of a wandb run
     below = f"/{key}".partition("/wandb/")[2]
@@ -196,6 +213,13 @@ def is_best(key: str) -> bool:
 
 def is_rank_directory(name: str) -> bool:
     return _RANK_DIRECTORY.fullmatch(name) is not None
+
+
+def may_be_of_one_rank(group: Group) -> bool:
+    """Returns whether the entry of a group may be one of many, so that another save can have fewer of them."""
+    parent, _, name = group.entry.rpartition("/")
+    rest = name.replace(group.label, "/", 1)  # a number right after the label may be a rank
+    return is_rank_directory(parent.rpartition("/")[2]) or _RANK_NUMBER.search(rest) is not None
 
 
 def has_weights_suffix(key: str) -> bool:
@@ -239,6 +263,8 @@ def _is_output(part: _Part, key: str) -> bool:
             or bool(_SAMPLES.fullmatch(part.parent.rpartition("/")[2]))
             or _is_output(part, "")
         )
+    if part.name.endswith((".txt", ".json")):  # step_510_samples.txt
+        return bool(_REPORT.search(part.name) or _SAMPLES.search(part.name))
     if "=" in part.name and (part.is_directory or has_weights_suffix(part.name)):
         return False  # eval_loss=0.4-step=100.ckpt
     is_report = _REPORT.match(part.name) and not has_weights_suffix(part.name)
@@ -267,11 +293,14 @@ def _has_sign(part: _Part, key: str) -> bool:
 
 
 def _is_run(outer: Group, groups: list[Group], key: str) -> bool:
-    """Returns whether one of the *groups* of a key holds another step number."""
+    """Returns whether one of the *groups* of a key holds another step number, or a save under a fixed name."""
+    is_plain = outer.entry.rpartition("/")[2] == outer.label
+    below = key[len(outer.entry) :].split("/")
+    if not is_plain and any(has_weights_suffix(name) for name in filter(TRACKERS.fullmatch, below)):
+        return True  # ckpt_7b/last.ckpt
     inner = groups[-1]
     if inner is outer:
         return False
-    is_plain = outer.entry.rpartition("/")[2] == outer.label
     if is_plain and _SAVE_WORD.match(outer.label) and inner.label.startswith("global_step"):
         return False  # the Trainer and DeepSpeed count steps separately
     if is_plain and inner.entry == key and _SAVE_WORD.match(inner.label):
@@ -297,15 +326,20 @@ def _by_words(part: _Part) -> Group | None:
 
 def _names_settings(part: _Part, matches: list[re.Match[str]]) -> bool:
     """Returns whether the numbers in a name may be the settings of a run, as in sft_epoch3 and bert_batch32.pt."""
-    if _SAVE_WORD.search(part.name) or "loss=" in part.name:
+    if "loss=" in part.name:
         return False
+    if part.is_directory and len(_SETTING.findall(part.name)) == len(matches):
+        return True
     steps = [match[0] for match in matches if not _BATCH.fullmatch(match[1])]
+    is_saved = _SAVE_WORD.search(part.name) is not None
+    if is_saved and (steps or not part.is_directory):
+        return False
     if steps and not (part.is_directory and all(map(_ROUND.match, steps))):
         return False
     stem = part.name if part.is_directory else part.name.rsplit(".", 1)[0]
     is_batch_size = part.is_directory and not steps and matches[0][1].lower() == "batch"
-    others = _LETTERS.findall(_NUMBERED.sub(" ", stem))
-    return is_batch_size or not all(map(_NEUTRAL.fullmatch, others))
+    others = _LETTERS.findall(_SAVE_WORD.sub(" ", _NUMBERED.sub(" ", stem)))
+    return (is_batch_size and not is_saved) or not all(map(_NEUTRAL.fullmatch, others))
 
 
 def _by_number(part: _Part) -> Group | None:
@@ -322,6 +356,8 @@ def _group(part: _Part, label: str, numbers: list[str]) -> Group:
     above, slash, name = directory.rpartition("/")
     if is_rank_directory(name):
         directory, prefix = above, f"{above}{slash}{_DIGITS.sub('#', name)}/"
+    if jobs := [job for job in _JOB.findall(part.name) if job not in label]:
+        prefix += f"*{'*'.join(jobs)}*/"
     series, order = prefix + _DIGITS.sub("#", label), tuple(map(int, numbers))
     return Group(series, prefix + label, directory, numbers[-1], label, order, part.path)
 

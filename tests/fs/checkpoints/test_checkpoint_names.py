@@ -31,6 +31,12 @@ KNOWN = [
     ("high_temp/ba100/a", "high_temp/ba#", "high_temp/ba100"),
     ("epoch1/epoch=1-step=5.ckpt", "epoch1/epoch=#-step=#", "epoch1/epoch=1-step=5"),
     ("ckpt_7.pt", "ckpt_#", "ckpt_7"),
+    ("cv/fold0_epoch_5.pt", "cv/*fold0*/epoch_#", "cv/*fold0*/epoch_5"),
+    ("step_5_seed_2/a", "*seed_2*/step_#", "*seed_2*/step_5"),
+    ("step_5/last.pt", "step_#", "step_5"),
+    ("epoch=2-step=5.ckpt/latest", "epoch=#-step=#", "epoch=2-step=5"),
+    ("meta_step_5.json", "step_#", "step_5"),
+    ("step_5/metrics.txt", "step_#", "step_5"),
     ("saves/100/.metadata", "saves/#", "saves/100"),
     ("saves/100/__3_0.distcp", "saves/#", "saves/100"),
     ("run/checkpoint-500/", "run/checkpoint-#", "run/checkpoint-500"),
@@ -56,6 +62,14 @@ UNKNOWN = [
     "bert_batch32/.metadata",
     "bert_batch32.pt",
     "dpo_iter1/model.safetensors",
+    "ckpt_bert_batch32/model.pt",
+    "lr3_warmup_step500/model.pt",
+    "gpt_max_iter_5000/model.pt",
+    "ckpt_7b/last.ckpt",
+    "step2_reward/checkpoints/last.ckpt",
+    "step_510_samples.txt",
+    "generated_step_510.txt",
+    "step_510_eval.json",
     "seed_3/.metadata",
     "grid_step_510.png",
     "samples/step_510/0.png",
@@ -141,6 +155,12 @@ def test_logs_are_known_by_name():
         "train.log log.txt slurm-7.out metrics.csv events.out.tfevents.1.h wandb/run-1/run-1.wandb"
     )
     others = "latest_checkpointed_iteration.txt vocab.txt dialog.txt logs/last.ckpt wandb/run-1/files/a.pt"
+    assert list(filter(is_log, f"{logs} {others}".split())) == logs.split()
+
+
+def test_text_files_with_the_names_of_logs_are_logs():
+    logs = "loss.txt train.txt val_metrics.txt logfile.txt logs/rank0.txt log.0 job.o1234"
+    others = "merges.txt logs/latest.txt logs/best.txt logs/a/vocab.txt loss.pt catalog.txt"
     assert list(filter(is_log, f"{logs} {others}".split())) == logs.split()
 
 
