@@ -12,10 +12,9 @@ from collections.abc import Callable
 import msgspec
 import trio
 
-from fs.checkpoints.names import Group, recognise
 from fs.metadata.object_table import StoredObject
 from fs.policy.grouping import Grouping
-from fs.policy.rules import InvalidRule, Policy, RetainMode, Rule
+from fs.policy.rules import InvalidRule, NumberedRule, Policy, RetainMode, Rule
 from fs.storage.base import StoreError
 from fs.storage.manifests import (
     RETENTION_KEY,
@@ -49,15 +48,10 @@ class Promises:
     def may_exist(self) -> bool:
         return bool(self._past or self.problem or self._grouping.policy.retains)
 
-    def group_of(self, found: StoredObject) -> Group | None:
-        """Returns the checkpoint of an object if an earlier rule has retained it."""
-        for policy, until_ns in self._past:
-            rule = policy.rule_for(found.key)
-            if found.at_ns <= until_ns and rule.retain.mode is not RetainMode.MIRROR:
-                group = recognise(found.key, rule.pattern, self._grouping.lessons)
-                if group is not None:
-                    return group
-        return None
+    def rules_of(self, found: StoredObject) -> list[NumberedRule]:
+        """Returns the earlier rules with `retain` that have applied to an object."""
+        rules = (policy.rule_for(found.key) for policy, ns in self._past if found.at_ns <= ns)
+        return [rule for rule in rules if rule.retain.mode is not RetainMode.MIRROR]
 
     async def run(self, transfer: TransferContext, on_change: Callable[[], None]) -> None:
         """Updates the record at the start and after each change of the rules, until cancelled."""

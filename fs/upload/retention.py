@@ -5,7 +5,7 @@ Invariants:
   fs.upload.promises), the keeper's records and the time. So it is the same on all nodes of a cluster.
 - A checkpoint stays or is deleted as a whole.
 - If a checkpoint is saved again under the same path, nothing of the earlier one stays. A checkpoint that was renamed
-  was not deleted.
+  was not deleted. Equal numbers alone (resnet_step_5.pt, vit_step_5.pt) do not show that it was saved again.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import NamedTuple
 import trio
 
 from fs.checkpoints.completeness import objection
-from fs.checkpoints.names import Group, guess, has_weights_suffix
+from fs.checkpoints.names import Group, guess, has_weights_suffix, may_be_of_one_rank, recognise
 from fs.metadata.database import Index
 from fs.metadata.object_table import UNKNOWN_MTIME_NS, ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys
@@ -95,13 +95,13 @@ class Retention:
             return self._book.is_kept(version) and not self._is_back_in_place(found)
         rule, group = self._place(found.key)
         is_mirrored = group is None or rule.retain.mode is RetainMode.MIRROR
-        promised = self.promises.group_of(found) if is_mirrored else None
+        promised = self._promised(found) if is_mirrored else None
         group = group or promised
         if group is None:  # an index must not stay while the files that it names are replaced
             may_stay = not found.names and self._book.spares(found.key, version)
             return may_stay and not (self._is_path_taken(found.key) or self._paths.keys(found.ino))
         if (
-            self._is_saving(group.name)
+            self._is_saved_again(group)
             or self._is_path_taken(found.key)
             or self._is_moved(found, group)
         ):
@@ -115,6 +115,24 @@ class Retention:
         place = self._book.locate(found.key)
         series = None if place is None else self._book.series.get(place.series)
         return series is not None and self._index.node_ids.ino(found.ino) in series.spared
+
+    def may_keep_soon(self, found: StoredObject) -> bool:
+        """Returns whether an object would stay if the directory with an unknown name above it were deleted too."""
+        rule, group = self._grouping.place(found.key)
+        rules = (rule, *self.promises.rules_of(found))
+        is_retained = any(
+            each.pattern is None and each.retain.mode is not RetainMode.MIRROR for each in rules
+        )
+        if group is not None or not is_retained:
+            return False
+        likely = self._guess(found.key)
+        return likely is not None and self._paths.find(likely.entry) is not None
+
+    def _is_saved_again(self, group: Group) -> bool:
+        """Returns whether a new save replaces the entry of a group."""
+        if not self._is_saving(group.name):
+            return False
+        return may_be_of_one_rank(group) or self._paths.find(group.entry) is not None
 
     def _is_back_in_place(self, spare: StoredObject) -> bool:
         """Returns whether the version of a spare object is also under the key of its file.
@@ -134,13 +152,31 @@ class Retention:
         """
         rule, group = self._grouping.place(key)
         if group is None and rule.pattern is None and rule.retain.mode is not RetainMode.MIRROR:
-            likely = guess(key)
-            if likely is not None and self._paths.find(likely.entry) is None:
-                below = itertools.islice(self._objects.below(likely.entry + "/"), PAGE_OBJECTS)
-                weights = filter(has_weights_suffix, (key, *(each.key for each in below)))
-                if any(self._grouping.place(each)[1] is None for each in weights):
-                    return rule, likely
+            return rule, self._guess_deleted(key)
         return rule, group
+
+    def _guess_deleted(self, key: str) -> Group | None:
+        likely = guess(key)
+        return None if likely is None or self._paths.find(likely.entry) else self._guess(key)
+
+    def _guess(self, key: str) -> Group | None:
+        """Returns the group of an unknown numbered name, if the object store has weights under that name."""
+        likely = guess(key)
+        if likely is None:
+            return None
+        below = itertools.islice(self._objects.below(likely.entry + "/"), PAGE_OBJECTS)
+        weights = filter(has_weights_suffix, (key, *(each.key for each in below)))
+        return likely if any(self._grouping.place(each)[1] is None for each in weights) else None
+
+    def _promised(self, found: StoredObject) -> Group | None:
+        """Returns the checkpoint of an object if an earlier rule has retained it."""
+        for rule in self.promises.rules_of(found):
+            group = recognise(found.key, rule.pattern, self._grouping.lessons)
+            if group is None and rule.pattern is None:
+                group = self._guess_deleted(found.key)
+            if group is not None:
+                return group
+        return None
 
     def _is_wanted(self, retain: Retain, group: Group) -> bool:
         """Returns whether the setting *retain* keeps a checkpoint."""
@@ -260,7 +296,7 @@ class Retention:
         return [each for each in checkpoints if not any(map(self._paths.find, each.keys))]
 
     def _group_of(self, found: StoredObject) -> Group | None:
-        return self._place(found.key)[1] or self.promises.group_of(found)
+        return self._place(found.key)[1] or self._promised(found)
 
     def _describe(self, objects: list[StoredObject]) -> RetainedCheckpoint:
         keys = {group.entry for group in map(self._group_of, objects) if group is not None}

@@ -27,6 +27,7 @@ from fs.posix.overrides import Overrides
 from fs.upload.differences import Difference, Differences
 
 REMOVAL_NS = 10**9  # a checkpoint that has lost a file since then is probably being removed
+UNKNOWN_REMOVAL_NS = 5 * 10**9  # until then, a numbered directory may follow its deleted file
 TEMPORARY_NS = 600 * 10**9  # how long a file with a temporary name waits for its final one
 
 
@@ -164,7 +165,7 @@ class Schedule:
         ):
             return UploadDecision(UploadAction.HOLD, "its checkpoint is being removed")
         if found.new is None:
-            return self._decide_deletion(found)
+            return self._decide_deletion(found, now_ns)
         override = self.overrides.of(found.new.attr.ino)
         if found.forced or override == "always":
             return UPLOAD
@@ -191,7 +192,7 @@ class Schedule:
         is_never = self.policy.rule_for(key).persist.mode is PersistMode.NEVER
         return override == "never" or (is_never and override is None)
 
-    def _decide_deletion(self, found: Difference) -> UploadDecision:
+    def _decide_deletion(self, found: Difference, now_ns: int) -> UploadDecision:
         retention = self.differences.retention
         if problem := retention.promises.problem:
             return UploadDecision(UploadAction.HOLD, problem)
@@ -200,6 +201,9 @@ class Schedule:
             return UploadDecision(
                 UploadAction.HOLD, "it is retained, or part of the last safe checkpoint"
             )
+        is_recent = now_ns - found.since_ns < UNKNOWN_REMOVAL_NS and not found.forced
+        if is_recent and found.old is not None and retention.may_keep_soon(found.old):
+            return UploadDecision(UploadAction.HOLD, "it is retained if its directory is removed")
         return UPLOAD
 
     def _decide_file(

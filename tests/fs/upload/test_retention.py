@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from fs.policy.rules import Policy, Rule
+from fs.upload import scheduler
 from tests.support.nodes.durable_node import DurableNode, contents, run
 from tests.support.nodes.memory_store import MemoryStore
 
@@ -200,5 +201,73 @@ def test_a_new_file_replaces_a_retained_directory(tmp_path: Path, store: MemoryS
         await node.drained()
         await node.write("step_1", b"a file")
         await until(lambda: contents(store) == {"step_1": b"a file"})
+
+    with_node(tmp_path, store, [Rule("**", retain="all")], body)
+
+
+async def save_and_delete(node: DurableNode, *names: str) -> None:
+    """Saves files, and deletes all but the last one."""
+    for name in names:
+        await node.write(name, name.encode())
+        await node.drained()
+    for name in names[:-1]:
+        await node.unlink(name)
+    await node.drained()
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "stays"),
+    [
+        ("resnet50_step_#.pt", "vit_step_#.pt", True),
+        ("step_#.pt", "step_#.onnx", True),
+        ("step_#-rank7.pt", "step_#-rank0.pt", False),
+        ("step_#_7.pt", "step_#_0.pt", False),
+    ],
+)
+def test_only_its_own_successor_replaces_a_retained_file(
+    tmp_path: Path, store: MemoryStore, old: str, new: str, stays: bool
+) -> None:
+    async def body(node: DurableNode) -> None:
+        await save_and_delete(node, old.replace("#", "1"), old.replace("#", "2"))
+        await save_and_delete(node, new.replace("#", "1"))
+        assert (old.replace("#", "1") in contents(store)) == stays
+
+    with_node(tmp_path, store, [Rule("**", retain="all")], body)
+
+
+def test_unknown_names_stay_without_the_rule(tmp_path: Path, store: MemoryStore) -> None:
+    async def without_rule(node: DurableNode) -> None:
+        await node.unlink("model_200.pt")
+        await save_and_delete(node, "other_1.pt", "notes")
+        assert set(contents(store)) == {"model_100.pt", "model_200.pt", "notes"}
+
+    rules = [Rule("model_*", retain="all")]
+    with_node(
+        tmp_path, store, rules, lambda node: save_and_delete(node, "model_100.pt", "model_200.pt")
+    )
+    with_node(tmp_path, store, [], without_rule)
+
+
+def test_unknown_directory_stays_if_it_is_removed_slowly(
+    tmp_path: Path, store: MemoryStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scheduler, "UNKNOWN_REMOVAL_NS", 3600 * 10**9)
+
+    async def body(node: DurableNode) -> None:
+        await node.mkdir("snap1")
+        for name in ("snap1/config", "snap1/w.pt"):
+            await node.write(name, b"saved")
+        await node.drained()
+        await node.unlink("snap1/config")
+        await until(
+            lambda: (
+                "snap1/config" in node.differences.decisions
+                or "snap1/config" not in contents(store)
+            )
+        )
+        await node.unlink("snap1/w.pt")
+        await node.rmdir("snap1")
+        await node.drained()
+        assert set(contents(store)) == {"snap1/", "snap1/config", "snap1/w.pt"}
 
     with_node(tmp_path, store, [Rule("**", retain="all")], body)
