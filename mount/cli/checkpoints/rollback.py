@@ -78,7 +78,7 @@ def rollback(checkpoint: str, dry_run: bool, undo: bool, timeout_s: float, as_js
         lists = {
             "paths": plan.chosen,
             "moved": plan.aside,
-            "pointers": [*plan.pointers, *plan.copies],
+            "pointers": plan.rewritten,
         }
         print_json(
             {name: list(map(absolute, paths)) for name, paths in lists.items()}
@@ -88,7 +88,7 @@ def rollback(checkpoint: str, dry_run: bool, undo: bool, timeout_s: float, as_js
     else:
         for moved in plan.aside:
             say(f"{'move back' if undo else 'set aside'}: {absolute(moved)}")
-        for pointer in (*plan.pointers, *plan.copies):
+        for pointer in plan.rewritten:
             say(f"rewrite: {absolute(pointer)}")
         if dry_run or undo:
             say("dry run: nothing was changed" if dry_run else "the rollback is undone")
@@ -152,7 +152,10 @@ class _RollbackCommand:
                 if os.path.lexists(shown)
                 else "no such checkpoint"
             )
-            raise CkptfsError(f"{shown}: {why}; `ckptfs ls` lists the checkpoints of a directory")
+            raise CkptfsError(
+                f"{shown}: {why}; `ckptfs ls` lists the checkpoints of a directory, and other names need a rule "
+                "with `group`"
+            )
         plan = RollbackPlan(directory, [path_of(report.path)], list(map(path_of, report.paths)))
         return plan, report.folder
 
@@ -175,6 +178,7 @@ class _RollbackCommand:
             return ""
         deadline_s = time.monotonic() + timeout_s
         wanted = [*(plan.aside if is_undo else plan.chosen), *plan.pointers, *plan.copies]
+        wanted += [] if is_undo else plan.added
         wanted = list(filter(self._may_upload, wanted))
         if wanted and folder and self.tree.exists(folder + JOURNAL):
             wanted.append(folder + JOURNAL)
@@ -192,6 +196,7 @@ class _RollbackCommand:
             for path in (last.plan.aside if last and wanted else [])
             if not self.tree.exists(path)
         ]
+        moved += plan.added if is_undo else []
         while report := next(self._unsaved(moved), None):
             if time.monotonic() > deadline_s:
                 return f"the removal of {unsaved_line(report)}"

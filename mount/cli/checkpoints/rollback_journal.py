@@ -80,11 +80,12 @@ class Rollbacks:
         whole = journal.plan
         whole.aside = list(dict.fromkeys(whole.aside + plan.aside))
         whole.pointers, whole.copies = whole.pointers | plan.pointers, whole.copies | plan.copies
+        whole.added = whole.added | plan.added
         journal.copied_ns = {path: tree.saved_ns(source) for path, source in whole.copies.items()}
         self._save(journal)
         for directory in _directories_above([*plan.aside, *plan.copies]):
             tree.mirror_directory(directory, journal.folder + directory)
-        for path, source in whole.copies.items():
+        for path, source in (whole.copies | whole.added).items():
             if path in plan.copies or not tree.exists(path):
                 # not a link: the job may overwrite this name in place
                 with tree.temporary(path) as temporary:
@@ -148,6 +149,11 @@ class Rollbacks:
                 if tree.exists(path):
                     tree.rename(path, f"{journal.folder}{path}.undone")
                 tree.rename(journal.folder + path, path)
+        for path, source in plan.added.items():
+            if tree.exists(path) and tree.exists(source):
+                tree.rename(path, f"{journal.folder}{path}.undone")
+            elif tree.exists(path):  # it is the only copy now
+                tree.rename(path, source)
         for path, (text, _) in plan.pointers.items():
             tree.write(path, text)
         tree.remove(journal.folder + JOURNAL)

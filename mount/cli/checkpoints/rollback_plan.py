@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import stat
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -34,6 +35,8 @@ from mount.cli.remote.calls import ask_worker
 from mount.control.protocol.requests import RetainedRequest
 from mount.system.run_dir import RunDir
 
+_LAST = re.compile(r"-last(\.ckpt)?$")  # NeMo resumes only from a checkpoint with this ending
+
 
 class RollbackPlan(msgspec.Struct):
     """The changes of a rollback. Paths are relative to the mount.
@@ -42,6 +45,7 @@ class RollbackPlan(msgspec.Struct):
     aside: the entries of newer checkpoints, newest first
     pointers: the old and the new text of each tracker
     copies: saves under a fixed name (`last.ckpt`), each with the entry whose copy replaces it
+    added: new entries, each with the entry that it is a copy of
     retained: entries that only the object store has
     series: all entries that each series had before the rollback
     """
@@ -54,6 +58,12 @@ class RollbackPlan(msgspec.Struct):
     retained: list[str] = []
     warnings: list[str] = []
     series: dict[str, list[str]] = {}
+    added: dict[str, str] = {}
+
+    @property
+    def rewritten(self) -> list[str]:
+        """The entries that lead a job to the chosen checkpoint."""
+        return [*self.pointers, *self.copies, *self.added]
 
 
 class _NumberedSave(NamedTuple):
@@ -95,7 +105,22 @@ class RollbackPlanner:
             self._add_series(plan, part, beside, pointers)
         for home in sorted(homes):
             self._add_fixed_names(plan, home, pointers, saves)
+        self._warn_about_other_series(plan, chosen, saves)
         return plan
+
+    def _warn_about_other_series(
+        self, plan: RollbackPlan, chosen: _NumberedSave, saves: list[_NumberedSave]
+    ) -> None:
+        """Names later saves that stay: a job that looks for the newest file would resume from them."""
+        newest = {save.group.series: save for save in reversed(saves) if save.listing}
+        for series, save in sorted(newest.items()):
+            if series in plan.series or is_best(save.group.label) or not chosen.listing:
+                continue
+            with contextlib.suppress(FileNotFoundError):  # another job may be running
+                if self._tree.saved_ns(save.paths[0]) > self._tree.saved_ns(chosen.paths[0]):
+                    plan.warnings.append(
+                        f"{save.paths[0]} was saved later, but is of another series, and stays as it is"
+                    )
 
     def saved_since(self, plan: RollbackPlan) -> list[str]:
         """Returns the entries that the series of an executed plan have gained in the mount."""
@@ -106,7 +131,7 @@ class RollbackPlanner:
             )
             for entries in listing.newest_first():
                 if entries.group.series == series:
-                    added |= entries.members.keys() - before
+                    added |= entries.members.keys() - {*before, *plan.added}
         return sorted(added)
 
     def _saves_in(self, directory: str, *, after_recovery: bool = False) -> list[_NumberedSave]:
@@ -194,6 +219,9 @@ class RollbackPlanner:
         plan.retained += [
             path for save in (chosen, *newer) if not save.listing for path in save.paths
         ]
+        endings = [last for save in newer for path in save.paths if (last := _LAST.search(path))]
+        if endings and len(chosen.paths) == 1 and not _LAST.search(source := chosen.paths[0]):
+            plan.added[source.removesuffix(".ckpt") + endings[0][0]] = source
         for pointer, original in pointers.items():
             _, text = plan.pointers.get(pointer, (original, original))
             key = key_of(pointer)

@@ -114,6 +114,31 @@ def test_list_of_ray_train_ends_at_the_chosen_save(mount, run):
     assert json.loads(tracker.read_text()) == state(10, 20)
 
 
+@pytest.mark.parametrize("rest", [".ckpt", "/w.pt"])
+def test_nemo_finds_the_chosen_save_under_its_last_name(mount, run, rest):
+    name, last = f"m--step=#{rest}", f"m--step=#-last{rest}"
+    save(run, {name: None, last: None}, 10)
+    then = tree(run)
+    chosen, old_last = (run / each.replace("#", "10").split("/")[0] for each in (name, last))
+    old_last.rename(mount.path / f"rotated-{run.name}")
+    save(run, {name: None}, 20)
+    save(run, {name: None, last: None}, 30)
+    now = tree(run)
+    assert roll_back(mount, chosen)["pointers"] == [str(old_last)]
+    assert tree(run) == then
+    assert roll_back(mount, chosen)["folder"] is None
+    roll_back(mount, chosen, "--undo")
+    assert tree(run) == now
+
+
+def test_later_saves_of_another_series_get_a_warning(mount, run):
+    save(run, {"step_#.pt": None, "epoch_#.pt": None, "iter_#.pt": None}, 10, 20)
+    for name in ("step_10.pt", "iter_20.pt"):
+        os.utime(run / name, (1, 1))
+    [warning] = roll_back(mount, run / "step_10.pt")["warnings"]
+    assert "epoch_20.pt was saved later" in warning
+
+
 def test_refused_rollback_or_undo_changes_nothing(mount, run):
     save(run, LAYOUTS["symlink"] | {"best": "->step_#"}, *STEPS)
     os.truncate(run / "step_20/w.pt", 1000)
