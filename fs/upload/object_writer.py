@@ -7,10 +7,12 @@ Invariants:
 - *check* is called just before a key is marked. It raises if the change is no longer wanted.
 - Each call may be repeated. If the store refuses it, it raises KeyRefused. A refused copy becomes an upload.
 - Objects of other programs are neither replaced nor deleted (fs.upload.transfer.proof), and never get a row.
+- Contents that are known to be damaged are not uploaded: the object would get checksums that match the damage.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import stat
 from collections.abc import Callable
@@ -19,6 +21,7 @@ from weakref import WeakValueDictionary
 
 import trio
 
+from fs.errors import FsError
 from fs.metadata.object_table import UNKNOWN_MTIME_NS, StoredObject
 from fs.storage.base import (
     SPARE,
@@ -34,7 +37,7 @@ from fs.storage.object_metadata import foreign_metadata, metadata_of, parse_meta
 from fs.storage.retry import KeyRefused
 from fs.types import Attr
 from fs.upload.differences import Differences, Version
-from fs.upload.transfer.context import TransferContext
+from fs.upload.transfer.context import DAMAGED_COPY, TransferContext
 from fs.upload.transfer.multipart import CompletedParts, begin_upload
 from fs.upload.transfer.proof import GuardedChange, KnownObject, head_or_none, is_from_ckptfs
 from fs.upload.transfer.reupload import Reupload
@@ -47,6 +50,10 @@ Check = Callable[[], None]
 
 class _CopyRefused(Exception):
     """The store does not copy an object; it may accept an upload."""
+
+
+def _digests_of(data: bytes) -> Digests:
+    return Digests(len(data), MIN_BLOCK_BYTES, digest(data) if data else b"")
 
 
 class ObjectWriter:
@@ -71,13 +78,27 @@ class ObjectWriter:
         transfer, attr = self._transfer, version.attr
         digests, target = None, None
         if stat.S_ISREG(attr.mode):
-            digests = Digests(len(data), MIN_BLOCK_BYTES, digest(data) if data else b"")
+            data, digests = await self._intact_contents(key, attr, data)
         elif stat.S_ISLNK(attr.mode):
             target = data
         meta = metadata_of(attr, digests, target)
         wanted = StoredObject.of_version(key, attr, version.names)
         request = partial(transfer.store.put, key, data, meta)
         await self._change(key, wanted, "uploading", request, check, digests)
+
+    async def _intact_contents(self, key: str, attr: Attr, data: bytes) -> tuple[bytes, Digests]:
+        """Returns *data* or, if they are damaged, those of another node, with their checksums. Raises KeyRefused."""
+        transfer, digests = self._transfer, _digests_of(data)
+        if not transfer.is_damaged(attr, digests):
+            return data, digests
+        log.error("%s is damaged in memory; reading another node's copy for the upload", key)
+        if transfer.remote is not None:
+            with contextlib.suppress(FsError):
+                data = await transfer.remote.read(attr)
+                digests = _digests_of(data)
+                if digests == transfer.objects.digests(attr.ino, attr.version):
+                    return data, digests
+        raise transfer.caller.set_aside(key, "uploading", DAMAGED_COPY)
 
     async def complete(
         self, key: str, version: Version, ready: CompletedParts, check: Check

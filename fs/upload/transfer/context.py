@@ -80,6 +80,10 @@ class Commits(Protocol):
 
 
 HASHERS = 2
+DAMAGED_COPY = (
+    "the file is damaged in memory, and no other node has sent an intact copy: "
+    "run `ckptfs verify` on it, or save it again"
+)
 
 
 @dataclass(frozen=True)
@@ -140,6 +144,19 @@ class TransferContext:
         above = (path for path in paths_above(key) if path != key)
         is_file = not key.endswith("/")
         return (is_file and self.objects.has_below(key + "/")) or any(map(self.objects.get, above))
+
+    def is_damaged(self, attr: Attr, found: Digests) -> bool:
+        """Returns whether contents with the checksums *found* differ from those that a cluster has replicated.
+
+        A writer that has the file open may change it before it gets a new version. That is no damage.
+        """
+        ino, open_files = attr.ino, self.open_files
+        if self.remote is None or open_files.has_writers(ino) or ino in open_files.outside:
+            return False
+        known = self.objects.digests(ino, attr.version)
+        if known is None or (known.size, known.block_bytes) != (found.size, found.block_bytes):
+            return False
+        return known != found and not open_files.may_be_mapped(ino)
 
     def now_ns(self) -> int:
         """Returns the current time, ns since the epoch."""

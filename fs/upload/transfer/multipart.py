@@ -3,6 +3,7 @@
 Invariants:
 - The checksums in the metadata match the uploaded bytes. Each part is hashed while it is sent, and compared. If the
   contents changed meanwhile, this version is lost.
+- If this node's copy is damaged, another node sends the parts. Without one, the key is set aside.
 - An upload is recorded in the table of unfinished uploads before the store is asked to start it. After a crash, parts
   that the store already has are not sent again, unless the file has changed.
 - Memory is one buffer for each concurrent part, independent of the file's size.
@@ -27,7 +28,7 @@ from fs.storage.object_metadata import metadata_of
 from fs.storage.retry import Backoff, KeyRefused
 from fs.threads import for_each, run_in_thread
 from fs.types import Attr
-from fs.upload.transfer.context import RemotePart, TransferContext
+from fs.upload.transfer.context import DAMAGED_COPY, RemotePart, TransferContext
 from fs.upload.transfer.multipart_table import UploadEntry, list_upload_ids, own_orphans, start_once
 
 READ_BYTES = 256 << 10  # small enough to stay in the CPU cache between reading, hashing and sending
@@ -153,6 +154,7 @@ class MultipartUpload:
         self.size = attr.size
         self.ready: CompletedParts | None = None
         self.refusal: KeyRefused | None = None
+        self.is_damaged = False  # the contents of the pin
         self.done = trio.Event()
         self.sent_bytes = 0
         self.entry_id = 0
@@ -197,9 +199,13 @@ class MultipartUpload:
 
     async def _attempt(self) -> CompletedParts:
         """Uploads the parts that the store does not have yet. Raises VersionLost, UploadMissing."""
-        transfer, key, attr, pin = self._transfer, self.key, self.attr, self._pin
+        transfer, key, attr = self._transfer, self.key, self.attr
         part_bytes = part_bytes_for(transfer, self.size)
         digests, part_digests = await self._hash(part_bytes)
+        if self._pin is not None and transfer.is_damaged(attr, digests):
+            self._drop_damaged_copy(self._pin)
+            digests, part_digests = await self._hash(part_bytes)
+        pin = self._pin
         upload_id, sent, is_resumed = await self._begin(digests, part_bytes)
 
         async def send(number: int) -> None:
@@ -241,6 +247,16 @@ class MultipartUpload:
         missing = [number for number in numbers if number not in sent]
         await for_each(missing, send, int(transfer.caller.limiter.total_tokens))
         return CompletedParts(self.entry_id, upload_id, sorted(sent.items()), digests, is_resumed)
+
+    def _drop_damaged_copy(self, pin: Pin) -> None:
+        """Leaves the parts to another node. Raises KeyRefused if none has the file."""
+        transfer = self._transfer
+        self.is_damaged = True
+        if transfer.remote is None or not transfer.remote.has_version(self.attr):
+            raise transfer.caller.set_aside(self.key, "uploading", DAMAGED_COPY)
+        log.error("%s is damaged in memory; another node uploads its copy", self.key)
+        self._pin = None
+        pin.close()
 
     async def _hash(self, part_bytes: int) -> tuple[Digests, list[bytes]]:
         """Returns the checksums of the file, and of each part that this node is to send."""

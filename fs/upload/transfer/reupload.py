@@ -87,7 +87,7 @@ class Reupload:
             if pin is not None:
                 pin.close()  # the upload has its own share
             await upload.run()
-            if upload.refusal is not None:
+            if upload.refusal is not None and not upload.is_damaged:
                 raise upload.refusal
             if (
                 upload.ready
