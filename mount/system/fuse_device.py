@@ -16,6 +16,7 @@ from typing import Any
 from mount.system import mounts
 
 DEVICE = "/dev/fuse"
+FUSE_CONF = "/etc/fuse.conf"
 SOURCE_PREFIX = "ckptfs:"
 FUSERMOUNT_TIMEOUT_S = 30.0
 MS_RDONLY, MS_NOEXEC = 1, 8
@@ -67,7 +68,7 @@ def _mount_with_fusermount(name: str, target: str, *, read_only: bool, noexec: b
 
 def _user_allow_other() -> bool:
     try:
-        lines = Path("/etc/fuse.conf").read_text().splitlines()
+        lines = Path(FUSE_CONF).read_text(errors="replace").splitlines()
     except OSError:
         return False
     return any(line.strip() == "user_allow_other" for line in lines)

@@ -37,7 +37,7 @@ class CgroupLimit(NamedTuple):
 
 def _read(path: str) -> str:
     try:
-        return Path(path).read_text()
+        return os.fsdecode(Path(path).read_bytes())
     except OSError:
         return ""
 

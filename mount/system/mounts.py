@@ -133,7 +133,7 @@ def find_other_namespaces(source: str) -> str:
 
 def _name_of(pid: str) -> str:
     with contextlib.suppress(OSError):
-        return f"{Path(f'/proc/{pid}/comm').read_text().strip()} (pid {pid})"
+        return f"{Path(f'/proc/{pid}/comm').read_text(errors='replace').strip()} (pid {pid})"
     return f"pid {pid}"
 
 
@@ -146,6 +146,6 @@ def _uses(pid: str, target: str) -> bool:
             path = os.readlink(link)
             if path == target or path.startswith(target.rstrip("/") + "/"):
                 return True
-    with contextlib.suppress(OSError, UnicodeDecodeError):
-        return f" {target.rstrip('/')}/" in Path(f"/proc/{pid}/maps").read_text()
+    with contextlib.suppress(OSError):
+        return f" {target.rstrip('/')}/" in _read_table(f"/proc/{pid}/maps")
     return False
