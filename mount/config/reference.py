@@ -72,6 +72,7 @@ levels of nesting and 1000 rules.
 | `cluster=etcds://a:2379,b:2379/prod`, `domain=rack=r1,zone=a` | these lists may contain commas; quote other values |
 | `ro`, `noexec` | `read_only`, `noexec` |
 | `uid=`, `gid=`, `mode=` | owner and mode of the root directory, as in tmpfs |
+| the source (first field) | `ckptfs`, or the store: `s3://BUCKET/PREFIX` or an absolute path |
 | `mount -f` | checks the settings, and mounts nothing |
 | `defaults`, `nofail`, `noauto`, `_netdev`, `x-*`, `nosuid`, `nodev`, `noatime`, `allow_other` | accepted |
 | `suid`, `dev`, `atime`, `relatime` | not applied, with a message |

@@ -51,7 +51,7 @@ def translate(arguments: list[str]) -> list[str]:
     source, mountpoint = positional
     text = ",".join(value if name == "-o" else _SHORT.get(name, "") for name, value in switches)
     options = _parse_options(text)
-    if "://" in source:
+    if "://" in source or source.startswith(("/", "~")):
         options.setdefault("durable", source)
     elif source not in ("ckptfs", "none"):
         options.setdefault("name", source.removeprefix("ckptfs:"))

@@ -231,6 +231,11 @@ def test_fstab_options_are_honoured(options, flags):
     assert mount_helper.translate(["ckptfs", "/c", *options.split()])[2:] == flags.split()
 
 
+@pytest.mark.parametrize("source", ["S3://bucket/run", "/data/store", "~/store"])
+def test_source_in_fstab_names_the_store(source):
+    assert mount_helper.translate([source, "/c"])[2:] == ["--durable", source]
+
+
 @pytest.mark.parametrize("name", ["sync", "remount", "umask", "lease_s", "nofial", "size"])
 def test_fstab_options_are_refused_by_name(name):
     with pytest.raises(CkptfsError, match=f"option '{name}'"):
