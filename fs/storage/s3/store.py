@@ -3,7 +3,8 @@
 Invariants:
 - A read returns all requested bytes of the requested version, also if the service ignores If-Match.
 - Keys are relative to the prefix, which ends in "/". Objects outside it are never listed or changed.
-- The store's own objects have the default storage class. A versioned bucket keeps only the newest owner record.
+- The store's own objects have the default storage class, except for the probes of `ckptfs doctor`.
+- A versioned bucket keeps only the newest owner record.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from fs.storage.base import (
     HIDDEN,
     OWNER_BYTES,
     OWNER_KEY,
+    PROBES,
     Body,
     BodyReader,
     KeyTaken,
@@ -87,7 +89,7 @@ class S3Store(S3Listing):
     def _headers(self, key: str) -> dict[str, Any]:
         """Returns the parameters of a request that creates an object."""
         headers = dict(self._extra)
-        if key.startswith(HIDDEN + "/"):
+        if key.startswith(HIDDEN + "/") and not key.startswith(PROBES):
             headers.pop("StorageClass", None)
         return headers
 

@@ -182,3 +182,9 @@ def test_doctor_names_the_missing_permission(doctor, proxy, operation, permissio
     proxy.inject(s3_faults.answer(403, "AccessDenied", text), operation=operation, times=None)
     (finding,) = doctor()
     assert finding.level == level and permission in finding.advice
+
+
+def test_doctor_tries_the_storage_class(environment, proxy, bucket) -> None:
+    s3 = {"endpoint_url": proxy.url, "storage_class": "STANDRAD_IA"}
+    (finding,) = check_store(Settings(durable=f"s3://{bucket.name}/{PREFIX}", s3=s3))
+    assert finding.level == "fail" and "cannot upload" in finding.found
