@@ -237,7 +237,7 @@ class RunDir:
     def mountpoint(self) -> str:
         """Returns the current or last mountpoint; "" if unknown."""
         try:
-            return self.mountpoint_file.read_text()
+            return os.fsdecode(self.mountpoint_file.read_bytes())
         except OSError:
             return ""
 

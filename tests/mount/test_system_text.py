@@ -1,4 +1,4 @@
-"""Names and comments in the system's files need not be UTF-8."""
+"""Names and comments in the system's files may contain any bytes."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 from mount.system import fuse_device, memory, mounts
+from mount.system.run_dir import RunDir
 
 LATIN_1 = b"caf\xe9"
 # the kernel cuts the name of a process after 15 bytes, also within a character
@@ -28,6 +29,14 @@ def test_memory_is_found_beside_any_mountpoint(tmp_path, monkeypatch):
         memory, "_read", lambda path: read(str(table) if path.endswith("mountinfo") else path)
     )
     assert memory.memory_limit_bytes() == memory.meminfo()["MemTotal"]
+
+
+def test_mountpoint_keeps_a_carriage_return(tmp_path, monkeypatch):
+    monkeypatch.setenv("CKPTFS_RUN_DIR", str(tmp_path))
+    run = RunDir("name")
+    run.path.mkdir()
+    run.mountpoint_file.write_text("/ckpt\r")  # from a script with CRLF
+    assert run.mountpoint() == "/ckpt\r"
 
 
 def test_fuse_conf_may_have_any_comment(tmp_path, monkeypatch):
