@@ -86,7 +86,11 @@ class FollowingCatalog(BucketCatalog):
         if known is None:
             await self._check_name(parent, name)
         elif known.is_provisional and not stat.S_ISDIR(known.mode):
-            self._checked_s[known.ino] = trio.current_time()  # its metadata are read below
+            self._checked_s[known.ino] = trio.current_time()
+            await super().lookup(parent, name, request)  # reads its metadata
+            if self._index.lookup(parent, name) is None:  # a directory may have replaced it
+                self._checked_s.pop(known.ino, None)
+                await self._check_name(parent, name)
         elif not self._was_checked_after(known, trio.current_time() - FRESH_S):
             await self._if_reachable(lambda scope: self._check_name(parent, name))
         return await super().lookup(parent, name, request)

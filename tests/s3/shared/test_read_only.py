@@ -65,6 +65,20 @@ def test_new_files_appear_at_once(tmp_path, monkeypatch) -> None:
     run(main)
 
 
+def test_directory_that_replaces_a_listed_file_is_found(tmp_path) -> None:
+    store = filled({"d/last": b"1"})
+
+    async def main() -> None:
+        node = follower(tmp_path, store)
+        assert await node.names("d") == ["last"]
+        store.delete("d/last")
+        store.put("d/last/model", b"2", {})
+        assert await node.find("d/last/model")
+        node.close()
+
+    run(main)
+
+
 def test_reader_keeps_known_files_during_an_outage(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(following_catalog, "FRESH_S", 0.0)
     store = filled({"d/known": b"1"})
