@@ -13,10 +13,12 @@ Invariants:
 from __future__ import annotations
 
 import base64
+import contextlib
 import copy
 import functools
 import hashlib
 import logging
+import os
 import re
 import threading
 import time
@@ -240,6 +242,11 @@ class S3Client:
         inner = getattr(error, "kwargs", {}).get("error")
         if isinstance(inner, StoreError):  # raised by the body and wrapped by botocore
             return type(inner)(f"{action}: {inner}")
+        if "Invalid header value" in str(error):  # the text would show the credentials
+            self._renew(client)
+            return StoreRefused(
+                f"{action}: a header contains a line break; check the credentials for one"
+            )
         if isinstance(error, _DAMAGED):
             return TransferDamaged(f"{action}: {error}")
         if isinstance(error, _NO_CREDENTIALS):
@@ -294,11 +301,18 @@ class S3Client:
             s3={"addressing_style": options.addressing_style},
         )
         try:
+            core = _session()
             session = boto3.Session(
                 profile_name=options.profile or None,
                 region_name=options.region or None,
-                botocore_session=_session(),
+                botocore_session=core,
             )
+            # a file of variables with CRLF leaves a carriage return in each value
+            providers = core.get_component("credential_provider")
+            with contextlib.suppress(boto_errors.UnknownCredentialError):  # a profile is named
+                providers.get_provider("env").environ = {
+                    name: text.strip() for name, text in os.environ.items()
+                }
             client = session.client(
                 "s3",
                 endpoint_url=options.endpoint_url or None,

@@ -114,6 +114,19 @@ def test_source_of_expired_credentials_is_asked_again(
     store.check()
 
 
+def test_credentials_may_come_from_a_file_with_crlf(make_store, rgw, monkeypatch) -> None:
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", rgw.access_key + "\r")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", rgw.secret_key + "\r")
+    assert make_store().list("").objects == []
+
+
+def test_error_does_not_show_a_wrapped_token(make_store, monkeypatch) -> None:
+    monkeypatch.setenv("AWS_SESSION_TOKEN", "private\ntoken")
+    with pytest.raises(StoreError, match="line break") as raised:
+        make_store().check()
+    assert "private" not in str(raised.value)
+
+
 def test_symlinks_without_markers_are_listed_as_symlinks(store, bucket) -> None:
     for number in range(BATCH_OBJECTS + 1):
         put(bucket, f"f{number}", b"1", Metadata=META | {"ckptfs-xxh3-128": "0"})
