@@ -75,7 +75,7 @@ class Fetcher:
         self._owner = owner
         self._options = options
         downloader = BlockDownloader(self._arena, store, options, make_room)
-        self._files = PartialFiles(index, open_files)
+        self._files = PartialFiles(index, open_files, downloader.concurrency)
         self._downloads = DownloadQueue(self._files, downloader)
         self.drop_blocks, self.lend = self._files.drop_blocks, self._files.lend
         self.await_block, self.drop = self._files.await_block, self._files.drop

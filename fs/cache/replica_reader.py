@@ -19,7 +19,7 @@ import errno
 import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from typing import Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 import trio
 
@@ -85,10 +85,17 @@ class ReplicaIndex(Protocol):
     def failed(self, found: StoredObject, error: StoreError) -> None: ...
 
 
+class FoundBlock(NamedTuple):
+    """A cached copy that has a block. *is_downloading*: its node does not have the whole file."""
+
+    copy: StoredObject
+    is_downloading: bool
+
+
 class BlockFinder(Protocol):
     """Finds nodes that have cached a block, although they are not in the `ReplicaIndex`."""
 
-    async def find(self, ino: int, version: int, size: int, offset: int) -> StoredObject | None:
+    async def find(self, ino: int, version: int, size: int, offset: int) -> FoundBlock | None:
         """Returns a copy that has the block at *offset*, or None to use those of the `ReplicaIndex`.
 
         Waits for a limited time for a node that is just downloading the block.
@@ -138,17 +145,22 @@ class ReplicaReader:
         self._ino = attr.ino
         self._version = attr.version
         self._bad: Counter[str] = Counter()  # how often each copy was missing, replaced or corrupt
-        self._last: StoredObject | None = None
+        self._used: set[StoredObject] = (
+            set()
+        )  # the copies that answered since the last corrupt block
+        self._was_corrupt = False
         self._first: tuple[StoredObject, RequestSlots] | None = None
 
-    def for_block(self, first: StoredObject | None, slots: RequestSlots) -> ReplicaReader:
-        """Returns a reader for one block, which remembers the bad copies and the one that it read last.
+    def for_block(self, first: FoundBlock | None, shared_slots: RequestSlots) -> ReplicaReader:
+        """Returns a reader for one block, which remembers the bad copies and those that it has read.
 
-        It tries *first* once, within *slots*, before the other copies.
+        It tries *first* once before the other copies; within *shared_slots* if that node is downloading the file.
         """
         reader = copy.copy(self)
         reader._bad = Counter()
-        reader._first = None if first is None else (first, slots)
+        reader._used = set()
+        if first is not None:
+            reader._first = first.copy, shared_slots if first.is_downloading else self._slots
         return reader
 
     def is_current(self) -> bool:
@@ -157,7 +169,12 @@ class ReplicaReader:
 
     def _choose_copy(self) -> StoredObject | None:
         """Returns the copy to read next, or None if no copy is known."""
-        return min(self._copies(), key=lambda copy: self._bad[copy.key], default=None)
+        copies = self._copies()
+        if (
+            self._was_corrupt
+        ):  # read all ranges from one copy, so that the checksum shows whether it is good
+            copies.sort(key=lambda copy: (self._rank_of(copy) if self._rank_of else 0, copy.key))
+        return min(copies, key=lambda copy: self._bad[copy.key], default=None)
 
     def _copies(self) -> list[StoredObject]:
         return [copy for copy in self._objects.of(self._ino) if copy.version == self._version]
@@ -208,19 +225,23 @@ class ReplicaReader:
             await trio.sleep(POLL_S)
 
     async def report_corrupt(self) -> str:
-        """Reports that the copy which was read last has returned corrupt data. Returns its URL.
+        """Reports that the copies which were read have returned a corrupt block. Returns their URLs.
 
+        If the first attempt read several copies, none counts as bad yet: the next attempt reads only one.
         Raises Superseded if the file has been overwritten: this also changes the bytes of the old version.
         """
-        assert self._last is not None
+        used, self._used = self._used, set()
         self._on_corrupt()
         self._first = None
-        self._bad[self._last.key] += 1
-        self._objects.failed(self._last, TransferDamaged("wrong bytes"))
+        if len(used) == 1 or self._was_corrupt:
+            for found in used:
+                self._bad[found.key] += 1
+                self._objects.failed(found, TransferDamaged("wrong bytes"))
+        self._was_corrupt = True
         await self.look_up()
         if not self.is_current():
             raise Superseded
-        return self._store.url(self._last.key)
+        return " or ".join(sorted(self._store.url(found.key) for found in used))
 
     async def call_with_retries(self, request: Request[T], *, timeout_s: float, what: str) -> T:
         """Sends *request* to one copy after the other until it succeeds, and returns the answer.
@@ -237,7 +258,7 @@ class ReplicaReader:
             hedged = HedgedRequest(request, self, slots)
             outcome = await hedged.run(found, may_hedge=self._rank_of is not None)
             if not isinstance(outcome, Failure):
-                self._last = outcome.copy
+                self._used.add(outcome.copy)
                 return outcome.value
             found, failure = outcome
             failed = f"{what} {self._store.url(found.key)} failed: {failure}"

@@ -3,6 +3,7 @@
 Invariants:
 - No read depends on it. If the broker or the node that it names is late, does not have the block, or sends
   wrong bytes, the block is read from its source: a replica, or the object store.
+- If the broker names a complete replica, the block is read from any replica. So all holders send.
 - Every wait is bounded. While the named node answers that it is still downloading the block, the reader waits for up to
   MAX_WAIT_S.
 """
@@ -17,6 +18,7 @@ from typing import TypeVar, TypeVarTuple
 import trio
 
 from fs.cache.hedged_request import CHECK_S, RequestSlots
+from fs.cache.replica_reader import FoundBlock
 from fs.metadata.node_ids import NodeIds
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import StoreError
@@ -55,7 +57,7 @@ class SharedReads:
         self._node_ids = node_ids
         self._slots = RequestSlots(MAX_QUESTIONS)
 
-    async def find(self, ino: int, version: int, size: int, offset: int) -> StoredObject | None:
+    async def find(self, ino: int, version: int, size: int, offset: int) -> FoundBlock | None:
         """Returns a copy on a node that has the block at *offset*. None: read it from the source."""
         members = _sorted(tuple(self._membership.members))
         if size < MIN_FILE_BYTES or len(members) <= len({self._node, *self._locations.live(ino)}):
@@ -65,18 +67,28 @@ class SharedReads:
         with trio.move_on_after(MAX_WAIT_S):
             try:
                 node = await self._ask_broker(block, broker_of(block, members))
-                if node is None:
+                if node is None or node in self._locations.live(ino):
                     return None
                 key = PeerKey(node, number, version)
                 found = key.as_copy(ino, size)
                 if not self._locations.is_good(found):
                     return None
+                if await self._ask(node, self._peers.has_file, key, size):
+                    is_replica = await self._is_replica(node, found)
+                    return None if is_replica else FoundBlock(found, is_downloading=False)
                 while not await self._ask(node, self._peers.await_block, key, offset):
                     pass  # the node waits before it answers
-                return found
+                return FoundBlock(found, is_downloading=True)
             except StoreError as error:
                 log.debug("reading a block of inode %d from its source: %s", ino, error)
         return None
+
+    async def _is_replica(self, node: str, found: StoredObject) -> bool:
+        """Returns whether the complete copy on *node* is a replica. Asks etcd if it is a holder."""
+        ino = found.ino
+        if node not in self._locations.live(ino) and found in self._locations.replicas(ino):
+            await self._locations.look_up([ino])
+        return node in self._locations.live(ino)
 
     async def _ask_broker(self, block: BlockKey, broker: str) -> str | None:
         if broker == self._node:

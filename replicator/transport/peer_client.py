@@ -315,6 +315,15 @@ class PeerClient:
         request = messages.AwaitBlock(*wanted[1:], offset)
         return self._ask(wanted.node, request, messages.Done, work_s=BLOCK_WAIT_S).is_complete
 
+    def has_file(self, wanted: PeerKey, size: int) -> bool:
+        """Returns whether a node has cached all *size* bytes of a file."""
+        try:
+            # only a node with the whole file confirms the block that begins at its end
+            self._ask(wanted.node, messages.AwaitBlock(*wanted[1:], size), messages.Done)
+        except ObjectMissing:
+            return False
+        return True
+
     def run_command(
         self, node: str, command: bytes, uid: int, groups: tuple[int, ...], timeout_s: float
     ) -> bytes:

@@ -36,7 +36,6 @@ from fs.storage.base import RangeReader
 log = logging.getLogger("ckptfs.fetch")
 
 CORRUPT_WAIT_S = 0.2  # the writer may be about to publish a new version
-MAX_REQUESTS = 10  # limits the buffers to 80 MiB, whatever concurrency is configured
 # Blocks from nodes that are still reading the file arrive one after the other. If they all arrived at the same time,
 # the next node in the chain could not start before.
 SHARED_REQUESTS = 1
@@ -56,7 +55,7 @@ class BlockDownloader:
         self._store = store
         self._options = options
         self._make_room = make_room
-        self.concurrency = min(options.fetch_concurrency, MAX_REQUESTS)
+        self.concurrency = options.fetch_concurrency
         self._shared_slots = RequestSlots(SHARED_REQUESTS)
         self._buffers: list[bytearray] = []
 

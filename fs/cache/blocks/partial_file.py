@@ -28,7 +28,7 @@ from fs.storage.files.checksums import MIN_BLOCK_BYTES, Digests
 from fs.types import Attr
 
 RANGE_BYTES = MIN_BLOCK_BYTES
-MAX_AHEAD_BYTES = 128 << 20
+AHEAD_BYTES = 128 << 20  # more if that would leave requests unused
 IDLE_FILES_KEPT = 256  # partly cached files that are not open
 
 
@@ -42,6 +42,7 @@ class PartialFile:
         digests: Digests | None,
         fd: int,
         arena_bytes: int,
+        ahead_bytes: int,
     ) -> None:
         self.ino = attr.ino
         self.version = attr.version
@@ -59,7 +60,7 @@ class PartialFile:
         self.streams = ReadaheadStreams()
         self.full_requests = 0
         self.is_small = attr.size <= arena_bytes // 2  # then other files may be evicted for it
-        self.ahead_bytes = max(self.block_bytes, min(MAX_AHEAD_BYTES, arena_bytes // 4))
+        self.ahead_bytes = max(self.block_bytes, min(ahead_bytes, arena_bytes // 4))
         self.is_closed = False  # it was dropped, or is completely cached
         self._lock = threading.Lock()
 
@@ -90,9 +91,10 @@ class PartialFile:
 
 
 class PartialFiles:
-    """The partly cached files of a node, and their backing files."""
+    """The partly cached files of a node, and their backing files. *concurrency*: number of requests at a time."""
 
-    def __init__(self, index: Index, open_files: OpenFiles) -> None:
+    def __init__(self, index: Index, open_files: OpenFiles, concurrency: int) -> None:
+        self._ahead_bytes = max(AHEAD_BYTES, concurrency * RANGE_BYTES)
         self._index = index
         self._arena = open_files.arena
         self._open_files = open_files
@@ -107,7 +109,7 @@ class PartialFiles:
         fd = self._arena.open(attr.ino)
         os.ftruncate(fd, attr.size)
         file = self._files[attr.ino] = PartialFile(
-            attr, source, digests, fd, self._arena.space().size_bytes
+            attr, source, digests, fd, self._arena.space().size_bytes, self._ahead_bytes
         )
         if file.count == 0:
             self.complete(file)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import itertools
 import logging
 import os
 import random
@@ -18,10 +19,11 @@ import pytest
 import trio
 
 from fs.cache.blocks.readahead import FIRST_BYTES, ReadaheadStreams
-from fs.cache.replica_reader import BAD_ATTEMPTS
+from fs.cache.replica_reader import BAD_ATTEMPTS, FoundBlock
 from fs.errors import FsError
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import ObjectMissing, StoreError
+from fs.storage.files.checksums import Digests, digest
 from fs.types import FH_CACHED, FH_WRITABLE, ROOT_INO, Change
 from tests.support.nodes.fetch_node import MIB, OP, FetchNode, OddStore
 
@@ -119,6 +121,21 @@ def test_sequential_reads_download_ahead_in_parallel(make: Make) -> None:
         assert len(node.store.reads) == 12, "each block once"
 
     run(make(), test)
+
+
+def test_transfers_sets_the_number_of_downloads(make: Make) -> None:
+    count = 12
+
+    async def test(node: FetchNode) -> None:
+        inos = [await node.remote(f"f{number}", b"data") for number in range(2 * count)]
+        together = threading.Barrier(count, timeout=20)
+        node.store.before = lambda offset, size: together.wait()
+        async with trio.open_nursery() as nursery:
+            for ino in inos:
+                nursery.start_soon(node.fetcher.ensure_cached, ino)
+        assert node.store.most_at_once == count
+
+    run(make(transfers=count), test)
 
 
 def test_readahead_grows_only_for_sequential_reads() -> None:
@@ -552,8 +569,8 @@ def test_one_good_object_of_a_file_with_links_is_enough(make: Make, bad: bytes |
 class Finder:
     """Names the object "other" for every block."""
 
-    async def find(self, ino: int, version: int, size: int, offset: int) -> StoredObject | None:
-        return StoredObject("other", ino, version, size, "", 0)
+    async def find(self, ino: int, version: int, size: int, offset: int) -> FoundBlock:
+        return FoundBlock(StoredObject("other", ino, version, size, "", 0), is_downloading=True)
 
 
 @pytest.mark.parametrize("other", [None, bytes(len(DATA))], ids=["missing", "corrupt"])
@@ -590,6 +607,46 @@ def test_the_corrupt_copy_is_reported(make: Make) -> None:
     run(make(), test)
 
 
+def test_good_copy_is_not_blamed_for_a_mixed_block(make: Make) -> None:
+    """The two ranges of one block come from two copies, one of which is corrupt."""
+    data = DATA[: 9 * MIB]
+
+    async def test(node: FetchNode) -> None:
+        ino = await node.remote("good", data)
+        (good,) = node.objects.of(ino)
+        corrupt = good._replace(key="corrupt", etag=node.store.put("corrupt", bytes(len(data)), {}))
+        with node.index.transaction():
+            node.objects.set_digests(ino, good.version, Digests(len(data), 16 * MIB, digest(data)))
+        orders, reported = itertools.cycle([[corrupt, good], [good, corrupt]]), []
+        node.objects.of = lambda _: [*next(orders)]
+        node.objects.failed = lambda found, error: reported.append(found.key)
+        await node.fetcher.ensure_cached(ino)
+        assert node.backing(ino) == data
+        assert reported == ["corrupt"]
+
+    run(make(), test)
+
+
+def test_complete_copy_of_the_finder_is_read_in_parallel(make: Make) -> None:
+    class CompleteFinder:
+        async def find(self, ino: int, version: int, size: int, offset: int) -> FoundBlock:
+            return FoundBlock(other, is_downloading=False)
+
+    async def test(node: FetchNode) -> None:
+        nonlocal other
+        ino = await node.remote("f", DATA)
+        other = node.objects.of(ino)[0]._replace(
+            key="other", etag=node.store.put("other", DATA, {})
+        )
+        together = threading.Barrier(3, timeout=20)
+        node.store.before = lambda offset, size: together.wait()
+        await node.fetcher.ensure_cached(ino)
+        assert [read[0] for read in node.store.reads] == ["other"] * 3
+
+    other = None
+    run(make(finder=CompleteFinder()), test)
+
+
 def test_blocks_lent_to_other_nodes_stay_cached(make: Make) -> None:
     async def test(node: FetchNode) -> None:
         ino = await node.remote("f", random.Random(3).randbytes(20 * MIB))
@@ -600,6 +657,7 @@ def test_blocks_lent_to_other_nodes_stay_cached(make: Make) -> None:
         fetcher = node.fetcher
         assert await fetcher.await_block(ino, version, 16 * MIB)
         assert not await fetcher.await_block(ino, version, 0)
+        assert not await fetcher.await_block(ino, version, 20 * MIB), "the file is incomplete"
         assert not await fetcher.await_block(ino, version + 1, 16 * MIB)
         with fetcher.lend(ino, version, 0, MIB) as fd:
             assert fd is None

@@ -209,6 +209,19 @@ def test_slow_node_is_given_up_if_another_has_the_file(
     a.serve(test)
 
 
+def test_node_says_whether_it_has_the_whole_file(holder: Make) -> None:
+    a = holder(b"data")
+
+    def test() -> None:
+        peers = a.peers()
+        assert peers.has_file(PeerKey("a", INO, FILE_VERSION), 4)
+        assert not peers.has_file(PeerKey("a", INO, FILE_VERSION + 1), 4)
+        assert not peers.is_failing("a")
+        peers.close()
+
+    a.serve(test)
+
+
 def test_new_connection_replaces_an_idle_one(holder: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(serving_module, "MAX_LINKS", 3)
     a = holder(os.urandom(1000))
