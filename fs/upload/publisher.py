@@ -74,6 +74,7 @@ class Publisher:
         self.safe = SafeStore(transfer, schedule, names, self.reconsider)
         self.keeper = Keeper(schedule.book, names, site, self.safe)
         self.claimed: dict[str, trio.Event] = {}  # keys that are uploaded beside a round
+        self.extra_steps = trio.Semaphore(int(transfer.caller.limiter.total_tokens) - 1)
         self._uploads: dict[tuple[str, int, int], MultipartUpload] = {}  # by key, inode, version
         self._abandoned = AbandonedUploads(transfer, self._is_wanted)
         self._rounds: set[str] = set()

@@ -16,7 +16,7 @@ import os
 import resource
 import stat
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from typing import Protocol
 
 import trio
@@ -43,11 +43,11 @@ from fs.upload.safe.store_side import SafeStore
 from fs.upload.scheduler import Schedule
 from fs.upload.transfer.context import TransferContext
 from fs.upload.transfer.multipart import MultipartUpload
+from fs.upload.transfer.stages import ObjectStep, Stage, in_batches, in_stages, run_stage
 
 RETRY_S = 0.1
 LOOK_S = 1.0
 ABANDON_AFTER_NS = 10 * 10**9
-STEPS_RECORDED = 1000  # at once, for the node that takes over
 # each pin is a descriptor; small files beyond that are read when it is their turn
 MAX_PINS = min(10_000, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4)
 BEING_WRITTEN = UploadDecision(UploadAction.HOLD, "it is being written")
@@ -58,9 +58,6 @@ _PATH_TAKEN = UploadDecision(
     UploadAction.HOLD, "an object with a part of this path is deleted first"
 )
 _ONLY_COPY = UploadDecision(UploadAction.HOLD, "it is the only copy of a file that was moved")
-
-
-Step = Callable[[Difference], Awaitable[None]]
 
 
 class SnapshotOutdated(Exception):
@@ -76,6 +73,7 @@ class RoundOwner(Protocol):
     schedule: Schedule
     safe: SafeStore
     claimed: dict[str, trio.Event]
+    extra_steps: trio.Semaphore
 
     @property
     def keeper(self) -> Keeper: ...
@@ -342,22 +340,36 @@ class Round:
     # visible changes
 
     async def _publish(self, plan: Plan) -> None:
-        """Creates and deletes the objects in the order of the plan."""
+        """Creates and deletes the objects in the order of the plan, each stage side by side."""
         self._blocking = {found.key for found in plan.first}
-        steps: list[tuple[Difference, Step]] = [
-            *((found, self._delete) for found in plan.first),
-            *((found, self._put) for found in plan.uploads),
-            *((found, self._delete) for found in plan.last),
-        ]
-        for start in range(0, len(steps), STEPS_RECORDED):
-            batch = steps[start : start + STEPS_RECORDED]
-            await self._transfer.record_intent(
-                self._unit, sorted({found.key for found, _ in batch})
-            )
-            for found, step in batch:
-                await step(found)
-        if steps:
+        stages = await run_in_thread(self._stages_of, plan)
+        for batch in in_batches(stages):
+            keys = {step.key for stage in batch for step in stage}
+            await self._transfer.record_intent(self._unit, sorted(keys))
+            for stage in batch:
+                await run_stage(stage, self._publisher.extra_steps)
+        if stages:
             await self._transfer.record_intent(self._unit, [])
+
+    def _stages_of(self, plan: Plan) -> list[Stage]:
+        large_bytes = self._transfer.sizes.single_put_bytes
+
+        def creation(found: Difference) -> ObjectStep:
+            assert found.new is not None
+            attr, run = found.new.attr, functools.partial(self._put, found)
+            inos = (attr.ino, found.old.ino) if found.old else (attr.ino,)
+            return ObjectStep(found.key, attr.size, bool(found.new_names), inos, run)
+
+        def deletion(found: Difference) -> ObjectStep:
+            assert found.old is not None
+            old, run = found.old, functools.partial(self._delete, found)
+            return ObjectStep(found.key, old.size, bool(found.old_names), (old.ino,), run)
+
+        def deletions(found: list[Difference]) -> list[Stage]:
+            return in_stages(list(map(deletion, reversed(found))), large_bytes)[::-1]
+
+        creations = in_stages(list(map(creation, plan.uploads)), large_bytes)
+        return [*deletions(plan.first), *creations, *deletions(plan.last)]
 
     async def _require_expected(self, found: Difference) -> StoredObject | None:
         """Returns the object under a key. Raises SnapshotOutdated if it is not the expected one."""
