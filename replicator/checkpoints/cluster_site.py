@@ -9,7 +9,6 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
-import stat
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from functools import partial
@@ -17,12 +16,10 @@ from functools import partial
 import trio
 
 from fs.checkpoints.keeping.records import OpenWriter, SavedFile, SeriesRecord, VersionId, series_id
-from fs.metadata.paths import ObjectKeys
 from fs.policy.keeping.book import SeriesBook, Signal
 from fs.policy.keeping.local_site import OwnFiles
 from fs.policy.keeping.site import Recover
 from fs.storage.base import StoreError
-from fs.types import Attr
 from replicator.checkpoints import keys
 from replicator.checkpoints.keys import KEEPER, MEMBERS, WRITING, Hold, value_of
 from replicator.checkpoints.losses import KnownMembers, Losses
@@ -38,25 +35,6 @@ from replicator.schema import node_key
 from replicator.transport.peer_client import PeerClient, PeerKey
 
 ANSWER_S = 1.0
-
-
-class BookFeed:
-    """Reports changes of the namespace to *book*, in a cluster without an object store."""
-
-    def __init__(
-        self, book: SeriesBook, paths: ObjectKeys, number_of: Callable[[int], int]
-    ) -> None:
-        self._book = book
-        self._paths = paths
-        self._number_of = number_of
-
-    def note_name(self, attr: Attr) -> None:
-        if stat.S_ISDIR(attr.mode):
-            self._paths.invalidate()
-        self._book.note(self._number_of(attr.ino), moved=True)
-
-    def note_attributes(self, before: Attr, now: Attr) -> None:
-        self._book.note(self._number_of(now.ino))
 
 
 class ClusterSite:

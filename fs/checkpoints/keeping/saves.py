@@ -246,6 +246,7 @@ class SaveHistory:
 
     def judge(self, facts: Circumstances) -> None:
         """Decides which saves are complete now."""
+        self._accept_as_first(facts)
         previous = None
         predecessor = next((save for save in self.saves if save.is_complete), None)
         for save in self.saves:
@@ -264,6 +265,20 @@ class SaveHistory:
                 continue  # the job crashed in it, so it is no model for the next attempt
             previous = save if save.written else previous
             predecessor = save if save.is_complete else predecessor
+
+    def _accept_as_first(self, facts: Circumstances) -> None:
+        """Takes the fixed names that a user has waited for as the first save, if there has been no checkpoint.
+
+        If a version was overwritten before it was observed, the saves so far were divided at the wrong file.
+        """
+        save = self.current.get("") if self.is_fixed else None
+        if save is None or save.changed_ns > facts.accepted_ns or len(self.saves) < 2:
+            return
+        if not save.listing.writing and not any(each.checkpoint for each in self.saves):
+            keys = {key for each in self.saves for key in each.written}
+            save.written = {key: file for key, file in save.listing.files.items() if key in keys}
+            save.shape, save.is_complete = self._shape(save), False
+            self.saves, self.pause_ns = [save], 0
 
     def _has_paused(self, save: Save, facts: Circumstances, length_ns: int) -> bool:
         is_over = facts.now_ns - save.changed_ns >= length_ns and not facts.has_silent_writer

@@ -75,11 +75,25 @@ class Recoverer:
             known = map(reviewer.available, [*history.candidates(), *series.record.checkpoints()])
             plan = plan_recovery(history, known, series.trackers, damage)
             doubted = next(filter(self._is_in_doubt, plan.back.files if plan else ()), None)
+            if plan is None:
+                self._report_losses(series)
             if doubted is None:
                 return plan and self._with_pointers(series, plan)
             if trio.current_time() > deadline_s:
                 raise CkptfsError(f"the object store has not answered a request for {doubted.key}")
             await trio.sleep(POLL_S)
+
+    def _report_losses(self, series: KeptSeries) -> None:
+        """Says why the job will get EIO, if its newest save has a lost file."""
+        history = series.history
+        newest = (save for save in history.saves[-1:] if history.current.get(save.label) is save)
+        files = (file for save in newest for file in save.listing.files.values())
+        if (lost := next(filter(self._is_lost, files), None)) is not None:
+            log.error(
+                "cannot recover %s: it is lost, and no complete checkpoint of its series has a copy; "
+                "bring back the node that wrote it, or delete it",
+                lost.key,
+            )
 
     def _is_in_doubt(self, file: SavedFile) -> bool:
         if self._store is None or not file.has_bytes or self._site.has_copy(file):

@@ -116,6 +116,16 @@ def test_on_loss_fail_changes_nothing(nodes):
     assert os.listdir(one.path) == ["numbered"]
 
 
+def test_without_a_whole_checkpoint_the_log_says_why(nodes):
+    nodes.settings = SLOW_LINK
+    one, two = map(nodes.add, "ab")
+    Numbered().save([two.path], 1, TOO_LARGE_TO_COPY)
+    two.kill_supervisor()
+    wait_for_recovery(one)
+    assert "cannot recover numbered/" in one.log()
+    assert os.listdir(one.path) == ["numbered"]
+
+
 def test_a_deleted_target_is_copied_and_then_freed(nodes):
     nodes.settings = SLOW_LINK
     one, two = map(nodes.add, "ab")

@@ -22,6 +22,7 @@ class Script:
         self.history = SaveHistory(is_fixed=is_fixed, settle_ns=SETTLE_S * SECOND_NS)
         self.listings, self.trackers = defaultdict(SaveListing), {}
         self.recorded, self.now_s, self.is_silent = [], 1000, False
+        self.accepted_ns = 0
         self._versions, self._verdicts = itertools.count(1), {}
 
     def _listing(self, key):
@@ -36,7 +37,9 @@ class Script:
         self.now_s += length_s
         now_ns = int(self.now_s * SECOND_NS)
         self.history.observe(copy.deepcopy(dict(self.listings)), now_ns)
-        self.history.judge(Circumstances(now_ns, self._verdicts, (), self.is_silent))
+        self.history.judge(
+            Circumstances(now_ns, self._verdicts, (), self.is_silent, self.accepted_ns)
+        )
         self.recorded += [each for each in self.history.candidates() if each not in self.recorded]
 
     def open(self, key):
@@ -54,6 +57,10 @@ class Script:
     def save(self, *keys):
         self.write(*keys)
         self.wait(SETTLE_S)
+
+    def accept(self):
+        self.accepted_ns = int(self.now_s * SECOND_NS)
+        self.wait(1)
 
     def point_to(self, label):
         pointer = self.trackers["latest"] = saved_file(

@@ -147,3 +147,17 @@ def test_limit_half_a_save_counts_after_ten_minutes():
 def test_limit_nearly_whole_file_of_unknown_format_counts(script):
     script.write("step_2/a.pt", "step_2/b.pt", size=LARGE - 1000)
     assert script.labels() == ["step_2", "step_1"]
+
+
+def test_wait_protects_fixed_names_whose_first_save_was_missed():
+    """Seen out of step: b.pt of save 1, then both files of save 2."""
+    script = Script(is_fixed=True)
+    script.write("b.pt", "a.pt", "b.pt")
+    assert script.versions() == []
+    script.accept()
+    assert script.versions() == [[2, 3]]
+    script.write("a.pt")
+    script.accept()
+    assert script.versions() == [[2, 3]]  # half a save replaces no checkpoint
+    script.write("b.pt")
+    assert script.versions() == [[2, 3], [4, 5]]
