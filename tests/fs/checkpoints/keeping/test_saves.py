@@ -159,5 +159,5 @@ def test_wait_protects_fixed_names_whose_first_save_was_missed():
     script.write("a.pt")
     script.accept()
     assert script.versions() == [[2, 3]]  # half a save replaces no checkpoint
-    script.write("b.pt")
+    script.save("b.pt")
     assert script.versions() == [[2, 3], [4, 5]]
