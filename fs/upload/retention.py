@@ -228,11 +228,9 @@ class Retention:
         """Returns whether the checkpoint has another name now. Other names of single files do not count."""
         top = self._objects.get(group.entry + "/") or found
         attr = self._index.current_attr(top.ino)
-        return (
-            attr is not None
-            and attr.nlink > 0
-            and (top.key.rstrip("/") not in self._paths.keys(attr.ino))
-        )
+        # after an unlink on another node, the name is removed here before the link count changes
+        keys = self._paths.keys(attr.ino) if attr is not None and attr.nlink else []
+        return bool(keys) and top.key.rstrip("/") not in keys
 
     # objects without a file
 

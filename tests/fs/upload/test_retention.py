@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from fs.policy.rules import Policy, Rule
+from fs.types import ROOT_INO
 from fs.upload import scheduler
 from tests.support.nodes.durable_node import DurableNode, contents, run
 from tests.support.nodes.memory_store import MemoryStore
@@ -271,3 +272,20 @@ def test_unknown_directory_stays_if_it_is_removed_slowly(
         assert set(contents(store)) == {"snap1/", "snap1/config", "snap1/w.pt"}
 
     with_node(tmp_path, store, [Rule("**", retain="all")], body)
+
+
+def test_a_file_that_has_only_lost_its_name_was_not_moved(
+    tmp_path: Path, store: MemoryStore
+) -> None:
+    """The publishing node learns of another node's unlink in two steps: the name, then the link count."""
+
+    async def body(node: DurableNode) -> None:
+        await save_and_delete(node, "step_1.pt")
+        attr = await node.find("step_1.pt")
+        [stored] = node.objects.of(attr.ino)
+        with node.index.transaction():
+            node.index.delete_dentry(ROOT_INO, b"step_1.pt")
+        assert node.index.attr(attr.ino).nlink == 1
+        assert node.differences.retention.keeps(stored)
+
+    with_node(tmp_path, store, [], body)
