@@ -4,16 +4,25 @@ Invariants:
 - Only files and directories that exist count. They lie beside the pointer, or its text contains a path to them.
 - The index of a checkpoint (`.metadata`, `*.index.json`) names all files beside it, whatever its size.
 - A pointer with only a number names the checkpoints with this number, as in Megatron's tracker file.
+- A tracker without a whole path (TensorFlow's "ckpt-7") names the entries of that checkpoint, also one level below.
 """
 
 from __future__ import annotations
 
+import itertools
 import re
 import stat
 
 from fs.cache.arena import Arena
-from fs.checkpoints.names import is_temporary
-from fs.checkpoints.pointers import MAX_TRACKER_BYTES, is_index, may_point, paths_in
+from fs.checkpoints.names import is_temporary, recognise
+from fs.checkpoints.pointers import (
+    MAX_TRACKER_BYTES,
+    is_index,
+    is_tracker,
+    may_point,
+    mentions,
+    paths_in,
+)
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
 from fs.storage.object_metadata import key_part, name_of_part
@@ -21,6 +30,7 @@ from fs.types import ROOT_INO, Attr
 
 MAX_SIBLINGS = 2000  # reading more would delay requests
 _NUMBER = re.compile(r"\d{1,255}")  # no longer than a name
+MAX_DIRECTORIES = 16  # searched below a tracker
 _LAST_NUMBER = re.compile(r"(\d+)\D*$")
 
 
@@ -54,9 +64,30 @@ class PointerFiles:
         if len(paths) == 1 and _NUMBER.fullmatch(paths[0]):
             number = int(paths[0])
             named = {each for each, _ in self._siblings(parent) if _number(each) == number}
-            return tuple(sorted(_join(directory, each) for each in named - {name}))
-        resolved = {self._resolve(directory, path) for path in paths}
-        return tuple(sorted(resolved - {"", key}))
+            keys = {_join(directory, each) for each in named - {name}}
+        else:
+            keys = {self._resolve(directory, path) for path in paths} - {"", key}
+        if paths and not keys and is_tracker(role):
+            keys = self._mentioned(_join(directory, role.rpartition("/")[2]), text, parent)
+        return tuple(sorted(keys))
+
+    def _mentioned(self, tracker: str, text: str, parent: int) -> set[str]:
+        """Returns the entries of the checkpoints that a tracker in the directory *parent* names."""
+        numbers = _numbers(" ".join(paths_in(tracker, text)))
+        directory = tracker.rpartition("/")[0]
+        siblings = [(_join(directory, name), is_file) for name, is_file in self._siblings(parent)]
+        others = (key for key, is_file in siblings if not (is_file or recognise(key + "/")))
+        for other in list(itertools.islice(others, MAX_DIRECTORIES)):
+            ino = self._find_directory(other)
+            below = [] if ino is None else self._siblings(ino)
+            if not any(is_tracker(name) for name, _ in below):  # else it is another job's
+                siblings += [(_join(other, name), is_file) for name, is_file in below]
+        groups = (
+            recognise(key if is_file else key + "/")
+            for key, is_file in siblings
+            if numbers & _numbers(key.rpartition("/")[2])
+        )
+        return {group.entry for group in groups if group and mentions(tracker, text, group)}
 
     def _find_directory(self, key: str) -> int | None:
         if not key:
@@ -114,6 +145,10 @@ def is_small_file(attr: Attr) -> bool:
 
 def _join(directory: str, name: str) -> str:
     return f"{directory}/{name}" if directory else name
+
+
+def _numbers(text: str) -> set[int]:
+    return set(map(int, _NUMBER.findall(text)))
 
 
 def _number(name: str) -> int | None:

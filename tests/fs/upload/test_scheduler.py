@@ -421,3 +421,27 @@ def test_skipped_files_do_not_count_as_pending(tmp_path: Path, store: MemoryStor
         assert not node.differences.count_skipped("step_11")
 
     with_node(tmp_path, store, [Rule("**", "every 100th")], body)
+
+
+@pytest.mark.parametrize(
+    ("tracker", "text", "file"),
+    [
+        ("checkpoint", 'model_checkpoint_path: "ckpt-#"', "ckpt-#.index"),
+        ("latest", "step_#", "step_#.pt"),
+        ("latest", "step_#", "model/step_#.pt"),
+        ("latest", "#", "rank_0/step_#.pt"),
+    ],
+)
+def test_a_tracker_without_a_full_path_waits_too(
+    tmp_path: Path, store: MemoryStore, tracker: str, text: str, file: str
+) -> None:
+    async def body(node: DurableNode) -> None:
+        for directory in ("run", "run/model", "run/rank_0"):
+            await node.mkdir(directory)
+        for step in "123":
+            await node.write(f"run/{file}".replace("#", step), b"weights")
+            await node.write(f"run/{tracker}", text.replace("#", step).encode())
+            await node.settled()
+        assert contents(store)[f"run/{tracker}"].decode() == text.replace("#", "2")
+
+    with_node(tmp_path, store, [Rule("**", persist="every 2nd")], body)
