@@ -32,6 +32,7 @@ _NUMBERED = re.compile(rf"(?<![a-z])({WORDS.pattern})[-_=.]?({_TIMESTAMP}|\d+)",
 _DIGITS = re.compile(r"\d+")
 _LETTERS = re.compile(r"[a-z]+", re.IGNORECASE)
 _LAST_NUMBER = re.compile(r"(.*?)(?<!\d)(\d++)(?:[-_][a-z]+)*(?:\.[a-z][a-z0-9]*)*", re.IGNORECASE)
+_EPOCH_AND_STEP = re.compile(r"checkpoint_(\d+)_([1-9]\d\d+)(?=\.pt$|-)")  # fairseq; else a rank
 _VERSION = re.compile(r"-v(\d+)(?=\.|$)")  # Lightning adds it if the name exists
 _RANK_DIRECTORY = re.compile(r"(?:[a-z]+_)?rank[-_=]?\d+", re.IGNORECASE)
 _RANK_SUFFIX = re.compile(r"[-_.](?:rank|shard|part)[-_=]?\d+", re.IGNORECASE)
@@ -309,6 +310,8 @@ def _is_run(outer: Group, groups: list[Group], key: str) -> bool:
 
 
 def _by_words(part: _Part) -> Group | None:
+    if (both := _EPOCH_AND_STEP.match(part.name)) and int(both[1]) < int(both[2]):
+        return _group(part, both[0], list(both.groups()))
     matches = list(_NUMBERED.finditer(part.name))
     if not matches or _names_settings(part, matches):
         return None
