@@ -214,6 +214,9 @@ class ClusterSite:
     def is_readable(self, file: SavedFile) -> bool:
         return bool(self._named_copies(file.id))
 
+    def has_all_copies(self, file: SavedFile) -> bool:
+        return len(self._named_copies(file.id)) > max(1, self._replicas_of(file.key))
+
     def is_held(self, file: SavedFile) -> bool:
         return bool(self._holding(file.id))
 

@@ -68,6 +68,7 @@ class KeptSeries:
     used_ns: int = 0  # when it last had names or writers
     changed_ns: int = 0
     recovered_s: float = -math.inf  # the end of its last recovery; infinite while one runs
+    grace_until_s: float = -math.inf  # until then, a recovery waits for the end of a running save
     inos: set[int] = field(default_factory=set)  # a change of these may change the series
     trackers: dict[str, SavedFile] = field(default_factory=dict)
     verdicts: dict[VersionId, str] = field(default_factory=dict)

@@ -223,11 +223,13 @@ class Keeper:
     async def _recover_all(
         self, found: list[KeptSeries], dead: Collection[int] | None, cause: str
     ) -> None:
-        async def recover(series: KeptSeries) -> None:
+        async def recover(series: KeptSeries) -> bool:
             async with series.lock:
                 if series.record.restoration is not None:
                     await self._recoverer.finish(series, series.record.restoration)
                 plan = await self._recoverer.plan(series, dead)
+                if plan and trio.current_time() < series.grace_until_s:
+                    return False  # the first save of a job that has resumed looks like an interrupted one
                 rule_for = self.book.grouping.policy.rule_for
                 if plan and all(
                     rule_for(each.key).rule.on_loss != "fail" for each in plan.back.files
@@ -235,11 +237,13 @@ class Keeper:
                     await self._recoverer.begin(series, plan, cause)
                 await self._save_notes()
             series.wake()
+            return True
 
         async def until_recovered(series: KeptSeries) -> None:
             for attempt in range(1, RECOVERY_ATTEMPTS + 1):
                 try:
-                    await recover(series)
+                    while not await recover(series):  # noqa: ASYNC110 (the grace ends by time)
+                        await trio.sleep(REVIEW_S)
                     return
                 except Exception as error:  # one series must not delay the next recovery for ever
                     is_bug = not isinstance(error, CkptfsError | FsError)
@@ -310,14 +314,37 @@ class Keeper:
         while any(each.record.ram.target and each.overlaps(path) for each in series):
             await self.book.progress.next.wait()
 
-    def writers_below(self, path: str) -> set[int]:
-        """Returns the arenas that have written the newest saves at or below a path."""
-        found = (each for each in self.book.series.values() if each.overlaps(path))
+    async def find_whole(self, found: Collection[KeptSeries]) -> set[KeptSeries]:
+        """Returns the series whose jobs can resume at once, whichever nodes have died within the failure model."""
+        newest = {series: files for series in found if (files := _files_to_resume(series))}
+        await self.site.look_up([file for files in newest.values() for file in files])
+        return {
+            series
+            for series, files in newest.items()
+            if all(map(self._survives, files)) and files == _files_to_resume(series)
+        }
+
+    def _survives(self, file: SavedFile) -> bool:
+        has_bytes = replace(file, text=None).has_bytes
+        return not has_bytes or self._reviewer.is_stored(file) or self.site.has_all_copies(file)
+
+    def writers_of(self, found: Collection[KeptSeries]) -> set[int]:
+        """Returns the arenas that have written the newest saves."""
         return {
             arena
             for each in found
             for arena in self._reviewer.writers(each.history.since_complete())
         }
+
+
+def _files_to_resume(series: KeptSeries) -> list[SavedFile]:
+    """Returns the files and trackers that the job reads; none unless its newest save is complete and at rest."""
+    saves, candidates = series.history.since_complete(), series.history.candidates()
+    if series.needs_listing or series.record.restoration or len(saves) != 1:
+        return []
+    if not saves[0].is_complete or candidates[:1] != [saves[0].checkpoint]:
+        return []
+    return [*saves[0].listing.files.values(), *series.trackers.values()]
 
 
 async def _retried(action: str, step: Callable[[], Awaitable[T]]) -> T:

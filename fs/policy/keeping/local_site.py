@@ -167,6 +167,9 @@ class LocalSite:
         attr = self._index.attr(file.ino)
         return attr is not None and bool(attr.cached)
 
+    def has_all_copies(self, file: SavedFile) -> bool:
+        return False
+
     def is_held(self, file: SavedFile) -> bool:
         return file.id in self._own.held
 

@@ -85,6 +85,9 @@ class Site(Protocol):
     def is_readable(self, file: SavedFile) -> bool:
         """Returns whether a node serves a file under its name."""
 
+    def has_all_copies(self, file: SavedFile) -> bool:
+        """Returns whether as many nodes as wanted, and at least two, serve a file under its name."""
+
     def is_held(self, file: SavedFile) -> bool: ...
 
     def is_replicated(self, file: SavedFile) -> bool:

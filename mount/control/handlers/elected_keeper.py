@@ -21,6 +21,7 @@ from replicator.checkpoints.losses import Losses
 from replicator.etcd import EtcdError, Kv, Txn, below, follow
 
 RECOVERY_LEASES, RECOVERY_MARGIN_S = 3, 10.0
+GRACE_LEASES = 1.5  # the lease of a dead node ends within one
 MARKS_S = 2.0
 
 
@@ -39,6 +40,7 @@ class ElectedKeeperCommands(KeeperCommands):
     ) -> None:
         recovery_s = RECOVERY_LEASES * lease_s + RECOVERY_MARGIN_S
         super().__init__(own, policy, keeper, recovery_s)
+        self.grace_s = GRACE_LEASES * lease_s
         self._cluster = cluster
         self._book = keeper.book
         self._losses = losses

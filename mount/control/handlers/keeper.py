@@ -70,8 +70,14 @@ class RunningKeeper:
     async def recovered(self, request: RecoveredRequest) -> Answer | None:
         keeper, key = self._keeper, key_of(request.path)
         await keeper.until_reviewed(key)
-        silent = await keeper.site.find_silent(keeper.writers_below(key) | self._suspects())
-        return Answer() if keeper.has_followed and not silent else None
+        found = {series for series in keeper.book.series.values() if series.overlaps(key)}
+        whole = await keeper.find_whole(found) if request.grace_s else set()
+        silent = await keeper.site.find_silent(keeper.writers_of(found - whole) | self._suspects())
+        if silent or not keeper.has_followed:
+            return None
+        for series in whole:
+            series.grace_until_s = trio.current_time() + request.grace_s
+        return Answer()
 
     async def bring_back(self, request: BringBackRequest) -> BringBackAnswer:
         key = key_of(request.path)
@@ -80,6 +86,8 @@ class RunningKeeper:
 
 class KeeperCommands:
     """Handlers for a single mount. *keeper*: None without an object store. *recovery_s*: the longest wait for one."""
+
+    grace_s = 0.0  # see RecoveredRequest
 
     def __init__(
         self, own: OwnFiles, policy: Policy, keeper: Keeper | None, recovery_s: float
@@ -129,12 +137,14 @@ class KeeperCommands:
 
     # commands
 
-    async def until_recovered(self, path: bytes = b"", timeout_s: float | None = None) -> None:
+    async def until_recovered(
+        self, path: bytes = b"", timeout_s: float | None = None, *, grace_s: float = 0.0
+    ) -> None:
         """Waits until no recovery is pending at or below a path, for a limited time."""
         timeout_s = self._recovery_s if timeout_s is None else min(timeout_s, self._recovery_s)
         if timeout_s > 0:
             with contextlib.suppress(CommandError):
-                await self._ask_until(RecoveredRequest(path), timeout_s)
+                await self._ask_until(RecoveredRequest(path, grace_s), timeout_s)
 
     async def do_checkpoints(self, request: CheckpointsRequest, job: Job) -> CheckpointsAnswer:
         """Waits for a pending recovery. Returns the facts about checkpoints that their names do not show."""

@@ -175,4 +175,9 @@ class AcceptRequest(PathRequest[answers.AcceptAnswer], tag="accept"):
 
 
 class RecoveredRequest(PathRequest[answers.Answer], tag="recovered"):
-    """Asks the keeper to confirm that no recovery is pending."""
+    """Asks the keeper to confirm that no recovery is pending.
+
+    *grace_s*, if not 0: series that need none do not count, and their jobs get this long for their next save.
+    """
+
+    grace_s: float = 0.0

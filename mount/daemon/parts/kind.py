@@ -74,5 +74,5 @@ async def until_recovered(keeping: KeeperCommands, on_progress: Callable[[], Non
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(report_progress)
-        await keeping.until_recovered()
+        await keeping.until_recovered(grace_s=keeping.grace_s)
         nursery.cancel_scope.cancel()

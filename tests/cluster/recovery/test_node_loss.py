@@ -4,6 +4,7 @@ import errno
 import os
 import shutil
 import stat
+import time
 
 import pytest
 
@@ -17,6 +18,7 @@ from tests.cluster.recovery.jobs import (
     save_all,
     wait,
     weights,
+    write,
 )
 from tests.support.harness import pid_alive, wait_until
 from tests.support.scrape import Scrape
@@ -114,6 +116,37 @@ def test_on_loss_fail_changes_nothing(nodes):
         Numbered().resume([one.path])
     assert raised.value.errno == errno.EIO
     assert os.listdir(one.path) == ["numbered"]
+
+
+def test_a_whole_checkpoint_needs_no_recovery(nodes):
+    """The new node mounts while the dead one has its lease. The job's next save is running when that ends."""
+    nodes.settings = "lease_s = 12.0\n"
+    one, two = map(nodes.add, "ab")
+    Numbered().save([one.path, two.path], 1)
+    wait(one, "replicated")
+    two.kill_supervisor()
+    ranks = [one.path, nodes.add("c").path]
+    assert "b" in one.ask("nodes")["nodes"]
+    assert Numbered().resume(ranks) == 1
+    Numbered().save(ranks, 2, finishes=False)
+    wait_until(lambda: "b" not in one.ask("nodes")["nodes"], 30, "the end of the lease")
+    time.sleep(1)  # enough for a recovery
+    write(ranks[1] / "numbered/step_2/rank_1.pt", weights(2, 1))
+    wait_for_recovery(one)
+    assert Numbered().resume(ranks) == 2
+    assert os.listdir(one.path) == ["numbered"]
+
+
+def test_a_save_that_nobody_finishes_is_set_aside_later(nodes):
+    nodes.settings = SHORT_LEASE
+    one, two = map(nodes.add, "ab")
+    Numbered().save([one.path, two.path], 1)
+    wait(one, "replicated")
+    ranks = [one.path, nodes.add("c").path]
+    Numbered().save(ranks, 2, finishes=False)
+    two.kill_supervisor()
+    wait_for_recovery(one)
+    assert Numbered().resume(ranks) == 1
 
 
 def test_without_a_whole_checkpoint_the_log_says_why(nodes):
