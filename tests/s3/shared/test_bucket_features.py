@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from fs.storage.base import ABSENT, OWNER_KEY, KeyTaken, StoreError
+from fs.storage.base import ABSENT, OWNER_KEY, KeyTaken, StoreError, StoreRefused
 from fs.storage.options import InvalidStoreOption, S3Options
 from fs.storage.ownership import Owner, Ownership
 from fs.storage.s3.minio_versions import existing_prefixes
@@ -108,8 +108,9 @@ def test_source_of_expired_credentials_is_asked_again(
     (tmp_path / "credentials").write_text(f"[default]\ncredential_process = cat {tmp_path}/keys\n")
     issue(2001)
     store = make_store()
-    with pytest.raises(StoreError, match="expired"):
+    with pytest.raises(StoreError, match="expired") as raised:
         store.check()
+    assert not isinstance(raised.value, StoreRefused)  # a refusal would fail reads at once
     issue(2201)
     store.check()
 
