@@ -8,7 +8,8 @@ socket. libfuse sees an ordinary device, and no other process has to wake up for
 Invariants:
 - The socket holds at most one request, and the task that put it there reads it at once. Requests that wait (for a
   download, for another node) do not block it.
-- Other tasks (pings, control socket) get their turn even if requests arrive without a pause.
+- Other tasks (pings, control socket) get their turn even if requests arrive without a pause. After reads and writes
+  they get a share of the time (fs.fuse.loop_share).
 - A new worker executes the requests that a dead worker left unanswered, marked as resent. A request that killed several
   workers is answered with EIO. A reply and its change of the open table are atomic (fs.fuse.takeover).
 - Only one task at a time waits for a request. As long as no request blocks, a single task serves all of them.
@@ -32,6 +33,7 @@ from fs.fuse import protocol
 from fs.fuse.backing import BackingFiles
 from fs.fuse.callers import is_dying
 from fs.fuse.data_requests import DataRequests
+from fs.fuse.loop_share import LoopShare
 from fs.fuse.pending_calls import PendingCalls, PendingRequest
 from fs.fuse.takeover import OpenTable, SuspendedRequests
 from fs.metadata.node_ids import NodeIds
@@ -89,6 +91,7 @@ class Session:
         self._replayed_init: int | None = None
         self._unfinished = 0  # the request during which the last worker died
         self._turn_began_s = 0.0
+        self._loop_share = LoopShare()
         self._may_busy_poll = True
         self._poll = select.poll()
         self._poll.register(device_fd, select.POLLIN)
@@ -171,7 +174,10 @@ class Session:
                 return
             if self.serving.is_set() and not self._poll.poll(0):
                 self.resends_done.set()
-            await trio.lowlevel.wait_readable(self._device_fd)
+            if self._loop_share.is_due:
+                await self._loop_share.give_way()
+            else:
+                await trio.lowlevel.wait_readable(self._device_fd)
             self._turn_began_s = time.monotonic()
             self._may_busy_poll = True
 
@@ -186,7 +192,7 @@ class Session:
         while self._poll.poll(0 if self._pending or self._data.blocked else BUSY_POLL_MS):
             if self._read_requests():
                 return True
-            if time.monotonic() - self._turn_began_s > MAX_TURN_S:
+            if self._loop_share.is_due or time.monotonic() - self._turn_began_s > MAX_TURN_S:
                 break
         self._may_busy_poll = False
         return False
@@ -224,6 +230,9 @@ class Session:
         for _ in range(64):
             if not self._features.resend and self._table.has_unanswered():
                 self._suspend_last()
+            began_s = (
+                time.monotonic()
+            )  # reading a write from the device takes as long as executing it
             try:
                 size = os.readv(self._device_fd, [self._table.request])
             except BlockingIOError:
@@ -236,6 +245,9 @@ class Session:
                 raise
             if self._dispatch(size):
                 return True
+            self._loop_share.charge(time.monotonic() - began_s)
+            if self._loop_share.is_due:
+                break
         return False  # a long series of reads and writes: let other tasks run
 
     def _suspend_last(self) -> None:
