@@ -268,3 +268,20 @@ def test_torn_save_under_a_fixed_name_is_replaced(make_mount, tmp_path):
     path.write_bytes(whole[:70_000])
     roll_back(mount, path)
     assert path.read_bytes() == (tmp_path / "store/run/last.ckpt").read_bytes() == whole
+
+
+def test_commands_and_retention_follow_the_group_of_a_rule(make_mount, tmp_path):
+    mount = with_store(make_mount, tmp_path, "retain = 'all'\ngroup = 'snap(\\d+)x'")
+    run, layout = mount.path / "run", {"snap#x1.pt": None, "snap#x2.pt": None}
+    save(run, layout, *STEPS)
+    save(run, {"snap#x1.pt": None, "step_#.pt": None}, 40)
+    latest = mount.cli("latest", "-q", str(run)).stdout.split()
+    assert latest == [f"{run}/snap30x1.pt", f"{run}/snap30x2.pt"]
+    assert "snap40x1.pt is not complete" in mount.cli("ls", str(run)).stdout
+    mount.cli("wait", str(run))
+    for part in (1, 2):
+        (run / f"snap20x{part}.pt").unlink()
+    mount.cli("wait", str(run))
+    roll_back(mount, run / "snap20x1.pt")
+    names = {f"snap{step}x{part}.pt" for step in (10, 20) for part in (1, 2)} | {"step_40.pt"}
+    assert set(os.listdir(run)) == set(os.listdir(tmp_path / "store/run")) == names
