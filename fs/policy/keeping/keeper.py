@@ -338,13 +338,17 @@ class Keeper:
 
 
 def _files_to_resume(series: KeptSeries) -> list[SavedFile]:
-    """Returns the files and trackers that the job reads; none unless its newest save is complete and at rest."""
-    saves, candidates = series.history.since_complete(), series.history.candidates()
+    """Returns the files and trackers that the job reads; none if a recovery may prefer another save to its newest."""
+    history = series.history
+    saves = history.since_complete()
     if series.needs_listing or series.record.restoration or len(saves) != 1:
         return []
-    if not saves[0].is_complete or candidates[:1] != [saves[0].checkpoint]:
+    (save,) = saves
+    is_only = history.saves == saves and not series.record.checkpoints()
+    is_ready = save.is_complete and history.candidates()[:1] == [save.checkpoint]
+    if save.listing.writing or not (is_ready or is_only):
         return []
-    return [*saves[0].listing.files.values(), *series.trackers.values()]
+    return [*save.listing.files.values(), *series.trackers.values()]
 
 
 async def _retried(action: str, step: Callable[[], Awaitable[T]]) -> T:

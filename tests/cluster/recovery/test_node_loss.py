@@ -124,6 +124,9 @@ def test_a_whole_checkpoint_needs_no_recovery(nodes):
     one, two = map(nodes.add, "ab")
     Numbered().save([one.path, two.path], 1)
     wait(one, "replicated")
+    first = two.path / "other/step_1.pt"  # nothing shows yet that it is complete
+    write(first, weights(1, 0))
+    wait_until(lambda: os.getxattr(first, "user.ckptfs.state") == b"replicated", 20, "a replica")
     two.kill_supervisor()
     ranks = [one.path, nodes.add("c").path]
     assert "b" in one.ask("nodes")["nodes"]
@@ -134,7 +137,7 @@ def test_a_whole_checkpoint_needs_no_recovery(nodes):
     write(ranks[1] / "numbered/step_2/rank_1.pt", weights(2, 1))
     wait_for_recovery(one)
     assert Numbered().resume(ranks) == 2
-    assert os.listdir(one.path) == ["numbered"]
+    assert sorted(os.listdir(one.path)) == ["numbered", "other"]
 
 
 def test_a_save_that_nobody_finishes_is_set_aside_later(nodes):
