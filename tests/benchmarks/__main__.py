@@ -14,7 +14,6 @@ from tests.benchmarks import page
 from tests.benchmarks.parts import CHART, CLEAN_UP_S, PARTS, Result, measure
 from tests.support import harness
 
-PART_S = 200  # a part that hangs leaves time for the others
 SERVICES_S = 10  # to stop a server, and to write the documents
 
 
@@ -24,7 +23,7 @@ def run_parts(names, directory, end_s, tiny):
         if began_s > end_s - SERVICES_S:
             click.echo(f"== {name}: no time left")
             continue
-        deadline_s = end_s if name == list(names)[-1] else min(end_s, began_s + PART_S)
+        deadline_s = min(end_s, began_s + PARTS[name].limit_s)
         try:
             result = measure(PARTS[name], directory, deadline_s, tiny=tiny)
         except Exception as error:
@@ -54,7 +53,7 @@ def write_documents(directory, root):
 
 @click.command(help=__doc__)
 @click.argument("parts", nargs=-1, type=click.Choice(list(PARTS)))
-@click.option("--minutes", default=12.0, show_default=True, help="Time limit of the whole run.")
+@click.option("--minutes", default=30.0, show_default=True, help="Time limit of the whole run.")
 @click.option("--tiny", is_flag=True, help="Try it with little data; write only below build/.")
 @click.option("--write-only", is_flag=True, help="Measure nothing; use the results that exist.")
 def main(parts, minutes, tiny, write_only):

@@ -7,6 +7,7 @@ from mount.cli.bench.report import CYCLE, MOUNT, SHM, WRITE_1M
 from mount.cli.bench.site import object_store, two_nodes
 from mount.cli.bench.worker import PAUSE_KILL
 from mount.upgrade import aliases
+from tests.benchmarks.race import measures
 
 BLOCK = re.compile(r"(<!-- results: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 LABELS = {MOUNT: "ckptfs", two_nodes.TLS: "ckptfs with TLS", two_nodes.COPY: "plain copy"}
@@ -29,6 +30,13 @@ HEADLINES = (
         object_store.UPLOAD_RATIO,
         "An upload takes {mount} the time of boto3's `upload_file`.",
     ),
+)
+RIVAL_HEADLINES = (
+    (
+        measures.STALL,
+        "On a cluster with an object store, `torch.save` of 256 MiB stops training for",
+    ),
+    (measures.KILLED, "From the death of its node until a new node has loaded that file, it takes"),
 )
 
 
@@ -73,8 +81,18 @@ def hardware(results):
     return "".join(f"Measured on {dates} with {machine}." for machine in machines)
 
 
+def beside_rivals(result):
+    """Yields sentences that compare ckptfs with the best rival of the race."""
+    for name, sentence in RIVAL_HEADLINES:
+        (row,) = (row for row in result.rows if row.name == name)
+        if rivals := [each for each in measures.RIVALS if row.samples.get(each)]:
+            best = min(rivals, key=row.median)
+            ours, theirs = (number(row.median(each)) for each in ("ckptfs", best))
+            yield f"- {sentence} {ours} s, against {theirs} s with {best}, the best of {', '.join(rivals)}."
+
+
 def headlines(results):
-    lines = []
+    lines = list(beside_rivals(results["race"])) if "race" in results else []
     for part, name, sentence in HEADLINES:
         if part in results:
             (row,) = (row for row in results[part].rows if row.name == name)

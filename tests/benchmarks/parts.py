@@ -59,15 +59,22 @@ def an_etcd(stack):
 
 
 class Part(NamedTuple):
-    """*tiny*: options that override the sizes in *command*."""
+    """*tiny*: options that override the sizes in *command*. *limit_s*: so that one that hangs leaves time."""
 
     command: str
     tiny: str
     start: Callable = no_service
+    limit_s: int = 200
 
 
 _TINY = "--size-mib 8 --rounds 1"
+_RACE, _TINY_RACE = (
+    "python -m tests.benchmarks.race --mib 256 --files 500",
+    "--mib 8 --files 9 --rounds 1",
+)
 PARTS = {
+    "race": Part(f"{_RACE} --rounds 3", _TINY_RACE, limit_s=600),
+    "race_distant": Part(f"{_RACE} --rounds 2 --distant", _TINY_RACE, limit_s=600),
     "stall": Part(
         f"python examples/stall_and_goodput.py /ckpt --size-mib 1024 --saves 7 --png {CHART}",
         "--size-mib 16 --saves 3 --every 1",
@@ -99,7 +106,7 @@ PARTS = {
     ),
     "repair": Part("python -m tests.benchmarks.repair --seeds 3", "--seeds 1"),
     "thousand_nodes": Part(
-        "python -m tests.benchmarks.thousand_nodes --nodes 999 --files 8", "--nodes 5"
+        "python -m tests.benchmarks.thousand_nodes --nodes 999 --files 8", "--nodes 5", limit_s=400
     ),
 }
 

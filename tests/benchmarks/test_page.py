@@ -28,6 +28,13 @@ def test_results_replace_all_old_figures_and_no_prose():
     assert page.fill(filled, {"stall": STALL}) == filled
 
 
+def test_the_readme_names_the_best_rival():
+    samples = {"ckptfs": [3], "plain lane": [1], "JuiceFS": [4], "rclone": [2], "s3fs": []}
+    race = Result([Row(name, "s", False, samples) for name, _ in page.RIVAL_HEADLINES])
+    text = page.headlines({"race": race})
+    assert text.count("3 s, against 2 s with rclone, the best of JuiceFS, rclone.") == 2
+
+
 def test_results_of_two_machines_are_refused():
     with pytest.raises(ValueError, match="several machines"):
         page.fill("", {"stall": STALL, "plain": Result([], machine=MACHINE | {"cpus": "other"})})

@@ -74,7 +74,7 @@ memstore device bytes={memory_bytes}
 osd class update on start=false
 [client]
 rgw data={base}/rgw
-rgw frontends=beast endpoint=127.0.0.1:{port} tcp_nodelay=1
+rgw frontends=beast endpoint=127.0.0.1:{port} tcp_nodelay=1 {tls}
 rgw gc obj min wait=1
 rgw gc processor period=2
 """
@@ -103,19 +103,23 @@ class User(NamedTuple):
 class Rgw:
     """A running gateway. `start` creates it, `close` ends it."""
 
-    def __init__(self, base: Path) -> None:
+    def __init__(self, base: Path, certificates: Path | None) -> None:
         self.base = base
+        self._certificates = certificates
         self.access_key = "AKIACKPTFSTESTS00000"
         self.secret_key = secrets.token_hex(20)
-        self.port = 0
+        self.port = self.tls_port = 0
         self._processes: list[subprocess.Popen[bytes]] = []
         self._numbers = itertools.count(1)
 
     @classmethod
-    def start(cls, base: Path) -> Rgw:
-        """Starts all processes with data below *base*, which must be new. AssertionError shows the last log lines."""
+    def start(cls, base: Path, certificates: Path | None = None) -> Rgw:
+        """Starts all processes with data below *base*, which must be new. AssertionError shows the last log lines.
+
+        *certificates*: a directory from `ckptfs certs`, for HTTPS on `tls_port`.
+        """
         for attempts_left in reversed(range(START_ATTEMPTS)):
-            rgw = cls(base)
+            rgw = cls(base, certificates)
             try:
                 rgw._start()
                 return rgw
@@ -217,12 +221,21 @@ class Rgw:
         for name in ("mon", "osd", "rgw", "state", "crash"):
             (run / name).mkdir(parents=True)
         (run / "keyring").touch()
-        mon_port, self.port = free_ports(2)
+        mon_port, self.port, self.tls_port = free_ports(3)
+        tls = ""
+        if self._certificates is not None:
+            tls = f"ssl_endpoint=127.0.0.1:{self.tls_port} ssl_certificate={self._certificates}/node.pem"
+            tls += f" ssl_private_key={self._certificates}/node.key"
         self._config = run / "ceph.conf"
         fsid, osd_id = str(uuid.uuid4()), str(uuid.uuid4())
         self._config.write_text(
             CONFIG.format(
-                fsid=fsid, base=run, mon_port=mon_port, port=self.port, memory_bytes=MEMORY_BYTES
+                fsid=fsid,
+                base=run,
+                mon_port=mon_port,
+                port=self.port,
+                tls=tls,
+                memory_bytes=MEMORY_BYTES,
             )
         )
         map_file = str(run / "monmap")

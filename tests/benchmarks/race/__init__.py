@@ -1,0 +1,1 @@
+"""ckptfs beside other filesystems: `python -m tests.benchmarks.race`."""

@@ -1,0 +1,121 @@
+"""The servers of a race, and its nodes. All of them are on loopback, and share the CPUs of this machine."""
+
+import contextlib
+import itertools
+import os
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+from mount.cli.cluster import make_authority, make_node
+from tests.support import harness
+from tests.support.harness import wait_until
+from tests.support.services.etcd import EtcdCluster
+from tests.support.services.rgw import Rgw, free_ports
+
+NODES = "abcde"
+LIMIT_S = 120
+
+
+def wait_for_port(port):
+    def listens():
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    wait_until(listens, LIMIT_S, f"a server on port {port}")
+
+
+class Machine:
+    """One simulated machine: a mountpoint, a cache in RAM, and the processes that die with it."""
+
+    _numbers = itertools.count(1)
+
+    def __init__(self):
+        self.base = harness.session_base() / f"machine{next(self._numbers)}"
+        self.path, self.cache = self.base / "mnt", self.base / "cache"
+        self.path.mkdir(parents=True)
+        harness.mount_tmpfs(self.cache, "size=8g,huge=within_size")
+        self._mark = f"{self.base}/run"  # in the environment of its processes
+        self._processes = []
+
+    def start(self, *command, env=None):
+        env = os.environ | {"CKPTFS_RUN_DIR": self._mark, "HOME": str(self.base)} | (env or {})
+        with open(self.base / "log", "ab") as log:
+            process = subprocess.Popen(
+                list(map(str, command)), env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                cwd=harness.REPO_ROOT,
+            )  # fmt: skip
+        self._processes.append(process)
+        return process
+
+    def run(self, *command, env=None):
+        assert self.start(*command, env=env).wait(LIMIT_S) == 0, self.log()
+
+    def mount(self, *command, env=None):
+        """Starts a filesystem that stays in the foreground, and returns when it answers."""
+        process = self.start(*command, env=env)
+        wait_until(
+            lambda: process.poll() is not None or harness.mounts_under(self.path),
+            LIMIT_S, "a mount", interval_s=0.01,
+        )  # fmt: skip
+        assert process.poll() is None, self.log()
+        self.run("ls", self.path)
+
+    def log(self):
+        return (self.base / "log").read_text(errors="replace")[-2000:]
+
+    def signal(self, number):
+        """Stops all processes first, so that none replaces another."""
+        # Redis overwrites its environment
+        started = (process.pid for process in self._processes if process.poll() is None)
+        pids = {*started, *harness.pids_carrying(self._mark)}
+        for each, pid in itertools.product((signal.SIGSTOP, number), pids):
+            harness.kill_pid(pid, each)
+
+    def close(self):
+        self.signal(signal.SIGKILL)
+        for process in self._processes:
+            process.wait(LIMIT_S)
+        for point, _ in reversed(harness.mounts_under(self.base)):
+            harness.detach(point)
+
+
+class Lab:
+    """Ceph and etcd, both behind TLS. *is_distant*: the store is behind `distant_store`. *stack* ends them."""
+
+    def __init__(self, stack, *, is_distant):
+        base = harness.session_base()
+        self.certificates = base / "certificates"
+        make_authority(self.certificates, 1)
+        for name in NODES:
+            make_node(self.certificates, name, 1)
+        server = make_node(self.certificates, "127.0.0.1", 1)
+        self.authority = server / "ca.pem"
+        harness.mount_tmpfs(base / "etcd")
+        etcd = EtcdCluster(base / "etcd", certificates=server)
+        self.etcd = stack.enter_context(contextlib.closing(etcd))
+        self.rgw = stack.enter_context(contextlib.closing(Rgw.start(base / "rgw", server)))
+        port = self.rgw.tls_port
+        if is_distant:
+            (port,) = free_ports(1)
+            proxy = stack.enter_context(contextlib.closing(Machine()))
+            program = Path(__file__).with_name("distant_store.py")
+            proxy.start(sys.executable, program, port, self.rgw.tls_port)
+            wait_for_port(port)
+        self.endpoint = f"https://127.0.0.1:{port}"
+        trust = dict.fromkeys(("SSL_CERT_FILE", "CURL_CA_BUNDLE"), str(self.authority))
+        self.env = self.rgw.credentials_env() | trust | {"AWS_CA_BUNDLE": "", "no_proxy": "*"}
+
+    def sizes(self, bucket, prefix=""):
+        """Returns the sizes of the objects below a prefix, by key."""
+        paginator = self.rgw.owner.get_paginator("list_objects_v2")
+        pages = paginator.paginate(Bucket=bucket, Prefix=prefix)
+        return {each["Key"]: each["Size"] for page in pages for each in page.get("Contents", ())}
+
+    def free(self, bucket):
+        """Deletes the large objects of a bucket, because Ceph has them in RAM."""
+        for key, size in self.sizes(bucket).items():
+            if size >= 1 << 20:
+                self.rgw.owner.delete_object(Bucket=bucket, Key=key)
