@@ -198,6 +198,9 @@ class Vfs:
     async def setattr(self, ino: int, change: Change, op: Op) -> Attr:
         """Implements chmod, chown, truncate and utimens, in any combination."""
         attr = self._attr_with_contents(ino)
+        if change.size and attr.cached and self._copies is not None:  # truncate(2) needs no open
+            await self._copies.check_contents(attr, os.O_WRONLY)
+            attr = self._attr_with_contents(ino)
         self._notice_change(attr)
         if change.size is not None:
             attr = await self._prepare_change(attr, truncates=change.size == 0)

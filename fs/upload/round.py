@@ -94,6 +94,8 @@ class RoundOwner(Protocol):
 
     def reconsider(self) -> None: ...
 
+    def wake(self) -> None: ...
+
     def report_progress(self) -> None: ...
 
 
@@ -469,8 +471,7 @@ class Round:
             elif now is not None and now.cached and now.version == attr.version:
                 data = transfer.arena.read(attr.ino, attr.size)
             elif (copy := self._find_copy(attr)) is not None:
-                read = functools.partial(transfer.store.read, copy.key, attr.size)
-                data, _ = await transfer.caller.attempt(key, "reading", read)
+                data = await self._read_object(key, copy, attr.size)
             elif transfer.remote is not None:
                 data = await transfer.remote.read(attr)
             else:
@@ -480,6 +481,19 @@ class Round:
         if len(data) != attr.size or (pin is not None and pin.is_lost):
             raise SnapshotOutdated
         return data
+
+    async def _read_object(self, key: str, source: StoredObject, size: int) -> bytes:
+        """Returns the recorded contents of an object, never those that replaced them. Raises StoreError."""
+        transfer, buffer = self._transfer, memoryview(bytearray(size))
+        read = functools.partial(transfer.store.read_into, source.key, 0, buffer, source.etag)
+        try:
+            await transfer.caller.attempt(key, "reading", read)
+        except (ObjectMissing, ObjectChanged):
+            with transfer.index.transaction():  # the next round asks the store about it
+                self._objects.mark_unsure(source.key, None)
+            self._publisher.wake()
+            raise
+        return bytes(buffer)
 
     async def _delete(self, found: Difference) -> None:
         """Deletes an object, unless it is still needed."""

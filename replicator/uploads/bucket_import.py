@@ -58,7 +58,7 @@ log = logging.getLogger("ckptfs.tier")
 
 CALLS_AT_ONCE = 16
 ENTRIES_AT_ONCE = 16  # etcd accepts 128 operations in a transaction
-LOG_EVERY_S = 5.0
+LOG_EVERY_S = 2.0
 PROGRESS_S = 2.0
 RETRY_FOR_S = 60.0
 

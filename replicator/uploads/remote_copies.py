@@ -9,8 +9,8 @@ import trio
 
 from fs.errors import FsError
 from fs.metadata.object_table import StoredObject
-from fs.storage.base import ObjectChanged, ObjectMissing, StoreError
-from fs.storage.files.checksums import Digests
+from fs.storage.base import ObjectChanged, ObjectMissing, StoreError, TransferDamaged
+from fs.storage.files.checksums import Digests, digest
 from fs.threads import run_in_thread
 from fs.types import Attr
 from fs.upload.transfer.context import RemotePart, TransferContext
@@ -53,7 +53,14 @@ class RemoteCopies:
 
         def read() -> None:
             found = self._find_from_thread(attr.ino, attr.version)
+            expected = self._peers.describe(PeerKey.parse(found.key))
             self._peers.read_into(found.key, 0, memoryview(buffer), found.etag)
+            is_comparable = (expected.size, expected.block_count) == (attr.size, 1)
+            if is_comparable and expected.whole != digest(buffer):
+                error = TransferDamaged("a node has sent a damaged copy")
+                # the next attempt avoids that node, which repairs its copy
+                trio.from_thread.run_sync(self._locations.failed, found, error)
+                raise error
 
         try:
             await run_in_thread(read, limiter=self._caller.limiter)

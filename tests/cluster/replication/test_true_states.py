@@ -22,12 +22,15 @@ def damage(mount, name):
 def test_holder_verifies_a_replica_at_its_first_open(nodes):
     one, two = nodes.add("a"), nodes.add("b")
     data = os.urandom(MIB)
-    for name in ("repaired", "hopeless"):
+    for name in ("repaired", "hopeless", "truncated"):
         (one.path / name).write_bytes(data)
     wait_replicated(one.path, mount=one)
     for mount, name in ((two, "repaired"), (two, "hopeless"), (one, "hopeless")):
         damage(mount, name)
     assert (two.path / "repaired").read_bytes() == data
+    damage(two, "truncated")
+    os.truncate(two.path / "truncated", 100)
+    assert (two.path / "truncated").read_bytes() == data[:100]
     with pytest.raises(OSError, match="Input/output error"):
         (two.path / "hopeless").read_bytes()
 

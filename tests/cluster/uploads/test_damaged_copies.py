@@ -47,3 +47,20 @@ def test_publisher_does_not_upload_its_damaged_replica(nodes, store):
         "the report of both files",
     )
     assert not any((store / "hopeless" / name).exists() for name in FILES)
+
+
+def test_small_file_from_another_node_is_verified(nodes, store):
+    nodes.settings = 'scrub_mib_s = 0\n[[rules]]\npath = "**"\npersist = "never"\n'
+    nodes.options = "--durable", f"file://{store}"
+    mounts = {name: nodes.add(name) for name in "abc"}
+    del mounts[wait_until(lambda: leader_of(mounts["a"]), 30, "the election")]
+    writer, _ = mounts.values()
+    names = [f"file_{letter}" for letter in "abcdef"]
+    for name in names:
+        (writer.path / name).write_bytes(FILES["a"])
+    wait_replicated(writer.path, mount=writer)
+    for name in names:
+        damage(writer, name)
+    writer.cli("persist", str(writer.path))
+    wait_durable(writer)
+    assert [name for name in names if (store / name).read_bytes() != FILES["a"]] == []
