@@ -101,12 +101,23 @@ class StoreCaller:
 
     async def call(self, key: str, action: str, function: Callable[[], T]) -> T:
         """Returns the result of *function*. Raises only ObjectMissing, ObjectChanged and UploadMissing."""
-        return await self._call(key, action, function, waits_if_refused=True)
+        return await self._call(key, action, function, self.limiter, waits_if_refused=True)
 
-    async def attempt(self, key: str, action: str, function: Callable[[], T]) -> T:
-        """Like `call`, but raises KeyRefused if the store refuses. The key stays in `troubles` until `accept`."""
+    async def attempt(
+        self,
+        key: str,
+        action: str,
+        function: Callable[[], T],
+        limiter: trio.CapacityLimiter | None = None,
+    ) -> T:
+        """Like `call`, but raises KeyRefused if the store refuses. The key stays in `troubles` until `accept`.
+
+        *limiter*: that of another node, if it sends the request.
+        """
         try:
-            return await self._call(key, action, function, waits_if_refused=False)
+            return await self._call(
+                key, action, function, limiter or self.limiter, waits_if_refused=False
+            )
         except StoreRefused as error:
             raise self.set_aside(key, action, str(error)) from error
 
@@ -142,7 +153,13 @@ class StoreCaller:
             self.troubles.pop(key, None)
 
     async def _call(
-        self, key: str, action: str, function: Callable[[], T], *, waits_if_refused: bool
+        self,
+        key: str,
+        action: str,
+        function: Callable[[], T],
+        limiter: trio.CapacityLimiter,
+        *,
+        waits_if_refused: bool,
     ) -> T:
         backoff = Backoff()
         since_ns = 0
@@ -151,7 +168,7 @@ class StoreCaller:
         try:
             while True:
                 try:
-                    result = await run_in_thread(function, limiter=self.limiter)
+                    result = await run_in_thread(function, limiter=limiter)
                     if refused:
                         self._retry_refused()
                     return result

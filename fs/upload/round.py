@@ -15,7 +15,7 @@ import functools
 import os
 import resource
 import stat
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Mapping
 from typing import Protocol
 
@@ -48,6 +48,7 @@ from fs.upload.transfer.stages import ObjectStep, Stage, in_batches, in_stages, 
 RETRY_S = 0.1
 LOOK_S = 1.0
 ABANDON_AFTER_NS = 10 * 10**9
+MAX_SENDERS = 32  # nodes that upload for one round at once: each part takes a thread of this node
 # each pin is a descriptor; small files beyond that are read when it is their turn
 MAX_PINS = min(10_000, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4)
 BEING_WRITTEN = UploadDecision(UploadAction.HOLD, "it is being written")
@@ -322,11 +323,20 @@ class Round:
                 if upload.refusal is not None:
                     lost[found.key] = UploadDecision(UploadAction.HOLD, str(upload.refusal))
 
-        large = [found async for found in in_slices(uploads) if self._is_large(found)]
+        async def send_from_one_node(files: list[Difference]) -> None:
+            await for_each(files, send, self._transfer.sizes.uploads)
+
+        by_sender: defaultdict[trio.CapacityLimiter, list[Difference]] = defaultdict(list)
+        elsewhere = []
+        async for found in in_slices(uploads):
+            if found.new is not None and self._is_large(found):
+                is_here = found.key in self._pins
+                by_sender[self._transfer.sender_of(found.new.attr, is_here=is_here)].append(found)
+                if not is_here:
+                    elsewhere.append(found.new.attr)
         remote = self._transfer.remote
-        elsewhere = [each.new.attr for each in large if each.new and each.key not in self._pins]
         async with remote.holding(elsewhere) if remote and elsewhere else contextlib.nullcontext():
-            await for_each(large, send, self._transfer.sizes.uploads)
+            await for_each(by_sender.values(), send_from_one_node, MAX_SENDERS)
         return lost
 
     def _should_abandon(self, upload: MultipartUpload) -> bool:

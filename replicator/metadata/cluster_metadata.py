@@ -79,6 +79,9 @@ class ClusterMetadata:
         self.knows_names = False  # whether `follow_names` has read all names
         self._followed_revision = 0
         self._has_followed = trio.Event()
+        self._marking = trio.Lock()
+        self._marks_begun = 0
+        self._last_mark = 0, 0  # its number, and its revision
 
     @property
     def followed_revision(self) -> int:
@@ -173,18 +176,25 @@ class ClusterMetadata:
         """Returns when this node has every name that etcd has now. Waits for `follow_names`. Raises EtcdError."""
         while not self.knows_names:  # noqa: ASYNC110
             await trio.sleep(FOLLOW_POLL_S)
+        earlier = self._marks_begun
+        async with self._marking:  # callers that wait here share the next mark
+            if self._last_mark[0] <= earlier:
+                self._marks_begun += 1
+                self._last_mark = self._marks_begun, await self._mark()
+            revision = self._last_mark[1]
+        while self._followed_revision < revision:
+            await self._has_followed.wait()
+
+    async def _mark(self) -> int:
+        """Causes an event that follows all earlier ones. Returns its revision. Raises EtcdError."""
         key = name_key(ROOT_PLACE)
-        revision = 0
-        while not revision:
+        while True:
             root, _ = await self.etcd.get(key)
             if root.value is None:
                 raise Unavailable("etcd has no root directory")
-            # an event that follows all earlier ones
             txn = Txn().require_revision(key, root.revision).put(key, root.value)
-            result = await self.etcd.txn(txn)
-            revision = result.revision if result.succeeded else 0
-        while self._followed_revision < revision:
-            await self._has_followed.wait()
+            if (result := await self.etcd.txn(txn)).succeeded:
+                return result.revision
 
     async def _reconnect(self, restorer: LossCheck, rejoin: Callable[[], Awaitable[None]]) -> None:
         """Tries once to reach etcd and to settle the offline changes."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 from contextlib import AbstractAsyncContextManager
+from weakref import WeakValueDictionary
 
 import trio
 
@@ -35,6 +36,7 @@ class RemoteCopies:
         self._peers = peers
         self._locations = locations
         self._site = site
+        self._limiters: WeakValueDictionary[str, trio.CapacityLimiter] = WeakValueDictionary()
 
     def has(self, ino: int) -> bool:
         """Returns whether another live node has the current version of a file."""
@@ -42,6 +44,13 @@ class RemoteCopies:
 
     def has_version(self, attr: Attr) -> bool:
         return self._find(attr.ino, attr.version) is not None
+
+    def limiter_of(self, attr: Attr) -> trio.CapacityLimiter:
+        found = self._find(attr.ino, attr.version)
+        node = "" if found is None else PeerKey.parse(found.key).node
+        return self._limiters.setdefault(
+            node, trio.CapacityLimiter(self._caller.limiter.total_tokens)
+        )
 
     def holding(self, attrs: list[Attr]) -> AbstractAsyncContextManager[None]:
         ino = self._index.node_ids.ino

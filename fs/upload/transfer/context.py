@@ -34,6 +34,10 @@ class RemoteFiles(Protocol):
         """Returns whether a live node has this version, also if the file was deleted or overwritten."""
         ...
 
+    def limiter_of(self, attr: Attr) -> trio.CapacityLimiter:
+        """Returns the bound on the parts of the node that would upload this version now."""
+        ...
+
     def holding(self, attrs: list[Attr]) -> AbstractAsyncContextManager[None]:
         """Makes other nodes hold these versions until the block ends, even if the files are deleted."""
         ...
@@ -136,6 +140,12 @@ class TransferContext:
     async def record_intent(self, unit: str, keys: list[str]) -> None:
         if self.commits is not None:
             await self.commits.record_intent(unit, keys)
+
+    def sender_of(self, attr: Attr, *, is_here: bool) -> trio.CapacityLimiter:
+        """Returns the bound on the requests of the node that uploads the parts of a file."""
+        return (
+            self.caller.limiter if is_here or self.remote is None else self.remote.limiter_of(attr)
+        )
 
     def is_path_taken(self, key: str) -> bool:
         """Returns whether the store has a file where a directory is needed, or the reverse, and cannot have both."""

@@ -229,8 +229,11 @@ class MultipartUpload:
                         raise StoreRefused(str(error)) from None
                     raise
 
+            limiter = transfer.sender_of(attr, is_here=pin is not None)
             try:
-                etag = await transfer.caller.attempt(key, f"uploading part {number} of", put)
+                etag = await transfer.caller.attempt(
+                    key, f"uploading part {number} of", put, limiter
+                )
             except ObjectChanged as error:
                 raise VersionLost(str(error)) from None
             if body is not None and body.digest() != part_digests[number - 1]:

@@ -301,6 +301,30 @@ def test_fsync_and_persist_on_a_node_that_is_not_the_leader(nodes: NodeMaker, st
     wait_until(lambda: objects(store).get("never/f") == b"never", 10, "the upload")
 
 
+def test_concurrent_fsyncs_cost_etcd_linearly(nodes: NodeMaker, store: Path) -> None:
+    nodes.settings += '[[rules]]\npath = "**"\nfsync = "durable"\n'
+    one = nodes.add("a")
+    paths = [one.path / f"rank{number}" for number in range(32)]
+    for path in paths:
+        path.write_bytes(b"x")
+    wait_durable(one)
+    together = threading.Barrier(len(paths) + 1, timeout=60)
+
+    def fsync(path):
+        with path.open("rb") as file:
+            together.wait()
+            together.wait()
+            os.fsync(file.fileno())
+
+    with ThreadPoolExecutor(len(paths)) as threads:
+        results = threads.map(fsync, paths)
+        together.wait()
+        before = one.status()["cluster"]["etcd_requests"]
+        together.wait()
+        list(results)
+    assert one.status()["cluster"]["etcd_requests"] - before < 6 * len(paths)
+
+
 def test_persist_survives_the_death_of_the_leader(
     nodes: NodeMaker, tmp_path: Path, store: Path
 ) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import threading
 
 import pytest
 
@@ -86,6 +87,28 @@ def test_nodes_upload_the_files_that_they_hold(nodes: NodeMaker, bucket: S3) -> 
     wait_durable(other)
     wait_until(lambda: sorted(bucket.objects()) == ["g"], 20, "the rename in the bucket")
     assert bucket.objects()["g"] == data
+
+
+def test_transfers_applies_to_each_node(nodes, bucket, rgw, proxy) -> None:
+    """The store answers a part only while all three nodes are sending one."""
+    together = threading.Barrier(3, timeout=40)
+
+    def meet(exchange):
+        together.wait()
+        s3_faults.slow()(exchange)
+
+    proxy.inject(meet, operation="upload_part", times=3)
+    nodes.settings = "transfers = 1\n" + nodes.settings.replace(rgw.endpoint_url, proxy.url)
+    nodes.settings += '[[rules]]\npath = "**"\npersist = "never"\n'
+    mounts = {name: nodes.add(name, "--replicas", "0") for name in "abc"}
+    data = {f"run/{name}": os.urandom(9 * MIB) for name in mounts}
+    (mounts["a"].path / "run").mkdir()
+    for name, mount in mounts.items():
+        (mount.path / "run" / name).write_bytes(data[f"run/{name}"])
+    mounts["a"].cli("persist", str(mounts["a"].path / "run"))
+    wait_durable(mounts["a"])
+    assert not together.broken
+    assert bucket.objects() == data
 
 
 def test_cluster_goes_on_after_refused_requests(nodes, bucket, rgw, proxy) -> None:
