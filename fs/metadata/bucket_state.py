@@ -13,7 +13,6 @@ Invariants:
 
 from __future__ import annotations
 
-import logging
 import stat
 import time
 from collections.abc import Callable, Sequence
@@ -31,8 +30,6 @@ from fs.metadata.paths import ObjectKeys
 from fs.storage.base import ListedObject, ObjectInfo
 from fs.storage.object_metadata import parse_metadata
 from fs.types import PROVISIONAL, ROOT_INO, Attr
-
-log = logging.getLogger("ckptfs.discovery")
 
 BEGUN_NOTE = "discovering"
 ROWS_AT_ONCE = 500  # rows in one transaction, which takes 10 to 20 ms
