@@ -17,7 +17,7 @@ import trio
 from fs.cache.blocks.block_download import BlockDownloader
 from fs.cache.blocks.download_queue import DownloadQueue
 from fs.cache.blocks.partial_file import PartialFile, PartialFiles
-from fs.cache.hedged_request import Request, RequestSlots
+from fs.cache.hedged_request import CopyRequest, RequestSlots
 from fs.cache.open_files import OpenFiles
 from fs.cache.options import CacheOptions, CacheOwner
 from fs.cache.replica_reader import (
@@ -144,7 +144,9 @@ class Fetcher:
 
         source = self._source(self.attr(ino), self._peek_slots)
         timeout_s = min(PEEK_S, self._options.read_timeout_s)
-        return await source.call_with_retries(Request(read), timeout_s=timeout_s, what="reading")
+        return await source.call_with_retries(
+            CopyRequest(read), timeout_s=timeout_s, what="reading"
+        )
 
     async def ensure_cached(self, ino: int, progress: Progress | None = None) -> None:
         """Downloads all missing blocks of a file. Calls *progress* with (cached bytes, total bytes).

@@ -1,7 +1,7 @@
 """Sends one request to further copies of a file while the first is late, and uses the first answer.
 
 Invariants:
-- Only the first answer is passed to `Request.keep`. So two copies never write the same range, and an answer that
+- Only the first answer is passed to `CopyRequest.keep`. So two copies never write the same range, and an answer that
   arrives after the request has ended changes nothing.
 - A late call is not ended: it may still be the first to succeed. The request fails only when all its calls have failed.
 - Each copy is asked at most once.
@@ -33,7 +33,7 @@ class RequestSlots:
         self.threads = trio.CapacityLimiter(count * THREADS_PER_SLOT)
 
 
-class Request(NamedTuple, Generic[T]):
+class CopyRequest(NamedTuple, Generic[T]):
     """The two steps of a request. Both run in a thread.
 
     *receive* gets the answer from a copy, changes nothing, and raises StoreError. *keep* stores the answer.
@@ -43,7 +43,7 @@ class Request(NamedTuple, Generic[T]):
     keep: Callable[[T], None] = lambda answer: None
 
 
-class Answer(NamedTuple, Generic[T]):
+class CopyAnswer(NamedTuple, Generic[T]):
     """The result of a request, and the copy that sent it."""
 
     copy: StoredObject
@@ -76,16 +76,16 @@ class CopyChooser(Protocol):
 class HedgedRequest(Generic[T]):
     """One run of *request*."""
 
-    def __init__(self, request: Request[T], chooser: CopyChooser, slots: RequestSlots) -> None:
+    def __init__(self, request: CopyRequest[T], chooser: CopyChooser, slots: RequestSlots) -> None:
         self._request = request
         self._chooser = chooser
         self._slots = slots
         self._asked: list[StoredObject] = []
         self._running: list[StoredObject] = []
         self._first_answer = threading.Lock()  # never released
-        self._outcome: Answer[T] | Failure | Exception
+        self._outcome: CopyAnswer[T] | Failure | Exception
 
-    async def run(self, first: StoredObject, *, may_hedge: bool) -> Answer[T] | Failure:
+    async def run(self, first: StoredObject, *, may_hedge: bool) -> CopyAnswer[T] | Failure:
         """Returns the first answer, or the last failure. Raises other errors of the request than StoreError."""
         async with self._slots.requests, trio.open_nursery() as nursery:
             if may_hedge:
@@ -132,11 +132,11 @@ class HedgedRequest(Generic[T]):
             if answer is not None:
                 self._end(nursery, answer)
 
-    def _end(self, nursery: trio.Nursery, outcome: Answer[T] | Failure | Exception) -> None:
+    def _end(self, nursery: trio.Nursery, outcome: CopyAnswer[T] | Failure | Exception) -> None:
         self._outcome = outcome
         nursery.cancel_scope.cancel()
 
-    def _call(self, found: StoredObject) -> Answer[T] | None:
+    def _call(self, found: StoredObject) -> CopyAnswer[T] | None:
         """Asks one copy. Returns None if another one has answered first."""
         try:
             value = self._request.receive(found)
@@ -148,4 +148,4 @@ class HedgedRequest(Generic[T]):
         if not self._first_answer.acquire(blocking=False):
             return None
         self._request.keep(value)
-        return Answer(found, value)
+        return CopyAnswer(found, value)

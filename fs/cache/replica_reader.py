@@ -23,7 +23,7 @@ from typing import NamedTuple, Protocol, TypeVar
 
 import trio
 
-from fs.cache.hedged_request import Failure, HedgedRequest, Request, RequestSlots
+from fs.cache.hedged_request import CopyRequest, Failure, HedgedRequest, RequestSlots
 from fs.errors import FsError
 from fs.metadata.database import Index
 from fs.metadata.object_table import StoredObject
@@ -145,9 +145,8 @@ class ReplicaReader:
         self._ino = attr.ino
         self._version = attr.version
         self._bad: Counter[str] = Counter()  # how often each copy was missing, replaced or corrupt
-        self._used: set[StoredObject] = (
-            set()
-        )  # the copies that answered since the last corrupt block
+        # the copies that answered since the last corrupt block
+        self._used: set[StoredObject] = set()
         self._was_corrupt = False
         self._first: tuple[StoredObject, RequestSlots] | None = None
 
@@ -170,9 +169,8 @@ class ReplicaReader:
     def _choose_copy(self) -> StoredObject | None:
         """Returns the copy to read next, or None if no copy is known."""
         copies = self._copies()
-        if (
-            self._was_corrupt
-        ):  # read all ranges from one copy, so that the checksum shows whether it is good
+        if self._was_corrupt:
+            # read all ranges from one copy, so that the checksum shows whether it is good
             copies.sort(key=lambda copy: (self._rank_of(copy) if self._rank_of else 0, copy.key))
         return min(copies, key=lambda copy: self._bad[copy.key], default=None)
 
@@ -243,7 +241,7 @@ class ReplicaReader:
             raise Superseded
         return " or ".join(sorted(self._store.url(found.key) for found in used))
 
-    async def call_with_retries(self, request: Request[T], *, timeout_s: float, what: str) -> T:
+    async def call_with_retries(self, request: CopyRequest[T], *, timeout_s: float, what: str) -> T:
         """Sends *request* to one copy after the other until it succeeds, and returns the answer.
 
         Raises Superseded, or Unreadable, for example after `BAD_ATTEMPTS` if all copies are bad.
@@ -299,7 +297,7 @@ class ReplicaReader:
         if known is not None:
             return known
         info = await self.call_with_retries(
-            Request(self._head), timeout_s=timeout_s, what="getting metadata of"
+            CopyRequest(self._head), timeout_s=timeout_s, what="getting metadata of"
         )
         digests = parse_metadata(info.meta, info.size).digests
         if digests is not None:

@@ -5,6 +5,7 @@ Invariants:
 - A pointer stays if it names something that stays. If a pointer stays, everything that it names stays too.
 - New objects appear in this order: files, then pointers; among each, large ones, then small ones from the deepest
   directory up, then in the order in which they were closed. Objects disappear in the opposite order.
+  fs.upload.transfer.stages runs steps side by side where their order does not matter.
 - No store replaces several objects at once. So pointers to replaced objects are deleted first, if they change as
   well. An object also disappears before a directory of its name appears, and the reverse.
 """

@@ -23,7 +23,7 @@ import trio
 from fs.cache.arena import Arena
 from fs.cache.blocks.block_checksums import BlockChecksum
 from fs.cache.blocks.partial_file import RANGE_BYTES, PartialFile
-from fs.cache.hedged_request import Request, RequestSlots
+from fs.cache.hedged_request import CopyRequest, RequestSlots
 from fs.cache.options import CacheOptions
 from fs.cache.replica_reader import (
     BAD_ATTEMPTS,
@@ -131,7 +131,7 @@ class BlockDownloader:
                     return
                 try:
                     timeout_s = self._options.read_timeout_s
-                    request = Request(partial(receive, start), partial(keep, start))
+                    request = CopyRequest(partial(receive, start), partial(keep, start))
                     await source.call_with_retries(request, timeout_s=timeout_s, what="reading")
                 except Unreadable as error:
                     errors.append(error)
