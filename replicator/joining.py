@@ -45,6 +45,10 @@ class OutdatedCluster(WrongCluster):
     """The cluster has the format of an earlier release, and must be converted first."""
 
 
+class NameTaken(WrongCluster):
+    """Another arena has a lease under the name of this node."""
+
+
 class JoinRequest(NamedTuple):
     """The cluster and the node name that a mount asks for."""
 
@@ -148,9 +152,9 @@ async def _require_free_name(etcd: Etcd, node: str, incarnation: str) -> None:
     record = decode(NodeRecord, kv.key, kv.value)
     if record.incarnation != incarnation:
         where = f" (at {record.address})" if record.address else ""
-        raise WrongCluster(
+        raise NameTaken(
             f"the cluster already has a node {node}{where}: choose another name with --node; "
-            "if that node is dead, try again in a few seconds"
+            "if that node is dead, try again when its lease has ended"
         )
 
 

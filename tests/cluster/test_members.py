@@ -106,3 +106,11 @@ def test_replicated_tracker_file_is_readable_after_node_loss(nodes: NodeMaker, h
     for name in ("latest", "latest.tmp"):
         (two.path / name).write_text("anew")
     nodes.agree({"latest": b"anew", "latest.tmp": b"anew"})
+
+
+def test_the_name_of_a_live_node_is_refused(nodes: NodeMaker, short_lease: None) -> None:
+    first = nodes.add("a")
+    with pytest.raises(AssertionError, match="already has a node a"):
+        nodes.add("a")
+    (first.path / "f").write_bytes(b"x")
+    assert list(first.ask("nodes")["nodes"]) == ["a"]

@@ -132,7 +132,7 @@ class SeriesRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class RecoveryReport(msgspec.Struct, frozen=True):
-    """A finished recovery: the checkpoint *path* has returned, and *paths* are in the directory *folder*."""
+    """A finished recovery: the checkpoint *path* of *saved_ns* has returned, and *paths* are in *folder*."""
 
     at_ns: int
     series: str
@@ -140,6 +140,7 @@ class RecoveryReport(msgspec.Struct, frozen=True):
     path: str
     paths: tuple[str, ...]
     folder: str
+    saved_ns: int = 0
 
 
 class KeeperNotes(msgspec.Struct, omit_defaults=True):

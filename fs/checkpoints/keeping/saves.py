@@ -73,6 +73,11 @@ class Save:
     def last_ns(self) -> int:
         return max((file.mtime_ns for file in self.written.values()), default=0)
 
+    def is_below(self, path: str) -> bool:
+        """Returns whether all that the save has written, or is writing, lies at or below a path."""
+        keys = *self.written, *(writer.key for writer in self.listing.writing)
+        return all(f"{key}/".startswith(f"{path}/".lstrip("/")) for key in keys)
+
     def markers(self) -> set[str]:
         """Returns the final markers that this save has written, and not an earlier one under the same names."""
         first_ns = min((file.mtime_ns for file in self.written.values()), default=0)

@@ -288,7 +288,8 @@ class Keeper:
     async def accept(self, path: str, uid: int | None = None) -> bool:
         """Notes that a user has finished saving and deleting at or below a path. Returns whether that is news.
 
-        *uid*: only this user's series. A save of a silent node is not finished, whatever the user thinks.
+        *uid*: only this user's series. A save of a silent node is not finished, whatever the user thinks. Nor is one
+        with files beside the path: a user may wait for one checkpoint while the job saves the next.
         """
         await self.until_reviewed(path)
         found = [
@@ -301,8 +302,10 @@ class Keeper:
         now_ns = self.names.now_ns()
         for series in found:
             saves = series.history.since_complete()
-            is_complete = all(save.is_complete for save in saves)
-            if is_complete or not await self.site.find_silent(self._reviewer.writers(saves)):
+            unfinished = [save for save in saves if not save.is_complete]
+            if not all(save.is_below(path) for save in unfinished):
+                continue
+            if not unfinished or not await self.site.find_silent(self._reviewer.writers(saves)):
                 series.record = replace(series.record, accepted_ns=now_ns)
                 series.wake()
         await self.until_reviewed(path)

@@ -224,7 +224,9 @@ class Recoverer:
         path = first if place is None or place.group is None else place.group.entry
         aside = [*(entry.key.rstrip("/") for entry in plan.aside), *replaced][:MAX_LISTED]
         now_ns, name = self._names.now_ns(), series.record.name
-        return RecoveryReport(now_ns, name, plan.cause, path, tuple(aside), plan.folder)
+        return RecoveryReport(
+            now_ns, name, plan.cause, path, tuple(aside), plan.folder, plan.back.saved_ns
+        )
 
     def _report(self, series: KeptSeries, plan: Restoration, replaced: list[str]) -> RecoveryReport:
         notes, report = self._book.notes, self.describe(series, plan, replaced)

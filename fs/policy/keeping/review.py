@@ -48,7 +48,6 @@ class Reviewer:
     async def judge(self, series: KeptSeries, *, is_recovery: bool = False) -> None:
         """Reads a series if it has changed, and decides which saves are complete."""
         history, now_ns = series.history, self._names.now_ns()
-        accepted_ns = series.record.accepted_ns
         has_unread = any(tracker.text is None for tracker in series.trackers.values())
         if series.needs_listing or has_unread or is_recovery:
             if series.needs_listing:
@@ -58,6 +57,8 @@ class Reviewer:
             listings = await self._reader.listings(series, is_recovery=is_recovery)
             history.observe(listings, now_ns)
             await self.habits.learn_from_series(series)
+            _withdraw_acceptance(series)
+        accepted_ns = series.record.accepted_ns
         if is_recovery:
             files = [
                 each for save in history.current.values() for each in save.listing.files.values()
@@ -175,6 +176,15 @@ class Reviewer:
         if self._store is not None and (has_changed or (series.is_released and series.spared)):
             inos, series.spared = series.spared | {ino for ino, _ in before - kept}, set()
             self._store.on_change(series, inos)
+
+
+def _withdraw_acceptance(series: KeptSeries) -> None:
+    """Notes that a numbered save goes on although a user has waited for it: the wait fell between two of its files."""
+    for save in () if series.record.is_fixed else series.history.current.values():
+        is_accepted = 0 < save.last_ns <= series.record.accepted_ns
+        if is_accepted and save.listing.writing and not save.is_complete:
+            first_ns = min(file.mtime_ns for file in save.written.values())
+            series.record = replace(series.record, accepted_ns=max(0, first_ns - 1))
 
 
 def _is_used(series: KeptSeries) -> bool:

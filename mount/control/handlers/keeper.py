@@ -268,13 +268,15 @@ class KeeperCommands:
                 map(may_see, (report.path, *report.paths))
             ):
                 when = time.strftime("%H:%M:%S", time.localtime(report.at_ns / 1e9))
+                saved = time.strftime("%H:%M:%S", time.localtime(report.saved_ns / 1e9))
                 aside = (
                     f"; set aside in {report.folder}: {', '.join(report.paths)}"
                     if report.paths
                     else ""
                 )
                 found.append(
-                    f"recovery at {when} after {report.cause}: the job resumes from {report.path}{aside}"
+                    f"recovery at {when} after {report.cause}: the job resumes from {report.path}, "
+                    f"saved at {saved}{aside}"
                 )
         earlier = self.notes.reports[:-MAX_WARNINGS]
         if more := sum(time.time() - report.at_ns / 1e9 < SHOWN_S for report in earlier):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
+import logging
 import socket
 from dataclasses import dataclass, replace
 from functools import partial
@@ -32,7 +33,7 @@ from mount.system.run_dir import loopback_secret
 from mount.upgrade.cluster import convert_cluster
 from replicator.cluster_state import ClusterState, Identity
 from replicator.etcd import GIVE_UP_S, Etcd, Unavailable
-from replicator.joining import JoinRequest, OutdatedCluster, join
+from replicator.joining import JoinRequest, NameTaken, OutdatedCluster, join
 from replicator.schema import prefix_of
 from replicator.transport.link import Credentials
 from replicator.transport.loopback import LoopbackSecret
@@ -40,6 +41,9 @@ from replicator.transport.tls import TlsContexts
 from replicator.uploads.bucket_import import Importer
 from replicator.uploads.leader import agree_on_store
 
+log = logging.getLogger("ckptfs.cluster")
+
+NAME_POLL_S, LEASE_MARGIN_S = 0.25, 3.0  # etcd ends a lease late, more so after an election
 JOIN_TIMEOUT_S = 10.0  # many nodes may start at once, and etcd may elect a leader
 BACKLOG = 128
 
@@ -107,7 +111,7 @@ async def _join(resources: Resources, request: JoinRequest, rules: ClusterRules)
     is_member = state.identity() is not None  # then it can continue alone
     etcd = _connect(resources.settings, give_up_s=GIVE_UP_S if is_member else JOIN_TIMEOUT_S)
     try:
-        identity = await join(etcd, index, state, request)
+        identity = await _join_when_free(etcd, resources, request)
     except OutdatedCluster:
         await convert_cluster(etcd, resources.on_progress)
         identity = await join(etcd, index, state, request)
@@ -118,6 +122,21 @@ async def _join(resources: Resources, request: JoinRequest, rules: ClusterRules)
         if not is_member:
             raise
     return identity
+
+
+async def _join_when_free(etcd: Etcd, resources: Resources, request: JoinRequest) -> Identity:
+    """Joins. If the name is taken, waits for one lease: this node may replace one that has just died."""
+    state, wait_s = ClusterState(resources.index), resources.settings.lease_s + LEASE_MARGIN_S
+    for attempt in range(int(wait_s / NAME_POLL_S)):
+        with contextlib.suppress(NameTaken):
+            return await join(etcd, resources.index, state, request)
+        if not attempt:
+            log.info(
+                "waiting up to %.0f s for the lease of the previous node %s", wait_s, request.node
+            )
+        resources.on_progress()
+        await trio.sleep(NAME_POLL_S)
+    return await join(etcd, resources.index, state, request)
 
 
 async def require_same_store(etcd: Etcd, store: ObjectStore | None) -> None:

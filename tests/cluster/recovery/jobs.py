@@ -119,5 +119,7 @@ def resume_all(mounts):
     return {job.resume([mount.path for mount in mounts]) for job in JOBS}
 
 
-def wait(mount, until="durable"):
-    mount.cli("wait", str(mount.path), "--until", until, "--timeout", "60s", "-q", timeout=80)
+def wait(mount, until="durable", path=""):
+    mount.cli(
+        "wait", str(mount.path / path), "--until", until, "--timeout", "60s", "-q", timeout=80
+    )

@@ -1,5 +1,6 @@
 """After the loss of a node, unchanged jobs find one whole save."""
 
+import contextlib
 import errno
 import os
 import shutil
@@ -150,6 +151,28 @@ def test_a_save_that_nobody_finishes_is_set_aside_later(nodes):
     two.kill_supervisor()
     wait_for_recovery(one)
     assert Numbered().resume(ranks) == 1
+
+
+def test_a_wait_during_a_save_does_not_confirm_it(nodes):
+    """One run is awaited between the files of its ranks, and of another only the previous checkpoint."""
+    nodes.settings = SHORT_LEASE
+    one, two = map(nodes.add, "ab")
+    ranks, jobs = [one.path, two.path], [Numbered(), Numbered()]
+    jobs[1].name = "other"
+    for step in (1, 2):
+        for job in jobs:
+            job.save(ranks, step, finishes=step == 1)
+        wait(one, "replicated", "" if step == 1 else "other")
+    late = [open(two.path / job.name / "step_2/rank_1.pt", "wb") for job in jobs]  # noqa: SIM115
+    wait_until(lambda: len(one.ask("checkpoints")["writing"]) == 2, 20, "the marks")
+    wait(one, "replicated", "numbered/step_1")
+    two.kill_supervisor()
+    for file in late:
+        with contextlib.suppress(OSError):
+            file.close()
+    ranks[1] = nodes.add("b").path  # while the dead node still has this name
+    wait_for_recovery(one)
+    assert [job.resume(ranks) for job in jobs] == [1, 1]
 
 
 def test_without_a_whole_checkpoint_the_log_says_why(nodes):
