@@ -3,6 +3,8 @@
 Invariants:
 - A node is late while a call to it is overdue, and no call has received a byte from it for LATE_S. So a node on a
   slow link is not late, and a node stops being late with its next byte.
+- After a slow answer of any node, all get more time for a while. Otherwise the readers of a busy cluster would take
+  each other for silent, and all turn to the source.
 - Lateness ends no call. It only makes readers prefer other copies.
 - Only nodes with running calls use memory.
 """
@@ -15,6 +17,7 @@ import time
 from collections.abc import Callable, Iterator
 
 LATE_S = 0.5  # longer than a TCP retransmission (0.2 s), or a long step of a busy worker
+MAX_LATE_S, SLOW_FACTOR, REMEMBER_S = 2.0, 3, 10.0
 
 
 class Lateness:
@@ -25,6 +28,7 @@ class Lateness:
         self._lock = threading.Lock()
         self._due_s: dict[str, list[float]] = {}
         self._heard_s: dict[str, float] = {}
+        self._slowest = 0.0, 0.0  # the longest recent silence before an answer, and its end
 
     @contextlib.contextmanager
     def expect_answer(self, node: str, work_s: float) -> Iterator[None]:
@@ -45,11 +49,23 @@ class Lateness:
         """Records that bytes have arrived from a node."""
         with self._lock:
             if node in self._due_s:
+                silence_s = self._silence_s(node)
+                if silence_s > self._slowest_s():
+                    self._slowest = silence_s, self._now_s()
                 self._heard_s[node] = self._now_s()
+
+    def _silence_s(self, node: str) -> float:
+        due_s = min(self._due_s[node])
+        return self._now_s() - max(due_s, self._heard_s.get(node, due_s))
+
+    def _slowest_s(self) -> float:
+        silence_s, at_s = self._slowest
+        return silence_s if self._now_s() < at_s + REMEMBER_S else 0.0
 
     def is_late(self, node: str) -> bool:
         with self._lock:
             if node not in self._due_s:
                 return False
-            due_s = min(self._due_s[node])
-            return self._now_s() > max(due_s, self._heard_s.get(node, due_s)) + LATE_S
+            return self._silence_s(node) > max(
+                LATE_S, min(MAX_LATE_S, SLOW_FACTOR * self._slowest_s())
+            )

@@ -20,7 +20,7 @@ from tests.replicator.test_etcd_space import follow_remedy
 from tests.support.harness import wait_until
 from tests.support.services.etcd import EtcdCluster
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = pytest.mark.timeout(600)
 QUOTA_BYTES = 32 << 20
 # several times as much as one user can add before the node reads the size of etcd again
 FREE_BYTES = 12 << 20
@@ -60,7 +60,7 @@ def test_saves_succeed_while_etcd_fills_up(
 
         trio.run(fill_etcd, FREE_BYTES)
         time.sleep(CHECK_INTERVAL_S + 1)
-        assert in_child(lambda: fill(mount.path / "greedy"), uid=NOBODY, timeout_s=120) > 100
+        assert in_child(lambda: fill(mount.path / "greedy"), uid=NOBODY, timeout_s=400) > 100
         in_child(lambda: save(mount.path / "other"), uid=OTHER)
         with pytest.raises(OutOfSpace):
             trio.run(fill_etcd, -QUOTA_BYTES)

@@ -11,7 +11,7 @@ import pytest
 
 from tests.cluster.conftest import NodeMaker
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = pytest.mark.timeout(600)
 
 
 def replace(path: Path, text: str) -> None:

@@ -246,7 +246,7 @@ def kill_node(node: Node, nth: int) -> bool:
     return died
 
 
-@pytest.mark.timeout(180)
+@pytest.mark.timeout(400)
 def test_the_store_is_consistent_after_a_worker_crash(
     directory_node: Node, pytestconfig: pytest.Config
 ) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from replicator.transport.lateness import LATE_S, Lateness
+from replicator.transport.lateness import LATE_S, MAX_LATE_S, REMEMBER_S, Lateness
 
 
 def test_node_is_late_only_while_it_sends_nothing() -> None:
@@ -15,7 +15,7 @@ def test_node_is_late_only_while_it_sends_nothing() -> None:
             clock.now_s += 0.9 * LATE_S
             assert not lateness.is_late("a")
             lateness.note_bytes("a")
-        clock.now_s += 1.1 * LATE_S
+        clock.now_s += 1.1 * MAX_LATE_S
         with lateness.expect_answer("a", 0.0):
             assert lateness.is_late("a"), "a new call hides the silence"
         assert not lateness.is_late("b")
@@ -33,3 +33,21 @@ def test_node_is_not_late_while_it_may_be_working() -> None:
         assert not lateness.is_late("a")
         clock.now_s += 1.1 * LATE_S
         assert lateness.is_late("a")
+
+
+def test_a_slow_answer_gives_all_nodes_more_time_for_a_while() -> None:
+    clock = SimpleNamespace(now_s=0.0)
+    lateness = Lateness(lambda: clock.now_s)
+
+    def is_late_after(silence_s: float) -> bool:
+        with lateness.expect_answer("b", 0.0):
+            clock.now_s += silence_s
+            return lateness.is_late("b")
+
+    with lateness.expect_answer("a", 0.0):
+        clock.now_s += 9.0
+        lateness.note_bytes("a")
+    assert not is_late_after(0.9 * MAX_LATE_S)
+    assert is_late_after(1.1 * MAX_LATE_S)
+    clock.now_s += REMEMBER_S
+    assert is_late_after(1.1 * LATE_S)

@@ -32,6 +32,7 @@ from replicator.cluster_state import ClusterState, Identity
 from replicator.etcd import Etcd
 from replicator.metadata.records import Found, Record, encode, name_key
 from replicator.schema import NodeRecord
+from replicator.transport import lateness
 from tests.support.nodes.durable_node import resources_of
 from tests.support.nodes.fetch_node import with_finder
 from tests.support.nodes.offline_nodes import access_of
@@ -57,6 +58,7 @@ class Spec(msgspec.Struct, frozen=True):
     endpoint: str = ""
     bucket: str = ""
     etag: str = ""
+    late_s: float = lateness.LATE_S
 
 
 class Result(msgspec.Struct, frozen=True):
@@ -162,6 +164,7 @@ def main() -> None:
     logging.basicConfig(format=f"%(relativeCreated)d {sys.argv[2]}: %(message)s")
     logging.getLogger("ckptfs").setLevel(logging.DEBUG)
     spec = msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=Spec)
+    lateness.LATE_S = spec.late_s
     with tempfile.TemporaryDirectory(dir=Path(sys.argv[1]).parent) as directory:
         node = ReadingNode(Path(directory), spec, sys.argv[2])
         trio.run(_serve, node)
