@@ -73,7 +73,7 @@ _RACE, _TINY_RACE = (
     "--mib 8 --files 9 --rounds 1",
 )
 PARTS = {
-    "race": Part(f"{_RACE} --rounds 3", _TINY_RACE, limit_s=600),
+    "race": Part(f"{_RACE} --rounds 2", _TINY_RACE, limit_s=600),
     "race_distant": Part(f"{_RACE} --rounds 2 --distant", _TINY_RACE, limit_s=600),
     "stall": Part(
         f"python examples/stall_and_goodput.py /ckpt --size-mib 1024 --saves 7 --png {CHART}",

@@ -83,13 +83,15 @@ class Race:
         mounting_s = time.monotonic() - mounting_s
         touch_memory(4 * self._mib << 20)
         began_s, ended_s = self._do("load", reader.path / "large")
-        small = self._save(writer, "save_small", "small", system.is_durable)
-        names = STALL, SAFE, DURABLE, SMALL_STALL, SMALL_DURABLE, LOAD, MOUNTING
-        return dict(zip(names, (*large, *small, ended_s - began_s, mounting_s), strict=True))
+        values = *large, ended_s - began_s, mounting_s
+        results = dict(zip((STALL, SAFE, DURABLE, LOAD, MOUNTING), values, strict=True))
+        if system.saves_small_files:
+            small = self._save(writer, "save_small", "small", system.is_durable)
+            results |= zip((SMALL_STALL, SMALL_DURABLE), small, strict=True)
+        return results
 
     def _recover(self, system, number):
         writer = system.start()
-        touch_memory(8 * self._mib << 20)
         self._save(writer, "save", "large", system.is_safe)
         began_s = time.monotonic()
         writer.signal(number)
@@ -108,7 +110,9 @@ def measure(names, rounds, mib, files, is_distant, progress):
         stack.callback(harness.close_all)
         lab, race = Lab(stack, is_distant=is_distant), Race(stack, mib, files)
         for scenario in [race.without_failure, race.killed, race.silent] * rounds:
-            for name in random.sample(names, len(names)):
+            is_failure = scenario != race.without_failure
+            wanted = [name for name in names if SYSTEMS[name].loses_nodes or not is_failure]
+            for name in random.sample(wanted, len(wanted)):
                 progress(f"{name}: {scenario.__name__}")
                 with contextlib.closing(SYSTEMS[name](lab)) as system:
                     for row, value in scenario(system).items():

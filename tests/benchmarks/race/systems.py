@@ -13,6 +13,7 @@ class System:
     """One filesystem on a new bucket. *programs* must be installed."""
 
     programs = ()
+    saves_small_files = loses_nodes = True  # whether it takes part in these measurements
 
     def __init__(self, lab):
         self.lab, self.bucket, self.machines = lab, lab.rgw.new_bucket(), []
@@ -86,6 +87,7 @@ class CkptfsPlain(Ckptfs):
 class CkptfsAlone(Ckptfs):
     options = ("--require-passthrough", "--replicas", "0")
     is_safe = System.is_safe
+    loses_nodes = False
 
 
 class Juicefs(System):
@@ -135,6 +137,7 @@ class Rclone(System):
 
 class S3fs(System):
     programs = ("s3fs",)
+    saves_small_files = False  # that takes minutes
 
     def mount(self, machine):
         options = (
