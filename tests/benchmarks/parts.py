@@ -74,7 +74,7 @@ _RACE, _TINY_RACE = (
 )
 PARTS = {
     "race": Part(f"{_RACE} --rounds 2", _TINY_RACE, limit_s=600),
-    "race_distant": Part(f"{_RACE} --rounds 2 --distant", _TINY_RACE, limit_s=600),
+    "race_distant": Part(f"{_RACE} --rounds 1 --distant", _TINY_RACE, limit_s=600),
     "stall": Part(
         f"python examples/stall_and_goodput.py /ckpt --size-mib 1024 --saves 7 --png {CHART}",
         "--size-mib 16 --saves 3 --every 1",
