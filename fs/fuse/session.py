@@ -230,9 +230,8 @@ class Session:
         for _ in range(64):
             if not self._features.resend and self._table.has_unanswered():
                 self._suspend_last()
-            began_s = (
-                time.monotonic()
-            )  # reading a write from the device takes as long as executing it
+            # reading a write from the device takes as long as executing it
+            began_s = time.monotonic()
             try:
                 size = os.readv(self._device_fd, [self._table.request])
             except BlockingIOError:

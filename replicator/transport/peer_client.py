@@ -44,9 +44,8 @@ from replicator.transport.messages import (
 from replicator.transport.tls import TlsContexts, names_of
 
 CALL_S = 10.0  # time limit for an answer, and for the next bytes of a body
-BLOCK_WAIT_S = (
-    2.0  # a node answers AwaitBlock after this time, if it is still downloading the block
-)
+# a node answers AwaitBlock after this time, if it is still downloading the block
+BLOCK_WAIT_S = 2.0
 MIN_BYTES_PER_S = 32 << 10  # for a whole body that no other node has
 UPLOAD_S = 600.0  # time limit for the upload of one part by another node
 TCP_CONNECT_S = 2.0  # the kernel tries again after 1 s, and then only after 3 s
