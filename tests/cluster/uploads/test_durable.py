@@ -628,19 +628,26 @@ def test_uploads_continue_after_an_etcd_outage(nodes_own_etcd: NodeMaker, store:
         wait_durable(mount)
 
 
-def test_objects_deleted_by_hand_are_uploaded_again(nodes: NodeMaker, store: Path) -> None:
-    """Either the upload leader or another node notices the loss."""
+@pytest.mark.parametrize("publishes", [True, False])
+def test_objects_deleted_by_hand_are_uploaded_again(
+    nodes: NodeMaker, store: Path, publishes: bool
+) -> None:
+    """Either the upload leader or another node notices the loss.
+
+    Only a cluster's first loss is sure to be noticed by `evict`: it makes the leader check all objects.
+    """
     one, two = nodes.add("a"), nodes.add("b")
     data = os.urandom(100_000)
     for name in ("f", "g"):
         (one.path / name).write_bytes(data)
     wait_durable(one, one.path)
     wait_durable(two, two.path)
-    for mount in (one, two):
-        (store / "f").unlink()
-        assert mount.cli("evict", str(mount.path / "f"), check=False).returncode == 1
-        wait_until(lambda: (store / "f").exists(), 20, "uploaded again")
-        wait_durable(mount, mount.path / "f")
+    mount = one if publishes == (leader_of(one) == "a") else two
+    mount.cli("prefetch", str(mount.path / "f"))
+    (store / "f").unlink()
+    assert mount.cli("evict", str(mount.path / "f"), check=False).returncode == 1
+    wait_until(lambda: (store / "f").exists(), 20, "uploaded again")
+    wait_durable(mount, mount.path / "f")
     (store / "g").unlink()
     wait_durable(two, two.path / "g")
     assert (store / "g").read_bytes() == data
