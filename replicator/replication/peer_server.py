@@ -310,7 +310,7 @@ class PeerServer:
             digests = self._known_digests(ino, version)
         if digests is None:
             raise Refused("its checksums are not known yet", retry=True)
-        return messages.Description(*digests)
+        return messages.Description(digests.size, digests.block_bytes, digests.blocks)
 
     async def _compute_digests(self, ino: int, version: int) -> None:
         """Waits until the checksums of a file are computed.
