@@ -190,6 +190,7 @@ async def _serve(
         nursery.start_soon(_sweep, parts, run_dir)
         nursery.start_soon(vfs.unclosed.run)
         gc.freeze()  # a full collection would examine the clients of etcd and S3 for 40 ms
+        gc.set_threshold(*GC_THRESHOLDS)
         # a catalog that never waits is faster with a single task
         await pyfuse3.main(max_tasks=MAX_WAITING if vfs.catalog.may_wait else 1)
         await mount.leave()
@@ -262,9 +263,7 @@ def main() -> None:
     import_stages(arguments["settings"])
     if not arguments.get("is_first"):
         _exit_unless_compatible(arguments, link)
-    gc.collect()
     gc.freeze()
-    gc.set_threshold(*GC_THRESHOLDS)
     link.report_standby()
     message, _ = link.wait_for("open")
     fault = no_fault  # replaced by crash tests

@@ -8,11 +8,14 @@ execute it as the user who mounts, often root. Uses the standard library only.
 
 from __future__ import annotations
 
+import gc
 import importlib
 import os
 import sys
 
 PACKAGES = os.path.abspath(f"{__file__}/../../..")
+# New objects between two garbage collections. Imports create many objects and little garbage.
+GC_THRESHOLD = 200_000
 
 
 def command(module: str, *arguments: str) -> list[str]:
@@ -22,6 +25,7 @@ def command(module: str, *arguments: str) -> list[str]:
 
 def run(module: str) -> None:
     """Exits with the result of *module*'s main(), or with one line that names a missing or broken library."""
+    gc.set_threshold(GC_THRESHOLD)
     try:
         main = importlib.import_module(module).main
     except ModuleNotFoundError as error:

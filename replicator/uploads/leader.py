@@ -23,6 +23,7 @@ import trio
 
 from fs.errors import CkptfsError
 from fs.metadata.object_table import StoredObject
+from fs.policy.keeping.book import Signal
 from fs.threads import let_others_run
 from fs.upload.publisher import Publisher
 from replicator.etcd import RETRY_S, Etcd, EtcdError, Kv, Txn, Unavailable, below, follow
@@ -94,6 +95,7 @@ class Leader:
         self._has_ended.set()
         self.term = 0  # how often this node was elected
         self.needs_names = False
+        self.changed = Signal()  # sent when another node publishes, or this one needs the names
         self.has_memory_pressure = False
         self.is_draining = False
 
@@ -102,6 +104,7 @@ class Leader:
 
         async def on_change(kvs: list[Kv], snapshot_revision: int) -> None:
             self._writer = kvs[-1].value if kvs else None
+            self.changed.send()
 
         await follow(self._etcd, WRITER_KEY, on_change)
 
@@ -146,11 +149,13 @@ class Leader:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._follow_objects, object_key(self._arena))
             while not self._is_elected():
+                changed = self.changed.next
                 try:
                     await self._try_election()
                 except EtcdError:
                     await trio.sleep(ELECTION_RETRY_S)
-                await trio.sleep(POLL_S)
+                with trio.move_on_after(POLL_S):
+                    await changed.wait()
             nursery.cancel_scope.cancel()
 
     def _is_elected(self) -> bool:
@@ -222,6 +227,7 @@ class Leader:
     async def _publish(self) -> None:
         """Publishes as the elected node until the term ends. Raises EtcdError."""
         self.needs_names = True
+        self.changed.send()
         if self._predecessor_died:
             log.warning("the node that published to the object store has died; taking over")
             await trio.sleep(self._lease_s)

@@ -44,7 +44,8 @@ class Election:
     async def follow_names(self, leaving: trio.Event) -> None:
         """Follows all names on one node, which publishes them or can restore them if etcd loses them."""
         while True:
-            await trio.sleep(FOLLOW_CHECK_S)
+            with trio.move_on_after(FOLLOW_CHECK_S):
+                await (trio.Event() if self._leader is None else self._leader.changed.next).wait()
             if not self._needs_names():
                 continue
             async with trio.open_nursery() as nursery:

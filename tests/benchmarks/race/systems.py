@@ -3,8 +3,8 @@
 import os
 import re
 import subprocess
-import sys
 
+from mount.system import isolated
 from tests.benchmarks.race.lab import NODES, Machine, wait_for_port
 from tests.support.services.rgw import free_ports
 
@@ -68,7 +68,7 @@ class Ckptfs(System):
     def mount(self, machine):
         lab, name = self.lab, NODES[len(self.machines) - 1]
         machine.mount(
-            sys.executable, "-m", "mount.cli.main", "mount", machine.path, "--foreground", "--size", "4GiB",
+            *isolated.command("mount.cli.main"), "mount", machine.path, "--foreground", "--size", "4GiB",
             "--cluster", f"{lab.etcd.url}/{self.bucket}", "--node", name, "--tls", lab.certificates / name,
             "--durable", f"s3://{self.bucket}", "--s3-endpoint", lab.endpoint, *self.options,
             env=lab.env | {"AWS_CA_BUNDLE": str(lab.authority)},

@@ -12,7 +12,7 @@ from mount.cli.checkpoints import latest, ls
 from mount.daemon import supervisor, worker
 from mount.daemon.cluster import node
 from mount.daemon.parts import durable_mount
-from tests.support.forking import forked_daemons
+from tests.support.forking import forked_daemons, s3_models
 
 # imported before the fork
 _ = (
@@ -23,6 +23,7 @@ _ = (
     pending_uploads,
     status,
     node,
+    s3_models,
     durable_mount,
     supervisor,
     worker,

@@ -14,11 +14,11 @@ from mount.cli import mount, status
 from mount.daemon import supervisor, worker
 from mount.daemon.cluster import node
 from mount.daemon.parts import durable_mount
-from tests.support.forking import forked_daemons
+from tests.support.forking import forked_daemons, s3_models
 from tests.support.harness import RUN_CKPTFS
 
 # imported before the fork
-_ = mount, status, node, durable_mount, supervisor, worker, forked_daemons
+_ = mount, status, node, durable_mount, supervisor, worker, forked_daemons, s3_models
 
 CLONE_NEWNET = 0x40000000
 
