@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 import stat
 import threading
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple, Protocol
 
@@ -141,27 +141,27 @@ class ObjectRecords(Protocol):
         """Uploads a file whose object is missing."""
 
 
-class ObjectCheck:
-    """Checks the objects recorded in *transfer*.
+class StoreActivity(Protocol):
+    """The requests of this node to the object store."""
 
-    - *is_pending* returns whether a change of a key is in progress, which makes the store's answer meaningless.
-    - *refusals* returns how many requests the store has refused so far.
-    """
+    def is_changing(self, key: str) -> bool:
+        """Returns whether a change of a key is in progress, which makes the store's answer meaningless."""
+
+    def refusals(self) -> int:
+        """Returns how many requests the store has refused so far."""
+
+
+class ObjectCheck:
+    """Checks the objects recorded in *transfer*."""
 
     def __init__(
-        self,
-        transfer: TransferContext,
-        records: ObjectRecords,
-        *,
-        is_pending: Callable[[str], bool],
-        refusals: Callable[[], int],
+        self, transfer: TransferContext, records: ObjectRecords, activity: StoreActivity
     ) -> None:
         self._store = transfer.store
         self._transfer = transfer
         self._objects = transfer.objects
-        self._is_pending = is_pending
+        self._activity = activity
         self._records = records
-        self._refusals = refusals
         self._trusts_until_s = float("-inf")
         self._timeout_s = ANSWER_TIMEOUT_S
         self._is_due = False  # an object was missing, so others may be missing too
@@ -171,7 +171,9 @@ class ObjectCheck:
     async def check(self, objects: Collection[StoredObject]) -> CheckResult:
         """Checks objects in the store. Missing ones are uploaded again if a node has their contents."""
         checked = CheckResult(set(), {})
-        wanted = [found for found in objects if found.etag and not self._is_pending(found.key)]
+        wanted = [
+            found for found in objects if found.etag and not self._activity.is_changing(found.key)
+        ]
         for start in range(0, len(wanted), OBJECTS_AT_ONCE):
             batch = wanted[start : start + OBJECTS_AT_ONCE]
             answers = await run_in_thread(find_changed, self._store, batch, abandon_on_cancel=True)
@@ -185,7 +187,7 @@ class ObjectCheck:
         """Adds an answer of `find_changed` to *checked*, and uploads the object again if it is missing."""
         if answer is None:
             self._lost.pop(found.key, None)
-        elif self._objects.get(found.key) != found or self._is_pending(found.key):
+        elif self._objects.get(found.key) != found or self._activity.is_changing(found.key):
             return  # the file changed during the request
         elif isinstance(answer, ObjectInfo) and has_same_contents(self._objects, found, answer):
             self._lost.pop(found.key, None)
@@ -284,14 +286,14 @@ class ObjectCheck:
 
     async def run(self) -> None:
         """Checks all objects whenever one was missing or the store refused a request (for example: no such bucket)."""
-        refusals = self._refusals()
+        refusals = self._activity.refusals()
         while True:
             await trio.sleep(POLL_INTERVAL_S)
             if not self._records.is_publisher() or (
-                not self._is_due and self._refusals() == refusals
+                not self._is_due and self._activity.refusals() == refusals
             ):
                 continue
-            refusals, self._is_due = self._refusals(), False
+            refusals, self._is_due = self._activity.refusals(), False
             began_s = trio.current_time()
             if await self._check_all():
                 await trio.sleep(CHECK_PAUSE_FACTOR * (trio.current_time() - began_s))

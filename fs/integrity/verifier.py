@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Protocol
 
 import trio
 
@@ -58,23 +59,28 @@ class StoredFiles:
     store: ObjectStore
 
 
-class Verifier:
-    """Verifies the copies of files in memory and in the object store.
+class CopyStates(Protocol):
+    """Knows the copies of files that are not on this node."""
 
-    *is_clean* returns whether an inode has no pending uploads, *is_remote* whether another node has the file.
-    """
+    def is_clean(self, ino: int) -> bool:
+        """Returns whether an inode has no pending uploads."""
+
+    def is_remote(self, ino: int) -> bool:
+        """Returns whether another node has the file."""
+
+
+class Verifier:
+    """Verifies the copies of files in memory and in the object store."""
 
     def __init__(
         self,
         transfer: TransferContext | StoredFiles,
-        is_clean: Callable[[int], bool],
-        is_remote: Callable[[int], bool] = lambda ino: False,
+        copies: CopyStates,
         *,
         timeout_s: float = 60.0,
     ) -> None:
         self._transfer = transfer
-        self._is_clean = is_clean
-        self._is_remote = is_remote
+        self._copies = copies
         self._client = RetryingClient(transfer.store, concurrency=REQUESTS, timeout_s=timeout_s)
         self._hashing = trio.CapacityLimiter(2)
 
@@ -126,7 +132,7 @@ class Verifier:
         if not objects:
             if attr.cached or not attr.size:
                 results.append((OK, "not uploaded"))
-            elif self._is_remote(attr.ino):
+            elif self._copies.is_remote(attr.ino):
                 results.append((REMOTE, "only other nodes have it"))
             else:
                 results.append((DAMAGED, "no copy exists"))
@@ -134,7 +140,7 @@ class Verifier:
         is_object_wrong = DAMAGED in (outcome for outcome, _ in results[attr.cached :])
         if self._current_objects(attr) != objects:
             raise FileChanged
-        if is_object_wrong and not self._is_clean(attr.ino):
+        if is_object_wrong and not self._copies.is_clean(attr.ino):
             raise FileChanged  # it is being uploaded
         worst = min((outcome for outcome, _ in results), key=(DAMAGED, UNKNOWN, REMOTE, OK).index)
         return Finding(worst, "; ".join(text for _, text in results if text))

@@ -23,7 +23,8 @@ from __future__ import annotations
 import errno
 import logging
 import stat
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
+from typing import Protocol
 
 import trio
 
@@ -47,13 +48,23 @@ MAX_READ_AHEAD_DIRECTORIES = 64
 NEW_NAME_WAIT_S = 2.0
 
 
+class BucketOwner(Protocol):
+    """The mount of a BucketCatalog."""
+
+    def note(self, attr: Attr) -> None:
+        """Records that an inode must be uploaded."""
+
+    def creates(self, request: int, name: bytes) -> bool:
+        """Returns whether a lookup belongs to a system call that creates this name."""
+
+    def has_outage(self) -> bool:
+        """Returns whether the store is known to be unreachable."""
+
+
 class BucketCatalog:
     """Reads the names and metadata for an operation from the object store. Then the local catalog executes it.
 
-    *note*: records that an inode must be uploaded.
-    *creates*: whether a lookup (by its request number) belongs to a system call that creates this name.
     *timeout_s*: how long one operation retries if the store does not answer.
-    *is_offline*: returns whether the store is known to be unreachable.
     """
 
     may_wait = True
@@ -65,25 +76,22 @@ class BucketCatalog:
         objects: ObjectTable,
         paths: ObjectKeys,
         store: ObjectStore,
-        note: Callable[[Attr], None],
-        creates: Callable[[int, bytes], bool],
+        owner: BucketOwner,
         *,
         timeout_s: float = 60.0,
-        is_offline: Callable[[], bool] = lambda: False,
     ) -> None:
         self.cache_timeout_s = local.cache_timeout_s
         self._local = local
         self._index = index = local.index
         self._store = store
-        self._state = BucketState(index, objects, paths, note)
+        self._state = BucketState(index, objects, paths, owner.note)
         client = RetryingClient(store, concurrency=CONCURRENCY, timeout_s=timeout_s)
         self._listing = BucketListing(index, paths, store, self._state, client)
         self._denied: set[int] = set()
         self._last_cookies: dict[int, int] = {}  # of the last entry looked up in each directory
         self._reading_ahead: set[int] = set()
         self._nursery: trio.Nursery | None = None
-        self._is_offline = is_offline
-        self._creates = creates
+        self._owner = owner
         # these need nothing from the store
         self.scan, self.set_attr, self.set_xattr = local.scan, local.set_attr, local.set_xattr
         self.is_published, self.load_op_result = local.is_published, local.load_op_result
@@ -128,7 +136,9 @@ class BucketCatalog:
         if found is not None and not found.is_provisional:
             return found
         if not self._is_resolved(parent, name):
-            if self._creates(request, name) and not await self._resolve_new_name(parent, name):
+            if self._owner.creates(request, name) and not await self._resolve_new_name(
+                parent, name
+            ):
                 # an exception, so that the kernel does not cache the result
                 raise not_found("the object store does not answer whether this name exists")
             self._read_ahead(parent, name)
@@ -292,7 +302,7 @@ class BucketCatalog:
             await self._resolve(parent, name, check_empty=True)
         if self._is_resolved(parent, name):
             return True
-        if not self._is_offline():
+        if not self._owner.has_outage():
             with trio.move_on_after(NEW_NAME_WAIT_S):
                 try:
                     await self._resolve(parent, name, check_empty=True)
@@ -305,7 +315,7 @@ class BucketCatalog:
     def _needs_listing(self, ino: int) -> bool:
         """Returns whether a directory must be listed before its names are known."""
         return self._state.is_listing_pending(ino) and not (
-            self._is_offline() and self._state.was_made_offline(ino)
+            self._owner.has_outage() and self._state.was_made_offline(ino)
         )
 
     def _is_resolved(self, parent: int, name: bytes, *, check_empty: bool = False) -> bool:

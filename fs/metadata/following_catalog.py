@@ -42,6 +42,19 @@ OUTAGE_PAUSE_S = 10.0  # and for this long without asking
 NEVER_S = float("-inf")
 
 
+class _Reader:
+    """Implements fs.metadata.bucket_catalog.BucketOwner for a mount that changes nothing."""
+
+    def note(self, attr: Attr) -> None:
+        pass
+
+    def creates(self, request: int, name: bytes) -> bool:
+        return False
+
+    def has_outage(self) -> bool:
+        return False
+
+
 class FollowingCatalog(BucketCatalog):
     """Shows the objects of *store*. *on_removed* frees an inode that has lost its name."""
 
@@ -55,15 +68,7 @@ class FollowingCatalog(BucketCatalog):
         *,
         timeout_s: float = 60.0,
     ) -> None:
-        super().__init__(
-            local,
-            objects,
-            paths,
-            store,
-            lambda attr: None,
-            lambda request, name: False,
-            timeout_s=timeout_s,
-        )
+        super().__init__(local, objects, paths, store, _Reader(), timeout_s=timeout_s)
         self.cache_timeout_s = 0.0
         self._objects = objects
         self._paths = paths

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Awaitable, Callable
+from typing import Protocol
 
 import msgspec
 import trio
@@ -32,25 +32,26 @@ QUIET_NS = 5 * 10**9
 NOTE = "outside_writers"
 
 
+class FileHandles(Protocol):
+    """The operations of the vfs that close a file."""
+
+    async def flush(self, fh: int) -> None: ...
+
+    async def release(self, fh: int) -> None: ...
+
+
 class UnclosedFiles:
-    """Watches the files in *open_files*. *flush* and *release* are those of the vfs, and take a file handle.
+    """Watches the files in *open_files*.
 
     *has_copies*: whether files are replicated or uploaded. If not, logs need no versions.
     """
 
     def __init__(
-        self,
-        index: Index,
-        open_files: OpenFiles,
-        flush: Callable[[int], Awaitable[None]],
-        release: Callable[[int], Awaitable[None]],
-        *,
-        has_copies: bool,
+        self, index: Index, open_files: OpenFiles, handles: FileHandles, *, has_copies: bool
     ) -> None:
         self._index = index
         self._open_files = open_files
-        self._flush = flush
-        self._release = release
+        self._handles = handles
         self._has_copies = has_copies
         self._paths = ObjectKeys(index)
         self._due_s: dict[tuple[int, int], float] = {}  # changed logs, by inode and version
@@ -105,7 +106,7 @@ class UnclosedFiles:
             if ino in logs and self._open_files.has_writers(ino) and self.is_log(ino):
                 self._due_s.pop((ino, version), None)
                 try:
-                    await self._flush(ino | FH_WRITABLE)
+                    await self._handles.flush(ino | FH_WRITABLE)
                 except OSError as error:
                     log.warning("cannot record new lines of inode %d, will retry: %s", ino, error)
 
@@ -152,7 +153,7 @@ class UnclosedFiles:
                 break  # another task has released them
             with trio.CancelScope(shield=True):
                 try:
-                    await self._release(self._failed.pop(0))
+                    await self._handles.release(self._failed.pop(0))
                 except OSError as error:  # the vfs has called `release_later` again
                     log.debug("cannot close a file, will retry: %s", error)
         if len(self.outside) < len(watched) and not self._failed:

@@ -110,9 +110,7 @@ class Vfs:
         self._cache = cache
         self.virtual_xattrs = virtual_xattrs or VirtualXattrs(index, open_files, None, None)
         self._copies = copies
-        self.unclosed = UnclosedFiles(
-            index, open_files, self.flush, self.release, has_copies=cache is not None
-        )
+        self.unclosed = UnclosedFiles(index, open_files, self, has_copies=cache is not None)
         self._orphans = Orphans(index, open_files, fault)
         self._listings: OrderedDict[tuple[int, int], tuple[int, list[DirEntry]]] = OrderedDict()
 

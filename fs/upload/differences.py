@@ -164,14 +164,7 @@ class Differences:
         self.saving: Counter[str] = Counter()  # files with new contents, by checkpoint
         self._replacing: Counter[str] = Counter()  # the same without directories
         self._deleting: Counter[str] = Counter()  # deletions that are not forced, by checkpoint
-        self.retention = Retention(
-            index,
-            objects,
-            paths,
-            book,
-            is_saving=lambda name: self._replacing[name] > 0,
-            is_pending=lambda key: key in self._unit_of,
-        )
+        self.retention = Retention(index, objects, paths, book, self)
         self.removed_at_ns: dict[str, int] = {}  # when a checkpoint last lost a file
         self._dismissed: set[tuple[int, int]] = set()
         self.saved: list[str] = []  # one key of each checkpoint whose first file was saved
@@ -456,6 +449,14 @@ class Differences:
         if self.count(key) < 2 or key.endswith("/"):
             return False
         return any(found.new is not None and found.key.startswith(key + "/") for found in self)
+
+    def is_saving(self, checkpoint: str) -> bool:
+        """Returns whether files of a checkpoint are to be uploaded."""
+        return self._replacing[checkpoint] > 0
+
+    def is_pending(self, key: str) -> bool:
+        """Returns whether a key has a difference."""
+        return key in self._unit_of
 
     def is_changing(self, key: str) -> bool:
         """Returns whether the object under a key is about to change."""

@@ -13,8 +13,8 @@ from __future__ import annotations
 import itertools
 import stat
 import time
-from collections.abc import Callable, Iterator
-from typing import NamedTuple
+from collections.abc import Iterator
+from typing import NamedTuple, Protocol
 
 import trio
 
@@ -54,11 +54,18 @@ class RetainedCheckpoint(NamedTuple):
     problem: str
 
 
-class Retention:
-    """Applies the rules and the records of *book* to *objects* without a file.
+class PendingChanges(Protocol):
+    """The changes of the object store that have not been made yet."""
 
-    *is_saving*: whether files of a checkpoint are to be uploaded. *is_pending*: whether an object is to be changed.
-    """
+    def is_saving(self, checkpoint: str) -> bool:
+        """Returns whether files of a checkpoint are to be uploaded."""
+
+    def is_pending(self, key: str) -> bool:
+        """Returns whether an object is to be changed."""
+
+
+class Retention:
+    """Applies the rules and the records of *book* to *objects* without a file."""
 
     def __init__(
         self,
@@ -66,9 +73,7 @@ class Retention:
         objects: ObjectTable,
         paths: ObjectKeys,
         book: SeriesBook,
-        *,
-        is_saving: Callable[[str], bool],
-        is_pending: Callable[[str], bool],
+        changes: PendingChanges,
     ) -> None:
         self._index = index
         self._objects = objects
@@ -76,8 +81,7 @@ class Retention:
         self._book = book
         self._grouping = book.grouping
         self.promises = Promises(book.grouping)
-        self._is_saving = is_saving
-        self._is_pending = is_pending
+        self._changes = changes
         self._cache: dict[str, tuple[float, dict[str, _StoredCheckpoint]]] = {}  # by directory
         self._position = ""  # of the review
         self._next_s = 0.0
@@ -130,7 +134,7 @@ class Retention:
 
     def _is_saved_again(self, group: Group) -> bool:
         """Returns whether a new save replaces the entry of a group."""
-        if not self._is_saving(group.name):
+        if not self._changes.is_saving(group.name):
             return False
         return may_be_of_one_rank(group) or self._paths.find(group.entry) is not None
 
@@ -191,7 +195,7 @@ class Retention:
             for name, seen in stored.items()
             if seen.series == own.series
             and seen.saved_ns > own.saved_ns
-            and not self._is_saving(name)
+            and not self._changes.is_saving(name)
         )
         return retain.mode is RetainMode.ALL or sum(1 for _ in newer) < retain.newest
 
@@ -260,7 +264,7 @@ class Retention:
             self._position, deleted = self._objects.deleted_page(self._position, PAGE_OBJECTS)
             for found in deleted:
                 _, group = self._grouping.place(found.key)
-                if self._is_pending(found.key):
+                if self._changes.is_pending(found.key):
                     continue
                 if group is None:
                     if found.ino and not self.keeps(found):
@@ -285,7 +289,7 @@ class Retention:
             for each in deleted:
                 group = self._group_of(each)
                 is_below = not prefix or f"{each.key}/".startswith(f"{prefix}/")
-                if group is not None and is_below and not self._is_pending(each.key):
+                if group is not None and is_below and not self._changes.is_pending(each.key):
                     found.setdefault(group.name, []).append(each)
             if not position or position > f"{prefix}0" > "0":
                 break

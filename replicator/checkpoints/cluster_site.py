@@ -29,7 +29,7 @@ from replicator.membership import Membership
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.metadata.records import Record
 from replicator.metadata.versions import arena_of
-from replicator.replication.locations import ReplicaLocations
+from replicator.replication.locations import ReplicaCounts, ReplicaLocations
 from replicator.replication.placement import ReplicaSet, relevant_fields
 from replicator.schema import node_key
 from replicator.transport.peer_client import PeerClient, PeerKey
@@ -38,7 +38,7 @@ ANSWER_S = 1.0
 
 
 class ClusterSite:
-    """The nodes of *membership*. *replicas_of*: by key. *is_elected*: whether this node is the keeper."""
+    """The nodes of *membership*. *is_elected*: whether this node is the keeper."""
 
     has_replicas = True
 
@@ -51,7 +51,7 @@ class ClusterSite:
         peers: PeerClient,
         own: OwnFiles,
         losses: Losses,
-        replicas_of: Callable[[str], int],
+        counts: ReplicaCounts,
         is_elected: Callable[[], bool],
     ) -> None:
         self.losses = losses
@@ -63,7 +63,7 @@ class ClusterSite:
         self._locations = locations
         self._peers = peers
         self._own = own
-        self._replicas_of = replicas_of
+        self._counts = counts
         self._is_elected = is_elected
         self._orders = HoldOrders(self._etcd, self._commit)
         self._marks: dict[int, list[OpenWriter]] = {}
@@ -215,13 +215,13 @@ class ClusterSite:
         return bool(self._named_copies(file.id))
 
     def has_all_copies(self, file: SavedFile) -> bool:
-        return len(self._named_copies(file.id)) > max(1, self._replicas_of(file.key))
+        return len(self._named_copies(file.id)) > max(1, self._counts.replicas_of_path(file.key))
 
     def is_held(self, file: SavedFile) -> bool:
         return bool(self._holding(file.id))
 
     def is_replicated(self, file: SavedFile) -> bool:
-        wanted = max(1, min(1 + self._replicas_of(file.key), len(self._staying)))
+        wanted = max(1, min(1 + self._counts.replicas_of_path(file.key), len(self._staying)))
         return len(self._holding(file.id) & self._staying) >= wanted
 
     def is_short_of_memory(self) -> bool:
@@ -243,7 +243,7 @@ class ClusterSite:
         """Returns the arenas that are to hold a version."""
         record, sources = self._record(file.id), self._sources(file.id)
         arenas = {*sources, *(record.holders if record else ())} & self._live.keys()
-        copies = self._replicas_of(file.key)
+        copies = self._counts.replicas_of_path(file.key)
         if len(arenas & self._staying) <= copies:
             owner = self._live.get(self.writer_of(file), "")
             having = [self._live[arena] for arena in arenas]

@@ -24,6 +24,7 @@ from fs.threads import run_in_thread
 from fs.types import Attr
 from replicator.etcd import EtcdError
 from replicator.logs.copying import LogCopier
+from replicator.metadata.catalog.inode_writer import HolderChooser
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.metadata.records import Record, View, fallback_mark, replace
 from replicator.metadata.superseded.previous_logs import ANY_VERSION, PreviousCopy
@@ -50,7 +51,7 @@ async def _attempt(step: Callable[[int], Awaitable[None]], ino: int) -> None:
 class LogFallback:
     """Falls back to older versions of lost logs. `run` must be running.
 
-    *choose_holders*: see ClusterCatalog. *timeout_s*: how long an open waits for a node to be declared dead.
+    *timeout_s*: how long an open waits for a node to be declared dead.
     """
 
     def __init__(
@@ -59,7 +60,7 @@ class LogFallback:
         locations: ReplicaLocations,
         copier: LogCopier,
         reader: RangeReader,
-        choose_holders: Callable[[int, int], tuple[int, ...]],
+        holders: HolderChooser,
         *,
         has_store: bool,
         timeout_s: float,
@@ -72,7 +73,7 @@ class LogFallback:
         self._locations = locations
         self._copier = copier
         self._reader = reader
-        self._choose_holders = choose_holders
+        self._holders = holders
         self._has_store = has_store
         self._timeout_s = timeout_s
 
@@ -235,7 +236,7 @@ class LogFallback:
 
     async def _publish(self, lost: Record, copy: PreviousCopy) -> None:
         number, namespace, now_ns = lost.ino, self._metadata.namespace, self._metadata.now_ns()
-        holders = self._choose_holders(self._inodes.node(number), copy.size)
+        holders = self._holders.choose(self._inodes.node(number), copy.size)
 
         def change(old: Record) -> Record:
             return replace(

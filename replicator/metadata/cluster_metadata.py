@@ -18,9 +18,11 @@ from fs.metadata.catalog import LocalCatalog, no_fault
 from fs.types import ROOT_INO, Fault
 from replicator.etcd import RETRY_S, Etcd, EtcdError, Kv, Txn, Unavailable, WentBack, follow
 from replicator.metadata.catalog.cluster_catalog import ClusterCatalog
+from replicator.metadata.catalog.inode_writer import HolderChooser
 from replicator.metadata.catalog.name_reader import CACHE_S
 from replicator.metadata.changes import Namespace
 from replicator.metadata.inodes import Inodes
+from replicator.metadata.offline.etcd_access import PeerListings
 from replicator.metadata.offline.settling import Settler
 from replicator.metadata.records import ROOT_PLACE, Found, decode, name_key
 from replicator.metadata.transactions import Transactions
@@ -45,20 +47,20 @@ class LossCheck(Protocol):
 
 
 class ClusterMetadata:
-    """A node's access to the cluster's namespace. *choose_holders*: see InodeWriter. `run` must be running."""
+    """A node's access to the cluster's namespace. `run` must be running."""
 
     def __init__(
         self,
         etcd: Etcd,
         inodes: Inodes,
-        choose_holders: Callable[[int, int], tuple[int, ...]],
+        holders: HolderChooser,
         fault: Fault = no_fault,
         calls: PendingCalls | None = None,
         *,
         fresh: bool,
         read_timeout_s: float = 60.0,
         cache_s: float = CACHE_S,
-        ask_peers: Callable[[int], Awaitable[None]] | None = None,
+        peers: PeerListings | None = None,
     ) -> None:
         self.etcd = etcd
         self.me = me = inodes.me
@@ -72,9 +74,9 @@ class ClusterMetadata:
         self.settler = Settler(inodes, self.namespace, self.transactions)
         local = LocalCatalog(self.index, fault, inodes)
         self.catalog = ClusterCatalog(
-            self.transactions, self.namespace, inodes, local, choose_holders,
+            self.transactions, self.namespace, inodes, local, holders,
             calls or PendingCalls(), read_timeout_s=read_timeout_s, cache_s=cache_s,
-            ask_peers=ask_peers,
+            peers=peers,
         )  # fmt: skip
         self.knows_names = False  # whether `follow_names` has read all names
         self._followed_revision = 0

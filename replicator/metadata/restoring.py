@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import logging
 import uuid
-from collections.abc import Awaitable, Callable
+from typing import Protocol
 
 import trio
 from msgspec.structs import replace
@@ -37,24 +37,25 @@ POLL_S = 0.5
 WITNESS_S = 1.0
 
 
+class RestoredNode(Protocol):
+    """Restores what a node has in etcd besides names."""
+
+    async def restore_cluster(self, etcd: Etcd) -> None:
+        """Creates the cluster's own records again, before the names."""
+
+    def on_restored(self) -> None:
+        """Is called after the names are restored."""
+
+
 class Restorer:
-    """Restores the names that this node knows.
+    """Restores the names that this node knows."""
 
-    *restore_cluster* first creates the cluster's own records again. *on_restored* is called afterwards.
-    """
-
-    def __init__(
-        self,
-        metadata: ClusterMetadata,
-        restore_cluster: Callable[[Etcd], Awaitable[None]],
-        on_restored: Callable[[], None],
-    ) -> None:
+    def __init__(self, metadata: ClusterMetadata, node: RestoredNode) -> None:
         self._etcd = metadata.etcd
         self._metadata = metadata
         self._index = metadata.index
         self._cache = metadata.cache
-        self._restore_cluster = restore_cluster
-        self._on_restored = on_restored
+        self._node = node
         self._since_s: float | None = None
         self._witness = Witness(metadata.index, metadata.me.name)
         self._witnessed: tuple[str, int, bool] | None = None
@@ -165,10 +166,10 @@ class Restorer:
             self._cache.forget_revisions()
             self._cache.set_history(name)
         self._since_s = None
-        self._on_restored()
+        self._node.on_restored()
 
     async def _restore_all(self, client: Etcd, history: HistoryRecord, found: Kv) -> None:
-        await self._restore_cluster(client)
+        await self._node.restore_cluster(client)
         txn = Txn().require_revision(HISTORY_KEY, found.revision)
         txn.put(HISTORY_KEY, encode(replace(history, done=False)))
         if not (await client.txn(txn)).succeeded:

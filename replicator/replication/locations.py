@@ -70,13 +70,27 @@ class Members(Protocol):
     async def read(self) -> None: ...
 
 
+class PeerHealth(Protocol):
+    """How other nodes answer, as replicator.transport.peer_client.PeerClient knows it."""
+
+    def is_failing(self, node: str) -> bool:
+        """Returns whether calls to a node failed recently."""
+
+    def is_late(self, node: str) -> bool:
+        """Returns whether a node has stopped answering."""
+
+
+class ReplicaCounts(Protocol):
+    """Says how many nodes should hold a file besides its owner."""
+
+    def replicas_of(self, ino: int) -> int: ...
+
+    def replicas_of_path(self, path: str) -> int: ...
+
+
 class ReplicaLocations:
     """Finds the copies of files (implements fs.cache.replica_reader.ReplicaIndex).
 
-    - *members*: the live nodes.
-    - *replicas_of* returns how many nodes should hold a file besides its owner.
-    - *is_failing*: whether calls to a node failed recently.
-    - *is_late*: whether a node has stopped answering.
     - *on_damage* is called with a damaged replica.
     - *uploads*: knows the objects in the store, if there is one.
     """
@@ -87,10 +101,9 @@ class ReplicaLocations:
         self,
         metadata: ClusterMetadata,
         members: Members,
+        counts: ReplicaCounts,
+        peers: PeerHealth,
         *,
-        replicas_of: Callable[[int], int] = lambda ino: 1,
-        is_failing: Callable[[str], bool] = lambda node: False,
-        is_late: Callable[[str], bool] = lambda node: False,
         on_damage: Callable[[PeerKey], None] = lambda key: None,
         uploads: StoreRecords | None = None,
     ) -> None:
@@ -101,9 +114,8 @@ class ReplicaLocations:
         self._metadata = metadata
         self._me = metadata.me
         self._members = members
-        self.replicas_of = replicas_of
-        self._is_failing = is_failing
-        self._is_late = is_late
+        self.replicas_of = counts.replicas_of
+        self._peers = peers
         self._on_damage = on_damage
         self._doubted: deque[int] = deque(maxlen=FILES_PER_READ)
         self._avoided: dict[PeerKey, float] = {}
@@ -212,7 +224,7 @@ class ReplicaLocations:
         if not PeerKey.is_peer_key(found.key):
             return CopyRank.STORE
         key = PeerKey.parse(found.key)
-        is_late = self._is_avoided(key) or self._is_late(key.node)
+        is_late = self._is_avoided(key) or self._peers.is_late(key.node)
         return CopyRank.LATE if is_late else CopyRank.REPLICA
 
     def replicas(self, ino: int) -> list[StoredObject]:
@@ -234,7 +246,7 @@ class ReplicaLocations:
         names = [arenas[arena] for arena in dict.fromkeys(holders) if arena in arenas]
         # a descriptor may still read an older version (replicator.metadata.superseded.kept_versions)
         keys = [PeerKey(name, number, attr.version) for name in names if name != self._me.name]
-        keys.sort(key=lambda key: (self._is_avoided(key), self._is_late(key.node)))
+        keys.sort(key=lambda key: (self._is_avoided(key), self._peers.is_late(key.node)))
         return [key.as_copy(ino, attr.size) for key in keys]
 
     def older_log_copies(self, number: int, version: int) -> list[PeerKey]:
@@ -246,7 +258,9 @@ class ReplicaLocations:
         return [key for key in keys if not self._is_avoided(key)]
 
     def _is_avoided(self, replica: PeerKey) -> bool:
-        return time.monotonic() < self._avoided.get(replica, 0.0) or self._is_failing(replica.node)
+        return time.monotonic() < self._avoided.get(replica, 0.0) or self._peers.is_failing(
+            replica.node
+        )
 
     def is_good(self, found: StoredObject) -> bool:
         """Returns whether reading a replica has not failed recently."""

@@ -21,6 +21,7 @@ from fs.types import ROOT_INO
 from replicator.etcd import Etcd, EtcdError, Kv, Txn, below
 from replicator.membership import Membership
 from replicator.metadata.records import Place, Record, decode, number_of, place_of
+from replicator.replication.locations import ReplicaCounts
 from replicator.schema import SUMMARY_KEY, BadRecord, StoredObjectRecord
 from replicator.schema import decode as decode_record
 
@@ -106,14 +107,12 @@ def summarize(
 
 
 class ReplicaReport:
-    """Creates or reads the report. *replicas_of*: wanted copies by path, besides the owner's."""
+    """Creates or reads the report."""
 
-    def __init__(
-        self, etcd: Etcd, membership: Membership, replicas_of: Callable[[str], int]
-    ) -> None:
+    def __init__(self, etcd: Etcd, membership: Membership, counts: ReplicaCounts) -> None:
         self._etcd = etcd
         self._membership = membership
-        self._replicas_of = replicas_of
+        self._counts = counts
         self._summary = Summary()
         self._asked_s = float("-inf")
 
@@ -146,7 +145,7 @@ class ReplicaReport:
                     if (revision, live) != seen:
                         began_s = trio.current_time()
                         files, revision = await self.read()
-                        self._summary = summarize(files, live, self._replicas_of)
+                        self._summary = summarize(files, live, self._counts.replicas_of_path)
                         value = msgspec.msgpack.encode(self._summary)
                         if kv.value != value:
                             await self._etcd.txn(Txn().put(SUMMARY_KEY, value))

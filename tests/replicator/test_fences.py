@@ -35,7 +35,9 @@ def connect_to(model: EtcdModel) -> Etcd:
 
 def space_of(node: Node, arenas: dict[int, str]) -> ReplicaSpace:
     """Returns the `ReplicaSpace` of a node that considers the nodes with *arenas* alive."""
-    locations = ReplicaLocations(node.metadata, SimpleNamespace(arenas=arenas))
+    counts = SimpleNamespace(replicas_of=lambda ino: 1)
+    peers = SimpleNamespace(is_failing=lambda node: False, is_late=lambda node: False)
+    locations = ReplicaLocations(node.metadata, SimpleNamespace(arenas=arenas), counts, peers)
     cache = node.parts.cache.manager
     return ReplicaSpace(node.metadata, locations, cache, share=0.1, is_promised=lambda ino: False)
 

@@ -10,7 +10,6 @@ import contextlib
 import errno
 import math
 import stat
-from collections.abc import Callable
 from typing import Any, cast
 
 import msgspec
@@ -19,6 +18,7 @@ import trio
 from fs.cache.manager import CacheManager
 from fs.errors import FsError
 from fs.integrity.scrubber import Scrubber
+from fs.integrity.verifier import CopyStates
 from fs.metadata.object_table import StoredObject
 from fs.posix.vfs import Vfs
 from fs.storage.object_metadata import name_of_part
@@ -85,11 +85,11 @@ class ClusterUploadCommands(ClusterCommands):
         leader: Leader,
         uploads: UploadCommands,
         durability: Durable,
-        is_clean: Callable[[int], bool],
+        copies: CopyStates,
     ) -> None:
         super().__init__(vfs, cache, scrubber, cluster)
         self._durable = durability
-        self._is_clean = is_clean
+        self._copies = copies
         self._leader = leader
         self._problem = ""  # why the last status lacks the uploads of other nodes
         self.uploads = uploads
@@ -315,7 +315,7 @@ class ClusterUploadCommands(ClusterCommands):
             return super().state_of(attr)
         if not attr.cached and not self._cluster.locations.live(attr.ino):
             return REMOTE
-        return DURABLE if self._is_clean(attr.ino) else super().state_of(attr)
+        return DURABLE if self._copies.is_clean(attr.ino) else super().state_of(attr)
 
     def copies_of(self, attr: Attr) -> dict[str, Any]:
         return self.uploads.copies_of(attr) | super().copies_of(attr)

@@ -42,7 +42,7 @@ class ReadOnlyCommands(FileCommands):
         super().__init__(vfs, cache, scrubber)
         self._store = files.store
         self._objects = files.objects
-        self._verifier = Verifier(files, lambda ino: True)
+        self._verifier = Verifier(files, _OnlyStored())
 
     def status(self) -> dict[str, Any]:
         return {
@@ -105,3 +105,13 @@ class ReadOnlyCommands(FileCommands):
         raise Unsupported("this mount is read-only; use the mount that writes to the object store")
 
     do_policy = do_restore = do_retained = do_persist = _refuse
+
+
+class _OnlyStored:
+    """Implements fs.integrity.verifier.CopyStates for a mount that changes nothing."""
+
+    def is_clean(self, ino: int) -> bool:
+        return True
+
+    def is_remote(self, ino: int) -> bool:
+        return False

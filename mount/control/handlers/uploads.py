@@ -13,8 +13,8 @@ import logging
 import math
 import posixpath
 import time
-from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from collections.abc import Callable
+from typing import Any, Protocol, TypeVar
 
 import msgspec
 import trio
@@ -95,13 +95,18 @@ class Unconfirmed(StoreError):
         super().__init__(unsaved[0].reason)
 
 
-class UploadCommands(FileCommands):
-    """Handlers for a mount with an object store.
+class UploadOwner(Protocol):
+    """What the handlers do differently on a single mount and in a cluster."""
 
-    restore: creates a name in a directory, and all names below it, from the object store
-    drain_s: the default timeout of a drain
-    why_waiting: says why a change waits although no upload fails
-    """
+    async def restore(self, parent: int, name: bytes) -> None:
+        """Creates a name in a directory, and all names below it, from the object store."""
+
+    def why_waiting(self) -> str:
+        """Says why a change waits although no upload fails."""
+
+
+class UploadCommands(FileCommands):
+    """Handlers for a mount with an object store. *drain_s*: the default timeout of a drain."""
 
     def __init__(
         self,
@@ -113,18 +118,16 @@ class UploadCommands(FileCommands):
         object_check: ObjectCheck,
         ownership: Ownership,
         verifier: Verifier,
-        restore: Callable[[int, bytes], Awaitable[None]],
+        owner: UploadOwner,
         drain_s: float,
-        why_waiting: Callable[[], str] = lambda: "queued behind other uploads",
     ) -> None:
         super().__init__(vfs, cache, scrubber)
         self._durable = durability
         self._check = object_check
         self._ownership = ownership
         self._verifier = verifier
-        self._restore = restore
+        self._owner = owner
         self._drain_s = drain_s
-        self._why_waiting = why_waiting
         self._drains = 0
 
     # status
@@ -205,7 +208,7 @@ class UploadCommands(FileCommands):
             reason = "queued behind another upload, which fails"
             if caller.get().is_manager:  # others may not see the name of that file
                 reason = f"queued behind {troubles[0].key}: {troubles[0].reason}"
-        return UnsavedReport(*unsaved[:4], reason or self._why_waiting())
+        return UnsavedReport(*unsaved[:4], reason or self._owner.why_waiting())
 
     def open_file_reports(self, key: str) -> list[UnsavedReport]:
         """Returns the files at or below a key that are open for writing on this node."""
@@ -394,7 +397,7 @@ class UploadCommands(FileCommands):
         parent = transfer.paths.find(directory) if directory else self._vfs.getattr(ROOT_INO)
         if parent is None or (transfer.paths.find(key) is not None) != has_path:
             raise CkptfsError("its directory was changed in the meantime; try again")
-        await self._restore(parent.ino, name_of_part(name))
+        await self._owner.restore(parent.ino, name_of_part(name))
         files = [found for found in objects if not found.key.endswith("/")]
         return RestoreAnswer(len(files), sum(each.size for each in files))
 

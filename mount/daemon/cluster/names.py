@@ -80,13 +80,13 @@ class ClusterNames:
         self.metadata = ClusterMetadata(
             etcd,
             inodes,
-            cycles.choose_holders.stand_in(),
+            cycles.holders.stand_in(),
             resources.fault,
             calls=core.kernel.calls,
             fresh=resources.fresh,
             read_timeout_s=settings.read_timeout_s,
             cache_s=settings.directory_cache_s,
-            ask_peers=cycles.ask_peers.stand_in(),
+            peers=cycles.peer_listings.stand_in(),
         )
 
         self.leader: Leader | None = None
@@ -104,7 +104,7 @@ class ClusterNames:
             cycles.commits.bind(self.leader)
         self.election = Election(self.membership, self.metadata, self.leader)
         self.peer_names = PeerNames(self.metadata, self.peers, self.election.other_nodes)
-        cycles.ask_peers.bind(self.peer_names.read)
+        cycles.peer_listings.bind(self.peer_names)
 
 
 async def _check_reported(uploads: Uploads, stored: StoredObject) -> None:

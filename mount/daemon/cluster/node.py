@@ -82,9 +82,7 @@ class ClusterNode:
 
         self._handover = Handover(names, replicas.locations, self.publishing)
         cycles.local_node.bind(Presence(core, access, names, replicas, self._handover))
-        self.restorer = Restorer(
-            names.metadata, self._restore_cluster, replicas.copier.publish_again
-        )
+        self.restorer = Restorer(names.metadata, self)
         self._etcd_space = EtcdSpace(
             access.etcd, core.index, names.membership, may_compact=settings.compact_etcd
         )
@@ -210,7 +208,12 @@ class ClusterNode:
         listing = self.names.peer_names.answer(message.command)
         return listing or await self._peer_commands.run(message)
 
-    async def _restore_cluster(self, etcd: Etcd) -> None:
+    # replicator.metadata.restoring.RestoredNode
+
+    def on_restored(self) -> None:
+        self.replicas.copier.publish_again()
+
+    async def restore_cluster(self, etcd: Etcd) -> None:
         """Recreates the cluster after etcd has lost its data."""
         identity, leader = self._access.identity, self.names.leader
         await restore_cluster(etcd, identity, max([identity.number, *self.names.membership.arenas]))
@@ -218,6 +221,14 @@ class ClusterNode:
         if leader is not None:
             for key, value in leader.records():
                 await etcd.txn(Txn().put(key, value))
+
+
+class _UploadsOfNode:
+    """Implements mount.control.handlers.uploads.UploadOwner."""
+
+    def __init__(self, publishing: ClusterPublishing, parts: ClusterParts) -> None:
+        self.restore = publishing.restore
+        self.why_waiting = parts.why_waiting
 
 
 def _upload_commands(
@@ -231,12 +242,9 @@ def _upload_commands(
         durability=uploads.durability,
         object_check=uploads.object_check,
         ownership=uploads.claim.ownership,
-        verifier=Verifier(
-            uploads.transfer, publishing.is_clean, lambda ino: bool(parts.locations.live(ino))
-        ),
-        restore=publishing.restore,
+        verifier=Verifier(uploads.transfer, publishing),
+        owner=_UploadsOfNode(publishing, parts),
         drain_s=parts.drain_s,
-        why_waiting=parts.why_waiting,
     )
     return ClusterUploadCommands(
         vfs,
@@ -246,5 +254,5 @@ def _upload_commands(
         leader=publishing.leader,
         uploads=on_this_node,
         durability=uploads.durability,
-        is_clean=publishing.is_clean,
+        copies=publishing,
     )

@@ -29,7 +29,10 @@ RESIGN_TIMEOUT_S = 0.8
 
 
 class ClusterPublishing:
-    """The uploads of a node, whether or not it publishes. Implements fs.integrity.object_check.ObjectRecords."""
+    """The uploads of a node, whether or not it publishes.
+
+    Implements fs.integrity.object_check.ObjectRecords and fs.integrity.verifier.CopyStates.
+    """
 
     def __init__(
         self, core: Core, uploads: Uploads, names: ClusterNames, locations: ReplicaLocations
@@ -51,6 +54,9 @@ class ClusterPublishing:
     def is_clean(self, ino: int) -> bool:
         # only the publishing node knows changes that wait for their upload
         return not self._records.compares or self.uploads.differences.is_clean(ino)
+
+    def is_remote(self, ino: int) -> bool:
+        return bool(self._locations.live(ino))
 
     def is_uploading(self) -> bool:
         """Returns whether files that rules upload may not be in the object store yet."""

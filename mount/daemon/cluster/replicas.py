@@ -58,9 +58,8 @@ class ClusterReplicas:
         self.locations = locations = ReplicaLocations(
             metadata,
             membership,
-            replicas_of=self.rules.replicas_of,
-            is_failing=peers.is_failing,
-            is_late=peers.is_late,
+            self.rules,
+            peers,
             on_damage=self.read_repair.report,
             uploads=names.records,
         )
@@ -99,17 +98,17 @@ class ClusterReplicas:
             metadata, locations, fetcher, peers, self.space, log_copier, self._turn_of
         )
         self.holders = HolderManager(metadata, locations, membership, self.copier.check_file)
-        cycles.choose_holders.bind(self.holders.choose)
+        cycles.holders.bind(self.holders)
         self.log_fallback = LogFallback(
             metadata,
             locations,
             log_copier,
             peers,
-            self.holders.choose,
+            self.holders,
             has_store=uploads is not None,
             timeout_s=2 * settings.lease_s + settings.read_timeout_s,
         )
-        self.report = ReplicaReport(access.etcd, membership, self.rules.replicas_of_path)
+        self.report = ReplicaReport(access.etcd, membership, self.rules)
 
         # the last safe checkpoint
         self.marks = OpenMarks(access.etcd, core.own_files, membership)
@@ -121,7 +120,7 @@ class ClusterReplicas:
             peers,
             core.own_files,
             Losses(membership, partial(_answers, peers, node), min(PROBE_S, settings.lease_s / 2)),
-            self.rules.replicas_of_path,
+            self.rules,
             names.election.is_keeper,
         )
         cycles.site.bind(self.site)

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from fs.types import Attr
     from fs.upload.transfer.context import Commits, RemoteFiles
     from replicator.membership import LocalNode
+    from replicator.metadata.catalog.inode_writer import HolderChooser
+    from replicator.metadata.offline.etcd_access import PeerListings
     from replicator.replication.locations import ReplicaLocations
     from replicator.transport.messages import RunCommand
 
@@ -51,8 +53,8 @@ class Cycles:
         # Most parts use the membership. It publishes their state, and notifies them of new members.
         self.local_node: Forward[LocalNode] = Forward()
         # Replication uses the namespace. That needs holders for new files, and names from peers without etcd.
-        self.choose_holders: Forward[Callable[[int, int], tuple[int, ...]]] = Forward()
-        self.ask_peers: Forward[Callable[[int], Awaitable[None]]] = Forward()
+        self.holders: Forward[HolderChooser] = Forward()
+        self.peer_listings: Forward[PeerListings] = Forward()
         # Commands report the traffic of the peer server. It passes them the commands of other nodes.
         self.run_for_peer: Forward[Callable[[RunCommand], Awaitable[bytes | None]]] = Forward()
 

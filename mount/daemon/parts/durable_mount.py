@@ -12,6 +12,7 @@ from fs.metadata.bucket_catalog import BucketCatalog
 from fs.metadata.catalog import LocalCatalog
 from fs.policy.keeping.local_site import LocalSite
 from fs.posix.vfs import Vfs
+from fs.types import Attr
 from fs.upload.recorder import find_unrecorded
 from mount.control.handlers.keeper import KeeperCommands
 from mount.control.handlers.uploads import UploadCommands
@@ -40,10 +41,8 @@ class DurableMount:
             core.objects,
             core.paths,
             uploads.transfer.store,
-            uploads.notices.note,
-            core.kernel.calls.creates,
+            self,
             timeout_s=core.settings.read_timeout_s,
-            is_offline=self._has_outage,
         )
         cycles.site.bind(LocalSite(uploads.schedule.book, core.own_files, self.catalog))
         self.commands = UploadCommands(
@@ -53,8 +52,8 @@ class DurableMount:
             durability=uploads.durability,
             object_check=uploads.object_check,
             ownership=uploads.claim.ownership,
-            verifier=Verifier(uploads.transfer, uploads.differences.is_clean),
-            restore=self._restore,
+            verifier=Verifier(uploads.transfer, self),
+            owner=self,
             drain_s=core.settings.umount_drain_s,
         )
         keeper = uploads.publisher.keeper
@@ -91,13 +90,34 @@ class DurableMount:
     def _find_unrecorded(self) -> None:
         find_unrecorded(self._core.index, self._uploads.differences, self._core.open_files)
 
-    async def _restore(self, parent: int, name: bytes) -> None:
+    # fs.integrity.verifier.CopyStates
+
+    def is_clean(self, ino: int) -> bool:
+        return self._uploads.differences.is_clean(ino)
+
+    def is_remote(self, ino: int) -> bool:
+        return False
+
+    # mount.control.handlers.uploads.UploadOwner
+
+    def why_waiting(self) -> str:
+        return "queued behind other uploads"
+
+    async def restore(self, parent: int, name: bytes) -> None:
         """Recreates the names of deleted files whose objects the store still has."""
         if self._core.index.lookup(parent, name) is not None:
             raise CkptfsError("exists already")
         await self.catalog.restore(parent, name)
 
-    def _has_outage(self) -> bool:
+    # fs.metadata.bucket_catalog.BucketOwner
+
+    def note(self, attr: Attr) -> None:
+        self._uploads.notices.note(attr)
+
+    def creates(self, request: int, name: bytes) -> bool:
+        return self._core.kernel.calls.creates(request, name)
+
+    def has_outage(self) -> bool:
         """Returns whether all requests to the store have failed for OUTAGE_S."""
         outage = self._uploads.metered_store.failing()
         return outage is not None and time.monotonic() - outage.first_s > OUTAGE_S

@@ -64,9 +64,16 @@ class Uploads:
         self.object_check = ObjectCheck(
             self.transfer,
             cycles.object_records.stand_in() if in_cluster else self.own_records,
-            is_pending=self.differences.is_changing,
-            refusals=lambda: store.refusals,
+            self,
         )
+
+    # fs.integrity.object_check.StoreActivity
+
+    def is_changing(self, key: str) -> bool:
+        return self.differences.is_changing(key)
+
+    def refusals(self) -> int:
+        return self.metered_store.refusals
 
 
 class OwnObjectRecords:

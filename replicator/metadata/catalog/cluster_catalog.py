@@ -9,18 +9,17 @@ from __future__ import annotations
 
 import errno
 import stat
-from collections.abc import Awaitable, Callable
 
 from fs.errors import FsError, exists, not_found
 from fs.fuse.pending_calls import PendingCalls
 from fs.metadata.catalog import Inserted, LocalCatalog
 from fs.types import Attr, Op
-from replicator.metadata.catalog.inode_writer import InodeWriter, record_of
+from replicator.metadata.catalog.inode_writer import HolderChooser, InodeWriter, record_of
 from replicator.metadata.catalog.listed_files import ListedFiles
 from replicator.metadata.catalog.name_reader import NameReader
 from replicator.metadata.changes import Namespace
 from replicator.metadata.inodes import Inodes
-from replicator.metadata.offline.etcd_access import EtcdAccess
+from replicator.metadata.offline.etcd_access import EtcdAccess, PeerListings
 from replicator.metadata.records import (
     Place,
     replace,
@@ -42,12 +41,12 @@ class ClusterCatalog:
         namespace: Namespace,
         inodes: Inodes,
         local: LocalCatalog,
-        choose_holders: Callable[[int, int], tuple[int, ...]],
+        holders: HolderChooser,
         calls: PendingCalls,
         *,
         read_timeout_s: float,
         cache_s: float,
-        ask_peers: Callable[[int], Awaitable[None]] | None = None,
+        peers: PeerListings | None = None,
     ) -> None:
         self._transactions = transactions
         self._namespace = namespace
@@ -59,7 +58,7 @@ class ClusterCatalog:
         self._arena_number = inodes.me.arena
         self.listing_timeout_s = cache_s
 
-        self.access = access = EtcdAccess(transactions, inodes, read_timeout_s, ask_peers)
+        self.access = access = EtcdAccess(transactions, inodes, read_timeout_s, peers)
         self.change, self.go_offline = access.change, access.go_offline
 
         self.reader = reader = NameReader(access, transactions, inodes, calls, cache_s)
@@ -74,7 +73,7 @@ class ClusterCatalog:
         self.refresh_listed = listed.refresh_listed
 
         self._writer = writer = InodeWriter(
-            access, reader, transactions, namespace, inodes, local, choose_holders
+            access, reader, transactions, namespace, inodes, local, holders
         )
         self.next_version, self.save_version = writer.next_version, writer.save_version
         self.is_published = writer.is_published

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import stat
-from collections.abc import Callable
+from typing import Protocol
 
 from fs.errors import FsError, exists
 from fs.metadata.catalog import LocalCatalog
@@ -31,11 +31,15 @@ MAX_XATTR_BYTES = 16 << 10  # of one file: they are part of its record
 CAPABILITY_XATTR = b"security.capability"
 
 
-class InodeWriter:
-    """Changes the records of inodes. *local* changes files that etcd does not have.
+class HolderChooser(Protocol):
+    """Places the replicas of new versions."""
 
-    *choose_holders* returns the arenas that are to store a file of this node, by node id and size.
-    """
+    def choose(self, ino: int, size: int) -> tuple[int, ...]:
+        """Returns the arenas that are to store a file of this node, by node id and size."""
+
+
+class InodeWriter:
+    """Changes the records of inodes. *local* changes files that etcd does not have."""
 
     def __init__(
         self,
@@ -45,7 +49,7 @@ class InodeWriter:
         namespace: Namespace,
         inodes: Inodes,
         local: LocalCatalog,
-        choose_holders: Callable[[int, int], tuple[int, ...]],
+        holders: HolderChooser,
     ) -> None:
         self._access = access
         self._reader = reader
@@ -57,7 +61,7 @@ class InodeWriter:
         self._open_files = inodes.open_files
         self._arena_number = inodes.me.arena
         self._local = local
-        self._choose_holders = choose_holders
+        self._holders = holders
 
     def next_version(self, version: int) -> int:
         return next_version(self._arena_number, version)
@@ -118,7 +122,7 @@ class InodeWriter:
         names = self._index.xattr_names(node)
         record = replace(
             record_of(attr, self._arena_number),
-            holders=self._choose_holders(node, attr.size),
+            holders=self._holders.choose(node, attr.size),
             xattrs={name: self._index.xattr(node, name) or b"" for name in names},
         )
 
@@ -154,7 +158,7 @@ class InodeWriter:
             changed |= {
                 "version": attr.version,
                 "writer": self._arena_number,
-                "holders": self._choose_holders(node, attr.size),
+                "holders": self._holders.choose(node, attr.size),
             }
         keeps_capability = self._index.xattr(node, CAPABILITY_XATTR) is not None
         now_ns = self._open_files.arena.now_ns()

@@ -11,8 +11,8 @@ from __future__ import annotations
 import contextlib
 import errno
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Iterator
-from typing import TypeVar
+from collections.abc import Callable, Iterable, Iterator
+from typing import Protocol, TypeVar
 
 import trio
 
@@ -34,22 +34,29 @@ MAX_LISTING_AGE_S = 150.0  # a missing name may exist if the listing is older
 MAX_REMEMBERED = 100_000
 
 
+class PeerListings(Protocol):
+    """Other nodes, which know names while etcd is unreachable."""
+
+    async def read(self, directory: int) -> None:
+        """Learns the names in a directory from them."""
+
+
 class EtcdAccess:
-    """A node's access to the names in etcd. *ask_peers* learns the names in a directory from other nodes."""
+    """A node's access to the names in etcd."""
 
     def __init__(
         self,
         transactions: Transactions,
         inodes: Inodes,
         read_timeout_s: float,
-        ask_peers: Callable[[int], Awaitable[None]] | None,
+        peers: PeerListings | None,
     ) -> None:
         self._transactions = transactions
         self._inodes = inodes
         self._cache = inodes.cache
         self._index = inodes.index
         self._read_timeout_s = read_timeout_s
-        self._ask_peers = ask_peers
+        self._peers = peers
         self._asked: dict[int, trio.Event] = {}  # directories, during this outage
         self.is_offline = len(self._cache) > 0
         self.went_offline = trio.Event()
@@ -72,7 +79,7 @@ class EtcdAccess:
 
     async def read_from_peers(self, directory: int) -> None:
         """Brings the names of a directory up to the beginning of the outage."""
-        if self._ask_peers is None or not self.is_offline:
+        if self._peers is None or not self.is_offline:
             return
         done = self._asked.get(directory)
         if done is None:
@@ -80,7 +87,7 @@ class EtcdAccess:
                 self._asked.clear()
             done = self._asked[directory] = trio.Event()
             try:
-                await self._ask_peers(directory)
+                await self._peers.read(directory)
             except BaseException:
                 self._asked.pop(directory, None)
                 raise

@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -29,7 +30,10 @@ BLOCK = 8 * MIB
 
 
 def verifier(node: DurableNode, timeout_s: float = 60.0) -> Verifier:
-    return Verifier(node.transfer, lambda ino: node.differences.is_clean(ino), timeout_s=timeout_s)
+    copies = SimpleNamespace(
+        is_clean=lambda ino: node.differences.is_clean(ino), is_remote=lambda ino: False
+    )
+    return Verifier(node.transfer, copies, timeout_s=timeout_s)
 
 
 def flip(path: Path, offset: int) -> None:

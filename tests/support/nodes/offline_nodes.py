@@ -14,7 +14,6 @@ import stat
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, TypeVar, cast
-from unittest import mock
 
 import trio
 
@@ -32,7 +31,6 @@ from replicator.etcd import Etcd
 from replicator.joining import JoinRequest, join
 from replicator.metadata.catalog.name_reader import CACHE_S
 from replicator.metadata.superseded.kept_versions import KeptVersions
-from replicator.replication.holders import HolderManager
 from replicator.transport.loopback import LoopbackSecret
 from tests.support.nodes.durable_node import resources_of
 from tests.support.nodes.etcd_model import EtcdModel, ModelClient
@@ -195,11 +193,11 @@ class Node:
         """Runs a worker until it is killed."""
         index = self.index
         settings = Settings(directory_cache_s=self._cache_s)
-        with mock.patch.object(HolderManager, "choose", self._choose_holders):
-            parts = build_worker(
-                resources_of(index, self.arena, None, settings=settings, fresh=self._is_fresh),
-                access_of(index, ClusterState(index).identity(), self.etcd),
-            )
+        parts = build_worker(
+            resources_of(index, self.arena, None, settings=settings, fresh=self._is_fresh),
+            access_of(index, ClusterState(index).identity(), self.etcd),
+        )
+        parts.kind.replicas.holders.choose = self._choose_holders
         self.parts = parts
         self.vfs = vfs = parts.vfs
         self.open_files = parts.core.open_files
