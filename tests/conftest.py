@@ -17,6 +17,7 @@ from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import Any
 
+import hypothesis
 import pytest
 
 from tests.fs.posix.lib import end_children
@@ -63,6 +64,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    if not config.getoption("--hypothesis-profile"):
+        hypothesis.settings.load_profile("ci")  # fixed seeds, and no limits of time
     config.addinivalue_line("markers", "mount: needs a real mount (root and /dev/fuse)")
     config.addinivalue_line("markers", "slow: takes long or needs much memory")
     config.addinivalue_line("markers", "expects_traceback(pattern): a daemon may log such a one")
