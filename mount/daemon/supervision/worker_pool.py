@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import select
 import socket
 from pathlib import Path
@@ -93,6 +94,18 @@ class WorkerPool:
         with contextlib.suppress(OSError, ValueError):
             self._epoll.unregister(worker.link)
         worker.close()
+
+    def reap_orphans(self) -> None:
+        """Collects the exit status of processes that a dead worker has left to the supervisor."""
+        workers = (self.active, self.standby, self.successor, self._fallback)
+        pids = {worker.pid for worker in workers if worker is not None}
+        if 0 in pids:
+            return  # a forked worker has not reported its pid yet
+        with contextlib.suppress(ChildProcessError):
+            while child := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+                if child.si_pid in pids:
+                    return
+                os.waitpid(child.si_pid, 0)
 
     def kill_all(self) -> None:
         for worker in (self.active, self.standby, self.successor, self._fallback):
