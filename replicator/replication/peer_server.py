@@ -15,6 +15,7 @@ Invariants:
   MAX_UNAUTHENTICATED connections. When these are used up, a new client replaces the oldest one from the address that
   has the most.
 - Held versions (fs.cache.pins) are served also if their files are deleted or rewritten.
+- Uploads pause while large files are sent, unless the bandwidth limit leaves room for both.
 - Every request is answered soon. If the checksums of a file are not known yet, the answer is a refusal with *retry*.
 """
 
@@ -35,6 +36,7 @@ from fs.metadata.object_table import ObjectTable
 from fs.storage.files.checksums import Digests, hash_file
 from fs.threads import run_in_thread
 from fs.types import Attr
+from fs.upload.transfer.priority import PeerPriority
 from replicator.metadata.inodes import Inodes
 from replicator.metadata.superseded.previous_logs import ANY_VERSION
 from replicator.metadata.versions import age_s
@@ -60,6 +62,7 @@ UNKNOWN_S = 5.0  # an older file of which a node knows nothing was deleted
 PIECE_BYTES = 4 << 20  # sent at a time
 PIECES_PER_S = 16  # with a bandwidth limit: small pieces, so that all readers make progress
 MIN_PIECE_BYTES = 64 << 10
+URGENT_BYTES = 1 << 20  # smaller transfers end before a pause of the uploads could help
 BROKEN = (EOFError, OSError, ProtocolError, trio.BrokenResourceError, trio.TooSlowError)
 
 
@@ -95,6 +98,7 @@ class PeerServer:
         self._broker = broker
         self._blocks = blocks
         self._sender = sender
+        self._priority = PeerPriority() if sender is None else sender.priority
         self._kept = inodes.kept
         self._previous_logs = inodes.previous_logs
         self._index = inodes.index
@@ -327,7 +331,7 @@ class PeerServer:
 
     async def _store_digests(self, ino: int, version: int) -> None:
         try:
-            with self._open(ino, version) as (fd, size):
+            with self._open(ino, version) as (fd, size), self._before_uploads(size):
                 digests, _ = await run_in_thread(
                     hash_file, fd, size, limiter=self._hash_limiter, abandon_on_cancel=True
                 )
@@ -361,12 +365,18 @@ class PeerServer:
         end = offset + count
         while offset < end:
             piece = await self._limit_rate(min(end - offset, PIECE_BYTES))
-            await link.send_file(fd, offset, piece)
+            with self._before_uploads(piece):
+                await link.send_file(fd, offset, piece)
             offset += piece
+            self.sent_bytes += piece
             self._sent_by_file[ino] = self._sent_by_file.pop(ino, 0) + piece
             if len(self._sent_by_file) > MAX_COUNTED:
                 self._sent_by_file.popitem(last=False)
-        self.sent_bytes += count
+
+    def _before_uploads(self, size_bytes: int) -> contextlib.AbstractContextManager[None]:
+        if size_bytes < URGENT_BYTES or self.rate_bytes_s:
+            return contextlib.nullcontext()
+        return self._priority.serving_peer()
 
     def sent_bytes_of(self, ino: int) -> int:
         """Returns how many bytes of a file were sent recently."""

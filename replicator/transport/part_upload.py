@@ -16,6 +16,7 @@ from fs.storage.base import ObjectStore, StoreError, StoreRefused, UploadMissing
 from fs.storage.files.checksums import hash_file
 from fs.threads import run_in_thread
 from fs.upload.transfer.multipart import PART_REFUSED, FileBody
+from fs.upload.transfer.priority import PeerPriority
 from replicator.transport.messages import PartUploaded, Refused, UploadPart
 
 MAX_CACHED = 64  # files whose checksums are cached
@@ -26,7 +27,13 @@ _Digests = tuple[bytes, list[bytes]]  # of the whole file, and of each part
 class PartSender:
     """Uploads parts of local files to the object store. *limiter* bounds the number of concurrent uploads."""
 
-    def __init__(self, store: ObjectStore, limiter: trio.CapacityLimiter) -> None:
+    def __init__(
+        self,
+        store: ObjectStore,
+        limiter: trio.CapacityLimiter,
+        priority: PeerPriority | None = None,
+    ) -> None:
+        self.priority = priority or PeerPriority()
         self._store = store
         self._limiter = limiter
         self._hashing = trio.Lock()
@@ -37,6 +44,7 @@ class PartSender:
         offset = (wanted.number - 1) * wanted.part_bytes
         if offset >= size:
             raise Refused("the part begins after the end of the file")
+        await self.priority.wait_for_turn()
         try:
             whole, parts = await self._digests(fd, wanted, size)
             if whole != wanted.whole:

@@ -21,6 +21,7 @@ from fs.storage.files.checksums import Digests
 from fs.storage.retry import StoreCaller
 from fs.types import Attr, Fault
 from fs.upload.transfer.multipart_table import MultipartTable
+from fs.upload.transfer.priority import PeerPriority
 
 
 class RemoteFiles(Protocol):
@@ -124,6 +125,7 @@ class TransferContext:
     commits: Commits | None = None
     remote: RemoteFiles | None = None
     hashing: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(HASHERS))
+    priority: PeerPriority = field(default_factory=PeerPriority)
 
     @property
     def arena(self) -> Arena:

@@ -229,6 +229,8 @@ class MultipartUpload:
                         raise StoreRefused(str(error)) from None
                     raise
 
+            if pin is not None:
+                await transfer.priority.wait_for_turn()
             limiter = transfer.sender_of(attr, is_here=pin is not None)
             try:
                 etag = await transfer.caller.attempt(

@@ -44,6 +44,7 @@ from replicator.transport import peer_client as peers_module
 from replicator.transport.link import Credentials, Link
 from replicator.transport.loopback import NONCE_BYTES, PROOF_BYTES, LoopbackSecret
 from replicator.transport.messages import VERSION, Fetch, Hello, ProtocolError, encode
+from replicator.transport.part_upload import PartSender
 from replicator.transport.peer_client import PeerClient, PeerKey
 from replicator.transport.tls import TlsContexts
 from tests.support.harness import wait_until
@@ -85,8 +86,10 @@ class Holder:
         ).fetcher
         kept = KeptVersions(self.arena, self.index.node_ids)
         inodes = Inodes(NodeId("a", 1), self.index, content, kept, SimpleNamespace())
+        self.store = MemoryStore()
+        self.sender = PartSender(self.store, trio.CapacityLimiter(1))
         accept = partial(Link.accept, credentials, hello("a"))
-        self.service = PeerServer(inodes, accept, Broker(), self.fetcher)
+        self.service = PeerServer(inodes, accept, Broker(), self.fetcher, self.sender)
         self.data = data
         self.address = ("127.0.0.1", 0)
         self.arena.create(INO)

@@ -1,0 +1,51 @@
+"""Lets transfers to other nodes go before uploads: they share cores and network, and a replica is done sooner.
+
+Invariants:
+- Uploads pause for at most PAUSE_S at a time, and then run for at least as long. So they never starve.
+- Uploads do not pause for a transfer that has stalled.
+- A pause delays only the start of a part. Small files, and parts that have begun, continue.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Iterator
+
+import trio
+
+PAUSE_S = 2.0
+STALL_S = 0.5  # without the start or the end of any transfer
+GAP_S = 0.05  # between two requests of one node
+POLL_S = 0.02
+
+
+class PeerPriority:
+    """Knows whether this node is sending large files to other nodes."""
+
+    def __init__(self) -> None:
+        self._running = 0
+        self._progress_s = self._paused_s = -math.inf
+
+    @contextlib.contextmanager
+    def serving_peer(self) -> Iterator[None]:
+        """Surrounds a short piece of work for another node."""
+        self._running += 1
+        self._progress_s = trio.current_time()
+        try:
+            yield
+        finally:
+            self._running -= 1
+            self._progress_s = trio.current_time()
+
+    async def wait_for_turn(self) -> None:
+        """Returns when the upload of a part may begin."""
+        while (now_s := trio.current_time()) < self._busy_until_s():
+            if now_s >= self._paused_s + 2 * PAUSE_S:
+                self._paused_s = now_s
+            if now_s >= self._paused_s + PAUSE_S:
+                return
+            await trio.sleep(POLL_S)
+
+    def _busy_until_s(self) -> float:
+        return self._progress_s + (STALL_S if self._running else GAP_S)

@@ -1,0 +1,88 @@
+"""Transfers to other nodes go before uploads, and do not starve them."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+import trio
+import trio.testing
+
+from fs.storage.files.checksums import digest
+from fs.upload.transfer.priority import GAP_S, PAUSE_S, POLL_S, STALL_S, PeerPriority
+from replicator.transport.messages import Fetch, UploadPart
+from tests.replicator.transport.test_peers import FILE_VERSION, INO, MIB, Holder
+
+
+def starts_of_parts(piece_s: float, pieces: int, until_s: float) -> list[float]:
+    """Returns when parts of 0.1 s begin, while *pieces* of *piece_s* are sent to another node."""
+    priority, starts_s = PeerPriority(), []
+
+    async def serve() -> None:
+        for _ in range(pieces):
+            with priority.serving_peer():
+                await trio.sleep(piece_s)
+
+    async def main() -> None:
+        with trio.move_on_after(until_s):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(serve)
+                await trio.testing.wait_all_tasks_blocked()
+                while True:
+                    await priority.wait_for_turn()
+                    starts_s.append(trio.current_time())
+                    await trio.sleep(0.1)
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    return starts_s
+
+
+def test_uploads_begin_when_the_replica_is_sent() -> None:
+    assert 1.0 < starts_of_parts(0.1, 10, 3)[0] <= 1.0 + GAP_S + POLL_S
+
+
+def test_uploads_get_half_of_the_time_beside_endless_copies() -> None:
+    starts_s = starts_of_parts(0.1, 1000, 20 * PAUSE_S)
+    assert len(starts_s) * 0.1 == pytest.approx(10 * PAUSE_S, rel=0.05)
+
+
+def test_uploads_do_not_wait_for_a_stalled_transfer() -> None:
+    starts_s = starts_of_parts(60, 1, 10)
+    assert starts_s[0] <= STALL_S + POLL_S
+    assert len(starts_s) > 90
+
+
+class SlowLink:
+    """Needs 0.3 s for each piece of a file."""
+
+    async def send(self, message: object) -> None:
+        pass
+
+    async def send_file(self, fd: int, offset: int, count: int) -> None:
+        await trio.sleep(0.3)
+
+
+@pytest.mark.parametrize(
+    ("size", "rate_bytes_s", "waits"), [(MIB, 0, True), (100, 0, False), (MIB, 1e9, False)]
+)
+def test_part_waits_only_for_large_unlimited_transfers(
+    tmp_path: Path, size: int, rate_bytes_s: float, waits: bool
+) -> None:
+    a = Holder(tmp_path, os.urandom(MIB))
+    a.service.rate_bytes_s = rate_bytes_s
+    upload_id = a.store.start("key", {}, MIB)
+    part = UploadPart(INO, FILE_VERSION, digest(a.data), "key", upload_id, 1, MIB)
+    clock = trio.testing.MockClock()
+
+    async def main() -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(a.service._answer, SlowLink(), Fetch(INO, FILE_VERSION, 0, size))
+            await trio.testing.wait_all_tasks_blocked()
+            if waits:
+                clock.autojump_threshold = 0.05
+            assert (await a.service._answer(SlowLink(), part)).etag
+            assert (trio.current_time() >= 0.3) == waits
+            nursery.cancel_scope.cancel()
+
+    trio.run(main, clock=clock)
