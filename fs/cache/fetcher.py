@@ -17,6 +17,7 @@ import trio
 from fs.cache.blocks.block_download import BlockDownloader
 from fs.cache.blocks.download_queue import DownloadQueue
 from fs.cache.blocks.partial_file import PartialFile, PartialFiles
+from fs.cache.blocks.piece_finder import PieceFinder
 from fs.cache.hedged_request import CopyRequest, RequestSlots
 from fs.cache.open_files import OpenFiles
 from fs.cache.options import CacheOptions, CacheOwner
@@ -81,6 +82,7 @@ class Fetcher:
         self.await_block, self.drop = self._files.await_block, self._files.drop
         self._slots = RequestSlots(downloader.concurrency)
         self._peek_slots = RequestSlots(PEEKS)
+        self._pieces = PieceFinder(index, objects, store, self._slots, options.read_timeout_s)
         self._opening: dict[int, trio.Event] = {}
         self._unlinked: set[int] = set()
         self.wrong_answers = 0  # responses with corrupt data
@@ -266,6 +268,8 @@ class Fetcher:
         if attr.size:
             try:
                 digests = await source.digests(self._options.read_timeout_s)
+                if digests is not None and digests.size == attr.size:
+                    digests = await self._pieces.refine(attr, source, digests)
             except Superseded:
                 return
         now = self._index.attr(attr.ino)

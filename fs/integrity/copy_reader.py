@@ -90,7 +90,7 @@ class CopyReader:
             again = await self._digests(copy, block_bytes, wrong)
             for number, block in zip(wrong, again, strict=True):
                 blocks[number] = block
-            found = found._replace(blocks=b"".join(blocks))
+            found = Digests(info.size, block_bytes, b"".join(blocks))
         difference = describe_difference(found, wanted)
         if difference and wanted is fallback:
             difference = f"differs from this node's copy: {difference}"

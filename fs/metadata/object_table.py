@@ -6,6 +6,7 @@ Invariants:
 - Before a request that changes an object is sent, its key is marked as unsure. If the answer is lost, a HEAD
   request shows whether the object has changed.
 - Checksums belong to one version of a file and are never used for another.
+- Piece tables are found by the checksum of the contents. The oldest are dropped when all exceed `PIECE_TABLES_BYTES`.
 """
 
 from __future__ import annotations
@@ -67,6 +68,7 @@ class StoredObject(NamedTuple):
         return tuple(self.names.split(SEPARATOR)) if self.names else ()
 
 
+PIECE_TABLES_BYTES = 8 << 20  # for 4 TiB of files
 SEPARATOR = "//"  # no key contains it
 
 
@@ -224,7 +226,7 @@ class ObjectTable:
         """Returns the checksums of this version of a file, or None if unknown."""
         query = "SELECT size,block_bytes,blocks FROM digest WHERE ino=? AND version=?"
         row = self._db.execute(query, (ino, version)).fetchone()
-        return None if row is None else Digests._make(row)
+        return None if row is None else Digests(*row)
 
     def drop_digests(self, ino: int) -> None:
         self._db.execute("DELETE FROM digest WHERE ino=?", (ino,))
@@ -232,5 +234,26 @@ class ObjectTable:
     def set_digests(self, ino: int, version: int, digests: Digests) -> None:
         """Stores the checksums of a version, replacing those of an earlier one."""
         self._db.execute(
-            "INSERT OR REPLACE INTO digest VALUES(?,?,?,?,?)", (ino, version, *digests)
+            "INSERT OR REPLACE INTO digest VALUES(?,?,?,?,?)",
+            (ino, version, digests.size, digests.block_bytes, digests.blocks),
         )
+        self.set_piece_table(digests, digests.pieces)
+
+    def piece_table(self, digests: Digests) -> bytes:
+        """Returns the piece table of the contents with these checksums; b"" if unknown."""
+        query = "SELECT checksums FROM piece WHERE whole=?"
+        row = self._db.execute(query, (digests.whole,)).fetchone()
+        return row[0] if row is not None and digests.has_table(row[0]) else b""
+
+    def set_piece_table(self, digests: Digests, table: bytes) -> None:
+        """Stores a piece table, unless it is empty."""
+        if not table:
+            return
+        self._db.execute("INSERT OR REPLACE INTO piece VALUES(NULL,?,?)", (digests.whole, table))
+        rows = self._db.execute("SELECT id,length(checksums) FROM piece ORDER BY id DESC")
+        total_bytes = 0
+        for number, length in rows.fetchall():
+            if total_bytes and total_bytes + length > PIECE_TABLES_BYTES:
+                self._db.execute("DELETE FROM piece WHERE id<=?", (number,))
+                break
+            total_bytes += length

@@ -27,6 +27,7 @@ HIDDEN = ".ckptfs-tier"
 OWNER_KEY = f"{HIDDEN}/owner"
 SPARE = f"{HIDDEN}/spare/"  # copies of needed objects whose own key is replaced or deleted
 MANIFESTS = f"{HIDDEN}/manifests/"
+PIECE_TABLES = f"{HIDDEN}/pieces/"  # fs.storage.files.piece_tables
 PROBES = f"{HIDDEN}/probes/"  # short-lived objects that show which requests the store accepts
 ABSENT = ""  # the ETag of a key without an object
 OWNER_BYTES = 4096  # limit of an owner record

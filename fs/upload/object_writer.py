@@ -41,6 +41,7 @@ from fs.upload.transfer.context import DAMAGED_COPY, TransferContext
 from fs.upload.transfer.multipart import CompletedParts, begin_upload
 from fs.upload.transfer.proof import GuardedChange, KnownObject, head_or_none, is_from_ckptfs
 from fs.upload.transfer.reupload import Reupload
+from fs.upload.transfer.stored_tables import update_table
 
 log = logging.getLogger("ckptfs.upload")
 
@@ -270,6 +271,8 @@ class ObjectWriter:
             transfer.fault("commit:visible")
             if wanted is not None:
                 wanted = wanted._replace(etag=etag, at_ns=wanted.at_ns or transfer.now_ns())
+                digests = digests or transfer.objects.digests(wanted.ino, wanted.version)
+            await update_table(transfer, key, wanted, digests)
             before = self._record(key, wanted, entry_id)
             self.written_objects += 1
             self.written_bytes += 0 if wanted is None else wanted.size
@@ -322,6 +325,8 @@ class ObjectWriter:
                 )
                 with transfer.index.transaction():
                     transfer.objects.mark_replaced(old)
+            digests = None if info is None else parse_metadata(info.meta, info.size).digests
+            await update_table(transfer, key, found, digests)
             before = self._record(key, found, wanted=wanted)
             await transfer.announce(before, found)
 

@@ -138,8 +138,9 @@ class StoreRecords:
 
 def encode_object(found: StoredObject, ino: int, digests: Digests | None) -> tuple[bytes, bytes]:
     """Returns the key and the value of an object's record. *ino*: the number of the inode in the cluster."""
+    digests = digests or Digests(0, 0, b"")
     record = StoredObjectRecord(
         ino, found.version, found.size, found.etag, found.at_ns, found.mode, found.uid, found.gid,
-        found.mtime_ns, *(digests or Digests(0, 0, b""))[1:], found.names,
+        found.mtime_ns, digests.block_bytes, digests.blocks, found.names,
     )  # fmt: skip
     return object_key(found.version, ino, found.key), encode(record)

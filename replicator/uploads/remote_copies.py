@@ -11,7 +11,8 @@ import trio
 from fs.errors import FsError
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import ObjectChanged, ObjectMissing, StoreError, TransferDamaged
-from fs.storage.files.checksums import Digests, digest
+from fs.storage.files.checksums import Digests, digest, table_bytes_for
+from fs.storage.files.piece_tables import read_table
 from fs.threads import run_in_thread
 from fs.types import Attr
 from fs.upload.transfer.context import RemotePart, TransferContext
@@ -78,7 +79,23 @@ class RemoteCopies:
         return bytes(buffer)
 
     async def digests(self, attr: Attr) -> Digests:
-        """Returns the checksums of the current version of a file. Raises FsError."""
+        """Returns the checksums of the current version of a file, and records its piece table. Raises FsError."""
+        digests = await self._block_digests(attr)
+        if table_bytes_for(attr.size) and not self._objects.piece_table(digests):
+            table = await self._caller.call(
+                f"inode {attr.ino}",
+                "reading checksums from a replica of",
+                lambda: self._read_table(attr, digests),
+            )
+            with self._index.transaction():
+                self._objects.set_piece_table(digests, table)
+        return digests
+
+    def _read_table(self, attr: Attr, digests: Digests) -> bytes:
+        found = trio.from_thread.run_sync(self._find, attr.ino, attr.version)
+        return b"" if found is None else read_table(self._peers, found.key, digests)
+
+    async def _block_digests(self, attr: Attr) -> Digests:
         known = self._objects.digests(attr.ino, attr.version)
         if known is not None and known.size == attr.size:
             return known

@@ -25,6 +25,7 @@ from fs.storage.base import (
     HIDDEN,
     MANIFESTS,
     OWNER_KEY,
+    PIECE_TABLES,
     PROBES,
     SPARE,
     BodyReader,
@@ -51,7 +52,7 @@ STALE_S = 24 * 3600.0
 COPY_BYTES = 64 << 20
 PUBLISH_ATTEMPTS = 10
 LOCK_WAIT_S, LOCK_POLL_S = 5.0, 0.01
-_HIDDEN_OBJECTS = OWNER_KEY, SPARE, MANIFESTS, PROBES
+_HIDDEN_OBJECTS = OWNER_KEY, SPARE, MANIFESTS, PIECE_TABLES, PROBES
 # These errors last until a person corrects them. Others are temporary: full disk, I/O error, stale handle, timeout.
 _REFUSED = frozenset(
     (

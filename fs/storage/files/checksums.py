@@ -3,6 +3,9 @@
 Invariants:
 - A file has at most `MAX_BLOCKS` blocks, so that all its checksums fit into the metadata of one object.
 - The block size is `MIN_BLOCK_BYTES` times a power of two.
+- A file with larger blocks also has a piece table: the checksum of each piece of `MIN_BLOCK_BYTES`, and a seal.
+  Blocks and pieces are hashed in one pass. The seal covers the checksums of both, so a table that is damaged or belongs
+  to other contents is recognised.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ import math
 import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import NamedTuple
+from dataclasses import dataclass, field, replace
 
 import xxhash
 
@@ -20,18 +23,20 @@ DIGEST_BYTES = 16
 MIN_BLOCK_BYTES = 8 << 20
 MAX_BLOCKS = 64
 MAX_THREADS = 4
-_PIECE_BYTES = 1 << 20
+_READ_BYTES = 1 << 20
 
 
-class Digests(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Digests:
     """The checksums of *size* bytes. *blocks* holds 16 bytes for each block of *block_bytes*.
 
-    The last block may be shorter.
+    The last block may be shorter. *pieces*: the piece table, if `hash_file` has just computed one.
     """
 
     size: int
     block_bytes: int
     blocks: bytes
+    pieces: bytes = field(default=b"", compare=False, repr=False)
 
     @property
     def whole(self) -> bytes:
@@ -51,6 +56,19 @@ class Digests(NamedTuple):
     def block_count(self) -> int:
         return len(self.blocks) // DIGEST_BYTES
 
+    def seal(self, checksums: bytes) -> bytes:
+        """Returns the piece table with these checksums of the pieces."""
+        return checksums + digest(self.blocks + checksums)
+
+    def has_table(self, table: bytes) -> bool:
+        """Returns whether *table* is the intact piece table of these contents."""
+        is_complete = len(table) == table_bytes_for(self.size)
+        return is_complete and table == self.seal(table[:-DIGEST_BYTES])
+
+    def in_pieces(self, table: bytes) -> Digests:
+        """Returns the checksums in a piece table, for verifying reads. Their `whole` does not identify the file."""
+        return Digests(self.size, MIN_BLOCK_BYTES, table[:-DIGEST_BYTES])
+
 
 def block_bytes_for(size: int) -> int:
     """Returns the block size for a file of *size* bytes."""
@@ -58,6 +76,12 @@ def block_bytes_for(size: int) -> int:
     while size > block_bytes * MAX_BLOCKS:
         block_bytes *= 2
     return block_bytes
+
+
+def table_bytes_for(size: int) -> int:
+    """Returns the length of the piece table of a file of *size* bytes; 0 if it needs none."""
+    count = -(-size // MIN_BLOCK_BYTES)
+    return (count + 1) * DIGEST_BYTES if count > MAX_BLOCKS else 0
 
 
 def digest(data: bytes | bytearray | memoryview) -> bytes:
@@ -73,35 +97,41 @@ def hash_file(
     per block; when it returns True, InterruptedError is raised. Raises EOFError when the file is shorter than *size*.
     """
     block_bytes = block_bytes_for(size)
+    has_pieces = block_bytes > MIN_BLOCK_BYTES
     # no block and no part belongs to two steps
     step_bytes = math.lcm(block_bytes, part_bytes or 1)
 
-    def hash_step(offset: int) -> tuple[list[bytes], list[bytes]]:
+    def hash_step(offset: int) -> tuple[list[bytes], list[bytes], list[bytes]]:
         end = min(offset + step_bytes, size)
-        blocks, parts = [], []
-        block, part = xxhash.xxh3_128(), xxhash.xxh3_128()
-        buffer = memoryview(bytearray(min(_PIECE_BYTES, end - offset)))
+        blocks, pieces, parts = [], [], []
+        block, piece, part = xxhash.xxh3_128(), xxhash.xxh3_128(), xxhash.xxh3_128()
+        buffer = memoryview(bytearray(min(_READ_BYTES, end - offset)))
         while offset < end:
-            left_bytes = block_bytes - offset % block_bytes
+            left_bytes = MIN_BLOCK_BYTES - offset % MIN_BLOCK_BYTES
             if part_bytes:
                 left_bytes = min(left_bytes, part_bytes - offset % part_bytes)
-            piece = buffer[: min(left_bytes, end - offset)]
-            count = os.preadv(fd, [piece], offset)
-            if count < len(piece):
+            data = buffer[: min(left_bytes, end - offset)]
+            count = os.preadv(fd, [data], offset)
+            if count < len(data):
                 raise EOFError(f"the file ends at {offset + count} of {size} bytes")
             offset += count
-            block.update(piece)
+            if has_pieces:
+                piece.update(data)
+                if offset % MIN_BLOCK_BYTES == 0 or offset == size:
+                    pieces.append(piece.digest())
+                    piece.reset()
+            block.update(data)
             if offset % block_bytes == 0 or offset == size:
                 blocks.append(block.digest())
                 block.reset()
                 if stop is not None and stop():
                     raise InterruptedError
             if part_bytes:
-                part.update(piece)
+                part.update(data)
                 if offset % part_bytes == 0 or offset == size:
                     parts.append(part.digest())
                     part.reset()
-        return blocks, parts
+        return blocks, pieces, parts
 
     starts = range(0, size, step_bytes)
     if len(starts) < 2:
@@ -112,5 +142,8 @@ def hash_file(
                 found = list(threads.map(hash_step, starts))
         except RuntimeError:  # no thread can be started
             found = list(map(hash_step, starts))
-    blocks = b"".join(itertools.chain.from_iterable(blocks for blocks, _ in found))
-    return Digests(size, block_bytes, blocks), [part for _, parts in found for part in parts]
+    blocks, pieces, parts = (list(itertools.chain(*kind)) for kind in zip(*found, strict=True))
+    digests = Digests(size, block_bytes, b"".join(blocks))
+    if has_pieces:
+        digests = replace(digests, pieces=digests.seal(b"".join(pieces)))
+    return digests, parts

@@ -17,6 +17,7 @@ from fs.storage.base import (
     ABSENT,
     MANIFESTS,
     OWNER_KEY,
+    PIECE_TABLES,
     SPARE,
     KeyTaken,
     ObjectChanged,
@@ -538,7 +539,7 @@ def test_errors_name_the_object(store: ObjectStore) -> None:
     store.check()
 
 
-@pytest.mark.parametrize("folder", [MANIFESTS, SPARE])
+@pytest.mark.parametrize("folder", [MANIFESTS, SPARE, PIECE_TABLES])
 def test_hidden_objects_are_listed_only_on_request(store: ObjectStore, folder: str) -> None:
     assert listed(store, folder, deep=True) == ([], [])
     store.put("file", b"data", {})
