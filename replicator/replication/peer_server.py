@@ -28,6 +28,7 @@ import os
 import stat
 from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import replace
 
 import trio
 
@@ -301,7 +302,9 @@ class PeerServer:
             with self._index.transaction():
                 self._digests.set_digests(ino, version, digests)
             return
-        self._old_digests[ino, version] = digests
+        with self._index.transaction():
+            self._digests.set_piece_table(digests, digests.pieces)
+        self._old_digests[ino, version] = replace(digests, pieces=b"")
         if len(self._old_digests) > MAX_OLD_DIGESTS:
             self._old_digests.popitem(last=False)
 
@@ -356,9 +359,15 @@ class PeerServer:
                 await self._send_file(link, ino, partly_cached, offset, count)
                 return
         with self._open(ino, wanted.version) as (fd, size):
-            if offset + count > size:
-                raise Refused("the range exceeds the end of the file")
-            await self._send_file(link, ino, fd, offset, count)
+            if offset + count <= size:
+                await self._send_file(link, ino, fd, offset, count)
+                return
+        # the piece table follows the last byte (fs.storage.files.piece_tables)
+        digests = self._known_digests(ino, wanted.version)
+        table = b"" if digests is None else self._digests.piece_table(digests)
+        if (offset, count) != (size, len(table)):
+            raise Refused("the range exceeds the end of the file")
+        await link.send(messages.Chunk(count), table)
 
     async def _send_file(self, link: Link, ino: int, fd: int, offset: int, count: int) -> None:
         await link.send(messages.Chunk(count))

@@ -28,6 +28,7 @@ from typing import NamedTuple, Protocol, TypeVar
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import ObjectInfo, ObjectMissing, RangeReader, StoreError, UploadMissing
 from fs.storage.files.checksums import Digests
+from fs.storage.files.piece_tables import REPLICA_PREFIX
 from fs.storage.object_metadata import digests_as_metadata
 from fs.upload.transfer.context import RemotePart
 from replicator.transport import messages
@@ -58,7 +59,7 @@ MAX_FAILURES_SHOWN = 5
 
 Answer = TypeVar("Answer", bound=messages.Message)
 _Answered = tuple[AnyMessage, memoryview]  # a message, and the bytes that it announces
-_PEER = "\0"
+_PEER = REPLICA_PREFIX
 
 
 class PeerKey(NamedTuple):
