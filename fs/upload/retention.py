@@ -280,8 +280,10 @@ class Retention:
                 self._has_reviewed_all = True
                 return
 
-    async def checkpoints(self, prefix: str) -> list[RetainedCheckpoint]:
-        """Returns the checkpoints at or below a path ("": all) that only the object store has."""
+    async def checkpoints(
+        self, prefix: str, is_shown: Callable[[list[StoredObject]], bool] = bool
+    ) -> list[RetainedCheckpoint]:
+        """Returns the checkpoints at or below a path ("": all) that only the store has, if *is_shown* their objects."""
         found: dict[str, list[StoredObject]] = {}
         position = prefix[:-1]  # sorts before all keys below it
         while True:
@@ -294,7 +296,7 @@ class Retention:
             if not position or position > f"{prefix}0" > "0":
                 break
             await trio.lowlevel.checkpoint()
-        checkpoints = (self._describe(objects) for objects in found.values())
+        checkpoints = (self._describe(objects) for objects in found.values() if is_shown(objects))
         return [each for each in checkpoints if not any(map(self._paths.find, each.keys))]
 
     def _group_of(self, found: StoredObject) -> Group | None:

@@ -5,7 +5,8 @@ and a row here.
 
 Invariants:
 - Other nodes can run only the commands that have a forwarding.
-- The node of the user checks the permission. The node that runs the command checks the path.
+- The node of the user checks the permission. The node that runs the command checks the path, and the
+  owners of the files.
 """
 
 from __future__ import annotations
@@ -31,6 +32,8 @@ class Permission(enum.Enum):
     """The users who may send a command to the control socket."""
 
     EVERYBODY = enum.auto()
+    OWNERS = enum.auto()  # everybody for their own files, and managers for all
+    WRITERS = enum.auto()  # like OWNERS, but only managers on a read-only mount
     MANAGERS = enum.auto()  # root, and the user who mounted
     NOBODY = enum.auto()  # only workers send it
 
@@ -62,6 +65,7 @@ class Command(Generic[RequestT]):
 
 
 _EVERYBODY, _MANAGERS, _NOBODY = Permission.EVERYBODY, Permission.MANAGERS, Permission.NOBODY
+_OWNERS, _WRITERS = Permission.OWNERS, Permission.WRITERS
 _ROWS = (
     Command(requests.StatusRequest, _EVERYBODY, lambda on: on.queries.do_status),
     Command(requests.TopRequest, _EVERYBODY, lambda on: on.queries.do_top),
@@ -77,21 +81,23 @@ _ROWS = (
     Command(requests.WaitRequest, _EVERYBODY, lambda on: partial(on.keeping.around_wait, on.files.do_wait),
             ToPublisher(lambda on: on.publish_wait)),
 
+    Command(requests.PrefetchRequest, _OWNERS, lambda on: on.files.do_prefetch),
+    Command(requests.PersistRequest, _OWNERS, lambda on: on.files.do_persist,
+            ToPublisher(lambda on: on.publish_persist)),
+    Command(requests.RetainedRequest, _OWNERS, lambda on: on.files.do_retained,
+            ToPublisher(lambda on: on.uploads.do_retained)),
+    Command(requests.RestoreRequest, _WRITERS, lambda on: on.files.do_restore,
+            ToPublisher(lambda on: on.publish_restore, RESTORE_S)),
+    Command(requests.BringBackRequest, _WRITERS, lambda on: on.keeping.do_bring_back,
+            ToKeeper(lambda on: on.bring_back, BRING_BACK_S)),
+    Command(requests.AsideRequest, _WRITERS, lambda on: on.aside.do_aside),
+
     Command(requests.AccessRequest, _MANAGERS, lambda on: on.access_log.do_access),
     Command(requests.EvictRequest, _MANAGERS, lambda on: on.files.do_evict),
-    Command(requests.PrefetchRequest, _MANAGERS, lambda on: on.files.do_prefetch),
     Command(requests.ScrubRequest, _MANAGERS, lambda on: on.files.do_scrub),
     Command(requests.PeekRequest, _MANAGERS, lambda on: on.files.do_peek),
     Command(requests.RulesRequest, _MANAGERS, lambda on: on.files.do_rules),
     Command(requests.DrainRequest, _MANAGERS, lambda on: partial(on.keeping.around_drain, on.files.do_drain)),
-    Command(requests.PersistRequest, _MANAGERS, lambda on: on.files.do_persist,
-            ToPublisher(lambda on: on.publish_persist)),
-    Command(requests.RetainedRequest, _MANAGERS, lambda on: on.files.do_retained,
-            ToPublisher(lambda on: on.uploads.do_retained)),
-    Command(requests.RestoreRequest, _MANAGERS, lambda on: on.files.do_restore,
-            ToPublisher(lambda on: on.publish_restore, RESTORE_S)),
-    Command(requests.BringBackRequest, _MANAGERS, lambda on: on.keeping.do_bring_back,
-            ToKeeper(lambda on: on.bring_back, BRING_BACK_S)),
 
     Command(requests.UploadsRequest, _NOBODY, None, ToPublisher(lambda on: on.publish_uploads)),
     Command(requests.StatesRequest, _NOBODY, None, ToPublisher(lambda on: on.publish_states)),
@@ -103,3 +109,4 @@ _ROWS = (
 COMMANDS: dict[type[Request[Answer]], Command[Any]] = {row.request: row for row in _ROWS}
 FOR_USERS = [kind for kind, row in COMMANDS.items() if row.users is not Permission.NOBODY]
 FORWARDED = {kind: row.forwarding for kind, row in COMMANDS.items() if row.forwarding is not None}
+FOR_OWNERS = {kind for kind, row in COMMANDS.items() if row.users in (_OWNERS, _WRITERS)}

@@ -1,4 +1,7 @@
-"""Forwards commands to the elected node of a cluster, and runs those that other nodes forward."""
+"""Forwards commands to the elected node of a cluster, and runs those that other nodes forward.
+
+Invariant: a node of a release that does not check the owners of files never runs a command that depends on this check.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ import trio
 from fs.metadata.database import Index
 from fs.storage.base import StoreError
 from fs.threads import run_in_thread
-from mount.control.commands import FORWARDED, ToKeeper
+from mount.control.commands import FOR_OWNERS, FORWARDED, ToKeeper
 from mount.control.job import outcome_of
 from mount.control.permissions import Caller, caller, hide_names
 from mount.control.protocol import wire
@@ -21,6 +24,19 @@ from replicator.transport.peer_client import PeerClient
 
 MAX_FORWARDED = 8  # commands at the same time
 MARGIN_S = 2.0  # for the network, beyond the time limit of a command
+CHECK_OWNERS = b"own "  # precedes such a command, so that earlier releases cannot decode it
+
+
+def needs_owner_check(request: Request[Answer], user: Caller) -> bool:
+    """Returns whether a command may run only if its files are the user's."""
+    return type(request) in FOR_OWNERS and not user.is_manager
+
+
+def retry_advice(request: Request[Answer], user: Caller) -> str:
+    """Returns the remedy for a forwarded command without an answer."""
+    if needs_owner_check(request, user):
+        return "try again, or ask root if that node runs an earlier release"
+    return "try again"
 
 
 class Forwarder:
@@ -32,11 +48,12 @@ class Forwarder:
 
     async def ask(self, node: str, request: Request[AnswerT], user: Caller) -> AnswerT | None:
         """Runs a command on a node. None: the node is unreachable, or not elected. Raises CommandError."""
+        mark = CHECK_OWNERS if needs_owner_check(request, user) else b""
         try:
             line = await run_in_thread(
                 self._peers.run_command,
                 node,
-                wire.encode_request(request),
+                mark + wire.encode_request(request),
                 user.uid,
                 tuple(user.groups),
                 FORWARDED[type(request)].limit_s + MARGIN_S,
@@ -67,7 +84,7 @@ class PeerCommands:
     async def run(self, message: RunCommand) -> bytes | None:
         """Returns the answer to a command that another node forwards; None if this node cannot answer it now."""
         try:
-            request = wire.decode_request(message.command, FORWARDED)
+            request = wire.decode_request(message.command.removeprefix(CHECK_OWNERS), FORWARDED)
         except CommandError:
             return None
         # each connection of a node has its own task
@@ -77,7 +94,7 @@ class PeerCommands:
 
     async def _run(self, request: Request[Answer]) -> Answer | None:
         if isinstance(FORWARDED[type(request)], ToKeeper):
-            # only the answer to bring_back names files, and only a manager can ask for it
+            # only the answer to bring_back names files, and only those of the caller
             return await self._keeper.run_if_elected(request)
         answer = await self._publisher.run_if_elected(request)
         return None if answer is None else hide_names(answer, self._index)

@@ -10,6 +10,7 @@ from mount.control.job import Job
 from mount.control.protocol.answers import (
     AcceptAnswer,
     Answer,
+    AsideAnswer,
     BringBackAnswer,
     CheckpointsAnswer,
     DrainAnswer,
@@ -36,6 +37,7 @@ from mount.control.protocol.requests import (
     AcceptRequest,
     AccessRequest,
     AnswerT,
+    AsideRequest,
     BringBackRequest,
     CheckpointsRequest,
     DrainRequest,
@@ -163,6 +165,12 @@ class AccessHandlers(Protocol):
     async def do_access(self, request: AccessRequest, job: Job) -> Answer: ...
 
 
+class AsideHandlers(Protocol):
+    """The handler of the worker's part of a rollback."""
+
+    async def do_aside(self, request: AsideRequest, job: Job) -> AsideAnswer: ...
+
+
 class KeeperHandlers(Protocol):
     """Handlers that concern the last safe checkpoint. `around_NAME` adds the keeper's part to the handler *run*."""
 
@@ -185,6 +193,7 @@ class AllHandlers(NamedTuple):
     files: CommandHandlers
     keeping: KeeperHandlers
     access_log: AccessHandlers
+    aside: AsideHandlers
 
 
 class PublisherSide(Protocol):

@@ -2,7 +2,7 @@
 
 Invariants:
 - Root and the user who mounted may do everything. All others may use only the commands that
-  mount.control.commands opens to everybody, none of which changes the files of others.
+  mount.control.commands opens to them, none of which changes the files of others (mount.control.owners).
 - Paths are checked as by the kernel: search permission for each directory, read permission for the file.
 - An answer names only files that its receiver could find by listing directories.
 """
@@ -25,7 +25,7 @@ from fs.types import ROOT_INO, Attr
 from mount.control.protocol.answers import Answer, Notice
 from mount.control.protocol.errors import Denied
 
-READ, SEARCH = 4, 1
+READ, WRITE, SEARCH = 4, 2, 1
 HIDDEN = "(hidden: no permission)"
 NAMING_FIELDS = frozenset("key path writing lost paths".split())  # hold names of files
 
@@ -46,6 +46,10 @@ class Caller(NamedTuple):
     @property
     def is_manager(self) -> bool:
         return self.uid in (0, os.getuid())
+
+    def acts_for(self, uid: int) -> bool:
+        """Returns whether this user may change the files of the user *uid* with commands."""
+        return self.is_manager or self.uid == uid
 
     def may(self, attr: Attr, wanted: int) -> bool:
         """Returns whether the mode of a file gives this user all *wanted* permissions."""

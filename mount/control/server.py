@@ -23,6 +23,7 @@ from fs.posix.vfs import Vfs
 from fs.storage.request_metrics import MeteredStore
 from fs.types import ROOT_INO
 from mount.control.commands import COMMANDS, FOR_USERS, Permission
+from mount.control.handlers.aside import AsideCommands
 from mount.control.handlers.queries import ActivityCounters, QueryCommands
 from mount.control.interfaces import AccessHandlers, AllHandlers, CommandHandlers, KeeperHandlers
 from mount.control.job import DISCONNECTED, ClientJob, Job
@@ -49,6 +50,7 @@ class ControlServer:
     handlers: of the commands that need an object store or a cluster
     keeping: the handlers of the commands about the last safe checkpoint
     access_log: the handler of `access`
+    is_read_only: whether the kernel refuses changes
     others: see QueryCommands
     """
 
@@ -63,6 +65,7 @@ class ControlServer:
         evictor: Evictor | None = None,
         access_log: AccessHandlers,
         keeping: KeeperHandlers,
+        is_read_only: bool = False,
     ) -> None:
         queries = QueryCommands(
             vfs,
@@ -74,7 +77,8 @@ class ControlServer:
             evictor=evictor,
         )
         self._vfs = vfs
-        self._handlers = AllHandlers(queries, handlers, keeping, access_log)
+        self._handlers = AllHandlers(queries, handlers, keeping, access_log, AsideCommands(vfs))
+        self._is_read_only = is_read_only
         self._clients: Counter[int] = Counter()  # by uid
 
     async def serve(self, listener: socket.socket) -> None:
@@ -131,8 +135,10 @@ class ControlServer:
     def _require_permission(self, users: Permission) -> None:
         """Raises Denied if the caller may not use a command at all; its handler checks the path."""
         user = caller.get()
-        if not user.is_manager and users is not Permission.EVERYBODY:
+        if not user.is_manager and users is Permission.MANAGERS:
             managers = f"{user_name(os.getuid())} and root" if os.getuid() else "root"
             raise Denied(f"permission denied: only {managers} may use this command")
+        if not user.is_manager and users is Permission.WRITERS and self._is_read_only:
+            raise Denied("permission denied: this mount is read-only; use one on which jobs save")
         if not user.may(self._vfs.getattr(ROOT_INO), SEARCH):
             raise Denied("permission denied: no search permission on the mount's root directory")

@@ -18,6 +18,7 @@ import trio
 from fs.checkpoints.keeping.records import (
     KeeperNotes,
     RecoveryReport,
+    Restoration,
     SavedFile,
     SeriesRecord,
     UnreadableRecord,
@@ -256,8 +257,17 @@ class Keeper:
         found.sort(key=lambda series: -series.changed_ns)
         await for_each(found, until_recovered, RECOVERIES_AT_ONCE)
 
-    async def bring_back(self, key: str, *, is_dry_run: bool) -> RecoveryReport | None:
-        """Recovers the series of a key, whose job was interrupted. Raises CkptfsError, FsError."""
+    async def bring_back(
+        self,
+        key: str,
+        *,
+        is_dry_run: bool,
+        check: Callable[[Restoration], Awaitable[None]] | None = None,
+    ) -> RecoveryReport | None:
+        """Recovers the series of a key, whose job was interrupted. Raises CkptfsError, FsError.
+
+        *check*: raises an exception if the plan must not be executed.
+        """
         series = self.book.series_of(key)
         if series is None:
             return None
@@ -265,6 +275,8 @@ class Keeper:
             plan = await self._recoverer.plan(series, None)
             if plan is None:
                 return None
+            if check is not None:
+                await check(plan)
             if is_dry_run:
                 return self._recoverer.describe(
                     series, plan, [file.key for file, _ in plan.restored]

@@ -1,6 +1,7 @@
-"""Changes names on a mount for a command that runs as root in the directories of other users.
+"""Changes names on a mount for a command that may run as root in the directories of other users.
 
 Invariants: no symlink is followed, and no path leaves the mount. New entries get the owner and mode of their model.
+If a user cannot give them its group, they get a stricter mode.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from collections.abc import Iterator
 from typing import BinaryIO
 
 PERSIST = "user.ckptfs.persist"
-_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
+_DIRECTORY = os.O_DIRECTORY | os.O_NOFOLLOW
 
 
 class MountTree:
@@ -29,12 +30,22 @@ class MountTree:
 
     @contextlib.contextmanager
     def _directory(self, path: str) -> Iterator[int]:
-        fd = os.open(self.root, _DIRECTORY)
+        with self._place(os.path.join(path, ".")) as (entered, name):
+            fd = os.open(name, os.O_RDONLY | _DIRECTORY, dir_fd=entered)
+        try:
+            yield fd
+        finally:
+            os.close(fd)
+
+    @contextlib.contextmanager
+    def _enter(self, path: str) -> Iterator[int]:
+        """Yields a descriptor for looking up names in a directory. This needs only search permission."""
+        fd = os.open(self.root, os.O_PATH | _DIRECTORY)
         try:
             for name in filter(None, path.split("/")):
                 if name == "..":
                     raise OSError(errno.EINVAL, "not a path on the mount", path)
-                above, fd = fd, os.open(name, _DIRECTORY, dir_fd=fd)
+                above, fd = fd, os.open(name, os.O_PATH | _DIRECTORY, dir_fd=fd)
                 os.close(above)
             yield fd
         finally:
@@ -44,7 +55,7 @@ class MountTree:
     def _place(self, path: str) -> Iterator[tuple[int, str]]:
         parent, name = os.path.split(path)
         try:
-            with self._directory(parent) as fd:
+            with self._enter(parent) as fd:
                 yield fd, name
         except OSError as error:
             raise OSError(error.errno, error.strerror, self.absolute(path)) from None
@@ -101,7 +112,8 @@ class MountTree:
     def _symlink(self, path: str, target: str, model: os.stat_result) -> None:
         with self._place(path) as (fd, name):
             os.symlink(target, name, dir_fd=fd)
-            os.chown(name, model.st_uid, model.st_gid, dir_fd=fd, follow_symlinks=False)
+            with contextlib.suppress(PermissionError):  # a user outside of the model's group
+                os.chown(name, model.st_uid, model.st_gid, dir_fd=fd, follow_symlinks=False)
 
     @contextlib.contextmanager
     def _create(self, path: str, model: os.stat_result | None) -> Iterator[BinaryIO]:
@@ -119,9 +131,10 @@ class MountTree:
 
     def mirror_directory(self, model: str, path: str) -> None:
         """Creates a directory that the same users can read as *model*, and that is uploaded as it is."""
-        with self._directory(model) as model_fd:
-            status = os.fstat(model_fd)
-            self.make_directory(path, status.st_uid, status.st_gid, status.st_mode)
+        with self._enter(model) as entered:
+            status = os.fstat(entered)
+        self.make_directory(path, status.st_uid, status.st_gid, status.st_mode)
+        with contextlib.suppress(PermissionError), self._directory(model) as model_fd:
             if PERSIST in os.listxattr(model_fd):
                 with self._directory(path) as fd:
                     os.setxattr(fd, PERSIST, os.getxattr(model_fd, PERSIST))
@@ -153,6 +166,14 @@ class MountTree:
             return max(map(self.saved_ns, self.entries(path)), default=0)
         return status.st_mtime_ns
 
+    def first_foreign(self, path: str, uid: int) -> str | None:
+        """Returns an entry at or below a path that does not belong to a user."""
+        status = self.status(path)
+        if status.st_uid != uid:
+            return path
+        below = self.entries(path) if stat.S_ISDIR(status.st_mode) else []
+        return next(filter(None, (self.first_foreign(entry, uid) for entry in below)), None)
+
     def rename(self, old: str, new: str) -> None:
         with self._place(old) as (old_fd, old_name), self._place(new) as (new_fd, new_name):
             os.rename(old_name, new_name, src_dir_fd=old_fd, dst_dir_fd=new_fd)
@@ -174,5 +195,11 @@ class MountTree:
 
 
 def _set_access(fd: int, uid: int, gid: int, mode: int) -> None:
-    os.fchown(fd, uid, gid)
+    if os.geteuid() not in (0, uid):  # a user's mirror of a shared directory
+        uid, mode = -1, mode & 0o755 | 0o700
+    try:
+        os.fchown(fd, uid, gid)
+    except PermissionError:
+        common = mode >> 3 & mode & 0o7  # of the group and of others
+        mode = mode & 0o700 | common << 3 | common
     os.fchmod(fd, stat.S_IMODE(mode))

@@ -22,13 +22,13 @@ from mount.cli.checkpoints.rollback_plan import RollbackPlan, RollbackPlanner, p
 from mount.cli.output import Duration, json_option, print_json, say, say_error, say_warnings
 from mount.cli.remote.calls import ask_worker
 from mount.cli.remote.unsaved import unsaved_line
-from mount.config import active
 from mount.control.protocol.answers import UnsavedReport
 from mount.control.protocol.requests import (
     BringBackRequest,
     PersistRequest,
     PolicyRequest,
     RestoreRequest,
+    StatusRequest,
     UnsavedRequest,
     WaitRequest,
 )
@@ -68,7 +68,7 @@ def rollback(checkpoint: str, dry_run: bool, undo: bool, timeout_s: float, as_js
     path = "" if path == "." else path
     if is_aside(path):
         raise CkptfsError(f"{checkpoint}: was set aside; to bring it back, pass --undo and its run")
-    command = _RollbackCommand(run.require_own(), is_dry_run=dry_run)
+    command = _RollbackCommand(run, is_dry_run=dry_run)
     plan, folder = command.undo(path) if undo else command.roll_back(path)
     pending = "" if dry_run else command.wait_for_store(plan, folder, timeout_s, is_undo=undo)
     absolute = command.tree.absolute
@@ -106,25 +106,33 @@ class _RollbackCommand:
     def __init__(self, run: run_dir.RunDir, *, is_dry_run: bool) -> None:
         self._run = run
         self._is_dry_run = is_dry_run
-        self._settings = active.read(run).settings
-        if self._settings.read_only:
+        if os.statvfs(run.mountpoint()).f_flag & os.ST_RDONLY:
             raise CkptfsError(
                 f"{run.mountpoint()}: mounted read-only; roll back where the job saves"
             )
+        status = ask_worker(run, StatusRequest()).status
+        self._has_store = bool(status["durable"])
+        self._has_keeper = self._has_store or bool(status["cluster"])
         self.tree = MountTree(run.mountpoint())
-        self._planner = RollbackPlanner(run, self.tree, has_store=bool(self._settings.durable))
-        self._rollbacks = Rollbacks(self.tree, run.path.stat().st_uid)
+        self._planner = RollbackPlanner(run, self.tree, has_store=self._has_store)
+        self._rollbacks = Rollbacks(self.tree, run)
 
     def roll_back(self, path: str) -> tuple[RollbackPlan, str]:
-        plan = self._planner.plan(path)
+        plan = self._plan(path)
         if plan is not None and plan.retained and not self._is_dry_run:
             for retained in plan.retained:
                 self._restore(retained)
-            plan = self._planner.plan(path)
+            plan = self._plan(path)
         if plan is None:
             return self._bring_back(path)
         journal = None if self._is_dry_run else self._rollbacks.execute(plan)
         return (plan, "") if journal is None else (journal.plan, journal.folder)
+
+    def _plan(self, path: str) -> RollbackPlan | None:
+        plan = self._planner.plan(path)
+        if plan is not None:
+            self._rollbacks.check_owners(plan)
+        return plan
 
     def _restore(self, path: str) -> None:
         ask_worker(self._run, RestoreRequest(os.fsencode(path)))
@@ -141,9 +149,7 @@ class _RollbackCommand:
         ):
             raise CkptfsError(f"{shown}: it is being written: stop the job first")
         report = None
-        if (self._settings.durable or self._settings.cluster) and not (
-            view.group_of(key) or recognise(key)
-        ):
+        if self._has_keeper and not (view.group_of(key) or recognise(key)):
             request = BringBackRequest(os.fsencode(path), self._is_dry_run)
             report = ask_worker(self._run, request).report
         if report is None:
@@ -163,7 +169,8 @@ class _RollbackCommand:
         journal = self._rollbacks.newest(path)
         if journal is None:
             raise CkptfsError(
-                f"{self.tree.absolute(path)}: no rollback to this checkpoint or in this directory is recorded"
+                f"{self.tree.absolute(path)}: no rollback to this checkpoint or in this directory is recorded "
+                "for this user"
             )
         self._rollbacks.check_undo(journal, self._planner.saved_since(journal.plan))
         if not self._is_dry_run:
@@ -174,7 +181,7 @@ class _RollbackCommand:
         self, plan: RollbackPlan, folder: str, timeout_s: float, *, is_undo: bool
     ) -> str:
         """Waits until the object store has the changes. Describes one that it lacks after *timeout_s*, else ""."""
-        if not self._settings.durable:
+        if not self._has_store:
             return ""
         deadline_s = time.monotonic() + timeout_s
         wanted = [*(plan.aside if is_undo else plan.chosen), *plan.pointers, *plan.copies]

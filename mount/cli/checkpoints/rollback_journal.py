@@ -4,6 +4,8 @@ Invariants:
 - The journal is written before any name changes. An interrupted rollback or undo can be run again.
 - Trackers name an existing checkpoint at every moment.
 - No checkpoint is deleted or overwritten.
+- Nobody follows the journal of another user, who could have written anything into it.
+- A user other than root and the one who mounted changes only own files.
 """
 
 from __future__ import annotations
@@ -22,6 +24,9 @@ from fs.checkpoints.pointers import MAX_TRACKER_BYTES
 from fs.errors import CkptfsError
 from mount.cli.checkpoints.mount_tree import MountTree
 from mount.cli.checkpoints.rollback_plan import RollbackPlan
+from mount.cli.remote.calls import ask_worker
+from mount.control.protocol.requests import AsideRequest
+from mount.system.run_dir import RunDir
 
 JOURNAL = ".rollback.json"
 MAX_JOURNAL_BYTES = 64 << 20
@@ -37,12 +42,13 @@ class RollbackJournal(msgspec.Struct):
 
 
 class Rollbacks:
-    """The rollbacks of a mount that belongs to the user *uid*. Methods raise CkptfsError, OSError."""
+    """The rollbacks of this user on the mount *run*. Methods raise CkptfsError, OSError."""
 
-    def __init__(self, tree: MountTree, uid: int) -> None:
+    def __init__(self, tree: MountTree, run: RunDir) -> None:
         self._tree = tree
-        self._uid = uid
-        if tree.exists(ASIDE) and tree.status(ASIDE).st_uid != uid:
+        self._run = run
+        self._uid = os.getuid()
+        if tree.exists(ASIDE) and tree.status(ASIDE).st_uid != run.path.stat().st_uid:
             raise CkptfsError(
                 f"{tree.absolute(ASIDE)}: another user has taken this reserved name: rename it"
             )
@@ -61,11 +67,42 @@ class Rollbacks:
                 with contextlib.suppress(
                     OSError, ValueError, msgspec.ValidationError, RecursionError
                 ):
+                    if self._tree.status(folder).st_uid != self._uid:
+                        continue
                     fields = json.loads(self._tree.read(f"{folder}/{JOURNAL}", MAX_JOURNAL_BYTES))
                     yield msgspec.convert(fields, RollbackJournal)
 
     def _save(self, journal: RollbackJournal) -> None:
         self._tree.write(journal.folder + JOURNAL, json.dumps(msgspec.to_builtins(journal)))
+
+    def check_owners(self, plan: RollbackPlan) -> None:
+        """Raises CkptfsError if a plan concerns a file that this user must not change."""
+        if self._run.is_own():
+            return
+        for path in filter(self._tree.exists, (*plan.chosen, *plan.aside, *plan.rewritten)):
+            if foreign := self._tree.first_foreign(path, self._uid):
+                raise CkptfsError(
+                    f"{self._tree.absolute(foreign)}: permission denied: it belongs to another user; ask root"
+                )
+        for path in (*plan.aside, *plan.rewritten):
+            directory = self._tree.absolute(os.path.dirname(path))
+            if os.path.isdir(directory) and not os.access(directory, os.W_OK):
+                raise CkptfsError(
+                    f"{directory}: permission denied: you cannot write in it; ask root"
+                )
+
+    def _make_folder(self, plan: RollbackPlan) -> str:
+        if self._run.is_own():
+            folder = folder_name(time.time_ns(), ROLLBACK)
+            for directory in (ASIDE, folder.rstrip("/")):
+                self._tree.make_directory(directory, self._uid, -1, 0o755)
+            return folder
+        folder = ask_worker(self._run, AsideRequest(os.fsencode(plan.chosen[0]))).folder
+        for directory in (ASIDE, folder):
+            with contextlib.suppress(FileExistsError):
+                # fails, and makes the kernel drop its cached answer that the path does not exist
+                os.mkdir(self._tree.absolute(directory))
+        return folder
 
     def execute(self, plan: RollbackPlan) -> RollbackJournal | None:
         """Executes a plan, as a part of an interrupted rollback if there is one. None: there is nothing to do."""
@@ -74,9 +111,7 @@ class Rollbacks:
         if journal is None:
             if not (plan.aside or plan.pointers or plan.copies):
                 return None
-            journal = RollbackJournal(folder_name(time.time_ns(), ROLLBACK), plan)
-            for directory in (ASIDE, journal.folder.rstrip("/")):
-                tree.make_directory(directory, self._uid, -1, 0o755)
+            journal = RollbackJournal(self._make_folder(plan), plan)
         whole = journal.plan
         whole.aside = list(dict.fromkeys(whole.aside + plan.aside))
         whole.pointers, whole.copies = whole.pointers | plan.pointers, whole.copies | plan.copies
@@ -114,6 +149,7 @@ class Rollbacks:
     def check_undo(self, journal: RollbackJournal, saved_since: list[str]) -> None:
         """Raises CkptfsError if an undo would replace or mix with something saved since, or lacks a checkpoint."""
         tree, plan = self._tree, journal.plan
+        self.check_owners(plan)
         changed = [
             path
             for path, texts in plan.pointers.items()

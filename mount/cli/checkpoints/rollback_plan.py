@@ -116,7 +116,7 @@ class RollbackPlanner:
         for series, save in sorted(newest.items()):
             if series in plan.series or is_best(save.group.label) or not chosen.listing:
                 continue
-            with contextlib.suppress(FileNotFoundError):  # another job may be running
+            with contextlib.suppress(FileNotFoundError, PermissionError):  # another job's
                 if self._tree.saved_ns(save.paths[0]) > self._tree.saved_ns(chosen.paths[0]):
                     plan.warnings.append(
                         f"{save.paths[0]} was saved later, but is of another series, and stays as it is"
@@ -157,8 +157,11 @@ class RollbackPlanner:
     def _pointers_in(self, directory: str) -> dict[str, str]:
         """Returns the texts of the trackers and symlinks in a directory."""
         texts = {}
-        for path in self._tree.entries(directory):
-            with contextlib.suppress(FileNotFoundError):
+        paths: list[str] = []
+        with contextlib.suppress(PermissionError):  # the directory above a user's run
+            paths = self._tree.entries(directory)
+        for path in paths:
+            with contextlib.suppress(FileNotFoundError, PermissionError):
                 status = self._tree.status(path)
                 is_text = (
                     stat.S_ISREG(status.st_mode)
@@ -178,6 +181,8 @@ class RollbackPlanner:
         excluded = {ASIDE, *(path for save in saves for path in save.paths)}
         for path in set(self._tree.entries(top)) - excluded:
             if not stat.S_ISDIR(self._tree.status(path).st_mode) or has_temporary(path[len(top) :]):
+                continue
+            if not os.access(self._tree.absolute(path), os.R_OK | os.X_OK):
                 continue
             if not is_rank_directory(os.path.basename(path)) and not any(
                 map(is_tracker, self._tree.entries(path))

@@ -23,6 +23,7 @@ from fs.posix.vfs import Vfs
 from fs.types import Attr
 from mount.control.interfaces import CommandHandlers
 from mount.control.job import Job, text_of
+from mount.control.owners import require_own
 from mount.control.paths import PAGE_ENTRIES, walk
 from mount.control.permissions import require_read
 from mount.control.protocol.answers import (
@@ -126,6 +127,14 @@ class FileCommands(CommandHandlers):
                         yield name, row.attr
                 cookie = rows[-1].cookie
 
+    async def _own_files(self, path: bytes) -> list[tuple[bytes, Attr]]:
+        """Returns the regular files at or below a path. Raises Denied if one of them is another user's."""
+        attr, _ = await walk(self._vfs, path)
+        files = [file async for file in self._files(path, attr, list_store=True)]
+        for _, file in files:
+            require_own(file.uid)
+        return files
+
     async def do_peek(self, request: PeekRequest, job: Job) -> PeekAnswer:
         """Reads a few bytes of a file that is not in this node's memory. `timed_out`: no other copy can be read."""
         attr, _ = await walk(self._vfs, request.path)
@@ -158,9 +167,8 @@ class FileCommands(CommandHandlers):
         return answer
 
     async def do_prefetch(self, request: PrefetchRequest, job: Job) -> ProcessedFiles:
-        attr, _ = await walk(self._vfs, request.path)
-        files = self._files(request.path, attr, list_store=True)
-        wanted = [(path, found) async for path, found in files if not found.cached]
+        files = await self._own_files(request.path)
+        wanted = [(path, found) for path, found in files if not found.cached]
         total_bytes = sum(found.size for _, found in wanted)
         size_bytes = self._vfs.space().size_bytes
         if total_bytes > size_bytes:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, cast
 
 import msgspec
@@ -17,12 +18,15 @@ import trio
 
 from fs.checkpoints.keeping.records import KeeperNotes, OpenWriter
 from fs.checkpoints.names import has_weights_suffix, is_log, recognise
+from fs.metadata.database import Index
 from fs.policy.keeping.keeper import Keeper
 from fs.policy.keeping.local_site import OwnFiles
 from fs.policy.rules import Policy
 from mount.control.commands import ACCEPT_S, BRING_BACK_S, FORWARDED, ToKeeper
+from mount.control.forwarding import retry_advice
 from mount.control.interfaces import Handler
 from mount.control.job import Job
+from mount.control.owners import require_own_recovery, require_reachable
 from mount.control.paths import key_of
 from mount.control.permissions import HIDDEN, caller, visible
 from mount.control.protocol.answers import (
@@ -56,7 +60,8 @@ MAX_WARNINGS, MAX_LISTED = 3, 20
 class RunningKeeper:
     """The handlers that run where the keeper is. *suspects*: returns the arenas of nodes that may be lost."""
 
-    def __init__(self, keeper: Keeper, suspects: Callable[[], set[int]]) -> None:
+    def __init__(self, keeper: Keeper, index: Index, suspects: Callable[[], set[int]]) -> None:
+        self._index = index
         self._keeper = keeper
         self._suspects = suspects
 
@@ -81,7 +86,10 @@ class RunningKeeper:
 
     async def bring_back(self, request: BringBackRequest) -> BringBackAnswer:
         key = key_of(request.path)
-        return BringBackAnswer(await self._keeper.bring_back(key, is_dry_run=request.is_dry_run))
+        require_reachable(self._index, key)
+        check = partial(require_own_recovery, self._index, self._keeper.names)
+        report = await self._keeper.bring_back(key, is_dry_run=request.is_dry_run, check=check)
+        return BringBackAnswer(report)
 
 
 class KeeperCommands:
@@ -124,7 +132,7 @@ class KeeperCommands:
             return None
         forwarding = FORWARDED[type(request)]
         assert isinstance(forwarding, ToKeeper)
-        handler = forwarding.handler(RunningKeeper(self._keeper, self._suspects))
+        handler = forwarding.handler(RunningKeeper(self._keeper, self._own.index, self._suspects))
         return cast("AnswerT | None", await handler(request))
 
     async def _ask_until(self, request: Request[AnswerT], timeout_s: float) -> AnswerT | None:
@@ -174,8 +182,9 @@ class KeeperCommands:
             )
         answer = await self._ask_until(request, BRING_BACK_S)
         if answer is None:
-            raise NoElectedNode("the node that keeps the checkpoints does not answer; try again")
-        return answer
+            advice = retry_advice(request, caller.get())
+            raise NoElectedNode(f"the node that keeps the checkpoints does not answer; {advice}")
+        return job.pass_on(answer)
 
     async def _accept(self, path: bytes) -> bool:
         """Tells the keeper that a user has finished saving. Returns whether this has changed a series."""

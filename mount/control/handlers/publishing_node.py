@@ -25,7 +25,7 @@ from fs.storage.object_metadata import name_of_part
 from fs.types import Attr
 from fs.upload.durability import DURABLE, LOCAL, REMOTE, Durable
 from mount.control.commands import FORWARDED, ToPublisher
-from mount.control.forwarding import Forwarder
+from mount.control.forwarding import Forwarder, retry_advice
 from mount.control.handlers.cluster import POLL_S, ClusterCommands
 from mount.control.handlers.cluster_parts import ClusterParts
 from mount.control.handlers.uploads import CONFIRM_S, UploadCommands
@@ -108,7 +108,8 @@ class ClusterUploadCommands(ClusterCommands):
             node = self._leader.node
             reason = f"node {node} does not answer" if node else "there is none"
             raise NoElectedNode(
-                f"only the node that publishes to the object store knows this, and {reason}; try again"
+                f"only the node that publishes to the object store knows this, and {reason}; "
+                + retry_advice(request, user)
             )
         return hide_names(answer, self._vfs.index) if here else answer
 

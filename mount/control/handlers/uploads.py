@@ -14,6 +14,7 @@ import math
 import posixpath
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Protocol, TypeVar
 
 import msgspec
@@ -37,6 +38,12 @@ from mount.control.handlers.files import FileCommands
 from mount.control.handlers.restore_drill import RestoreDrillJob
 from mount.control.interfaces import NO_CLUSTER
 from mount.control.job import Job
+from mount.control.owners import (
+    has_own_objects,
+    require_own,
+    require_own_objects,
+    require_reachable,
+)
 from mount.control.paths import PAGE_ENTRIES, key_of, walk
 from mount.control.permissions import caller, visible
 from mount.control.protocol.answers import (
@@ -322,7 +329,30 @@ class UploadCommands(FileCommands):
         """Uploads everything at or below a path, whatever the rules say."""
         key = await self._key(request.path)
         self._durable.publisher.retry_now()
-        return PersistAnswer(await self._durable.persist(key))
+        if caller.get().is_manager:
+            return PersistAnswer(await self._durable.persist(key))
+        await self._own_files(request.path)
+        keys = await self._own_changes(key)
+        await self._durable.publisher.force(keys)
+        return PersistAnswer(len(keys))
+
+    async def _own_changes(self, key: str) -> list[str]:
+        """Returns the caller's keys to upload at or below a key.
+
+        Raises Denied if one is of a checkpoint with a file of another user: checkpoints are uploaded as a whole.
+        """
+        differences, uid = self._durable.differences, caller.get().uid
+        await differences.update()
+        own = [
+            change
+            async for change in differences.below(key)
+            if change.new is not None and change.new.attr.uid == uid
+        ]
+        checkpoints = {change.checkpoint for change in own} - {""}
+        async for change in differences.below(""):
+            if change.checkpoint in checkpoints and change.new and not change.key.endswith("/"):
+                require_own(change.new.attr.uid)
+        return [change.key for change in own]
 
     async def do_drain(self, request: DrainRequest, job: Job) -> DrainAnswer:
         """Uploads everything that rules allow, without the delays that they ask for."""
@@ -370,15 +400,18 @@ class UploadCommands(FileCommands):
     # checkpoints that only the object store has
 
     async def do_retained(self, request: RetainedRequest, job: Job) -> RetainedAnswer:
-        """Returns the retained checkpoints at or below a path."""
-        await self._durable.differences.update()
-        found = await self._durable.differences.retention.checkpoints(key_of(request.path))
+        """Returns the retained checkpoints at or below a path. Users see only their own."""
+        key, index, differences = key_of(request.path), self._vfs.index, self._durable.differences
+        require_reachable(index, key)
+        await differences.update()
+        found = await differences.retention.checkpoints(key, partial(has_own_objects, index))
         return RetainedAnswer([RetainedReport(*each) for each in found])
 
     async def do_restore(self, request: RestoreRequest, job: Job) -> RestoreAnswer:
         """Restores a deleted path, or its missing files. Its parent directory must exist."""
         key, transfer = key_of(request.path), self._durable.transfer
         differences = self._durable.differences
+        require_reachable(self._vfs.index, key)
         await differences.update()
         has_path = transfer.paths.find(key) is not None
         found = in_slices(transfer.objects.at_or_below(key))
@@ -387,6 +420,7 @@ class UploadCommands(FileCommands):
             raise CkptfsError("exists already")
         if not key or not objects:
             raise CkptfsError("neither the mount nor the object store has it")
+        require_own_objects(self._vfs.index, objects)
         if differences.count(key):
             raise CkptfsError("it is being changed in the object store; try again")
         checked = await self._check.check(objects)
@@ -397,6 +431,7 @@ class UploadCommands(FileCommands):
         parent = transfer.paths.find(directory) if directory else self._vfs.getattr(ROOT_INO)
         if parent is None or (transfer.paths.find(key) is not None) != has_path:
             raise CkptfsError("its directory was changed in the meantime; try again")
+        require_own_objects(self._vfs.index, objects)  # the directories may have changed
         await self._owner.restore(parent.ino, name_of_part(name))
         files = [found for found in objects if not found.key.endswith("/")]
         return RestoreAnswer(len(files), sum(each.size for each in files))

@@ -282,6 +282,12 @@ class BringBackAnswer(Answer):
     report: RecoveryReport | None = None
 
 
+class AsideAnswer(Answer):
+    """The key of a new directory for checkpoints that move aside."""
+
+    folder: str
+
+
 class AcceptAnswer(Answer):
     """*series*: 1 if the keeper has changed a series, else 0."""
 

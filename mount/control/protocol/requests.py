@@ -135,6 +135,10 @@ class BringBackRequest(PathRequest[answers.BringBackAnswer], tag="bring_back"):
     is_dry_run: bool = False
 
 
+class AsideRequest(PathRequest[answers.AsideAnswer], tag="aside"):
+    """Creates a directory of the caller for a rollback to this checkpoint."""
+
+
 class NodesRequest(Request[answers.NodesAnswer], tag="nodes"):
     """Lists the members of the cluster."""
 

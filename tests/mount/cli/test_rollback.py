@@ -205,7 +205,7 @@ def test_interrupted_rollback_can_be_repeated(mount, run, renames):
     now, path = tree(run), f"{run.name}/step_10.pt"
     files = InterruptedTree(str(mount.path), renames)
     plan = RollbackPlanner(RunDir(mount.name, mount.run_dir), files, has_store=False).plan(path)
-    rollbacks = Rollbacks(files, os.getuid())
+    rollbacks = Rollbacks(files, RunDir(mount.name, mount.run_dir))
     with pytest.raises(KeyboardInterrupt):
         rollbacks.execute(plan)
     assert (run / (run / "latest").read_text()).exists()

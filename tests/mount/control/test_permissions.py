@@ -134,7 +134,7 @@ def test_only_the_mounts_owner_can_change_it(shared: tuple[Mount, Disk]) -> None
         status, output = alice(*args)
         assert status == 1, (args, output)
         assert "root" in output, (args, output)
-    for command in ("persist", "evict", "prefetch", "scrub", "drain", "access"):
+    for command in ("evict", "scrub", "drain", "access", "peek", "rules"):
         assert "only root may use this command" in refusal(mount, ALICE, command, "run")
     private = mount.run_dir / mount.name
     names = os.listdir(private)

@@ -1,0 +1,99 @@
+"""Checks that a command of a user changes only this user's files.
+
+Invariants:
+- Root and the user who mounted pass every check.
+- A file that only the object store has belongs to the user in its object's metadata; to root if that is unknown.
+- No path leads through a symlink or "..".
+"""
+
+from __future__ import annotations
+
+import stat
+from collections.abc import Iterable
+
+from fs.checkpoints.keeping.records import Restoration, SavedFile
+from fs.metadata.bucket_entries import NO_ETAG
+from fs.metadata.database import Index
+from fs.metadata.object_table import StoredObject
+from fs.policy.keeping.site import Names
+from fs.storage.object_metadata import name_of_part
+from fs.types import PROVISIONAL, ROOT_INO, Attr
+from mount.control.permissions import SEARCH, WRITE, caller
+from mount.control.protocol.errors import Denied
+
+
+def require_own(uid: int) -> None:
+    """Raises Denied unless the caller may act for the owner of a file. The caller may not be able to see its name."""
+    if not caller.get().acts_for(uid):
+        raise Denied(
+            "permission denied: this concerns files of another user; name only your own files, or ask root"
+        )
+
+
+def require_own_objects(index: Index, objects: Iterable[StoredObject]) -> None:
+    """Raises Denied unless the objects are the caller's, and the caller could create their files."""
+    if not caller.get().is_manager:
+        for stored in objects:
+            require_own(_owner_of(stored))
+            require_writable_place(index, stored.key)
+
+
+def has_own_objects(index: Index, objects: Iterable[StoredObject]) -> bool:
+    """Returns whether the objects are the caller's, and in directories that the caller may enter."""
+    user = caller.get()
+    return user.is_manager or all(
+        _owner_of(stored) == user.uid and _last_directory(index, stored.key) for stored in objects
+    )
+
+
+def _owner_of(stored: StoredObject) -> int:
+    if stored.key.endswith("/") and stored.etag == NO_ETAG:
+        return caller.get().uid  # the store has only the files of this directory
+    return 0 if stored.version == PROVISIONAL else stored.uid
+
+
+def require_reachable(index: Index, key: str) -> None:
+    """Raises Denied unless the caller may enter the directories above a key, as far as they exist."""
+    if not caller.get().is_manager and _last_directory(index, key) is None:
+        raise Denied("permission denied: no search permission on a directory of this path")
+
+
+def require_writable_place(index: Index, key: str) -> None:
+    """Raises Denied unless the caller could create a key, and the missing directories above it."""
+    user, directory = caller.get(), _last_directory(index, key)
+    may_write = directory is not None and (directory.uid == user.uid or user.may(directory, WRITE))
+    if not (user.is_manager or may_write):
+        raise Denied("permission denied: no write permission on a directory of this path")
+
+
+def _last_directory(index: Index, key: str) -> Attr | None:
+    """Returns the last existing directory above a key; None if the caller cannot enter it."""
+    parts = key.rstrip("/").split("/")
+    if ".." in parts:
+        return None
+    directory, attr = None, index.attr(ROOT_INO)
+    for part in parts:
+        if attr is None:
+            break
+        if not stat.S_ISDIR(attr.mode) or attr.is_provisional or not caller.get().may(attr, SEARCH):
+            return None
+        directory, attr = attr, index.lookup(index.node_ids.ino(attr.ino), name_of_part(part))
+    return directory
+
+
+async def require_own_recovery(index: Index, names: Names, plan: Restoration) -> None:
+    """Raises Denied unless all files that a recovery brings back, replaces or sets aside are the caller's."""
+    if caller.get().is_manager:
+        return
+    restored = [file for file, _ in plan.restored]
+    for file in (*restored, *plan.aside):
+        require_writable_place(index, file.key)
+    for file in (*plan.back.files, *restored):
+        require_own(file.uid)
+    leaving = [*plan.aside, *filter(None, (names.find(file.key) for file in restored))]
+    while leaving:
+        files, leaving = await names.complete(leaving), list[SavedFile]()
+        for file in files:
+            require_own(file.uid)
+            if file.key.endswith("/"):
+                leaving += await names.entries(file.key)
