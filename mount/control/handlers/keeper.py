@@ -50,7 +50,7 @@ from mount.control.protocol.requests import (
     WaitRequest,
 )
 
-POLL_S = 0.1
+FIRST_POLL_S, POLL_S = 0.01, 0.1
 HELD_S = 2.0
 SHOWN_S = 86_400.0  # a recovery is a warning for as long as its files are kept
 MARK_S = 0.5  # the mark of a closed file disappears within this time
@@ -136,11 +136,12 @@ class KeeperCommands:
         return cast("AnswerT | None", await handler(request))
 
     async def _ask_until(self, request: Request[AnswerT], timeout_s: float) -> AnswerT | None:
+        began_s = trio.current_time()
         with trio.move_on_after(timeout_s):
             while self._has_keeper():
                 if (answer := await self._ask(request)) is not None:
                     return answer
-                await trio.sleep(POLL_S)
+                await trio.sleep(min(FIRST_POLL_S + (trio.current_time() - began_s) / 10, POLL_S))
         return None
 
     # commands
