@@ -13,7 +13,7 @@ from __future__ import annotations
 import itertools
 import stat
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NamedTuple, Protocol
 
 import trio

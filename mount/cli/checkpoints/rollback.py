@@ -217,6 +217,11 @@ class _RollbackCommand:
 
     def _unsaved(self, paths: list[str]) -> Iterator[UnsavedReport]:
         """Yields the changes that wait at or below paths which no longer exist."""
+        if not self._run.is_own():  # the names below deleted directories are hidden from users
+            for path in paths:
+                above, name = os.path.split(os.fsencode(path))
+                yield from ask_worker(self._run, UnsavedRequest(above, name=name)).unsaved
+            return
         heads = tuple(f"{key_of(path)}/" for path in paths)
         for directory in {os.path.dirname(path) for path in paths}:
             request = UnsavedRequest(os.fsencode(directory))

@@ -210,7 +210,7 @@ class ClusterUploadCommands(ClusterCommands):
 
     async def do_unsaved(self, request: UnsavedRequest, job: Job) -> UnsavedAnswer:
         answer = await self._ask_publisher(request, job)
-        if request.after_cookie <= 0:
+        if request.after_cookie <= 0 and not request.name:
             answer.unsaved[:0] = self._open_files(key_of(request.path))
         return answer
 

@@ -198,7 +198,8 @@ class UploadCommands(FileCommands):
 
     async def do_unsaved(self, request: UnsavedRequest, job: Job) -> UnsavedAnswer:
         """Returns a page of the changes that are not durable, in order. The first page includes files being written."""
-        key = await self._key(request.path)
+        await walk(self._vfs, request.path)
+        key = key_of(request.path + b"/" + request.name.partition(b"/")[0])
         await self._durable.differences.update()
         after = max(0, request.after_cookie)
         writing = [] if after else self.open_file_reports(key)

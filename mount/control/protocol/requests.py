@@ -58,9 +58,10 @@ class LsRequest(PathRequest[answers.LsAnswer], tag="ls"):
 
 
 class UnsavedRequest(PathRequest[answers.UnsavedAnswer], tag="unsaved"):
-    """Lists a page of the changes that are not durable."""
+    """Lists a page of the changes that are not durable. *name*: only those of this entry, which need not exist."""
 
     after_cookie: int = 0
+    name: bytes = b""
 
 
 class WaitRequest(PathRequest[answers.WaitAnswer], tag="wait"):

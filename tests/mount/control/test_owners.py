@@ -131,10 +131,12 @@ def test_users_list_and_restore_only_own_checkpoints(site, team):
         return [Path(key).name for checkpoint in retained for key in checkpoint["keys"]]
 
     assert (listed(site.alice), listed(site.bob)) == (["step_1"], ["step_2"])
+    run.chmod(0o777)
     for path in ("step_1", "step_1/w.pt", "step_3", ""):
         assert DENIED in refusal(site.mount, BOB, "restore", f"{site.key(run)}/{path}")
     assert DENIED in refusal(site.mount, ALICE, "restore", f"{site.key(run)}/x/../step_1")
     os.chown(run, 0, 0)
+    run.chmod(0o755)
     site.denied(site.alice, "restore", run / "step_1")  # she cannot write there
     run.chmod(0o700)
     assert listed(site.alice) == []
@@ -152,6 +154,7 @@ def test_users_roll_back_only_own_checkpoints(site, team):
     site.do(ALICE, lambda: save(run, LAYOUT, 20, 30))
     now = tree(run)
     site.wait(run)
+    run.chmod(0o2777)
     site.denied(site.bob, "rollback", run / "step_10")
     assert DENIED in refusal(site.mount, BOB, "aside", site.key(run / "step_10"))
     os.chown(run / "step_30/w.pt", BOB, -1)
