@@ -42,11 +42,14 @@ THREADS = 32
 # An idle watch is restarted after a random time in this range: a broken link may not report an error.
 WATCH_IDLE_S = (15.0, 45.0)
 PAGE_KEYS = 2000
+ENDPOINTS = "etcd.json"  # beside the certificates, if ckptfs runs etcd: its current endpoints
 # gRPC codes after which the same request can succeed: cancelled, unknown, deadline, exhausted, aborted, unavailable
 _TRANSIENT_CODES = {1, 2, 4, 8, 10, 14}
 # A member that is cut off from the others ends such a watch. It would keep any other one open, without changes.
 _REQUIRE_LEADER = {"Grpc-Metadata-Hasleader": "true"}
 _LOGIN_ERRORS = (b"CommonName of client", b"user name is empty", b"etcdserver: permission denied")
+
+Endpoint = tuple[str, int]
 
 
 class EtcdError(CkptfsError):
@@ -198,23 +201,40 @@ class Txn:
 
 
 class _Failover:
-    """Chooses the endpoint for all requests and watches of a client. *watches*: the endpoint of each watch."""
+    """Chooses the endpoint for all requests and watches of a client. *watches*: the endpoint of each watch.
 
-    def __init__(self, count: int) -> None:
-        self._count = count
-        self.preferred = 0
-        self.watches: dict[trio.CancelScope, int] = {}
+    *directory*: its file ENDPOINTS, if there is one, replaces *endpoints*, and is read again after each failure.
+    """
 
-    def failed(self, number: int) -> None:
-        if number == self.preferred:
-            self.preferred = (number + 1) % self._count
+    def __init__(self, endpoints: Sequence[Endpoint], directory: Path | None) -> None:
+        self._directory = directory
+        self.endpoints = self._read() or list(endpoints)
+        self.preferred = self.endpoints[0]
+        self.watches: dict[trio.CancelScope, Endpoint] = {}
 
-    def answered(self, number: int) -> None:
+    def _read(self) -> list[Endpoint]:
+        return [] if self._directory is None else read_endpoints(self._directory)
+
+    def failed(self, endpoint: Endpoint) -> None:
+        if endpoint == self.preferred:
+            known = self.endpoints = self._read() or self.endpoints
+            after = known.index(endpoint) + 1 if endpoint in known else 0
+            self.preferred = known[after % len(known)]
+
+    def answered(self, endpoint: Endpoint) -> None:
         """Ends the watches on endpoints that have failed: a silent member would leave them waiting."""
-        if number == self.preferred:
+        if endpoint == self.preferred:
             for scope, watched in self.watches.items():
-                if watched != number:
+                if watched != endpoint:
                     scope.cancel()
+
+
+def read_endpoints(directory: Path) -> list[Endpoint]:
+    """Reads the file ENDPOINTS in a directory of certificates. Returns nothing if that fails."""
+    try:
+        return msgspec.json.decode((directory / ENDPOINTS).read_bytes(), type=list[Endpoint])
+    except (OSError, msgspec.DecodeError):
+        return []
 
 
 class Etcd:
@@ -223,7 +243,7 @@ class Etcd:
     *prefix*: all keys begin with it in etcd. Callers neither pass nor get it.
     *certificates*: directory with the TLS certificates (replicator.transport.tls); None: no TLS. *is_checked*: after
     each lost connection, `check_needed` is set, and requests wait for `trust`. replicator.metadata.restoring calls it
-    when it has checked whether etcd has lost data.
+    when it has checked whether etcd has lost data. *is_pinned*: ignore the file ENDPOINTS.
     """
 
     def __init__(
@@ -233,21 +253,13 @@ class Etcd:
         *,
         certificates: Path | None = None,
         is_checked: bool = False,
+        is_pinned: bool = False,
         give_up_s: float = GIVE_UP_S,
     ) -> None:
         self._prefix = prefix
-        self._names = [f"{host}:{port}" for host, port in endpoints]
-        self.names = ", ".join(self._names)  # for messages
-        hosts = [(f"[{host}]" if ":" in host else host, port) for host, port in endpoints]
-        if certificates is None:
-            self.urls = [f"http://{host}:{port}" for host, port in hosts]
-            self._http = urllib3.PoolManager(maxsize=THREADS)
-        else:
-            self.urls = [f"https://{host}:{port}" for host, port in hosts]
-            self._http = urllib3.PoolManager(
-                maxsize=THREADS, ssl_context=etcd_context(certificates)
-            )
-        self._failover = _Failover(len(endpoints))
+        self._certificates = certificates
+        self.load_certificate()
+        self._failover = _Failover(endpoints, None if is_pinned else certificates)
         # GIVE_UP_S has time for one silent member, but five members keep their quorum with two
         self._give_up_s = give_up_s + REQUEST_S * max(0, (len(endpoints) - 1) // 2 - 1)
         self._limiter = trio.CapacityLimiter(THREADS)
@@ -260,6 +272,28 @@ class Etcd:
         self._trusted = trio.Event()
         self._trusted.set()
         self.distrust()
+
+    def load_certificate(self) -> None:
+        """Uses new connections from now on, with the current certificate."""
+        if self._certificates is None:
+            self._http = urllib3.PoolManager(maxsize=THREADS)
+        else:
+            context = etcd_context(self._certificates)
+            self._http = urllib3.PoolManager(maxsize=THREADS, ssl_context=context)
+
+    @property
+    def names(self) -> str:
+        """The endpoints, for messages."""
+        return ", ".join(map(_name, self._failover.endpoints))
+
+    @property
+    def urls(self) -> list[str]:
+        return list(map(self._url, self._failover.endpoints))
+
+    def _url(self, endpoint: Endpoint) -> str:
+        host, port = endpoint
+        scheme = "http" if self._certificates is None else "https"
+        return f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
 
     def untrusted(self) -> Etcd:
         """Returns a client that accepts all answers, to check whether etcd has lost data."""
@@ -367,12 +401,16 @@ class Etcd:
         answer = await self._ask("/cluster/member/list", {})
         return [url for member in answer.get("members", []) for url in member.get("peerURLs", [])]
 
+    async def manage(self, path: str, body: dict[str, Any]) -> dict[str, Any]:
+        """Sends a request about the members of etcd, such as /cluster/member/add. A retry can repeat it."""
+        return await self._ask(path, body)
+
     async def quota_bytes(self) -> int | None:
         """Reads the size limit of the database from etcd's metrics: before version 3.6 it is nowhere else.
 
         Returns None if etcd does not report it.
         """
-        url = self.urls[self._failover.preferred] + "/metrics"
+        url = self._url(self._failover.preferred) + "/metrics"
 
         def read() -> bytes:
             with contextlib.suppress(urllib3.exceptions.HTTPError, OSError):
@@ -407,38 +445,38 @@ class Etcd:
         data = msgspec.json.encode(body)
         tried = 0
         while True:
-            number = self._failover.preferred
+            endpoint = self._failover.preferred
             timeout_s = max(0.05, min(REQUEST_S, deadline_s - trio.current_time()))
             reason = _TIMED_OUT
             try:
                 # connecting and each read can take timeout_s; add time to wait for a free thread
                 with trio.move_on_after(2 * timeout_s + 1.0):
                     answer = await run_in_thread(
-                        self._post, number, path, data, timeout_s,
+                        self._post, endpoint, path, data, timeout_s,
                         limiter=self._limiter, abandon_on_cancel=True,
                     )  # fmt: skip
-                    self._failover.answered(number)
+                    self._failover.answered(endpoint)
                     return answer
             except _EndpointFailed as error:
                 reason = str(error)
-            self._failover.failed(number)
+            self._failover.failed(endpoint)
             tried += 1
-            if tried % len(self.urls) == 0:
+            if tried % len(self._failover.endpoints) == 0:
                 await trio.sleep(min(RETRY_S, max(0.0, deadline_s - trio.current_time())))
             if deadline_s - trio.current_time() <= 0.02:
                 self.distrust()
                 raise Unavailable(
-                    f"etcd ({self.names}) does not answer: {self._names[number]}: {reason}"
+                    f"etcd ({self.names}) does not answer: {_name(endpoint)}: {reason}"
                 )
 
-    def _post(self, number: int, path: str, data: bytes, timeout_s: float) -> dict[str, Any]:
+    def _post(self, endpoint: Endpoint, path: str, data: bytes, timeout_s: float) -> dict[str, Any]:
         """Sends one request to one endpoint. Runs in a thread. Raises _EndpointFailed, EtcdError."""
         self.requests += 1
         self.sent_bytes += len(data)
         with _converting_errors():
             response = self._http.request(
                 "POST",
-                f"{self.urls[number]}/v3{path}",
+                f"{self._url(endpoint)}/v3{path}",
                 body=data,
                 timeout=timeout_s,
                 retries=False,
@@ -459,7 +497,7 @@ class Etcd:
         Nothing more is read until *on_change* returns. Returns after a long time without changes, or when requests
         have moved to another endpoint. Raises Compacted, Unavailable.
         """
-        number = self._failover.preferred
+        endpoint = self._failover.preferred
         wanted = _range(self._prefix + start, self._prefix + end)
         body = {"create_request": wanted | {"start_revision": str(from_revision)}}
         stop = threading.Event()
@@ -471,16 +509,16 @@ class Etcd:
                 del self._failover.watches[scope]  # the next watch must not overtake this call
                 await on_change(kvs)
                 if not stop.is_set():
-                    self._failover.watches[scope] = number
+                    self._failover.watches[scope] = endpoint
 
         def run() -> None:
-            for kvs in self._stream(number, msgspec.json.encode(body)):
+            for kvs in self._stream(endpoint, msgspec.json.encode(body)):
                 if stop.is_set():
                     return
                 with contextlib.suppress(trio.RunFinishedError):
                     trio.from_thread.run(deliver, kvs, trio_token=token)
 
-        self._failover.watches[scope] = number
+        self._failover.watches[scope] = endpoint
         try:
             with scope:  # an abandoned thread holds its limiter until the watch is idle
                 await run_in_thread(run, limiter=trio.CapacityLimiter(1), abandon_on_cancel=True)
@@ -490,19 +528,19 @@ class Etcd:
         except _EndpointFailed as error:
             if str(error) == _TIMED_OUT:
                 return
-            self._failover.failed(number)
+            self._failover.failed(endpoint)
             self.distrust()
-            raise Unavailable(f"etcd ({self._names[number]}): {error}") from None
+            raise Unavailable(f"etcd ({_name(endpoint)}): {error}") from None
         finally:
             stop.set()
             self._failover.watches.pop(scope, None)
 
-    def _stream(self, number: int, data: bytes) -> Iterator[list[Kv]]:
+    def _stream(self, endpoint: Endpoint, data: bytes) -> Iterator[list[Kv]]:
         """Yields the changes that a watch reports. Runs in a thread."""
         timeout = urllib3.Timeout(connect=2, read=random.uniform(*WATCH_IDLE_S))
         with _converting_errors():
             response = self._http.request(
-                "POST", f"{self.urls[number]}/v3/watch", body=data, timeout=timeout, retries=False,
+                "POST", f"{self._url(endpoint)}/v3/watch", body=data, timeout=timeout, retries=False,
                 headers=_REQUIRE_LEADER, preload_content=False,
             )  # fmt: skip
             try:
@@ -583,7 +621,7 @@ def _parse_answer(response: urllib3.BaseHTTPResponse) -> dict[str, Any]:
         raise Compacted(0)
     if "database space exceeded" in reason:
         raise OutOfSpace
-    if code is None or code in _TRANSIENT_CODES:
+    if code is None or code in _TRANSIENT_CODES or "not supported for learner" in reason:
         raise _EndpointFailed(reason)
     raise EtcdError(f"etcd rejected a request: {reason}")
 
@@ -627,6 +665,10 @@ def _converting_errors() -> Iterator[None]:
             why = text.partition("CERTIFICATE_VERIFY_FAILED]")[2].partition(" (_ssl")[0].strip()
             reason = f"certificate rejected: {why}"
         raise _EndpointFailed(reason or type(error).__name__) from None
+
+
+def _name(endpoint: Endpoint) -> str:
+    return f"{endpoint[0]}:{endpoint[1]}"
 
 
 def below(head: bytes) -> tuple[bytes, bytes]:

@@ -1,4 +1,4 @@
-"""`ckptfs nodes`, `certs`, `whatif`, `drain`.
+"""`ckptfs nodes`, `certs`, `whatif`, `drain`, `token`, `recover-quorum`.
 
 Invariants: private keys are readable by their owner only, from the first byte on. A node's certificate names that node
 and nothing else. Existing files are never overwritten.
@@ -6,10 +6,10 @@ and nothing else. Existing files are never overwritten.
 
 from __future__ import annotations
 
-import ipaddress
+import contextlib
 import os
+import shlex
 import shutil
-import subprocess
 import tempfile
 from pathlib import Path
 
@@ -19,6 +19,7 @@ import msgspec
 from fs.errors import CkptfsError
 from mount import lifecycle
 from mount.cli.output import (
+    Duration,
     count_text,
     json_option,
     mountpoint_argument,
@@ -34,47 +35,23 @@ from mount.cli.output import (
 from mount.cli.remote.calls import ask_worker
 from mount.cli.remote.progress import ProgressBar
 from mount.cli.remote.unsaved import unsaved_line, unsaved_row
-from mount.cli.status import NODE_COLUMNS, cluster_lines, node_rows
+from mount.cli.status import NODE_COLUMNS, agent_report, cluster_lines, node_rows
 from mount.config.settings import check_node
 from mount.control.protocol import client
 from mount.control.protocol.requests import DrainRequest, NodesRequest, StatusRequest, WhatifRequest
+from mount.daemon.bootstrap.state_dir import CA_KEY, StateDir, write_private
+from mount.daemon.bootstrap.tokens import DEFAULT_TTL_S
 from mount.system import run_dir
 from mount.system.exit_status import EXIT_NOT_DURABLE
 from replicator.transport.tls import CA, CERTIFICATE, KEY
 
-CA_KEY = "ca.key"
-OPENSSL_TIMEOUT_S = 60.0
 UMOUNT_TIMEOUT_S = 10.0
-_NEW_KEY = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes")
-# strict clients, such as Python 3.13, require both
-_AUTHORITY_EXTENSIONS = (
-    "basicConstraints=critical,CA:TRUE",
-    "keyUsage=critical,keyCertSign,cRLSign",
-)
-
-
-def _openssl(*arguments: str) -> None:
-    program = shutil.which("openssl")
-    if program is None:
-        raise CkptfsError(
-            "openssl: not found, but needed to make certificates; install the package openssl"
-        )
-    done = subprocess.run(
-        [program, *arguments],
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        timeout=OPENSSL_TIMEOUT_S,
-        check=False,
-        umask=0o077,
-    )
-    if done.returncode:
-        lines = done.stderr.strip().splitlines() or [f"exit status {done.returncode}"]
-        raise CkptfsError(f"openssl {arguments[0]}: {lines[-1]}")
 
 
 def make_authority(directory: Path, days: int) -> bool:
     """Creates a certificate authority in *directory* unless it exists; returns whether it was created."""
+    from mount.daemon.bootstrap.certificates import Authority  # slow to import
+
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     if (directory / CA).exists():
         if not (directory / CA_KEY).exists():
@@ -82,41 +59,34 @@ def make_authority(directory: Path, days: int) -> bool:
                 f"{directory / CA_KEY}: missing, and needed to sign certificates; restore it, or use a new directory"
             )
         return False
-    subject = ("-subj", "/CN=ckptfs cluster")
-    options = ["-days", str(days)]
-    options += [word for extension in _AUTHORITY_EXTENSIONS for word in ("-addext", extension)]
-    files = ("-keyout", str(directory / CA_KEY), "-out", str(directory / CA))
-    _openssl("req", "-x509", *_NEW_KEY, *subject, *options, *files)
+    authority = Authority.create(days)
+    write_private(directory / CA_KEY, authority.key)
+    write_private(directory / CA, authority.certificate)
     (directory / CA).chmod(0o644)
     return True
 
 
-def _subject_alt_name(node: str) -> str:
-    """Returns the subjectAltName for a name or an IP address. Certificates for etcd members can need an address."""
-    try:
-        return f"IP:{ipaddress.ip_address(node)}"
-    except ValueError:
-        return f"DNS:{node}"
-
-
 def make_node(directory: Path, node: str, days: int) -> Path:
     """Creates and returns a node's directory for `--tls`, below the authority's. Raises CkptfsError if it exists."""
+    from mount.daemon.bootstrap import certificates  # slow to import
+
     check_node(node, {})
     target = directory / node
     if target.exists():
         raise CkptfsError(f"{target}: exists; remove it to make new certificates for {node}")
+    texts = ((directory / name).read_text(errors="replace") for name in (CA, CA_KEY))
+    key = certificates.new_key()
+    try:
+        request = certificates.signing_request(key)
+        certificate = certificates.Authority(*texts).issue(request, [node], days)
+    except certificates.InvalidPem as error:
+        raise CkptfsError(f"{directory}: cannot sign with {CA} and {CA_KEY}: {error}") from None
     with tempfile.TemporaryDirectory(
         prefix=f".{node}-", dir=directory, ignore_cleanup_errors=True
     ) as temporary:
         work = Path(temporary)
-        request = str(work / "request")
-        subject = ("-subj", f"/CN={node}", "-addext", f"subjectAltName={_subject_alt_name(node)}")
-        _openssl("req", *_NEW_KEY, *subject, "-keyout", str(work / KEY), "-out", request)
-        authority = ("-CA", str(directory / CA), "-CAkey", str(directory / CA_KEY))
-        serial = ("-set_serial", f"0x{os.urandom(16).hex()}")
-        out = ("-out", str(work / CERTIFICATE), "-days", str(days), "-copy_extensions", "copyall")
-        _openssl("x509", "-req", "-in", request, *authority, *serial, *out)
-        os.unlink(request)
+        write_private(work / KEY, key)
+        write_private(work / CERTIFICATE, certificate)
         shutil.copyfile(directory / CA, work / CA)
         os.rename(work, target)
     return target
@@ -227,3 +197,90 @@ def drain(mountpoint: str, timeout_s: float | None, stay: bool, as_json: bool) -
         prefix = f"{run.mountpoint()}: " if stay else f"unmounted {mountpoint}: "
         say(f"{prefix}all files are on other nodes")
     return 0
+
+
+@click.command(short_help="Replace the token with which nodes join.")
+@mountpoint_argument
+@click.option(
+    "--token-file",
+    type=click.Path(path_type=Path),
+    help="Where to write the token (default: in the state directory).",
+)
+@click.option(
+    "--ttl",
+    "ttl_s",
+    type=Duration(),
+    default=DEFAULT_TTL_S,
+    show_default="24h",
+    help="How long the token is valid; 0: until it is replaced.",
+)
+@click.option("--revoke", is_flag=True, help="Make no new token, so that no node can join.")
+@json_option
+def token(
+    mountpoint: str, token_file: Path | None, ttl_s: float, revoke: bool, as_json: bool
+) -> None:
+    """Write a new token for `ckptfs mount --join`. The previous one becomes invalid; nodes that have joined stay.
+
+    Works on any node of a cluster that was created with --new-cluster.
+
+    Example: ckptfs token /ckpt --ttl 1h
+    """
+    from mount.daemon.bootstrap import administration  # slow to import
+
+    state = _state_of(run_dir.find_live(mountpoint).require_own())
+    path = None if revoke else Path(os.path.abspath(token_file or state.token))
+    administration.replace_token(state, path, ttl_s)
+    address = str(state.config().address)
+    if as_json:
+        print_json({"join": address, "token_file": path and str(path)})
+    elif path is None:
+        say("revoked the token; no node can join until `ckptfs token` makes a new one")
+    else:
+        say_join_command(mountpoint, address, path)
+
+
+def say_join_command(mountpoint: str, address: str, token_file: Path) -> None:
+    """Prints the command with which another node joins."""
+    say(f"to add a node, copy {token_file} to it (keep it secret), and run there:")
+    words = [os.path.abspath(mountpoint), "--join", address, "--token-file", str(token_file)]
+    say(f"  ckptfs mount {shlex.join(words)}")
+
+
+@click.command("recover-quorum", short_help="Restart etcd after most of its members are lost.")
+@mountpoint_argument
+@click.option(
+    "--state-dir",
+    type=click.Path(path_type=Path),
+    help="State directory of a node that is not mounted (default: as for `ckptfs mount`).",
+)
+@json_option
+def recover_quorum(mountpoint: str, state_dir: Path | None, as_json: bool) -> None:
+    """Make this node the only member of its cluster's etcd. Other nodes then become members by themselves.
+
+    Run it on one node only, and only if the other members are off: a member that is merely unreachable would continue
+    as a second cluster. It refuses while etcd has a quorum.
+
+    Example: ckptfs recover-quorum /ckpt
+    """
+    from mount.daemon.bootstrap import administration  # slow to import
+
+    state = StateDir.of_mount(run_dir.default_name(os.path.realpath(mountpoint)), state_dir)
+    if state_dir is None:
+        with contextlib.suppress(run_dir.NoSuchMount):
+            state = _state_of(run_dir.find(mountpoint).require_own())
+    if not state.is_enrolled():
+        raise run_dir.NoSuchMount(
+            f"{mountpoint}: no node has its state in {state.path}; pass --state-dir"
+        )
+    administration.recover_quorum(state)
+    node = state.config().node
+    if as_json:
+        print_json({"members": [node]})
+    else:
+        say(f"etcd has a quorum again, with node {node} as its only member")
+
+
+def _state_of(run: run_dir.RunDir) -> StateDir:
+    if (report := agent_report(run)) is None:
+        raise CkptfsError(f"{run.mountpoint()}: not mounted with --new-cluster or --join")
+    return StateDir(Path(report["state_dir"]))

@@ -25,7 +25,7 @@ from mount.system.isolated import explain_missing
 # the commands of each module; their functions have the same names, with "_" for "-"
 MODULES = {
     "mount.cli.bench.command": ("bench",),
-    "mount.cli.cluster": ("nodes", "certs", "whatif", "drain"),
+    "mount.cli.cluster": ("nodes", "certs", "whatif", "drain", "token", "recover-quorum"),
     "mount.cli.completion": ("completion",),
     "mount.cli.config": ("config", "policy"),
     "mount.doctor.command": ("doctor",),
@@ -47,7 +47,7 @@ TASKS = {
     "Make checkpoints safe": ("wait", "persist", "policy", "verify", "scrub"),
     "Resume a job": ("latest", "rollback", "restore"),
     "Manage memory": ("prefetch", "evict"),
-    "Run a cluster": ("certs", "nodes", "whatif", "drain"),
+    "Run a cluster": ("token", "nodes", "whatif", "drain", "recover-quorum", "certs"),
     "Set up a machine": ("doctor", "config", "bench", "install-helper", "completion", "gateway"),
 }
 
@@ -135,7 +135,7 @@ def main() -> None:
         if getattr(sys, name) is None:  # closed by the caller: `ckptfs ... >&-`
             setattr(sys, name, os.fdopen(os.open(os.devnull, os.O_WRONLY), "w"))
         getattr(sys, name).reconfigure(errors="backslashreplace")  # a terminal without Unicode
-    # never run programs such as openssl from the current directory
+    # never run programs such as etcd from the current directory
     found_in = [path for path in os.environ.get("PATH", "").split(":") if path.startswith("/")]
     os.environ["PATH"] = ":".join(found_in) or os.defpath
     status = run(cli, sys.argv[1:])

@@ -13,7 +13,7 @@ import os
 import shutil
 import signal
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -38,7 +38,7 @@ from mount.cli.output import (
 from mount.cli.remote.calls import ask_worker
 from mount.cli.remote.progress import ProgressBar
 from mount.cli.remote.unsaved import unsaved_line
-from mount.cli.status import report_lines, report_of
+from mount.cli.status import agent_report, report_lines, report_of
 from mount.config import active, loader, settings
 from mount.control.protocol import client
 from mount.control.protocol.answers import DrainAnswer
@@ -47,7 +47,11 @@ from mount.system import mount_helper, run_dir
 from mount.system.exit_status import EXIT_NOT_DURABLE
 from mount.system.mounts import find_users
 
+if TYPE_CHECKING:
+    from mount.daemon.bootstrap.enrolment import Enrolment
+
 S3_FLAGS = ("endpoint_url", "region", "profile")
+JOIN_FLAGS = ("new_cluster", "join", "token_file", "token_ttl", "state_dir", "port")
 
 
 @click.command(short_help="Mount the filesystem.")
@@ -87,8 +91,36 @@ S3_FLAGS = ("endpoint_url", "region", "profile")
 @click.option(
     "--s3-profile", "profile", help="Profile in ~/.aws/config (default: AWS configuration)."
 )
-@click.option("--cluster", help="Join a cluster: etcds://HOST:PORT[,HOST:PORT][/NAME].")
-@click.option("--node", help="Name of this node in the cluster.")
+@click.option(
+    "--new-cluster", is_flag=True, help="Create a cluster, and print how other nodes join it."
+)
+@click.option("--join", help="Join the cluster of the node at HOST[:PORT]; needs --token-file.")
+@click.option(
+    "--token-file",
+    type=click.Path(path_type=Path),
+    help="File with the token for --join; --new-cluster writes it (default: in --state-dir).",
+)
+@click.option(
+    "--token-ttl",
+    type=Duration(),
+    help="How long the token of --new-cluster is valid (default: 24h); 0: until it is replaced.",
+)
+@click.option(
+    "--state-dir",
+    type=click.Path(path_type=Path),
+    help="For keys and etcd's data, with --new-cluster or --join (default: /var/lib/ckptfs/NAME).",
+)
+@click.option(
+    "--port",
+    type=click.IntRange(0, 65532),
+    help="First of four ports, with --new-cluster or --join (default: 9470); 0: any free ones.",
+)
+@click.option(
+    "--cluster", help="Join a cluster with your own etcd: etcds://HOST:PORT[,HOST:PORT][/NAME]."
+)
+@click.option(
+    "--node", help="Name of this node (default with --new-cluster or --join: the host name)."
+)
 @click.option(
     "--domain", multiple=True, help="Failure domain of this node: zone=Z, rack=R, host=H."
 )
@@ -141,7 +173,10 @@ def mount(
     """
     flags["domain"] = settings.parse_domains(flags["domain"])
     s3 = {name: flags.pop(name) for name in S3_FLAGS}
-    loaded = loader.load_all(config_path, flags, s3)
+    joining = {name: flags.pop(name) for name in JOIN_FLAGS}
+    given = loader.load_all(config_path, flags, s3)
+    enrolment = _enrolment(mountpoint, given.settings, **joining)
+    loaded = given if enrolment is None else enrolment.check(given)
     loaded.check_complete()
     say_warnings(loaded.warnings)
     if loaded.settings.preemption_command and not (
@@ -149,15 +184,22 @@ def mount(
     ):
         say_warnings(["preemption_command has nowhere to copy files: set durable or cluster"])
     if dry_run:
-        lifecycle.dry_run(mountpoint, loaded)
+        lifecycle.dry_run(mountpoint, loaded, is_enrolling=enrolment is not None)
         if as_json:
             print_json({"mountpoint": os.path.abspath(mountpoint), "dry_run": True})
         else:
             say(f"{mountpoint}: the settings are valid; nothing was mounted")
         return
-    # lifecycle.mount polls for these signals and undoes everything; after it returns they have no effect
-    signal.pthread_sigmask(signal.SIG_BLOCK, lifecycle.STOP_SIGNALS)
-    with ProgressBar("mounting", quiet=as_json or foreground) as bar:
+    with contextlib.ExitStack() as stack:
+        if enrolment is not None:
+            lifecycle.prepare_mountpoint(mountpoint, nonempty)
+            loaded = stack.enter_context(enrolment.enrolled(given))
+            loaded.check_complete()
+            if foreground:
+                _say_how_to_join(mountpoint, enrolment)
+        # lifecycle.mount polls for these signals and undoes everything; after it returns they have no effect
+        signal.pthread_sigmask(signal.SIG_BLOCK, lifecycle.STOP_SIGNALS)
+        bar = stack.enter_context(ProgressBar("mounting", quiet=as_json or foreground))
         lane = lifecycle.mount(
             mountpoint,
             loaded,
@@ -165,14 +207,55 @@ def mount(
             nonempty=nonempty,
             set_aside=set_aside,
             take_over=take_over,
+            state_dir=None if enrolment is None else enrolment.state.path,
             on_waiting=bar.show_step,
         )
     if as_json:
-        print_json({"mountpoint": os.path.abspath(mountpoint), "lane": lane})
+        node = {} if enrolment is None else enrolment.describe()
+        print_json({"mountpoint": os.path.abspath(mountpoint), "lane": lane} | node)
         return
     say(f"ckptfs on {mountpoint} ({lane} lane)")
     for text, colour in report_lines(report_of(run_dir.find(mountpoint))):
         say_wrapped(text, colour, err=bool(colour))
+    if enrolment is not None:
+        _say_how_to_join(mountpoint, enrolment)
+
+
+def _enrolment(
+    mountpoint: str,
+    used: settings.Settings,
+    *,
+    new_cluster: bool,
+    join: str | None,
+    token_file: Path | None,
+    token_ttl: float | None,
+    state_dir: Path | None,
+    port: int | None,
+) -> Enrolment | None:
+    """Returns None without --new-cluster and --join. Raises ConfigError for flags that do not go together."""
+    if new_cluster and join is not None:
+        raise settings.ConfigError("--new-cluster and --join contradict each other: choose one")
+    if token_ttl is not None and not new_cluster:
+        raise settings.ConfigError("--token-ttl needs --new-cluster; or see `ckptfs token --help`")
+    if not new_cluster and join is None:
+        for flag, value in ("token-file", token_file), ("state-dir", state_dir), ("port", port):
+            if value is not None:
+                raise settings.ConfigError(f"--{flag} needs --new-cluster or --join")
+        return None
+    from mount.daemon.bootstrap.enrolment import Enrolment  # slow to import
+    from mount.daemon.bootstrap.state_dir import StateDir
+
+    name = used.name or run_dir.default_name(os.path.realpath(mountpoint))
+    token_file = token_file and Path(os.path.abspath(token_file))
+    return Enrolment(join, token_file, token_ttl, port, StateDir.of_mount(name, state_dir))
+
+
+def _say_how_to_join(mountpoint: str, enrolment: Enrolment) -> None:
+    from mount.cli.cluster import say_join_command
+
+    node = enrolment.describe()
+    if node["token_file"] is not None:
+        say_join_command(mountpoint, node["join"], Path(node["token_file"]))
 
 
 @click.command(short_help="Restart the daemon without interrupting jobs.")
@@ -246,7 +329,8 @@ def umount(
     uploaded. They are listed and stay in RAM, and the next mount continues the upload.
 
     --discard frees the memory, but fails while a file is not in the object store. --discard-skipped also erases files
-    that a rule excludes from the upload, except in a cluster. --discard --force erases everything.
+    that a rule excludes from the upload, except in a cluster. --discard --force erases everything. After --new-cluster
+    or --join, --discard also deletes the node's state directory.
 
     Example: ckptfs umount /ckpt --drain-timeout 5m
     """
@@ -267,6 +351,7 @@ def umount(
             drained = _drain(run, request, quiet)
             if discard and drained is not None:
                 _refuse_loss(run.mountpoint(), drained, discard_skipped=discard_skipped)
+    agent = agent_report(run)
     done = lifecycle.umount(
         mountpoint,
         timeout_s=timeout_s,
@@ -276,6 +361,10 @@ def umount(
         check_pending=has_copies,
         confirmed=drained is not None,
     )
+    if discard and agent is not None:
+        from mount.daemon.bootstrap.state_dir import StateDir  # only such nodes need it
+
+        StateDir(Path(agent["state_dir"])).discard()
     if as_json:
         return _print_json(mountpoint, done, discard=discard)
     return _print_unmounted(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 import shutil
 from collections.abc import Iterator
 from typing import Any
@@ -31,6 +33,7 @@ from mount.control.protocol import client
 from mount.control.protocol.requests import StatusRequest, TopRequest
 from mount.system import run_dir
 from mount.system.exit_status import EXIT_NO_MOUNT
+from mount.system.shared_state import AGENT_FILE
 
 Lines = Iterator[tuple[str, str]]  # text and colour; "" for the default colour
 NODE_COLUMNS = ("node", "address", "domain", "used", "size", "to copy", "version", "")
@@ -109,7 +112,16 @@ def report_of(run: run_dir.RunDir, request: TopRequest | None = None) -> dict[st
         report |= client.ask(run.control, request or StatusRequest()).status
     except CkptfsError as error:
         report["error"] = str(error)
+    if (agent := agent_report(run)) is not None:
+        report["bootstrap"] = agent
     return report
+
+
+def agent_report(run: run_dir.RunDir) -> dict[str, Any] | None:
+    """Returns the last status of a node that was mounted with --new-cluster or --join; None for other mounts."""
+    with contextlib.suppress(OSError, ValueError):
+        return dict(json.loads((run.path / AGENT_FILE).read_bytes()))
+    return None
 
 
 def report_lines(report: dict[str, Any]) -> Lines:
@@ -123,11 +135,24 @@ def report_lines(report: dict[str, Any]) -> Lines:
         yield from _durable_lines(durable)
     if cluster is not None:
         yield from cluster_lines(cluster)
+    if "bootstrap" in report:
+        yield from _bootstrap_lines(report["bootstrap"])
     if "durable" in report and durable is None and cluster is None:
         text = "files are in this node's memory only: a reboot loses them"
         yield f"{text}; to keep them, mount with --durable or --cluster", ""
     for warning in report.get("warnings", ()):
         yield f"warning: {warning}", "yellow"
+
+
+def _bootstrap_lines(agent: dict[str, Any]) -> Lines:
+    members = agent["members"]
+    if agent["has_quorum"] and members:
+        names = ", ".join(one["node"] + ("" if one["alive"] else " (dead)") for one in members)
+        is_safe = sum(member["alive"] for member in members) >= 3
+        advice = "" if is_safe else "; it survives the loss of a node only with three live nodes"
+        yield f"etcd runs on {names}{advice}", ""
+    for problem in agent["problems"]:
+        yield problem, "red"
 
 
 def _durable_lines(durable: dict[str, Any]) -> Lines:

@@ -193,15 +193,20 @@ class ClusterRules:
             log.info("applying the rules from node %s: %s", record.node, _summary(record.rules))
             self._on_change()
 
-    def warnings(self, members: Mapping[str, NodeRecord], *, with_paths: bool = True) -> list[str]:
-        """Says which rules apply if they are not this node's, and which *members* ignore them."""
+    def warnings(
+        self, members: Mapping[str, NodeRecord], *, with_paths: bool = True, inherits: bool = False
+    ) -> list[str]:
+        """Says which rules apply if they are not this node's, and which *members* ignore them.
+
+        *inherits*: this node takes its settings from the cluster, so it needs no rules of its own.
+        """
         record = self.record
         warnings = [self._problem] if self._problem else []
         if record is None:
             return warnings
         had_agreed = self._index.note(AGREED_NOTE) == self.own_fingerprint.encode()
         follows_reload = had_agreed and self.own_fingerprint in record.outdated
-        if record.rules != self._own and not follows_reload:
+        if record.rules != self._own and not follows_reload and (self._own or not inherits):
             summary = f": {_summary(record.rules)}" if with_paths else ""
             warnings.append(
                 f"the rules of this node differ from those of the cluster, which apply (set by node {record.node}"

@@ -30,6 +30,7 @@ FILE_VARIABLE = PREFIX + "CONFIG"
 OTHER_VARIABLES = frozenset(PREFIX + name for name in ("CONFIG", "RUN_DIR", "DEBUG"))
 NOT_IN_THE_ENVIRONMENT = frozenset(["rules", "s3"])
 DEFAULT = "default"
+INHERITED = "the cluster"  # the origin of values that `ckptfs mount --join` has received
 KEY_SIMILARITY, VARIABLE_SIMILARITY = 0.6, 0.85  # difflib's ratio: finds typos, but not other words
 MAX_RULES = 1000
 MAX_SETTINGS_BYTES = 120 << 10  # workers get them in one argument, which Linux limits to 128 KiB
@@ -105,7 +106,10 @@ def load_all(
 
 
 def load_with_overrides(path: Path | None, given: list[GivenValue]) -> LoadedSettings:
-    """Loads settings from a file, and overrides them with the values in *given*. Raises ConfigError."""
+    """Loads settings from a file, and overrides them with the values in *given*. Raises ConfigError.
+
+    INHERITED values must come first in *given*. They do not override the file.
+    """
     values: dict[str, Any] = {}
     origins: dict[str, str] = {}
     path = path and Path(os.path.expanduser(path))
@@ -125,6 +129,8 @@ def load_with_overrides(path: Path | None, given: list[GivenValue]) -> LoadedSet
         for each in given
     ]
     for key, typed, origin in map(msgspec.structs.astuple, [*in_file, *given]):
+        if origin == INHERITED and key in origins:
+            continue
         value = normalise(key, typed)
         table, dot, inner = key.partition(".")
         if not dot:

@@ -32,6 +32,7 @@ from pathlib import Path
 from typing import Any
 
 from fs.storage.files.syscalls import libc
+from mount.daemon.supervision.agent_process import AgentProcess
 from mount.daemon.supervision.refusal import RequestRefusal
 from mount.daemon.supervision.restarts import Restarts
 from mount.daemon.supervision.shutdown import Shutdown
@@ -69,6 +70,7 @@ class Supervisor:
         self.start_report = StartReport(settings["ready_fd"], self.systemd)
         self.restarts = Restarts(self.run_dir, settings["worker"]["settings"])
         self.pool = WorkerPool(settings, self.restarts, self.epoll)
+        self.agent = AgentProcess(settings)
         self.shutdown = Shutdown(self.name, self.target, self.systemd)
         self.signals = SignalPipe()
         self.device_fd = -1
@@ -100,6 +102,7 @@ class Supervisor:
         if self.start_report.ready_fd is not None:
             self.epoll.register(self.start_report.ready_fd, select.EPOLLIN)
         try:
+            self._start_agent()
             worker = self.pool.active = self.pool.spawn(is_first=True)
             standby = worker.fork_standby()
             worker.send({"type": "open", "fresh": True})
@@ -119,6 +122,14 @@ class Supervisor:
         worker.send({"type": "serve"}, self.device_fd)
         self.start_deadline_s = time.monotonic() + TAKEOVER_TIMEOUT_S
         return self._loop()
+
+    def _start_agent(self) -> None:
+        """On a node that runs its own etcd, waits until workers can use it. Raises StartRefused, OSError."""
+        if self.agent.is_wanted:
+            agent = self.agent.start(is_first=True)
+            self.epoll.register(agent.link, select.EPOLLIN)
+            self._wait_opened(agent)
+            self.epoll.unregister(agent.link)
 
     def _wait_opened(self, worker: Worker) -> None:
         """Waits until the worker has checked the database. Nothing is mounted before that. Raises StartRefused."""
@@ -199,6 +210,7 @@ class Supervisor:
             if self.systemd.is_watched:
                 self.systemd.notify("WATCHDOG=1")
             self._tick(now_s)
+            self.agent.tick(now_s)
             if not self.shutdown.tick(now_s, self.pool.active, self.config["stop_grace_s"]):
                 return self._finish()
 
@@ -313,6 +325,7 @@ class Supervisor:
         worker.send({"type": "serve"}, self.device_fd)
 
     def _tick(self, now_s: float) -> None:
+        self.pool.reap_orphans()
         if not self.is_state_saved:
             self._save_state()
         worker = self.pool.active
@@ -410,5 +423,6 @@ def main() -> int:
         )
         return 1
     finally:
+        supervisor.agent.stop()
         if settings["is_new"] and not supervisor.mounted:
             arena.remove_all(supervisor.run_dir, keep_log=True)

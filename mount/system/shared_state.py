@@ -5,4 +5,5 @@
 SHARED_FORMAT = 1
 # in the run directory
 PORT_FILE = "metrics.port"  # the port of /metrics, which the next worker reuses
+AGENT_FILE = "agent.json"  # the status of mount.daemon.bootstrap.agent; stays after an unmount
 RELOAD_FILE = "reload.json"  # changed settings for the next worker

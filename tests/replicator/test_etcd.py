@@ -14,7 +14,6 @@ import pytest
 import trio
 import urllib3
 
-from mount.cli import cluster as cluster_commands
 from mount.cli.cluster import make_authority, make_node
 from replicator.etcd import Compacted, Etcd, EtcdError, Kv, NeedsLogin, Txn, Unavailable, follow
 from tests.support.services.etcd import EtcdCluster
@@ -302,9 +301,9 @@ def test_old_and_new_authorities_work_with_strict_defaults(
     )
     monkeypatch.setattr(urllib3.connection, "create_urllib3_context", strict)
     if not has_key_usage:
-        monkeypatch.setattr(
-            cluster_commands, "_AUTHORITY_EXTENSIONS", ["basicConstraints=critical,CA:TRUE"]
-        )
+        old = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=old -days 1"
+        files = "-addext basicConstraints=critical,CA:TRUE -keyout ca.key -out ca.pem"
+        subprocess.run([*old.split(), *files.split()], cwd=tmp_path, check=True)
     make_authority(tmp_path, 1)
     node = make_node(tmp_path, "127.0.0.1", 1)
     verify = ["openssl", "verify", "-x509_strict", "-CAfile", "ca.pem", "node.pem"]

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 import time
+from pathlib import Path
 
 from mount.config.settings import Settings, wants_tls
 from mount.control.permissions import caller
 from mount.daemon.cluster.joining import ClusterAccess
 from mount.daemon.cluster.names import ClusterNames
+from replicator.etcd import ENDPOINTS
 from replicator.etcd_space import REMEDY, EtcdSpace
 from replicator.transport.link import Credentials
 from replicator.transport.tls import InvalidCertificates, TlsContexts
@@ -27,6 +29,7 @@ class NodeHealth:
         self._membership = names.membership
         self._catalog = names.metadata.catalog
         self._etcd_space = etcd_space
+        self._runs_etcd = bool(settings.tls) and Path(settings.tls, ENDPOINTS).exists()
         self._certificate = _check_certificate(access.credentials, access.identity.node)
 
     def etcd_state(self) -> str:
@@ -37,7 +40,9 @@ class NodeHealth:
 
     def warnings(self) -> list[str]:
         """Returns problems that the operator should fix, each with its cause and remedy."""
-        found = self._rules.warnings(self._membership.members, with_paths=caller.get().is_manager)
+        found = self._rules.warnings(
+            self._membership.members, with_paths=caller.get().is_manager, inherits=self._runs_etcd
+        )
         if self.etcd_state() == "full":
             found.append(f"etcd is out of space, so changes stay on this node: {REMEDY}")
         if not wants_tls(self._settings.cluster):

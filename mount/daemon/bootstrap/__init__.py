@@ -1,0 +1,1 @@
+"""Clusters that run their own etcd and certificate authority: `ckptfs mount --new-cluster` and `--join`."""

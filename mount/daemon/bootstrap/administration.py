@@ -1,0 +1,85 @@
+"""The work of `ckptfs token` and `ckptfs recover-quorum`.
+
+Invariant: a recovery starts only on a voter, and only while this node finds no quorum.
+"""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import trio
+
+from fs.errors import CkptfsError
+from mount.daemon.bootstrap import certificates
+from mount.daemon.bootstrap.etcd_process import EtcdProcess
+from mount.daemon.bootstrap.membership import START_S, OwnMembership
+from mount.daemon.bootstrap.roster import Roster, known_members
+from mount.daemon.bootstrap.state_dir import StateDir, StateInUse, write_private
+from mount.daemon.bootstrap.tokens import JoinToken
+from replicator.etcd import Unavailable
+from replicator.transport.tls import CA
+
+POLL_S = 0.1
+QUORUM_ATTEMPTS = 2  # together longer than an election
+
+
+def replace_token(state: StateDir, path: Path | None, ttl_s: float) -> None:
+    """Writes a new token to *path*; None only revokes the old one. Raises CkptfsError."""
+    roster = Roster(state.tls, state.config().address)
+    if path is None:
+        trio.run(roster.set_token, None)
+        return
+    token = JoinToken(certificates.fingerprint((state.tls / CA).read_text()))
+    trio.run(roster.token)  # without a quorum, the file keeps the valid token
+    write_private(path, token.text())
+    trio.run(Roster(state.tls, state.config().address).set_token, token.record(ttl_s))
+
+
+def recover_quorum(state: StateDir) -> None:
+    """Makes a node, mounted or not, the only member of etcd. Raises CkptfsError."""
+    members, own = known_members(state.tls), state.config().address
+    if trio.run(_has_quorum, state):
+        raise CkptfsError("etcd has a quorum, so there is nothing to recover; see `ckptfs status`")
+    if not state.has_etcd_data() or own not in members:
+        hosts = ", ".join(member.host for member in members)
+        raise CkptfsError(
+            f"this node is not a member of etcd: run the command on one of {hosts}; if all are lost, create a new "
+            "cluster on the same object store"
+        )
+    try:
+        with state.locked():
+            trio.run(_recover_unmounted, state)
+    except StateInUse:
+        _ask_agent(state)
+
+
+async def _has_quorum(state: StateDir) -> bool:
+    roster = Roster(state.tls, state.config().address)
+    for _ in range(QUORUM_ATTEMPTS):
+        try:
+            await roster.read()
+        except Unavailable:
+            continue
+        return True
+    return False
+
+
+async def _recover_unmounted(state: StateDir) -> None:
+    etcd, roster = EtcdProcess(state), Roster(state.tls, state.config().address)
+    try:
+        await OwnMembership(state, roster, etcd, lease_s=0).recover()
+    finally:
+        await etcd.stop()
+
+
+def _ask_agent(state: StateDir) -> None:
+    state.recovery_request.touch()
+    deadline_s = time.monotonic() + 2 * START_S
+    try:
+        while state.recovery_request.exists() and time.monotonic() < deadline_s:
+            time.sleep(POLL_S)
+    finally:
+        state.recovery_request.unlink(missing_ok=True)
+    if not trio.run(_has_quorum, state):
+        raise CkptfsError(f"etcd did not recover; see `ckptfs status` and {state.etcd_log}")

@@ -1,0 +1,255 @@
+"""The agent: the process beside the workers of a node that runs etcd, admits nodes and renews the certificate.
+
+Invariants:
+- The supervisor starts it before the first worker, and again if it dies. It exits with the supervisor.
+- An error never ends it after the start. Each round compares the state of etcd with its own, and repeats.
+- It leaves etcd only when the supervisor asks, after the last worker has left the cluster.
+- It writes AGENT_FILE in the run directory, for `ckptfs status`. That file has no secret.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import math
+import os
+import shlex
+import signal
+import socket
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from fs.errors import CkptfsError
+from mount.daemon.bootstrap import plan
+from mount.daemon.bootstrap.enrolment import is_renewal_due, listen, renew_certificate
+from mount.daemon.bootstrap.etcd_process import EtcdProcess
+from mount.daemon.bootstrap.membership import EtcdFailed, OwnMembership, quorum_advice
+from mount.daemon.bootstrap.roster import LIVE, Roster, known_members
+from mount.daemon.bootstrap.server import JoinServer
+from mount.daemon.bootstrap.state_dir import StateDir
+from mount.monitoring import log_format
+from mount.system import small_files
+from mount.system.shared_state import AGENT_FILE
+from replicator.etcd import Kv, Unavailable, follow
+
+log = logging.getLogger("ckptfs.bootstrap")
+
+ROUND_S, BUSY_ROUND_S, RETRY_S = 3.0, 0.1, 1.0
+MIN_LEASE_S = 5  # longer than an election
+QUORUM_WAIT_S = 120.0  # at a start without files: the other members may be booting
+ENTRY_WAIT_S = 30.0  # then the mount continues, and the node becomes a member later
+LOST_AFTER_S = 5.0
+LEAVE_S = 6.0
+RENEWAL_RETRY_S = 60.0
+
+
+class Agent:
+    """The agent of one mount. *arguments*: from mount.daemon.supervision.agent_process."""
+
+    def __init__(self, arguments: dict[str, Any], link: socket.socket) -> None:
+        self._arguments = arguments
+        self._link = link
+        self._state = state = StateDir(Path(arguments["state_dir"]))
+        self._address = state.config().address
+        self._roster = Roster(state.tls, self._address)
+        self._etcd = EtcdProcess(state)
+        lease_s = max(MIN_LEASE_S, math.ceil(arguments["settings"]["lease_s"]))
+        self._membership = OwnMembership(state, self._roster, self._etcd, lease_s)
+        self._server = JoinServer(state, self._roster)
+        self._changed = trio.Event()
+        self._is_starting = bool(arguments["is_first"])
+        self._started_s = self._quorum_s = time.monotonic()
+        self._members: list[plan.EtcdMember] = []
+        self._problems: dict[str, str] = {}  # by task
+        self._published = ""
+
+    async def run(self) -> None:
+        """Runs until the supervisor ends it. Raises CkptfsError if the mount cannot start."""
+        listening = listen(self._address)
+        if self._is_starting:
+            self._state.recovery_request.unlink(missing_ok=True)
+        failure: CkptfsError | None = None
+        try:
+            async with trio.open_nursery() as services:
+                services.start_soon(self._server.run, listening)
+                services.start_soon(self._membership.keep_lease)
+                async with trio.open_nursery() as rounds:
+                    rounds.start_soon(
+                        self._wait_for_end, rounds.cancel_scope, services.cancel_scope
+                    )
+                    rounds.start_soon(self._keep_certificate)
+                    try:
+                        await self._keep_membership(rounds)
+                    except CkptfsError as error:
+                        failure = error
+                        services.cancel_scope.cancel()
+                await self._leave()
+                services.cancel_scope.cancel()
+        finally:
+            await self._etcd.stop()
+        if failure is not None:
+            raise failure
+
+    async def _wait_for_end(self, rounds: trio.CancelScope, everything: trio.CancelScope) -> None:
+        await trio.lowlevel.wait_readable(self._link)
+        message = b""
+        with contextlib.suppress(ConnectionResetError):
+            message = self._link.recv(4096)
+        (rounds if message else everything).cancel()
+
+    async def _leave(self) -> None:
+        problem = "no successor or no quorum in time"
+        with trio.move_on_after(LEAVE_S):
+            while self._etcd.pid is not None:
+                try:
+                    return await self._membership.leave()
+                except Unavailable as error:
+                    problem = str(error)
+                    break
+                except (CkptfsError, OSError) as error:
+                    problem = str(error)
+                    await trio.sleep(BUSY_ROUND_S)
+        if self._etcd.pid is not None:
+            log.warning("this node stays a member of etcd: %s", problem)
+        return None
+
+    # members
+
+    async def _keep_membership(self, nursery: trio.Nursery) -> None:
+        is_following = False
+        while True:
+            self._changed = trio.Event()
+            is_settled, has_quorum, pause_s = False, False, RETRY_S
+            try:
+                await self._start_etcd()
+                view = await self._roster.read()
+                has_quorum, self._members, self._quorum_s = True, view.members, time.monotonic()
+                self._roster.remember(view.members)
+                if not is_following:
+                    nursery.start_soon(follow, self._roster.etcd, LIVE, self._on_change)
+                    is_following = True
+                self._publish()
+                is_settled = await self._membership.reconcile(view)
+                self._note("members", "")
+                pause_s = ROUND_S if is_settled else RETRY_S if view.changing else BUSY_ROUND_S
+            except Unavailable as error:
+                if has_quorum:
+                    log.info("will retry: %s", error)
+                elif time.monotonic() - self._quorum_s > LOST_AFTER_S:
+                    self._note("members", self._quorum_advice())
+                pause_s = BUSY_ROUND_S
+            except (CkptfsError, OSError) as error:
+                if self._is_starting and isinstance(error, (EtcdFailed, OSError)):
+                    raise CkptfsError(str(error)) from error
+                self._note("members", str(error))
+                self._publish()
+                await trio.sleep(ROUND_S)  # another node can take the lock meanwhile
+            self._publish()
+            if self._is_starting:
+                self._report_start(is_settled=is_settled, has_quorum=has_quorum)
+            with trio.move_on_after(pause_s):
+                await self._changed.wait()
+
+    async def _start_etcd(self) -> None:
+        self._etcd.limit_log()
+        if self._state.recovery_request.exists():
+            try:
+                await self._membership.recover()
+            finally:
+                self._state.recovery_request.unlink(missing_ok=True)
+        if self._etcd.has_failed:
+            text = f"etcd has exited: {self._etcd.last_words()}"
+            if self._state.config().first_token is not None:
+                raise EtcdFailed(text)
+            log.warning("%s", text)  # also after the cluster has removed this member
+        self._membership.ensure_running()
+
+    async def _on_change(self, changes: list[Kv], revision: int) -> None:
+        self._changed.set()
+
+    def _quorum_advice(self) -> str:
+        mountpoint = shlex.quote(self._arguments["mountpoint"])
+        command = f"ckptfs recover-quorum {mountpoint}"
+        if self._is_starting:
+            command += f" --state-dir {shlex.quote(str(self._state.path))}"
+        return quorum_advice(self._state, mountpoint, command)
+
+    def _report_start(self, *, is_settled: bool, has_quorum: bool) -> None:
+        """Lets the mount continue if etcd is ready, or if the node has files to serve without it."""
+        waited_s = time.monotonic() - self._started_s
+        has_files = not self._arguments["is_new"]
+        if is_settled or (waited_s > ENTRY_WAIT_S if has_quorum else has_files):
+            self._is_starting = False
+        elif waited_s > QUORUM_WAIT_S:
+            raise CkptfsError(self._quorum_advice())
+        _send(self._link, {"type": "opening" if self._is_starting else "opened"})
+
+    # certificate
+
+    async def _keep_certificate(self) -> None:
+        while True:
+            try:
+                if is_renewal_due(self._state) and not self._is_starting:
+                    await renew_certificate(self._state, known_members(self._state.tls))
+                    self._server.load_certificate()
+                    self._roster.load_certificate()
+                    log.info("renewed this node's certificate; replacing the worker")
+                    os.kill(self._arguments["supervisor_pid"], signal.SIGHUP)
+                self._note("certificate", "")
+            except (CkptfsError, OSError) as error:
+                self._note("certificate", f"cannot renew this node's certificate: {error}")
+                await trio.sleep(RENEWAL_RETRY_S)
+            await trio.sleep(ROUND_S)
+
+    # status
+
+    def _note(self, task: str, problem: str) -> None:
+        if problem and problem != self._problems.get(task):
+            log.warning("%s", problem)
+        self._problems[task] = problem
+
+    def _publish(self) -> None:
+        report = {
+            "join": str(self._address),
+            "state_dir": str(self._state.path),
+            "agent_pid": os.getpid(),
+            "etcd_pid": self._etcd.pid,
+            "has_quorum": self._problems.get("members") != self._quorum_advice(),
+            "members": [
+                {"node": member.node, "address": str(member.address), "alive": member.has_lease}
+                for member in sorted(plan.voters(self._members), key=lambda member: member.node)
+            ],
+            "problems": [problem for problem in self._problems.values() if problem],
+        }
+        if (text := json.dumps(report)) != self._published:
+            with contextlib.suppress(OSError):  # the next round tries again
+                small_files.replace_text(Path(self._arguments["run_dir"], AGENT_FILE), text)
+                self._published = text
+
+
+def _send(link: socket.socket, message: dict[str, str]) -> None:
+    with contextlib.suppress(OSError):  # the supervisor has exited
+        link.send(json.dumps(message).encode())
+
+
+def main() -> int:
+    """Runs the agent. The first argument contains its settings as JSON; it logs to stderr."""
+    arguments = json.loads(sys.argv[1])
+    log_format.configure(arguments["settings"], "agent")
+    logging.getLogger("ckptfs.etcd").setLevel(logging.ERROR)  # the rounds report outages
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda *_: None)  # the worker needs etcd while it drains
+    link = socket.socket(fileno=arguments["link_fd"])
+    try:
+        with StateDir(Path(arguments["state_dir"])).locked():
+            trio.run(Agent(arguments, link).run)
+    except (CkptfsError, OSError) as error:
+        log.error("%s", error)
+        _send(link, {"type": "failed", "error": str(error)})
+        return 1
+    return 0

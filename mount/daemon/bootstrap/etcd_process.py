@@ -1,0 +1,133 @@
+"""Runs the etcd program (3.4 to 3.6) as a member of a cluster.
+
+Invariants:
+- Both of its ports admit only certificates of the cluster's authority. etcd reads its certificate for each connection,
+  so a renewal needs no restart.
+- It exits with the process that started it.
+- It inherits no ETCD_* or proxy variables.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+from collections.abc import Sequence
+
+import trio
+
+from fs.errors import CkptfsError
+from fs.storage.files.syscalls import libc
+from mount.daemon.bootstrap.plan import EtcdMember
+from mount.daemon.bootstrap.state_dir import StateDir
+from mount.monitoring import log_format
+from replicator.transport.tls import CA, CERTIFICATE, KEY
+
+PR_SET_PDEATHSIG = 1
+STOP_S = 1.0  # etcd would wait for the watches of its clients
+_OPTIONS = (
+    "--logger=zap",
+    "--log-outputs=stderr",
+    "--log-level=warn",
+    "--client-cert-auth",
+    "--peer-client-cert-auth",
+    # a machine with several addresses may connect from another one than its certificate names
+    "--experimental-peer-skip-client-san-verification",
+    "--pre-vote",  # a member that returns does not depose the leader
+    "--snapshot-count=10000",  # entries in memory; 3.4 and 3.5 keep ten times as many
+    # it delays each change by 5 s after the last one; mount.daemon.bootstrap.plan protects the quorum
+    "--strict-reconfig-check=false",
+)
+
+
+def find_etcd() -> str:
+    """Returns the path of the program. Raises CkptfsError."""
+    program = shutil.which("etcd")
+    if program is None:
+        raise CkptfsError(
+            "etcd: not found in PATH, but --new-cluster and --join run it: install it with `apt-get install "
+            "etcd-server`, or without root with `conda install -c conda-forge etcd`"
+        )
+    return program
+
+
+class EtcdProcess:
+    """The etcd member of the node with this *state*."""
+
+    def __init__(self, state: StateDir) -> None:
+        self._state = state
+        self._process: subprocess.Popen[bytes] | None = None
+
+    @property
+    def pid(self) -> int | None:
+        """Its pid; None if it does not run."""
+        is_running = self._process is not None and self._process.poll() is None
+        return self._process.pid if self._process is not None and is_running else None
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether it has exited by itself."""
+        return self._process is not None and self._process.poll() is not None
+
+    def start(self, others: Sequence[EtcdMember] = (), *, alone: bool = False) -> None:
+        """Starts it. Without data, it joins *others*, or creates a cluster. Raises OSError, CkptfsError.
+
+        *alone*: keep the data, and remove all other members.
+        """
+        state, config = self._state, self._state.config()
+        clients = f"https://{config.address.etcd_clients}"
+        peers = f"https://{config.address.etcd_peers}"
+        # etcd matches these by URL; the real names may be empty or equal
+        cluster = [f"_{member.id:x}=https://{member.address.etcd_peers}" for member in others]
+        is_first = config.first_token is not None
+        arguments = [
+            find_etcd(),
+            *_OPTIONS,
+            f"--name={config.node}",
+            f"--data-dir={state.etcd_data}",
+            f"--listen-client-urls={clients}",
+            f"--advertise-client-urls={clients}",
+            f"--listen-peer-urls={peers}",
+            f"--initial-advertise-peer-urls={peers}",
+            f"--initial-cluster={','.join([*cluster, f'{config.node}={peers}'])}",
+            f"--initial-cluster-state={'new' if is_first else 'existing'}",
+            f"--force-new-cluster={str(alone).lower()}",
+        ]
+        for option, name in (("trusted-ca", CA), ("cert", CERTIFICATE), ("key", KEY)):
+            arguments += [f"--{side}{option}-file={state.tls / name}" for side in ("", "peer-")]
+        prctl = libc.prctl
+        with open(state.etcd_log, "ab") as log:
+            self._process = subprocess.Popen(
+                arguments,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                cwd="/",
+                env={"ETCD_UNSUPPORTED_ARCH": "arm64"} if os.uname().machine == "aarch64" else {},
+                umask=0o077,
+                preexec_fn=lambda: prctl(PR_SET_PDEATHSIG, signal.SIGKILL),
+            )
+
+    def limit_log(self) -> None:
+        log_format.rotate(self._state.etcd_log)
+
+    def last_words(self) -> str:
+        """Returns the last line of its log, for an error message."""
+        with open(self._state.etcd_log, "rb") as log:
+            log.seek(max(0, log.seek(0, os.SEEK_END) - 4096))
+            lines = log.read().decode(errors="replace").splitlines()
+        return f"{lines[-1][:300] if lines else 'no message'}; see {self._state.etcd_log}"
+
+    async def stop(self, grace_s: float = STOP_S) -> None:
+        """Ends it, and waits for its exit."""
+        process, self._process = self._process, None
+        if process is None:
+            return
+        process.terminate()
+        with trio.move_on_after(grace_s) as scope:
+            scope.shield = True
+            while process.poll() is None:  # noqa: ASYNC110
+                await trio.sleep(0.01)
+        process.kill()
+        process.wait()

@@ -1,0 +1,201 @@
+"""Keeps this node's member of etcd running, takes the place of a dead member, and leaves at an unmount.
+
+Invariants:
+- Each node changes only its own membership, and removes dead members on the way. A lock in etcd admits one at a time.
+- A node has the key of the authority before it votes. So every quorum can admit new nodes.
+- The data of a member is deleted only after a quorum has shown that it is not a voter.
+- etcd starts as a new cluster once, on the first node. It drops the other members only on request (`recover`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+
+import trio
+
+from fs.errors import CkptfsError
+from mount.daemon.bootstrap import plan, protocol
+from mount.daemon.bootstrap.etcd_process import EtcdProcess
+from mount.daemon.bootstrap.plan import EtcdMember
+from mount.daemon.bootstrap.roster import Roster, RosterView, known_members, remember_members
+from mount.daemon.bootstrap.state_dir import CA_KEY, StateDir, write_private
+from replicator.etcd import EtcdError
+from replicator.transport.tls import TlsContexts
+
+log = logging.getLogger("ckptfs.bootstrap")
+
+POLL_S = 0.1
+CATCH_UP_S = 120.0  # for a learner to copy the database
+START_S = 60.0  # for a member that is alone
+
+
+class EtcdFailed(CkptfsError):
+    """The etcd program has exited, or does not answer."""
+
+
+class OwnMembership:
+    """The part of the node with this *state* in etcd. Its methods can raise CkptfsError and OSError.
+
+    *lease_s*: a member without a heartbeat for this long can be replaced.
+    """
+
+    def __init__(self, state: StateDir, roster: Roster, etcd: EtcdProcess, lease_s: int) -> None:
+        self._state = state
+        self._roster = roster
+        self._etcd = etcd
+        self._lease_s = lease_s
+        self._lease = 0
+        config = state.config()
+        self._node, self._address = config.node, config.address
+        self._is_voting = False
+
+    def ensure_running(self) -> None:
+        """Starts etcd if this node is a member, as far as it knows."""
+        is_member = self._state.has_etcd_data() or self._state.config().first_token is not None
+        if is_member and self._etcd.pid is None:
+            self._etcd.start()
+
+    async def keep_lease(self) -> None:
+        """Renews the lease until cancelled. A voter asks its own etcd, so the lease ends if that hangs."""
+        while True:
+            await trio.sleep(self._lease_s / 4)
+            lease, client = (
+                self._lease,
+                self._roster.local if self._is_voting else self._roster.etcd,
+            )
+            with contextlib.suppress(EtcdError):
+                if lease and not await client.keep_alive(lease) and lease == self._lease:
+                    self._lease = 0
+
+    async def _own_lease(self) -> int:
+        self._lease = self._lease or await self._roster.etcd.grant(self._lease_s)
+        return self._lease
+
+    async def reconcile(self, view: RosterView) -> bool:
+        """Takes the next step for the members in *view*. Returns whether no further one is needed."""
+        config = self._state.config()
+        if config.first_token is not None:
+            await self._roster.set_token(config.first_token)
+            self._state.update(first_token=None, member_id=view.members[0].id)
+            return False
+        if view.changing == self._node:  # after an error, or a restart of the agent
+            await self._roster.unlock(self._node)
+        own = self._own(view)
+        self._is_voting = own is not None
+        if own is not None:
+            if not own.has_lease:
+                self._lease = await self._roster.local.grant(self._lease_s)
+                await self._roster.announce(own.id, self._lease)
+            return own.has_lease
+        if self._state.etcd_data.exists():
+            log.info("this node is no longer a member of etcd; deleting its copy of the database")
+            await self._etcd.stop(0)
+            self._state.erase_etcd_data()
+        if not plan.has_vacancy(view.members, self._address):
+            self._lease = 0
+            return True
+        if not view.changing and await self._roster.lock(self._node, await self._own_lease()):
+            try:
+                return not await self._enter()
+            finally:
+                await self._roster.unlock(self._node)
+        return False
+
+    def _own(self, view: RosterView) -> EtcdMember | None:
+        member_id = self._state.config().member_id if self._state.has_etcd_data() else 0
+        return next((each for each in plan.voters(view.members) if each.id == member_id), None)
+
+    async def _enter(self) -> bool:
+        """Becomes a voter, under the lock. Returns False if none is needed."""
+        members = (await self._roster.read()).members
+        change = plan.plan_entry(members, await self._roster.probe(members), self._address)
+        if not change.add:
+            return False
+        kept = [member for member in members if member not in change.remove]
+        if not (self._state.tls / CA_KEY).exists():
+            grant = await protocol.ask_any(
+                [member.address for member in sorted(kept, key=lambda one: not one.has_lease)],
+                TlsContexts(self._state.tls).client,
+                protocol.AskAuthorityKey(),
+            )
+            write_private(self._state.tls / CA_KEY, grant.pem)
+        self._roster.remember(kept)
+        await self._remove(change.remove)
+        member_id, members = await self._roster.add_learner(self._address)
+        self._state.update(member_id=member_id)
+        self._etcd.start([member for member in members if member.id != member_id])
+        await self._wait_for_vote(member_id)
+        await self._roster.announce(member_id, self._lease)
+        log.info("this node is now a member of etcd")
+        return True
+
+    async def _wait_for_vote(self, member_id: int) -> None:
+        with trio.move_on_after(CATCH_UP_S):
+            while self._etcd.pid is not None:
+                with contextlib.suppress(EtcdError):
+                    await self._roster.promote(member_id)
+                with contextlib.suppress(EtcdError):  # the answer to a promotion can be lost
+                    if self._own(await self._roster.read()) is not None:
+                        return
+                await trio.sleep(POLL_S)
+        raise EtcdFailed(f"this node's etcd did not catch up: {self._etcd.last_words()}")
+
+    async def _remove(self, members: list[EtcdMember]) -> None:
+        for member in members:
+            log.info("removing the etcd member of node %s at %s", member.node, member.address)
+            await self._roster.remove(member.id)
+
+    async def leave(self) -> None:
+        """Removes this node's member. The last one waits for a successor while other nodes are mounted."""
+        while (own := self._own(view := await self._roster.read())) is not None:
+            if view.changing == self._node:
+                await self._roster.unlock(self._node)
+            if len(plan.voters(view.members)) == 1:
+                if not await self._roster.mounted_nodes() - {self._node}:
+                    return
+            elif await self._roster.lock(self._node, await self._own_lease()):
+                try:
+                    await self._exit(own)
+                finally:
+                    await self._roster.unlock(self._node)
+                continue
+            await trio.sleep(POLL_S)
+        await self._etcd.stop(0)
+        self._state.erase_etcd_data()
+        if self._lease:
+            await self._roster.etcd.revoke(self._lease)
+
+    async def _exit(self, own: EtcdMember) -> None:
+        members = (await self._roster.read()).members
+        change = plan.plan_exit(members, await self._roster.probe(members), own.id)
+        if not change.remove:
+            return
+        kept = [member for member in members if member not in change.remove]
+        with contextlib.suppress(EtcdError):
+            await self._roster.hand_over_leadership(own, kept[0])
+        self._roster.remember(kept)
+        await self._remove(change.remove)
+        await self._etcd.stop(0)
+
+    async def recover(self) -> None:
+        """Restarts etcd with this node as its only member, and waits until it answers."""
+        log.warning("recovering the quorum: this node becomes the only member of etcd")
+        await self._etcd.stop()
+        self._etcd.start(alone=True)
+        with trio.move_on_after(START_S):
+            while self._etcd.pid is not None:
+                with contextlib.suppress(EtcdError):
+                    await self._roster.local.get(b"/")
+                    remember_members(self._state.tls, [self._address])
+                    return
+        raise EtcdFailed(f"etcd did not recover: {self._etcd.last_words()}")
+
+
+def quorum_advice(state: StateDir, mountpoint: str, command: str) -> str:
+    """Returns the remedy for a lost quorum. *command* recovers it on this node."""
+    members = ", ".join(address.host for address in known_members(state.tls))
+    text = f"etcd has no quorum (its members: {members}): mount them again; if most are lost for good, run"
+    if state.has_etcd_data():
+        return f"{text}: {command}"
+    return f"{text} on one that is left: ckptfs recover-quorum {mountpoint}"

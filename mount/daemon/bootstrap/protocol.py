@@ -1,0 +1,146 @@
+"""The messages on a node's first port, and their client. One line of JSON each way, inside TLS 1.3.
+
+Invariants:
+- A new node first asks for the CA certificate, and compares it with its token. It sends the token's secret only on a
+  second connection, whose server has a certificate of that authority.
+- Private keys of nodes never cross the network.
+"""
+
+from __future__ import annotations
+
+import ssl
+from typing import Any
+
+import msgspec
+import trio
+
+from fs.errors import CkptfsError
+from mount.daemon.bootstrap.state_dir import Address
+
+MAX_MESSAGE_BYTES = 64 << 10
+REQUEST_S = 10.0
+NETWORK_ERRORS = (OSError, trio.BrokenResourceError, trio.TooSlowError, msgspec.DecodeError)
+
+
+class AskAuthority(msgspec.Struct, tag="authority"):
+    """Asks for the CA certificate. Needs no credentials."""
+
+
+class AskAdmission(msgspec.Struct, tag="admission"):
+    """Asks for a first certificate, with the secret of a token."""
+
+    secret: str
+    node: str
+    host: str
+    signing_request: str
+
+
+class AskRenewal(msgspec.Struct, tag="renewal"):
+    """Asks for a new certificate with the names of the one that the client has presented."""
+
+    signing_request: str
+
+
+class AskAuthorityKey(msgspec.Struct, tag="authority_key"):
+    """Asks for the CA key. Only the node that is becoming a member of etcd gets it."""
+
+
+Question = AskAuthority | AskAdmission | AskRenewal | AskAuthorityKey
+
+
+class Grant(msgspec.Struct):
+    """The answer to any question.
+
+    *pem*: the certificate or key; empty if the client must ask one of *members*. *may_retry*: the *refusal* is
+    temporary.
+    """
+
+    pem: str = ""
+    members: list[Address] = []
+    shared: dict[str, Any] = {}
+    refusal: str = ""
+    may_retry: bool = False
+
+
+class NoGrant(CkptfsError):
+    """A node cannot be reached, or cannot answer now."""
+
+
+class JoinRefused(CkptfsError):
+    """A node refuses, and would refuse again."""
+
+
+async def receive(stream: trio.abc.ReceiveStream, kind: Any) -> Any:
+    """Reads one message of the type *kind*. Raises one of NETWORK_ERRORS."""
+    data = bytearray()
+    while not data.endswith(b"\n"):
+        part = await stream.receive_some(MAX_MESSAGE_BYTES)
+        data += part
+        if not part or len(data) > MAX_MESSAGE_BYTES:
+            raise msgspec.DecodeError("incomplete or oversized message")
+    try:
+        return msgspec.json.decode(data, type=kind)
+    except (UnicodeError, RecursionError):
+        raise msgspec.DecodeError("not a valid message") from None
+
+
+async def send(stream: trio.abc.SendStream, message: Question | Grant) -> None:
+    await stream.send_all(msgspec.json.encode(message) + b"\n")
+
+
+def anonymous_context(authority: str | None) -> ssl.SSLContext:
+    """Returns a context for a node without a certificate. It trusts *authority*; None: any server."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False  # any node of the cluster may answer
+    if authority is None:
+        context.verify_mode = ssl.CERT_NONE
+    else:
+        context.load_verify_locations(cadata=authority)
+    return context
+
+
+async def ask(address: Address, context: ssl.SSLContext, question: Question) -> Grant:
+    """Asks one node. Raises NoGrant, JoinRefused."""
+    try:
+        with trio.fail_after(REQUEST_S):
+            async with await trio.open_tcp_stream(*address) as connection:
+                stream = trio.SSLStream(connection, context, https_compatible=True)
+                await send(stream, question)
+                grant: Grant = await receive(stream, Grant)
+    except (*NETWORK_ERRORS, UnicodeError) as error:
+        cause = error.__cause__ or error
+        if isinstance(cause, ssl.SSLCertVerificationError):
+            raise JoinRefused(
+                f"{address}: its certificate is not valid: {cause.verify_message}; check the address and the clocks"
+            ) from None
+        raise NoGrant(f"{address}: {_reason(cause)}") from None
+    if grant.refusal:
+        raise (NoGrant if grant.may_retry else JoinRefused)(f"{address} refuses: {grant.refusal}")
+    return grant
+
+
+async def ask_any(addresses: list[Address], context: ssl.SSLContext, question: Question) -> Grant:
+    """Asks nodes in turn, and the members that they name, until one has the CA key. Raises NoGrant, JoinRefused."""
+    waiting, problem = list(addresses), NoGrant("no member of etcd has the key of the authority")
+    for address in waiting:
+        try:
+            grant = await ask(address, context, question)
+        except NoGrant as error:
+            problem = error
+            continue
+        if grant.pem:
+            return grant
+        if address in addresses:
+            waiting += [member for member in grant.members if member not in waiting]
+    raise problem
+
+
+def _reason(error: BaseException) -> str:
+    if isinstance(error, trio.TooSlowError):
+        return "no answer"
+    if isinstance(error, ConnectionRefusedError):
+        return "connection refused"
+    if isinstance(error, (ssl.SSLError, msgspec.DecodeError)):
+        return "not the port on which a node of ckptfs admits others"
+    return str(getattr(error, "strerror", None) or error)

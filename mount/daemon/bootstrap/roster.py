@@ -1,0 +1,160 @@
+"""Reads and changes the members of a cluster's own etcd, and the records that the agents keep there.
+
+    _bootstrap/token            TokenRecord
+    _bootstrap/live/ID          a member that works; bound to the lease of its agent
+    _bootstrap/live/changing    the node that may change the members; bound to its lease
+
+Invariants:
+- The list of members is read after a linearizable read, so it has every committed change.
+- The file of endpoints, from which all clients on this node learn the addresses of etcd, names only voters.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+from urllib.parse import urlsplit
+
+import msgspec
+import trio
+
+from mount.config.settings import DEFAULT_NAME
+from mount.daemon.bootstrap.plan import EtcdMember, voters
+from mount.daemon.bootstrap.state_dir import Address, write_private
+from mount.daemon.bootstrap.tokens import TokenRecord
+from replicator.etcd import ENDPOINTS, Etcd, EtcdError, Txn, below, read_endpoints
+from replicator.schema import NODES, decode, encode, prefix_of
+
+_HEAD = prefix_of("_bootstrap")  # not a valid name of a cluster
+LIVE = _HEAD + b"live/"
+_TOKEN, _CHANGING = _HEAD + b"token", LIVE + b"changing"
+PROBE_S = 2.0
+
+
+class RosterView(NamedTuple):
+    """The members at one moment. *changing*: the node that may change them; "": none."""
+
+    members: list[EtcdMember]
+    changing: str
+
+
+def known_members(tls: Path) -> list[Address]:
+    """Returns the voters that this node has seen last."""
+    return [Address(host, port - 1) for host, port in read_endpoints(tls)]
+
+
+def remember_members(tls: Path, addresses: Iterable[Address]) -> None:
+    """Writes the file of endpoints, if it changes."""
+    wanted = list(addresses)
+    if wanted and wanted != known_members(tls):
+        write_private(tls / ENDPOINTS, msgspec.json.encode([a.endpoint for a in wanted]).decode())
+
+
+class Roster:
+    """The etcd of the node at *own*, with the certificates in *tls*. All methods can raise EtcdError.
+
+    `etcd` asks any member, `local` only that of this node.
+    """
+
+    def __init__(self, tls: Path, own: Address) -> None:
+        self._tls = tls
+        self._own = own
+        self.etcd = Etcd([own.endpoint], certificates=tls)
+        self.local = self._client_of(own)
+
+    def load_certificate(self) -> None:
+        self.etcd.load_certificate()
+        self.local.load_certificate()
+
+    async def read(self) -> RosterView:
+        found, _ = await self.etcd.get_range(*below(LIVE))
+        values = {kv.key: kv.value or b"" for kv in found}
+        answer = await self.etcd.manage("/cluster/member/list", {})
+        members = [
+            _member(member, has_lease=_live_key(int(member["ID"])) in values)
+            for member in answer["members"]
+        ]
+        return RosterView(members, values.get(_CHANGING, b"").decode(errors="replace"))
+
+    def remember(self, members: Sequence[EtcdMember]) -> None:
+        """Tells the clients on this node where the voters are. They prefer the local one."""
+        addresses = [member.address for member in voters(members)]
+        remember_members(self._tls, sorted(addresses, key=lambda address: address != self._own))
+
+    def _client_of(self, address: Address) -> Etcd:
+        return Etcd([address.endpoint], certificates=self._tls, give_up_s=PROBE_S, is_pinned=True)
+
+    async def probe(self, members: Sequence[EtcdMember]) -> set[int]:
+        """Returns the ids of the members that answer now, and have a leader."""
+        answering = set()
+
+        async def ask(member: EtcdMember) -> None:
+            with contextlib.suppress(EtcdError):
+                status = await self._client_of(member.address).manage("/maintenance/status", {})
+                if status.get("leader"):
+                    answering.add(int(status["header"]["member_id"]))
+
+        async with trio.open_nursery() as nursery:
+            for member in members:
+                nursery.start_soon(ask, member)
+        return answering
+
+    async def announce(self, member_id: int, lease: int) -> None:
+        """Records that a member works, until *lease* ends."""
+        await self.etcd.txn(Txn().put(_live_key(member_id), b"", lease))
+
+    async def lock(self, node: str, lease: int) -> bool:
+        """Tries to get the right to change the members, until *lease* ends."""
+        txn = Txn().require_absent(_CHANGING).put(_CHANGING, node.encode(), lease)
+        return (await self.etcd.txn(txn)).succeeded
+
+    async def unlock(self, node: str) -> None:
+        await self.etcd.txn(Txn().require_value(_CHANGING, node.encode()).delete(_CHANGING))
+
+    async def add_learner(self, address: Address) -> tuple[int, list[EtcdMember]]:
+        """Adds a member without a vote. Returns its id, and all members."""
+        request = {"peerURLs": [f"https://{address.etcd_peers}"], "isLearner": True}
+        answer = await self.etcd.manage("/cluster/member/add", request)
+        members = [_member(member, has_lease=False) for member in answer["members"]]
+        return int(answer["member"]["ID"]), members
+
+    async def promote(self, member_id: int) -> None:
+        """Gives a learner its vote. etcd refuses until the learner has caught up."""
+        await self.etcd.manage("/cluster/member/promote", {"ID": str(member_id)})
+
+    async def remove(self, member_id: int) -> None:
+        await self.etcd.manage("/cluster/member/remove", {"ID": str(member_id)})
+
+    async def hand_over_leadership(self, own: EtcdMember, successor: EtcdMember) -> None:
+        """Spares the cluster an election if *own* is its leader."""
+        local = self.local
+        if int((await local.manage("/maintenance/status", {})).get("leader", 0)) == own.id:
+            await local.manage("/maintenance/transfer-leadership", {"targetID": str(successor.id)})
+
+    async def mounted_nodes(self) -> set[str]:
+        """Returns the names of the live nodes."""
+        head = prefix_of(DEFAULT_NAME) + NODES
+        found, _ = await self.etcd.get_range(*below(head))
+        return {kv.key[len(head) :].decode(errors="replace") for kv in found}
+
+    async def token(self) -> TokenRecord | None:
+        kv, _ = await self.etcd.get(_TOKEN)
+        return None if kv.value is None else decode(TokenRecord, kv.key, kv.value)
+
+    async def set_token(self, record: TokenRecord | None) -> None:
+        """Replaces the token; None revokes it."""
+        txn = Txn().delete(_TOKEN) if record is None else Txn().put(_TOKEN, encode(record))
+        await self.etcd.txn(txn)
+
+
+def _live_key(member_id: int) -> bytes:
+    return LIVE + b"%x" % member_id
+
+
+def _member(listed: dict[str, Any], *, has_lease: bool) -> EtcdMember:
+    url = urlsplit(listed["peerURLs"][0])
+    address = Address(url.hostname or "", (url.port or 0) - 2)
+    is_learner = bool(listed.get("isLearner"))
+    return EtcdMember(int(listed["ID"]), listed.get("name", ""), address, is_learner, has_lease)

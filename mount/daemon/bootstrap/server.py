@@ -1,0 +1,154 @@
+"""Answers on a node's first port: admits new nodes, and renews certificates.
+
+Invariants:
+- Without a valid token or a certificate of the cluster, a client gets only the CA certificate.
+- After REFUSALS wrong tokens, an address gets one more attempt every REFUSAL_S. The log has no line for the others.
+- Connections, their duration and the table of addresses are bounded.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import itertools
+import logging
+import socket
+import ssl
+import time
+from collections import Counter
+from typing import Any
+
+import trio
+
+from fs.errors import CkptfsError
+from mount.config.settings import ConfigError, check_node
+from mount.daemon.bootstrap import protocol
+from mount.daemon.bootstrap.certificates import Authority, InvalidPem
+from mount.daemon.bootstrap.protocol import AskAdmission, AskAuthority, AskRenewal, Grant, Question
+from mount.daemon.bootstrap.roster import Roster, known_members
+from mount.daemon.bootstrap.state_dir import CA_KEY, StateDir
+from mount.daemon.bootstrap.tokens import why_refused
+from replicator.etcd import EtcdError
+from replicator.transport.tls import CA, TlsContexts
+
+log = logging.getLogger("ckptfs.bootstrap")
+
+NODE_DAYS = 365
+REFUSALS, REFUSAL_S = 5, 10.0
+MAX_ADDRESSES = 4096
+MAX_CONNECTIONS, MAX_PER_ADDRESS = 256, 16
+
+
+def authority_of(state: StateDir) -> Authority | None:
+    """Returns the cluster's authority, if this node has its key."""
+    key = state.tls / CA_KEY
+    return Authority((state.tls / CA).read_text(), key.read_text()) if key.exists() else None
+
+
+class RefusalLimit:
+    """A leaky bucket of refusals for each address."""
+
+    def __init__(self) -> None:
+        self._empty_at_s: dict[str, float] = {}
+
+    def is_blocked(self, address: str, now_s: float) -> bool:
+        return self._empty_at_s.get(address, now_s) - now_s > (REFUSALS - 1) * REFUSAL_S
+
+    def count(self, address: str, now_s: float) -> None:
+        self._empty_at_s[address] = max(self._empty_at_s.pop(address, now_s), now_s) + REFUSAL_S
+        if len(self._empty_at_s) > MAX_ADDRESSES:
+            del self._empty_at_s[next(iter(self._empty_at_s))]
+
+
+class JoinServer:
+    """The server of the node with this *state*."""
+
+    def __init__(self, state: StateDir, roster: Roster) -> None:
+        self._state = state
+        self._roster = roster
+        self._limit = RefusalLimit()
+        self._connections = Counter[str]()
+        self.load_certificate()
+
+    def load_certificate(self) -> None:
+        """Uses the node's current certificate for new connections."""
+        self._context = TlsContexts(self._state.tls).server
+        self._context.verify_mode = ssl.CERT_OPTIONAL
+
+    async def run(self, listening: socket.socket) -> None:
+        """Serves until cancelled."""
+        listener = trio.SocketListener(trio.socket.from_stdlib_socket(listening))
+        await trio.serve_listeners(self._serve, [listener])
+
+    async def _serve(self, connection: trio.SocketStream) -> None:
+        with contextlib.suppress(*protocol.NETWORK_ERRORS), trio.move_on_after(protocol.REQUEST_S):
+            client = connection.socket.getpeername()[0]
+            counts = self._connections
+            if counts.total() >= MAX_CONNECTIONS or counts[client] >= MAX_PER_ADDRESS:
+                return
+            counts[client] += 1
+            try:
+                stream = trio.SSLStream(
+                    connection, self._context, server_side=True, https_compatible=True
+                )
+                question = await protocol.receive(stream, Question)
+                names = _names_in(stream.getpeercert())
+                await protocol.send(stream, await self._answer(question, client, names))
+            finally:
+                counts -= Counter([client])
+
+    async def _answer(self, question: Question, client: str, names: list[str]) -> Grant:
+        try:
+            if isinstance(question, AskAuthority):
+                return Grant((self._state.tls / CA).read_text())
+            if isinstance(question, AskAdmission):
+                return await self._admit(question, client)
+            if not names:
+                return Grant(refusal="this request needs the certificate of a node")
+            if isinstance(question, AskRenewal):
+                return self._issue(question.signing_request, names)
+            if (await self._roster.read()).changing != names[0]:
+                return Grant(refusal="only a new member of etcd gets the key of the authority")
+            authority = authority_of(self._state)
+            return Grant("" if authority is None else authority.key)
+        except EtcdError:
+            text = "its etcd has no quorum; see `ckptfs status` on that node"
+            return Grant(refusal=text, may_retry=True)
+        except (InvalidPem, ConfigError) as error:
+            return Grant(refusal=str(error))
+        except CkptfsError as error:
+            log.error("cannot answer %s: %s", client, error)
+            return Grant(refusal="it has failed; see the log of that node", may_retry=True)
+
+    async def _admit(self, question: AskAdmission, client: str) -> Grant:
+        blocked = Grant(refusal=f"too many wrong tokens from {client}; wait {REFUSAL_S:.0f} s")
+        if self._limit.is_blocked(client, time.monotonic()):
+            return blocked
+        record = await self._roster.token()
+        if self._limit.is_blocked(client, time.monotonic()):  # by concurrent attempts
+            return blocked
+        if refusal := why_refused(record, question.secret, time.time()):
+            self._limit.count(client, time.monotonic())
+            log.warning("refused a node at %s: %s", client, refusal.partition(";")[0])
+            return Grant(refusal=refusal)
+        check_node(question.node or "?", {})
+        try:
+            ipaddress.ip_address(question.host)
+        except ValueError:
+            return Grant(refusal="the address of a node must be an IP address")
+        grant = self._issue(question.signing_request, [question.node, question.host])
+        if grant.pem:
+            log.info("admitted node %s at %s", question.node, question.host)
+        return grant
+
+    def _issue(self, signing_request: str, names: list[str]) -> Grant:
+        authority = authority_of(self._state)
+        pem = "" if authority is None else authority.issue(signing_request, names, NODE_DAYS)
+        return Grant(pem, known_members(self._state.tls), self._state.config().shared)
+
+
+def _names_in(certificate: Any) -> list[str]:
+    """Returns the node and the host in a result of `getpeercert`; nothing without a certificate."""
+    fields = certificate or {}
+    pairs = [*itertools.chain(*fields.get("subject", ())), *fields.get("subjectAltName", ())]
+    return [value for kind, value in pairs if kind in ("commonName", "IP Address")]

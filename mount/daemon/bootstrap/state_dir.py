@@ -1,0 +1,193 @@
+"""The state directory of a node, which survives a reboot.
+
+    node.json       name, address and settings of the node; written last, so it marks a complete directory
+    tls/            ca.pem, node.pem, node.key, the addresses of etcd; ca.key if the node has run an etcd member
+    etcd/ etcd.log  only while the node is a member
+    token lock recover
+
+Invariants:
+- Only its owner can enter it. Files are replaced atomically, and are private from their first byte.
+- One process at a time holds the lock: the agent, or a command while the node is not mounted.
+- `discard` deletes only the names above.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import shutil
+import socket
+import tempfile
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+from fs.errors import CkptfsError
+from mount.daemon.bootstrap.tokens import TokenRecord
+from mount.system.exit_status import EXIT_BUSY
+
+CA_KEY = "ca.key"
+DEFAULT_PORT = 9470
+PORT_COUNT = 4
+_NAMES = ("node.json", "tls", "etcd", "etcd.log", "etcd.old", "token", "recover", "lock")
+
+
+class StateInUse(CkptfsError):
+    """Another process has locked a state directory."""
+
+    exit_status = EXIT_BUSY
+
+
+class Address(NamedTuple):
+    """The host of a node and the first of its ports, on which it answers nodes that join."""
+
+    host: str
+    port: int
+
+    def __str__(self) -> str:
+        return self._with_port(self.port)
+
+    def _with_port(self, port: int) -> str:
+        return f"[{self.host}]:{port}" if ":" in self.host else f"{self.host}:{port}"
+
+    @property
+    def endpoint(self) -> tuple[str, int]:
+        """Host and port for the clients of its etcd member."""
+        return self.host, self.port + 1
+
+    @property
+    def etcd_clients(self) -> str:
+        return self._with_port(self.port + 1)
+
+    @property
+    def etcd_peers(self) -> str:
+        return self._with_port(self.port + 2)
+
+    @property
+    def files(self) -> str:
+        return self._with_port(self.port + 3)
+
+
+class NodeConfig(msgspec.Struct, frozen=True):
+    """The contents of node.json.
+
+    *shared*: the settings that this node got from the cluster, and gives to nodes that join. *member_id*: of its etcd
+    member; 0: none. *first_token*: set on the first node, until etcd has started and stored it.
+    """
+
+    node: str
+    address: Address
+    shared: dict[str, Any]
+    member_id: int = 0
+    first_token: TokenRecord | None = None
+
+
+class StateDir:
+    """The state directory at the absolute *path*."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.tls = path / "tls"
+        self.etcd_data = path / "etcd"
+        self.etcd_log = path / "etcd.log"
+        self.token = path / "token"
+        self.recovery_request = path / "recover"
+        self._config = path / "node.json"
+
+    @classmethod
+    def of_mount(cls, name: str, chosen: Path | None) -> StateDir:
+        """Returns the *chosen* directory, or the default for the mount called *name*."""
+        if chosen is not None:
+            return cls(Path(os.path.realpath(chosen.expanduser())))
+        if os.getuid() == 0:
+            return cls(Path("/var/lib/ckptfs", name))
+        # several nodes may share the home directory
+        return cls(Path.home() / ".local/state/ckptfs" / socket.gethostname() / name)
+
+    def make(self) -> None:
+        """Creates it. Raises CkptfsError if it has another owner or unrelated files."""
+        self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        names = set(os.listdir(self.path))
+        if self.path.stat().st_uid != os.getuid() or (names and "lock" not in names):
+            raise CkptfsError(
+                f"{self.path}: belongs to another user, or contains other files; choose another --state-dir"
+            )
+        self.path.chmod(0o700)
+        (self.path / "lock").touch(mode=0o600)  # first, because it marks the directory as ours
+        self.tls.mkdir(mode=0o700, exist_ok=True)
+
+    @contextlib.contextmanager
+    def locked(self) -> Iterator[None]:
+        """Holds the lock. Raises StateInUse."""
+        with open(self.path / "lock", "rb+") as lock:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise StateInUse(
+                    f"{self.path}: in use by a mounted node; unmount it, or choose another --state-dir"
+                ) from None
+            yield
+
+    def is_enrolled(self) -> bool:
+        """Returns whether it belongs to a node of a cluster."""
+        return self._config.exists()
+
+    def config(self) -> NodeConfig:
+        """Reads node.json. Raises CkptfsError."""
+        try:
+            return msgspec.json.decode(self._config.read_bytes(), type=NodeConfig)
+        except (OSError, msgspec.DecodeError) as error:
+            raise CkptfsError(
+                f"{self._config}: cannot be read: {error}; remove {self.path}, and join again"
+            ) from None
+
+    def save(self, config: NodeConfig) -> None:
+        write_private(self._config, msgspec.json.encode(config).decode())
+
+    def update(self, **changes: Any) -> None:
+        self.save(msgspec.structs.replace(self.config(), **changes))
+
+    def has_etcd_data(self) -> bool:
+        return (self.etcd_data / "member/wal").is_dir()
+
+    def erase_etcd_data(self) -> None:
+        """Deletes the data of a member that its cluster has removed."""
+        _remove([self.etcd_data])
+        self.update(member_id=0)
+
+    def discard(self) -> None:
+        """Deletes the node's keys and data, and the directory if it is empty then. Raises StateInUse."""
+        with contextlib.suppress(FileNotFoundError), self.locked():
+            _remove(self.path / name for name in _NAMES)
+        with contextlib.suppress(OSError):
+            self.path.rmdir()
+
+
+def write_private(path: Path, text: str) -> None:
+    """Replaces a file that only its owner may read. Raises CkptfsError."""
+    if path.exists() and not path.is_file():
+        raise CkptfsError(f"cannot write {path}: not a regular file; choose another path")
+    try:
+        fd, temporary = tempfile.mkstemp(prefix=f".{path.name}-", dir=path.parent)
+        try:
+            with open(fd, "w") as file:
+                file.write(text)
+                file.flush()
+                os.fsync(fd)
+            os.replace(temporary, path)
+        except BaseException:
+            os.unlink(temporary)
+            raise
+    except OSError as error:
+        raise CkptfsError(f"cannot write {path}: {error.strerror}") from None
+
+
+def _remove(paths: Iterable[Path]) -> None:
+    for path in paths:
+        if path.is_dir():
+            shutil.rmtree(path)
+        else:
+            path.unlink(missing_ok=True)

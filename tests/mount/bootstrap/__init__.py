@@ -1,0 +1,1 @@
+"""Tests of clusters that run their own etcd."""

@@ -1,0 +1,142 @@
+"""The members of a cluster's own etcd: node loss, replacement, a lost quorum, and unmounts."""
+
+from __future__ import annotations
+
+import os
+import random
+import re
+import shlex
+import signal
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from mount.daemon.bootstrap import plan
+from mount.daemon.bootstrap.plan import EtcdMember
+from mount.daemon.bootstrap.state_dir import Address
+from tests.mount.bootstrap.conftest import WAIT_S, Node
+from tests.support.harness import wait_until
+
+
+def wait_for_text(reader: Node, name: str, text: str) -> None:
+    def has_text() -> bool:
+        try:
+            return (reader.path / name).read_text() == text
+        except OSError:
+            return False
+
+    wait_until(has_text, WAIT_S, f"node {reader.name} reads {name}", 0.2)
+
+
+@pytest.mark.mount
+@pytest.mark.services
+@pytest.mark.timeout(400)
+def test_cluster_outlives_its_first_node_and_its_quorum(node, tmp_path):
+    a, b, c, d = map(node, "abcd")
+    token, store, config = tmp_path / "token", tmp_path / "store", tmp_path / "a.toml"
+    store.mkdir()
+    config.write_text('lease_s = 5\nreplicas = 2\n[[rules]]\npath = "*.tmp"\npersist = "never"\n')
+    a.start("--new-cluster", "--token-file", token, "--durable", store, "--config", config)
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda each: each.join(a, token), (b, c)))
+    a.wait_for_members("abc")
+    (a.path / "first").write_text("from a")
+    a.mount.cli("wait", str(a.path / "first"), "--timeout", "60s", timeout=WAIT_S)
+
+    a.kill()
+    d.join(b, token)
+    d.wait_for_members("bcd")
+    wait_for_text(d, "first", "from a")
+    status = d.mount.status()
+    assert (status["durable"]["tier"], status["cluster"]["replicas"]) == (f"file://{store}", 2)
+    assert "*.tmp" in d.mount.cli("config", "show", str(d.path)).stdout
+    assert "differ" not in str(status["warnings"])
+    refused = d.mount.cli("recover-quorum", str(d.path), check=False)
+    assert refused.returncode == 1 and "nothing to recover" in refused.stderr
+
+    b.kill()
+    c.kill()
+    wait_until(lambda: not d.agent()["has_quorum"], WAIT_S, "d notices the loss", 0.2)
+    (d.path / "second").write_text("without a quorum")
+    printed = " ".join(d.mount.cli("status", str(d.path)).stdout.split())
+    command = re.search(r"run: ckptfs (recover-quorum \S+)", printed)
+    assert command, printed
+    d.mount.cli(*shlex.split(command[1]), timeout=WAIT_S)
+    d.wait_for_members("d")
+
+    # b returns with the database of the old quorum, and without a token
+    token.unlink()
+    b.join(d, token)
+    b.wait_for_members("bd")
+    wait_for_text(b, "second", "without a quorum")
+    wait_for_text(b, "first", "from a")
+
+
+@pytest.mark.mount
+@pytest.mark.services
+@pytest.mark.timeout(400)
+def test_etcd_survives_kills_and_unmounts_of_its_nodes(node):
+    a, b = map(node, "ab")
+    token = a.start("--new-cluster")["token_file"]
+    (a.path / "kept").mkdir()
+    for process in ("etcd_pid", "agent_pid"):
+        before = a.agent()
+        os.kill(before[process], signal.SIGKILL)
+        wait_until(
+            lambda old=before["etcd_pid"]: a.agent()["etcd_pid"] not in (None, old),
+            WAIT_S,
+            f"another etcd after the kill of {process}",
+            0.2,
+        )
+    b.join(a, token)
+    b.wait_for_members("ab")
+
+    a.mount.cli("umount", str(a.path), "--discard", "--force", "--timeout", "60s", timeout=WAIT_S)
+    assert not a.state.path.exists() and not a.mount.pids()
+    b.wait_for_members("b")
+
+    # after a reboot: the memory is empty, and the state directory has the cluster
+    b.mount.cli("umount", str(b.path), "--timeout", "60s", timeout=WAIT_S)
+    b.start("--join", a.answer["join"], "--set-aside")
+    assert os.listdir(b.path) == ["kept"]
+
+
+def random_members(rng: random.Random) -> tuple[list[EtcdMember], set[int]]:
+    members = [
+        EtcdMember(n, f"n{n}", Address(f"10.0.0.{n}", 9470), rng.random() < 0.2, rng.random() < 0.7)
+        for n in range(1, rng.randint(2, 5))
+    ]
+    return members, {member.id for member in members if rng.random() < 0.7}
+
+
+def has_quorum(members: list[EtcdMember], answering: set[int]) -> bool:
+    voters = plan.voters(members)
+    return 2 * sum(member.id in answering for member in voters) > len(voters)
+
+
+def test_no_step_of_a_change_loses_the_quorum():
+    rng, entries, exits = random.Random(32), 0, 0
+    for _ in range(3000):
+        members, answering = random_members(rng)
+        own = Address(f"10.0.0.{rng.randint(1, 9)}", 9470)
+        is_exit = rng.random() < 0.5
+        if not is_exit:
+            answering -= {member.id for member in members if member.address == own}
+        if not has_quorum(members, answering):
+            continue
+        if is_exit:
+            change = plan.plan_exit(members, answering, members[0].id)
+            exits += members[0] in change.remove
+        else:
+            change = plan.plan_entry(members, answering, own)
+            entries += change.add
+            for member in plan.voters(change.remove):
+                assert member.id not in answering
+                assert not member.has_lease or member.address == own
+        for member in change.remove:
+            members.remove(member)
+            assert has_quorum(members, answering)
+        if change.add:
+            assert members == plan.voters(members) and len(members) < plan.WANTED_VOTERS
+            assert own not in [member.address for member in members]
+    assert min(entries, exits) > 100
