@@ -42,7 +42,7 @@ OUTAGE_PAUSE_S = 10.0  # and for this long without asking
 NEVER_S = float("-inf")
 
 
-class _Reader:
+class _ReadOnlyOwner:
     """Implements fs.metadata.bucket_catalog.BucketOwner for a mount that changes nothing."""
 
     def note(self, attr: Attr) -> None:
@@ -68,7 +68,7 @@ class FollowingCatalog(BucketCatalog):
         *,
         timeout_s: float = 60.0,
     ) -> None:
-        super().__init__(local, objects, paths, store, _Reader(), timeout_s=timeout_s)
+        super().__init__(local, objects, paths, store, _ReadOnlyOwner(), timeout_s=timeout_s)
         self.cache_timeout_s = 0.0
         self._objects = objects
         self._paths = paths
