@@ -183,6 +183,7 @@ async def _serve(
             keeping=mount.keeping,
             evictor=None if parts.cache is None else parts.cache.manager.evictor,
             access_log=AccessLog(vfs, session.stats),
+            is_read_only=settings.read_only,
         )
         nursery.start_soon(control_server.serve, control)
         nursery.start_soon(server.serve)
