@@ -24,6 +24,7 @@ from replicator.checkpoints import keys
 from replicator.checkpoints.keys import KEEPER, MEMBERS, WRITING, Hold, value_of
 from replicator.checkpoints.losses import KnownMembers, Losses
 from replicator.checkpoints.orders import HoldOrders
+from replicator.checkpoints.vacancies import Vacancies
 from replicator.etcd import RETRY_S, EtcdError, Kv, Txn, Unavailable, below, follow
 from replicator.membership import Membership
 from replicator.metadata.cluster_metadata import ClusterMetadata
@@ -147,6 +148,9 @@ class ClusterSite:
         await recover(dead, cause)
         for arena in marked:
             await self._commit(Txn().delete(keys.arena_key(WRITING, arena)))
+        names = {arena: self.losses.known[arena][0] for arena in dead}
+        with contextlib.suppress(EtcdError):  # a hint is no reason to repeat the recovery
+            await Vacancies(self._etcd).announce(names, list(self._book.series.values()))
 
     # writers
 

@@ -8,6 +8,9 @@
     hold/<arena>/uploads       the same for large files whose parts are being uploaded
     held/<arena>/<series id>   HoldReport: the arena's answer
     writing/<arena>            list of OpenWriter; it outlives the arena's lease
+    vacant/files/<node>        Vacancy: a lost node's part of the newest checkpoints
+    vacant/open/<hash>         OpenVacancy, until another node takes the place of that node
+    vacant/news                empty; written after new vacancies
 
 Without the last part, the functions below return the common beginning of all such keys.
 """
@@ -26,6 +29,7 @@ T = TypeVar("T")
 log = logging.getLogger("ckptfs.keeper")
 
 KEEPER, HOLD, HELD, WRITING = b"keeper/", b"hold/", b"held/", b"writing/"
+VACANCY_FILES, VACANCY_OPEN, VACANCY_NEWS = b"vacant/files/", b"vacant/open/", b"vacant/news"
 MEMBERS, UPLOADS = "members", "uploads"
 
 
