@@ -65,6 +65,17 @@ def open_store(url: str, options: S3Options) -> ObjectStore:
     return DirectoryStore(parsed.path)
 
 
+def open_moved_store(url: str, options: S3Options) -> ObjectStore:
+    """Like `open_store`, with movers for large transfers. A directory gets none: its transfers do not hold the GIL."""
+    store, parsed = open_store(url, options), parse_url(url)
+    if not isinstance(parsed, S3Url):
+        return store
+    from fs.storage.files.movers.pool import MoverPool
+    from fs.storage.s3.moved.store import MovedStore, store_movers
+
+    return MovedStore(store, MoverPool(store_movers(parsed.bucket, parsed.prefix, options)))
+
+
 def _s3(url: str, rest: str) -> S3Url:
     bucket, _, prefix = rest.partition("/")
     if "@" in bucket or ":" in bucket:

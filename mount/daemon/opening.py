@@ -23,7 +23,7 @@ from fs.metadata.store_identity import (
     recorded_store,
 )
 from fs.policy.rules import Policy
-from fs.storage.options import S3Options, open_store
+from fs.storage.options import S3Options, open_moved_store
 from fs.storage.ownership import Owner, Ownership
 from fs.storage.request_metrics import MeteredStore
 from fs.types import Fault
@@ -55,7 +55,7 @@ def open_resources(
         require_no_cluster(index)
     store = None
     if settings.durable:
-        store = MeteredStore(open_store(settings.durable, S3Options(**settings.s3)))
+        store = MeteredStore(open_moved_store(settings.durable, S3Options(**settings.s3)))
     resources = Resources(
         settings=settings,
         index=index,

@@ -138,11 +138,12 @@ class PeerServer:
             link = await self._authenticate(stream)
             if link is None:
                 return
-            if not self._links.available_tokens and self._idle:
-                _, scope = self._idle.popitem(last=False)
-                scope.cancel()
-            async with self._links:
-                await self._serve_requests(link)
+            with contextlib.closing(link):
+                if not self._links.available_tokens and self._idle:
+                    _, scope = self._idle.popitem(last=False)
+                    scope.cancel()
+                async with self._links:
+                    await self._serve_requests(link)
         except BROKEN as error:
             log.info("connection from another node ended: %s", error.__cause__ or error)
         except Exception:
@@ -193,7 +194,7 @@ class PeerServer:
                 answer = messages.Refusal(str(error)[:MAX_TEXT], error.retry)
             if answer is not None:
                 await link.send(answer)
-            if self._links.statistics().tasks_waiting:
+            if self._links.statistics().tasks_waiting or link.should_reconnect():
                 return
 
     # requests

@@ -5,6 +5,8 @@ Invariants:
   keeps arriving (slow link, bandwidth limit), unless another node has the file too.
 - A call ends when its node is no longer alive.
 - A connection serves one call at a time and then returns to the pool.
+- With TLS, large reads have connections of their own, which run in a mover if one is ready. If such a connection
+  breaks, the worker repeats the call itself, so a lost mover does not count against the node.
 - After a failure a node is not called for some time, so a dead node delays one reader, not all of them. A node that did
   not answer is then called by one reader at a time.
 - A node counts as late long before its calls time out (replicator.transport.lateness).
@@ -22,12 +24,14 @@ import ssl
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import NamedTuple, Protocol, TypeVar
 
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import ObjectInfo, ObjectMissing, RangeReader, StoreError, UploadMissing
 from fs.storage.files.checksums import Digests
+from fs.storage.files.movers.buffers import is_movable
+from fs.storage.files.movers.pool import MoverChannel, MoverPool
 from fs.storage.files.piece_tables import REPLICA_PREFIX
 from fs.storage.object_metadata import digests_as_metadata
 from fs.upload.transfer.context import RemotePart
@@ -42,7 +46,8 @@ from replicator.transport.messages import (
     encode,
     take_message,
 )
-from replicator.transport.tls import TlsContexts, names_of
+from replicator.transport.moved.streams import MovedSocket
+from replicator.transport.tls import BULK_NAME, TlsContexts, names_of
 
 CALL_S = 10.0  # time limit for an answer, and for the next bytes of a body
 # a node answers AwaitBlock after this time, if it is still downloading the block
@@ -91,7 +96,8 @@ class PeerKey(NamedTuple):
 class PeerConnection:
     """Blocking connection to one node. Raises OSError, ProtocolError.
 
-    *on_bytes* is called whenever bytes have arrived.
+    *on_bytes* is called whenever bytes have arrived. *is_bulk*: it is for large reads over TLS. *channel*: the mover
+    that is to run it; the connection closes the channel.
     """
 
     def __init__(
@@ -101,30 +107,47 @@ class PeerConnection:
         node: str,
         credentials: Credentials,
         on_bytes: Callable[[], None] = lambda: None,
+        *,
+        is_bulk: bool = False,
+        channel: MoverChannel | None = None,
     ) -> None:
         self._on_bytes = on_bytes
         self.address = address
+        self.is_bulk = is_bulk
+        self.channel = channel
+        self.body_bytes = 0  # received in the running call
         self._received = bytearray()
         self._buffer = memoryview(bytearray(RECEIVE_BYTES))
-        self._socket = socket.create_connection(address, timeout=TCP_CONNECT_S)
-        try:
-            self._socket.settimeout(CONNECT_S)
-            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            if isinstance(credentials, TlsContexts):
-                encrypted = self._socket = credentials.client.wrap_socket(self._socket)
-                if node not in names_of(encrypted.getpeercert()):
-                    raise ProtocolError(f"its certificate is not for node {node}")
-            else:
-                credentials.check_server(self._socket)
+        self._socket: socket.socket | MovedSocket
+        with contextlib.ExitStack() as on_error:
+            if channel is not None:
+                on_error.callback(channel.close)
+            plain = self._socket = socket.create_connection(address, timeout=TCP_CONNECT_S)
+            on_error.callback(self.close)
+            plain.settimeout(CONNECT_S)
+            plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if not isinstance(credentials, TlsContexts):
+                credentials.check_server(plain)
+            elif node not in self._start_tls(plain, credentials):
+                raise ProtocolError(f"its certificate is not for node {node}")
             try:
                 peer = ours.check(self.call(ours, CONNECT_S)[0])
             except ConnectionError:
                 raise ProtocolError("refused the connection; its log says why") from None
             if peer.node != node:
                 raise ProtocolError(f"node {peer.node} answers at the address of {node}")
-        except BaseException:
-            self._socket.close()
-            raise
+            on_error.pop_all()
+
+    def _start_tls(self, plain: socket.socket, contexts: TlsContexts) -> set[str]:
+        """Returns the names in the server's certificate."""
+        if self.channel is None:
+            name = BULK_NAME if self.is_bulk else None
+            encrypted = self._socket = contexts.client.wrap_socket(plain, server_hostname=name)
+            return names_of(encrypted.getpeercert())
+        with plain:
+            moved = self._socket = MovedSocket(self.channel)
+            moved.settimeout(CONNECT_S)
+            return moved.shake_hands(plain)
 
     def call(
         self,
@@ -159,6 +182,7 @@ class PeerConnection:
                     raise TimeoutError("too slow")
                 deadline_s = last_s
             filled += self._receive(body[filled:], min(last_s, time.monotonic() + CALL_S))
+            self.body_bytes = filled
         return answer, body
 
     def _receive(self, view: memoryview, deadline_s: float) -> int:
@@ -174,8 +198,11 @@ class PeerConnection:
 
     def abort(self) -> None:
         """Aborts a call that runs in another thread."""
-        with contextlib.suppress(OSError):
-            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
+        if self.channel is not None:
+            self.channel.abort()
+        elif isinstance(self._socket, socket.socket):
+            with contextlib.suppress(OSError):
+                socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
 
     def close(self) -> None:
         self._socket.close()
@@ -206,7 +233,7 @@ class PeerDirectory(Protocol):
 class PeerClient:
     """Calls other nodes over pooled connections. Threads can share it. All requests raise StoreError.
 
-    *store*: the object store, if there is one; `read_into` reads objects from it.
+    *store*: the object store, if there is one; `read_into` reads objects from it. *movers*: only with TLS.
     """
 
     def __init__(
@@ -215,18 +242,29 @@ class PeerClient:
         credentials: Credentials,
         directory: PeerDirectory,
         store: RangeReader | None = None,
+        movers: MoverPool | None = None,
     ) -> None:
         self._store = store
+        self._movers = movers
         self._ours = ours
         self._credentials = credentials
         self._directory = directory
         self._lock = threading.Lock()
-        self._idle: defaultdict[str, list[PeerConnection]] = defaultdict(list)
+        # by node, and whether they are for large reads
+        self._idle: defaultdict[tuple[str, bool], list[PeerConnection]] = defaultdict(list)
         self._calling: dict[PeerConnection, str] = {}
+        self._reading: set[PeerConnection] = set()  # those calls that receive file contents
         self._failures: dict[str, _Failure] = {}
         self._probing: set[str] = set()  # silent nodes that are being called now
         self._lateness = Lateness()
-        self.received_bytes = 0
+        self._received_bytes = 0
+
+    @property
+    def received_bytes(self) -> int:
+        """The file contents that have arrived from other nodes, also in running calls."""
+        with self._lock:
+            running = (connection.body_bytes for connection in self._reading)
+            return self._received_bytes + sum(running)
 
     def is_failing(self, node: str) -> bool:
         """Returns whether a node failed recently."""
@@ -274,11 +312,23 @@ class PeerClient:
         def is_only_source() -> bool:
             return not self._directory.has_other(wanted)
 
-        self._send(
-            wanted.node,
-            lambda connection: connection.call(request, CALL_S, buffer, is_only_source),
-        )
-        self.received_bytes += len(buffer)
+        def fetch(connection: PeerConnection) -> _Answered:
+            connection.body_bytes = 0
+            with self._lock:
+                self._reading.add(connection)
+            try:
+                answered = connection.call(request, CALL_S, buffer, is_only_source)
+                connection.body_bytes = len(answered[1])
+                return answered
+            finally:
+                with self._lock:
+                    self._reading.remove(connection)
+                    self._received_bytes += connection.body_bytes
+
+        is_bulk = is_movable(buffer) and self._movers is not None
+        if is_bulk and self._movers is not None:
+            self._movers.count(len(buffer))
+        self._send(wanted.node, fetch, is_bulk=is_bulk)
 
     # other requests
 
@@ -365,7 +415,9 @@ class PeerClient:
             raise StoreError(f"node {node}: unexpected answer: {type(answer).__name__}")
         return answer
 
-    def _send(self, node: str, call: _Call, *, work_s: float = 0.0) -> _Answered:
+    def _send(
+        self, node: str, call: _Call, *, work_s: float = 0.0, is_bulk: bool = False
+    ) -> _Answered:
         """Runs *call* with a connection to a node, unless it failed recently.
 
         *work_s*: how long a healthy node may need before it answers.
@@ -382,7 +434,7 @@ class PeerClient:
                 self._probing.add(node)
         try:
             with self._lateness.expect_answer(node, work_s):
-                answer, body = self._call(node, address, call)
+                answer, body = self._call(node, address, call, is_bulk=is_bulk)
             self._failures.pop(node, None)
         except (OSError, ProtocolError) as error:
             is_silent = isinstance(error, TimeoutError)
@@ -399,19 +451,38 @@ class PeerClient:
             raise StoreError(answer.reason) if answer.retry else ObjectMissing(answer.reason)
         return answer, body
 
-    def _call(self, node: str, address: tuple[str, int], call: _Call) -> _Answered:
-        with self._lock:
-            idle = self._idle[node].pop() if self._idle[node] else None
-        if idle is not None:
-            try:
-                return self._use(node, idle, call)
-            except (OSError, ProtocolError) as error:
-                if isinstance(error, TimeoutError) or self._directory.address_of(node) is None:
-                    raise
-                # the peer may have closed an idle connection: try a new one
+    def _call(
+        self, node: str, address: tuple[str, int], call: _Call, *, is_bulk: bool
+    ) -> _Answered:
+        """Tries an idle connection, which the peer may have closed, then a new one in a mover, then one here."""
+        movers = self._movers if is_bulk else None
         on_bytes = functools.partial(self._lateness.note_bytes, node)
-        connection = PeerConnection(address, self._ours, node, self._credentials, on_bytes)
-        return self._use(node, connection, call)
+        connect = functools.partial(
+            PeerConnection, address, self._ours, node, self._credentials, on_bytes, is_bulk=is_bulk
+        )
+        with self._lock:
+            pooled = self._idle[node, is_bulk]
+            idle = pooled.pop() if pooled else None
+        if idle is not None and movers is not None and movers.has_better_place(idle.channel):
+            idle.close()
+        elif idle is not None:
+            with self._unless_final(node):
+                return self._use(node, idle, call)
+        if movers is not None and (channel := movers.open_channel()) is not None:
+            with self._unless_final(node):
+                return self._use(node, connect(channel=channel), call)
+        return self._use(node, connect(), call)
+
+    @contextlib.contextmanager
+    def _unless_final(self, node: str) -> Iterator[None]:
+        """Ignores the failure of a call if another connection may succeed."""
+        try:
+            yield
+        except (TimeoutError, ConnectionAbortedError):
+            raise  # a mover may still write into the buffer
+        except (OSError, ProtocolError):
+            if self._directory.address_of(node) is None:
+                raise
 
     def _use(self, node: str, connection: PeerConnection, call: _Call) -> _Answered:
         """Runs *call*, and keeps the connection if that succeeds."""
@@ -425,9 +496,10 @@ class PeerClient:
         finally:
             with self._lock:
                 del self._calling[connection]
-                is_kept = has_answered and len(self._idle[node]) < POOL_PER_NODE
+                idle = self._idle[node, connection.is_bulk]
+                is_kept = has_answered and len(idle) < POOL_PER_NODE
                 if is_kept:
-                    self._idle[node].append(connection)
+                    idle.append(connection)
             if not is_kept:
                 connection.close()
 
@@ -435,7 +507,7 @@ class PeerClient:
         """Ends the calls to nodes that have died or restarted. They would wait until their time limit."""
         with self._lock:
             calling = list(self._calling.items())
-            for node, idle in self._idle.items():
+            for (node, _), idle in self._idle.items():
                 while idle and idle[0].address != self._directory.address_of(node):
                     idle.pop(0).close()
         for connection, node in calling:

@@ -16,6 +16,9 @@ from typing import Any
 from fs.errors import CkptfsError
 
 CA, CERTIFICATE, KEY = "ca.pem", "node.pem", "node.key"
+# The server name with which a client announces large transfers, so that a mover can take the connection from its
+# first byte. Earlier releases ignore it.
+BULK_NAME = "bulk.ckptfs"
 
 
 class InvalidCertificates(CkptfsError):
@@ -34,8 +37,10 @@ class TlsContexts:
                         f"{directory / name} is missing: create {CA}, {CERTIFICATE} and {KEY} in {directory} with "
                         "`ckptfs certs`"
                     )
-            self.server = _context(ssl.PROTOCOL_TLS_SERVER, directory)
-            self.client = _context(ssl.PROTOCOL_TLS_CLIENT, directory)
+            paths = [directory / name for name in (CA, CERTIFICATE, KEY)]
+            self.server = make_context(ssl.PROTOCOL_TLS_SERVER, *paths)
+            self.client = make_context(ssl.PROTOCOL_TLS_CLIENT, *paths)
+            self.files = [path.read_bytes() for path in paths]  # for movers
         except OSError as error:
             why = "node.key is not the key of node.pem" if "MISMATCH" in str(error) else error
             raise InvalidCertificates(
@@ -83,14 +88,17 @@ def etcd_context(directory: Path) -> ssl.SSLContext:
     return context
 
 
-def _context(protocol: int, directory: Path) -> ssl.SSLContext:
+def make_context(
+    protocol: int, authority: Path | str, certificate: Path | str, key: Path | str
+) -> ssl.SSLContext:
+    """Returns a context for connections between nodes. Raises OSError."""
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     # certificates name nodes, not hosts; callers check them with `names_of`
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
-    context.load_verify_locations(directory / CA)
-    context.load_cert_chain(directory / CERTIFICATE, directory / KEY)
+    context.load_verify_locations(authority)
+    context.load_cert_chain(certificate, key)
     return context
 
 

@@ -7,6 +7,7 @@ Invariants:
 - The memory for downloads is limited, whatever the size of the file: one buffer of `RANGE_BYTES` per running
   request. The backing file is written with pwrite, never through a mapping, so a full arena causes an error, not a
   signal.
+- The buffer of a request that has failed is not used again: a mover may still write into it.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from fs.cache.replica_reader import (
 )
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import RangeReader
+from fs.storage.files.movers.buffers import Buffer, new_buffer
 
 log = logging.getLogger("ckptfs.fetch")
 
@@ -57,7 +59,7 @@ class BlockDownloader:
         self._make_room = make_room
         self.concurrency = options.fetch_concurrency
         self._shared_slots = RequestSlots(SHARED_REQUESTS)
-        self._buffers: list[bytearray] = []
+        self._buffers: list[Buffer] = []
 
     def free_buffers(self) -> None:
         self._buffers.clear()
@@ -102,18 +104,18 @@ class BlockDownloader:
         starts = iter(range(offset, offset + length, RANGE_BYTES))
         errors: list[Unreadable] = []
 
-        def receive(start: int, found: StoredObject) -> bytearray | None:
+        def receive(start: int, found: StoredObject) -> Buffer | None:
             if file.is_closed:
                 return None
             try:
                 buffer = self._buffers.pop()
             except IndexError:
-                buffer = bytearray(RANGE_BYTES)
+                buffer = new_buffer(RANGE_BYTES)
             view = memoryview(buffer)[: offset + length - start]
             self._store.read_into(found.key, start, view, found.etag)
             return buffer
 
-        def keep(start: int, buffer: bytearray | None) -> None:
+        def keep(start: int, buffer: Buffer | None) -> None:
             if buffer is None or (fd := file.descriptor()) is None:
                 return
             try:

@@ -13,16 +13,15 @@ from __future__ import annotations
 
 import functools
 import logging
-import os
 from collections.abc import Callable
 from typing import NamedTuple, TypeVar, TypeVarTuple
 
 import trio
-import xxhash
 
 from fs.cache.pins import Pin
 from fs.errors import FsError
 from fs.storage.base import ObjectChanged, StoreError, StoreRefused, UploadMissing
+from fs.storage.files.body import FileBody
 from fs.storage.files.checksums import Digests, hash_file
 from fs.storage.object_metadata import metadata_of
 from fs.storage.retry import Backoff, KeyRefused
@@ -30,59 +29,6 @@ from fs.threads import for_each, run_in_thread
 from fs.types import Attr
 from fs.upload.transfer.context import DAMAGED_COPY, RemotePart, TransferContext
 from fs.upload.transfer.multipart_table import UploadEntry, list_upload_ids, own_orphans, start_once
-
-READ_BYTES = 256 << 10  # small enough to stay in the CPU cache between reading, hashing and sending
-
-
-class FileBody:
-    """A range of an open file as a request body, which is hashed while it is read. Does not close *fd*."""
-
-    def __init__(self, fd: int, offset: int, length: int) -> None:
-        self._fd = fd
-        self._offset = offset
-        self._length = length
-        self._position = 0
-        self._hash = xxhash.xxh3_128()
-        self._hashed = 0
-        self._buffer = memoryview(bytearray(min(length, READ_BYTES)))
-
-    def __len__(self) -> int:
-        return self._length
-
-    def tell(self) -> int:
-        """Returns the position from the start of the range."""
-        return self._position
-
-    def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:
-        """Sets the position in the range."""
-        base = {os.SEEK_SET: 0, os.SEEK_CUR: self._position, os.SEEK_END: self._length}[whence]
-        self._position = max(0, base + offset)
-        return self._position
-
-    def read(self, size: int = -1, /) -> memoryview:
-        """Returns the next piece, or less if the file became shorter. *size* is ignored unless it is 0.
-
-        HTTP libraries ask for small pieces, which are slow. The result is valid until the next call, because a new
-        buffer for each piece would cost more than reading into it.
-        """
-        wanted = max(0, min(READ_BYTES, self._length - self._position)) if size else 0
-        view = self._buffer[:wanted]
-        data = (
-            view[: os.preadv(self._fd, [view], self._offset + self._position)] if wanted else view
-        )
-        if self._position == 0:
-            self._hash.reset()
-            self._hashed = 0
-        if self._position == self._hashed:
-            self._hash.update(data)
-            self._hashed += len(data)
-        self._position += len(data)
-        return data
-
-    def digest(self) -> bytes | None:
-        """Returns the XXH3-128 of the range in the last pass from start to end; None if there was none."""
-        return self._hash.digest() if self._hashed == self._length else None
-
 
 log = logging.getLogger("ckptfs.upload")
 

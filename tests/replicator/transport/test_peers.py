@@ -31,6 +31,7 @@ from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys
 from fs.storage.base import StoreError
 from fs.storage.files.checksums import digest
+from fs.storage.files.movers.pool import MoverPool
 from fs.types import ROOT_INO, Attr
 from mount.cli.cluster import make_authority, make_node
 from replicator.metadata.inodes import Inodes
@@ -69,7 +70,13 @@ def directory_of(address_of, has_other=lambda key: False):
 class Holder:
     """A node "a" that holds one file of *data*."""
 
-    def __init__(self, directory: Path, data: bytes, credentials: Credentials = SECRET) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        data: bytes,
+        credentials: Credentials = SECRET,
+        movers: MoverPool | None = None,
+    ) -> None:
         for name in ("arena", "index"):
             (directory / name).mkdir()
         self.arena = Arena(directory / "arena")
@@ -88,7 +95,7 @@ class Holder:
         inodes = Inodes(NodeId("a", 1), self.index, content, kept, SimpleNamespace())
         self.store = MemoryStore()
         self.sender = PartSender(self.store, trio.CapacityLimiter(1))
-        accept = partial(Link.accept, credentials, hello("a"))
+        accept = partial(Link.accept, credentials, hello("a"), movers=movers)
         self.service = PeerServer(inodes, accept, Broker(), self.fetcher, self.sender)
         self.data = data
         self.address = ("127.0.0.1", 0)

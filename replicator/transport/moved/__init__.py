@@ -1,0 +1,1 @@
+"""TLS connections between nodes whose encryption runs in a mover (fs.storage.files.movers)."""
