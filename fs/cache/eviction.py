@@ -74,12 +74,14 @@ class Evictor:
         self._options = options
         self._woken = trio.Event()
         self._freed = trio.Event()
+        self._short = trio.Event()
         self._free_lock = trio.Lock()
         self._candidates: deque[Candidate] = deque()
         self._scan_again_s = 0.0
         self._rate_bytes_s = 0.0
         self._last = 0.0, 0  # time and written bytes at the last check
         self.space_requests: list[tuple[int, int]] = []  # inode and size of each blocked write
+        self.room_requests: list[int] = []  # free bytes that each blocked download needs
         self.has_memory_pressure = False
         self.evicted_files = 0
         self.evicted_bytes = 0
@@ -148,8 +150,16 @@ class Evictor:
             ):
                 if trio.current_time() > deadline_s and not self._open_files.pins.give_up():
                     return False
-                await self.wait_freed(CHECK_S)
+                self.room_requests.append(need_bytes)
+                try:
+                    await self.wait_freed(CHECK_S)
+                finally:
+                    self.room_requests.remove(need_bytes)
         return True
+
+    async def wait_short(self) -> None:
+        """Returns the next time that `free` cannot free enough for reads and writes on this node."""
+        await self._short.wait()
 
     async def wait_freed(self, timeout_s: float) -> None:
         """Returns when space has been freed, or after *timeout_s*."""
@@ -180,9 +190,15 @@ class Evictor:
                 )
                 freed_bytes += self._fetcher.drop_blocks(need_bytes - freed_bytes, opened=True)
         if freed_bytes:
-            self._freed.set()
-            self._freed = trio.Event()
+            self._report_freed()
+        if freed_bytes < need_bytes and for_local_use:
+            self._short.set()
+            self._short = trio.Event()
         return freed_bytes
+
+    def _report_freed(self) -> None:
+        self._freed.set()
+        self._freed = trio.Event()
 
     async def _evict_some(self, need_bytes: int) -> int:
         freed_bytes = 0
@@ -288,12 +304,22 @@ class Evictor:
         return [reasons[ino] for ino in inos]
 
     async def evict_replicated(self, ino: int) -> int:
-        """Evicts a file that other nodes are known to have. Returns how many bytes that freed."""
+        """Evicts a file of which this node has just stopped being a holder. Returns how many bytes that freed."""
         attr = self._index.attr(ino)
-        if attr is None or not attr.cached or self._open_files.is_open(ino):
+        if attr is None or not attr.cached or self.is_in_use(ino):
             return 0
-        is_pinned = self._owner.eviction_class(ino) >= EvictionClass.PINNED
-        return 0 if is_pinned else await self._evict(ino)
+        if not self._objects.is_durable(ino, attr.version):
+            return 0  # it was written again meanwhile
+        self._open_files.pins.give_up_file(ino)  # its upload continues from another node
+        freed_bytes = await self._evict(ino)
+        self._report_freed()
+        return freed_bytes
+
+    def is_in_use(self, ino: int) -> bool:
+        """Returns whether a file has to stay on this node, because it is open or a rule pins it."""
+        if self._open_files.is_open(ino):
+            return True
+        return self._owner.eviction_class(ino) >= EvictionClass.PINNED
 
     async def _evict(self, ino: int) -> int:
         try:

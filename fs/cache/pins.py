@@ -315,10 +315,7 @@ class Pins:
         freed = self.deleted_bytes()
         self.held.give_up()
         for pin in self._deleted():
-            pin.is_lost = True
-            null_fd = os.open(os.devnull, os.O_RDWR)
-            os.dup2(null_fd, pin.fd, inheritable=False)
-            os.close(null_fd)
+            _release_memory(pin)
         if freed:
             self._given_up = max(freed, self.given_up_bytes), time.monotonic()
             log.error(
@@ -328,9 +325,22 @@ class Pins:
             )
         return freed
 
+    def give_up_file(self, ino: int) -> None:
+        """Gives up the pins of a file's present contents, which are about to be evicted."""
+        for pin in self._by_ino.get(ino, ()):
+            if not pin.is_lost and os.fstat(pin.fd).st_ino == self.arena.stat(ino).st_ino:
+                _release_memory(pin)
+
     def _deleted(self) -> list[Pin]:
         pins = [pin for pins in self._by_ino.values() for pin in pins]
         return [pin for pin in pins if not pin.is_lost and pin.is_deleted]
+
+
+def _release_memory(pin: Pin) -> None:
+    pin.is_lost = True
+    null_fd = os.open(os.devnull, os.O_RDWR)
+    os.dup2(null_fd, pin.fd, inheritable=False)
+    os.close(null_fd)
 
 
 def _memory_bytes(pin: Pin) -> int:

@@ -12,6 +12,7 @@ import itertools
 import logging
 import os
 import time
+from collections.abc import Collection
 
 import trio
 
@@ -24,6 +25,7 @@ from fs.threads import run_in_thread
 from replicator.checkpoints.keys import (
     HELD,
     HOLD,
+    UPLOADS,
     Hold,
     HoldReport,
     arena_key,
@@ -81,6 +83,37 @@ class Holder:
             return False
         is_waiting = any(arena_of(version) == record.writer for _, version in self._missing)
         return is_waiting and not self._space.refuses_bytes
+
+    def _series_of(self, version: VersionId) -> list[str]:
+        """Returns the series for which this node holds a version."""
+        if version not in self._own.held:
+            return []
+        return [
+            series
+            for series, holds in self._orders.items()
+            if series != UPLOADS and any(hold.id == version for hold in holds)
+        ]
+
+    def protects(self, version: VersionId) -> bool:
+        """Returns whether this node holds a version as part of a safe checkpoint or a target."""
+        return bool(self._series_of(version))
+
+    async def is_held_by(self, version: VersionId, arenas: Collection[int]) -> bool:
+        """Returns whether all *arenas* have reported to hold a version wherever this node does. Raises EtcdError.
+
+        If not, this node repeats its own report. That makes the keeper review its orders.
+        """
+        for series in self._series_of(version):
+            txn = Txn()
+            for arena in arenas:
+                txn.get(arena_key(HELD, arena, series))
+            found = (await self._etcd.txn(txn)).found
+            reports = (value_of(HoldReport, kvs[0]) if kvs else None for kvs in found)
+            if not all(report is not None and version in report.held for report in reports):
+                self._reports.pop(series, None)
+                self._has_orders.set()
+                return False
+        return True
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:

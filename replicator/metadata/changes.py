@@ -289,6 +289,18 @@ class Namespace:
         new = self.write(view, replace(record, holders=holders), names, names, now_ns)
         self.notify_holders(view, new, record.holders)
 
+    def resign(self, view: View, record: Record, now_ns: int) -> None:
+        """Removes this node, and the proof of its copy, from the holders of a file that was read through *view*."""
+        holders = tuple(arena for arena in record.holders if arena != self._arena)
+        # a writer that became a holder again would count as a complete copy before it has one
+        writer = 0 if record.writer == self._arena else record.writer
+        names = view.where(record.ino)
+        new = self.write(
+            view, replace(record, holders=holders, writer=writer), names, names, now_ns
+        )
+        self.notify_holders(view, new)
+        view.put(copy_key(record.ino, self._arena), None)
+
 
 def root_record(uid: int, gid: int, now_ns: int) -> dict[bytes, object]:
     """Returns the keys of an empty namespace."""

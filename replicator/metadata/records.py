@@ -47,8 +47,9 @@ class Record(
 ):
     """The inode that a name leads to, with all attributes.
 
-    *version*: of the contents (replicator.metadata.versions). *writer*: the arena in which they were written.
-    *holders*: the arenas that store the bytes or are to store them. *target*: of a symlink, or the mark of a log.
+    *version*: of the contents (replicator.metadata.versions). *writer*: the arena in which they were written;
+    0 after it has moved them away. *holders*: the arenas that store the bytes or are to store them. *target*: of a
+    symlink, or the mark of a log.
     """
 
     ino: int

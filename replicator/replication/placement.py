@@ -99,6 +99,19 @@ class Ring:
         domains = {member.domain(self._levels[0]) for member in best}
         return Placement(tuple(member.name for member in best), len(domains) <= copies)
 
+    def next_holder(
+        self, after: str, holders: Collection[str], without: Collection[str]
+    ) -> str | None:
+        """Returns the first node behind *after* that is separated from *holders* at the widest possible level."""
+        place = self._place[after]
+        ring = self._order[place + 1 :] + self._order[: place + 1]
+        for level in self._levels:
+            taken = {self._order[self._place[name]].domain(level) for name in holders}
+            for member in ring:
+                if member.name not in without and member.domain(level) not in taken:
+                    return member.name
+        return None
+
 
 def _interleaved(members: list[Member], levels: tuple[str, ...]) -> list[Member]:
     """Orders members so that the domains of the first level alternate, and recursively those of the next levels."""
@@ -141,9 +154,7 @@ class ReplicaSet:
         """
         owner = node_of(owner)
         having = frozenset(name for name in live if name in self._ring)
-        without = frozenset(
-            name for _, name in itertools.takewhile(lambda each: each[0] <= size, self._limits)
-        )
+        without = self._refusing(size)
         if having:
             first = owner if owner in having else min(having)
         elif live and self._ring.names:
@@ -153,6 +164,28 @@ class ReplicaSet:
         else:
             return None
         return self._place(first, copies, having - {first}, without)
+
+    def instead_of(
+        self, node: str, having: Collection[str], count: int, size: int, without: Collection[str]
+    ) -> tuple[str, ...]:
+        """Returns *count* nodes that can hold a file in place of *node*; none if there are too few.
+
+        *having*: nodes that have the file or are copying it; none of them is replaced. *without*: more nodes that
+        cannot accept it.
+        """
+        chosen = [name for name in having if name in self._ring and name != node][:count]
+        excluded = self._refusing(size) | {node, *without}
+        while len(chosen) < count and node in self._ring:
+            following = self._ring.next_holder(node, chosen, excluded)
+            if following is None:
+                break
+            chosen.append(following)
+        return tuple(chosen) if len(chosen) == count else ()
+
+    def _refusing(self, size: int) -> frozenset[str]:
+        return frozenset(
+            name for _, name in itertools.takewhile(lambda each: each[0] <= size, self._limits)
+        )
 
 
 def _limit(record: NodeRecord) -> int:

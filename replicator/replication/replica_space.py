@@ -28,7 +28,7 @@ from replicator.etcd import EtcdError
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.metadata.records import View, copy_key
 from replicator.replication.locations import ReplicaLocations
-from replicator.schema import node_key
+from replicator.schema import NodeRecord, node_key
 
 log = logging.getLogger("ckptfs.copies")
 
@@ -82,7 +82,8 @@ class ReplicaSpace:
         is_recent = trio.current_time() < self._refuse_until_s
         return self._refused_bytes if is_recent and self._missing(self._refused_bytes) > 0 else 0
 
-    def _refuse(self, size: int) -> None:
+    def refuse(self, size: int) -> None:
+        """Asks other nodes to place no replicas of this size here while they do not fit."""
         before = self.refuses_bytes
         if not before:
             log.info(
@@ -98,6 +99,16 @@ class ReplicaSpace:
         expected_bytes = self._arena.incoming_bytes() + self._admission.expected_write_bytes()
         return size + spare + expected_bytes - space.free_bytes
 
+    def short_bytes(self) -> int:
+        """Returns how many bytes the reserve, and the reads and writes on this node, lack."""
+        written_bytes = sum(size for _, size in self._evictor.space_requests)
+        read_bytes = max(self._evictor.room_requests, default=0) - self._arena.space().free_bytes
+        return max(0, self._missing(written_bytes), read_bytes)
+
+    def has_room(self, node: NodeRecord, size: int) -> bool:
+        """Returns whether another node can accept *size* bytes without evicting anything, as its record says."""
+        return node.used_bytes + node.lag_bytes + size <= node.arena_bytes * (1 - self._share)
+
     async def reserve(self, ino: int, size: int) -> bool:
         """Reserves space for a replica until `release`. Returns False if there is no room."""
         missing = self._missing(size)
@@ -105,7 +116,7 @@ class ReplicaSpace:
         if missing > 0 and not (
             fits and await self._evictor.free(missing, for_local_use=False) >= missing
         ):
-            self._refuse(size)
+            self.refuse(size)
             return False
         self._arena.replicas[ino] = size
         return True
@@ -129,7 +140,7 @@ class ReplicaSpace:
                 continue
             try:
                 if await self._drop(replica.ino):
-                    self._refuse(replica.size_bytes)  # keep the freed space for local writers
+                    self.refuse(replica.size_bytes)  # keep the freed space for local writers
                     freed_bytes += await self._evictor.evict_replicated(replica.ino)
             except EtcdError as error:
                 log.warning(
@@ -177,9 +188,7 @@ class ReplicaSpace:
             view.present.add(node_key(arenas[stays]))
             if stays != record.writer:
                 view.present.add(copy_key(number, stays))
-            left = tuple(arena for arena in record.holders if arena != self._me.arena)
-            namespace.set_holders(view, number, left, now_ns)
-            view.put(copy_key(number, self._me.arena), None)
+            namespace.resign(view, record, now_ns)
             return True
 
         try:

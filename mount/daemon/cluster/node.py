@@ -164,6 +164,7 @@ class ClusterNode:
         nursery.start_soon(replicas.copier.run)
         nursery.start_soon(replicas.log_fallback.run)
         nursery.start_soon(replicas.holders.run)
+        nursery.start_soon(replicas.relocator.run)
         nursery.start_soon(replicas.report.run)
         nursery.start_soon(names.election.follow_names, self._leaving)
         nursery.start_soon(self._cache.scrubber.run)

@@ -23,7 +23,8 @@ from replicator.logs.fallback import LogFallback
 from replicator.metadata.records import Record
 from replicator.replication.broker import Broker
 from replicator.replication.copier import ReplicaCopier
-from replicator.replication.holders import HolderManager
+from replicator.replication.holders.manager import HolderManager
+from replicator.replication.holders.relocation import Relocator
 from replicator.replication.locations import ReplicaLocations
 from replicator.replication.peer_server import PeerServer
 from replicator.replication.read_repair import ReadRepair
@@ -99,6 +100,15 @@ class ClusterReplicas:
         )
         self.holders = HolderManager(metadata, locations, membership, self.copier.check_file)
         cycles.holders.bind(self.holders)
+        self.relocator = Relocator(
+            metadata,
+            locations,
+            membership,
+            self.holders,
+            self.space,
+            cache.manager.evictor,
+            self.holder,
+        )
         self.log_fallback = LogFallback(
             metadata,
             locations,

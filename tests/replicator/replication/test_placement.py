@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from replicator.replication.placement import LEVELS, Member, Ring
+from replicator.replication.placement import LEVELS, Member, ReplicaSet, Ring
+from replicator.schema import NodeRecord
 from tests.support.workloads import seeds
 
 
@@ -159,3 +160,32 @@ def test_full_node_keeps_its_copies_but_gets_no_new_ones() -> None:
     assert other.holders[1] != first and not other.degraded
     assert ring.place("n0-0-0", 1, {first}, {first}).holders == ("n0-0-0", first)
     assert ring.place("n0-0-0", 1, without=ring.names) == (("n0-0-0",), True)
+
+
+@given(members, st.integers(1, 4), st.randoms())
+def test_replacements_keep_copies_and_avoid_full_nodes(
+    made: list[Member], count: int, chance: random.Random
+) -> None:
+    names = [member.name for member in made]
+    node = chance.choice(names)
+    having, full, without = ({name for name in names if chance.random() < 0.3} for _ in range(3))
+    records = {
+        name: NodeRecord("", "", dict(domains), refuses_bytes=10 * (name in full))
+        for name, domains in made
+    }
+    chosen = ReplicaSet(records).instead_of(node, sorted(having), count, 10, without)
+    able = (having | (set(names) - full - without)) - {node}
+    assert len(set(chosen)) == len(chosen) == (count if len(able) >= count else 0)
+    assert set(chosen) <= able
+    assert not chosen or len(having & set(chosen)) == min(count, len(having - {node}))
+
+
+def test_replacement_is_in_another_rack_than_the_remaining_copy() -> None:
+    made = {member.name: member for member in cluster(racks=2, levels=("rack",))}
+    replica_set = ReplicaSet(
+        {name: NodeRecord("", "", dict(member.domains)) for name, member in made.items()}
+    )
+    for node in made:
+        for stays in made.keys() - {node}:
+            chosen = replica_set.instead_of(node, [node, stays], 2, 10, ())
+            assert len({made[name].domains["rack"] for name in chosen}) == 2

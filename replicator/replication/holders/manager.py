@@ -4,6 +4,7 @@ Invariants:
 - The writer of a version chooses its holders. The transaction that publishes it also notifies them.
 - When a holder dies, the first live holder of each file names a replacement. Every holder knows the others, so no
   node looks at files that it does not store.
+- A node with a complete copy stays a holder until the nodes that replace it have theirs.
 - The choice follows replicator.replication.placement, so holders lie in different failure domains and load is even.
 """
 
@@ -58,7 +59,8 @@ class HolderManager:
         self._me = metadata.me
         self._membership = membership
         self._relevant: object = None
-        self._replica_set = ReplicaSet({})
+        self.replica_set = ReplicaSet({})
+        self._moving: set[int] = set()
         self._scan_now = trio.Event()
         self._on_adopted = on_adopted
         # by inode number: evicted versions of which etcd still names this node as a holder
@@ -71,7 +73,7 @@ class HolderManager:
         relevant = relevant_fields(members)
         if relevant != self._relevant:
             self._relevant = relevant
-            self._replica_set = ReplicaSet(members)
+            self.replica_set = ReplicaSet(members)
             self._scan_now.set()
 
     # choosing
@@ -84,7 +86,7 @@ class HolderManager:
         """Returns the arenas that are to store a file. *having*: live nodes that have it or are copying it."""
         members = self._membership.members
         copies = self._locations.replicas_of(ino)
-        placement = self._replica_set.of(owner, having, copies, size) if size else None
+        placement = self.replica_set.of(owner, having, copies, size) if size else None
         chosen = having if placement is None else placement.holders
         # nodes that are about to leave stay holders: the others copy the file from them
         staying = {name for name, member in members.items() if not member.leaving}
@@ -102,8 +104,19 @@ class HolderManager:
 
     def is_degraded(self, copies: int) -> bool:
         """Returns whether there are too few nodes, or failure domains, to replicate this node's files as wanted."""
-        placement = self._replica_set.of(self._me.name, [self._me.name], copies)
+        placement = self.replica_set.of(self._me.name, [self._me.name], copies)
         return placement is None or placement.degraded
+
+    # files that this node moves away (replicator.replication.holders.relocation)
+
+    def begin_move(self, number: int) -> None:
+        """Leaves the choice of a file's holders to the caller."""
+        self._moving.add(number)
+
+    def end_move(self, number: int, *, has_moved: bool) -> None:
+        self._moving.discard(number)
+        if not has_moved:
+            self._scan_now.set()  # it may have too many holders
 
     # repairing
 
@@ -157,7 +170,7 @@ class HolderManager:
 
     def _is_responsible_for(self, record: Record) -> bool:
         """Returns whether this node chooses the holders of a file: it is the first live one and has a full copy."""
-        if not record.size or not record.links:
+        if not record.size or not record.links or record.ino in self._moving:
             return False
         live = self._locations.arenas()
         first = next((arena for arena in record.holders if arena in live), None)
@@ -185,7 +198,11 @@ class HolderManager:
             if arena in names
             and (arena in complete or not 0 < members[names[arena]].refuses_bytes <= record.size)
         ]
-        return self._choose(ino, record.size, names.get(record.writer, self._me.name), having)
+        chosen = self._choose(ino, record.size, names.get(record.writer, self._me.name), having)
+        if complete.issuperset(chosen):
+            return chosen
+        kept = (arena for arena in record.holders if arena in complete and arena in names)
+        return tuple(dict.fromkeys((*kept, *chosen)))
 
     async def _set_holders(self, changes: list[HolderChange]) -> None:
         """Changes which arenas store files. Raises EtcdError, FsError."""
@@ -199,8 +216,19 @@ class HolderManager:
         for file, holders in changes:
             now = present.get(file.ino)
             # if it has been written again, its new writer has chosen holders
-            if now is not None and now.version == file.version:
+            if now is None or now.version != file.version:
+                continue
+            if now.holders != file.holders:  # do not undo the change of another node
+                self._scan_now.set()
+                if self._me.arena not in holders and self._is_evicted(file):
+                    others = tuple(arena for arena in now.holders if arena != self._me.arena)
+                    namespace.set_holders(view, file.ino, others, now_ns)
+            else:
                 namespace.set_holders(view, file.ino, holders, now_ns)
+
+    def _is_evicted(self, file: Record) -> bool:
+        attr = self._metadata.index.attr_by_number(file.ino)
+        return attr is None or not attr.cached
 
     def resign(self, ino: int) -> None:
         """Stops being a holder of a file that was evicted.

@@ -1,0 +1,1 @@
+"""Chooses and changes the nodes that store each file."""
