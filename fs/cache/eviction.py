@@ -112,7 +112,15 @@ class Evictor:
         wanted = max(reserve_bytes, expected_write_bytes, min(ahead_bytes, space.size_bytes // 2))
         wanted += sum(size for _, size in self.space_requests)
         short_bytes = min(wanted, space.size_bytes) - space.free_bytes
-        has_memory_pressure = short_bytes > 0 and await self.free(short_bytes) < short_bytes
+        # a node without writers accepts replicas until only the reserve is left, so it must not drop them earlier
+        is_written = bool(self._open_files.writing_inodes())
+        has_memory_pressure = short_bytes > 0 and (
+            await self.free(short_bytes, for_local_use=is_written) < short_bytes
+        )
+        if has_memory_pressure and not is_written:
+            missing_bytes = reserve_bytes - self._arena.space().free_bytes
+            if missing_bytes > 0:
+                await self.free(missing_bytes)
         if self.space_requests:
             waiting_bytes = (
                 sum(size for _, size in self.space_requests) - self._arena.space().free_bytes
