@@ -71,7 +71,8 @@ class ClusterReplicas:
         )
         part_sender = None
         if uploads is not None:
-            part_sender = PartSender(uploads.transfer.store, uploads.transfer.caller.limiter)
+            transfer = uploads.transfer
+            part_sender = PartSender(transfer.store, transfer.caller.limiter, transfer.priority)
         self.peer_server = PeerServer(
             metadata.inodes,
             partial(Link.accept, access.credentials, names.hello),
