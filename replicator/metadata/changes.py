@@ -288,6 +288,8 @@ class Namespace:
             return
         new = self.write(view, replace(record, holders=holders), names, names, now_ns)
         self.notify_holders(view, new, record.holders)
+        for arena in {*record.holders} - {*holders}:  # it may evict the file at any time
+            view.put(copy_key(ino, arena), None)
 
     def resign(self, view: View, record: Record, now_ns: int) -> None:
         """Removes this node, and the proof of its copy, from the holders of a file that was read through *view*."""

@@ -266,8 +266,9 @@ def _group(changes: list[HolderChange]) -> Iterator[list[HolderChange]]:
     part: list[HolderChange] = []
     writes = 0
     for change in changes:
-        # one write for each name, and one for the inbox of each holder
-        needed = change.file.links + len({*change.file.holders, *change.holders})
+        # one write for each name, for the inbox of each holder, and for the copy of each former one
+        before, after = {*change.file.holders}, {*change.holders}
+        needed = change.file.links + len(before | after) + len(before - after)
         if part and writes + needed > WRITES_PER_TXN:
             yield part
             part, writes = [], 0

@@ -102,6 +102,7 @@ def test_moved_files_survive_two_losses(nodes: NodeMaker) -> None:
 
     d = nodes.add("d", size=LARGE)
     wait(d, "replicated")
+    assert all(has(b, ino) and (has(a, ino) or has(d, ino)) for ino in listed(d))
     kill_node(b, d, "b")
     assert {name: (d.path / name).read_bytes() for name in data} == data
 
