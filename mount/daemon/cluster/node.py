@@ -178,6 +178,8 @@ class ClusterNode:
             nursery.start_soon(names.election.run_keeper, self._keeper)
         else:
             nursery.start_soon(publishing.lead)
+        if access.has_new_arena:
+            nursery.start_soon(replicas.replacement.run)
         if access.has_new_arena and await self.keeping.may_be_recovering():
             await until_recovered(self.keeping, on_progress)
         if publishing is not None:

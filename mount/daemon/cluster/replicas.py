@@ -18,6 +18,7 @@ from replicator.checkpoints.cluster_site import ClusterSite
 from replicator.checkpoints.holder import Holder
 from replicator.checkpoints.losses import Losses
 from replicator.checkpoints.open_marks import OpenMarks
+from replicator.checkpoints.replacement import Replacement
 from replicator.logs.copying import LogCopier
 from replicator.logs.fallback import LogFallback
 from replicator.metadata.records import Record
@@ -135,6 +136,9 @@ class ClusterReplicas:
             names.election.is_keeper,
         )
         cycles.site.bind(self.site)
+        self.replacement = Replacement(
+            metadata, cache.manager, share=settings.reserve_share(), lease_s=settings.lease_s
+        )
 
     def _turn_of(self, record: Record) -> trio.Event | None:
         is_delayed = self.holder.delays(record) and not self.rules.any_fsync_waits()
