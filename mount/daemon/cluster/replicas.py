@@ -76,7 +76,7 @@ class ClusterReplicas:
             part_sender = PartSender(transfer.store, transfer.caller.limiter, transfer.priority)
         self.peer_server = PeerServer(
             metadata.inodes,
-            partial(Link.accept, access.credentials, names.hello),
+            partial(Link.accept, access.credentials, names.hello, movers=names.movers),
             broker,
             fetcher,
             part_sender,
