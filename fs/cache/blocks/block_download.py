@@ -120,7 +120,8 @@ class BlockDownloader:
                 return
             try:
                 view = memoryview(buffer)[: offset + length - start]
-                _pwrite_all(fd, view, start)
+                with file.write_lock:
+                    _pwrite_all(fd, view, start)
                 if file.digests is not None:
                     checksum.add(fd, start, view)
             finally:

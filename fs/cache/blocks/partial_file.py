@@ -62,6 +62,8 @@ class PartialFile:
         self.is_small = attr.size <= arena_bytes // 2  # then other files may be evicted for it
         self.ahead_bytes = max(self.block_bytes, min(ahead_bytes, arena_bytes // 4))
         self.is_closed = False  # it was dropped, or is completely cached
+        # tmpfs executes one write to a file at a time, and the other threads would spin in the kernel
+        self.write_lock = threading.Lock()
         self._lock = threading.Lock()
 
     def close(self) -> None:
