@@ -218,7 +218,7 @@ class PeerServer:
             await self._send_range(link, ino, message)
             return None
         if isinstance(message, messages.Describe):
-            return await self._describe(ino, version)
+            return await self._describe(link, ino, version)
         if isinstance(message, messages.AwaitBlock):
             return await self._await_block(ino, version, message.offset)
         if isinstance(message, messages.UploadPart):
@@ -309,8 +309,9 @@ class PeerServer:
         if len(self._old_digests) > MAX_OLD_DIGESTS:
             self._old_digests.popitem(last=False)
 
-    async def _describe(self, ino: int, version: int) -> messages.Description:
-        with self._open(ino, version):
+    async def _describe(self, link: Link, ino: int, version: int) -> messages.Description:
+        with self._open(ino, version) as (_, size):
+            link.expect_file(size)
             digests = self._known_digests(ino, version)
         if digests is None:
             with trio.move_on_after(HASH_WAIT_S):

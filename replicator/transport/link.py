@@ -96,6 +96,11 @@ class Link:
         self.peer = ours.check(first).node
         return self
 
+    def expect_file(self, size_bytes: int) -> None:
+        """Prepares for the transfer of a file, if the connection is for large transfers."""
+        if self._movers is not None:
+            self._movers.expect(size_bytes)
+
     def should_reconnect(self) -> bool:
         """Returns whether a new connection of the client would get a mover, or one with less work."""
         return self._movers is not None and self._movers.has_better_place(self._channel)

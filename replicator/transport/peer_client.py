@@ -332,9 +332,14 @@ class PeerClient:
 
     # other requests
 
-    def describe(self, wanted: PeerKey) -> Digests:
-        """Asks a node for the checksums of a file."""
-        found = self._ask(wanted.node, messages.Describe(*wanted[1:]), messages.Description)
+    def describe(self, wanted: PeerKey, read_bytes: int = 0) -> Digests:
+        """Asks a node for the checksums of a file.
+
+        *read_bytes* of it will be read next. If these are many, both nodes start a mover while the file is hashed.
+        """
+        is_bulk = self._movers is not None and self._movers.expect(read_bytes)
+        request = messages.Describe(*wanted[1:])
+        found = self._ask(wanted.node, request, messages.Description, is_bulk=is_bulk)
         return Digests(found.size_bytes, found.block_bytes, found.blocks)
 
     def send_part(self, node: str, part: RemotePart) -> str:
@@ -406,10 +411,14 @@ class PeerClient:
         timeout_s: float = CALL_S,
         *,
         work_s: float = 0.0,
+        is_bulk: bool = False,
     ) -> Answer:
         """Sends a request and returns its answer, a *kind*."""
         answer, _ = self._send(
-            node, lambda connection: connection.call(request, timeout_s), work_s=work_s
+            node,
+            lambda connection: connection.call(request, timeout_s),
+            work_s=work_s,
+            is_bulk=is_bulk,
         )
         if not isinstance(answer, kind):
             raise StoreError(f"node {node}: unexpected answer: {type(answer).__name__}")

@@ -10,10 +10,12 @@ from __future__ import annotations
 import contextlib
 import itertools
 import ssl
-from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fs.errors import CkptfsError
+
+if TYPE_CHECKING:
+    from pathlib import Path  # a mover starts sooner without it
 
 CA, CERTIFICATE, KEY = "ca.pem", "node.pem", "node.key"
 # The server name with which a client announces large transfers, so that a mover can take the connection from its

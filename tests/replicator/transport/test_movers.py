@@ -103,6 +103,21 @@ def test_transfers_move_to_movers_as_these_get_ready(pair: Pair) -> None:
     pair.a.serve(test)
 
 
+def test_both_movers_start_before_a_large_file_is_read(pair: Pair) -> None:
+    key = PeerKey("a", INO, FILE_VERSION)
+    pools = pair.sending, pair.receiving
+    for pool in pools:
+        pool._kind = pool._kind._replace(start_bytes=len(DATA))
+
+    def test() -> None:
+        assert pair.b.describe(key).size == len(DATA)
+        assert not any(pool._movers for pool in pools)
+        assert pair.b.describe(key, len(DATA)).size == len(DATA)
+        wait_until(lambda: all(pool.pids() for pool in pools), 60, "both movers")
+
+    pair.a.serve(test)
+
+
 @pytest.mark.parametrize("side", ["sending", "receiving"])
 def test_killed_mover_costs_a_retry(pair: Pair, side: str) -> None:
     """The bandwidth limit holds the transfer in its middle, where its bytes are counted already."""

@@ -171,6 +171,14 @@ class MoverPool:
             if all(mover.working for mover in self._movers):
                 self._add_mover()
 
+    def expect(self, size_bytes: int) -> bool:
+        """Returns whether the transfer of a whole file justifies a mover, and starts the first one in that case."""
+        if size_bytes < self._kind.start_bytes:
+            return False
+        if not self._movers:
+            self.count(self._kind.start_bytes)
+        return True
+
     def open_channel(self) -> MoverChannel | None:
         """Returns a channel to the mover that has the fewest; None if no mover is ready."""
         with self._lock:
