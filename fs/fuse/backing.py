@@ -19,6 +19,7 @@ import struct
 
 from fs.cache.arena import Arena
 from fs.fuse import protocol
+from fs.fuse.read_pipe import ReadPipe
 from fs.fuse.request_stats import RequestStats
 from fs.fuse.takeover import OpenTable
 from fs.types import FH_CACHED, FH_INO_MASK
@@ -39,6 +40,7 @@ class BackingFiles:
         self._device_fd = device_fd
         self._table = table
         self._fds: dict[int, int] = {}
+        self._pipe = ReadPipe()
 
     # opens
 
@@ -113,6 +115,19 @@ class BackingFiles:
     def send_error(self, unique: int, code: int) -> None:
         self.stats.failed(code)
         self.send(protocol.error_reply(unique, code))
+
+    def send_range(self, unique: int, fd: int, offset: int, size: int) -> bool:
+        """Answers a read with a range of *fd*, without a copy in this process. Returns False if it is not answered."""
+        length = self._pipe.fill(unique, fd, offset, size)
+        if not length:
+            return False
+        try:
+            self._pipe.send(self._device_fd, length)
+        except OSError as error:
+            if error.errno not in _REPLY_UNWANTED:
+                return False
+        self.stats.finished(protocol.reply(unique))
+        return True
 
     def send(self, message: bytes | bytearray | memoryview) -> bool:
         """Sends a reply to the kernel; returns False if it is no longer wanted (interrupted, unmounted)."""

@@ -128,6 +128,8 @@ class DataRequests:
         self._send_bytes(unique, self._backings.fd(fh & FH_INO_MASK), offset, size)
 
     def _send_bytes(self, unique: int, fd: int, offset: int, size: int) -> None:
+        if self._backings.send_range(unique, fd, offset, size):
+            return
         head, buffer = protocol.REPLY_HEADER_BYTES, self._reply_buffer
         if head + size > len(buffer):
             # The kernel takes a short reply for the end of the file. Its limit for requests can come from the worker

@@ -20,6 +20,8 @@ FUSE_CONF = "/etc/fuse.conf"
 SOURCE_PREFIX = "ckptfs:"
 FUSERMOUNT_TIMEOUT_S = 30.0
 MS_RDONLY, MS_NOEXEC = 1, 8
+# The reply to a read must fit into a pipe of 1 MiB, together with its header (fs.fuse.read_pipe).
+COMMON_OPTIONS = f"default_permissions,max_read={1016 << 10}"
 
 
 def source_of(name: str) -> str:
@@ -33,7 +35,9 @@ def open_and_mount(name: str, target: str, *, read_only: bool = False, noexec: b
         return _mount_with_fusermount(name, target, read_only=read_only, noexec=noexec)
     fd = os.open(DEVICE, os.O_RDWR | os.O_CLOEXEC | os.O_NONBLOCK)
     try:
-        data = f"fd={fd},rootmode=40000,user_id=0,group_id={os.getgid()},allow_other,default_permissions"
+        data = (
+            f"fd={fd},rootmode=40000,user_id=0,group_id={os.getgid()},allow_other,{COMMON_OPTIONS}"
+        )
         flags = mounts.MS_NOSUID | mounts.MS_NODEV
         flags |= (MS_RDONLY if read_only else 0) | (MS_NOEXEC if noexec else 0)
         mounts.mount(source_of(name), target, mounts.FUSE_TYPE, flags, data)
@@ -48,7 +52,7 @@ def open_and_mount(name: str, target: str, *, read_only: bool = False, noexec: b
 
 def _mount_with_fusermount(name: str, target: str, *, read_only: bool, noexec: bool) -> int:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
-    options = f"fsname={source_of(name)},subtype=ckptfs,default_permissions,nosuid,nodev"
+    options = f"fsname={source_of(name)},subtype=ckptfs,{COMMON_OPTIONS},nosuid,nodev"
     options += (",ro" if read_only else "") + (",noexec" if noexec else "")
     if _user_allow_other():
         options += ",allow_other"
