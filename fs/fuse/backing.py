@@ -4,8 +4,8 @@ Invariants:
 - An open inode has one backing id (passthrough) or one descriptor (no passthrough), however often it is open, because
   the kernel refuses a second id. Both are closed at the last release; otherwise the file's memory could not be freed.
   Ids belong to the connection, so they outlive the worker that registered them.
-- A file has no backing id if passthrough is off, if its contents are not in the arena, or if its writers may have to
-  wait for space. This stays so until its last open is released.
+- A file has no backing id if passthrough is off, if its contents are not in the arena, if its writers may have to
+  wait for space, or if its writer has a tight memory limit. This stays so until its last open is released.
 """
 
 from __future__ import annotations

@@ -25,6 +25,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from types import SimpleNamespace
+from typing import Protocol
 
 import trio
 
@@ -38,7 +39,7 @@ from fs.fuse.pending_calls import PendingCalls, PendingRequest
 from fs.fuse.takeover import OpenTable, SuspendedRequests
 from fs.metadata.node_ids import NodeIds
 from fs.storage.files.syscalls import memfd_create, seqpacket_pair
-from fs.types import FH_INO_MASK
+from fs.types import FH_INO_MASK, FH_WRITABLE
 
 log = logging.getLogger("ckptfs.session")
 
@@ -46,6 +47,13 @@ MAX_DEATHS = 3
 MAX_TURN_S = 0.02  # serve requests for this long before other tasks get a turn
 BUSY_POLL_MS = 1
 DYING_CHECK_S = 0.5
+
+
+class ChargePolicy(Protocol):
+    """Knows the memory limits of writers. With passthrough, the kernel charges a file's pages to its writer."""
+
+    def may_charge(self, pid: int, ino: int) -> bool:
+        """Returns whether thread *pid* (0: unknown), which opens a file for writing, may be charged for it."""
 
 
 class Session:
@@ -57,6 +65,7 @@ class Session:
     *cache*: reads files whose contents are not in the arena, and blocks writers while it is full.
     *nodes*: the node ids, or None if no other node can write the same files. With it, the kernel drops a file's pages
     when the file is opened again.
+    *charges*: denies passthrough to writers with a tight memory limit.
     """
 
     def __init__(
@@ -72,9 +81,11 @@ class Session:
         suspended: SuspendedRequests,
         cache: CacheManager | None,
         nodes: NodeIds | None,
+        charges: ChargePolicy | None = None,
     ) -> None:
         self.ours, self.theirs = seqpacket_pair()
         self._nodes = nodes
+        self._charges = charges
         self.serving = trio.Event()
         self.resends_done = trio.Event()  # all requests that the kernel resent have been read
         self._device_fd = device_fd
@@ -396,12 +407,9 @@ class Session:
     def _grant(self, pending: PendingRequest, unique: int, reply: memoryview) -> None:
         """Sends the reply to an open, and records the open file."""
         parsed = protocol.parse_open_reply(pending.opcode, reply)
-        may_use_passthrough = self._cache is None or self._cache.admission.may_use_passthrough(
-            parsed.fh
-        )
         try:
             backing_id = self._backings.backing_id_for(
-                parsed.fh, may_use_passthrough=may_use_passthrough
+                parsed.fh, may_use_passthrough=self._may_use_passthrough(parsed.fh, pending.pid)
             )
         except OSError as error:
             log.error(
@@ -421,6 +429,16 @@ class Session:
         # before clear_redo: at any moment, one of the two records that the kernel has the reply
         self._mark_answered(unique)
         self._table.clear_redo()
+
+    def _may_use_passthrough(self, fh: int, pid: int) -> bool:
+        """Returns whether the arena and the writer's memory limit allow passthrough. Raises OSError."""
+        if not self._backings.passthrough:
+            return False
+        if self._cache is not None and not self._cache.admission.may_use_passthrough(fh):
+            return False
+        if self._charges is None or not fh & FH_WRITABLE:
+            return True
+        return self._charges.may_charge(pid, fh & FH_INO_MASK)
 
     def _confirm_release(self, fh: int, unique: int, reply: memoryview) -> None:
         last = self._table.drop_open(fh, reply)

@@ -21,8 +21,15 @@ USAGES = ("memory.current", "memory.usage_in_bytes")
 RECLAIMABLE = ("active_file", "inactive_file")
 
 
+class Cgroup(NamedTuple):
+    """A cgroup. *controller*: "memory" in version 1, else "". *names*: its path from this cgroup namespace's root."""
+
+    controller: str
+    names: tuple[str, ...]
+
+
 class CgroupLimit(NamedTuple):
-    """A memory limit that applies to this process."""
+    """The memory limit of the cgroup in the directory *path*."""
 
     path: str
     limit_bytes: int
@@ -48,21 +55,34 @@ def _read_numbers(path: str) -> dict[str, int]:
     return {words[0].rstrip(":"): int(words[1]) for words in lines if len(words) > 1}
 
 
-def _cgroup_directories() -> Iterator[str]:
-    """Yields the directories of all visible cgroups of this process that can limit its memory."""
+def _cgroup_paths(process: str) -> dict[str, str]:
+    """Returns the cgroups of a process by controller; "" stands for version 2."""
     paths: dict[str, str] = {}
-    for line in _read("/proc/self/cgroup").splitlines():
-        _, controllers, path = line.split(":", 2)
-        paths |= dict.fromkeys(controllers.split(","), path)  # version 2 has no controllers here
-    for line in _read("/proc/self/mountinfo").splitlines():
+    for line in _read(f"/proc/{process}/cgroup").split("\n"):
+        if line.count(":") >= 2:
+            _, controllers, path = line.split(":", 2)
+            paths |= dict.fromkeys(controllers.split(","), path)
+    return paths
+
+
+def _cgroup_mounts(process: str) -> Iterator[tuple[str, str, str]]:
+    """Yields the controller, root and mountpoint of each cgroup filesystem that can limit memory."""
+    for line in _read(f"/proc/{process}/mountinfo").splitlines():
         fields, _, rest = line.partition(" - ")
         if fields.count(" ") < 5 or rest.count(" ") < 2:
             continue  # a part of a line: names can contain separators that the kernel does not escape
-        root, mountpoint = map(unescape, fields.split(" ")[3:5])
         kind, _, options = rest.split(" ", 2)
         is_v1 = kind == "cgroup" and "memory" in options.split(",")
-        controller = "memory" if is_v1 else ""
-        if controller not in paths or not (is_v1 or kind == "cgroup2"):
+        if is_v1 or kind == "cgroup2":
+            root, mountpoint = map(unescape, fields.split(" ")[3:5])
+            yield "memory" if is_v1 else "", root, mountpoint
+
+
+def _cgroup_directories() -> Iterator[str]:
+    """Yields the directories of all visible cgroups of this process that can limit its memory."""
+    paths = _cgroup_paths("self")
+    for controller, root, mountpoint in _cgroup_mounts("self"):
+        if controller not in paths:
             continue
         relative = os.path.relpath(paths[controller], root)
         # in a container, the root of the mount is this process's own cgroup, whatever the path is
@@ -73,19 +93,60 @@ def _cgroup_directories() -> Iterator[str]:
         yield mountpoint
 
 
+def _limit_of(directory: str) -> CgroupLimit | None:
+    texts = [_read(f"{directory}/{name}").strip() for name in LIMITS]
+    limits = [int(text) for text in texts if text.isdigit() and int(text) < NO_LIMIT_BYTES]
+    if not limits:
+        return None
+    used = next(filter(None, (_read(f"{directory}/{name}") for name in USAGES)), "0")
+    stat = _read_numbers(f"{directory}/memory.stat")
+    reclaimable = sum(stat.get(f"total_{name}", stat.get(name, 0)) for name in RECLAIMABLE)
+    return CgroupLimit(directory, min(limits), int(used), reclaimable)
+
+
 def cgroup_limits() -> list[CgroupLimit]:
     """Returns all memory limits that apply to this process."""
+    return list(filter(None, map(_limit_of, _cgroup_directories())))
+
+
+def _names(path: str) -> tuple[str, ...]:
+    return tuple(filter(None, path.split("/")))
+
+
+def cgroup_of(process: str) -> Cgroup | None:
+    """Returns the cgroup that is charged for the memory of a process ("self" or a number); None if unknown."""
+    paths = _cgroup_paths(process)
+    controller = "memory" if "memory" in paths else ""
+    return Cgroup(controller, _names(paths[controller])) if controller in paths else None
+
+
+def separate_limits(cgroup: Cgroup, own: Cgroup) -> list[CgroupLimit] | None:
+    """Returns the limits below the size of the RAM that apply to *cgroup*, and not to *own*. None: unknown.
+
+    A container may see only its own cgroup, so this also looks through the root directory of process 1.
+    """
+    mounts = [
+        (_names(root), prefix + mountpoint)
+        for process, prefix in (("self", ""), ("1", "/proc/1/root"))
+        for controller, root, mountpoint in _cgroup_mounts(process)
+        if controller == cgroup.controller
+    ]
     found = []
-    for directory in _cgroup_directories():
-        texts = [_read(f"{directory}/{name}").strip() for name in LIMITS]
-        limits = [int(text) for text in texts if text.isdigit() and int(text) < NO_LIMIT_BYTES]
-        if not limits:
-            continue
-        used = next(filter(None, (_read(f"{directory}/{name}") for name in USAGES)), "0")
-        stat = _read_numbers(f"{directory}/memory.stat")
-        reclaimable = sum(stat.get(f"total_{name}", stat.get(name, 0)) for name in RECLAIMABLE)
-        found.append(CgroupLimit(directory, min(limits), int(used), reclaimable))
-    return found
+    for depth in range(1, len(cgroup.names) + 1):
+        names = cgroup.names[:depth]
+        if names == own.names[:depth] or names[-1] == "..":
+            continue  # it contains *own*
+        directories = (
+            "/".join((mountpoint, *names[len(root) :]))
+            for root, mountpoint in mounts
+            if names[: len(root)] == root and ".." not in names[len(root) :]
+        )
+        directory = next(filter(os.path.isdir, directories), None)
+        if directory is None:
+            return None
+        found.append(_limit_of(directory))
+    total_bytes = meminfo()["MemTotal"]
+    return [limit for limit in found if limit is not None and limit.limit_bytes < total_bytes]
 
 
 def meminfo() -> dict[str, int]:

@@ -79,3 +79,63 @@ def test_on_this_machine() -> None:
     assert (
         0 < memory.available_bytes() <= memory.memory_limit_bytes() <= memory.meminfo()["MemTotal"]
     )
+
+
+@pytest.fixture
+def visible(files: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
+    """Like `files`, and only their directories exist."""
+    monkeypatch.setattr(
+        memory.os.path, "isdir", lambda path: any(name.startswith(path + "/") for name in files)
+    )
+    return files
+
+
+def limits_of_writer() -> list[tuple[str, int]] | None:
+    """Returns the path and the free bytes of each limit that only process 7 has."""
+    limits = memory.separate_limits(memory.cgroup_of("7"), memory.cgroup_of("self"))
+    return None if limits is None else [(limit.path, limit.free_bytes) for limit in limits]
+
+
+def test_limits_shared_with_a_writer_do_not_count(visible: dict[str, str]) -> None:
+    visible |= {
+        "/proc/self/cgroup": "0::/pods/daemon\n",
+        "/proc/7/cgroup": "0::/pods/job/train/rank:0\n",
+        "/proc/self/mountinfo": "30 23 0:26 / /cg rw - cgroup2 cgroup2 rw\n",
+        "/cg/pods/memory.max": "9000\n",
+        "/cg/pods/job/memory.max": "5000\n",
+        "/cg/pods/job/memory.current": "1000\n",
+        "/cg/pods/job/memory.stat": "shmem 300\ninactive_file 20\n",
+        "/cg/pods/job/train/memory.max": f"{1 << 50}\n",  # more than the RAM
+        "/cg/pods/job/train/rank:0/memory.max": "max\n",
+        "/cg/pods/job/train/rank:0/memory.high": "2000\n",
+    }
+    assert limits_of_writer() == [("/cg/pods/job", 4020), ("/cg/pods/job/train/rank:0", 2000)]
+
+
+def test_container_sees_a_writers_limit_through_process_1(visible: dict[str, str]) -> None:
+    visible |= {
+        "/proc/self/cgroup": "4:memory:/pods/daemon\n0::/\n",
+        "/proc/7/cgroup": "4:memory:/pods/job\n0::/\n",
+        "/proc/self/mountinfo": "1 2 0:3 /pods/daemon /cg rw - cgroup cgroup rw,memory\n",
+        "/cg/memory.limit_in_bytes": "9000\n",
+    }
+    assert limits_of_writer() is None
+    visible |= {
+        "/proc/1/mountinfo": "1 2 0:3 / /cg rw - cgroup cgroup rw,memory\n",
+        "/proc/1/root/cg/pods/job/memory.limit_in_bytes": "5000\n",
+    }
+    assert limits_of_writer() == [("/proc/1/root/cg/pods/job", 5000)]
+
+
+@pytest.mark.parametrize(
+    ("root", "expected"),
+    [("/", None), ("/../..", None), ("/..", [("/cg/job", 5000)])],
+)
+def test_writer_outside_the_cgroup_namespace(visible: dict[str, str], root: str, expected) -> None:
+    visible |= {
+        "/proc/self/cgroup": "0::/\n",
+        "/proc/7/cgroup": "0::/../job\n",
+        "/proc/self/mountinfo": f"30 23 0:26 {root} /cg rw - cgroup2 cgroup2 rw\n",
+        "/cg/job/memory.max": "5000\n",
+    }
+    assert limits_of_writer() == expected

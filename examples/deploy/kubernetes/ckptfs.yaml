@@ -58,6 +58,8 @@ spec:
       # Nodes connect to each other through the host network, which is faster than a pod network.
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
+      # Lets ckptfs see the memory limit of a writer. Without it, all writers get the slower plain lane.
+      hostPID: true
       nodeSelector:
         ckptfs.io/node: "true"
       tolerations:
@@ -113,7 +115,7 @@ spec:
             privileged: true
           resources:
             # The memory request also sets the size of the arena. No memory limit, because replicas of other nodes'
-            # files count towards this container, and without passthrough all files do (docs/sizing.md).
+            # files count towards this container, and so do files in the plain lane (docs/sizing.md).
             requests: {cpu: 500m, memory: 65Gi}
           startupProbe:
             exec: {command: &mounted [sh, -c, "stat -f -c %T /mnt/ckptfs/ckpt | grep -q fuse"]}

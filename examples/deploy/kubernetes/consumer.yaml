@@ -18,8 +18,8 @@ spec:
       image: my-registry/my-training:latest
       command: [torchrun, --standalone, --nproc-per-node=8, train.py, --checkpoints, /mnt/ckptfs/ckpt]
       resources:
-        # With passthrough, checkpoints count towards the memory limit of the container that writes them, so the limit
-        # includes them. The request does not, because the ckptfs pod already requests this memory.
+        # The limit has room for the arena, so that saves use passthrough (docs/sizing.md). The request does not,
+        # because the ckptfs pod already requests this memory.
         requests: {memory: 448Gi}
         limits: {memory: 512Gi}
       volumeMounts: *checkpoints

@@ -12,6 +12,7 @@ from fs.fuse.backing import BackingFiles
 from fs.fuse.pending_calls import PendingCalls
 from fs.fuse.session import Session
 from fs.fuse.takeover import OpenTable, SuspendedRequests
+from mount.daemon.charges import JobCharges
 from mount.daemon.parts.resources import Resources
 
 SETTLE_S, MAX_SETTLE_S = 0.1, 5.0
@@ -49,6 +50,7 @@ class Kernel:
             suspended=SuspendedRequests(index.path.parent, fresh=is_new),
             cache=cache,
             nodes=index.node_ids if is_shared else None,
+            charges=None if resources.settings.ignore_job_limits else JobCharges(resources.arena),
         )
         self._mounted = _Mounted(table, backings, session)
         if not is_new:

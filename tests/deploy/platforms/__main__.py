@@ -84,6 +84,12 @@ def on_kernel(machine: virtual_machine.Machine, *tests: str) -> bool:
     return virtual_machine.run_tests(machine, [*selection, RESUME, *tests, CONTRACT], compiler)
 
 
+def on_cgroup_2() -> bool:
+    compiler = conda_python(virtual_machine.PYTHON)
+    tests = ["tests/mount/daemon/test_charges.py"]
+    return virtual_machine.run_tests(virtual_machine.LINUX_6_12, tests, compiler)
+
+
 PARTS: dict[str, Callable[[], bool]] = {
     "minio": partial(on_store, "minio", "minio-server"),
     "seaweedfs": partial(on_store, "seaweedfs", "seaweedfs"),
@@ -93,6 +99,7 @@ PARTS: dict[str, Callable[[], bool]] = {
     "linux6.1": partial(
         on_kernel, virtual_machine.LINUX_6_1, "tests/fs/fuse/test_without_resend.py"
     ),
+    "cgroup2": on_cgroup_2,
     "pages16k": partial(on_kernel, virtual_machine.PAGES_16K),
 }
 

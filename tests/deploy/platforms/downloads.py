@@ -34,7 +34,7 @@ def cached(name: str, fill: Callable[[Path], object]) -> Path:
 def libraries() -> list[str]:
     """Returns the requirements of ckptfs and of the tests that run on other platforms."""
     project = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())["project"]
-    return [*project["dependencies"], "pytest", "pytest-timeout"]
+    return [*project["dependencies"], "pytest", "pytest-timeout", "hypothesis"]
 
 
 def conda(directory: Path, *packages: str) -> None:

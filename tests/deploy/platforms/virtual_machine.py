@@ -28,6 +28,7 @@ busybox mount -t proc proc /proc
 busybox mount -t sysfs sys /sys
 busybox mount -t devtmpfs dev /dev
 busybox mount -t tmpfs tmp /tmp
+busybox mount -t cgroup2 cgroup /sys/fs/cgroup && echo +memory > /sys/fs/cgroup/cgroup.subtree_control
 ln -s /proc/self/fd /dev/fd
 busybox ip link set lo up
 for module in /modules/*; do [ ! -e "$module" ] || busybox insmod "$module"; done
@@ -54,6 +55,9 @@ class Machine(NamedTuple):
 LINUX_6_1 = Machine(
     "bookworm", "amd64", "linux-image-amd64", "x86_64", "-cpu Nehalem", "ttyS0", "Linux 6.1."
 )
+LINUX_6_12 = Machine(
+    "trixie", "amd64", "linux-image-amd64", "x86_64", "-cpu Nehalem", "ttyS0", "Linux 6.12."
+)
 PAGES_16K = Machine(
     "trixie", "arm64", "linux-image-arm64-16k", "aarch64", "-M virt -cpu neoverse-n1", "ttyAMA0", "of 16384 bytes"
 )  # fmt: skip
@@ -61,7 +65,9 @@ PAGES_16K = Machine(
 
 def run_tests(machine: Machine, arguments: Sequence[str], compiler: Path) -> bool:
     """Boots, runs pytest, and returns whether it passed. *compiler*: the guest's version of Python, for this host."""
-    system = downloads.cached(machine.kernel, functools.partial(_build_system, machine, compiler))
+    system = downloads.cached(
+        f"{machine.suite}-{machine.kernel}", functools.partial(_build_system, machine, compiler)
+    )
     with tempfile.TemporaryDirectory() as temporary:
         root, initrd = Path(temporary, "root"), Path(temporary, "initrd")
         shutil.copytree(
