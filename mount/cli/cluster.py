@@ -227,7 +227,8 @@ def token(
     """
     from mount.daemon.bootstrap import administration  # slow to import
 
-    state = _state_of(run_dir.find_live(mountpoint).require_own())
+    run = run_dir.find_live(mountpoint).require_own()
+    state = _state_of(run)
     path = None if revoke else Path(os.path.abspath(token_file or state.token))
     administration.replace_token(state, path, ttl_s)
     address = str(state.config().address)
@@ -236,13 +237,13 @@ def token(
     elif path is None:
         say("revoked the token; no node can join until `ckptfs token` makes a new one")
     else:
-        say_join_command(mountpoint, address, path)
+        say_join_command(run.mountpoint(), address, path)
 
 
 def say_join_command(mountpoint: str, address: str, token_file: Path) -> None:
     """Prints the command with which another node joins."""
     say(f"to add a node, copy {token_file} to it (keep it secret), and run there:")
-    words = [os.path.abspath(mountpoint), "--join", address, "--token-file", str(token_file)]
+    words = [os.path.abspath(mountpoint), "--join", address, "--token-file", token_file.name]
     say(f"  ckptfs mount {shlex.join(words)}")
 
 

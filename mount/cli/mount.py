@@ -195,7 +195,7 @@ def mount(
             lifecycle.prepare_mountpoint(mountpoint, nonempty)
             loaded = stack.enter_context(enrolment.enrolled(given))
             loaded.check_complete()
-            if foreground:
+            if foreground and not as_json:
                 _say_how_to_join(mountpoint, enrolment)
         # lifecycle.mount polls for these signals and undoes everything; after it returns they have no effect
         signal.pthread_sigmask(signal.SIG_BLOCK, lifecycle.STOP_SIGNALS)

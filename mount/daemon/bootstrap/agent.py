@@ -66,6 +66,7 @@ class Agent:
         self._started_s = self._quorum_s = time.monotonic()
         self._members: list[plan.EtcdMember] = []
         self._problems: dict[str, str] = {}  # by task
+        self._is_quorum_lost = False
         self._published = ""
 
     async def run(self) -> None:
@@ -121,15 +122,21 @@ class Agent:
     # members
 
     async def _keep_membership(self, nursery: trio.Nursery) -> None:
-        is_following = False
+        is_following = has_asked = False
         while True:
             self._changed = trio.Event()
             is_settled, has_quorum, pause_s = False, False, RETRY_S
             try:
                 await self._start_etcd()
+                if not self._roster.has_quorum and has_asked:
+                    await self._membership.search()
+                has_asked = True
                 view = await self._roster.read()
                 has_quorum, self._members, self._quorum_s = True, view.members, time.monotonic()
-                self._roster.remember(view.members)
+                if self._is_quorum_lost:
+                    log.info("etcd has a quorum again")
+                    self._is_quorum_lost = False
+                    self._note("members", "")
                 if not is_following:
                     nursery.start_soon(follow, self._roster.etcd, LIVE, self._on_change)
                     is_following = True
@@ -141,6 +148,7 @@ class Agent:
                 if has_quorum:
                     log.info("will retry: %s", error)
                 elif time.monotonic() - self._quorum_s > LOST_AFTER_S:
+                    self._is_quorum_lost = True
                     self._note("members", self._quorum_advice())
                 pause_s = BUSY_ROUND_S
             except (CkptfsError, OSError) as error:
@@ -186,7 +194,9 @@ class Agent:
         if is_settled or (waited_s > ENTRY_WAIT_S if has_quorum else has_files):
             self._is_starting = False
         elif waited_s > QUORUM_WAIT_S:
-            raise CkptfsError(self._quorum_advice())
+            raise CkptfsError(
+                f"{self._quorum_advice()}; if none is left, remove {self._state.path}"
+            )
         _send(self._link, {"type": "opening" if self._is_starting else "opened"})
 
     # certificate
@@ -194,7 +204,7 @@ class Agent:
     async def _keep_certificate(self) -> None:
         while True:
             try:
-                if is_renewal_due(self._state) and not self._is_starting:
+                if is_renewal_due(self._state) and self._is_mounted():
                     await renew_certificate(self._state, known_members(self._state.tls))
                     self._server.load_certificate()
                     self._roster.load_certificate()
@@ -205,6 +215,13 @@ class Agent:
                 self._note("certificate", f"cannot renew this node's certificate: {error}")
                 await trio.sleep(RENEWAL_RETRY_S)
             await trio.sleep(ROUND_S)
+
+    def _is_mounted(self) -> bool:
+        """Returns whether the supervisor has finished its start, during which it ignores SIGHUP."""
+        with contextlib.suppress(OSError, ValueError):
+            state = json.loads(Path(self._arguments["run_dir"], "state.json").read_bytes())
+            return bool(state["supervisor_pid"] == self._arguments["supervisor_pid"])
+        return False
 
     # status
 
@@ -219,7 +236,7 @@ class Agent:
             "state_dir": str(self._state.path),
             "agent_pid": os.getpid(),
             "etcd_pid": self._etcd.pid,
-            "has_quorum": self._problems.get("members") != self._quorum_advice(),
+            "has_quorum": not self._is_quorum_lost,
             "members": [
                 {"node": member.node, "address": str(member.address), "alive": member.has_lease}
                 for member in sorted(plan.voters(self._members), key=lambda member: member.node)

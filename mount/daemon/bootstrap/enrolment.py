@@ -44,7 +44,6 @@ from replicator.transport.tls import CA, CERTIFICATE, KEY, TlsContexts
 AUTHORITY_DAYS = 36500
 RENEW_BEFORE_S = NODE_DAYS * 86400 / 2
 JOIN_S, RETRY_S = 30.0, 0.3
-REFRESH_S = 3.0
 FREE_PORTS = range(20000, 32000, PORT_COUNT)  # below those that Linux gives to connections
 SHARED = ("durable", "replicas", "lease_s")  # and the table [s3]; the rules are in etcd
 _ADDRESS_FORM = (
@@ -115,7 +114,7 @@ class Enrolment(NamedTuple):
             node, address = _node_name(loaded.settings), self._address(loaded.settings)
             write_private(self.state.tls / KEY, certificates.new_key())
             grant = trio.run(self._admission, target, node, address)
-            self.state.save(NodeConfig(node, address, grant.shared))
+            self.state.save(NodeConfig(node, address, grant.shared, contact=target))
 
     @property
     def _flag(self) -> str:
@@ -200,9 +199,7 @@ class Enrolment(NamedTuple):
                 write_private(tls / CERTIFICATE, grant.pem)
                 remember_members(tls, grant.members)
                 return grant
-        raise CkptfsError(
-            f"cannot join within {JOIN_S:.0f} s: {problem}; check the address and the firewall, or name another node"
-        )
+        raise CkptfsError(f"cannot join within {JOIN_S:.0f} s: {problem}")
 
     def _resume(self, loaded: LoadedSettings) -> None:
         state, config, settings = self.state, self.state.config(), loaded.settings
@@ -236,10 +233,11 @@ class Enrolment(NamedTuple):
                 await renew_certificate(self.state, [])
             elif target is not None:
                 await self._admission(target, config.node, config.address)
-        if target not in (None, config.address):
-            with contextlib.suppress(NoGrant, JoinRefused), trio.move_on_after(REFRESH_S):
-                grant = await _ask_renewal(self.state, [target] if target else [])
-                remember_members(self.state.tls, grant.members)
+        if target is not None:
+            # before a former member starts: with another former one, it could form a quorum of the past
+            self.state.update(contact=target)
+            members = await protocol.search_members([target], TlsContexts(self.state.tls).client)
+            remember_members(self.state.tls, members)
 
 
 def is_renewal_due(state: StateDir) -> bool:
@@ -249,7 +247,9 @@ def is_renewal_due(state: StateDir) -> bool:
 async def renew_certificate(state: StateDir, members: list[Address]) -> None:
     """Replaces the node's certificate. Without the key of the authority, it asks *members*. Raises CkptfsError."""
     if (authority := authority_of(state)) is None:
-        certificate = (await _ask_renewal(state, members)).pem
+        question = protocol.AskRenewal(_signing_request(state))
+        grant = await protocol.ask_any(members, TlsContexts(state.tls).client, question)
+        certificate = grant.pem
     else:
         config, request = state.config(), _signing_request(state)
         certificate = authority.issue(request, [config.node, config.address.host], NODE_DAYS)
@@ -282,11 +282,6 @@ def _remaining_s(state: StateDir) -> float:
 
 def _signing_request(state: StateDir) -> str:
     return certificates.signing_request((state.tls / KEY).read_text())
-
-
-async def _ask_renewal(state: StateDir, nodes: list[Address]) -> Grant:
-    question = protocol.AskRenewal(_signing_request(state))
-    return await protocol.ask_any(nodes, TlsContexts(state.tls).client, question)
 
 
 async def _pinned_authority(target: Address, token: JoinToken) -> str:

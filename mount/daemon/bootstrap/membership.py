@@ -20,13 +20,14 @@ from mount.daemon.bootstrap.etcd_process import EtcdProcess
 from mount.daemon.bootstrap.plan import EtcdMember
 from mount.daemon.bootstrap.roster import Roster, RosterView, known_members, remember_members
 from mount.daemon.bootstrap.state_dir import CA_KEY, StateDir, write_private
-from replicator.etcd import EtcdError
+from replicator.etcd import EtcdError, Unavailable
 from replicator.transport.tls import TlsContexts
 
 log = logging.getLogger("ckptfs.bootstrap")
 
 POLL_S = 0.1
 CATCH_UP_S = 120.0  # for a learner to copy the database
+MAX_SILENT_ROUNDS = 30  # of about 2 s each
 START_S = 60.0  # for a member that is alone
 
 
@@ -48,7 +49,9 @@ class OwnMembership:
         self._lease = 0
         config = state.config()
         self._node, self._address = config.node, config.address
+        self._holder = f"{config.node} {config.address}"  # of the lock
         self._is_voting = False
+        self._silent_rounds = 0
 
     def ensure_running(self) -> None:
         """Starts etcd if this node is a member, as far as it knows."""
@@ -79,14 +82,13 @@ class OwnMembership:
             await self._roster.set_token(config.first_token)
             self._state.update(first_token=None, member_id=view.members[0].id)
             return False
-        if view.changing == self._node:  # after an error, or a restart of the agent
-            await self._roster.unlock(self._node)
+        if view.changing == self._holder:  # after an error, or a restart of the agent
+            await self._roster.unlock(self._holder)
         own = self._own(view)
         self._is_voting = own is not None
         if own is not None:
             if not own.has_lease:
-                self._lease = await self._roster.local.grant(self._lease_s)
-                await self._roster.announce(own.id, self._lease)
+                await self._announce(own)
             return own.has_lease
         if self._state.etcd_data.exists():
             log.info("this node is no longer a member of etcd; deleting its copy of the database")
@@ -95,12 +97,26 @@ class OwnMembership:
         if not plan.has_vacancy(view.members, self._address):
             self._lease = 0
             return True
-        if not view.changing and await self._roster.lock(self._node, await self._own_lease()):
+        if not view.changing and await self._roster.lock(self._holder, await self._own_lease()):
             try:
                 return not await self._enter()
             finally:
-                await self._roster.unlock(self._node)
+                await self._roster.unlock(self._holder)
         return False
+
+    async def _announce(self, own: EtcdMember) -> None:
+        """Reports that the local member works. Gives it up if it hangs or crashes while the others have a quorum."""
+        try:
+            self._lease = await self._roster.local.grant(self._lease_s)
+        except Unavailable:
+            self._lease = 0
+            self._silent_rounds += 1
+            if self._silent_rounds >= MAX_SILENT_ROUNDS:
+                log.error("this node's etcd does not answer: %s", self._etcd.last_words())
+                await self._exit(own)
+            return
+        self._silent_rounds = 0
+        await self._roster.announce(own.id, self._lease)
 
     def _own(self, view: RosterView) -> EtcdMember | None:
         member_id = self._state.config().member_id if self._state.has_etcd_data() else 0
@@ -109,21 +125,23 @@ class OwnMembership:
     async def _enter(self) -> bool:
         """Becomes a voter, under the lock. Returns False if none is needed."""
         members = (await self._roster.read()).members
-        change = plan.plan_entry(members, await self._roster.probe(members), self._address)
+        answering = await self._roster.probe(members)
+        change = plan.plan_entry(members, answering, self._address)
         if not change.add:
             return False
         kept = [member for member in members if member not in change.remove]
+        kept.sort(key=lambda member: member.id not in answering)
         if not (self._state.tls / CA_KEY).exists():
             grant = await protocol.ask_any(
-                [member.address for member in sorted(kept, key=lambda one: not one.has_lease)],
+                [member.address for member in kept],
                 TlsContexts(self._state.tls).client,
                 protocol.AskAuthorityKey(),
             )
             write_private(self._state.tls / CA_KEY, grant.pem)
-        self._roster.remember(kept)
-        await self._remove(change.remove)
+        await self._remove(change.remove, kept)
         member_id, members = await self._roster.add_learner(self._address)
         self._state.update(member_id=member_id)
+        self._silent_rounds = 0
         self._etcd.start([member for member in members if member.id != member_id])
         await self._wait_for_vote(member_id)
         await self._roster.announce(member_id, self._lease)
@@ -141,25 +159,21 @@ class OwnMembership:
                 await trio.sleep(POLL_S)
         raise EtcdFailed(f"this node's etcd did not catch up: {self._etcd.last_words()}")
 
-    async def _remove(self, members: list[EtcdMember]) -> None:
+    async def _remove(self, members: list[EtcdMember], kept: list[EtcdMember]) -> None:
         for member in members:
             log.info("removing the etcd member of node %s at %s", member.node, member.address)
-            await self._roster.remove(member.id)
+            await self._roster.remove(member, through=kept[0])
+        self._roster.remember(kept)
 
     async def leave(self) -> None:
         """Removes this node's member. The last one waits for a successor while other nodes are mounted."""
         while (own := self._own(view := await self._roster.read())) is not None:
-            if view.changing == self._node:
-                await self._roster.unlock(self._node)
-            if len(plan.voters(view.members)) == 1:
-                if not await self._roster.mounted_nodes() - {self._node}:
-                    return
-            elif await self._roster.lock(self._node, await self._own_lease()):
-                try:
-                    await self._exit(own)
-                finally:
-                    await self._roster.unlock(self._node)
-                continue
+            if view.changing == self._holder:
+                await self._roster.unlock(self._holder)
+            if len(plan.voters(view.members)) > 1:
+                await self._exit(own)
+            elif not await self._roster.mounted_nodes() - {self._node}:
+                return
             await trio.sleep(POLL_S)
         await self._etcd.stop(0)
         self._state.erase_etcd_data()
@@ -167,16 +181,27 @@ class OwnMembership:
             await self._roster.etcd.revoke(self._lease)
 
     async def _exit(self, own: EtcdMember) -> None:
-        members = (await self._roster.read()).members
-        change = plan.plan_exit(members, await self._roster.probe(members), own.id)
-        if not change.remove:
+        """Removes this node's member, if the lock is free and another voter answers."""
+        if not await self._roster.lock(self._holder, await self._own_lease()):
             return
-        kept = [member for member in members if member not in change.remove]
-        with contextlib.suppress(EtcdError):
-            await self._roster.hand_over_leadership(own, kept[0])
-        self._roster.remember(kept)
-        await self._remove(change.remove)
-        await self._etcd.stop(0)
+        try:
+            members = (await self._roster.read()).members
+            answering = await self._roster.probe(members)
+            if remove := plan.plan_exit(members, answering, own.id).remove:
+                kept = [member for member in members if member not in remove]
+                if own.id in answering:
+                    with contextlib.suppress(EtcdError):
+                        await self._roster.hand_over_leadership(own, kept[0])
+                await self._remove(remove, kept)
+                await self._etcd.stop(0)
+        finally:
+            await self._roster.unlock(self._holder)
+
+    async def search(self) -> None:
+        """Asks other nodes for the current members, because those that this node knows have no quorum."""
+        tls, contact = self._state.tls, self._state.config().contact
+        nodes = [*known_members(tls), *filter(None, [contact])]
+        remember_members(tls, await protocol.search_members(nodes, TlsContexts(tls).client))
 
     async def recover(self) -> None:
         """Restarts etcd with this node as its only member, and waits until it answers."""
@@ -195,7 +220,8 @@ class OwnMembership:
 def quorum_advice(state: StateDir, mountpoint: str, command: str) -> str:
     """Returns the remedy for a lost quorum. *command* recovers it on this node."""
     members = ", ".join(address.host for address in known_members(state.tls))
-    text = f"etcd has no quorum (its members: {members}): mount them again; if most are lost for good, run"
+    text = f"etcd has no quorum (its members: {members}): mount them again; "
+    text += "if most are off for good, not just unreachable, run"
     if state.has_etcd_data():
         return f"{text}: {command}"
     return f"{text} on one that is left: ckptfs recover-quorum {mountpoint}"

@@ -8,6 +8,7 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import ssl
 from typing import Any
 
@@ -19,6 +20,7 @@ from mount.daemon.bootstrap.state_dir import Address
 
 MAX_MESSAGE_BYTES = 64 << 10
 REQUEST_S = 10.0
+SEARCH_S, MAX_SEARCHED = 5.0, 256
 NETWORK_ERRORS = (OSError, trio.BrokenResourceError, trio.TooSlowError, msgspec.DecodeError)
 
 
@@ -45,18 +47,23 @@ class AskAuthorityKey(msgspec.Struct, tag="authority_key"):
     """Asks for the CA key. Only the node that is becoming a member of etcd gets it."""
 
 
-Question = AskAuthority | AskAdmission | AskRenewal | AskAuthorityKey
+class AskMembers(msgspec.Struct, tag="members"):
+    """Asks for the members of etcd that a node has seen last."""
+
+
+Question = AskAuthority | AskAdmission | AskRenewal | AskAuthorityKey | AskMembers
 
 
 class Grant(msgspec.Struct):
     """The answer to any question.
 
-    *pem*: the certificate or key; empty if the client must ask one of *members*. *may_retry*: the *refusal* is
-    temporary.
+    *pem*: the certificate or key; empty if the client must ask one of *members*. *has_quorum*: these members
+    have just answered. *may_retry*: the *refusal* is temporary.
     """
 
     pem: str = ""
     members: list[Address] = []
+    has_quorum: bool = False
     shared: dict[str, Any] = {}
     refusal: str = ""
     may_retry: bool = False
@@ -110,11 +117,13 @@ async def ask(address: Address, context: ssl.SSLContext, question: Question) -> 
                 grant: Grant = await receive(stream, Grant)
     except (*NETWORK_ERRORS, UnicodeError) as error:
         cause = error.__cause__ or error
+        if isinstance(cause, BaseExceptionGroup):  # one error for each address of a host
+            cause = cause.exceptions[0]
         if isinstance(cause, ssl.SSLCertVerificationError):
             raise JoinRefused(
                 f"{address}: its certificate is not valid: {cause.verify_message}; check the address and the clocks"
             ) from None
-        raise NoGrant(f"{address}: {_reason(cause)}") from None
+        raise NoGrant(f"{address}: {_reason(cause)}; check the address and the firewall") from None
     if grant.refusal:
         raise (NoGrant if grant.may_retry else JoinRefused)(f"{address} refuses: {grant.refusal}")
     return grant
@@ -134,6 +143,33 @@ async def ask_any(addresses: list[Address], context: ssl.SSLContext, question: Q
         if address in addresses:
             waiting += [member for member in grant.members if member not in waiting]
     raise problem
+
+
+async def search_members(addresses: list[Address], context: ssl.SSLContext) -> list[Address]:
+    """Returns the members of etcd from the first node that has a quorum; nothing if there is none.
+
+    Each node knows the members at the time of its last unmount. So the members that they name lead to the current ones.
+    """
+    asked: set[Address] = set()
+    members: list[Address] = []
+
+    async def visit(address: Address) -> None:
+        if address in asked or len(asked) >= MAX_SEARCHED:
+            return
+        asked.add(address)
+        with contextlib.suppress(NoGrant, JoinRefused):
+            grant = await ask(address, context, AskMembers())
+            if grant.has_quorum:
+                members[:] = grant.members
+                nursery.cancel_scope.cancel()
+            for member in grant.members:
+                nursery.start_soon(visit, member)
+
+    with trio.move_on_after(SEARCH_S):
+        async with trio.open_nursery() as nursery:
+            for address in addresses:
+                nursery.start_soon(visit, address)
+    return members
 
 
 def _reason(error: BaseException) -> str:

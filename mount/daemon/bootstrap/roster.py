@@ -2,7 +2,7 @@
 
     _bootstrap/token            TokenRecord
     _bootstrap/live/ID          a member that works; bound to the lease of its agent
-    _bootstrap/live/changing    the node that may change the members; bound to its lease
+    _bootstrap/live/changing    name and address of the node that may change the members; bound to its lease
 
 Invariants:
 - The list of members is read after a linearizable read, so it has every committed change.
@@ -63,23 +63,31 @@ class Roster:
         self._own = own
         self.etcd = Etcd([own.endpoint], certificates=tls)
         self.local = self._client_of(own)
+        self.has_quorum = False  # at the last `read`
 
     def load_certificate(self) -> None:
         self.etcd.load_certificate()
         self.local.load_certificate()
 
     async def read(self) -> RosterView:
-        found, _ = await self.etcd.get_range(*below(LIVE))
+        """Reads the members, and tells the clients on this node where the voters are."""
+        try:
+            found, _ = await self.etcd.get_range(*below(LIVE))
+            answer = await self.etcd.manage("/cluster/member/list", {})
+        except EtcdError:
+            self.has_quorum = False
+            raise
         values = {kv.key: kv.value or b"" for kv in found}
-        answer = await self.etcd.manage("/cluster/member/list", {})
         members = [
             _member(member, has_lease=_live_key(int(member["ID"])) in values)
             for member in answer["members"]
         ]
+        self.remember(members)
+        self.has_quorum = True
         return RosterView(members, values.get(_CHANGING, b"").decode(errors="replace"))
 
     def remember(self, members: Sequence[EtcdMember]) -> None:
-        """Tells the clients on this node where the voters are. They prefer the local one."""
+        """Writes the file of endpoints. Clients prefer the first, so that is the local member."""
         addresses = [member.address for member in voters(members)]
         remember_members(self._tls, sorted(addresses, key=lambda address: address != self._own))
 
@@ -124,8 +132,10 @@ class Roster:
         """Gives a learner its vote. etcd refuses until the learner has caught up."""
         await self.etcd.manage("/cluster/member/promote", {"ID": str(member_id)})
 
-    async def remove(self, member_id: int) -> None:
-        await self.etcd.manage("/cluster/member/remove", {"ID": str(member_id)})
+    async def remove(self, member: EtcdMember, *, through: EtcdMember) -> None:
+        """Removes a member. It exits at once, so another one must get the request."""
+        client = self._client_of(through.address)
+        await client.manage("/cluster/member/remove", {"ID": str(member.id)})
 
     async def hand_over_leadership(self, own: EtcdMember, successor: EtcdMember) -> None:
         """Spares the cluster an election if *own* is its leader."""

@@ -107,7 +107,10 @@ class JoinServer:
                 return Grant(refusal="this request needs the certificate of a node")
             if isinstance(question, AskRenewal):
                 return self._issue(question.signing_request, names)
-            if (await self._roster.read()).changing != names[0]:
+            if isinstance(question, protocol.AskMembers):
+                members = known_members(self._state.tls)
+                return Grant(members=members, has_quorum=self._roster.has_quorum)
+            if (await self._roster.read()).changing.partition(" ")[0] != names[0]:
                 return Grant(refusal="only a new member of etcd gets the key of the authority")
             authority = authority_of(self._state)
             return Grant("" if authority is None else authority.key)
@@ -136,6 +139,11 @@ class JoinServer:
             ipaddress.ip_address(question.host)
         except ValueError:
             return Grant(refusal="the address of a node must be an IP address")
+        if question.node in await self._roster.mounted_nodes():  # or has just died
+            text = (
+                f"the cluster already has a node {question.node}; choose another name with --node"
+            )
+            return Grant(refusal=text, may_retry=True)
         grant = self._issue(question.signing_request, [question.node, question.host])
         if grant.pem:
             log.info("admitted node %s at %s", question.node, question.host)
@@ -144,7 +152,7 @@ class JoinServer:
     def _issue(self, signing_request: str, names: list[str]) -> Grant:
         authority = authority_of(self._state)
         pem = "" if authority is None else authority.issue(signing_request, names, NODE_DAYS)
-        return Grant(pem, known_members(self._state.tls), self._state.config().shared)
+        return Grant(pem, known_members(self._state.tls), shared=self._state.config().shared)
 
 
 def _names_in(certificate: Any) -> list[str]:

@@ -75,7 +75,8 @@ class NodeConfig(msgspec.Struct, frozen=True):
     """The contents of node.json.
 
     *shared*: the settings that this node got from the cluster, and gives to nodes that join. *member_id*: of its etcd
-    member; 0: none. *first_token*: set on the first node, until etcd has started and stored it.
+    member; 0: none. *first_token*: set on the first node, until etcd has started and stored it. *contact*: the
+    address of --join.
     """
 
     node: str
@@ -83,6 +84,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
     shared: dict[str, Any]
     member_id: int = 0
     first_token: TokenRecord | None = None
+    contact: Address | None = None
 
 
 class StateDir:

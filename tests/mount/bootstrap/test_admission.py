@@ -46,7 +46,7 @@ def test_only_the_current_token_admits_a_node(node, tmp_path):
 
     second, foreign = tmp_path / "second", tmp_path / "foreign"
     printed = a.mount.cli("token", str(a.path), "--token-file", str(second)).stdout
-    assert f"--join {a.answer['join']} --token-file {second}" in printed
+    assert f"--join {a.answer['join']} --token-file second" in printed
     assert "wrong, or was replaced" in b.join(a, first, status=1)["error"]
     token = JoinToken.read(second)
     foreign.write_text(JoinToken("0" * 64, token.secret).text())
