@@ -59,3 +59,7 @@ fi
 ckptfs=$daemon_venv/bin/ckptfs
 # shellcheck disable=SC2034
 trainer=$train_venv/bin/python
+
+# Print the address for --join, and the process ids, of the node that is mounted at $1.
+address_of() { "$ckptfs" status "$1" --json | sed -n 's/.*"join": *"\([^"]*\)".*/\1/p'; }
+daemons_of() { "$ckptfs" status "$1" --json | sed -n 's/.*"\(supervisor\|worker\|agent\|etcd\)_pid": *\([0-9]*\).*/\2/p'; }

@@ -3,7 +3,7 @@
 #
 #     sudo examples/quickstart.sh [MOUNTPOINT]
 #
-# Installs missing packages. Starts its own etcd and three nodes on this machine, with a directory as the object store.
+# Installs missing packages. Starts three nodes on this machine, with a directory as the object store.
 # The job's node is mounted at MOUNTPOINT (default: a temporary directory below /mnt). Fails unless the job ends with
 # the same loss as an undisturbed run. Always stops and removes everything at the end, also after an error.
 #
@@ -14,7 +14,7 @@ set -euo pipefail
 
 # shellcheck source=environment.sh
 source "$(dirname "${BASH_SOURCE[0]}")/environment.sh"
-install_packages etcd-server etcd-client openssl
+install_packages etcd-server
 size=${QUICKSTART_SIZE:-512MiB}
 export CKPTFS_LEASE_S=${CKPTFS_LEASE_S:-3} # a dead node is noticed sooner than by default
 
@@ -22,7 +22,6 @@ mkdir -p /mnt
 base=$(mktemp -d /mnt/ckptfs-quickstart-XXXXXX)
 mountpoint=$(realpath -m "${1:-$base/ckpt}")
 made=
-etcd_pid=
 job_pid=
 
 stop() {
@@ -34,7 +33,6 @@ clean_up() {
     local status=$? name
     [[ -z $job_pid ]] || stop "$job_pid"
     for name in a b c d; do discard_node "$name" || true; done
-    [[ -z $etcd_pid ]] || stop "$etcd_pid"
     [[ -z $made ]] || rmdir "$made" || status=1
     rm -rf --one-file-system "$base" || status=1
     exit "$status"
@@ -45,38 +43,17 @@ trap 'exit 143' TERM HUP
 [[ -d $mountpoint ]] || made=$mountpoint
 mkdir -p "$mountpoint" "$base"/{b,c,store}
 
-# --- etcd and three nodes ----------------------------------------------------------------------------------------
+# --- Three nodes -------------------------------------------------------------------------------------------------
 
-free_port() {
-    "$daemon_venv/bin/python" -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])'
-}
-address=127.0.0.1:$(free_port)
-peer_url=https://127.0.0.1:$(free_port)
-tls=$base/certs/127.0.0.1
-
-say "starting etcd and the nodes a, b and c"
-"$ckptfs" certs "$base/certs" --node a --node b --node c --node d --node 127.0.0.1 >/dev/null
-etcd --data-dir "$base/etcd" --log-level error \
-    --listen-client-urls "https://$address" --advertise-client-urls "https://$address" \
-    --client-cert-auth --trusted-ca-file "$tls/ca.pem" --cert-file "$tls/node.pem" --key-file "$tls/node.key" \
-    --listen-peer-urls "$peer_url" --initial-advertise-peer-urls "$peer_url" --initial-cluster "default=$peer_url" \
-    --peer-client-cert-auth --peer-trusted-ca-file "$tls/ca.pem" \
-    --peer-cert-file "$tls/node.pem" --peer-key-file "$tls/node.key" >"$base/etcd.log" 2>&1 &
-etcd_pid=$!
-for _ in {1..100}; do
-    if ETCDCTL_API=3 etcdctl --endpoints "https://$address" --cacert "$tls/ca.pem" \
-        --cert "$tls/node.pem" --key "$tls/node.key" endpoint health >/dev/null 2>&1; then break; fi
-    kill -0 "$etcd_pid" 2>/dev/null || die "etcd did not start: $(tail -n 3 "$base/etcd.log")"
-    sleep 0.1
-done
-
+# On machines of their own, nodes need only --new-cluster or --join, and --token-file.
 mount_node() {
-    "$ckptfs" mount "$2" --size "$size" --name "quickstart-$$-$1" --durable "file://$base/store" \
-        --cluster "etcds://$address/quickstart" --node "$1" --domain "rack=r-$1" --tls "$base/certs/$1"
+    "$ckptfs" mount "${@:2}" --token-file "$base/token" --size "$size" --name "quickstart-$$-$1" \
+        --node "$1" --domain "rack=r-$1" --state-dir "$base/state-$1" --listen 127.0.0.1 --port 0
 }
-mount_node a "$mountpoint"
-mount_node b "$base/b"
-mount_node c "$base/c"
+say "node a creates the cluster, and b and c join it"
+mount_node a "$mountpoint" --new-cluster --durable "file://$base/store"
+mount_node b "$base/b" --join "$(address_of "$mountpoint")"
+mount_node c "$base/c" --join "$(address_of "$mountpoint")"
 
 # --- Train, and lose the node ------------------------------------------------------------------------------------
 
@@ -94,7 +71,7 @@ say "training on node a, until a first checkpoint is safe"
 "$ckptfs" ls "$run"
 
 say "training on"
-daemons=$("$ckptfs" status "$mountpoint" --json | sed -n 's/.*"\(supervisor\|worker\)_pid": *\([0-9]*\).*/\2/p')
+daemons=$(daemons_of "$mountpoint")
 "${train[@]}" "$run" &
 job_pid=$!
 # Freezes the job while it has the file of step 40 or a later one open.
@@ -134,7 +111,7 @@ discard_node a || die "cannot free the memory of node a"
 # --- Resume ------------------------------------------------------------------------------------------------------
 
 say "the new node d takes its place, and the cluster recovers"
-mount_node d "$mountpoint"
+mount_node d "$mountpoint" --join "$(address_of "$base/b")"
 for _ in {1..300}; do
     members=$("$ckptfs" nodes "$mountpoint")
     if ! grep -q '^ *a ' <<<"$members"; then break; fi

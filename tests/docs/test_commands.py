@@ -146,6 +146,9 @@ class Reader:
         shim.mkdir()
         # a mount is named after its path, which is too long here for the address of a socket
         named = 'if [ "$1" = mount ]; then set -- "$@" --name "$(basename "$2")"; fi'
+        # other tests run at the same time, and nothing may listen outside of this machine
+        own = f'--port 0 --listen 127.0.0.1 --state-dir "{base}/state/$(basename "$2")"'
+        named += f'\ncase " $* " in *" --new-cluster "* | *" --join "*) set -- "$@" {own};; esac'
         shell_commands.write_ckptfs(shim / "ckptfs", named)
         shell_commands.write_python(shim / "python")
         self.env = (

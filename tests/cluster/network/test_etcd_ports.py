@@ -22,7 +22,7 @@ def etcd_commands(path):
 def test_every_documented_etcd_protects_its_peer_port():
     pages = [*REPO_ROOT.glob("docs/*.md"), *REPO_ROOT.glob("examples/**/*.sh")]
     commands = [command for page in pages for command in etcd_commands(page)]
-    assert len(commands) >= 3
+    assert commands
     for command in commands:
         assert "--peer-client-cert-auth" in command and "--listen-peer-urls" in command
         assert "http://" not in command
@@ -42,7 +42,7 @@ def test_doctor_names_exactly_the_open_ports(tmp_path, pattern, replacement, ope
     make_authority(tmp_path / "certs", 1)
     certificates = make_node(tmp_path / "certs", "127.0.0.1", 1)
     ports = dict(zip(("2379", "2380"), map(str, free_ports(2)), strict=True))
-    (command,) = etcd_commands(REPO_ROOT / "docs/getting-started.md")
+    (command,) = etcd_commands(REPO_ROOT / "docs/security.md")
     command = re.sub(r"etcd-1|0\.0\.0\.0", "127.0.0.1", re.sub(pattern, replacement, command))
     command = re.sub("2379|2380", lambda port: ports[port[0]], command)
     url = f"etcds://127.0.0.1:{ports['2379']}"
