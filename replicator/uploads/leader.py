@@ -38,6 +38,7 @@ from replicator.schema import (
     decode,
     unsure_key,
 )
+from replicator.uploads.group_commit import Changes, GroupCommit
 from replicator.uploads.upload_requests import UploadRequests
 
 log = logging.getLogger("ckptfs.upload")
@@ -86,6 +87,7 @@ class Leader:
         self._publisher = publisher
         self.requests = UploadRequests(etcd, self._me, publisher)
         self._view = view
+        self._announcements = GroupCommit(self)
         self._lease_s = lease_s
         self._writer: bytes | None = None  # the publishing node, as far as known
         self._lease = 0  # the lease with which this node was last elected
@@ -306,13 +308,13 @@ class Leader:
         if now is not None and now.ino:
             changes[self._records.key_of(now)] = self._records.encode(now)
         if changes:
-            await self._write(changes)
+            await self._announcements.write(changes)
 
     async def record_intent(self, unit: str, keys: list[str]) -> None:
         """Writes to etcd which objects of a unit are about to change. No *keys*: the changes are complete."""
-        await self._write({unsure_key(unit): msgspec.json.encode(keys) if keys else None})
+        await self.write_keys({unsure_key(unit): msgspec.json.encode(keys) if keys else None})
 
-    async def _write(self, changes: dict[bytes, bytes | None]) -> None:
+    async def write_keys(self, changes: Changes) -> None:
         """Writes or deletes (None) keys as the publishing node, and retries until etcd answers."""
         while True:
             txn = Txn().require_value(WRITER_KEY, self._me)
