@@ -17,6 +17,7 @@ from mount.cli.bench.file_io import touch_memory
 from mount.cli.bench.report import BenchReport, Row
 from mount.cli.bench.targets import describe_machine
 from mount.cli.output import json_option
+from tests.benchmarks.race.distant_store import BYTES_PER_S, DELAY_S
 from tests.benchmarks.race.lab import LIMIT_S, Lab
 from tests.benchmarks.race.measures import (
     DURABLE,
@@ -35,6 +36,7 @@ from tests.benchmarks.race.systems import SYSTEMS
 from tests.support import harness
 
 POLL_S = 0.03
+DISTANCE = f"{DELAY_S * 1e3:.0f} ms and {BYTES_PER_S / 1e6:.0f} MB/s for each request to the store"
 
 
 class Race:
@@ -124,7 +126,7 @@ def measure(names, rounds, mib, files, is_distant, progress):
 @click.option("--mib", default=256, show_default=True, help="size of the checkpoint")
 @click.option("--files", default=500, show_default=True, help="number of small files, of 16 KiB")
 @click.option("--rounds", default=3, show_default=True)
-@click.option("--distant", is_flag=True, help="simulate 20 ms and 90 MB/s for each request")
+@click.option("--distant", is_flag=True, help=f"simulate {DISTANCE}")
 @click.option("--only", multiple=True, type=click.Choice(list(SYSTEMS)))
 @json_option
 def main(as_json, mib, files, rounds, distant, only):
@@ -132,6 +134,13 @@ def main(as_json, mib, files, rounds, distant, only):
     names = [name for name in wanted if all(map(shutil.which, SYSTEMS[name].programs))]
     notes = [f"{name} is not installed" for name in wanted if name not in names]
     notes += [f"{name} is {SYSTEMS[name].version()}" for name in names if name in RIVALS]
+    notes += [
+        f"{name} is left out for small files"
+        for name in names
+        if not SYSTEMS[name].saves_small_files
+    ]
+    if distant:
+        notes.append(f"the distance is simulated: {DISTANCE}")
 
     def run(progress):
         rows = measure(names, rounds, mib, files, distant, progress)
