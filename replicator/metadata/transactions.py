@@ -174,6 +174,10 @@ class Transactions:
             found += self._found(part, result)
         return found
 
+    async def count(self, head: bytes) -> int:
+        """Returns how many keys begin with *head*, without reading them. Raises EtcdError."""
+        return (await self._etcd.txn(Txn().get(*below(head), count_only=True))).counts[0]
+
     async def read_changed(
         self, head: bytes, after_revision: int, limit: int
     ) -> tuple[list[Found], int, int]:

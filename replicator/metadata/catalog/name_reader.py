@@ -245,6 +245,8 @@ class NameReader:
         if self._is_recent(self._listed_s, directory):
             return
         head, before = names_head(directory), self._cache.listed_revision(directory) or 0
+        if not before and await self._transactions.count(head) > MAX_KEPT_NAMES:
+            return
         found, count, revision = await self._transactions.read_changed(head, before, MAX_KEPT_NAMES)
         if count > MAX_KEPT_NAMES:
             with self._index.transaction():

@@ -6,6 +6,7 @@ import os
 import stat
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from unittest import mock
 
 import trio
 import trio.testing
@@ -167,6 +168,9 @@ def test_listings_of_directories_in_use_are_kept_up_to_date(tmp_path: Path) -> N
         await trio.sleep(2)
         await two.catalog.refresh_listing(directory)
         assert not two.metadata.cache.is_listed(directory)  # too many names to keep all of them
+        with mock.patch.object(two.metadata.transactions, "read_changed") as read_changed:
+            await two.catalog.refresh_listing(directory)
+        read_changed.assert_not_called()  # else each node would read and discard them every minute
 
     in_cluster(tmp_path, scenario)
 
