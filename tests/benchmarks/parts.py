@@ -106,7 +106,9 @@ PARTS = {
     ),
     "repair": Part("python -m tests.benchmarks.repair --seeds 3", "--seeds 1"),
     "thousand_nodes": Part(
-        "python -m tests.benchmarks.thousand_nodes --nodes 999 --files 8", "--nodes 5", limit_s=400
+        "python -m tests.benchmarks.thousand_nodes --nodes 1000 --files 800,8000",
+        "--nodes 5 --files 5,20",
+        limit_s=600,
     ),
 }
 

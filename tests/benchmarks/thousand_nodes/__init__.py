@@ -1,0 +1,1 @@
+"""The scale test: one real node publishes for a thousand simulated ones."""

@@ -1,0 +1,240 @@
+"""Simulated nodes of a real cluster, all in one process.
+
+Each has the product's metadata code and placement, a lease, the watches of a real node, and a port from which other
+nodes read its files. It has no mount and copies no bytes: it confirms replicas and held versions when it hears of them.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import tempfile
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from unittest import mock
+
+import msgspec
+import trio
+
+import mount
+from fs.checkpoints.keeping.records import pack
+from fs.policy.keeping.keeper import NOTES
+from fs.storage.files.checksums import hash_file
+from fs.threads import for_each
+from mount.system.run_dir import loopback_secret
+from replicator.checkpoints import keys
+from replicator.etcd import Etcd, Kv, Txn, below
+from replicator.membership import RENEWALS_PER_LEASE
+from replicator.metadata import records
+from replicator.metadata.cluster_metadata import ClusterMetadata
+from replicator.replication.copier import NOTES_PER_TXN
+from replicator.replication.peer_server import BROKEN
+from replicator.replication.placement import ReplicaSet
+from replicator.schema import NODES, RULES_KEY, WRITER_KEY, NodeRecord, encode, node_key, prefix_of
+from replicator.transport import messages
+from replicator.transport.link import Link
+from replicator.transport.loopback import LoopbackSecret
+from tests.support.nodes.etcd_model import EtcdModel
+from tests.support.nodes.offline_nodes import Node
+
+CONTENTS = b"\xff" * (16 << 10)  # of every file
+LEASE_S = 240  # so that one process can renew all leases
+AT_ONCE = 8  # nodes that join or save
+HOST = "127.0.0.1"
+
+
+async def _keep_no_listings(metadata: ClusterMetadata) -> None:
+    """Replaces the listings that a node keeps for outages of etcd: one process cannot store those of all nodes."""
+
+
+class SimulatedCluster:
+    """The simulated nodes of the cluster *name*. `client` counts their requests, except renewals of leases."""
+
+    def __init__(self, endpoint: tuple[str, int], name: str, directory: Path) -> None:
+        self.name = name
+        self.endpoint = endpoint
+        self.directory = directory
+        self.prefix = prefix_of(name)
+        self.client = Etcd([endpoint], self.prefix, give_up_s=60)
+        self.leases = Etcd([endpoint], self.prefix, give_up_s=60)
+        self.secret = LoopbackSecret.from_file(loopback_secret())
+        self.nodes: dict[str, SimulatedNode] = {}
+        self.replica_set = ReplicaSet({})
+        self.watches = self.watched_bytes = self.copies = 0
+        self.uploaded: set[bytes] = set()  # as the writers' watches have reported
+        with tempfile.TemporaryFile() as file:
+            file.write(CONTENTS)
+            file.flush()
+            digests, _ = hash_file(file.fileno(), len(CONTENTS))
+        self.description = messages.Description(digests.size, digests.block_bytes, digests.blocks)
+
+    async def start(self, nursery: trio.Nursery, count: int) -> None:
+        """Lets all nodes join, and then starts their watches."""
+        for number in range(count):
+            node = SimulatedNode(self, number)
+            await node.begin()
+            await nursery.start(node.serve)
+            self.nodes[node.name] = node
+        self.place_on_members()
+        _, revision = await self.client.get(NODES)
+        await for_each(self.nodes.values(), lambda node: node.start_watches(revision), 4 * AT_ONCE)
+
+    def place_on_members(self) -> None:
+        self.replica_set = ReplicaSet({name: node.record for name, node in self.nodes.items()})
+
+    async def save(self, directory: str, files: int) -> None:
+        """Saves *files* files, as evenly as possible on all nodes."""
+        limiter, nodes = trio.CapacityLimiter(AT_ONCE), list(self.nodes.values())
+
+        async def save_on(place: int) -> None:
+            async with limiter:
+                for rank in range(place, files, len(nodes)):
+                    await nodes[place].save(f"{directory}/rank_{rank}.pt")
+
+        async with trio.open_nursery() as nursery:
+            for place in range(min(files, len(nodes))):
+                nursery.start_soon(save_on, place)
+
+
+class SimulatedNode(Node):
+    """One node of *cluster*."""
+
+    def __init__(self, cluster: SimulatedCluster, number: int) -> None:
+        super().__init__(cluster.directory / f"{number}", EtcdModel(), f"n{number:04}", [], number)
+        self._cluster = cluster
+        self._serving = trio.CancelScope()
+
+    @property
+    def etcd(self) -> Etcd:
+        return self._cluster.client
+
+    async def serve(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Is a member of the cluster until `die`."""
+        leases = self._cluster.leases
+        async with trio.open_nursery() as self._tasks:
+            with mock.patch.object(ClusterMetadata, "_refresh_listings", _keep_no_listings):
+                await self._tasks.start(self.run)
+            port = await self._tasks.start(self._listen)
+            self.record = NodeRecord(
+                f"{HOST}:{port}", self.name, arena_bytes=1 << 40, arena=self.number,
+                release=mount.VERSION,
+            )  # fmt: skip
+            self._lease = await leases.grant(LEASE_S)
+            await leases.txn(Txn().put(node_key(self.name), encode(self.record), self._lease))
+            task_status.started()
+            while True:
+                await trio.sleep(LEASE_S / RENEWALS_PER_LEASE)
+                assert await leases.keep_alive(self._lease), f"the lease of {self.name} has ended"
+
+    async def save(self, path: str) -> None:
+        placement = self._cluster.replica_set.of(self.name, [self.name], 1)
+        self.holders = tuple(self._cluster.nodes[name].number for name in placement.holders)
+        await self.write_file(path, CONTENTS)
+
+    async def die_in_save(self, path: str) -> None:
+        """Saves a file that no other node gets, and ends the lease."""
+        self._serving.cancel()
+        self.holders = (self.number,)
+        await self.write_file(path, CONTENTS)
+        self._tasks.cancel_scope.cancel()
+        await self._cluster.leases.revoke(self._lease)
+        del self._cluster.nodes[self.name]
+        self._cluster.place_on_members()
+
+    # other nodes
+
+    async def _listen(self, task_status: trio.TaskStatus[int]) -> None:
+        (listener,) = await trio.open_tcp_listeners(0, host=HOST)
+        task_status.started(listener.socket.getsockname()[1])
+        with self._serving:
+            await trio.serve_listeners(self._answer, [listener])
+
+    async def _answer(self, stream: trio.SocketStream) -> None:
+        cluster = self._cluster
+        hello = messages.Hello(messages.VERSION, cluster.name, self.name)
+        with contextlib.suppress(*BROKEN):
+            link = await Link.accept(cluster.secret, hello, stream)
+            while True:
+                request = await link.receive()
+                if isinstance(request, messages.Describe):
+                    await link.send(cluster.description)
+                elif isinstance(request, messages.Fetch):
+                    data = CONTENTS[request.offset : request.offset + request.size_bytes]
+                    await link.send(messages.Chunk(len(data)), data)
+                else:
+                    await link.send(messages.Refusal("not simulated", retry=False))
+
+    # watches
+
+    async def start_watches(self, revision: int) -> None:
+        for head, on_change in (
+            (records.inbox_key(self.number), self._on_notes),
+            (keys.arena_key(keys.HOLD, self.number), self._on_orders),
+            (records.object_key(self.number), self._on_objects),
+            (NODES, None),
+            (WRITER_KEY, None),
+            (RULES_KEY, None),
+            (keys.record_key(NOTES), None),
+        ):
+            await self._tasks.start(partial(self._watch, head, revision, on_change))
+
+    async def _watch(
+        self,
+        head: bytes,
+        revision: int,
+        on_change: Callable[[list[Kv]], Awaitable[None]] | None,
+        task_status: trio.TaskStatus[None],
+    ) -> None:
+        """Watches on a connection of its own, like replicator.etcd, but without a thread."""
+        cluster = self._cluster
+        start, end = below(cluster.prefix + head)
+        wanted = {"key": start, "range_end": end, "start_revision": str(revision + 1)}
+        body = msgspec.json.encode({"create_request": wanted})
+        async with await trio.open_tcp_stream(*cluster.endpoint) as stream:
+            # the answer to HTTP/1.0 has no chunks: after the header, each line is one message
+            head = b"POST /v3/watch HTTP/1.0\r\nContent-Length: %d\r\n\r\n" % len(body)
+            await stream.send_all(head + body)
+            received = b""
+            async for data in stream:
+                cluster.watched_bytes += len(data)
+                *lines, received = (received + data).split(b"\n")
+                kvs = []
+                for line in filter(lambda line: line.startswith(b"{"), lines):
+                    result = msgspec.json.decode(line)["result"]
+                    assert not result.get("canceled"), result
+                    if result.get("created"):
+                        cluster.watches += 1
+                        task_status.started()
+                    kvs += map(self._kv, result.get("events", []))
+                if kvs and on_change is not None:
+                    await on_change(kvs)
+        raise EOFError("etcd has closed a watch")
+
+    def _kv(self, event: dict) -> Kv:
+        key, value = (base64.b64decode(event["kv"].get(field, "")) for field in ("key", "value"))
+        key, revision = key.removeprefix(self._cluster.prefix), int(event["kv"]["mod_revision"])
+        return Kv(key, None if event.get("type") == "DELETE" else value, revision)
+
+    async def _on_notes(self, kvs: list[Kv]) -> None:
+        notes = [kv for kv in {kv.key: kv for kv in kvs}.values() if kv.value is not None]
+        for start in range(0, len(notes), NOTES_PER_TXN):
+            txn, copies = Txn(), 0
+            for kv in notes[start : start + NOTES_PER_TXN]:
+                record = records.decode(kv.key, kv.value)
+                txn.require_revision(kv.key, kv.revision).delete(kv.key)
+                if record.links and self.number in record.holders:
+                    txn.put(records.copy_key(record.ino, self.number), encode(record.version))
+                    copies += 1
+            await self.etcd.txn(txn)
+            self._cluster.copies += copies
+
+    async def _on_orders(self, kvs: list[Kv]) -> None:
+        for kv in {kv.key: kv for kv in kvs}.values():
+            if holds := keys.value_of(list[keys.Hold], kv):
+                answer = keys.arena_key(keys.HELD, *keys.parse_arena_key(kv.key))
+                report = pack(keys.HoldReport(frozenset(hold.id for hold in holds)))
+                await self.etcd.txn(Txn().require_present(kv.key).put(answer, report))
+
+    async def _on_objects(self, kvs: list[Kv]) -> None:
+        self._cluster.uploaded.update(kv.key for kv in kvs if kv.value is not None)
