@@ -1,0 +1,36 @@
+"""A node with movers and a node of the previous release copy large files from each other over TLS."""
+
+from __future__ import annotations
+
+import random
+import re
+
+from mount.cli.cluster import make_authority, make_node
+from replicator.transport.moved.streams import START_BYTES
+from tests.cluster.network.test_movers import movers_of
+from tests.support.harness import wait_until
+from tests.upgrade.test_restart import install, pytest_generate_tests  # noqa: F401
+
+
+def test_previous_release_serves_and_reads_a_node_with_movers(site, tmp_path, previous):
+    make_authority(tmp_path / "certs", 1)
+
+    def mount(name):
+        certificates = str(make_node(tmp_path / "certs", name, 1))
+        cluster = f"{site.etcd.url}/{site.name}"
+        site.node(name).mount(
+            extra_args=["--cluster", cluster, "--node", name, "--tls", certificates]
+        )
+        return site.node(name)
+
+    new = mount("new")
+    site.command = install(tmp_path / "code", previous)
+    old = mount("old")
+    content = random.Random(1).randbytes(START_BYTES + 1)
+    for name, writer, reader in (("one", old, new), ("two", old, new), ("three", new, old)):
+        (writer.path / name).write_bytes(content)
+        if name == "one":
+            wait_until(lambda: movers_of(new), 60, "a mover")
+        writer.run("wait", "--until", "replicated", path=name)
+        assert (reader.path / name).read_bytes() == content
+    assert not re.search("refused a connection|invalid message|unexpected request", old.log())
