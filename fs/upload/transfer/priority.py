@@ -14,7 +14,7 @@ from collections.abc import Iterator
 
 import trio
 
-PAUSE_S = 2.0
+PAUSE_S = 5.0
 STALL_S = 0.5  # without the start or the end of any transfer
 GAP_S = 0.05  # between two requests of one node
 POLL_S = 0.02

@@ -43,7 +43,7 @@ def test_uploads_begin_when_the_replica_is_sent() -> None:
 
 
 def test_uploads_get_half_of_the_time_beside_endless_copies() -> None:
-    starts_s = starts_of_parts(0.1, 1000, 20 * PAUSE_S)
+    starts_s = starts_of_parts(0.1, 10_000, 20 * PAUSE_S)
     assert len(starts_s) * 0.1 == pytest.approx(10 * PAUSE_S, rel=0.05)
 
 
