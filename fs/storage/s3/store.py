@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import Any
@@ -190,10 +191,15 @@ class S3Store(S3Listing):
 
     def read_into(self, key: str, offset: int, buffer: memoryview, etag: str | None) -> None:
         view = buffer.cast("B")
-        if not len(view):
-            return
+        if len(view):
+            self.read_range(key, offset, len(view), etag, [view])
+
+    def read_range(
+        self, key: str, offset: int, size_bytes: int, etag: str | None, views: Iterable[memoryview]
+    ) -> None:
+        """Like `read_into`, but fills one view after the other. Together they have *size_bytes*, above 0."""
         parameters: dict[str, Any] = {} if etag is None else {"IfMatch": f'"{etag}"'}
-        wanted = f"bytes={offset}-{offset + len(view) - 1}"
+        wanted = f"bytes={offset}-{offset + size_bytes - 1}"
         answer = self._client.call("get_object", key, Range=wanted, **parameters)
         with closing(answer["Body"]):
             found = etag_text(answer.get("ETag", ""))
@@ -202,12 +208,13 @@ class S3Store(S3Listing):
                     f"reading {self.url(key)}: the object was replaced: its ETag is {found or 'missing'}, not {etag}"
                 )
             start, length = content_range(answer.get("ContentRange"), answer.get("ContentLength"))
-            if (start, length) != (offset, len(view)):
+            if (start, length) != (offset, size_bytes):
                 raise TransferDamaged(
-                    f"reading {self.url(key)}: requested {len(view)} bytes from {offset},"
+                    f"reading {self.url(key)}: requested {size_bytes} bytes from {offset},"
                     f" received {length} from {start}"
                 )
-            self._client.receive(key, answer["Body"], view)
+            for view in views:
+                self._client.receive(key, answer["Body"], view)
 
     def _etag(self, key: str, answer: Any) -> str:
         etag = etag_text(answer.get("ETag", ""))

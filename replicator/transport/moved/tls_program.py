@@ -18,7 +18,7 @@ import time
 
 import msgspec
 
-from fs.storage.files.movers.buffers import map_view
+from fs.storage.files.movers.buffers import map_windows
 from fs.storage.files.movers.channel import MoverMessage, execute_orders
 from fs.storage.files.syscalls import memfd_create
 from replicator.transport.tls import BULK_NAME, make_context, names_of
@@ -124,8 +124,7 @@ class _Connection:
             if isinstance(order, SendRange):
                 return BytesMoved(self._send_range(fd, order.offset, order.size_bytes))
             if isinstance(order, FillBuffer):
-                view = map_view(fd, order.offset, order.size_bytes)
-                return BytesMoved(self._receive_into(view, time.monotonic() + REPORT_S))
+                return BytesMoved(self._fill_buffer(fd, order.offset, order.size_bytes))
             if isinstance(order, ReceiveBytes):
                 view = memoryview(bytearray(order.max_bytes))
                 return BytesReceived(bytes(view[: self._receive_into(view, 0)]))
@@ -160,6 +159,14 @@ class _Connection:
             sent += self._tls.write(piece[:count])
             self._flush()
         return sent
+
+    def _fill_buffer(self, fd: int, offset: int, size_bytes: int) -> int:
+        filled, until_s = 0, time.monotonic() + REPORT_S
+        for window in map_windows(fd, offset, size_bytes):
+            filled += self._receive_into(window, until_s)
+            if time.monotonic() >= until_s:  # always so if the window is not full
+                break
+        return filled
 
     def _receive_into(self, view: memoryview, until_s: float) -> int:
         """Receives at least one byte, and more until *view* is full or the time is over."""

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from fs.storage.files.movers import pool as pool_module
-from fs.storage.files.movers.buffers import is_movable, map_view, new_buffer, place_of
+from fs.storage.files.movers.buffers import is_movable, map_windows, new_buffer, place_of
 from fs.storage.files.movers.pool import MoverKind, MoverPool
 from mount.cli.cluster import make_authority, make_node
 from replicator.transport.moved.streams import tls_movers
@@ -95,7 +95,8 @@ def test_mover_of_another_version_is_reported_and_not_used(
 def test_view_of_a_buffer_can_be_mapped_again() -> None:
     buffer = new_buffer(2 << 20)
     view = memoryview(buffer)[5000:]
-    map_view(*place_of(view), 3)[:] = b"abc"
-    assert buffer[4999:5004] == b"\0abc\0"
+    for window in map_windows(*place_of(view), 1 << 20):
+        window[:] = b"x" * len(window)
+    assert buffer[:] == bytes(5000) + b"x" * (1 << 20) + bytes((1 << 20) - 5000)
     assert is_movable(view) and not is_movable(view[:100])
     assert not is_movable(memoryview(bytearray(2 << 20)))

@@ -10,11 +10,13 @@ import ctypes
 import mmap
 import os
 import weakref
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from fs.storage.files.syscalls import memfd_create
 
 MIN_MOVED_BYTES = 1 << 20  # an order for less saves the worker nothing
+WINDOW_BYTES = 1 << 20  # mapped at a time, so that a mover stays small
 
 
 class SharedBuffer(mmap.mmap):
@@ -63,11 +65,12 @@ def is_movable(view: memoryview) -> bool:
     return len(view) >= MIN_MOVED_BYTES and isinstance(view.obj, SharedBuffer)
 
 
-def map_view(fd: int, offset: int, size_bytes: int) -> memoryview:
-    """Maps a part of another process's SharedBuffer until the result is deleted."""
-    skipped = offset % mmap.PAGESIZE
-    flags = mmap.MAP_SHARED | mmap.MAP_POPULATE
-    return memoryview(mmap.mmap(fd, skipped + size_bytes, flags, offset=offset - skipped))[skipped:]
+def map_windows(fd: int, offset: int, size_bytes: int) -> Iterator[memoryview]:
+    """Yields a range of another process's SharedBuffer in windows. Each stays mapped until it is deleted."""
+    flags, end = mmap.MAP_SHARED | mmap.MAP_POPULATE, offset + size_bytes
+    for start in range(offset - offset % WINDOW_BYTES, end, WINDOW_BYTES):
+        window = mmap.mmap(fd, min(WINDOW_BYTES, end - start), flags, offset=start)
+        yield memoryview(window)[max(0, offset - start) :]
 
 
 def _address(memory: memoryview | SharedBuffer) -> int:

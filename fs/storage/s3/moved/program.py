@@ -6,9 +6,9 @@ import socket
 
 import msgspec
 
-from fs.storage.base import ObjectStore, StoreError
+from fs.storage.base import StoreError
 from fs.storage.files.body import FileBody
-from fs.storage.files.movers.buffers import map_view
+from fs.storage.files.movers.buffers import map_windows
 from fs.storage.files.movers.channel import MoverMessage, execute_orders
 from fs.storage.s3.options import S3Options
 from fs.storage.s3.store import S3Store
@@ -62,7 +62,7 @@ _ORDERS = msgspec.msgpack.Decoder(ReadRange | PutPart)
 class StoreProgram:
     """Implements fs.storage.files.movers.channel.MoverProgram."""
 
-    def __init__(self, store: ObjectStore) -> None:
+    def __init__(self, store: S3Store) -> None:
         self._store = store
 
     def serve(self, channel: socket.socket) -> None:
@@ -71,8 +71,10 @@ class StoreProgram:
     def _execute(self, order: ReadRange | PutPart, fd: int) -> MoverMessage:
         try:
             if isinstance(order, ReadRange):
-                view = map_view(fd, order.buffer_offset, order.size_bytes)
-                self._store.read_into(order.key, order.offset, view, order.etag)
+                windows = map_windows(fd, order.buffer_offset, order.size_bytes)
+                self._store.read_range(
+                    order.key, order.offset, order.size_bytes, order.etag, windows
+                )
                 return StoreResult()
             body = FileBody(fd, order.offset, order.size_bytes)
             etag = self._store.put_part(order.key, order.upload_id, order.number, body)
