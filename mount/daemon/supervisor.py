@@ -9,6 +9,7 @@ Invariants:
   requests that are still open (fs.fuse.session), so applications see no error.
 - A worker whose event loop hangs is killed. If no worker starts for some time, requests fail with EIO instead of
   hanging forever.
+- With `ckptfs csi`, the mount survives the supervisor too (mount.daemon.supervision.store_link).
 - Two workers never serve at the same time: a worker opens the database only after the previous one has exited.
 - On a restart, the worker stops only after its successor has checked that it can take over. The old standby stays
   until the successor serves, and takes over if the successor fails.
@@ -38,6 +39,7 @@ from mount.daemon.supervision.restarts import Restarts
 from mount.daemon.supervision.shutdown import Shutdown
 from mount.daemon.supervision.signals import STOP_SIGNALS, SignalPipe
 from mount.daemon.supervision.start_report import StartReport
+from mount.daemon.supervision.store_link import StoreLink
 from mount.daemon.supervision.systemd import Notifier
 from mount.daemon.supervision.worker_pool import WorkerPool
 from mount.daemon.supervision.worker_process import Worker
@@ -71,7 +73,9 @@ class Supervisor:
         self.restarts = Restarts(self.run_dir, settings["worker"]["settings"])
         self.pool = WorkerPool(settings, self.restarts, self.epoll)
         self.agent = AgentProcess(settings)
-        self.shutdown = Shutdown(self.name, self.target, self.systemd)
+        self.store = StoreLink(self.run_dir)
+        self.is_kept: bool = settings.get("is_kept", False)  # continues the mount in the store
+        self.shutdown = Shutdown(self.name, self.target, self.systemd, self.store)
         self.signals = SignalPipe()
         self.device_fd = -1
         self.refusal: RequestRefusal | None = None  # while there has been no worker for a long time
@@ -105,14 +109,17 @@ class Supervisor:
             self._start_agent()
             worker = self.pool.active = self.pool.spawn(is_first=True)
             standby = worker.fork_standby()
-            worker.send({"type": "open", "fresh": True})
+            if self.is_kept:
+                self.device_fd = self.store.take()
+            worker.send({"type": "open", "fresh": not self.is_kept})
             self._wait_opened(worker)
-            self.device_fd = fuse_device.open_and_mount(
-                self.name,
-                self.target,
-                read_only=self.config["read_only"],
-                noexec=self.config["noexec"],
-            )
+            if not self.is_kept:
+                self.device_fd = fuse_device.open_and_mount(
+                    self.name,
+                    self.target,
+                    read_only=self.config["read_only"],
+                    noexec=self.config["noexec"],
+                )
         except (StartRefused, OSError) as error:
             self.start_report.fail(_error_text(error))
             self.pool.kill_all()
@@ -211,6 +218,8 @@ class Supervisor:
                 self.systemd.notify("WATCHDOG=1")
             self._tick(now_s)
             self.agent.tick(now_s)
+            if self.mounted and not (self.shutdown.is_detached or self.shutdown.is_handed_over):
+                self.store.give(self.device_fd)
             if not self.shutdown.tick(now_s, self.pool.active, self.config["stop_grace_s"]):
                 return self._finish()
 
@@ -381,7 +390,8 @@ class Supervisor:
         if signal.SIGHUP in numbers:
             self._begin_restart()
         if numbers & STOP_SIGNALS:
-            if self.mounted and not self.shutdown.is_draining and self._has_copies():
+            must_wait = self._has_copies() or self.store.is_needed
+            if self.mounted and not self.shutdown.is_draining and must_wait:
                 self.shutdown.begin_drain(self.pool.active, self.config["stop_grace_s"])
             else:
                 # nothing to drain, or the second signal
@@ -392,15 +402,20 @@ class Supervisor:
         return bool(self.config["cluster"] or self.config["durable"])
 
     def _finish(self) -> int:
-        if self.pool.active is not None and self.pool.active.serving and self._has_copies():
+        is_leaving = self._has_copies() and not self.shutdown.is_handed_over
+        if self.pool.active is not None and self.pool.active.serving and is_leaving:
             self.pool.active.leave(LEAVE_TIMEOUT_S)
         self.pool.kill_all()
         self.start_report.reply({"error": "unmounted before it was ready"})
         for name in ("control.sock", "state.json"):
             (self.run_dir / name).unlink(missing_ok=True)
         os.close(self.device_fd)
-        fuse_device.clear_dead(self.target)
-        log.info("unmounted %s", self.target)
+        self.store.close()
+        if self.shutdown.is_handed_over:
+            log.info("%s stays mounted for the next daemon", self.target)
+        else:
+            fuse_device.clear_dead(self.target)
+            log.info("unmounted %s", self.target)
         return 0 if self.mounted else 1
 
 

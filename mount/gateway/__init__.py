@@ -1,1 +1,1 @@
-"""HTTP gateways, through which clients of other products save into a mount."""
+"""Servers through which other products use a mount: the HyperPod gateway and the CSI plugin."""

@@ -33,6 +33,15 @@ class MountEntry(NamedTuple):
         return int(found[1]) if found else -1
 
 
+class MountInfo(NamedTuple):
+    """A line of mountinfo. *device*: the same for all mounts of a filesystem. *root*: the directory that it shows."""
+
+    device: str
+    root: str
+    target: str
+    source: str
+
+
 def unescape(field: str) -> str:
     """Decodes a field of /proc/PID/mounts or mountinfo."""
     raw = re.sub(rb"\\([0-7]{3})", lambda m: bytes([int(m[1], 8)]), os.fsencode(field))
@@ -58,6 +67,25 @@ def _read_table(path: str) -> str:
 def mounts() -> list[MountEntry]:
     """Returns all mounts that this process sees."""
     return parse_mounts(_read_table("/proc/self/mounts"))
+
+
+def mount_infos(pid: int | None = None) -> list[MountInfo]:
+    """Returns all mounts that a process sees, by default this one, oldest first. Raises OSError."""
+    infos = []
+    for line in _read_table(f"/proc/{pid or 'self'}/mountinfo").split("\n"):
+        if line:
+            fields = line.split(" ")
+            # the kernel marks a directory whose cached entry was dropped, even if it still exists
+            root = unescape(fields[3]).removesuffix("//deleted")
+            source = fields[fields.index("-", 6) + 2]
+            infos.append(MountInfo(fields[2], root, unescape(fields[4]), unescape(source)))
+    return infos
+
+
+def resolve_parents(path: str) -> str:
+    """Like os.path.realpath, but does not touch the last name, which may be a mount that does not answer."""
+    parent, name = os.path.split(os.path.abspath(path))
+    return os.path.join(os.path.realpath(parent), name)
 
 
 def mount_at(target: str) -> MountEntry | None:
@@ -86,11 +114,7 @@ def set_read_ahead(target: str, kib: int) -> None:
 
     Uses /sys/class/bdi, because the FUSE protocol (INIT) can only lower the default of 128 KiB.
     """
-    device = None
-    for line in _read_table("/proc/self/mountinfo").split("\n"):
-        fields = line.split(" ")
-        if len(fields) > 4 and unescape(fields[4]) == target:
-            device = fields[2]  # the last match is the topmost mount
+    device = next((info.device for info in reversed(mount_infos()) if info.target == target), None)
     if device is None:
         raise OSError(errno.ENOENT, "not mounted", target)
     with open(f"/sys/class/bdi/{device}/read_ahead_kb", "w", encoding="ascii") as setting:

@@ -40,6 +40,7 @@ from mount.system.unix_socket import short_address
 
 CONNECT_TIMEOUT_S = 10.0
 EXIT_TIMEOUT_S = 2.0  # for the worker to exit after its supervisor was killed
+COMMANDS_SUFFIX = "+commands"  # of the socket that `ckptfs csi` gives to pods
 _PEER = struct.Struct("3i")  # struct ucred of unix(7): pid, uid, gid
 _NAME = re.compile(r"[A-Za-z0-9._-]+")
 State = Literal["mounted", "dead", "unmounted"]
@@ -111,6 +112,11 @@ class RunDir:
         self.log = self.path / "log"
         self.control = self.path / "control.sock"
         self.mountpoint_file = self.path / "mountpoint"
+        self.top = "."  # the highest directory that this process sees, relative to the mount
+
+    def local_path(self, relative: str) -> str:
+        """Returns the path under which this process sees a path that is relative to the mount."""
+        return os.path.join(self.mountpoint(), relative)
 
     def make(self) -> None:
         """Creates it. Raises CkptfsError if it has another owner or unrelated files."""
@@ -249,6 +255,26 @@ class RunDir:
         return "dead" if self.is_mounted_as(mounts.mount_at(target)) else "unmounted"
 
 
+class PodVolume(RunDir):
+    """A mount as a pod sees it: one of its directories, and a socket of `ckptfs csi` for some commands."""
+
+    def __init__(self, name: str, base: Path, volume: mounts.MountInfo) -> None:
+        super().__init__(name, base)
+        self.control = base / f"{name}{COMMANDS_SUFFIX}"
+        self.top = volume.root.strip("/") or "."
+        self._target = volume.target
+
+    def local_path(self, relative: str) -> str:
+        inside = os.path.relpath(f"/{relative}", f"/{self.top}")
+        return os.path.normpath(os.path.join(self._target, inside))
+
+    def mountpoint(self) -> str:
+        return self._target
+
+    def is_live(self) -> bool:
+        return True  # the plugin waits for a daemon, and reports if none starts
+
+
 def _is_directory_of(uid: int, path: Path) -> bool:
     """Returns whether it is a directory of this user, not a symlink."""
     try:
@@ -355,7 +381,8 @@ def _find(path: str) -> tuple[RunDir, str]:
             best = entry
     if best is None or best.kind != mounts.FUSE_TYPE:
         raise NoSuchMount(f"{path}: not on a ckptfs mount")
-    return _find_run_dir(best).require_live(path), os.path.relpath(real, best.target)
+    run = _find_run_dir(best).require_live(path)
+    return run, os.path.normpath(os.path.join(run.top, os.path.relpath(real, best.target)))
 
 
 def _find_run_dir(entry: mounts.MountEntry) -> RunDir:
@@ -368,7 +395,11 @@ def _find_run_dir(entry: mounts.MountEntry) -> RunDir:
             run = RunDir(name, base)
             if run.is_mounted_as(entry):
                 return run
+            if entry.owner == 0 and os.path.exists(path := base / f"{name}{COMMANDS_SUFFIX}"):
+                infos = [info for info in mounts.mount_infos() if info.target == entry.target]
+                if infos and path.is_socket():
+                    return PodVolume(name, base, infos[-1])
     raise CkptfsError(
         f"{entry.target}: mounted with another CKPTFS_RUN_DIR, or a bind mount: set the same CKPTFS_RUN_DIR, and use "
-        "the original mountpoint"
+        "the original mountpoint; in a pod, add the volume for commands (docs/kubernetes.md)"
     )

@@ -131,7 +131,6 @@ class Directory:
     def __init__(self, run: RunDir, relative: str, *, after_recovery: bool = False) -> None:
         self._run = run
         self.relative = relative = os.path.normpath(relative)
-        self._root = run.mountpoint()
         # the files of one rank are complete only together with those of the others
         parent, name = os.path.split(relative)
         top = (parent or ".") if is_rank_directory(name) else relative
@@ -141,7 +140,7 @@ class Directory:
         self._unreachable = False  # neither the object store nor other nodes answer
         self._entries = self._list(relative)
         self._trackers = {
-            key_of(path): _read_tracker(os.path.join(self._root, path))
+            key_of(path): _read_tracker(run.local_path(path))
             for path, entry in self._entries.items()
             if entry.kind == "file" and is_tracker(path) and not has_weights_suffix(path)
             if may_point(path, entry.size_bytes)
@@ -206,7 +205,7 @@ class Directory:
 
     def examine(self, candidate: CheckpointEntries) -> Checkpoint:
         """Finds out whether a checkpoint is complete, and how safe it is."""
-        directory = os.path.join(self._root, self.relative)
+        directory = self._run.local_path(self.relative)
         paths = tuple(_join(directory, name) for name in candidate.names)
         try:
             files = self._files_of(candidate)
@@ -335,7 +334,7 @@ class Directory:
         size, name = entry.size_bytes, posixpath.basename(path)
         if size and not entry.memory_bytes:
             return examine(name, size, _cached_reader(size, lambda *at: self._peek(path, *at)))
-        with open(os.path.join(self._root, path), "rb", buffering=0) as file:
+        with open(self._run.local_path(path), "rb", buffering=0) as file:
             return examine(
                 name,
                 size,
@@ -351,7 +350,7 @@ class Directory:
             try:
                 answer = ask(self._run.control, request)
             except CkptfsError:  # downloaded in the meantime, or the user does not own the mount
-                with open(os.path.join(self._root, path), "rb", buffering=0) as file:
+                with open(self._run.local_path(path), "rb", buffering=0) as file:
                     return os.pread(file.fileno(), length, offset)
             self._unreachable |= answer.timed_out  # do not wait again for the next files
             pieces += answer.data

@@ -139,7 +139,7 @@ def _find(path: str) -> tuple[RunDir, str]:
 def _rows(run: RunDir, relative: str) -> tuple[ListRow | None, list[ListRow]]:
     """Returns the path's own row if it is a checkpoint, and a row for each entry in it. Raises CkptfsError."""
     checkpoint = None
-    if relative != ".":
+    if relative != run.top:
         parent, name = os.path.split(relative)
         own = next(_rows_of(run, Directory(run, parent or "."), only=name), None)
         if own is None:
@@ -182,7 +182,7 @@ def _rows_of(run: RunDir, directory: Directory, only: str = "") -> Iterator[List
         else:
             target = ""
             with contextlib.suppress(OSError):  # no symlink, or just removed
-                target = os.readlink(os.path.join(run.mountpoint(), path))
+                target = os.readlink(run.local_path(path))
             yield ListRow([name], None, entry=entry, target=target)
 
 

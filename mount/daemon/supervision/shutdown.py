@@ -1,4 +1,4 @@
-"""Stops a mount: lets the worker drain for a grace period, then unmounts."""
+"""Stops a mount: lets the worker drain for a grace period, then unmounts or hands the mount over."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import logging
 import threading
 import time
 
+from mount.daemon.supervision.store_link import StoreLink
 from mount.daemon.supervision.systemd import Notifier
 from mount.daemon.supervision.worker_process import Worker
 from mount.system import fuse_device
@@ -14,13 +15,21 @@ log = logging.getLogger("ckptfs.supervisor")
 
 DRAIN_MARGIN_S = 0.5  # end of the grace period, for the worker to report
 DRAIN_AGAIN_S = 1.0  # while the mount is still in use: when to drain newly written files
+BRIEF_DRAIN_S = 5.0  # before a handover: the files stay, and a running job never lets a drain end
 MIN_DETACHED_S = 1.0  # after the unmount, for processes that still have files open
 
 
 class Shutdown:
-    """The end of the mount *name* on *target*."""
+    """The end of the mount *name* on *target*.
 
-    def __init__(self, name: str, target: str, systemd: Notifier) -> None:
+    If pods use the mount, the daemon is being replaced: *store* keeps the mount, and the node stays in its cluster.
+    A store that is being replaced too has until the end of the grace period to return. Otherwise the node is leaving.
+    """
+
+    def __init__(self, name: str, target: str, systemd: Notifier, store: StoreLink) -> None:
+        self.is_handed_over = False
+        self._store = store
+        self._is_drain_brief = False
         self._name = name
         self._target = target
         self._systemd = systemd
@@ -50,10 +59,15 @@ class Shutdown:
             return
         if worker is not None and worker.serving:
             left_s = max(0.0, self._grace_until_s - time.monotonic() - DRAIN_MARGIN_S)
+            self._is_drain_brief = self._store.is_needed
+            if self._is_drain_brief:
+                left_s = min(left_s, BRIEF_DRAIN_S)
             worker.send({"type": "drain", "timeout_s": left_s})
 
     def tick(self, now_s: float, worker: Worker | None, grace_s: float) -> bool:
         """Takes the steps that are due. Returns False if the supervisor has to exit."""
+        if self.is_handed_over:
+            return False
         if self._drain_again_s is not None and now_s > self._drain_again_s:
             self._drain_again_s = None
             self.drain(worker)
@@ -85,6 +99,13 @@ class Shutdown:
         self.unmount()
 
     def unmount(self, *, even_if_busy: bool = True) -> None:
+        if self.is_handed_over or self._store.hand_over():
+            self.is_handed_over = True
+            return
+        if (self._store.is_needed or self._is_drain_brief) and not even_if_busy:
+            self._drain_again_s = time.monotonic() + DRAIN_AGAIN_S
+            return
+
         def unmount() -> None:
             if not fuse_device.unmount_own(self._name, self._target, even_if_busy=even_if_busy):
                 self._drain_again_s = time.monotonic() + DRAIN_AGAIN_S
