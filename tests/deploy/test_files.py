@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import yaml
 
+from examples.deploy import make_manifests
 from mount import VERSION
 from mount.config.loader import load_with_overrides
 from mount.config.settings import METRICS_FORM, METRICS_PORT
@@ -36,6 +37,16 @@ def test_manifests_are_valid(path: Path, version: str) -> None:
         kubernetes_validate.validate(document, version, strict=True)
 
 
+def test_manifests_come_from_the_current_chart() -> None:
+    """Needs no Helm. `tests/run.sh --kubernetes` also compares the contents."""
+    for name in make_manifests.NAMES:
+        text = (DEPLOY / "kubernetes" / name).read_text()
+        head, _, body = text.partition("\n")
+        assert head == make_manifests.head_of(name, body), "run examples/deploy/make_manifests.py"
+    chart = yaml.safe_load((DEPLOY / "helm/Chart.yaml").read_text())
+    assert chart["appVersion"] == VERSION
+
+
 def test_only_the_signer_has_the_private_key_of_the_ca() -> None:
     """The signer also never runs on a node with a mount, because the kubelet of that node could read the key."""
     pods = {}
@@ -45,7 +56,8 @@ def test_only_the_signer_has_the_private_key_of_the_ca() -> None:
                 pods[path.name] = each["spec"]
             elif "template" in each.get("spec", {}):
                 pods[each["metadata"]["name"]] = each["spec"]["template"]["spec"]
-    assert set(pods) == {"ckptfs", "etcd", "signer", "hyperpod-gateway", "consumer.yaml"}
+    workloads = {"ckptfs", "ckptfs-csi", "etcd", "signer", "hyperpod-gateway"}
+    assert set(pods) == workloads | {"consumer.yaml", "pod.yaml"}
     having = [name for name, pod in pods.items() if "ckptfs-authority" in str(pod)]
     assert having == ["signer"]
     affinity = pods["signer"]["affinity"]["nodeAffinity"]
@@ -131,9 +143,10 @@ def test_commented_example_settings_are_valid(tmp_path: Path) -> None:
 
 
 def test_scripts_pass_the_linter() -> None:
+    folders = "examples examples/deploy examples/deploy/slurm tests tests/deploy/kubernetes .ci"
     scripts = [
         path
-        for directory in ("examples", "examples/deploy", "examples/deploy/slurm", "tests", ".ci")
+        for directory in folders.split()
         for path in (REPO_ROOT / directory).iterdir()
         if path.is_file() and path.read_bytes()[:20].startswith(b"#!/usr/bin/env bash")
     ]

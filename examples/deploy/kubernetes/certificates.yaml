@@ -1,5 +1,6 @@
+# Generated from examples/deploy/helm by make_manifests.py (139743befeea). Edit only a copy.
 # The signer, a pod that issues certificates to the pods of etcd and ckptfs. Only this pod has the private key of the
-# certificate authority (the Secret ckptfs-authority, see docs/deployment.md).
+# certificate authority (the Secret ckptfs-authority, see docs/kubernetes.md).
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -24,14 +25,6 @@ rules:
     verbs: [approve, sign]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRoleBinding
-metadata:
-  name: ckptfs-signer
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: ckptfs-signer}
-subjects:
-  - {kind: ServiceAccount, name: signer, namespace: ckptfs}
----
-apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: ckptfs-requester
@@ -39,6 +32,14 @@ rules:
   - apiGroups: [certificates.k8s.io]
     resources: [certificatesigningrequests]
     verbs: [create, get]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: ckptfs-signer
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: ckptfs-signer}
+subjects:
+  - {kind: ServiceAccount, name: signer, namespace: ckptfs}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

@@ -1,5 +1,5 @@
-# Runs ckptfs on every node with the label ckptfs.io/node. docs/deployment.md lists the steps before this, and what to
-# change in this file. Pods find the files in /mnt/ckptfs/ckpt on their node (see consumer.yaml).
+# Generated from examples/deploy/helm by make_manifests.py (0e6539323d23). Edit only a copy.
+# Runs ckptfs on every node with the label ckptfs.io/node, and mounts it on /mnt/ckptfs/ckpt (docs/kubernetes.md).
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -13,7 +13,7 @@ metadata:
   name: ckptfs
   namespace: ckptfs
   annotations:
-    # EKS: an IAM role with access to the bucket. docs/deployment.md lists the permissions.
+    # EKS: an IAM role with access to the bucket. docs/kubernetes.md lists the permissions.
     eks.amazonaws.com/role-arn: arn:aws:iam::111122223333:role/ckptfs
 # Only the init container gets a token for the Kubernetes API. EKS adds a separate token for the IAM role.
 automountServiceAccountToken: false
@@ -31,7 +31,8 @@ data:
     tls = "/etc/ckptfs/tls"
     metrics = "0.0.0.0:9469"
     log_format = "json"
-    stop_grace_s = 240.0
+    lease_s = 10
+    stop_grace_s = 240
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -43,8 +44,8 @@ spec:
   selector:
     matchLabels: {app: ckptfs}
   updateStrategy:
-    # Replacing a pod unmounts the filesystem, and a job that is saving gets an error. With OnDelete you choose the
-    # time: delete the pod when its node has no job.
+    # Volumes of the CSI plugin keep working while this pod is replaced. Pods that use a hostPath get errors: for them,
+    # keep to OnDelete, and delete this pod when its node has no job.
     type: OnDelete
   template:
     metadata:
@@ -73,8 +74,10 @@ spec:
             - -ec
             - |
               # While ckptfs is not mounted, the immutable flag prevents writes to the node's disk.
-              # Both commands fail if a crashed pod left a dead mount. This is harmless.
-              mkdir -p /mnt/ckptfs/ckpt && chattr +i /mnt/ckptfs/ckpt || true
+              # A mount of the previous pod must not be touched: it would wait for the daemon of this pod.
+              if ! grep -qF " /mnt/ckptfs/ckpt " /proc/self/mounts; then
+                mkdir -p /mnt/ckptfs/ckpt && chattr +i /mnt/ckptfs/ckpt || true
+              fi
               exec certificates.py request /api /tls
           securityContext:
             capabilities: {add: [LINUX_IMMUTABLE]}

@@ -1,3 +1,4 @@
+# Generated from examples/deploy/helm by make_manifests.py (5f7d8c5ffb69). Edit only a copy.
 # An etcd cluster for ckptfs: three members on three nodes, each with its own volume. Clients need a certificate from
 # the signer (certificates.yaml).
 apiVersion: v1
@@ -140,7 +141,7 @@ spec:
     - metadata:
         name: data
       spec:
-        # No storageClassName: uses the default StorageClass. New EKS clusters have none (docs/deployment.md).
+        # No storageClassName: uses the default StorageClass. New EKS clusters have none (docs/kubernetes.md).
         accessModes: [ReadWriteOnce]
         resources:
           requests:

@@ -1,8 +1,32 @@
-# Runs a gateway for Amazon's HyperPod checkpointing client on each node (docs/hyperpod.md). Apply ckptfs.yaml first.
+# Generated from examples/deploy/helm by make_manifests.py (39a3db823eaa). Edit only a copy.
+# Runs a gateway for Amazon's HyperPod checkpointing client on each node (docs/hyperpod.md). Needs csi.yaml.
 apiVersion: v1
 kind: Namespace
 metadata:
   name: aws-hyperpod
+---
+apiVersion: v1
+kind: PersistentVolume
+metadata:
+  name: ckptfs-hyperpod
+spec:
+  capacity: {storage: 1Ti} # limits nothing
+  accessModes: [ReadWriteMany]
+  storageClassName: ""
+  claimRef: {namespace: aws-hyperpod, name: ckptfs}
+  csi: {driver: csi.ckptfs.io, volumeHandle: hyperpod, volumeAttributes: {directory: hyperpod}}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: ckptfs
+  namespace: aws-hyperpod
+spec:
+  accessModes: [ReadWriteMany]
+  storageClassName: ""
+  volumeName: ckptfs-hyperpod
+  resources:
+    requests: {storage: 1Ti}
 ---
 # The client always connects to http://ai-toolkit-gossip-headless.aws-hyperpod.svc.cluster.local:9200.
 apiVersion: v1
@@ -32,21 +56,10 @@ spec:
       nodeSelector:
         ckptfs.io/node: "true"
       automountServiceAccountToken: false
-      initContainers:
-        - name: mounted
-          image: ckptfs:0.2.0
-          command: [sh, -c, "until stat -f -c %T /mnt/ckptfs/ckpt | grep -q fuse; do sleep 1; done"]
-          volumeMounts: &checkpoints
-            - {name: mnt, mountPath: /mnt/ckptfs, mountPropagation: HostToContainer}
       containers:
         - name: gateway
           image: ckptfs:0.2.0
-          command:
-            - sh
-            - -c
-            - >-
-              mkdir -p /mnt/ckptfs/ckpt/hyperpod &&
-              exec ckptfs gateway hyperpod /mnt/ckptfs/ckpt/hyperpod --listen 0.0.0.0 --no-reset
+          command: [ckptfs, gateway, hyperpod, /hyperpod, --listen, 0.0.0.0, --no-reset]
           ports:
             - {name: http, containerPort: 9200}
           readinessProbe:
@@ -55,7 +68,8 @@ spec:
             # No memory limit, because checkpoints count towards the container that writes them. The ckptfs pod already
             # requests their memory.
             requests: {cpu: 100m, memory: 128Mi}
-          volumeMounts: *checkpoints
+          volumeMounts:
+            - {name: ckptfs, mountPath: /hyperpod}
       volumes:
-        - name: mnt
-          hostPath: {path: /mnt/ckptfs}
+        - name: ckptfs
+          persistentVolumeClaim: {claimName: ckptfs}

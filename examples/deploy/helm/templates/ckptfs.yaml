@@ -1,0 +1,163 @@
+# Runs ckptfs on every node with the label ckptfs.io/node, and mounts it on /mnt/ckptfs/ckpt (docs/kubernetes.md).
+{{- if .Values.createNamespace }}
+apiVersion: v1
+kind: Namespace
+metadata:
+  name: ckptfs
+  labels:
+    pod-security.kubernetes.io/enforce: privileged
+---
+{{- end }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: ckptfs
+  namespace: ckptfs
+  {{- with .Values.role }}
+  annotations:
+    # EKS: an IAM role with access to the bucket. docs/kubernetes.md lists the permissions.
+    eks.amazonaws.com/role-arn: {{ . }}
+  {{- end }}
+# Only the init container gets a token for the Kubernetes API. EKS adds a separate token for the IAM role.
+automountServiceAccountToken: false
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: ckptfs
+  namespace: ckptfs
+data:
+  ckptfs.toml: |
+    {{- include "ckptfs.toml" . | nindent 4 }}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: ckptfs
+  namespace: ckptfs
+  labels: {app: ckptfs}
+spec:
+  selector:
+    matchLabels: {app: ckptfs}
+  updateStrategy:
+    # Volumes of the CSI plugin keep working while this pod is replaced. Pods that use a hostPath get errors: for them,
+    # keep to OnDelete, and delete this pod when its node has no job.
+    type: {{ .Values.updateStrategy }}
+  template:
+    metadata:
+      labels: {app: ckptfs}
+      {{- if eq .Values.updateStrategy "RollingUpdate" }}
+      annotations:
+        ckptfs.io/config: {{ include "ckptfs.toml" . | sha256sum | quote }}
+      {{- end }}
+    spec:
+      serviceAccountName: ckptfs
+      # When the node is short of memory, the kubelet does not evict this pod, and the kernel kills other pods first.
+      priorityClassName: system-node-critical
+      # Must be longer than stop_grace_s: until then ckptfs uploads or replicates files that exist only on this node.
+      terminationGracePeriodSeconds: {{ add .Values.stopGraceSeconds 60 }}
+      # Nodes connect to each other through the host network, which is faster than a pod network.
+      hostNetwork: true
+      dnsPolicy: ClusterFirstWithHostNet
+      # Lets ckptfs see the memory limit of a writer. Without it, all writers get the slower plain lane.
+      hostPID: true
+      nodeSelector:
+        ckptfs.io/node: "true"
+      tolerations:
+        - operator: Exists
+      initContainers:
+        - name: prepare
+          image: {{ .Values.image }}
+          # Creates the mountpoint, and requests a certificate for this node from the signer (certificates.yaml).
+          command:
+            - sh
+            - -ec
+            - |
+              # While ckptfs is not mounted, the immutable flag prevents writes to the node's disk.
+              # A mount of the previous pod must not be touched: it would wait for the daemon of this pod.
+              if ! grep -qF " /mnt/ckptfs/ckpt " /proc/self/mounts; then
+                mkdir -p /mnt/ckptfs/ckpt && chattr +i /mnt/ckptfs/ckpt || true
+              fi
+              exec certificates.py request /api /tls
+          securityContext:
+            capabilities: {add: [LINUX_IMMUTABLE]}
+          resources:
+            requests: {cpu: 100m, memory: 128Mi}
+            limits: {memory: 256Mi}
+          volumeMounts:
+            - {name: mnt, mountPath: /mnt/ckptfs, mountPropagation: HostToContainer}
+            - {name: api, mountPath: /api, readOnly: true}
+            - {name: tls, mountPath: /tls}
+      containers:
+        - name: ckptfs
+          image: {{ .Values.image }}
+          # Size of the arena: the memory request below minus 1 GiB for ckptfs itself.
+          command:
+            - sh
+            - -c
+            - >-
+              exec ckptfs mount /mnt/ckptfs/ckpt --name ckpt --size "$((REQUESTED_MIB - 1024))MiB"
+              --config /etc/ckptfs/config/ckptfs.toml --foreground
+          env:
+            - name: REQUESTED_MIB
+              valueFrom:
+                resourceFieldRef: {resource: requests.memory, divisor: 1Mi}
+            - name: CKPTFS_NODE
+              valueFrom:
+                fieldRef: {fieldPath: spec.nodeName}
+            - name: HOST_IP
+              valueFrom:
+                fieldRef: {fieldPath: status.hostIP}
+            # A fixed port for connections between nodes, which the security group must allow.
+            - {name: CKPTFS_LISTEN, value: "$(HOST_IP):9470"}
+            {{- with .Values.env }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          ports:
+            - {name: metrics, containerPort: 9469, hostPort: 9469}
+            - {name: nodes, containerPort: 9470, hostPort: 9470}
+          securityContext:
+            # Required for mount(2), for /dev/fuse, and to make the mount visible to the node and other pods.
+            privileged: true
+          resources:
+            # The memory request also sets the size of the arena. No memory limit, because replicas of other nodes'
+            # files count towards this container, and so do files in the plain lane (docs/sizing.md).
+            requests: {cpu: 500m, memory: {{ .Values.memory }}}
+          startupProbe:
+            exec: {command: &mounted [sh, -c, "stat -f -c %T /mnt/ckptfs/ckpt | grep -q fuse"]}
+            periodSeconds: 2
+            timeoutSeconds: 5
+            # One hour, because a new cluster first imports the objects of the bucket, a few hundred per second.
+            failureThreshold: 1800
+          # No liveness probe: the supervisor replaces a worker that hangs, and the kubelet restarts the container when
+          # the supervisor exits.
+          readinessProbe:
+            exec: {command: *mounted}
+            periodSeconds: 10
+            timeoutSeconds: 5
+          volumeMounts:
+            # Mounts the directory, not only the file: otherwise changes of the ConfigMap do not arrive here.
+            - {name: config, mountPath: /etc/ckptfs/config, readOnly: true}
+            - {name: tls, mountPath: /etc/ckptfs/tls, readOnly: true}
+            - {name: fuse, mountPath: /dev/fuse}
+            # Bidirectional, so that the node and its other pods see the mount.
+            - {name: mnt, mountPath: /mnt/ckptfs, mountPropagation: Bidirectional}
+            # Bidirectional, so that the arena (a tmpfs) stays mounted on the node when this pod ends. The next pod
+            # finds all files in it: an upgrade, an eviction or a crash of the pod loses nothing.
+            - {name: run, mountPath: /run/ckptfs, mountPropagation: Bidirectional}
+      volumes:
+        - name: config
+          configMap: {name: ckptfs}
+        - name: api
+          projected:
+            sources:
+              - serviceAccountToken: {path: token}
+              - configMap: {name: kube-root-ca.crt}
+        - name: tls
+          emptyDir: {medium: Memory, sizeLimit: 1Mi}
+        - name: fuse
+          hostPath: {path: /dev/fuse, type: CharDevice}
+        - name: mnt
+          hostPath: {path: /mnt/ckptfs, type: DirectoryOrCreate}
+        - name: run
+          hostPath: {path: /run/ckptfs, type: DirectoryOrCreate}

@@ -1,0 +1,76 @@
+{{- if .Values.hyperpod.enabled -}}
+# Runs a gateway for Amazon's HyperPod checkpointing client on each node (docs/hyperpod.md). Needs csi.yaml.
+apiVersion: v1
+kind: Namespace
+metadata:
+  name: aws-hyperpod
+---
+apiVersion: v1
+kind: PersistentVolume
+metadata:
+  name: ckptfs-hyperpod
+spec:
+  capacity: {storage: 1Ti} # limits nothing
+  accessModes: [ReadWriteMany]
+  storageClassName: ""
+  claimRef: {namespace: aws-hyperpod, name: ckptfs}
+  csi: {driver: csi.ckptfs.io, volumeHandle: hyperpod, volumeAttributes: {directory: hyperpod}}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: ckptfs
+  namespace: aws-hyperpod
+spec:
+  accessModes: [ReadWriteMany]
+  storageClassName: ""
+  volumeName: ckptfs-hyperpod
+  resources:
+    requests: {storage: 1Ti}
+---
+# The client always connects to http://ai-toolkit-gossip-headless.aws-hyperpod.svc.cluster.local:9200.
+apiVersion: v1
+kind: Service
+metadata:
+  name: ai-toolkit-gossip-headless
+  namespace: aws-hyperpod
+spec:
+  selector: {app: hyperpod-gateway}
+  # Each pod saves through the gateway of its own node, into that node's RAM.
+  internalTrafficPolicy: Local
+  ports:
+    - {name: http, port: 9200}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: hyperpod-gateway
+  namespace: aws-hyperpod
+spec:
+  selector:
+    matchLabels: {app: hyperpod-gateway}
+  template:
+    metadata:
+      labels: {app: hyperpod-gateway}
+    spec:
+      nodeSelector:
+        ckptfs.io/node: "true"
+      automountServiceAccountToken: false
+      containers:
+        - name: gateway
+          image: {{ .Values.image }}
+          command: [ckptfs, gateway, hyperpod, /hyperpod, --listen, 0.0.0.0, --no-reset]
+          ports:
+            - {name: http, containerPort: 9200}
+          readinessProbe:
+            tcpSocket: {port: http}
+          resources:
+            # No memory limit, because checkpoints count towards the container that writes them. The ckptfs pod already
+            # requests their memory.
+            requests: {cpu: 100m, memory: 128Mi}
+          volumeMounts:
+            - {name: ckptfs, mountPath: /hyperpod}
+      volumes:
+        - name: ckptfs
+          persistentVolumeClaim: {claimName: ckptfs}
+{{- end }}

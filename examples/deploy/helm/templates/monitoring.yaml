@@ -1,0 +1,3 @@
+{{- if .Values.monitoring.enabled }}
+{{ .Files.Get "files/monitoring.yaml" }}
+{{- end }}

@@ -1,0 +1,54 @@
+"""Generates the plain manifests in kubernetes/ from the chart in helm/. Needs the command `helm`.
+
+python examples/deploy/make_manifests.py
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import subprocess
+from pathlib import Path
+
+HERE = Path(__file__).parent
+CHART = HERE / "helm"
+NAMES = ("certificates.yaml", "ckptfs.yaml", "csi.yaml", "etcd.yaml", "hyperpod.yaml")
+VALUES = (
+    "bucket=s3://my-bucket/run-7",
+    "role=arn:aws:iam::111122223333:role/ckptfs",
+    "etcd.image=my-registry/etcd:v3.5.21",
+    "createAuthority=false",
+    "createNamespace=true",
+    "hyperpod.enabled=true",
+    # for pods that use volume.yaml
+    "updateStrategy=OnDelete",
+    "leaseSeconds=10",
+)
+
+
+def head_of(name: str, body: str) -> str:
+    """Returns the first line of a manifest. Its checksum changes with the sources, and with an edit by hand."""
+    sources = (CHART / "values.yaml", CHART / "templates/_config.tpl", CHART / "templates" / name)
+    texts = [*VALUES, *(path.read_text() for path in sources), body]
+    checksum = hashlib.sha256("\0".join(texts).encode()).hexdigest()[:12]
+    return f"# Generated from examples/deploy/helm by make_manifests.py ({checksum}). Edit only a copy."
+
+
+def text_of(name: str) -> str:
+    """Returns the contents of a manifest."""
+    command = ["helm", "template", "ckptfs", str(CHART), "--namespace", "ckptfs"]
+    command += ["--show-only", f"templates/{name}", "--set", ",".join(VALUES)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise SystemExit(done.stderr)
+    objects = re.sub(r"^# Source: .*\n|^\n", "", done.stdout, flags=re.MULTILINE).split("---\n")[1:]
+    # Helm sorts the objects by kind
+    template = (CHART / "templates" / name).read_text()
+    objects.sort(key=lambda text: template.index(re.findall(r"\nkind: \w+\n", text)[0]))
+    body = "---\n".join(objects)
+    return f"{head_of(name, body)}\n{body}"
+
+
+if __name__ == "__main__":
+    for manifest in NAMES:
+        (HERE / "kubernetes" / manifest).write_text(text_of(manifest))
