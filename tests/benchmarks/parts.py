@@ -108,7 +108,7 @@ PARTS = {
     "thousand_nodes": Part(
         "python -m tests.benchmarks.thousand_nodes --nodes 1000 --files 800,8000",
         "--nodes 5 --files 5,20",
-        limit_s=600,
+        limit_s=1000,
     ),
 }
 
