@@ -5,6 +5,7 @@
 #     ./tests/run.sh -m "not mount and not slow"     quick tests, which need neither root nor /dev/fuse
 #     ./tests/run.sh tests/fs/posix -k rename        any arguments of pytest
 #     ./tests/run.sh --platforms [PART...]           other stores, etcd, Pythons and kernels (docs/platforms.md)
+#     ./tests/run.sh --kubernetes                    the Helm chart on three real kubelets (docs/kubernetes.md)
 #
 # Installs missing system packages, and Python packages into a virtual environment. A second run installs nothing and
 # needs no network. Fails if the tests leave a mount or a process behind.
@@ -20,8 +21,8 @@ cd "$repo"
 venv=${CKPTFS_TEST_VENV:-$repo/.venv-test}
 timeout_s=${CKPTFS_TEST_TIMEOUT_S:-4500}
 workers=${CKPTFS_TEST_WORKERS:-$(($(nproc) < 2 ? 2 : 4))}
-platforms=
-if [[ ${1:-} == --platforms ]]; then platforms=yes; shift; fi
+apart= # a run apart from the default suite: a package in tests/deploy
+if [[ ${1:-} == --platforms || ${1:-} == --kubernetes ]]; then apart=${1#--}; shift; fi
 export PIP_DISABLE_PIP_VERSION_CHECK=1
 # The tests start thousands of Python processes, which would otherwise all compile the modules again.
 unset PYTHONDONTWRITEBYTECODE
@@ -64,7 +65,10 @@ chattr e2fsprogs
 systemd-analyze systemd
 promtool prometheus
 LIST
-    if [[ -n $platforms ]]; then
+    if [[ $apart == kubernetes ]]; then
+        for command in containerd runc debootstrap curl; do command -v $command >/dev/null || echo $command; done
+        [[ -d /usr/lib/cni ]] || echo containernetworking-plugins
+    elif [[ $apart == platforms ]]; then
         command -v qemu-system-x86_64 >/dev/null || echo qemu-system-x86
         command -v qemu-system-aarch64 >/dev/null || echo qemu-system-arm
         command -v cpio >/dev/null || echo cpio
@@ -192,7 +196,7 @@ install_packages
 update_venv
 PATH=$venv/bin:$PATH
 
-if [[ -z $platforms ]]; then
+if [[ -z $apart ]]; then
     check ruff check .
     check ruff format --check .
     check mypy --strict fs replicator mount
@@ -207,8 +211,8 @@ chmod 755 "$work" # some tests run as other users
 trap clean_up EXIT
 trap 'exit 130' INT TERM HUP
 
-if [[ -n $platforms ]]; then
-    TMPDIR=$work CKPTFS_TEST_RUN=$work python -m tests.deploy.platforms "$@"
+if [[ -n $apart ]]; then
+    TMPDIR=$work CKPTFS_TEST_RUN=$work python -m "tests.deploy.$apart" "$@"
     check_leftovers
     exit
 fi

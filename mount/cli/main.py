@@ -30,6 +30,7 @@ MODULES = {
     "mount.cli.config": ("config", "policy"),
     "mount.doctor.command": ("doctor",),
     "mount.gateway.command": ("gateway",),
+    "mount.gateway.csi.command": ("csi",),
     "mount.cli.files": ("wait", "persist", "evict", "prefetch", "verify", "scrub", "unsaved"),
     "mount.cli.checkpoints.latest": ("latest",),
     "mount.cli.mount": ("mount", "restart", "umount", "install-helper"),
@@ -47,7 +48,7 @@ TASKS = {
     "Make checkpoints safe": ("wait", "persist", "policy", "verify", "scrub"),
     "Resume a job": ("latest", "rollback", "restore"),
     "Manage memory": ("prefetch", "evict"),
-    "Run a cluster": ("token", "nodes", "whatif", "drain", "recover-quorum", "certs"),
+    "Run a cluster": ("token", "nodes", "whatif", "drain", "recover-quorum", "certs", "csi"),
     "Set up a machine": ("doctor", "config", "bench", "install-helper", "completion", "gateway"),
 }
 
