@@ -274,6 +274,9 @@ class PodVolume(RunDir):
     def is_live(self) -> bool:
         return True  # the plugin waits for a daemon, and reports if none starts
 
+    def state(self) -> State:
+        return "dead" if mounts.is_dead(self._target) else "mounted"
+
 
 def _is_directory_of(uid: int, path: Path) -> bool:
     """Returns whether it is a directory of this user, not a symlink."""
