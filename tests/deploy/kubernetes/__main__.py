@@ -196,6 +196,23 @@ def kill_daemon(job: Training) -> None:
     job.continues("killed the daemon")
 
 
+def outlast_lease(job: Training) -> None:
+    """Keeps node-1 without a daemon until node-2 considers it dead, as a slow download of the image would."""
+    image = f"{IMAGE}-late"
+    (pod,) = pods("-n ckptfs -l app=ckptfs --field-selector spec.nodeName=node-1")
+    (other,) = pods("-n ckptfs -l app=ckptfs --field-selector spec.nodeName=node-2")
+    kubectl(f"-n ckptfs set image pod/{pod['metadata']['name']} ckptfs={image}")
+    nodes = f"-n ckptfs exec {other['metadata']['name']} -c ckptfs -- ckptfs nodes /mnt/ckptfs/ckpt"
+    wait_until(
+        lambda: "node-1" not in json.loads(kubectl(nodes, "--json"))["nodes"],
+        TIMEOUT_S,
+        "the end of the lease",
+        5,
+    )
+    inside("node-1", "ctr", "-n", "k8s.io", "images", "tag", IMAGE, image)
+    job.continues("no daemon for longer than the lease")
+
+
 def destroy_node(job: Training) -> None:
     step = int(job.lines("saved")[-1][0])
     job.run("ckptfs", "wait", "--until", "replicated", f"/ckpt/step_{step}")
@@ -233,7 +250,7 @@ def main() -> None:
         subprocess.run([HERE / "up.sh"], check=True)
         try:
             job = install()
-            for step in (check_volumes, upgrade, kill_daemon, destroy_node):
+            for step in (check_volumes, upgrade, kill_daemon, outlast_lease, destroy_node):
                 step(job)
         except Exception:
             report()
