@@ -71,6 +71,9 @@ LIST
     elif [[ $apart == platforms ]]; then
         command -v qemu-system-x86_64 >/dev/null || echo qemu-system-x86
         command -v qemu-system-aarch64 >/dev/null || echo qemu-system-arm
+        command -v slurmctld >/dev/null || echo slurmctld
+        command -v slurmd >/dev/null || echo slurmd
+        command -v srun >/dev/null || echo slurm-client
         command -v cpio >/dev/null || echo cpio
         [[ -e /usr/share/keyrings/debian-archive-keyring.gpg ]] || echo debian-archive-keyring
     fi

@@ -37,13 +37,14 @@ MODULES = {
     "mount.cli.checkpoints.ls": ("ls",),
     "mount.cli.checkpoints.restore": ("restore",),
     "mount.cli.checkpoints.rollback": ("rollback",),
+    "mount.launcher.job.command": ("run",),
     "mount.cli.status": ("status",),
     "mount.cli.monitor": ("top", "access-log"),
 }
 _MODULE_OF = {name: module for module, names in MODULES.items() for name in names}
 # the sections of --help and of docs/commands.md
 TASKS = {
-    "Mount and unmount": ("mount", "umount", "restart"),
+    "Mount and unmount": ("mount", "umount", "restart", "run"),
     "See what is going on": ("status", "top", "ls", "unsaved", "access-log"),
     "Make checkpoints safe": ("wait", "persist", "policy", "verify", "scrub"),
     "Resume a job": ("latest", "rollback", "restore"),

@@ -56,6 +56,10 @@ def check_options(words: list[str], where: str) -> None:
         command, words = found, words[1:]
     known = {"--help", "-h", "--version"}
     known |= {option for each in command.params for option in (*each.opts, *each.secondary_opts)}
+    if command.name == "run":  # it passes options on to `ckptfs mount`
+        own = words[: words.index("--")] if "--" in words else words
+        check_options(["mount", *(word for word in own if word not in known)], where)
+        return
     for word in words:
         option = word.partition("=")[0]
         if option.startswith("-") and not re.fullmatch(r"-\d+", option):

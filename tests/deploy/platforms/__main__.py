@@ -94,6 +94,7 @@ PARTS: dict[str, Callable[[], bool]] = {
     "minio": partial(on_store, "minio", "minio-server"),
     "seaweedfs": partial(on_store, "seaweedfs", "seaweedfs"),
     "etcd": on_newest_etcd,
+    "slurm": lambda: subprocess.call([sys.executable, "-m", "tests.deploy.platforms.slurm"]) == 0,
     "python3.13": partial(on_python, "3.13"),
     "python3.14": partial(on_python, "3.14"),
     "linux6.1": partial(

@@ -187,6 +187,18 @@ def test_users_bring_back_only_own_fixed_names(site, team):
     assert (path.read_bytes(), path.stat().st_uid) == (whole, ALICE)
 
 
+@pytest.mark.mount
+@pytest.mark.services
+def test_users_change_nothing_through_a_read_only_node(etcd):
+    nodes = NodeMaker(etcd)
+    try:
+        mount = nodes.add("a", "--read-only")
+        for command in ("restore", "bring_back", "aside"):
+            assert "read-only" in refusal(mount, ALICE, command, "run")
+    finally:
+        nodes.close()
+
+
 def test_earlier_releases_cannot_run_commands_of_owners():
     """They would not check the owners of the files."""
     lines = []

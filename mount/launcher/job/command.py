@@ -1,0 +1,183 @@
+"""`ckptfs run`: runs a command with a mount of its own."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+from collections.abc import Sequence
+from pathlib import Path
+
+import click
+
+from fs.errors import CkptfsError
+from mount.cli.output import count_text, say_error, say_some, say_warnings
+from mount.cli.remote.unsaved import unsaved_line
+from mount.config import loader
+from mount.config.settings import ConfigError, parse_domains
+from mount.launcher.job import ending, places, processes
+from mount.launcher.job.claim import JobClaim
+from mount.launcher.job.job_mount import JobMount
+from mount.launcher.job.meeting import Meeting
+from mount.launcher.job.slurm import SlurmStep
+from mount.launcher.job.team import Team
+from mount.system.exit_status import EXIT_NOT_DURABLE
+from mount.system.run_dir import RunDir
+
+VARIABLE = "CKPTFS_DIR"
+WATCH_S = 1.0
+# options of `ckptfs mount` that this command chooses itself, or that contradict it
+NOT_FOR_JOBS = """--foreground --dry-run --json --set-aside --new-cluster --join --token-file --token-ttl --state-dir
+    --cluster --node --tls --insecure-loopback""".split()
+
+
+class _UntilDashes(click.Command):
+    """Leaves the words after "--" to the job's command."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        end = args.index("--") if "--" in args else len(args)
+        ctx.meta["command"] = args[end + 1 :]
+        return super().parse_args(ctx, args[:end])
+
+
+@click.command(
+    cls=_UntilDashes,
+    short_help="Run a job with a mount of its own.",
+    context_settings={"ignore_unknown_options": True},
+)
+@click.option(
+    "--mountpoint",
+    type=click.Path(path_type=Path),
+    help="Where to mount (default: /tmp/ckptfs-UID/NAME, the same for each job with this --durable).",
+)
+@click.option(
+    "--kill-on-bad-exit",
+    is_flag=True,
+    help="If the command fails on one node, send it SIGTERM on the others.",
+)
+@click.argument("options", nargs=-1, type=click.UNPROCESSED, metavar="[MOUNT OPTIONS] -- COMMAND")
+@click.pass_context
+def run(
+    context: click.Context,
+    mountpoint: Path | None,
+    kill_on_bad_exit: bool,
+    options: tuple[str, ...],
+) -> int:
+    """Mount, run COMMAND with the path in CKPTFS_DIR, upload the remaining files, and free the memory. Needs no root.
+
+    It takes the options of `ckptfs mount`, except those that choose a cluster. Under `srun --ntasks-per-node=1`, the
+    nodes of the step form one. Signals go to COMMAND. Files that are not uploaded, because of a rule or without
+    --durable, are erased at the end.
+
+    Exit status: that of COMMAND, or 6 if the upload failed. The files then stay in RAM.
+
+    Example: ckptfs run --durable s3://my-bucket/run-7 -- sh -c 'python train.py --out "$CKPTFS_DIR"'
+    """
+    if not (command := context.meta["command"]):
+        raise click.UsageError("no command: write it after --")
+    loaded = _load_settings(context, options)
+    settings, step = loaded.settings, SlurmStep.of(os.environ, socket.gethostname())
+    is_first = step is None or step.rank == 0
+    if is_first:
+        say_warnings(_warnings(loaded, step))
+    processes.block_signals()
+    private = RunDir(places.job_name(settings, step))
+    path = Path(os.path.realpath(mountpoint or places.default_mountpoint(private.name)))
+    claims = is_first and settings.durable and not settings.read_only
+    claim = JobClaim(step, settings, private.name) if step and claims else None
+    mount = JobMount(private, path, loaded, options, claim)
+    is_cluster = step is not None and step.nodes > 1 and not settings.read_only
+    team = Team(Meeting(step), mount) if step and is_cluster else None
+    with contextlib.ExitStack() as stack:
+        if team is not None:
+            stack.callback(team.close)
+        lock_fd = stack.enter_context(places.reserved(private))
+        mount.require_free_name()
+        stack.enter_context(processes.guarded(ending.__name__, private.name, lock_fd))
+        _start(mount, team)
+        status = _run_command(command, mount, team if kill_on_bad_exit else None)
+        if status and team is not None:
+            team.fail()
+        return status if _finish(mount, team) else EXIT_NOT_DURABLE
+
+
+def _load_settings(context: click.Context, options: Sequence[str]) -> loader.LoadedSettings:
+    """Raises ConfigError, click.UsageError."""
+    from mount.cli import mount  # other commands must not be imported early
+
+    for option in options:
+        if (name := option.partition("=")[0]) in NOT_FOR_JOBS:
+            raise click.UsageError(f"{name} is an option of `ckptfs mount` only")
+    flags = mount.mount.make_context("mount", ["/", *options], context.parent).params
+    s3 = {name: flags[name] for name in mount.S3_FLAGS}
+    given = {key: flags[key] for key in flags.keys() & loader.variables().keys()}
+    given["domain"] = parse_domains(flags["domain"])
+    loaded = loader.load_all(flags["config_path"], given, s3)
+    if loaded.settings.cluster:
+        raise ConfigError(
+            f"{loaded.origins['cluster']}: `ckptfs run` makes a cluster of its own; remove the setting cluster"
+        )
+    return loaded
+
+
+def _warnings(loaded: loader.LoadedSettings, step: SlurmStep | None) -> list[str]:
+    warnings = list(loaded.warnings)
+    if not loaded.settings.durable:
+        warnings.append("all files are erased when the command ends; to keep them, pass --durable")
+    if step is not None and step.idle_nodes:
+        warnings.append("only this node of the job gets the mount; start `ckptfs run` with srun")
+    return warnings
+
+
+def _start(mount: JobMount, team: Team | None) -> None:
+    try:
+        if team is None:
+            mount.mount_alone()
+        else:
+            team.start()
+    except (CkptfsError, OSError):
+        if team is not None:
+            team.fail()
+        with contextlib.suppress(CkptfsError, OSError):
+            mount.close(erase=team is not None and mount.is_mounted)  # a new cluster has no files
+        raise
+
+
+def _run_command(arguments: Sequence[str], mount: JobMount, watched: Team | None) -> int:
+    """Returns the exit status of the command. Stops it if it fails on another node of *watched*."""
+    try:
+        command = processes.UserCommand(arguments, {VARIABLE: str(mount.path)})
+    except processes.JobError as error:
+        say_error(str(error))
+        return error.exit_status
+    while (status := command.wait(WATCH_S)) is None:
+        if watched is not None and (failed := watched.failed_nodes()):
+            say_error(f"the command has failed on node {min(failed)}; stopping it here")
+            command.terminate()
+            watched = None
+    return status
+
+
+def _finish(mount: JobMount, team: Team | None) -> bool:
+    """Uploads and unmounts. Returns whether the object store has the files."""
+    if team is not None:
+        team.await_commands()
+    problem, left = "", []
+    try:
+        if mount.uploads and (left := ending.upload_rest(mount.run, mount.settings.umount_drain_s)):
+            problem = f"{count_text(len(left), 'change', 'is')} not uploaded"
+    except CkptfsError as error:
+        problem = f"cannot upload the remaining files: {error}"
+    if problem:
+        fate = "the files stay in RAM"
+        if team is None:
+            fate += ", and the next `ckptfs run` on this node continues the upload"
+        say_error(f"{mount.settings.durable}: {problem}; {fate}")
+        say_some([unsaved_line(report) for report in left])
+    if team is not None:
+        team.await_uploads()
+    try:
+        mount.close(erase=not problem)
+    except (CkptfsError, OSError) as error:
+        say_warnings([f"cannot clean up {mount.path}: {error}"])
+    return not problem

@@ -1,0 +1,140 @@
+"""Uploads what is left of a job, unmounts, and frees the memory.
+
+Invariant: the files of a mount with an object store are erased only if the store has all that the rules allow.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import sys
+import time
+from collections.abc import Iterator
+
+from fs.errors import CkptfsError
+from mount import lifecycle
+from mount.cli.remote.calls import ask_worker
+from mount.config import active
+from mount.control.protocol.answers import UnsavedReport
+from mount.control.protocol.requests import DrainRequest, UnsavedRequest
+from mount.launcher.job.places import remove_default_mountpoint, state_directory
+from mount.launcher.job.processes import is_interrupted
+from mount.system.run_dir import RunDir
+
+DRAIN_S = 2.0  # of one request; then signals and the other nodes are checked
+WRITERS_S = 10.0  # for child processes of the command that still have files open
+POLL_S = 0.1
+EXIT_S = 30.0  # for the supervisor, which may have to hand its member of etcd over
+
+
+def drain_once(run: RunDir) -> None:
+    """Ends the delays of rules, and uploads for a short time. A node also tells the others that it leaves."""
+    with contextlib.suppress(CkptfsError):
+        ask_worker(run, DrainRequest(DRAIN_S))
+
+
+def upload_rest(run: RunDir, timeout_s: float) -> list[UnsavedReport]:
+    """Uploads until the store has the files of all nodes. Returns those that it lacks. Raises CkptfsError."""
+    began_s = time.monotonic()
+    while True:
+        left: list[UnsavedReport] = []
+        problem = None
+        try:
+            drain_once(run)
+            if not (left := list(_unsaved(run))):
+                ask_worker(run, DrainRequest(DRAIN_S, confirm=True))  # also writes the manifests
+                if not (left := list(_unsaved(run))):
+                    return []
+        except CkptfsError as error:
+            if not run.is_live():
+                raise CkptfsError(f"the mount has ended early; see {run.log}") from error
+            problem = error
+        is_only_open = bool(left) and all(report.state == "writing" for report in left)
+        limit_s = min(timeout_s, WRITERS_S) if is_only_open else timeout_s
+        if time.monotonic() - began_s > limit_s or is_interrupted(POLL_S):
+            if problem is not None:
+                raise problem
+            return left
+
+
+def _unsaved(run: RunDir) -> Iterator[UnsavedReport]:
+    request = UnsavedRequest()
+    while True:
+        answer = ask_worker(run, request)
+        yield from (report for report in answer.unsaved if report.state != "skipped")
+        if not answer.next_cookie:
+            return
+        request.after_cookie = answer.next_cookie
+
+
+def unmount(run: RunDir) -> None:
+    """Unmounts, even if the mount is dead or in use. Its files stay. Raises CkptfsError."""
+    if run.state() != "unmounted":
+        with contextlib.chdir(os.getcwd()) if _has_directory() else contextlib.nullcontext():
+            lifecycle.umount(
+                run.mountpoint(), timeout_s=EXIT_S, force=True, discard=False, check_pending=False
+            )
+
+
+def _has_directory() -> bool:
+    """Returns whether the working directory still exists. Options may name paths relative to it."""
+    try:
+        return os.access(os.getcwd(), os.X_OK)
+    except OSError:
+        return False
+
+
+def erase(run: RunDir) -> None:
+    """Frees the memory of an unmounted job. Raises CkptfsError."""
+    if (run.path / "lock").exists():
+        remove_default_mountpoint(run)
+        lifecycle.discard_arena(run)
+    shutil.rmtree(state_directory(run), ignore_errors=True)
+
+
+def erase_if_uploaded(run: RunDir) -> bool:
+    """Frees the memory of an earlier job unless it has files for the store. Returns whether it has done so."""
+    try:
+        if run.has_data() and not _is_uploaded(run):
+            return False
+    except (CkptfsError, OSError):
+        return False
+    erase(run)
+    return True
+
+
+def _is_uploaded(run: RunDir) -> bool:
+    from mount.pending_uploads import find_pending_uploads  # slow to import
+
+    settings = active.read(run).settings
+    if not settings.durable:
+        return True
+    if settings.cluster:  # a node alone cannot prove that the store has its files
+        return not any(path.stat().st_size for path in run.arena.glob("data/*"))
+    pending = find_pending_uploads(run)
+    return pending is None or not pending.unsaved
+
+
+def set_aside(run: RunDir) -> str:
+    """Keeps the files of an unmounted job under another name, and returns that name."""
+    aside = RunDir(f"{run.name}.aside-{time.strftime('%Y%m%dT%H%M%S')}", run.path.parent)
+    run.path.rename(aside.path)
+    with contextlib.suppress(FileNotFoundError):
+        state_directory(run).rename(aside.path / "state")
+    return aside.name
+
+
+def main() -> int:
+    """Ends the mount that the first argument names, after `ckptfs run` was killed."""
+    run = RunDir(sys.argv[1])
+    try:
+        settings = active.read(run).settings
+        if run.is_live() and (settings.durable or settings.cluster):
+            with contextlib.suppress(CkptfsError):
+                ask_worker(run, DrainRequest())
+        unmount(run)
+        erase_if_uploaded(run)
+    except CkptfsError:
+        return 1
+    return 0

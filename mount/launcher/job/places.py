@@ -1,0 +1,115 @@
+"""The name, the directories and the locks of a job's mount on one node.
+
+Invariants:
+- Jobs with the same object store get the same path, so that absolute paths in their checkpoints stay valid.
+- Only one `ckptfs run` at a time uses a name.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import hashlib
+import os
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+
+from fs.errors import CkptfsError
+from mount.config.settings import Settings
+from mount.launcher.job.processes import pause_start
+from mount.launcher.job.slurm import SlurmStep
+from mount.lifecycle import MountBusy
+from mount.system.run_dir import RunDir
+
+LOCK_POLL_S = 0.1
+
+
+def job_name(settings: Settings, step: SlurmStep | None) -> str:
+    """Returns the name of the mount."""
+    if settings.name:
+        return settings.name
+    if settings.durable and not settings.read_only:
+        store = f"{settings.s3.get('endpoint_url') or ''} {settings.durable.rstrip('/')}"
+        return f"job-{hashlib.sha256(os.fsencode(store)).hexdigest()[:12]}"
+    return f"job-{os.getpid()}" if step is None else f"job-{step.job}-{step.step}"
+
+
+def default_mountpoint(name: str) -> Path:
+    """Returns a path that is the same on all nodes, whatever TMPDIR is. Raises CkptfsError, OSError."""
+    make_private(_top(), _base_mode(), "remove it, or pass --mountpoint")
+    return _top() / name
+
+
+def remove_default_mountpoint(run: RunDir) -> None:
+    """Removes the empty directory of a mount, unless the user has chosen it."""
+    if Path(run.mountpoint()).parent == _top().resolve():
+        with contextlib.suppress(OSError):
+            os.rmdir(run.mountpoint())
+
+
+def _top() -> Path:
+    return Path(f"/tmp/ckptfs-{os.getuid()}")
+
+
+def _base_mode() -> int:
+    return 0o711 if os.getuid() == 0 else 0o700  # as in mount.system.run_dir
+
+
+def make_private(path: Path, mode: int = 0o700, remedy: str = "remove it") -> None:
+    """Creates a directory unless it exists. Raises CkptfsError if another user can write in it."""
+    with contextlib.suppress(FileExistsError):
+        path.mkdir(mode=mode, parents=True)
+        path.chmod(mode)
+    status = path.lstat()
+    if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid() or status.st_mode & 0o022:
+        raise CkptfsError(f"{path}: not a directory in which only you can write; {remedy}")
+
+
+def _beside(run: RunDir, suffix: str) -> Path:
+    return run.path.parent / ".jobs" / f"{run.name}.{suffix}"
+
+
+def state_directory(run: RunDir) -> Path:
+    """Returns the directory for the keys and etcd's data of a node."""
+    return _beside(run, "state")
+
+
+@contextlib.contextmanager
+def reserved(run: RunDir) -> Iterator[int]:
+    """Reserves the name of a mount. Yields a lock for the process that unmounts if this one is killed.
+
+    Waits for that process of an earlier job, whose time is limited. Raises MountBusy, CkptfsError, OSError.
+    """
+    run.path.parent.mkdir(mode=_base_mode(), parents=True, exist_ok=True)
+    if run.path.parent.lstat().st_uid != os.getuid():
+        raise CkptfsError(f"{run.path.parent}: belongs to another user; set CKPTFS_RUN_DIR")
+    running, ending = _beside(run, "running"), _beside(run, "ending")
+    make_private(running.parent)
+    with contextlib.ExitStack() as stack:
+        if (running_fd := _lock(running)) is None:
+            raise MountBusy(
+                f"{run.name}: another `ckptfs run` on this node has the same object store or name; "
+                "wait until it ends, or choose another --durable"
+            )
+        stack.callback(_unlock, running, running_fd)
+        while (ending_fd := _lock(ending)) is None:
+            pause_start(LOCK_POLL_S)
+        stack.callback(_unlock, ending, ending_fd)
+        yield ending_fd
+
+
+def _lock(path: Path) -> int | None:
+    fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+    # errors: it is locked, or was just deleted by the process that held it
+    with contextlib.suppress(BlockingIOError, FileNotFoundError):
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if os.path.samestat(os.fstat(fd), path.stat()):
+            return fd
+    os.close(fd)
+    return None
+
+
+def _unlock(path: Path, fd: int) -> None:
+    path.unlink(missing_ok=True)
+    os.close(fd)

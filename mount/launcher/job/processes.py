@@ -1,0 +1,150 @@
+"""Starts the child processes of a job, and handles its signals.
+
+Invariants:
+- Signals are blocked from `block_signals` on, and taken only where this module waits. So none interrupts an upload.
+- The command does not outlive this process: it would write to the directory below the mount.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Iterator, Sequence
+from functools import partial
+from pathlib import Path
+
+from fs.errors import CkptfsError
+from fs.storage.files.syscalls import libc, memfd_create
+from mount.system import isolated
+
+STOPPING = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT})
+WARNING = frozenset({signal.SIGUSR1, signal.SIGUSR2})  # Slurm sends these before the time limit
+PR_SET_PDEATHSIG = 1
+SI_KERNEL = 0x80
+EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, EXIT_SIGNAL = 126, 127, 128  # as in shells
+POLL_S = 0.02
+
+
+class JobError(CkptfsError):
+    """An error with its own exit status."""
+
+    def __init__(self, text: str, exit_status: int) -> None:
+        super().__init__(text)
+        self.exit_status = exit_status
+
+
+def block_signals() -> None:
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # otherwise exit statuses may be dropped
+    signal.pthread_sigmask(signal.SIG_BLOCK, {*STOPPING, *WARNING, signal.SIGCHLD})
+
+
+def pause_start(seconds: float) -> None:
+    """Sleeps before the command has started. Raises JobError after a signal that stops the job."""
+    wanted = {number for number in STOPPING if signal.getsignal(number) != signal.SIG_IGN}
+    if (received := signal.sigtimedwait(wanted, seconds)) is not None:
+        name = signal.Signals(received.si_signo).name
+        raise JobError(f"{name} before the command has started", EXIT_SIGNAL + received.si_signo)
+
+
+def is_interrupted(seconds: float) -> bool:
+    """Sleeps after the command has ended. Returns whether the user has pressed Ctrl-C."""
+    received = signal.sigtimedwait({signal.SIGINT}, seconds)
+    return received is not None and received.si_code == SI_KERNEL
+
+
+def _prepare_child(blocked: frozenset[signal.Signals], on_orphaned: signal.Signals) -> None:
+    libc.prctl(PR_SET_PDEATHSIG, int(on_orphaned))
+    signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+
+
+def run_ckptfs(arguments: Sequence[str], env: dict[str, str]) -> tuple[int, str]:
+    """Runs `ckptfs ARGUMENTS` before the job's command. Returns exit status and stdout. Raises JobError."""
+    with open(memfd_create("output"), "w+") as output:  # a daemon may keep a pipe open
+        process = subprocess.Popen(
+            isolated.command("mount.cli.main", *arguments),
+            env=env,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=subprocess.DEVNULL,
+            preexec_fn=partial(_prepare_child, WARNING, signal.SIGTERM),
+        )
+        try:
+            while process.poll() is None:
+                pause_start(POLL_S)
+        finally:
+            process.terminate()
+            process.wait()
+        output.seek(0)
+        return process.returncode, output.read()
+
+
+@contextlib.contextmanager
+def guarded(module: str, argument: str, lock_fd: int) -> Iterator[None]:
+    """Runs a module if this process is killed inside of the block, or has a bug. It holds the lock meanwhile."""
+    # in the background, like the daemons: whatever kills only the descendants of this process spares both
+    script = """trap "" TERM INT HUP QUIT USR1 USR2; exec 3<&0
+        { read -r _ <&3 || exec "$@" 2>/dev/null; } &"""
+    with subprocess.Popen(
+        ["/bin/sh", "-c", script, "ckptfs-guard", *isolated.command(module, argument)],
+        stdin=subprocess.PIPE,
+        stdout=lock_fd,
+        stderr=subprocess.PIPE,
+        start_new_session=True,
+        cwd="/",
+    ) as guard:
+        try:
+            yield
+        except (CkptfsError, OSError):
+            guard.communicate(b"\n")
+            raise
+        guard.communicate(b"\n")
+
+
+class UserCommand:
+    """Starts the job's command with more *variables*. Raises JobError."""
+
+    def __init__(self, arguments: Sequence[str], variables: dict[str, str]) -> None:
+        pause_start(0)
+        try:
+            self._process = subprocess.Popen(
+                arguments,
+                env=os.environ | {"PATH": _callers_path()} | variables,
+                close_fds=False,  # MPI launchers pass descriptors
+                preexec_fn=partial(_prepare_child, frozenset(), signal.SIGKILL),
+            )
+        except OSError as error:
+            status = EXIT_NOT_FOUND if error.errno == errno.ENOENT else EXIT_NOT_EXECUTABLE
+            raise JobError(f"cannot run {arguments[0]}: {error.strerror}", status) from None
+
+    def wait(self, timeout_s: float) -> int | None:
+        """Forwards signals until the command ends, and returns its exit status. None: it still runs."""
+        deadline_s = time.monotonic() + timeout_s
+        while (status := self._process.poll()) is None:
+            left_s = max(0.0, deadline_s - time.monotonic())
+            received = signal.sigtimedwait({*STOPPING, *WARNING, signal.SIGCHLD}, left_s)
+            if received is None:
+                return None
+            # a terminal sends Ctrl-C to the command as well
+            is_key = received.si_code == SI_KERNEL and received.si_signo != signal.SIGHUP
+            if received.si_signo != signal.SIGCHLD and not is_key:
+                self._process.send_signal(received.si_signo)
+        is_interrupted(0)  # that Ctrl-C was meant for the command
+        return status if status >= 0 else EXIT_SIGNAL - status
+
+    def terminate(self) -> None:
+        self._process.terminate()
+
+
+def _callers_path() -> str:
+    """Returns PATH with the relative entries that mount.cli.main has removed."""
+    now = os.environ["PATH"]
+    for entry in Path("/proc/self/environ").read_bytes().split(b"\0"):
+        name, _, value = os.fsdecode(entry).partition("=")
+        absolute = ":".join(path for path in value.split(":") if path.startswith("/"))
+        if name == "PATH" and (absolute or os.defpath) == now:
+            return value
+    return now

@@ -1,0 +1,107 @@
+"""`ckptfs run` on several nodes, with the variables of Slurm. tests/deploy/platforms/slurm.py runs Slurm itself."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import signal
+import stat
+
+import pytest
+
+from mount.config.settings import ConfigError
+from mount.launcher.job.slurm import SlurmStep
+from tests.deploy.jobs.test_alone import HOURLY, SAVE
+from tests.support.harness import wait_until
+
+
+def with_etcd(test):
+    return pytest.mark.mount(pytest.mark.services(test))
+
+
+@with_etcd
+def test_node_that_ends_early_serves_the_others(site):
+    site.config.write_text(HOURLY)
+    late = """await ended; cat "$CKPTFS_DIR/step_2/w.pt"; ln -s step_2 "$CKPTFS_DIR/newest" """
+    scripts = {"a": SAVE.format(1) + SAVE.format(2) + "exit 9", "b": late, "c": "true"}
+    a, b, c = site.start_step(scripts, "--replicas", "0")
+    wait_until(lambda: len(list(site.home.rglob("ended.*"))) == 2, 120, "the end of two commands")
+    (meeting,) = site.home.glob(".local/state/ckptfs/jobs/*/0.0")
+    assert stat.S_IMODE(meeting.stat().st_mode) == 0o700
+    assert not (meeting / "token").exists()
+    site.flag("ended")
+    assert (a.wait(), b.succeeds(), c.succeeds()) == (9, "2\n", "")
+    assert (site.store / "step_2/w.pt").exists()
+    assert os.path.lexists(site.store / "newest")
+    assert site.leftovers() == []
+    assert json.loads(next(site.store.glob(".ckptfs-tier/owner*")).read_bytes())["released"]
+
+
+@with_etcd
+def test_requeued_cluster_resumes_after_sigkill(site):
+    unfinished = 'exec 3> "$CKPTFS_DIR/open.bin"; echo x >&3; echo ready\n'
+    scripts = {"a": unfinished + "await never", "b": SAVE.format(1) + "await never"}
+    tasks = site.start_step(scripts)
+    tasks[0].until_printed("ready")
+    wait_until((site.store / "step_1/w.pt").exists, 120, "the upload")
+    for task in tasks:
+        task.kill_all()
+    read = 'cat "$CKPTFS_DIR/step_1/w.pt"\n'
+    scripts = {"b": read + "echo ready > $SHARED/read; await never", "a": "await read; exit 5"}
+    b, a = site.start_step(scripts, "--kill-on-bad-exit", restarts=1)
+    assert (b.wait(), a.wait()) == (128 + signal.SIGTERM, 5), b.output + a.output
+    assert "1" in b.output.splitlines()
+    assert "waiting up to" not in b.output
+    kept = {name: list(node.run_dir.glob("job-*")) for name, node in site.nodes.items()}
+    for name, task in (("a", a), ("b", b)):
+        assert f"ckptfs umount {kept[name][0].name} --discard --force" in task.output
+    assert [path for path in site.home.rglob("*") if path.is_file()] == []
+
+
+@with_etcd
+def test_no_command_starts_if_one_node_cannot_mount(site):
+    stale = site.home / ".local/state/ckptfs/jobs/slurm-7/0.0"
+    for directory in (stale.parents[1], stale.parent, stale):
+        directory.mkdir(0o700, parents=True)
+    for name in ("welcome", "address", "hello.0.a", "hello.0.b", "mounted.a", "mounted.b"):
+        (stale / name).write_text("hello.0.a hello.0.b")
+    site.start("true", "--help", node="b").succeeds()
+    (site.nodes["b"].path / "file").touch()
+    a, b = site.start_step({"a": "echo started", "b": "echo started"})
+    assert (a.wait(), b.wait()) == (1, 1)
+    assert "node b could not start" in a.output
+    assert "not empty" in b.output
+    assert "started" not in a.output + b.output
+
+
+@with_etcd
+def test_options_of_a_cluster_work_on_one_node(site):
+    (task,) = site.start_step({"a": SAVE.format(1)}, "--replicas", "2", "--listen", "127.0.0.1")
+    task.succeeds()
+    assert (site.store / "step_1/w.pt").exists()
+    assert site.leftovers() == []
+
+
+def test_variables_of_slurm_give_a_step_or_one_error():
+    names = """JOB_ID STEP_ID RESTART_COUNT STEP_NUM_NODES STEP_NUM_TASKS NNODES PROCID CLUSTER_NAME""".split()
+    values = ["", "0", "1", "2", "2", "2", "-1", "../x", "²", "9" * 5000]
+    rng, clusters = random.Random(1), 0
+    for _ in range(3000):
+        environ = {f"SLURM_{name}": rng.choice(values) for name in rng.sample(names, 6)}
+        try:
+            step = SlurmStep.of(environ, "host")
+        except ConfigError:
+            continue
+        if step is not None:
+            assert 0 <= step.rank < step.nodes, environ
+            assert "/" not in step.job + step.step + step.node, environ
+            clusters += step.nodes > 1
+    assert clusters
+
+
+def test_batch_script_is_alone_and_tasks_cannot_share_a_node():
+    batch = {"SLURM_JOB_ID": "7", "SLURM_NNODES": "4", "SLURM_NTASKS": "32", "SLURM_PROCID": "0"}
+    assert SlurmStep.of(batch, "h") == SlurmStep("slurm-7", "batch", 0, 1, 0, "h", idle_nodes=3)
+    with pytest.raises(ConfigError, match="--ntasks-per-node=1"):
+        SlurmStep.of(batch | {"SLURM_STEP_ID": "0"}, "h")
