@@ -27,7 +27,7 @@ from tests.support.harness import REPO_ROOT
 
 # their output is of no use to scripts
 WITHOUT_JSON = {
-    "certs", "completion", "gateway export", "gateway hyperpod", "install-helper", "run", "top",
+    "certs", "completion", "csi", "gateway export", "gateway hyperpod", "install-helper", "run", "top",
 }  # fmt: skip
 
 
