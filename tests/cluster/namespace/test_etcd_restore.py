@@ -27,7 +27,8 @@ MIB = 1 << 20
 @pytest.fixture
 def pair(nodes_own_etcd: NodeMaker) -> Pair:
     """Two nodes whose leases expire before they notice that etcd is unreachable."""
-    nodes_own_etcd.settings = SHORT_LEASE
+    # tests stop the workers, which must not be replaced meanwhile
+    nodes_own_etcd.settings = SHORT_LEASE + "hang_timeout_s = 120.0\n"
     return Pair(nodes_own_etcd)
 
 
