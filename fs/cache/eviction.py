@@ -112,15 +112,18 @@ class Evictor:
         wanted = max(reserve_bytes, expected_write_bytes, min(ahead_bytes, space.size_bytes // 2))
         wanted += sum(size for _, size in self.space_requests)
         short_bytes = min(wanted, space.size_bytes) - space.free_bytes
-        # a node without writers accepts replicas until only the reserve is left, so it must not drop them earlier
+        # without writers, nothing is worth a copy of a file: the reserve is restored by moving files
         is_written = bool(self._open_files.writing_inodes())
         has_memory_pressure = short_bytes > 0 and (
             await self.free(short_bytes, for_local_use=is_written) < short_bytes
         )
         if has_memory_pressure and not is_written:
-            missing_bytes = reserve_bytes - self._arena.space().free_bytes
-            if missing_bytes > 0:
-                await self.free(missing_bytes)
+            missing_bytes = reserve_bytes - self._unused_bytes()
+            if (
+                missing_bytes > 0
+                and await self.free(missing_bytes, keeps_replicas=True) < missing_bytes
+            ):
+                self._report_short()
         if self.space_requests:
             waiting_bytes = (
                 sum(size for _, size in self.space_requests) - self._arena.space().free_bytes
@@ -132,6 +135,11 @@ class Evictor:
             if has_memory_pressure:
                 log.info("the arena is nearly full of files that cannot be evicted")
             self._owner.on_pressure(has_memory_pressure)
+
+    def _unused_bytes(self) -> int:
+        """Returns the free space without reservations. These count a block twice while it arrives."""
+        space = self._arena.space()
+        return space.size_bytes - space.used_bytes
 
     def _ahead_bytes(self, written_bytes: int) -> int:
         """Returns how much programs may write in `AHEAD_S`: a file can become larger than expected."""
@@ -152,10 +160,13 @@ class Evictor:
         """
         deadline_s = trio.current_time() + ROOM_WAIT_S
         while (short_bytes := need_bytes - self._arena.space().free_bytes) > 0:
-            if (
-                await self.free(short_bytes, prefer_eviction=prefer_eviction, is_forecast=False)
-                < short_bytes
-            ):
+            freed_bytes = await self.free(
+                short_bytes,
+                prefer_eviction=prefer_eviction,
+                is_forecast=False,
+                keeps_replicas=need_bytes <= self._unused_bytes(),  # other downloads end first
+            )
+            if freed_bytes < short_bytes:
                 if trio.current_time() > deadline_s and not self._open_files.pins.give_up():
                     return False
                 self.room_requests.append(need_bytes)
@@ -181,11 +192,13 @@ class Evictor:
         prefer_eviction: bool = True,
         for_local_use: bool = True,
         is_forecast: bool = True,
+        keeps_replicas: bool = False,
     ) -> int:
         """Drops cached blocks and evicts files. Returns how many bytes that freed.
 
         *for_local_use*: the space is for reads and writes on this node. Then, if necessary, replicas kept for other
         nodes are dropped too, and finally blocks of files that are being read. *is_forecast*: no call waits for it.
+        *keeps_replicas*: neither drop replicas nor ask for files to be moved.
         """
         async with self._free_lock:
             freed_bytes = self._fetcher.drop_blocks(need_bytes, opened=False)
@@ -193,16 +206,20 @@ class Evictor:
                 freed_bytes += self._fetcher.drop_blocks(need_bytes - freed_bytes, opened=True)
             freed_bytes += await self._evict_some(need_bytes - freed_bytes)
             if freed_bytes < need_bytes and for_local_use:
-                freed_bytes += await self._owner.drop_replicas(
-                    need_bytes - freed_bytes, is_forecast=is_forecast
-                )
+                if not keeps_replicas:
+                    freed_bytes += await self._owner.drop_replicas(
+                        need_bytes - freed_bytes, is_forecast=is_forecast
+                    )
                 freed_bytes += self._fetcher.drop_blocks(need_bytes - freed_bytes, opened=True)
         if freed_bytes:
             self._report_freed()
-        if freed_bytes < need_bytes and for_local_use:
-            self._short.set()
-            self._short = trio.Event()
+        if freed_bytes < need_bytes and for_local_use and not keeps_replicas:
+            self._report_short()
         return freed_bytes
+
+    def _report_short(self) -> None:
+        self._short.set()
+        self._short = trio.Event()
 
     def _report_freed(self) -> None:
         self._freed.set()

@@ -13,6 +13,7 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from collections import deque
 from collections.abc import Callable
@@ -34,6 +35,7 @@ log = logging.getLogger("ckptfs.copies")
 
 SCAN_ROWS = 512
 DROP_ATTEMPTS = 5
+MAX_REPORTED = 10_000
 RESCAN_S = 1.0  # minimum time between two searches for replicas to drop
 REFUSE_S = 30.0  # refuse replicas of a size for this long after one did not fit
 
@@ -73,6 +75,8 @@ class ReplicaSpace:
         self._refused_bytes = 0
         self._oldest: deque[_Replica] = deque()
         self._scan_again_s = float("-inf")
+        # inode numbers of dropped replicas; the scans of their other holders find those that do not fit
+        self._on_drop, self.dropped = trio.open_memory_channel[int](MAX_REPORTED)
 
     # space for replicas
 
@@ -140,6 +144,8 @@ class ReplicaSpace:
                 continue
             try:
                 if await self._drop(replica.ino):
+                    with contextlib.suppress(trio.WouldBlock):
+                        self._on_drop.send_nowait(self._metadata.inodes.ino(replica.ino))
                     self.refuse(replica.size_bytes)  # keep the freed space for local writers
                     freed_bytes += await self._evictor.evict_replicated(replica.ino)
             except EtcdError as error:

@@ -7,6 +7,7 @@ Invariants:
   copy and no open note in its inbox. A held version must first be held by them too. Without etcd nothing moves.
 - The node makes itself the first holder, so that no other node removes the added ones as surplus. After a crash it
   removes them itself (replicator.replication.holders.manager).
+- A node that drops a replica names another holder in its place.
 - A node moves files only while it lacks space, and accepts one only if it lacks none afterwards
   (replicator.replication.replica_space). So only new reads and writes can make a file move again.
 """
@@ -88,6 +89,23 @@ class Relocator:
         self._avoided_until_s: dict[str, float] = {}  # nodes that did not finish a copy in time
 
     async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._replace_dropped)
+            await self._move_files()
+
+    async def _replace_dropped(self) -> None:
+        """Names another holder for each replica that this node has dropped, so that it is copied again at once."""
+        async for number in self._space.dropped:
+            record = self._metadata.cache.published(number)
+            if record is None or self._me.arena in record.holders:
+                continue
+            holders = (*record.holders, *self._arenas_of(self._choose(record)))
+            try:
+                await self._replace_holders(record, holders)
+            except (EtcdError, FsError) as error:
+                log.debug("cannot name another holder of inode %d: %s", number, error)
+
+    async def _move_files(self) -> None:
         while True:
             if self._moves:
                 await trio.sleep(POLL_S)
@@ -223,8 +241,12 @@ class Relocator:
         return [self._membership.members[name].arena for name in nodes]
 
     async def _set_holders(self, file: Record, nodes: Collection[str]) -> None:
-        """Makes this node the first holder of a file, and *nodes* the others, unless its holders have changed."""
-        holders = tuple(dict.fromkeys((self._me.arena, *self._arenas_of(nodes))))
+        """Makes this node the first holder of a file, and *nodes* the others."""
+        await self._replace_holders(file, (self._me.arena, *self._arenas_of(nodes)))
+
+    async def _replace_holders(self, file: Record, arenas: Collection[int]) -> None:
+        """Sets the holders of a file, unless another node has changed them."""
+        holders = tuple(dict.fromkeys(arenas))
         namespace, now_ns = self._metadata.namespace, self._metadata.now_ns()
 
         def decide(view: View) -> None:

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from replicator.replication.holders.manager import SCAN_INTERVAL_S
 from tests.cluster.conftest import SHORT_LEASE, NodeMaker
 from tests.cluster.recovery.jobs import wait
 from tests.cluster.replication.test_copies import cluster_of, kill_node, members_of, wait_replicated
@@ -130,6 +131,18 @@ def test_file_stays_if_a_move_would_cost_a_copy(nodes: NodeMaker) -> None:
     wait_replicated(a.path, mount=a)
     assert not fits(a, "p")
     assert all(has(a, ino) and has(b, ino) for ino in listed(a))
+
+
+def test_dropped_replica_is_replaced_at_once(nodes: NodeMaker) -> None:
+    nodes.settings += "lease_s = 600.0\n"  # no node publishes that it is full
+    a, b, c = start(nodes, a=LARGE, b=SMALL, c=LARGE)
+    write(a, "k")
+    wait_replicated(a.path, mount=a)
+    ino = (a.path / "k").stat().st_ino
+    assert has(b, ino)
+    with open(b.path / "open", "wb") as file:
+        file.write(bytes(4 * SIZE + MIB))  # with the replica, less than the reserve is left
+        wait_until(lambda: has(c, ino), SCAN_INTERVAL_S - 5, "another replica")
 
 
 def test_safe_checkpoint_moves_only_once_it_is_held(nodes: NodeMaker) -> None:
