@@ -8,7 +8,10 @@ Invariants:
 from __future__ import annotations
 
 import errno
+import functools
 import stat
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar, cast
 
 from fs.errors import FsError, exists, not_found
 from fs.fuse.pending_calls import PendingCalls
@@ -26,6 +29,26 @@ from replicator.metadata.records import (
 )
 from replicator.metadata.transactions import NO_OP, Transactions
 from replicator.metadata.versions import next_version
+
+Change = TypeVar("Change", bound=Callable[..., Awaitable[Any]])
+
+
+def _unless_executed(change: Change) -> Change:
+    """Decorates a change whose last argument is the request.
+
+    A resent request runs without etcd if that answers late. If it fails, its first execution may be the cause.
+    """
+
+    @functools.wraps(change)
+    async def checked(catalog: ClusterCatalog, *arguments: Any) -> Any:
+        try:
+            return await change(catalog, *arguments)
+        except FsError:
+            if not await catalog.turns_out_executed(arguments[-1]):
+                raise
+        return await change(catalog, *arguments)
+
+    return cast("Change", checked)
 
 
 class ClusterCatalog:
@@ -104,14 +127,22 @@ class ClusterCatalog:
             return done
         with self.access.noticing_outage():
             await self._transactions.require_claim()
-            ino = self._transactions.executed_ops.pop(op.op_id, None)
+            ino = self._transactions.executed_ops.get(op.op_id)
             if ino is None:
                 return None
             await self.reader.read_inode(abs(ino))
             with self._index.transaction():
                 self._index.record_op(op.op_id, ino)
+            self._transactions.executed_ops.pop(op.op_id, None)
             return ino
         return None
+
+    async def turns_out_executed(self, op: Op) -> bool:
+        """Returns whether an earlier worker has executed a request in etcd. Waits for etcd, for a limited time."""
+        if not op.resent or self._index.recorded_op(op.op_id) is not None:
+            return False
+        await self.access.wait_online()
+        return await self._executed(op) is not None
 
     async def load_op_result(self, op: Op) -> None:
         """Finds out whether a request that is sent again was executed, and records that in the database."""
@@ -151,6 +182,7 @@ class ClusterCatalog:
                 self._inodes.note_created(made.ino)
         return made
 
+    @_unless_executed
     async def make(
         self, parent: int, name: bytes, new: Attr, target: bytes | None, inserted: Inserted, op: Op
     ) -> Attr:
@@ -180,6 +212,7 @@ class ClusterCatalog:
                 self._cache.set_listed(record.ino, 0)  # it was empty
         return self._present(record.ino)
 
+    @_unless_executed
     async def link(self, ino: int, parent: int, name: bytes, now_ns: int, op: Op) -> Attr:
         if (done := await self._executed(op)) is not None:
             return self._present(done)
@@ -202,6 +235,7 @@ class ClusterCatalog:
         )
         return self._present(number)
 
+    @_unless_executed
     async def unlink(self, parent: int, name: bytes, now_ns: int, op: Op) -> Attr | None:
         if (done := await self._executed(op)) is not None:
             return self._attr(done)
@@ -212,6 +246,7 @@ class ClusterCatalog:
             return removed
         return await self._remove(place, now_ns, op, is_dir=False)
 
+    @_unless_executed
     async def rmdir(self, parent: int, name: bytes, now_ns: int, op: Op) -> Attr | None:
         if (done := await self._executed(op)) is not None:
             return self._attr(done)
@@ -231,6 +266,7 @@ class ClusterCatalog:
         if found is not None and self._inodes.has_unpublished_in(self._inodes.ino(found.ino)):
             raise FsError(errno.ENOTEMPTY)
 
+    @_unless_executed
     async def rename(
         self, source: Place, destination: Place, flags: int, now_ns: int, op: Op
     ) -> Attr | None:
@@ -256,6 +292,7 @@ class ClusterCatalog:
     async def set_attr(self, attr: Attr) -> None:
         await self._writer.set_attr(attr)
 
+    @_unless_executed
     async def set_xattr(
         self, ino: int, name: bytes, value: bytes | None, now_ns: int, op: Op
     ) -> None:

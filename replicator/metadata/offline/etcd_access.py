@@ -77,6 +77,13 @@ class EtcdAccess:
         self.went_offline = trio.Event()
         self._asked.clear()
 
+    async def wait_online(self) -> None:
+        """Returns when changes go to etcd again, or after the timeout of reads."""
+        with trio.move_on_after(self._read_timeout_s):
+            await self._transactions.claimed.wait()
+            while self.is_offline:  # noqa: ASYNC110
+                await trio.sleep(RETRY_S)
+
     async def read_from_peers(self, directory: int) -> None:
         """Brings the names of a directory up to the beginning of the outage."""
         if self._peers is None or not self.is_offline:
