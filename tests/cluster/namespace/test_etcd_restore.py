@@ -112,19 +112,21 @@ async def write_other_keys(etcd: EtcdCluster) -> None:
         await client.txn(Txn().put(b"of another program", b""))
 
 
-def restore_snapshot(etcd: EtcdCluster, snapshot: Path) -> None:
-    """Restores a snapshot with a raised revision; as etcd recommends, if its tool for that is installed."""
+def restore_snapshot(etcd: EtcdCluster, snapshot: Path, *, is_raised: bool = True) -> None:
+    """Restores a snapshot. *is_raised*: with a raised revision; as etcd recommends, if its tool is installed."""
     member = etcd.members[0]
     etcd.kill()
     shutil.rmtree(member.data)
     options = [f"--name={member.name}", f"--data-dir={member.data}"]
     options += [f"--initial-cluster={member.name}={member.peer_url}"]
     options += [f"--initial-advertise-peer-urls={member.peer_url}"]
-    if tool := shutil.which("etcdutl"):
+    tool = shutil.which("etcdutl")
+    if tool and is_raised:
         options += ["--bump-revision=1000000000", "--mark-compacted"]
     subprocess.run([tool or "etcdctl", "snapshot", "restore", snapshot, *options], check=True)
     etcd.again()
-    trio.run(write_other_keys, etcd)
+    if is_raised:
+        trio.run(write_other_keys, etcd)
 
 
 def test_node_that_only_read_restores_the_same_snapshot_twice(
@@ -199,15 +201,10 @@ def test_invalid_history_id_in_etcd_deletes_no_files(pair: Pair, tmp_path: Path)
         )
 
     etcdctl("put", name, "nonsense")
-    member.stop()
-    shutil.copytree(member.data, tmp_path / "backup")
-    member.go_on()
+    etcdctl("snapshot", "save", str(tmp_path / "backup"))
     (pair.a / "new").write_text("newer than the backup")
     assert (pair.b / "new").read_text() == "newer than the backup"
-    pair.etcd.kill()
-    shutil.rmtree(member.data)
-    shutil.copytree(tmp_path / "backup", member.data)
-    pair.etcd.again()
+    restore_snapshot(pair.etcd, tmp_path / "backup", is_raised=False)
     time.sleep(5.0 + 2)
     for path in (pair.a, pair.b):
         assert (path / "new").read_text() == "newer than the backup"
