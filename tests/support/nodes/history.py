@@ -180,7 +180,7 @@ class History:
         try:
             with (
                 mock.patch.object(fs.cache.pins, "COPY_BYTES", 2 * PART),
-                mock.patch.object(fs.storage.files.checksums, "_PIECE_BYTES", PART),
+                mock.patch.object(fs.storage.files.checksums, "_READ_BYTES", PART),
             ):
                 self.simulation.run(main)
         finally:
