@@ -102,8 +102,9 @@ def test_slow_answers_do_not_delay_the_next_heartbeat(tmp_path: Path) -> None:
 
     async def scenario() -> None:
         state = ClusterState(Index(tmp_path / "index.sqlite"))
+        unused = Etcd([("etcd.invalid", 2379)])
         with trio.move_on_after(9):
-            await SlowMember(Etcd([]), "a", state, FixedNode(RECORD), 10)._renew_regularly()
+            await SlowMember(unused, "a", state, FixedNode(RECORD), 10)._renew_regularly()
 
     trio.run(scenario, clock=trio.testing.MockClock(autojump_threshold=0))
     assert began_s == [0, 2.5, 5, 7.5]
