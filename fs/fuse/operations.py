@@ -263,9 +263,10 @@ class FuseOps(pyfuse3.Operations):
     @maps_errors
     async def getxattr(self, inode: int, name: bytes, ctx: RequestContext) -> bytes:
         op = _op(ctx)
-        if op.resent:  # it may belong to a setxattr that an earlier worker executed
-            await self._vfs.catalog.load_op_result(op)
         await self._vfs.refresh_xattrs(inode, name)
+        if op.resent and self._vfs.index.xattr(inode, name) is not None:
+            # the request may be the setxattr with which an earlier worker has created this attribute
+            await self._vfs.catalog.load_op_result(op)
         return self._vfs.getxattr(inode, name, op)
 
     @maps_errors

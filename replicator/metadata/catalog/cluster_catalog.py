@@ -146,7 +146,7 @@ class ClusterCatalog:
 
     async def load_op_result(self, op: Op) -> None:
         """Finds out whether a request that is sent again was executed, and records that in the database."""
-        await self._executed(op)
+        await self.turns_out_executed(op)
 
     def _attr(self, ino: int) -> Attr | None:
         return self._index.attr_by_number(ino)

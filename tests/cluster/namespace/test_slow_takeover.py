@@ -9,32 +9,46 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.cluster.conftest import NodeMaker
+from tests.cluster.uploads.test_durable import leader_of
 from tests.support.harness import pid_alive, wait_until
 
+# each change of a directory with the file "file" and the directory "dir", and the names after it
+CHANGES = {
+    "close": (lambda top: (top / "new").write_text("new"), {"file", "dir", "new"}),
+    "rename": (lambda top: (top / "file").rename(top / "new"), {"dir", "new"}),
+    "mkdir": (lambda top: (top / "new").mkdir(), {"file", "dir", "new"}),
+    "link": (lambda top: os.link(top / "file", top / "new"), {"file", "dir", "new"}),
+    "unlink": (lambda top: (top / "file").unlink(), {"dir"}),
+    "rmdir": (lambda top: (top / "dir").rmdir(), {"file"}),
+    "setxattr": (
+        lambda top: os.setxattr(top / "file", "user.x", b"1", os.XATTR_CREATE),
+        {"file", "dir"},
+    ),
+}
 
-@pytest.mark.parametrize("during", ["close", "rename"])
-def test_save_succeeds(nodes_own_etcd: NodeMaker, during: str) -> None:
+
+@pytest.mark.parametrize(
+    ("kind", "publishes"), [("rename", True), ("setxattr", True), *((k, False) for k in CHANGES)]
+)
+def test_change_succeeds_once(nodes_own_etcd: NodeMaker, tmp_path, kind, publishes) -> None:
     nodes, etcd = nodes_own_etcd, nodes_own_etcd.etcd.members[0]
     nodes.settings = "lease_s = 60.0\nhang_timeout_s = 120.0\n"
-    (etcd.data.parent / "store").mkdir()
-    one = nodes.add("a", "--durable", f"file://{etcd.data.parent}/store")
-    temporary, last = one.path / "last.tmp", one.path / "last.pt"
+    (tmp_path / "store").mkdir()
+    nodes.options = ("--durable", f"file://{tmp_path}/store")
+    first = nodes.add("a")
+    wait_until(lambda: leader_of(first) == "a", 30, "the election")
+    one = first if publishes else nodes.add("b")
+    (one.path / "file").write_text("old")
+    (one.path / "dir").mkdir()
+    one.cli("wait", str(one.path))
+    change, names = CHANGES[kind]
 
-    def save(data: bytes, dies_in: str = "") -> None:
-        with open(temporary, "wb", buffering=0) as file:
-            file.write(data)
-            if dies_in == "close":
-                one.fault_file.write_text("cluster:after_txn")
-        if dies_in == "rename":
-            one.fault_file.write_text("cluster:after_txn")
-        temporary.rename(last)
-
-    save(b"first")
     worker_pid, supervisor_pid = one.worker_pid, one.supervisor_pid
+    one.fault_file.write_text("cluster:after_txn")
     with ThreadPoolExecutor() as pool:
         os.kill(supervisor_pid, signal.SIGSTOP)  # so that no worker takes over yet
         try:
-            saving = pool.submit(save, b"second", during)
+            changing = pool.submit(change, one.path)
             wait_until(lambda: not pid_alive(worker_pid), 30, "the death of the worker")
             etcd.stop()
         finally:
@@ -43,8 +57,7 @@ def test_save_succeeds(nodes_own_etcd: NodeMaker, during: str) -> None:
             wait_until(lambda: "etcd is unreachable" in one.log(), 60, "the outage")
         finally:
             etcd.go_on()
-        saving.result()
-    for n in range(10):
-        save(b"%d" % n)
-        assert last.read_bytes() == b"%d" % n
-    assert os.listdir(one.path) == ["last.pt"]
+        changing.result()
+    wait_until(lambda: "etcd is back" in one.log(), 60, "the end of the outage")
+    for mount in nodes.mounts:
+        wait_until(lambda m=mount: set(os.listdir(m.path)) == names, 30, f"the names {names}")
