@@ -57,12 +57,17 @@ def _read_text(path: Path) -> str:
         raise ConfigError(
             f"{path}: larger than {MAX_BYTES >> 20} MiB; is this a configuration file?"
         )
-    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
-        text = data.decode("utf-16" if is_utf16 else "utf-8")
+        return decode_text(data)
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise ConfigError(f"{path}: line {line} is not UTF-8: save the file as UTF-8") from error
+
+
+def decode_text(data: bytes) -> str:
+    """Returns the text of a file without byte order marks, with Unix line ends. Raises UnicodeDecodeError."""
+    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    text = data.decode("utf-16" if is_utf16 else "utf-8")
     # concatenated files have a byte order mark at the start of each part
     return re.sub("(?m)^\ufeff+", "", re.sub("\r\n?", "\n", text))
 

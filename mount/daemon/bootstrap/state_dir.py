@@ -29,6 +29,7 @@ from fs.errors import CkptfsError
 from mount.daemon.bootstrap.tokens import TokenRecord
 from mount.system.exit_status import EXIT_BUSY
 
+STATE_FORMAT = 1
 CA_KEY = "ca.key"
 DEFAULT_PORT = 9470
 PORT_COUNT = 4
@@ -85,6 +86,13 @@ class NodeConfig(msgspec.Struct, frozen=True):
     member_id: int = 0
     first_token: TokenRecord | None = None
     contact: Address | None = None
+    format: int = STATE_FORMAT
+
+
+class _StateFormat(msgspec.Struct):
+    """The field of node.json that every release can read."""
+
+    format: int = STATE_FORMAT
 
 
 class StateDir:
@@ -140,7 +148,12 @@ class StateDir:
     def config(self) -> NodeConfig:
         """Reads node.json. Raises CkptfsError."""
         try:
-            return msgspec.json.decode(self._config.read_bytes(), type=NodeConfig)
+            data = self._config.read_bytes()
+            if (version := msgspec.json.decode(data, type=_StateFormat).format) > STATE_FORMAT:
+                raise CkptfsError(
+                    f"{self._config}: has format {version}, which is too new; install the release that wrote it"
+                )
+            return msgspec.json.decode(data, type=NodeConfig)
         except (OSError, msgspec.DecodeError) as error:
             raise CkptfsError(
                 f"{self._config}: cannot be read: {error}; remove {self.path}, and join again"

@@ -19,10 +19,11 @@ from pathlib import Path
 import msgspec
 
 from mount.config.settings import ConfigError
+from mount.config.toml_file import decode_text
 
 DEFAULT_TTL_S = 86400.0
 NEW_TOKEN = "run `ckptfs token MOUNTPOINT` on a node of the cluster, and copy the new file"
-_FORM = re.compile(rb"\s*ckptfs1\.([0-9a-f]{64})\.([0-9a-f]{64})\s*")
+_FORM = re.compile(r"\s*ckptfs1\.([0-9a-f]{64})\.([0-9a-f]{64})\s*")
 _MAX_FILE_BYTES = 4096
 
 
@@ -45,7 +46,9 @@ class JoinToken:
         """Reads a token file. Raises ConfigError."""
         try:
             with open(path, "rb") as file:
-                match = _FORM.fullmatch(file.read(_MAX_FILE_BYTES))
+                match = _FORM.fullmatch(decode_text(file.read(_MAX_FILE_BYTES)))
+        except UnicodeDecodeError:
+            match = None
         except OSError as error:
             # not the path: it may be the token itself
             raise ConfigError(
@@ -53,7 +56,7 @@ class JoinToken:
             ) from None
         if match is None:
             raise ConfigError(f"{path}: does not contain a token of ckptfs; {NEW_TOKEN}")
-        return cls(match[1].decode(), match[2].decode())
+        return cls(match[1], match[2])
 
     def text(self) -> str:
         """Returns the contents of a token file."""

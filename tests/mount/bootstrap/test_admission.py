@@ -167,3 +167,18 @@ def test_a_directory_with_other_files_is_no_state_dir(tmp_path):
         StateDir(tmp_path).make()
     StateDir(tmp_path).discard()
     assert (tmp_path / "token").exists()
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_token_is_read_as_editors_save_it(encoding, tmp_path):
+    token = JoinToken("a" * 64)
+    (tmp_path / "token").write_text(token.text(), encoding, newline="\r\n")
+    assert JoinToken.read(tmp_path / "token") == token
+
+
+def test_a_state_dir_of_a_newer_release_is_refused(tmp_path):
+    text = json.dumps({"format": 2, "node": {"a": "new layout"}})
+    (tmp_path / "node.json").write_text(text)
+    with pytest.raises(CkptfsError, match=r"format 2.*install the release that wrote it"):
+        StateDir(tmp_path).config()
+    assert (tmp_path / "node.json").read_text() == text
