@@ -37,6 +37,7 @@ from fs.fuse.takeover import OpenTable
 from fs.metadata.catalog import no_fault
 from fs.metadata.database import SCHEMA_VERSION, read_version
 from fs.posix.vfs import Vfs
+from fs.storage.files.syscalls import PR_SET_PDEATHSIG
 from fs.threads import run_in_thread
 from fs.types import ROOT_INO, Change, Op
 from mount.config.settings import Settings
@@ -52,7 +53,6 @@ from mount.upgrade.takeover import record_formats, require_same_formats
 
 log = logging.getLogger("ckptfs.worker")
 
-PR_SET_PDEATHSIG = 1
 MESSAGE_BYTES = 1 << 20
 SWEEP_PERIOD_S = 5.0
 GC_THRESHOLDS = 700, 1, 1_000_000  # many short collections, and no full ones except in `_sweep`

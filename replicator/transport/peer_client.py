@@ -64,7 +64,6 @@ MAX_FAILURES_SHOWN = 5
 
 Answer = TypeVar("Answer", bound=messages.Message)
 _Answered = tuple[AnyMessage, memoryview]  # a message, and the bytes that it announces
-_PEER = REPLICA_PREFIX
 
 
 class PeerKey(NamedTuple):
@@ -77,16 +76,16 @@ class PeerKey(NamedTuple):
     @classmethod
     def parse(cls, key: str) -> PeerKey:
         """Parses a key that `text` made."""
-        node, ino, version = key.removeprefix(_PEER).rsplit("/", 2)
+        node, ino, version = key.removeprefix(REPLICA_PREFIX).rsplit("/", 2)
         return cls(node, int(ino), int(version))
 
     @staticmethod
     def is_peer_key(key: str) -> bool:
         """Returns whether a key is that of a replica, not of an object."""
-        return key.startswith(_PEER)
+        return key.startswith(REPLICA_PREFIX)
 
     def text(self) -> str:
-        return f"{_PEER}{self.node}/{self.ino}/{self.version}"
+        return f"{REPLICA_PREFIX}{self.node}/{self.ino}/{self.version}"
 
     def as_copy(self, ino: int, size: int) -> StoredObject:
         """Describes the replica like an object in the store. *ino*: node id of the file on this node."""

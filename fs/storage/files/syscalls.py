@@ -14,6 +14,7 @@ import signal
 import socket
 
 SOCKET_BUFFER_BYTES = 4 << 20
+PR_SET_PDEATHSIG = 1  # of prctl(2)
 _SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33
 _MFD_CLOEXEC = 1
 

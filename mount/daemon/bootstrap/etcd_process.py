@@ -18,13 +18,12 @@ from collections.abc import Sequence
 import trio
 
 from fs.errors import CkptfsError
-from fs.storage.files.syscalls import libc
+from fs.storage.files.syscalls import PR_SET_PDEATHSIG, libc
 from mount.daemon.bootstrap.plan import EtcdMember
 from mount.daemon.bootstrap.state_dir import StateDir
 from mount.monitoring import log_format
 from replicator.transport.tls import CA, CERTIFICATE, KEY
 
-PR_SET_PDEATHSIG = 1
 STOP_S = 1.0  # etcd would wait for the watches of its clients
 _OPTIONS = (
     "--logger=zap",

@@ -18,12 +18,11 @@ from functools import partial
 from pathlib import Path
 
 from fs.errors import CkptfsError
-from fs.storage.files.syscalls import libc, memfd_create
+from fs.storage.files.syscalls import PR_SET_PDEATHSIG, libc, memfd_create
 from mount.system import isolated
 
 STOPPING = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT})
 WARNING = frozenset({signal.SIGUSR1, signal.SIGUSR2})  # Slurm sends these before the time limit
-PR_SET_PDEATHSIG = 1
 SI_KERNEL = 0x80
 EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, EXIT_SIGNAL = 126, 127, 128  # as in shells
 POLL_S = 0.02
