@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import itertools
 import json
 import os
@@ -286,8 +287,10 @@ def test_forced_umount(make_mount: MakeMount) -> None:
     held = os.open(mount.path / "held", os.O_WRONLY | os.O_CREAT)
     mount.cli("umount", str(mount.path), "--force", "--timeout", "1")
     assert not os.path.ismount(mount.path)
-    with pytest.raises(OSError, match="not connected"):
+    with pytest.raises(OSError) as failed:
         os.close(held)
+    # The kernel aborts a request that it has queued before the daemon closes the device, and refuses later ones.
+    assert failed.value.errno in (errno.ECONNABORTED, errno.ENOTCONN)
 
 
 def test_arena_is_kept_resized_and_discarded(make_mount: MakeMount) -> None:
