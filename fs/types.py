@@ -12,9 +12,34 @@ Inode numbers therefore stay below 2**61.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+
+    class InodeNumber:
+        """Identifies an inode on all nodes. A plain `int` is a node id, which is valid on one node.
+
+        It is an int at run time. For mypy it is none, so that neither can stand in for the other.
+        fs.metadata.node_ids translates. Call this class only for a number that was stored or received, or for the
+        node id of a new inode, which becomes its number.
+        """
+
+        def __init__(self, stored: int) -> None: ...
+
+        def __index__(self) -> int: ...
+
+        def __neg__(self) -> InodeNumber: ...
+
+        def __abs__(self) -> InodeNumber: ...
+
+        def __lt__(self, other: InodeNumber) -> bool: ...
+
+else:
+    InodeNumber = int
 
 ROOT_INO = 1
+ROOT_NUMBER = InodeNumber(ROOT_INO)
+NO_INODE = InodeNumber(0)
 NAME_MAX_BYTES = 255
 SYMLINK_MAX_BYTES = 4095
 BLOCK_BYTES = 512

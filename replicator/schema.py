@@ -27,6 +27,7 @@ from typing import Annotated, NamedTuple, TypeVar
 
 import msgspec
 
+from fs.types import InodeNumber
 from replicator.etcd import EtcdError
 
 FORMAT = 4
@@ -81,7 +82,7 @@ class OpRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 
     attempt: str
     op_id: int
-    ino: int
+    ino: InodeNumber
     version: int = 0
     size: int = 0
     mtime_ns: int = 0
@@ -93,7 +94,7 @@ class StoredObjectRecord(msgspec.Struct, frozen=True, array_like=True, forbid_un
     The digests (fs.storage.files.checksums.Digests) are empty unless it is a regular file.
     """
 
-    ino: Annotated[int, msgspec.Meta(ge=1, lt=1 << 61)]
+    ino: Annotated[InodeNumber, msgspec.Meta(ge=1, lt=1 << 61)]
     version: _Unsigned
     size: _Unsigned
     etag: str

@@ -25,11 +25,11 @@ from collections.abc import Collection
 from fs.cache.arena import DATA, HELD, Arena
 from fs.storage.files.syscalls import copy_file_range
 from fs.threads import run_in_thread
-from fs.types import BLOCK_BYTES, Attr
+from fs.types import BLOCK_BYTES, Attr, InodeNumber
 
 log = logging.getLogger("ckptfs.keeper")
 
-VersionId = tuple[int, int]  # inode number, version
+VersionId = tuple[InodeNumber, int]  # inode number, version
 COPY_BYTES = 16 << 20
 ALARM_S = 3600.0
 
@@ -45,7 +45,7 @@ class HeldVersions:
         for entry in os.scandir(arena.root / HELD):
             ino, _, version = entry.name.partition("-")
             if ino.isdigit() and version.isdigit():
-                self._backing[int(ino), int(version)] = entry.inode()
+                self._backing[InodeNumber(int(ino)), int(version)] = entry.inode()
             else:
                 os.unlink(entry.path)
 

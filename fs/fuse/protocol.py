@@ -18,6 +18,8 @@ from collections.abc import Callable, Iterator
 from mmap import PAGESIZE, mmap
 from typing import NamedTuple
 
+from fs.types import InodeNumber
+
 Buffer = bytes | bytearray | memoryview
 
 # opcodes
@@ -208,7 +210,7 @@ def node_of(reply: Buffer) -> int:
     return int(_U64.unpack_from(reply, REPLY_HEADER_BYTES)[0])
 
 
-def show_inodes(opcode: int, reply: Buffer, st_ino: Callable[[int], int]) -> None:
+def show_inodes(opcode: int, reply: Buffer, st_ino: Callable[[int], InodeNumber]) -> None:
     """Replaces node ids by inode numbers where applications see them. libfuse puts the same number into both places."""
 
     def translate(offset: int) -> None:

@@ -147,7 +147,7 @@ class BucketCatalog:
 
     def _read_ahead(self, parent: int, name: bytes) -> None:
         """If a program looks up one entry after another, starts to read the metadata of the next ones."""
-        attr = self._index.lookup(parent, name)
+        attr = self._index.child(parent, name)
         if self._nursery is None or attr is None or not attr.is_provisional:
             return
         if len(self._last_cookies) >= MAX_READ_AHEAD_DIRECTORIES:
@@ -239,7 +239,7 @@ class BucketCatalog:
     async def rmdir(self, parent: int, name: bytes, now_ns: int, op: Op) -> Attr | None:
         if not self._was_executed(op):
             await self._resolve(parent, name, check_empty=True)
-            removed = self._index.lookup(parent, name)
+            removed = self._index.child(parent, name)
             if removed is not None and self._index.is_empty(removed.ino):
                 self._keep_parent(parent, name)
         done = await self._local.rmdir(parent, name, now_ns, op)
@@ -280,7 +280,7 @@ class BucketCatalog:
             raise not_found("the directory has been removed")
 
     def _keep_parent(self, parent: int, name: bytes) -> None:
-        if parent != ROOT_INO and self._index.lookup(parent, name) is not None:
+        if parent != ROOT_INO and self._index.child(parent, name) is not None:
             self._state.keep_directory(parent)
 
     # reading from the store
@@ -288,7 +288,7 @@ class BucketCatalog:
     async def _resolve(self, parent: int, name: bytes, *, check_empty: bool = False) -> None:
         """Reads from the store until a name is known and, with *check_empty*, whether that directory is empty."""
         while not self._is_resolved(parent, name, check_empty=check_empty):
-            attr = self._index.lookup(parent, name)
+            attr = self._index.child(parent, name)
             if attr is None:
                 await self._listing.find_name(parent, name)
             elif attr.is_provisional:
@@ -298,7 +298,7 @@ class BucketCatalog:
 
     async def _resolve_new_name(self, parent: int, name: bytes) -> bool:
         """Resolves a name before it is created; returns False if the store does not answer and the name is new."""
-        if self._index.lookup(parent, name) is not None:
+        if self._index.child(parent, name) is not None:
             await self._resolve(parent, name, check_empty=True)
         if self._is_resolved(parent, name):
             return True
@@ -310,7 +310,7 @@ class BucketCatalog:
                 except FsError as error:
                     if error.errno != errno.EIO:
                         raise
-        return self._index.lookup(parent, name) is not None
+        return self._index.child(parent, name) is not None
 
     def _needs_listing(self, ino: int) -> bool:
         """Returns whether a directory must be listed before its names are known."""
@@ -319,7 +319,7 @@ class BucketCatalog:
         )
 
     def _is_resolved(self, parent: int, name: bytes, *, check_empty: bool = False) -> bool:
-        attr = self._index.lookup(parent, name)
+        attr = self._index.child(parent, name)
         if attr is None:
             return not self._needs_listing(parent) or self._listing.is_absent(parent, name)
         if attr.is_provisional:
@@ -332,7 +332,7 @@ class BucketCatalog:
         )
 
     def _is_tree_resolved(self, place: Place) -> bool:
-        top = self._index.lookup(*place)
+        top = self._index.child(*place)
         if top is None or not stat.S_ISDIR(top.mode):
             return True
         return not (self._unlisted_below(top.ino) or self._state.metadata_pending_below(top.ino))
@@ -344,7 +344,7 @@ class BucketCatalog:
 
     async def _resolve_tree(self, place: Place) -> None:
         """Reads the names and metadata of the whole subtree below a name."""
-        top = self._index.lookup(*place)
+        top = self._index.child(*place)
         if top is None:
             return
         while unlisted := self._unlisted_below(top.ino):

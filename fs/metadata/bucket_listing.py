@@ -208,7 +208,7 @@ class BucketListing:
         if info is not None:
             entries.append((name, listed_object(key, info)))
         self._insert(parent, entries)
-        attr = self._index.lookup(parent, name)
+        attr = self._index.child(parent, name)
         if attr is None:
             self.note_absent(parent, name)
         elif stat.S_ISDIR(attr.mode):

@@ -142,7 +142,7 @@ class BucketState:
         with index.transaction():
             for name, found in entries:
                 is_directory = found.key.endswith("/")
-                known = index.lookup(parent, name)
+                known = index.child(parent, name)
                 if known is None and not self.is_removed(found.key):
                     self._insert(parent, name, found)
                     directories += is_directory
@@ -173,7 +173,7 @@ class BucketState:
         root, now_ns, ino = self._index.attr(ROOT_INO), time.time_ns(), self._index.next_ino()
         assert root is not None
         attr = attr_from_listing(found, (root.uid, root.gid), now_ns)._replace(ino=ino)
-        self._index.insert_dentry(parent, name, ino)
+        self._index.insert_dentry(*self._index.place(parent, name), ino)
         self._index.insert_inode(attr, parent, None)
         stored = StoredObject.of_version(found.key, attr)
         self._objects.put(stored._replace(etag=found.etag, at_ns=found.modified_ns or now_ns))

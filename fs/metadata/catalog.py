@@ -169,17 +169,17 @@ class LocalCatalog:
         self._recorder = recorder
 
     async def lookup(self, parent: int, name: bytes, request: int = 0) -> Attr | None:
-        return self.index.lookup(parent, name)
+        return self.index.child(parent, name)
 
     async def listed(self, ino: int, after_cookie: int = 0, limit: int | None = None) -> None:
         """Waits until `scan` can return the next *limit* entries after a cookie: here, returns at once."""
 
     async def entries(self, parent: int, after_cookie: int, limit: int) -> list[DirEntry]:
         """Returns up to *limit* entries after a cookie; [] at the end."""
-        return self.index.scan(parent, after_cookie, limit)
+        return self.index.children(parent, after_cookie, limit)
 
     def scan(self, parent: int, after_cookie: int, limit: int) -> list[DirEntry]:
-        return self.index.scan(parent, after_cookie, limit)
+        return self.index.children(parent, after_cookie, limit)
 
     async def prepare_name(self, parent: int, name: bytes, op: Op) -> None:
         """Reads everything that `make` or `link` and their checks depend on: here, nothing."""
@@ -216,7 +216,7 @@ class LocalCatalog:
             ino = new.ino or index.next_ino()
             nameless = name.startswith(b"/")
             if not nameless:
-                index.insert_dentry(parent, name, ino)
+                index.insert_dentry(*index.place(parent, name), ino)
             now_ns = inserted(ino)
             is_dir = stat.S_ISDIR(new.mode)
             attr = new._replace(
@@ -256,7 +256,7 @@ class LocalCatalog:
             attr = index.attr(ino)
             if attr is None:
                 raise not_found()
-            index.insert_dentry(parent, name, ino)
+            index.insert_dentry(*index.place(parent, name), ino)
             index.add_links(ino, 1, now_ns)
             index.touch_directory(parent, now_ns)
             self._recorder.made(parent, name, attr)
@@ -281,7 +281,7 @@ class LocalCatalog:
         index = self.index
         self._fault(f"{operation}:before_commit")
         with index.transaction():
-            attr = index.lookup(parent, name)
+            attr = index.child(parent, name)
             if attr is None:
                 raise not_found()
             is_directory = stat.S_ISDIR(attr.mode)
@@ -296,14 +296,14 @@ class LocalCatalog:
         return attr._replace(nlink=0 if is_directory else attr.nlink - 1, ctime_ns=now_ns)
 
     def _drop_name(self, parent: int, name: bytes, attr: Attr, now_ns: int) -> None:
-        self.index.delete_dentry(parent, name)
+        self.index.delete_dentry(*self.index.place(parent, name))
         self.index.add_links(attr.ino, -1, now_ns)
         self.index.touch_directory(parent, now_ns)
 
     def _remove_directory(self, parent: int, name: bytes, attr: Attr, now_ns: int) -> None:
         if not self.index.is_empty(attr.ino):
             raise FsError(errno.ENOTEMPTY)
-        self.index.delete_dentry(parent, name)
+        self.index.delete_dentry(*self.index.place(parent, name))
         self.index.add_links(attr.ino, -attr.nlink, now_ns)
         self.index.touch_directory(parent, now_ns, -1)
 
@@ -330,7 +330,7 @@ class LocalCatalog:
 
     def _move(self, source: Place, destination: Place, flags: int, now_ns: int) -> Attr | None:
         index = self.index
-        moved, old = index.lookup(*source), index.lookup(*destination)
+        moved, old = index.child(*source), index.child(*destination)
         if moved is None:
             raise not_found()
         if source[0] != destination[0]:
@@ -346,7 +346,7 @@ class LocalCatalog:
         if old is not None:
             self._replace(destination, old, is_dir, now_ns)
         crosses = int(is_dir and source[0] != destination[0])
-        index.move_dentry(source, destination)
+        index.move_dentry(index.place(*source), index.place(*destination))
         index.set_ctime(moved.ino, now_ns)
         index.touch_directory(source[0], now_ns, -crosses)
         if source[0] != destination[0]:
@@ -374,7 +374,7 @@ class LocalCatalog:
 
     def _exchange(self, one: Place, two: Place, now_ns: int) -> None:
         index = self.index
-        first, second = index.lookup(*one), index.lookup(*two)
+        first, second = index.child(*one), index.child(*two)
         if first is None or second is None:
             raise not_found()
         if first.ino == second.ino:
@@ -386,8 +386,8 @@ class LocalCatalog:
         self._recorder.renaming(two, one, second, None)
         links = int(stat.S_ISDIR(second.mode)) - int(stat.S_ISDIR(first.mode))
         crosses = one[0] != two[0]
-        index.point_dentry(*one, second.ino)
-        index.point_dentry(*two, first.ino)
+        index.point_dentry(*index.place(*one), second.ino)
+        index.point_dentry(*index.place(*two), first.ino)
         index.touch_directory(one[0], now_ns, links if crosses else 0)
         index.touch_directory(two[0], now_ns, -links if crosses else 0)
         for attr, place in ((first, two), (second, one)):

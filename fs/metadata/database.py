@@ -28,7 +28,7 @@ from typing import NamedTuple
 
 from fs.errors import FsError, IndexDamaged, exists
 from fs.metadata.node_ids import NodeIds
-from fs.types import ROOT_INO, Attr, DirEntry
+from fs.types import ROOT_INO, Attr, DirEntry, InodeNumber
 
 log = logging.getLogger("ckptfs.metadata")
 
@@ -383,15 +383,15 @@ class Index:
             self._cache_attr(attr)
         return attr
 
-    def attr_by_number(self, number: int) -> Attr | None:
+    def attr_by_number(self, number: InodeNumber) -> Attr | None:
         """Returns the attributes to which the names of an inode lead. `attr` takes a node id."""
         return self.attr(self.node_ids.node(number))
 
     def current_attr(self, node: int) -> Attr | None:
         """Like `attr_by_number`, for any node id of the inode: another node may have rewritten or moved it."""
-        return self.attr_by_number(self.node_ids.ino(node))
+        return self.attr(self.node_ids.current(node))
 
-    def version_id(self, node: int, version: int) -> tuple[int, int]:
+    def version_id(self, node: int, version: int) -> tuple[InodeNumber, int]:
         """Returns the inode number and the version, which identify contents on all nodes."""
         return self.node_ids.ino(node), version
 
@@ -479,10 +479,14 @@ class Index:
             f"CREATE INDEX IF NOT EXISTS subdirectory ON inode(parent) WHERE {IS_DIRECTORY}"
         )
 
-    def names(self, ino: int) -> list[tuple[int, bytes]]:
+    def names(self, ino: int) -> list[tuple[InodeNumber, bytes]]:
         """Returns (parent, name) of every name of an inode."""
         query = "SELECT parent,name FROM dentry WHERE ino=?"
         return self.db.execute(query, (ino,)).fetchall()
+
+    def parents(self, node: int) -> list[tuple[int, bytes]]:
+        """Like `names`, with the current node ids of the directories."""
+        return [(self.node_ids.node(parent), name) for parent, name in self.names(node)]
 
     def counts(self) -> tuple[int, int]:
         """Returns the number of (files, directories) that have a name."""
@@ -492,9 +496,13 @@ class Index:
 
     # dentries
 
-    def lookup(self, parent: int, name: bytes) -> Attr | None:
+    def lookup(self, parent: InodeNumber, name: bytes) -> Attr | None:
         row = self.db.execute(_SQL_LOOKUP, (parent, name)).fetchone()
         return None if row is None else self.attr(row[0])
+
+    def place(self, node: int, name: bytes) -> tuple[InodeNumber, bytes]:
+        """Returns the key under which a name is stored, for any node id of its directory."""
+        return self.node_ids.ino(node), name
 
     def child(self, node: int, name: bytes) -> Attr | None:
         """Looks up a name by any node id of its directory. `lookup` takes the inode number."""
@@ -508,7 +516,7 @@ class Index:
         """Returns how many bytes the longest path below a directory adds to the path of the directory."""
         return int(self.db.execute(_SQL_LONGEST_PATH, (self.node_ids.ino(node),)).fetchone()[0])
 
-    def insert_dentry(self, parent: int, name: bytes, ino: int) -> None:
+    def insert_dentry(self, parent: InodeNumber, name: bytes, ino: int) -> None:
         """Inserts a name with a new cookie, larger than all others. Raises FsError EEXIST."""
         row = (parent, self._next_dentry_cookie(), name, ino)
         try:
@@ -516,25 +524,27 @@ class Index:
         except sqlite3.IntegrityError:
             raise exists() from None
 
-    def move_dentry(self, source: tuple[int, bytes], destination: tuple[int, bytes]) -> None:
+    def move_dentry(
+        self, source: tuple[InodeNumber, bytes], destination: tuple[InodeNumber, bytes]
+    ) -> None:
         """Renames an entry and gives it a new cookie. A running readdir may return both names."""
         self.db.execute(
             "UPDATE dentry SET parent=?,name=?,cookie=? WHERE parent=? AND name=?",
             (*destination, self._next_dentry_cookie(), *source),
         )
 
-    def point_dentry(self, parent: int, name: bytes, ino: int) -> None:
+    def point_dentry(self, parent: InodeNumber, name: bytes, ino: int) -> None:
         """Makes an existing name refer to another inode; its cookie stays."""
         self.db.execute("UPDATE dentry SET ino=? WHERE parent=? AND name=?", (ino, parent, name))
 
-    def delete_dentry(self, parent: int, name: bytes) -> None:
+    def delete_dentry(self, parent: InodeNumber, name: bytes) -> None:
         self.db.execute("DELETE FROM dentry WHERE parent=? AND name=?", (parent, name))
 
-    def is_empty(self, parent: int) -> bool:
+    def is_empty(self, node: int) -> bool:
         query = "SELECT 1 FROM dentry WHERE parent=? LIMIT 1"
-        return self.db.execute(query, (parent,)).fetchone() is None
+        return self.db.execute(query, (self.node_ids.ino(node),)).fetchone() is None
 
-    def scan(self, parent: int, after_cookie: int, limit: int) -> list[DirEntry]:
+    def scan(self, parent: InodeNumber, after_cookie: int, limit: int) -> list[DirEntry]:
         """Returns up to *limit* entries after *after_cookie*, in cookie order."""
         rows = self.db.execute(_SQL_SCAN, (parent, after_cookie, limit)).fetchall()
         return [DirEntry(row[0], row[1], Attr._make(row[2:])) for row in rows]
@@ -562,7 +572,7 @@ class Index:
 
     # requests that were executed, but perhaps not answered
 
-    def record_op(self, op_id: int, ino: int) -> None:
+    def record_op(self, op_id: int, ino: int | InodeNumber) -> None:
         """Records the result of a request. Call in the transaction that executes it."""
         self.db.execute(
             "INSERT OR REPLACE INTO recent_op VALUES(?,?,?)", (op_id % RECENT_OPS, op_id, ino)

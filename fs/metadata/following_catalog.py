@@ -87,13 +87,13 @@ class FollowingCatalog(BucketCatalog):
         await super()._read_early(ino)
 
     async def lookup(self, parent: int, name: bytes, request: int = 0) -> Attr | None:
-        known = self._index.lookup(parent, name)
+        known = self._index.child(parent, name)
         if known is None:
             await self._check_name(parent, name)
         elif known.is_provisional and not stat.S_ISDIR(known.mode):
             self._checked_s[known.ino] = trio.current_time()
             await super().lookup(parent, name, request)  # reads its metadata
-            if self._index.lookup(parent, name) is None:  # a directory may have replaced it
+            if self._index.child(parent, name) is None:  # a directory may have replaced it
                 self._checked_s.pop(known.ino, None)
                 await self._check_name(parent, name)
         elif not self._was_checked_after(known, trio.current_time() - FRESH_S):
@@ -133,9 +133,9 @@ class FollowingCatalog(BucketCatalog):
         key, began_s = self._paths.key(parent, name), trio.current_time()
         if key is None or key == HIDDEN or key_bytes(key) > self._store.limits.max_key_bytes:
             return
-        listed, info, target = await self._find(key, self._index.lookup(parent, name))
+        listed, info, target = await self._find(key, self._index.child(parent, name))
         self._paused_until_s = NEVER_S
-        known = self._index.lookup(parent, name)
+        known = self._index.child(parent, name)
         if known is not None and self._was_checked_after(known, began_s):
             return
         if known is not None and not self._is_same(known, listed):
@@ -143,7 +143,7 @@ class FollowingCatalog(BucketCatalog):
         if listed is None or self._paths.key(parent, name) is None:
             return
         self._state.insert(parent, [(name, listed)])
-        attr = self._index.lookup(parent, name)
+        attr = self._index.child(parent, name)
         if attr is None or not self._is_same(attr, listed):
             return
         self._checked_s[attr.ino] = began_s
@@ -205,7 +205,7 @@ class FollowingCatalog(BucketCatalog):
         while rows := self._local.scan(ino, cookie, ROWS_AT_ONCE):
             cookie = rows[-1].cookie
             async for row in in_slices(rows):
-                attr = self._index.lookup(ino, row.name)
+                attr = self._index.child(ino, row.name)
                 if attr is None:
                     continue
                 if self._was_checked_after(attr, began_s) or self._is_same(
@@ -223,7 +223,7 @@ class FollowingCatalog(BucketCatalog):
 
     async def _remove(self, parent: int, name: bytes) -> None:
         """Removes a name and everything below it. The local catalog does not suspend, so no call sees a part."""
-        places = [(parent, name, self._index.lookup(parent, name))]
+        places = [(parent, name, self._index.child(parent, name))]
         for _, _, attr in places:
             if attr is not None and stat.S_ISDIR(attr.mode):
                 places.extend(

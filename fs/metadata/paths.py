@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from fs.metadata.database import Index
 from fs.storage.object_metadata import key_part, name_of_part
-from fs.types import ROOT_INO, Attr
+from fs.types import ROOT_INO, ROOT_NUMBER, Attr, InodeNumber
 
 MAX_CACHED = 1 << 16
 
@@ -28,7 +28,7 @@ class ObjectKeys:
 
     def __init__(self, index: Index) -> None:
         self._index = index
-        self._prefixes: dict[int, str] = {}
+        self._prefixes: dict[InodeNumber, str] = {}
 
     def invalidate(self) -> None:
         """Clears the cache after a directory was moved."""
@@ -36,7 +36,10 @@ class ObjectKeys:
 
     def prefix(self, directory: int) -> str | None:
         """Returns the common prefix of all keys in a directory ("" for the root), or None if it was deleted."""
-        if directory == ROOT_INO:
+        return self._prefix(self._index.node_ids.ino(directory))
+
+    def _prefix(self, directory: InodeNumber) -> str | None:
+        if directory == ROOT_NUMBER:
             return ""
         known = self._prefixes.get(directory)
         if known is not None:
@@ -44,7 +47,7 @@ class ObjectKeys:
         names = self._index.names(self._index.node_ids.node(directory))
         if not names:
             return None
-        above = self.prefix(names[0][0])
+        above = self._prefix(names[0][0])
         if above is None:
             return None
         if len(self._prefixes) >= MAX_CACHED:
@@ -54,29 +57,27 @@ class ObjectKeys:
 
     def key(self, parent: int, name: bytes) -> str | None:
         """Returns the key of a name in a directory. The key of a directory's own object has an additional "/"."""
-        prefix = self.prefix(parent)
+        return self._key(*self._index.place(parent, name))
+
+    def _key(self, parent: InodeNumber, name: bytes) -> str | None:
+        prefix = self._prefix(parent)
         return None if prefix is None else prefix + key_part(name)
 
     def keys(self, ino: int) -> list[str]:
         """Returns the keys of all names of a file."""
-        found = (self.key(parent, name) for parent, name in self._index.names(ino))
+        found = (self._key(parent, name) for parent, name in self._index.names(ino))
         return [key for key in found if key is not None]
 
-    def child_key(self, node: int, name: bytes) -> str | None:
-        """Like `key`, for any node id of the directory."""
-        return self.key(self._index.node_ids.ino(node), name)
-
     def current_keys(self, ino: int) -> list[str]:
-        """Like `keys`, for the number or any node id of a file: another node's version may have the names now."""
-        node_ids = self._index.node_ids
-        return self.keys(node_ids.node(node_ids.ino(ino)))
+        """Like `keys`, for any node id of a file: another node's version may have the names now."""
+        return self.keys(self._index.node_ids.current(ino))
 
     def find(self, path: str) -> Attr | None:
         """Returns the attributes of the file or directory at a path, or None."""
         attr, directory = None, ROOT_INO
         for part in path.rstrip("/").split("/"):
-            attr = self._index.lookup(directory, name_of_part(part))
+            attr = self._index.child(directory, name_of_part(part))
             if attr is None:
                 return None
-            directory = self._index.node_ids.ino(attr.ino)
+            directory = attr.ino
         return attr

@@ -37,7 +37,7 @@ class KeyChecks:
         self._max_key_bytes = max_key_bytes
 
     def check_name(self, parent: int, name: bytes, *, is_directory: bool) -> None:
-        key = self._paths.child_key(parent, name)
+        key = self._paths.key(parent, name)
         if key is not None:
             self._check_key(key + "/" if is_directory else key, 0)
 
@@ -48,7 +48,7 @@ class KeyChecks:
             self._check_move(destination, source)
 
     def _check_move(self, source: Place, destination: Place) -> None:
-        before, after = self._paths.child_key(*source), self._paths.child_key(*destination)
+        before, after = self._paths.key(*source), self._paths.key(*destination)
         if before is None or after is None:
             return
         below = 0

@@ -43,13 +43,14 @@ class Overrides:
             return None
         if own := self._own(ino):
             return own
-        found = {self._inherited(parent) for parent, _ in self._index.names(ino)}
+        found = {self._inherited(parent) for parent, _ in self._index.parents(ino)}
         return "always" if "always" in found else "never" if "never" in found else None
 
     def _inherited(self, directory: int) -> Override | None:
-        node_of = self._index.node_ids.node  # a directory that another node moves gets a new id
-        while not (override := self._own(node_of(directory))) and directory != ROOT_INO:
-            directory = self._index.parent(node_of(directory))
+        seen = {ROOT_INO}  # a node that knows only some moves of other nodes can see a cycle
+        while not (override := self._own(directory)) and directory not in seen:
+            seen.add(directory)
+            directory = self._index.node_ids.current(self._index.parent(directory))
         return override
 
     def _own(self, ino: int) -> Override | None:

@@ -17,6 +17,7 @@ import msgspec
 from fs.checkpoints.keeping.records import MAX_RECORD_BYTES, SavedFile, series_id
 from fs.storage.base import MANIFESTS, SPARE, ObjectMissing, ObjectStore, StoreRefused
 from fs.storage.object_metadata import is_usable_part
+from fs.types import InodeNumber
 
 T = TypeVar("T")
 UNFINISHED, RETENTION_KEY = f"{MANIFESTS}unfinished/", f"{MANIFESTS}retention.json"
@@ -49,7 +50,7 @@ class ListedFile(msgspec.Struct, frozen=True, omit_defaults=True):
         attributes = file.mtime_ns, file.mode, file.uid, file.gid
         return cls(file.key, file.size, file.version, *attributes, spare, file.text)
 
-    def as_file(self, ino: int) -> SavedFile:
+    def as_file(self, ino: InodeNumber) -> SavedFile:
         mode = self.mode if stat.S_ISDIR(self.mode) else self.mode & ~(stat.S_ISUID | stat.S_ISGID)
         attributes = self.mtime_ns, mode, self.uid, self.gid
         return SavedFile(self.path, ino, self.generation, self.size, *attributes, self.text)

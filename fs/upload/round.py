@@ -35,7 +35,7 @@ from fs.storage.files.checksums import hash_file
 from fs.storage.manifests import spare_key
 from fs.storage.retry import KeyRefused
 from fs.threads import for_each, in_slices, run_in_thread
-from fs.types import Attr
+from fs.types import Attr, InodeNumber
 from fs.upload.differences import Difference, Differences, Version
 from fs.upload.object_writer import Check, ObjectWriter
 from fs.upload.plan import PathSet, Plan, make_plan
@@ -288,7 +288,7 @@ class Round:
             return BEING_WRITTEN
         return None if is_elsewhere or not attr.size else _LOST
 
-    def _version_of(self, file: Attr | StoredObject) -> tuple[int, int]:
+    def _version_of(self, file: Attr | StoredObject) -> tuple[InodeNumber, int]:
         return self._transfer.index.version_id(file.ino, file.version)
 
     def _find_copy(self, attr: Attr) -> StoredObject | None:

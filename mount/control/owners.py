@@ -77,7 +77,7 @@ def _last_directory(index: Index, key: str) -> Attr | None:
             break
         if not stat.S_ISDIR(attr.mode) or attr.is_provisional or not caller.get().may(attr, SEARCH):
             return None
-        directory, attr = attr, index.lookup(index.node_ids.ino(attr.ino), name_of_part(part))
+        directory, attr = attr, index.child(attr.ino, name_of_part(part))
     return directory
 
 

@@ -25,7 +25,7 @@ def path_of_inode(index: Index, ino: int) -> bytes:
     """
     parts: list[bytes] = []
     while ino != ROOT_INO:
-        names = index.names(ino)
+        names = index.parents(ino)
         if not names or len(parts) > PATH_PARTS:
             return b"/".join([b"(inode %d)" % ino, *reversed(parts)])
         ino, name = names[0]

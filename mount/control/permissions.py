@@ -123,5 +123,5 @@ def _can_list(path: str | bytes, index: Index) -> bool:
         if attr is None or not caller.get().may(attr, READ | SEARCH):
             return False
         if name not in (b"", b"."):
-            attr = index.lookup(attr.ino, name)
+            attr = index.child(attr.ino, name)
     return True

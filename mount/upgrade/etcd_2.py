@@ -21,7 +21,7 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from fs.errors import CkptfsError
-from fs.types import ROOT_INO
+from fs.types import ROOT_NUMBER, InodeNumber
 from replicator.metadata import records
 from replicator.metadata.changes import MAX_LINKS
 from replicator.metadata.records import ROOT_PLACE, Place, Record
@@ -52,7 +52,7 @@ class Inode2(NamedTuple):
 class Object2(NamedTuple):
     """An object in the store."""
 
-    ino: int
+    ino: InodeNumber
     version: int
     size: int
     etag: str
@@ -86,19 +86,20 @@ class Translation:
     def _below(self, head: bytes) -> Iterator[tuple[bytes, bytes]]:
         return ((key, value) for key, value in self._old.items() if key.startswith(head))
 
-    def _by_inode(self, head: bytes) -> dict[int, dict[bytes, bytes]]:
+    def _by_inode(self, head: bytes) -> dict[InodeNumber, dict[bytes, bytes]]:
         """Returns the values of the keys HEAD/<ino>/<name>, by inode and name."""
-        values: dict[int, dict[bytes, bytes]] = defaultdict(dict)
+        values: dict[InodeNumber, dict[bytes, bytes]] = defaultdict(dict)
         for key, value in self._below(head):
             _, ino, name = key.split(b"/", 2)
-            values[int(ino, 16)][name] = value
+            values[InodeNumber(int(ino, 16))][name] = value
         return values
 
     def _translate_inodes(self) -> None:
-        places: dict[int, list[Place]] = defaultdict(list, {ROOT_INO: [ROOT_PLACE]})
+        places: dict[InodeNumber, list[Place]] = defaultdict(list, {ROOT_NUMBER: [ROOT_PLACE]})
         for key, value in self._below(b"dentry/"):
             _, parent, name = key.split(b"/", 2)
-            places[decode(tuple[int, bool], key, value)[0]].append((int(parent, 16), name))
+            ino, _ = decode(tuple[InodeNumber, bool], key, value)
+            places[ino].append((InodeNumber(int(parent, 16)), name))
         xattrs, holders = self._by_inode(b"xattr/"), self._by_inode(b"holder/")
         for ino, names in places.items():
             if len(names) > MAX_LINKS:
@@ -110,15 +111,15 @@ class Translation:
             self.keys[records.where_key(ino)] = names
             self.keys |= {records.name_key(place): record for place in names}
             self.keys |= {records.copy_key(ino, arena): record.version for arena in record.holders}
-            if record.is_dir and ino != ROOT_INO:
+            if record.is_dir and ino != ROOT_NUMBER:
                 self.keys[records.sub_key(names[0][0], ino)] = 1
 
     def _record(
-        self, ino: int, links: int, xattrs: dict[bytes, bytes], holders: dict[bytes, bytes]
+        self, ino: InodeNumber, links: int, xattrs: dict[bytes, bytes], holders: dict[bytes, bytes]
     ) -> Record:
-        key = b"inode/%016x" % ino
+        key = b"inode/%016x" % int(ino)
         inode = decode(Inode2, key, self._old.get(key, b""))
-        mtime_ns = int.from_bytes(self._old.get(b"time/%016x" % ino, b"")) or inode.mtime_ns
+        mtime_ns = int.from_bytes(self._old.get(b"time/%016x" % int(ino), b"")) or inode.mtime_ns
         arenas = self._holders(inode, holders) if stat.S_ISREG(inode.mode) else ()
         writer = self.arenas.get(inode.owner.partition("@")[2], 0) if arenas else 0
         return Record(

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from fs.metadata.database import FIRST_COOKIE, Index
-from fs.types import ROOT_INO, Attr
+from fs.types import ROOT_INO, ROOT_NUMBER, Attr, InodeNumber
 from mount.upgrade.cluster import convert_cluster, read_cluster, read_old_history
 from mount.upgrade.index_3 import copy_common, old_note
 from replicator.cluster_state import ClusterState, Identity, WrongCluster
@@ -80,7 +80,7 @@ class _NodeIndex:
         self._names = names
         self._in_etcd = {record.ino: record for record in names.values()}
         self._cache = RecordCache(index, arena)
-        self._written: set[int] = set()  # files with contents that etcd does not know
+        self._written: set[InodeNumber] = set()  # files with contents that etcd does not know
 
     def fill(self) -> None:
         changed = {ino for (ino,) in self._db.execute(_SQL_CHANGED_OFFLINE)}
@@ -95,8 +95,8 @@ class _NodeIndex:
         # with revision -1, any answer of etcd replaces a key
         self._cache.learn(Found(key, encode(value), -1, 0) for key, value in before.items())
         self._cache.change(after)
-        places: dict[int, list[Place]] = defaultdict(list)
-        inodes: dict[int, Record] = {}
+        places: dict[InodeNumber, list[Place]] = defaultdict(list)
+        inodes: dict[InodeNumber, Record] = {}
         for key, record in (before | after).items():
             if isinstance(record, Record):
                 places[record.ino].append(records.place_of(key))
@@ -107,15 +107,15 @@ class _NodeIndex:
 
     # the old index
 
-    def _old_attr(self, ino: int) -> Attr | None:
+    def _old_attr(self, ino: InodeNumber) -> Attr | None:
         row = self._db.execute("SELECT * FROM old.inode WHERE ino=?", (ino,)).fetchone()
         return None if row is None else Attr._make(row[: len(Attr._fields)])
 
-    def _old_places(self, ino: int) -> list[Place]:
+    def _old_places(self, ino: InodeNumber) -> list[Place]:
         query = "SELECT parent,name FROM old.dentry WHERE ino=?"
-        return [ROOT_PLACE] if ino == ROOT_INO else self._db.execute(query, (ino,)).fetchall()
+        return [ROOT_PLACE] if ino == ROOT_NUMBER else self._db.execute(query, (ino,)).fetchall()
 
-    def _old_record(self, ino: int) -> Record | None:
+    def _old_record(self, ino: InodeNumber) -> Record | None:
         attr = self._old_attr(ino)
         if attr is None:
             return None
@@ -134,7 +134,7 @@ class _NodeIndex:
     # offline changes
 
     def _add_offline_change(
-        self, ino: int, before: dict[bytes, Any], after: dict[bytes, Any]
+        self, ino: InodeNumber, before: dict[bytes, Any], after: dict[bytes, Any]
     ) -> None:
         """Adds the keys of an inode as this node last saw them in etcd, and as it has changed them."""
         places, mine = self._old_places(ino), self._old_record(ino)
@@ -172,7 +172,7 @@ class _NodeIndex:
         version = 0 if is_outdated else next_version(self._arena, mine.version)
         return records.replace(mine, version=version, writer=self._arena, holders=(self._arena,))
 
-    def _remember_path(self, directory: int) -> None:
+    def _remember_path(self, directory: InodeNumber) -> None:
         """Remembers the directories above a changed name, which other nodes may have removed."""
         while (record := self._old_record(directory)) and (places := self._old_places(directory)):
             self._cache.remember(places[0], record)
@@ -182,7 +182,7 @@ class _NodeIndex:
 
     def _insert_inode(self, record: Record, places: list[Place]) -> None:
         attr = Attr(
-            record.ino, record.mode, 2 if record.is_dir else len(places), record.uid, record.gid,
+            int(record.ino), record.mode, 2 if record.is_dir else len(places), record.uid, record.gid,
             record.rdev, record.size, 0, record.mtime_ns, record.mtime_ns, record.ctime_ns,
             record.version, int(not record.is_file),
         )  # fmt: skip
@@ -190,18 +190,18 @@ class _NodeIndex:
             attr = self._with_contents(attr, record)
         elif record.is_dir:
             self._cache.remember(places[0], record)
-        self._index.insert_inode(attr, places[0][0] or ROOT_INO, record.target)
+        self._index.insert_inode(attr, int(places[0][0]) or ROOT_INO, record.target)
         for name, value in record.xattrs.items():
-            self._index.set_xattr(record.ino, name, value)
+            self._index.set_xattr(attr.ino, name, value)
 
     def _with_contents(self, attr: Attr, record: Record) -> Attr:
         """Marks a file as cached if its backing file has the version of *record*."""
-        old, backing = self._old_attr(attr.ino), self._data / str(attr.ino)
+        old, backing = self._old_attr(record.ino), self._data / str(attr.ino)
         if old is None or not old.cached or not stat.S_ISREG(old.mode) or not backing.exists():
             return attr
         if self._one("SELECT 1 FROM old.overwritten WHERE ino=?", attr.ino):
             return attr  # open here when another node closed a later version
-        if old.version == record.version or attr.ino in self._written:
+        if old.version == record.version or record.ino in self._written:
             self._db.execute(
                 "INSERT INTO main.digest SELECT ino,generation,size,block_bytes,blocks FROM old.digest"
                 " WHERE ino=? AND generation=?",
@@ -214,8 +214,8 @@ class _NodeIndex:
         is_same = (status.st_size, status.st_mtime_ns) == (record.size, record.mtime_ns)
         return attr._replace(cached=int(is_same and record.writer == self._arena))
 
-    def _insert_names(self, places: dict[int, list[Place]]) -> None:
-        rows = [(*place, ino) for ino in places if ino != ROOT_INO for place in places[ino]]
+    def _insert_names(self, places: dict[InodeNumber, list[Place]]) -> None:
+        rows = [(*place, ino) for ino in places if ino != ROOT_NUMBER for place in places[ino]]
         self._db.executemany(
             "INSERT INTO main.dentry(cookie,parent,name,ino) VALUES(?,?,?,?)",
             ((cookie, *row) for cookie, row in enumerate(rows, FIRST_COOKIE)),

@@ -23,6 +23,7 @@ from fs.storage.files.checksums import MIN_BLOCK_BYTES, hash_file
 from fs.storage.files.syscalls import copy_file_range
 from fs.storage.object_metadata import parse_metadata
 from fs.threads import run_in_thread
+from fs.types import InodeNumber
 from replicator.metadata.inodes import Inodes
 from replicator.metadata.superseded.previous_logs import PreviousCopy
 from replicator.replication.locations import ReplicaLocations
@@ -51,18 +52,18 @@ class LogCopier:
         self._reader = reader
         self._space = space
         self._drop_blocks = drop_blocks
-        self._next_s: dict[int, float] = {}
-        self._locks: WeakValueDictionary[int, trio.Lock] = WeakValueDictionary()
+        self._next_s: dict[InodeNumber, float] = {}
+        self._locks: WeakValueDictionary[InodeNumber, trio.Lock] = WeakValueDictionary()
 
-    def lock(self, number: int) -> trio.Lock:
+    def lock(self, number: InodeNumber) -> trio.Lock:
         """Returns the lock of a log (inode number). Hold it for `fetch`, `relabel` and `install`."""
         return self._locks.setdefault(number, trio.Lock())
 
-    def pause_s(self, number: int) -> float:
+    def pause_s(self, number: InodeNumber) -> float:
         """Returns how long the next copy of a file has to wait."""
         return max(0.0, self._next_s.get(number, 0.0) - trio.current_time())
 
-    async def copy(self, number: int) -> None:
+    async def copy(self, number: InodeNumber) -> None:
         """Copies the current version of a log from another node. Raises FsError."""
         async with self.lock(number):
             if self.install(number):
@@ -83,7 +84,7 @@ class LogCopier:
         self._next_s = {other: at_s for other, at_s in self._next_s.items() if at_s > now_s}
         self._next_s[number] = now_s + min(MAX_PAUSE_S, source.size / HASHED_BYTES_PER_S)
 
-    async def fetch(self, number: int, key: str, version: int) -> ObjectInfo:
+    async def fetch(self, number: InodeNumber, key: str, version: int) -> ObjectInfo:
         """Makes a replica or an object the previous copy, as *version*. Raises StoreError, FsError."""
         info = await run_in_thread(self._reader.head, key, abandon_on_cancel=True)
         wanted, start = PreviousCopy(number, version, info.size), self._previous.get(number)
@@ -95,7 +96,7 @@ class LogCopier:
         await self._build(wanted, None, info)
         return info
 
-    async def relabel(self, number: int, version: int) -> None:
+    async def relabel(self, number: InodeNumber, version: int) -> None:
         """Makes the previous copy, or an empty file if there is none, that of *version*. Raises FsError."""
         start = self._previous.get(number)
         await self._build(PreviousCopy(number, version, start.size if start else 0), start, None)
@@ -147,7 +148,7 @@ class LogCopier:
             if digests.blocks != expected.blocks:
                 raise TransferDamaged(f"{self._reader.url(source.key)}: wrong checksum")
 
-    def install(self, number: int) -> bool:
+    def install(self, number: InodeNumber) -> bool:
         """Caches a log if its previous copy has the current version. Returns whether it is cached. Raises FsError."""
         attr, copy = self._index.attr_by_number(number), self._previous.get(number)
         if attr is None or attr.cached:

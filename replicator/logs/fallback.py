@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
 import trio
 
@@ -21,7 +22,7 @@ from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys
 from fs.storage.base import ObjectMissing, RangeReader, StoreError
 from fs.threads import run_in_thread
-from fs.types import Attr
+from fs.types import Attr, InodeNumber
 from replicator.etcd import EtcdError
 from replicator.logs.copying import LogCopier
 from replicator.metadata.catalog.inode_writer import HolderChooser
@@ -38,8 +39,10 @@ POLL_S, OPEN_POLL_S = 1.0, 0.2
 FORMER_HOLDERS_S = 3.0  # an open waits this long for nodes that the record no longer names
 FORMER_HOLDER_KEEPS_S = 120.0  # the new holders have a copy by then
 
+_Id = TypeVar("_Id", int, InodeNumber)
 
-async def _attempt(step: Callable[[int], Awaitable[None]], ino: int) -> None:
+
+async def _attempt(step: Callable[[_Id], Awaitable[None]], ino: _Id) -> None:
     try:
         await step(ino)
     except (EtcdError, FsError, StoreError) as error:
@@ -88,7 +91,7 @@ class LogFallback:
             for ino in self._inodes.ahead():
                 await _attempt(self._publish_returned, ino)
 
-    async def _check_previous(self, number: int) -> None:
+    async def _check_previous(self, number: InodeNumber) -> None:
         if self._copier.lock(number).locked():
             return
         record = self._metadata.cache.published(number)
@@ -219,7 +222,7 @@ class LogFallback:
             if copy is not None and copy.version == version:
                 await self._publish(lost, copy)
 
-    async def _fetch_object(self, number: int, version: int) -> bool:
+    async def _fetch_object(self, number: InodeNumber, version: int) -> bool:
         """Fetches the log from the object store if that has newer contents than this node. Returns whether it did."""
         ino, copy = self._inodes.node(number), self._previous.get(number)
         objects = ObjectTable(self._index).of(ino)

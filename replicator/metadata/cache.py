@@ -17,6 +17,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from fs.metadata.database import Index
+from fs.types import NO_INODE, InodeNumber
 from replicator.etcd import below
 from replicator.metadata.records import (
     DESCRIPTIONS,
@@ -47,7 +48,7 @@ def _decode(key: bytes, value: bytes | None) -> Any:
     return None if value is None else decode(key, value)
 
 
-def _ino_of(value: object) -> int | None:
+def _ino_of(value: object) -> InodeNumber | None:
     return value.ino if isinstance(value, Record) else None
 
 
@@ -86,18 +87,18 @@ class RecordCache:
         known = self.get(name_key(place))
         return None if known is None else known.value
 
-    def where(self, ino: int) -> list[Place]:
+    def where(self, ino: InodeNumber) -> list[Place]:
         """Returns the names that the key `where` of an inode has, as far as this node knows."""
         known = self.get(where_key(ino))
         return [] if known is None else [tuple(place) for place in known.value or ()]
 
-    def published(self, ino: int) -> Record | None:
+    def published(self, ino: InodeNumber) -> Record | None:
         """Returns the record of an inode; None: it is not in etcd, as far as this node knows."""
         query = f"SELECT key,value FROM record WHERE ino=? ORDER BY {_LATEST_LAST}"
         rows = self._db.execute(query, (ino,)).fetchall()
         return decode(*rows[-1]) if rows else None
 
-    def places(self, ino: int) -> list[Place]:
+    def places(self, ino: InodeNumber) -> list[Place]:
         """Returns the names whose records have this inode. `where` can differ: it was read at another time."""
         rows = self._db.execute("SELECT key FROM record WHERE ino=?", (ino,))
         return [place_of(key) for (key,) in rows if key.startswith(b"name/")]
@@ -116,14 +117,14 @@ class RecordCache:
         )
         return list(map(Found._make, self._db.execute(query, (*below(head), limit))))
 
-    def stored(self, after_ino: int = 0, limit: int = -1) -> list[Record]:
+    def stored(self, after_ino: InodeNumber = NO_INODE, limit: int = -1) -> list[Record]:
         """Returns the files that this node stores or is to store, by inode."""
         query = f"SELECT key,value FROM record WHERE stored AND ino>? ORDER BY ino,{_LATEST_LAST} LIMIT ?"
         rows = self._db.execute(query, (after_ino, limit))
         found = {record.ino: record for record in (decode(*row) for row in rows)}
         return list(found.values())
 
-    def remembered(self, directory: int) -> tuple[Place, Record] | None:
+    def remembered(self, directory: InodeNumber) -> tuple[Place, Record] | None:
         """Returns a directory as it was seen last, also if others have removed it since."""
         query = "SELECT parent,name,value FROM directory WHERE ino=?"
         row = self._db.execute(query, (directory,)).fetchone()
@@ -133,7 +134,7 @@ class RecordCache:
         row = (directory.ino, *place, encode(directory))
         self._db.execute("INSERT OR REPLACE INTO directory VALUES(?,?,?,?)", row)
 
-    def move_directories(self, merged: int, ino: int) -> None:
+    def move_directories(self, merged: InodeNumber, ino: InodeNumber) -> None:
         """Notes that the directories in *merged* are in *ino* now, so that processes can still use them."""
         self._db.execute("UPDATE directory SET parent=? WHERE parent=?", (ino, merged))
 
@@ -151,21 +152,21 @@ class RecordCache:
 
     # listings
 
-    def is_listed(self, directory: int) -> bool:
+    def is_listed(self, directory: InodeNumber) -> bool:
         """Returns whether all names of a directory are known."""
         return self.listed_revision(directory) is not None
 
-    def listed_revision(self, directory: int) -> int | None:
+    def listed_revision(self, directory: InodeNumber) -> int | None:
         """Returns the revision at which all names of a directory were read, or None."""
         found: int | None = self._one("SELECT revision FROM listed WHERE directory=?", directory)
         return found
 
-    def set_listed(self, directory: int, revision: int) -> None:
+    def set_listed(self, directory: InodeNumber, revision: int) -> None:
         """Notes that all names of a directory are known as they were at a revision."""
         row = directory, revision, time.time_ns()
         self._db.execute("INSERT OR REPLACE INTO listed VALUES(?,?,?)", row)
 
-    def forget_listing(self, directory: int) -> None:
+    def forget_listing(self, directory: InodeNumber) -> None:
         self._db.execute("DELETE FROM listed WHERE directory=?", (directory,))
 
     def forget_listings(self, age_s: float = 0.0) -> None:
@@ -219,7 +220,7 @@ class RecordCache:
             ),
         )
 
-    def _keep_stored(self, key: bytes, ino: int | None) -> None:
+    def _keep_stored(self, key: bytes, ino: InodeNumber | None) -> None:
         """Keeps the record of a file that this node stores although others have given its name to *ino*."""
         query = "SELECT ino,value,revision FROM record WHERE key=? AND stored"
         row = self._db.execute(query, (key,)).fetchone()
@@ -237,7 +238,7 @@ class RecordCache:
         else:
             self._db.execute("DELETE FROM record WHERE key=?", (key,))
 
-    def forget(self, ino: int) -> None:
+    def forget(self, ino: InodeNumber) -> None:
         """Forgets an inode that was deleted."""
         self._db.execute("DELETE FROM record WHERE ino=?", (ino,))
         self.forget_listing(ino)
@@ -294,7 +295,7 @@ class RecordCache:
         """Returns whether a key was changed here and not sent."""
         return bool(self._waiting and self._one("SELECT 1 FROM before WHERE key=?", key))
 
-    def has_changed_inode(self, ino: int) -> bool:
+    def has_changed_inode(self, ino: InodeNumber) -> bool:
         """Returns whether a file was changed here and not sent."""
         return bool(self._waiting) and any(
             self.has_changed(key) for key in (where_key(ino), *map(name_key, self.places(ino)))
@@ -318,7 +319,7 @@ class RecordCache:
             if revision and key.startswith(DESCRIPTIONS):
                 self._described[key[:_DESCRIBED_BYTES]] = revision
 
-    def names_before(self, ino: int) -> dict[Place, Record]:
+    def names_before(self, ino: InodeNumber) -> dict[Place, Record]:
         """Returns the names of an inode that were changed here, with the records that they had in etcd."""
         rows = self._db.execute("SELECT key,value FROM before WHERE ino=?", (ino,))
         return {place_of(key): decode(key, value) for key, value in rows}

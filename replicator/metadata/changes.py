@@ -17,7 +17,7 @@ import stat
 from collections.abc import Callable, Iterable
 
 from fs.errors import FsError, exists, not_found
-from fs.types import RENAME_EXCHANGE, RENAME_NOREPLACE, ROOT_INO
+from fs.types import RENAME_EXCHANGE, RENAME_NOREPLACE, ROOT_NUMBER, InodeNumber
 from replicator.metadata.records import (
     ROOT_PLACE,
     Place,
@@ -47,7 +47,7 @@ class Namespace:
     """
 
     def __init__(
-        self, me: NodeId, remembered: Callable[[int], tuple[Place, Record] | None]
+        self, me: NodeId, remembered: Callable[[InodeNumber], tuple[Place, Record] | None]
     ) -> None:
         self._node, self._arena = me
         self.remembered = remembered
@@ -69,7 +69,7 @@ class Namespace:
             or ((found := view.name(each)) and found.ino == record.ino)
         ]
 
-    def find(self, view: View, place: Place, ino: int) -> tuple[Record | None, list[Place]]:
+    def find(self, view: View, place: Place, ino: InodeNumber) -> tuple[Record | None, list[Place]]:
         """Returns an inode and its names. It was last seen at *place*; other nodes may have moved it since."""
         found = view.name(place)
         if found is not None and found.ino == ino:
@@ -77,7 +77,7 @@ class Namespace:
         found = self.locate(view, [ino]).get(ino)
         return found, [] if found is None else view.where(ino)
 
-    def locate(self, view: View, inos: list[int]) -> dict[int, Record]:
+    def locate(self, view: View, inos: list[InodeNumber]) -> dict[InodeNumber, Record]:
         """Returns the records of those inodes that exist."""
         view.need(*map(where_key, inos))
         places = {ino: names[0] for ino in inos if (names := view.where(ino))}
@@ -139,25 +139,25 @@ class Namespace:
         left = [each for each in names if each != place]
         self.write(view, replace(record, ctime_ns=now_ns), names, left, now_ns)
 
-    def require_directory(self, view: View, directory: int) -> None:
+    def require_directory(self, view: View, directory: InodeNumber) -> None:
         """Raises FsError ENOENT if a directory was removed."""
-        if directory != ROOT_INO and not view.exists(directory):
+        if directory != ROOT_NUMBER and not view.exists(directory):
             raise not_found("the directory has been removed")
 
-    def require_outside(self, view: View, directory: int, moved: int) -> None:
+    def require_outside(self, view: View, directory: InodeNumber, moved: InodeNumber) -> None:
         """Raises FsError EINVAL if *directory* is, or lies in, the directory *moved*."""
         for _ in range(MAX_DEPTH):
             if directory == moved:
                 raise FsError(errno.EINVAL, "a directory cannot be moved into itself")
-            above = view.where(directory) if directory != ROOT_INO else []
+            above = view.where(directory) if directory != ROOT_NUMBER else []
             if not above:
                 return
             directory = above[0][0]
         raise FsError(errno.ELOOP, f"the directory is more than {MAX_DEPTH} levels deep")
 
-    def restore_directory(self, view: View, directory: int, now_ns: int) -> None:
+    def restore_directory(self, view: View, directory: InodeNumber, now_ns: int) -> None:
         """Creates a directory again that others have removed, because a file in it was closed."""
-        if directory == ROOT_INO or view.exists(directory):
+        if directory == ROOT_NUMBER or view.exists(directory):
             return
         remembered = self.remembered(directory)
         if remembered is None:
@@ -166,7 +166,7 @@ class Namespace:
         self.restore_directory(view, place[0], now_ns)
         self.write(view, record, [], [self.free_place(view, place, directory)], now_ns)
 
-    def free_place(self, view: View, place: Place, ino: int) -> Place:
+    def free_place(self, view: View, place: Place, ino: InodeNumber) -> Place:
         """Returns the place, or NAME~NODE if something else has that name."""
         trial = place
         for number in range(FREE_NAME_ATTEMPTS):
@@ -203,7 +203,12 @@ class Namespace:
         return record
 
     def update(
-        self, view: View, place: Place, ino: int, change: Callable[[Record], Record], now_ns: int
+        self,
+        view: View,
+        place: Place,
+        ino: InodeNumber,
+        change: Callable[[Record], Record],
+        now_ns: int,
     ) -> Record | None:
         """Changes attributes or, with another version, the contents. Returns None if the inode was unlinked."""
         view.ino = ino
@@ -230,7 +235,9 @@ class Namespace:
         self.drop(view, place, record, now_ns)
         return record
 
-    def link(self, view: View, source: Place, ino: int, place: Place, now_ns: int) -> Record:
+    def link(
+        self, view: View, source: Place, ino: InodeNumber, place: Place, now_ns: int
+    ) -> Record:
         """Adds a name to an inode that was last seen at *source*."""
         view.need(name_key(source), name_key(place))
         self.require_directory(view, place[0])
@@ -280,7 +287,9 @@ class Namespace:
 
     # copies
 
-    def set_holders(self, view: View, ino: int, holders: tuple[int, ...], now_ns: int) -> None:
+    def set_holders(
+        self, view: View, ino: InodeNumber, holders: tuple[int, ...], now_ns: int
+    ) -> None:
         """Changes which arenas store a file. Notifies the old holders and the new ones."""
         names = view.where(ino)
         record = view.name(names[0]) if names else None
@@ -306,9 +315,9 @@ class Namespace:
 
 def root_record(uid: int, gid: int, now_ns: int) -> dict[bytes, object]:
     """Returns the keys of an empty namespace."""
-    record = Record(ROOT_INO, stat.S_IFDIR | 0o755, uid, gid, ctime_ns=now_ns, mtime_ns=now_ns)
+    record = Record(ROOT_NUMBER, stat.S_IFDIR | 0o755, uid, gid, ctime_ns=now_ns, mtime_ns=now_ns)
     return {
         name_key(ROOT_PLACE): record,
-        where_key(ROOT_INO): [ROOT_PLACE],
-        time_key(ROOT_INO): now_ns,
+        where_key(ROOT_NUMBER): [ROOT_PLACE],
+        time_key(ROOT_NUMBER): now_ns,
     }

@@ -15,7 +15,7 @@ import trio.lowlevel
 from fs.errors import FsError
 from fs.fuse.pending_calls import PendingCalls
 from fs.metadata.catalog import LocalCatalog, no_fault
-from fs.types import ROOT_INO, Fault
+from fs.types import ROOT_INO, ROOT_NUMBER, Fault, InodeNumber
 from replicator.etcd import RETRY_S, Etcd, EtcdError, Kv, Txn, Unavailable, WentBack, follow
 from replicator.metadata.catalog.cluster_catalog import ClusterCatalog
 from replicator.metadata.catalog.inode_writer import HolderChooser
@@ -117,7 +117,7 @@ class ClusterMetadata:
             nursery.start_soon(self._trim)
             is_started = False
             while True:
-                if not is_started and self.cache.remembered(ROOT_INO) is not None:
+                if not is_started and self.cache.remembered(ROOT_NUMBER) is not None:
                     is_started = True
                     task_status.started()
                 if not self.transactions.claimed.is_set() or self.catalog.is_offline:
@@ -127,7 +127,7 @@ class ClusterMetadata:
                     if not is_started:  # a node without tables answers nothing before etcd does
                         await self.catalog.refresh(ROOT_INO)
                         await self.catalog.open_directory(ROOT_INO)
-                        if self.cache.remembered(ROOT_INO) is None:
+                        if self.cache.remembered(ROOT_NUMBER) is None:
                             raise Unavailable("etcd has no root directory")
                         continue
                     await self._until_disconnected()
@@ -248,7 +248,7 @@ class ClusterMetadata:
 
     async def _refresh_listings(self) -> None:
         """Keeps the listings of directories in use, from which the catalog answers while etcd is unreachable."""
-        refreshed_s: dict[int, float] = {}
+        refreshed_s: dict[InodeNumber, float] = {}
         while True:
             await trio.sleep(FIRST_REFRESH_S)
             now_s = trio.current_time()

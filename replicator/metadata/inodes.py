@@ -24,17 +24,19 @@ from typing import Any, Protocol
 from fs.cache.open_files import OpenFiles
 from fs.metadata.catalog import ChangeRecorder
 from fs.metadata.database import Index
-from fs.types import ROOT_INO, Attr, Op
+from fs.types import ROOT_INO, ROOT_NUMBER, Attr, InodeNumber, Op
 from replicator.metadata.cache import RecordCache
 from replicator.metadata.records import (
     CONFLICT_MARK,
     DESCRIPTIONS,
+    ROOT_PLACE,
     Found,
     Place,
     Record,
     View,
     decode,
     encode,
+    ino_of,
     is_head,
     name_key,
     place_of,
@@ -101,7 +103,7 @@ class Inodes(ChangeRecorder):
         self.me = me
         self._db.executescript(_SQL_FORGET_DELETED)
         # by inode: versions that earlier workers have published
-        self.recovered: dict[int, int] = {}
+        self.recovered: dict[InodeNumber, int] = {}
         self._dropped: list[int] = []
         self._freed: list[int] = []
 
@@ -194,7 +196,7 @@ class Inodes(ChangeRecorder):
                     if not revision or revision > self.cache.described(key):
                         self.describe(key, value)
                 elif value is None and key.startswith(b"where/"):
-                    self.cache.forget(int(key[6:], 16))
+                    self.cache.forget(ino_of(key))
             self.cache.note_described(view.writes, revision)
             if op is not NO_OP:
                 self.index.record_op(op.op_id, view.ino)
@@ -247,7 +249,7 @@ class Inodes(ChangeRecorder):
                     self.cache.drop(key)
         return found[-1][0] if len(found) == TRIMMED_AT_ONCE else b""
 
-    def _forget_file(self, place: Place, ino: int) -> bool:
+    def _forget_file(self, place: Place, ino: InodeNumber) -> bool:
         """Forgets a name and its inode, if nothing here uses it. The next lookup reads both again."""
         node, attr = self.node(ino), self.index.attr(self.node(ino))
         if attr is None:
@@ -260,9 +262,9 @@ class Inodes(ChangeRecorder):
             self.index.delete_inodes([node])
         return True
 
-    def merge_directory(self, merged: int, ino: int) -> None:
+    def merge_directory(self, merged: InodeNumber, ino: InodeNumber) -> None:
         """Replaces the directory *merged* by *ino*: after an outage, two directories with one name were merged."""
-        if self.ino(ino) == merged:
+        if self.ino(self.node(ino)) == merged:
             return
         self._node_ids.merge(merged, ino)
         self.cache.move_directories(merged, ino)
@@ -283,7 +285,7 @@ class Inodes(ChangeRecorder):
         """Returns all such files."""
         return [node for (node,) in self._db.execute("SELECT node FROM unpublished ORDER BY node")]
 
-    def has_unpublished_in(self, directory: int) -> bool:
+    def has_unpublished_in(self, directory: InodeNumber) -> bool:
         """Returns whether such a file lies in a directory."""
         query = "SELECT 1 FROM unpublished u JOIN dentry d ON u.node=d.ino WHERE d.parent=? LIMIT 1"
         return self._db.execute(query, (directory,)).fetchone() is not None
@@ -337,9 +339,7 @@ class Inodes(ChangeRecorder):
         """Applies changed keys to the database. *own*: this node, and so its kernel, has made the change."""
         names = [(place_of(key), value) for key, value in changes if key.startswith(b"name/")]
         deleted = {
-            int(key[6:], 16)
-            for key, value in changes
-            if value is None and key.startswith(b"where/")
+            ino_of(key) for key, value in changes if value is None and key.startswith(b"where/")
         }
         lost = []
         # remove names first, so that a moved directory never has two
@@ -368,7 +368,7 @@ class Inodes(ChangeRecorder):
         if old is not None and self.ino(old.ino) != record.ino and self.is_unpublished(old.ino):
             return []  # a new file of this node hides it until it is closed
         node = self._apply_record(place, record, own=own)
-        if place == (0, b"/") or (old is not None and old.ino == node):
+        if place == ROOT_PLACE or (old is not None and old.ino == node):
             return []
         if old is None:
             self.index.insert_dentry(*place, node)
@@ -396,10 +396,10 @@ class Inodes(ChangeRecorder):
         self.index.set_attr(attr._replace(nlink=0))
         self._freed.append(node)
 
-    def delete(self, ino: int) -> None:
+    def delete(self, ino: InodeNumber) -> None:
         """Frees an inode that was deleted in etcd."""
         node = self.node(ino)
-        if ino == ROOT_INO or self.is_unpublished(node):
+        if ino == ROOT_NUMBER or self.is_unpublished(node):
             return
         for place in self.index.names(node):
             self.index.delete_dentry(*place)
@@ -574,7 +574,7 @@ class Inodes(ChangeRecorder):
 
     def describe(self, key: bytes, value: int | None) -> None:
         """Applies the mtime of a directory (key `time`) or the number of its subdirectories (keys `sub`)."""
-        attr = self.index.attr(self.node(int(key.split(b"/")[1], 16)))
+        attr = self.index.attr(self.node(ino_of(key)))
         if attr is None or not attr.nlink:
             return
         if key.startswith(b"sub/"):

@@ -22,6 +22,7 @@ import trio
 
 from fs.storage.base import StoreError
 from fs.threads import run_in_thread
+from fs.types import InodeNumber
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.metadata.records import Found, encode, is_head, names_head, where_key
 from replicator.transport.messages import MAX_CHUNK_BYTES
@@ -38,7 +39,7 @@ MAX_NAMES = 20_000  # in one answer
 class _NamesRequest(msgspec.Struct, tag_field="command", tag="names"):
     """Sent as a command, which earlier releases refuse without closing the connection."""
 
-    directory: int
+    directory: InodeNumber
 
 
 class _NamesAnswer(msgspec.Struct):
@@ -73,7 +74,7 @@ class PeerNames:
             names, revision = names[: len(names) // 2], 0
         return encode(_NamesAnswer(self._cache.history(), revision, names))
 
-    async def read(self, directory: int) -> None:
+    async def read(self, directory: InodeNumber) -> None:
         """Learns the names that a directory had when the outage began, as far as other nodes know them."""
         where = where_key(directory)
         if self._cache.has_changed(where) and self._cache.before(where) is None:
@@ -88,7 +89,7 @@ class PeerNames:
                 for node in nodes[1:]:
                     nursery.start_soon(self._ask, node, directory)
 
-    async def _ask(self, node: str, directory: int) -> bool:
+    async def _ask(self, node: str, directory: InodeNumber) -> bool:
         """Learns the names that one node knows. Returns whether it knows all."""
         if trio.current_time() < self._silent_until_s.get(node, -math.inf):
             return False
@@ -107,7 +108,7 @@ class PeerNames:
         self._learn(directory, answer)
         return answer.complete_at > 0
 
-    def _learn(self, directory: int, answer: _NamesAnswer) -> None:
+    def _learn(self, directory: InodeNumber, answer: _NamesAnswer) -> None:
         head, listed_at = names_head(directory), self._cache.listed_revision(directory) or 0
         names = [
             name for name in answer.names if name.key.startswith(head) and not is_head(name.key)

@@ -26,14 +26,14 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from fs.types import Attr
+from fs.types import NO_INODE, Attr, InodeNumber
 from replicator.etcd import Kv
 from replicator.metadata.versions import arena_of
 from replicator.schema import decode as decode_record
 from replicator.schema import encode as encode
 
-Place = tuple[int, bytes]  # directory, name
-ROOT_PLACE: Place = (0, b"/")
+Place = tuple[InodeNumber, bytes]  # directory, name
+ROOT_PLACE: Place = (NO_INODE, b"/")
 DESCRIPTIONS = (b"time/", b"sub/")  # keys about directories: mtime, and the subdirectories
 # `Record.target` of a log. Earlier releases ignore that field in regular files.
 LOG_MARK = b"log"
@@ -52,7 +52,7 @@ class Record(
     symlink, or the mark of a log.
     """
 
-    ino: int
+    ino: InodeNumber
     mode: int
     uid: int = 0
     gid: int = 0
@@ -93,52 +93,57 @@ def fallback_mark(lost_version: int, version: int) -> bytes:
 
 
 def name_key(place: Place) -> bytes:
-    return b"name/%016x/" % place[0] + place[1]
+    return b"name/%016x/" % int(place[0]) + place[1]
 
 
-def names_head(directory: int) -> bytes:
+def names_head(directory: InodeNumber) -> bytes:
     return name_key((directory, b""))
 
 
 def place_of(key: bytes) -> Place:
-    return int(key[5:21], 16), key[22:]
+    return InodeNumber(int(key[5:21], 16)), key[22:]
 
 
-def where_key(ino: int) -> bytes:
-    return b"where/%016x" % ino
+def where_key(ino: InodeNumber) -> bytes:
+    return b"where/%016x" % int(ino)
 
 
-def time_key(directory: int) -> bytes:
-    return b"time/%016x" % directory
+def time_key(directory: InodeNumber) -> bytes:
+    return b"time/%016x" % int(directory)
 
 
-def sub_key(directory: int, ino: int = 0) -> bytes:
-    return b"sub/%016x/" % directory + (b"%016x" % ino if ino else b"")
+def sub_key(directory: InodeNumber, ino: InodeNumber = NO_INODE) -> bytes:
+    return b"sub/%016x/" % int(directory) + (b"%016x" % int(ino) if ino else b"")
 
 
-def copy_key(ino: int, arena: int = 0) -> bytes:
-    return b"copy/%016x/" % ino + (b"%016x" % arena if arena else b"")
+def copy_key(ino: InodeNumber, arena: int = 0) -> bytes:
+    return b"copy/%016x/" % int(ino) + (b"%016x" % arena if arena else b"")
 
 
-def inbox_key(arena: int, ino: int = 0) -> bytes:
-    return b"inbox/%016x/" % arena + (b"%016x" % ino if ino else b"")
+def inbox_key(arena: int, ino: InodeNumber = NO_INODE) -> bytes:
+    return b"inbox/%016x/" % arena + (b"%016x" % int(ino) if ino else b"")
 
 
-def object_key(version: int, ino: int = 0, key: str = "") -> bytes:
+def object_key(version: int, ino: InodeNumber = NO_INODE, key: str = "") -> bytes:
     """Returns the key of an object's record. *version*: of the file, or an arena number."""
-    head = b"object/%05x/" % arena_of(version) + (b"%016x/" % ino if ino else b"")
+    head = b"object/%05x/" % arena_of(version) + (b"%016x/" % int(ino) if ino else b"")
     return head + key.encode(errors="surrogatepass")
 
 
-def object_of(key: bytes) -> tuple[int, str]:
+def object_of(key: bytes) -> tuple[InodeNumber, str]:
     """Returns the inode and the name of the object that a key stands for."""
     _, _, ino, name = key.split(b"/", 3)
-    return int(ino, 16), name.decode(errors="surrogatepass")
+    return InodeNumber(int(ino, 16)), name.decode(errors="surrogatepass")
 
 
 def number_of(key: bytes) -> int:
     """Returns the number at the end of a key."""
     return int(key[-16:], 16)
+
+
+def ino_of(key: bytes) -> InodeNumber:
+    """Returns the inode that a key `where`, `time`, `sub` or `copy` describes."""
+    return InodeNumber(int(key.split(b"/")[1], 16))
 
 
 def is_head(key: bytes) -> bool:
@@ -200,7 +205,7 @@ class View:
         self.filled: set[bytes] = set()  # heads of which keys are known
         self.writes: dict[bytes, Any] = {}  # None: delete
         self.cleared: list[bytes] = []  # delete all keys that begin like this
-        self.ino = 0  # the inode that the change is about, for requests that are resent
+        self.ino = NO_INODE  # the inode that the change is about, for requests that are resent
         # attributes of the inode on this node that go with the change
         self.attr: Attr | None = None
 
@@ -228,10 +233,10 @@ class View:
         found: Record | None = self.get(name_key(place))
         return found
 
-    def where(self, ino: int) -> list[Place]:
+    def where(self, ino: InodeNumber) -> list[Place]:
         return [tuple(place) for place in self.get(where_key(ino)) or ()]
 
-    def exists(self, ino: int) -> bool:
+    def exists(self, ino: InodeNumber) -> bool:
         """Returns whether an inode has a name. Unknown ones are assumed to exist, which the transaction requires."""
         key = where_key(ino)
         if key in self.writes:
@@ -243,7 +248,7 @@ class View:
         self.present.add(key)
         return True
 
-    def is_new(self, ino: int) -> bool:
+    def is_new(self, ino: InodeNumber) -> bool:
         """Returns whether an inode has no name. If that is unknown, it is assumed, and the transaction requires it."""
         key = where_key(ino)
         if key not in self.writes and self._get(key) is None:
@@ -251,7 +256,7 @@ class View:
             return True
         return self.get(key) is None
 
-    def is_empty(self, directory: int) -> bool:
+    def is_empty(self, directory: InodeNumber) -> bool:
         """Returns whether a directory has no names. Unknown ones are assumed to have none."""
         head = names_head(directory)
         if any(key.startswith(head) and value is not None for key, value in self.writes.items()):

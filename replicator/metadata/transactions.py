@@ -23,7 +23,7 @@ import trio
 
 from fs.errors import FsError
 from fs.metadata.catalog import no_fault
-from fs.types import Fault, Op
+from fs.types import Fault, InodeNumber, Op
 from replicator.etcd import PAGE_KEYS, Etcd, Txn, TxnResult, Unavailable, below
 from replicator.metadata.records import Found, Known, Unknown, View, encode, is_head
 from replicator.schema import OpRecord, decode, epoch_key, ops_head
@@ -84,9 +84,8 @@ class Transactions:
         self._slot_revisions = [0] * SLOTS
         self._free_slots = trio.Semaphore(SLOTS)
         self.claimed = trio.Event()
-        self.executed_ops: dict[
-            int, int
-        ] = {}  # requests that earlier workers executed, and their inodes
+        # requests that earlier workers executed, and their inodes
+        self.executed_ops: dict[int, InodeNumber] = {}
         self.own_revisions: set[int] = set()  # of this node's last changes before `claim`
 
     async def claim(self) -> None:

@@ -16,6 +16,8 @@ from typing import NamedTuple
 
 import xxhash
 
+from fs.types import InodeNumber
+
 MAX_BLOCKS = 4096
 MAX_READERS = 32  # of one block, that can still be named
 MAX_NAMED = 2
@@ -25,7 +27,7 @@ MAX_DISTANCE = 8
 class BlockKey(NamedTuple):
     """A block of a version of a file, by the offset at which it begins."""
 
-    ino: int
+    ino: InodeNumber
     version: int
     offset: int
 

@@ -24,6 +24,7 @@ from fs.errors import FsError
 from fs.storage.base import StoreError
 from fs.storage.retry import Backoff
 from fs.threads import run_in_thread
+from fs.types import InodeNumber
 from replicator.etcd import RETRY_S, EtcdError, Kv, Txn, follow
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.metadata.records import (
@@ -56,10 +57,10 @@ class CopyPostponed(Exception):
 class LogCopies(Protocol):
     """Copies growing logs (replicator.logs.copying), by inode number."""
 
-    def pause_s(self, number: int) -> float:
+    def pause_s(self, number: InodeNumber) -> float:
         """Returns how long the next copy of a file has to wait."""
 
-    async def copy(self, number: int) -> None:
+    async def copy(self, number: InodeNumber) -> None:
         """Copies the current version of a log from another node. Raises FsError."""
 
 
@@ -90,15 +91,17 @@ class ReplicaCopier:
         self._peers = peers
         self._space = space
         self._logs = logs
-        self._notes: dict[int, tuple[Record, int]] = {}  # by inode number, with the revision
-        self._done: dict[int, int] = {}  # completed notes: inode numbers and revisions
+        self._notes: dict[
+            InodeNumber, tuple[Record, int]
+        ] = {}  # by inode number, with the revision
+        self._done: dict[InodeNumber, int] = {}  # completed notes: inode numbers and revisions
         self._publish_now = trio.Event()
         self._queue = CopyQueue()
-        self._queued: dict[int, None] = {}
-        self._has_waited: set[int] = set()
+        self._queued: dict[InodeNumber, None] = {}
+        self._has_waited: set[InodeNumber] = set()
         self._idle_workers = ParkingLot()
         self._locating = trio.Lock()
-        self._backoffs: dict[int, Backoff] = {}
+        self._backoffs: dict[InodeNumber, Backoff] = {}
         self._waiting_retries = ParkingLot()
         self.copied_files = 0
 
@@ -156,7 +159,7 @@ class ReplicaCopier:
         else:
             self._complete_note(record.ino)
 
-    def _complete_note(self, number: int) -> None:
+    def _complete_note(self, number: InodeNumber) -> None:
         """Marks the note about a file as completed."""
         if number in self._notes:
             record, self._done[number] = self._notes.pop(number)
@@ -178,7 +181,7 @@ class ReplicaCopier:
                 log.debug("cannot publish copies: %s", error)
                 await trio.sleep(RETRY_S)
 
-    async def _publish_together(self, part: dict[int, int]) -> bool:
+    async def _publish_together(self, part: dict[InodeNumber, int]) -> bool:
         """Handles several completed notes in one transaction. Returns False if they must be handled one by one."""
         txn, copies = Txn(), {}
         for number, revision in part.items():
@@ -206,7 +209,7 @@ class ReplicaCopier:
                 del self._done[number]
         return True
 
-    def _stored_version(self, number: int) -> int:
+    def _stored_version(self, number: InodeNumber) -> int:
         """Returns the version of a file that this node stores as one of its holders; 0: none."""
         record = self._metadata.cache.published(number)
         attr = self._index.attr_by_number(number)
@@ -224,7 +227,7 @@ class ReplicaCopier:
 
     # fetching
 
-    def check_file(self, number: int, urgency: int = NEW) -> None:
+    def check_file(self, number: InodeNumber, urgency: int = NEW) -> None:
         """Queues a file (inode number) if this node is to store it and has no copy."""
         if number in self._queued:
             return
@@ -305,7 +308,7 @@ class ReplicaCopier:
         del self._queued[job.ino]
         self.check_file(job.ino)  # confirm the copy, unless the file has changed meanwhile
 
-    async def _fetch_file(self, number: int) -> None:
+    async def _fetch_file(self, number: InodeNumber) -> None:
         """Downloads a file into the cache. Raises FsError, CopyPostponed, EtcdError."""
         ino = self._metadata.inodes.node(number)
         attr, record = self._index.attr(ino), self._locations.record(ino)
@@ -336,7 +339,7 @@ class ReplicaCopier:
         finally:
             self._space.release(ino)
 
-    def _has_no_known_copy(self, number: int) -> bool:
+    def _has_no_known_copy(self, number: InodeNumber) -> bool:
         record = self._metadata.cache.published(number)
         return record is not None and not self._locations.live_copies(record)
 

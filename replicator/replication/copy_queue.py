@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections import Counter, deque
 from typing import NamedTuple
 
+from fs.types import InodeNumber
+
 MAX_PER_OWNER = 3
 NEW, REPAIR = 0, 1
 
@@ -16,7 +18,7 @@ NEW, REPAIR = 0, 1
 class CopyJob(NamedTuple):
     """A file to copy. *owner*: the node that wrote it."""
 
-    ino: int
+    ino: InodeNumber
     owner: str
     urgency: int
 

@@ -24,7 +24,7 @@ from fs.cache.replica_reader import CopyRank
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.storage.base import ObjectChanged, ObjectMissing, StoreError, TransferDamaged
-from fs.types import Attr
+from fs.types import Attr, InodeNumber
 from replicator.etcd import EtcdError, Txn, below
 from replicator.metadata.cache import RecordCache
 from replicator.metadata.cluster_metadata import ClusterMetadata
@@ -146,7 +146,7 @@ class ReplicaLocations:
         record = self.record(attr.ino)
         return record is not None and self._me.arena in record.holders
 
-    def note_copy(self, ino: int, arena: int, version: int) -> None:
+    def note_copy(self, ino: InodeNumber, arena: int, version: int) -> None:
         """Notes that an arena has a version of a file. Call inside a transaction."""
         self._db.execute("INSERT OR REPLACE INTO copy VALUES(?,?,?)", (ino, arena, version))
 
@@ -158,7 +158,7 @@ class ReplicaLocations:
                 " AND ino NOT IN (SELECT n.ino FROM node n JOIN inode i ON i.ino=n.node)"
             )
 
-    async def refresh(self, numbers: Iterable[int]) -> None:
+    async def refresh(self, numbers: Iterable[InodeNumber]) -> None:
         """Reads from etcd which nodes have these files (inode numbers), and whether the store has them.
 
         Raises EtcdError.
@@ -185,7 +185,7 @@ class ReplicaLocations:
                     known = self._objects.of(self._metadata.inodes.node(file.ino))
                     self._uploads.replace(known, kvs)
 
-    def _with_unknown_uploads(self, numbers: list[int]) -> list[Record]:
+    def _with_unknown_uploads(self, numbers: list[InodeNumber]) -> list[Record]:
         """Returns those files of which this node may not know whether the store has them.
 
         Others have written them, their objects could not be read, or this node does not follow
@@ -249,7 +249,7 @@ class ReplicaLocations:
         keys.sort(key=lambda key: (self._is_avoided(key), self._peers.is_late(key.node)))
         return [key.as_copy(ino, attr.size) for key in keys]
 
-    def older_log_copies(self, number: int, version: int) -> list[PeerKey]:
+    def older_log_copies(self, number: InodeNumber, version: int) -> list[PeerKey]:
         """Returns the copy of an older version of a log (inode number): its writer has it as a prefix."""
         record, name = self._metadata.cache.published(number), self.arenas().get(arena_of(version))
         if record is None or not record.is_log or record.version <= version:

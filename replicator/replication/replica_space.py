@@ -24,7 +24,7 @@ import trio.lowlevel
 
 from fs.cache.manager import CacheManager
 from fs.errors import FsError
-from fs.types import BLOCK_BYTES
+from fs.types import BLOCK_BYTES, NO_INODE, InodeNumber
 from replicator.etcd import EtcdError
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.metadata.records import View, copy_key
@@ -76,7 +76,7 @@ class ReplicaSpace:
         self._oldest: deque[_Replica] = deque()
         self._scan_again_s = float("-inf")
         # inode numbers of dropped replicas; the scans of their other holders find those that do not fit
-        self._on_drop, self.dropped = trio.open_memory_channel[int](MAX_REPORTED)
+        self._on_drop, self.dropped = trio.open_memory_channel[InodeNumber](MAX_REPORTED)
 
     # space for replicas
 
@@ -159,7 +159,7 @@ class ReplicaSpace:
 
     async def _scan(self) -> None:
         found: list[_Replica] = []
-        after = 0
+        after = NO_INODE
         while page := self._metadata.cache.stored(after, SCAN_ROWS):
             for record in page:
                 attr = self._metadata.index.attr_by_number(record.ino)

@@ -17,10 +17,10 @@ import msgspec
 import trio
 
 from fs.checkpoints.names import ASIDE
-from fs.types import ROOT_INO
+from fs.types import NO_INODE, ROOT_NUMBER, InodeNumber
 from replicator.etcd import Etcd, EtcdError, Kv, Txn, below
 from replicator.membership import Membership
-from replicator.metadata.records import Place, Record, decode, number_of, place_of
+from replicator.metadata.records import Place, Record, decode, ino_of, number_of, place_of
 from replicator.replication.locations import ReplicaCounts
 from replicator.schema import SUMMARY_KEY, BadRecord, StoredObjectRecord
 from replicator.schema import decode as decode_record
@@ -55,7 +55,7 @@ def find_copies(
     names: Iterable[Kv], copies: Iterable[Kv], objects: Iterable[Kv]
 ) -> list[FileCopies]:
     """Returns all regular files that are not empty, and that the object store lacks, except those set aside."""
-    inodes: dict[int, tuple[Place, Record]] = {}
+    inodes: dict[InodeNumber, tuple[Place, Record]] = {}
     for kv in names:
         try:
             record = decode(kv.key, kv.value or b"")
@@ -67,9 +67,9 @@ def find_copies(
     for kv in objects:
         stored = decode_record(StoredObjectRecord, kv.key, kv.value or b"")
         uploaded.add((stored.ino, stored.version))
-    complete: defaultdict[tuple[int, int], set[int]] = defaultdict(set)
+    complete: defaultdict[tuple[InodeNumber, int], set[int]] = defaultdict(set)
     for kv in copies:
-        version = int(kv.key.split(b"/")[1], 16), decode(kv.key, kv.value or b"")
+        version = ino_of(kv.key), decode(kv.key, kv.value or b"")
         complete[version].add(number_of(kv.key))
     files = [
         FileCopies(
@@ -83,9 +83,9 @@ def find_copies(
     return [file for file in files if not file.path.startswith(ASIDE + "/")]
 
 
-def _path(inodes: dict[int, tuple[Place, Record]], place: Place) -> str:
+def _path(inodes: dict[InodeNumber, tuple[Place, Record]], place: Place) -> str:
     parts = [place[1]]
-    while place[0] not in (0, ROOT_INO) and place[0] in inodes and len(parts) < 100:
+    while place[0] not in (NO_INODE, ROOT_NUMBER) and place[0] in inodes and len(parts) < 100:
         place, _ = inodes[place[0]]
         parts.append(place[1])
     return b"/".join(reversed(parts)).decode(errors="replace")

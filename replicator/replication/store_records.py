@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 
 from fs.metadata.object_table import StoredObject
 from fs.storage.files.checksums import Digests
+from fs.types import InodeNumber
 from fs.upload.publisher import Publisher
 from fs.upload.recorder import ChangeNotices, record_everything
 from fs.upload.transfer.context import TransferContext
@@ -99,7 +100,7 @@ class StoreRecords:
     def _is_deleted(self, ino: int) -> bool:
         attr = self._transfer.index.attr(ino)
         if attr is None:
-            return not self._publisher.schedule.book.is_returning(ino)
+            return not self._publisher.schedule.book.is_returning(self._node_ids.ino(ino))
         return not attr.nlink
 
     def _set(self, name: str, record: StoredObjectRecord | None) -> None:
@@ -136,7 +137,9 @@ class StoreRecords:
         return encode_object(found, self._node_ids.ino(found.ino), digests)[1]
 
 
-def encode_object(found: StoredObject, ino: int, digests: Digests | None) -> tuple[bytes, bytes]:
+def encode_object(
+    found: StoredObject, ino: InodeNumber, digests: Digests | None
+) -> tuple[bytes, bytes]:
     """Returns the key and the value of an object's record. *ino*: the number of the inode in the cluster."""
     digests = digests or Digests(0, 0, b"")
     record = StoredObjectRecord(

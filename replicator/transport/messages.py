@@ -22,6 +22,7 @@ import xxhash
 
 from fs.errors import CkptfsError
 from fs.storage.files.checksums import DIGEST_BYTES, MAX_BLOCKS, MIN_BLOCK_BYTES
+from fs.types import InodeNumber
 
 VERSION = 6
 MAGIC = b"ckpf"
@@ -38,7 +39,7 @@ MAX_COMMAND_BYTES = 6 << 10
 MAX_GROUPS = 256
 MAX_KEY = 1024  # characters; object keys have at most so many bytes
 
-_Ino = Annotated[int, msgspec.Meta(ge=1, le=(1 << 63) - 1)]
+_Ino = Annotated[InodeNumber, msgspec.Meta(ge=1, le=(1 << 63) - 1)]
 _Version = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 _Size = Annotated[int, msgspec.Meta(ge=0, le=MAX_FILE_BYTES)]
 _ChunkSize = Annotated[int, msgspec.Meta(ge=1, le=MAX_CHUNK_BYTES)]

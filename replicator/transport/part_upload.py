@@ -16,6 +16,7 @@ from fs.storage.base import ObjectStore, StoreError, StoreRefused, UploadMissing
 from fs.storage.files.body import FileBody
 from fs.storage.files.checksums import hash_file
 from fs.threads import run_in_thread
+from fs.types import InodeNumber
 from fs.upload.transfer.multipart import PART_REFUSED
 from fs.upload.transfer.priority import PeerPriority
 from replicator.transport.messages import PartUploaded, Refused, UploadPart
@@ -38,7 +39,7 @@ class PartSender:
         self._store = store
         self._limiter = limiter
         self._hashing = trio.Lock()
-        self._cache: OrderedDict[tuple[int, int, int], _Digests] = OrderedDict()
+        self._cache: OrderedDict[tuple[InodeNumber, int, int], _Digests] = OrderedDict()
 
     async def send(self, wanted: UploadPart, fd: int, size: int) -> PartUploaded:
         """Uploads one part of the first *size* bytes of *fd*, which the caller closes. Raises Refused."""

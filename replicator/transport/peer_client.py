@@ -34,6 +34,7 @@ from fs.storage.files.movers.buffers import is_movable
 from fs.storage.files.movers.pool import MoverChannel, MoverPool
 from fs.storage.files.piece_tables import REPLICA_PREFIX
 from fs.storage.object_metadata import digests_as_metadata
+from fs.types import InodeNumber
 from fs.upload.transfer.context import RemotePart
 from replicator.transport import messages
 from replicator.transport.lateness import Lateness
@@ -70,14 +71,14 @@ class PeerKey(NamedTuple):
     """A version of a file on a node."""
 
     node: str
-    ino: int
+    ino: InodeNumber
     version: int
 
     @classmethod
     def parse(cls, key: str) -> PeerKey:
         """Parses a key that `text` made."""
         node, ino, version = key.removeprefix(REPLICA_PREFIX).rsplit("/", 2)
-        return cls(node, int(ino), int(version))
+        return cls(node, InodeNumber(int(ino)), int(version))
 
     @staticmethod
     def is_peer_key(key: str) -> bool:
@@ -341,16 +342,16 @@ class PeerClient:
         found = self._ask(wanted.node, request, messages.Description, is_bulk=is_bulk)
         return Digests(found.size_bytes, found.block_bytes, found.blocks)
 
-    def send_part(self, node: str, part: RemotePart) -> str:
+    def send_part(self, replica: PeerKey, part: RemotePart) -> str:
         """Asks a node to upload a part of a file to the object store. Returns the part's ETag.
 
         Raises UploadMissing; ObjectMissing: the node does not have the file.
         """
         request = messages.UploadPart(
-            part.ino, part.version, part.whole, part.key, part.upload_id, part.number,
+            replica.ino, part.version, part.whole, part.key, part.upload_id, part.number,
             part.part_bytes,
         )  # fmt: skip
-        answer = self._ask(node, request, messages.PartUploaded, UPLOAD_S, work_s=UPLOAD_S)
+        answer = self._ask(replica.node, request, messages.PartUploaded, UPLOAD_S, work_s=UPLOAD_S)
         if answer.etag is None:
             raise UploadMissing(f"{part.key}: the multipart upload no longer exists")
         return answer.etag
@@ -359,7 +360,7 @@ class PeerClient:
         """Notifies a node that its copy of a file is damaged."""
         self._ask(wanted.node, messages.ReportDamage(*wanted[1:]), messages.Done)
 
-    def who_has(self, broker: str, ino: int, version: int, offset: int) -> str | None:
+    def who_has(self, broker: str, ino: InodeNumber, version: int, offset: int) -> str | None:
         """Asks the broker of a block which node has it. None: read it from the source."""
         request = messages.WhoHas(ino, version, offset)
         return self._ask(broker, request, messages.ReadFrom).node

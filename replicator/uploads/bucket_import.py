@@ -48,7 +48,7 @@ from fs.storage.object_metadata import (
 )
 from fs.storage.retry import Backoff
 from fs.threads import for_each, run_in_thread
-from fs.types import ROOT_INO, Attr
+from fs.types import ROOT_NUMBER, Attr, InodeNumber
 from replicator.etcd import Etcd, Kv, Txn
 from replicator.metadata import records
 from replicator.replication.store_records import encode_object
@@ -77,7 +77,8 @@ class _Found(NamedTuple):
     def object_records(self) -> list[tuple[bytes, bytes]]:
         """Returns the record of the object, if there is one."""
         found = self.stored
-        return [] if found is None else [encode_object(found, self.attr.ino, self.digests)]
+        number = InodeNumber(self.attr.ino)
+        return [] if found is None else [encode_object(found, number, self.digests)]
 
 
 class Importer:
@@ -106,7 +107,7 @@ class Importer:
         self._etcd = etcd
         self._store = store
         self._next_inos = next_inos
-        self._directories: dict[tuple[bytes, ...], int] = {(): ROOT_INO}
+        self._directories: dict[tuple[bytes, ...], InodeNumber] = {(): ROOT_NUMBER}
         self._owner = os.getuid(), os.getgid()
         self.imported = 0
 
@@ -251,7 +252,7 @@ class Importer:
             for each in found:
                 self.imported += 1
                 if stat.S_ISDIR(each.attr.mode):
-                    self._directories[each.parts] = each.attr.ino
+                    self._directories[each.parts] = InodeNumber(each.attr.ino)
         elif len(found) > 1:  # some of the names exist: create the others one by one
             for each in found:
                 await self._commit([each])
@@ -271,15 +272,15 @@ class Importer:
         attr, parent = each.attr, self._directories[each.parts[:-1]]
         place = parent, each.parts[-1]
         record = records.Record(
-            attr.ino, attr.mode, attr.uid, attr.gid, ctime_ns=attr.mtime_ns, mtime_ns=attr.mtime_ns,
+            InodeNumber(attr.ino), attr.mode, attr.uid, attr.gid, ctime_ns=attr.mtime_ns, mtime_ns=attr.mtime_ns,
             version=attr.version, size=attr.size, target=each.target,
         )  # fmt: skip
         name = records.name_key(place)
         txn.require_absent(name).put(name, records.encode(record))
-        txn.put(records.where_key(attr.ino), records.encode([place]))
+        txn.put(records.where_key(record.ino), records.encode([place]))
         if record.is_dir:
-            txn.put(records.time_key(attr.ino), records.encode(attr.mtime_ns))
-            txn.put(records.sub_key(parent, attr.ino), records.encode(1))
+            txn.put(records.time_key(record.ino), records.encode(attr.mtime_ns))
+            txn.put(records.sub_key(parent, record.ino), records.encode(1))
         for key, value in each.object_records():
             txn.put(key, value)
             if old := self._old_records.get(records.object_of(key)[1]):

@@ -127,9 +127,8 @@ class RemoteCopies:
             found = self._find_from_thread(part.ino, part.version)
         except ObjectMissing as error:
             raise ObjectChanged(str(error)) from None
-        replica = PeerKey.parse(found.key)  # has the inode number; part.ino is a local node id
         try:
-            return self._peers.send_part(replica.node, part._replace(ino=replica.ino))
+            return self._peers.send_part(PeerKey.parse(found.key), part)
         except ObjectMissing as error:
             self._locations.failed(found, error)
             raise StoreError(str(error)) from None

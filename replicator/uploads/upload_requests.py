@@ -11,6 +11,7 @@ import itertools
 
 import trio
 
+from fs.types import InodeNumber
 from fs.upload.publisher import Publisher
 from replicator.etcd import Etcd, EtcdError, Txn, Unavailable, below
 from replicator.schema import FORCED, WRITER_KEY, forced_key
@@ -34,7 +35,7 @@ class UploadRequests:
         """Takes over the requests that the previous publishing node has not completed. Raises EtcdError."""
         kvs, _ = await self._etcd.get_range(*below(FORCED))
         found = {
-            kv.key[len(FORCED) :].decode(errors="surrogatepass"): int(kv.value or b"0")
+            kv.key[len(FORCED) :].decode(errors="surrogatepass"): InodeNumber(int(kv.value or b"0"))
             for kv in kvs
         }
         self._recorded = set(found)
@@ -62,7 +63,7 @@ class UploadRequests:
                     found = differences.at(key)
                     if found is not None and found.forced and found.new is not None:
                         ino = self._node_ids.ino(found.new.attr.ino)
-                        txn.put(forced_key(key), b"%d" % ino)
+                        txn.put(forced_key(key), b"%d" % int(ino))
                         recorded.add(key)
                     else:
                         txn.delete(forced_key(key))

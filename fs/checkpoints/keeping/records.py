@@ -15,6 +15,7 @@ import xxhash
 
 from fs.checkpoints.names import has_weights_suffix
 from fs.errors import CkptfsError
+from fs.types import InodeNumber
 
 T = TypeVar("T")
 FORMAT = 1  # the first byte of a record
@@ -22,7 +23,7 @@ SMALL_BYTES = 64 << 10
 MAX_FILES = 10_000  # of a checkpoint: etcd accepts a record of 1.5 MiB
 MAX_RECORD_BYTES = 64 << 20
 _REPORTS = tuple(".json .txt .yaml .yml .csv .html .png .jpg .jpeg .svg .pdf .db .sqlite".split())
-VersionId = tuple[int, int]  # inode number, version
+VersionId = tuple[InodeNumber, int]  # inode number, version
 replace = msgspec.structs.replace
 
 
@@ -41,7 +42,7 @@ class SavedFile(msgspec.Struct, frozen=True, array_like=True):
     """
 
     key: str
-    ino: int
+    ino: InodeNumber
     version: int
     size: int
     mtime_ns: int
@@ -99,7 +100,7 @@ class Restoration(msgspec.Struct, frozen=True, array_like=True):
     """
 
     back: WholeSave
-    restored: tuple[tuple[SavedFile, int], ...]
+    restored: tuple[tuple[SavedFile, InodeNumber], ...]
     aside: tuple[SavedFile, ...]
     folder: str = ""
     cause: str = ""

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from fs.checkpoints.keeping.records import Restoration, SavedFile, WholeSave
 from fs.checkpoints.keeping.saves import Save, SaveHistory, SaveListing
+from fs.types import NO_INODE
 
 
 class Aftermath(NamedTuple):
@@ -73,7 +74,7 @@ def plan_recovery(
             restored.append(pointer)
     if not restored and not aside:
         return None
-    return Restoration(back, tuple((file, 0) for file in restored), tuple(aside))
+    return Restoration(back, tuple((file, NO_INODE) for file in restored), tuple(aside))
 
 
 def _is_broken(save: Save, damage: Aftermath) -> bool:

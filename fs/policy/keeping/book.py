@@ -28,6 +28,7 @@ from fs.checkpoints.keeping.saves import SaveHistory
 from fs.checkpoints.names import ASIDE, Group, has_temporary, has_weights_suffix, is_best, is_log
 from fs.policy.grouping import Grouping
 from fs.storage.base import HIDDEN
+from fs.types import InodeNumber
 
 
 class SeriesPlace(NamedTuple):
@@ -69,11 +70,13 @@ class KeptSeries:
     changed_ns: int = 0
     recovered_s: float = -math.inf  # the end of its last recovery; infinite while one runs
     grace_until_s: float = -math.inf  # until then, a recovery waits for the end of a running save
-    inos: set[int] = field(default_factory=set)  # a change of these may change the series
+    inos: set[InodeNumber] = field(default_factory=set)  # a change of these may change the series
     trackers: dict[str, SavedFile] = field(default_factory=dict)
     verdicts: dict[VersionId, str] = field(default_factory=dict)
     kept: set[VersionId] = field(default_factory=set)
-    spared: set[int] = field(default_factory=set)  # inodes whose objects wait for their deletion
+    spared: set[InodeNumber] = field(
+        default_factory=set
+    )  # inodes whose objects wait for their deletion
     is_loaded: bool = False  # its manifest is known
     is_released: bool = False
     is_recording: bool = False  # its manifest is out of date
@@ -114,13 +117,13 @@ class SeriesBook:
         self.settle_ns = int(settle_s * 1e9)
         self.series: dict[str, KeptSeries] = {}
         self.notes = KeeperNotes()
-        self.noted: dict[int, bool] = {}
+        self.noted: dict[InodeNumber, bool] = {}
         self.wakeup = Signal()
         self.progress = Signal()
         self.is_open = False  # the keeper runs, and has read its records
         self.restoring = 0
         self._kept: Counter[VersionId] = Counter()
-        self._watching: dict[int, set[KeptSeries]] = {}
+        self._watching: dict[InodeNumber, set[KeptSeries]] = {}
 
     def close(self) -> None:
         """Forgets everything: another node keeps the series now."""
@@ -176,7 +179,7 @@ class SeriesBook:
 
     # changes
 
-    def note(self, ino: int, *, moved: bool = False) -> None:
+    def note(self, ino: InodeNumber, *, moved: bool = False) -> None:
         """Notes that an inode (its number in the cluster) has changed. *moved*: it has gained or lost a name."""
         if not self.is_open:
             return
@@ -190,7 +193,7 @@ class SeriesBook:
         if (series := self.series_of(key)) is not None:
             series.wake(has_changed=True)
 
-    def watch(self, series: KeptSeries, inos: set[int]) -> None:
+    def watch(self, series: KeptSeries, inos: set[InodeNumber]) -> None:
         """Lists a series again when one of these inodes loses its name."""
         for ino in series.inos - inos:
             self._watching[ino].discard(series)
@@ -215,7 +218,7 @@ class SeriesBook:
         """Returns whether a version is part of a safe checkpoint or a target."""
         return version in self._kept
 
-    def is_returning(self, ino: int) -> bool:
+    def is_returning(self, ino: InodeNumber) -> bool:
         """Returns whether a recovery is about to create an inode."""
         plans = filter(None, (series.record.restoration for series in self.series.values()))
         return any(new == ino for plan in plans for _, new in plan.restored)

@@ -164,7 +164,7 @@ class LocalSite:
         return self._own.has(file.id)
 
     def is_readable(self, file: SavedFile) -> bool:
-        attr = self._index.attr(file.ino)
+        attr = self._index.attr_by_number(file.ino)
         return attr is not None and bool(attr.cached)
 
     def has_all_copies(self, file: SavedFile) -> bool:
@@ -180,7 +180,8 @@ class LocalSite:
         return False
 
     async def create(self, parent: int, name: bytes, file: SavedFile) -> None:
-        blocks = self._own.held.bring_back(file.id, file.ino)
-        new = attr_of(file, file.ino, cached=int(blocks > 0))._replace(blocks=blocks)
+        node = self._index.node_ids.node(file.ino)
+        blocks = self._own.held.bring_back(file.id, node)
+        new = attr_of(file, node, cached=int(blocks > 0))._replace(blocks=blocks)
         op = Op(file.uid, file.gid)
         await self._catalog.make(parent, name, new, None, lambda ino: file.mtime_ns, op)

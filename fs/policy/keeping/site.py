@@ -12,6 +12,7 @@ from fs.checkpoints.keeping.records import (
     SeriesRecord,
     WholeSave,
 )
+from fs.types import InodeNumber
 
 if TYPE_CHECKING:
     from fs.policy.keeping.book import KeptSeries
@@ -26,13 +27,13 @@ class Names(Protocol):
 
     def find(self, key: str) -> SavedFile | None: ...
 
-    def names_of(self, ino: int) -> list[SavedFile]:
+    def names_of(self, ino: InodeNumber) -> list[SavedFile]:
         """Returns an inode under each of its names."""
 
-    def known_below(self, ino: int) -> list[int]:
+    def known_below(self, ino: InodeNumber) -> list[InodeNumber]:
         """Returns the inodes in a directory, without asking the object store."""
 
-    def changed_since(self, at_ns: int) -> list[int]:
+    def changed_since(self, at_ns: int) -> list[InodeNumber]:
         """Returns the files that were changed after a time."""
 
     async def entries(self, directory: str) -> list[SavedFile]:
@@ -41,7 +42,7 @@ class Names(Protocol):
     async def complete(self, files: list[SavedFile]) -> list[SavedFile]:
         """Returns entries with all their attributes."""
 
-    def new_inos(self, count: int) -> list[int]: ...
+    def new_inos(self, count: int) -> list[InodeNumber]: ...
 
     async def restore(self, plan: Restoration, create: Callable[..., Awaitable[None]]) -> None:
         """Executes a recovery; it can be repeated. *create*: `Site.create`."""
@@ -127,8 +128,8 @@ class StoreSide(Protocol):
     def select(self, checkpoint: WholeSave) -> WholeSave:
         """Returns a checkpoint without the files that rules exclude."""
 
-    async def reassign(self, file: SavedFile, ino: int) -> None:
+    async def reassign(self, file: SavedFile, ino: InodeNumber) -> None:
         """Gives the objects of a version to a new inode, except those that are being replaced or deleted."""
 
-    def on_change(self, series: KeptSeries, inos: Collection[int]) -> None:
+    def on_change(self, series: KeptSeries, inos: Collection[InodeNumber]) -> None:
         """Plans the uploads of a series again. The objects of *inos* may no longer be needed."""

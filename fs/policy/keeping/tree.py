@@ -22,7 +22,7 @@ from fs.policy.keeping.book import directory_of
 from fs.posix.vfs import Vfs
 from fs.storage.object_metadata import key_part, name_of_part
 from fs.threads import for_each, let_others_run, run_in_thread
-from fs.types import PROVISIONAL, ROOT_INO, Attr, Change, Op
+from fs.types import PROVISIONAL, ROOT_INO, Attr, Change, InodeNumber, Op
 
 PAGE_ENTRIES = 250
 AT_ONCE = 8
@@ -64,17 +64,17 @@ class FileTree:
         attr = self._paths.find(key)
         return None if attr is None else self._describe(key, attr)
 
-    def names_of(self, ino: int) -> list[SavedFile]:
+    def names_of(self, ino: InodeNumber) -> list[SavedFile]:
         attr = self._index.attr_by_number(ino)
         if attr is None or not attr.nlink or stat.S_IFMT(attr.mode) not in _KINDS:
             return []
         return [self._describe(key, attr) for key in self._paths.keys(attr.ino)]
 
-    def known_below(self, ino: int) -> list[int]:
+    def known_below(self, ino: InodeNumber) -> list[InodeNumber]:
         rows = self._index.db.execute("SELECT ino FROM dentry WHERE parent=?", (ino,))
         return [self._node_ids.ino(node) for (node,) in rows]
 
-    def changed_since(self, at_ns: int) -> list[int]:
+    def changed_since(self, at_ns: int) -> list[InodeNumber]:
         query = "SELECT ino FROM inode WHERE mtime_ns>? AND nlink>0 AND version>0"
         return [self._node_ids.ino(node) for (node,) in self._index.db.execute(query, (at_ns,))]
 
@@ -118,10 +118,10 @@ class FileTree:
         found = (self.find(file.key) if file.version == PROVISIONAL else file for file in files)
         return list(filter(None, found))
 
-    def new_inos(self, count: int) -> list[int]:
+    def new_inos(self, count: int) -> list[InodeNumber]:
         self._index.reserve(count)
         with self._index.transaction():
-            return [self._index.next_ino() for _ in range(count)]
+            return [InodeNumber(self._index.next_ino()) for _ in range(count)]
 
     # changing
 
@@ -133,7 +133,7 @@ class FileTree:
         for file in (*(file for file, _ in plan.restored), *plan.aside):
             await self._make_aside(plan.folder, directory_of(file.key))
 
-        async def put_back(restored: tuple[SavedFile, int]) -> None:
+        async def put_back(restored: tuple[SavedFile, InodeNumber]) -> None:
             await self._put_back(plan.folder, replace(restored[0], ino=restored[1]), create)
 
         # data, then markers, then pointers

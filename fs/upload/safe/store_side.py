@@ -30,6 +30,7 @@ from fs.storage.base import ObjectMissing, StoreRefused
 from fs.storage.manifests import ListedFile, Manifest, manifest_key, unfinished_key
 from fs.storage.object_metadata import parse_metadata
 from fs.threads import run_in_thread
+from fs.types import NO_INODE, InodeNumber
 from fs.upload.safe.targets import StoreTargets
 from fs.upload.scheduler import Schedule
 from fs.upload.transfer.context import TransferContext
@@ -93,19 +94,19 @@ class SafeStore(StoreTargets):
         may_have = self.has(file) or self._objects.is_unsure(file.key)
         return may_have and not self._sure_objects_of(file)
 
-    async def reassign(self, file: SavedFile, ino: int) -> None:
-        found = self._sure_objects_of(file)
+    async def reassign(self, file: SavedFile, ino: InodeNumber) -> None:
+        found, node = self._sure_objects_of(file), self._node_ids.node(ino)
         with self._transfer.index.transaction():
             for before in found:
                 digests = self._objects.digests(before.ino, before.version)
-                self._objects.put(before._replace(ino=ino))
+                self._objects.put(before._replace(ino=node))
                 if digests is not None:
-                    self._objects.set_digests(ino, before.version, digests)
-                self._differences.recheck(before.ino, ino)
+                    self._objects.set_digests(node, before.version, digests)
+                self._differences.recheck(before.ino, node)
         for before in found:
             await self._transfer.announce(before, self._objects.get(before.key))
 
-    def on_change(self, series: KeptSeries, inos: Collection[int]) -> None:
+    def on_change(self, series: KeptSeries, inos: Collection[InodeNumber]) -> None:
         series.is_recording = True
         nodes = (
             each for ino in inos for each in (self._node_ids.node(ino), *self._node_ids.older(ino))
@@ -319,7 +320,7 @@ class SafeStore(StoreTargets):
             elif file.path not in carried:
                 return None
         directories = (
-            each.as_file(now.ino if (now := self._names.find(each.path)) else 0)
+            each.as_file(now.ino if (now := self._names.find(each.path)) else NO_INODE)
             for each in manifest.directories
         )
         pointers = tuple(map(self._as_stored, manifest.pointers))
@@ -333,7 +334,7 @@ class SafeStore(StoreTargets):
             is_other = file.generation < MAX_VERSION and found.version != file.generation
             if found.mtime_ns == file.mtime_ns and found.size in (0, file.size) and not is_other:
                 return replace(file.as_file(self._node_ids.ino(found.ino)), version=found.version)
-        return file.as_file(0)
+        return file.as_file(NO_INODE)
 
     async def _find_spare(self, series: KeptSeries, file: ListedFile) -> SavedFile:
         info = None
@@ -341,17 +342,17 @@ class SafeStore(StoreTargets):
             head = partial(self._transfer.store.head, file.spare)
             info = await self._call(file.spare, "asking for", head) if file.spare else None
         if info is None or info.size != file.size:
-            return file.as_file(0)
+            return file.as_file(NO_INODE)
         saved = file.as_file(*self._names.new_inos(1))
         saved = saved if saved.version < MAX_VERSION else replace(saved, version=1)
         found = StoredObject(
-            file.spare, saved.ino, saved.version, saved.size, info.etag, info.modified_ns,
+            file.spare, int(saved.ino), saved.version, saved.size, info.etag, info.modified_ns,
             saved.mode, saved.uid, saved.gid, saved.mtime_ns,
         )  # fmt: skip
         self._book.keep(series, series.kept | {saved.id})
         with self._transfer.index.transaction():
             self._objects.put(found)
             if (digests := parse_metadata(info.meta, info.size).digests) is not None:
-                self._objects.set_digests(saved.ino, saved.version, digests)
+                self._objects.set_digests(found.ino, saved.version, digests)
         await self._transfer.announce(None, found)
         return saved

@@ -21,7 +21,7 @@ from fs.integrity.restore_drill import ExpectedFile
 from fs.integrity.scrubber import Scrubber
 from fs.policy.rules import Rule
 from fs.posix.vfs import Vfs
-from fs.types import ROOT_INO, Attr
+from fs.types import NO_INODE, ROOT_INO, Attr
 from fs.upload.durability import LOCAL, REMOTE, WRITING
 from mount.control.handlers.cluster_parts import ClusterParts
 from mount.control.handlers.files import FileCommands
@@ -218,7 +218,7 @@ class ClusterCommands(FileCommands):
         }
         unreplicated: list[int] = []
         if self._cluster.leader is None and self._cluster.report.summary.few_files:
-            metadata, after = self._cluster.metadata, 0
+            metadata, after = self._cluster.metadata, NO_INODE
             while len(unreplicated) < MAX_LISTED and (
                 page := metadata.cache.stored(after, PAGE_ENTRIES)
             ):

@@ -12,6 +12,7 @@ import msgspec
 
 from fs.checkpoints.keeping.records import RecoveryReport
 from fs.policy.explain import Explanation
+from fs.types import InodeNumber
 
 
 class FileReport(msgspec.Struct):
@@ -297,7 +298,7 @@ class AcceptAnswer(Answer):
 class StatesAnswer(Answer):
     """`store` and `since_ns` of a `FileReport`, by inode number."""
 
-    states: dict[int, tuple[str, int]] = {}
+    states: dict[InodeNumber, tuple[str, int]] = {}
 
 
 class FsyncAnswer(Answer):

@@ -9,6 +9,7 @@ from typing import Any, Generic, Literal, TypeVar, cast, get_args
 
 import msgspec
 
+from fs.types import InodeNumber
 from mount.control.protocol import answers
 
 AnswerT = TypeVar("AnswerT", bound=answers.Answer)
@@ -166,13 +167,13 @@ class UploadsRequest(Request[answers.StatusAnswer], tag="uploads"):
 class StatesRequest(Request[answers.StatesAnswer], tag="states"):
     """Asks for the upload states of files."""
 
-    inos: list[int]
+    inos: list[InodeNumber]
 
 
 class FsyncRequest(Request[answers.FsyncAnswer], tag="fsync"):
     """Waits a short time until a file is durable."""
 
-    ino: int
+    ino: InodeNumber
 
 
 class AcceptRequest(PathRequest[answers.AcceptAnswer], tag="accept"):

@@ -84,8 +84,7 @@ class Handover:
         return [
             attr.ino
             for attr in filter(None, map(index.attr, inodes.open_files.writing_inodes()))
-            if (inodes.observe(attr) or attr).size
-            and index.names(inodes.node(inodes.ino(attr.ino)))
+            if (inodes.observe(attr) or attr).size and index.names(index.node_ids.current(attr.ino))
         ]
 
     async def find_unsafe(self) -> list[int]:

@@ -105,7 +105,7 @@ class DurableMount:
 
     async def restore(self, parent: int, name: bytes) -> None:
         """Recreates the names of deleted files whose objects the store still has."""
-        if self._core.index.lookup(parent, name) is not None:
+        if self._core.index.child(parent, name) is not None:
             raise CkptfsError("exists already")
         await self.catalog.restore(parent, name)
 

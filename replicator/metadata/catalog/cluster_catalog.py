@@ -16,7 +16,8 @@ from typing import Any, TypeVar, cast
 from fs.errors import FsError, exists, not_found
 from fs.fuse.pending_calls import PendingCalls
 from fs.metadata.catalog import Inserted, LocalCatalog
-from fs.types import Attr, Op
+from fs.metadata.catalog import Place as LocalPlace
+from fs.types import Attr, InodeNumber, Op
 from replicator.metadata.catalog.inode_writer import HolderChooser, InodeWriter, record_of
 from replicator.metadata.catalog.listed_files import ListedFiles
 from replicator.metadata.catalog.name_reader import NameReader
@@ -118,13 +119,13 @@ class ClusterCatalog:
 
     # requests that an earlier worker may have executed
 
-    async def _executed(self, op: Op) -> int | None:
+    async def _executed(self, op: Op) -> InodeNumber | None:
         """Returns the inode that a request changed before, or None if it was not executed."""
         if not op.resent:
             return None
         done = self._index.recorded_op(op.op_id)
         if done is not None:
-            return done
+            return InodeNumber(done)
         with self.access.noticing_outage():
             await self._transactions.require_claim()
             ino = self._transactions.executed_ops.get(op.op_id)
@@ -148,10 +149,10 @@ class ClusterCatalog:
         """Finds out whether a request that is sent again was executed, and records that in the database."""
         await self.turns_out_executed(op)
 
-    def _attr(self, ino: int) -> Attr | None:
+    def _attr(self, ino: InodeNumber) -> Attr | None:
         return self._index.attr_by_number(ino)
 
-    def _present(self, ino: int) -> Attr:
+    def _present(self, ino: InodeNumber) -> Attr:
         attr = self._attr(ino)
         if attr is None:
             raise not_found("deleted since the request was first executed")
@@ -162,7 +163,9 @@ class ClusterCatalog:
     async def prepare_name(self, parent: int, name: bytes, op: Op) -> None:
         """Does nothing: the transaction reads the keys that it depends on."""
 
-    async def prepare_rename(self, source: Place, destination: Place, flags: int, op: Op) -> None:
+    async def prepare_rename(
+        self, source: LocalPlace, destination: LocalPlace, flags: int, op: Op
+    ) -> None:
         """Does nothing: the transaction reads the keys that it depends on."""
 
     def _hidden(self, place: Place) -> Attr | None:
@@ -174,7 +177,7 @@ class ClusterCatalog:
         if (done := await self._executed(op)) is not None:
             return self._present(done)
         if not name.startswith(b"/"):
-            parent = self.reader.directory_to_change(parent)
+            parent = self._inodes.node(self.reader.directory_to_change(parent))
             self._index.require_space(new.uid)
         made = await self._local.make(parent, name, new, None, inserted, op)
         if not made.nlink:  # O_TMPFILE
@@ -191,7 +194,7 @@ class ClusterCatalog:
             return await self.create(parent, name, new, inserted, op)
         if (done := await self._executed(op)) is not None:
             if self._attr(done) is None:  # others have deleted it since
-                new = new._replace(ino=done)
+                new = new._replace(ino=self._inodes.node(done))
                 return await self._local.make(parent, b"/", new, target, inserted, NO_OP)
             return self._present(done)
         place = self.reader.directory_to_change(parent), name
@@ -241,7 +244,7 @@ class ClusterCatalog:
             return self._attr(done)
         place = self.reader.directory_to_change(parent), name
         if self._hidden(place) is not None:
-            removed = await self._local.unlink(*place, now_ns, op)
+            removed = await self._local.unlink(self._inodes.node(place[0]), name, now_ns, op)
             self._inodes.show(place)  # a file of another node may appear in its place
             return removed
         return await self._remove(place, now_ns, op, is_dir=False)
@@ -268,7 +271,7 @@ class ClusterCatalog:
 
     @_unless_executed
     async def rename(
-        self, source: Place, destination: Place, flags: int, now_ns: int, op: Op
+        self, source: LocalPlace, destination: LocalPlace, flags: int, now_ns: int, op: Op
     ) -> Attr | None:
         """Renames a file or directory; returns the new attributes of the inode whose name was replaced, or None."""
         if (done := await self._executed(op)) is not None:

@@ -9,7 +9,7 @@ from typing import Protocol
 
 from fs.errors import FsError, exists
 from fs.metadata.catalog import LocalCatalog
-from fs.types import Attr, Op
+from fs.types import Attr, InodeNumber, Op
 from replicator.metadata.catalog.name_reader import NameReader
 from replicator.metadata.changes import Namespace
 from replicator.metadata.inodes import Inodes
@@ -264,6 +264,6 @@ class InodeWriter:
 def record_of(attr: Attr, writer: int) -> Record:
     """Returns the record of a new inode."""
     return Record(
-        attr.ino, attr.mode, attr.uid, attr.gid, ctime_ns=attr.ctime_ns, mtime_ns=attr.mtime_ns,
+        InodeNumber(attr.ino), attr.mode, attr.uid, attr.gid, ctime_ns=attr.ctime_ns, mtime_ns=attr.mtime_ns,
         version=attr.version, size=attr.size, writer=writer, rdev=attr.rdev,
     )  # fmt: skip

@@ -18,7 +18,7 @@ import trio
 from fs.errors import FsError
 from fs.fuse.pending_calls import PendingCalls
 from fs.metadata.database import FIRST_COOKIE
-from fs.types import ROOT_INO, Attr, DirEntry
+from fs.types import ROOT_NUMBER, Attr, DirEntry, InodeNumber
 from replicator.metadata.inodes import Inodes
 from replicator.metadata.offline.etcd_access import MAX_REMEMBERED, EtcdAccess
 from replicator.metadata.records import (
@@ -58,22 +58,26 @@ class NameReader:
         self._index = inodes.index
         self._calls = calls
         self._cache_s = cache_s
-        self._read_s: dict[int, float] = {}  # inodes: when their attributes were read
-        self._listed_s: dict[int, float] = {}  # directories: when all their names were read
-        self.in_use_s: dict[int, float] = {}  # directories: when they were used last
-        self._moved: set[int] = set()  # directories that a path reached, but that others have moved
+        self._read_s: dict[InodeNumber, float] = {}  # inodes: when their attributes were read
+        self._listed_s: dict[InodeNumber, float] = {}  # directories: when all their names were read
+        self.in_use_s: dict[InodeNumber, float] = {}  # directories: when they were used last
+        self._moved: set[InodeNumber] = (
+            set()
+        )  # directories that a path reached, but that others have moved
 
     def expire(self) -> None:
         """Treats all earlier answers as outdated."""
         self._read_s.clear()
         self._listed_s.clear()
 
-    def _note_time(self, table: dict[int, float], keys: Iterable[int], now_s: float) -> None:
+    def _note_time(
+        self, table: dict[InodeNumber, float], keys: Iterable[InodeNumber], now_s: float
+    ) -> None:
         if len(table) >= MAX_REMEMBERED:
             table.clear()
         table.update(dict.fromkeys(keys, now_s))
 
-    def _is_recent(self, table: dict[int, float], key: int) -> bool:
+    def _is_recent(self, table: dict[InodeNumber, float], key: InodeNumber) -> bool:
         return trio.current_time() < table.get(key, float("-inf")) + self._cache_s
 
     async def _read_keys(self, keys: Iterable[bytes]) -> None:
@@ -110,10 +114,10 @@ class NameReader:
             await self._read(place[0], place)
         return self._index.lookup(*place)
 
-    async def _look_up_path(self, directory: int, name: bytes) -> Attr | None:
+    async def _look_up_path(self, directory: InodeNumber, name: bytes) -> Attr | None:
         """Looks up a name by the path that led to *directory*, which now leads elsewhere."""
         names = [name]
-        while directory != ROOT_INO and len(names) <= MAX_LEVELS:
+        while directory != ROOT_NUMBER and len(names) <= MAX_LEVELS:
             remembered = self._cache.remembered(directory)
             if remembered is None:
                 return None
@@ -128,10 +132,10 @@ class NameReader:
             directory = self._inodes.ino(found.ino)
         return found
 
-    def _path_to(self, directory: int) -> list[tuple[Place, int]] | None:
+    def _path_to(self, directory: InodeNumber) -> list[tuple[Place, InodeNumber]] | None:
         """Returns the names that lead to a directory, the last MAX_PATH_NAMES of them, as last seen; None: unknown."""
-        path: list[tuple[Place, int]] = []
-        while directory != ROOT_INO and len(path) < MAX_PATH_NAMES:
+        path: list[tuple[Place, InodeNumber]] = []
+        while directory != ROOT_NUMBER and len(path) < MAX_PATH_NAMES:
             remembered = self._cache.remembered(directory)
             if remembered is None:
                 return None
@@ -139,10 +143,10 @@ class NameReader:
             directory = remembered[0][0]
         return path
 
-    async def _locate(self, directory: int) -> bool:
+    async def _locate(self, directory: InodeNumber) -> bool:
         """Finds out where a directory is now. Returns False if it was removed."""
         for _ in range(MAX_LEVELS):
-            if directory == ROOT_INO:
+            if directory == ROOT_NUMBER:
                 return True
             await self._read_keys([where_key(directory)])
             places = self._cache.where(directory)
@@ -156,7 +160,7 @@ class NameReader:
         return False
 
     async def _read(
-        self, directory: int, place: Place | None = None, *, lists: bool = False
+        self, directory: InodeNumber, place: Place | None = None, *, lists: bool = False
     ) -> bool:
         """Reads a name, or all names of a directory (*lists*), and the path of the directory, in one request.
 
@@ -168,7 +172,7 @@ class NameReader:
                 return True  # it was removed, and its names with it
             path = self._path_to(directory) or []
         now_s = trio.current_time()
-        above = [ROOT_INO, *(ino for _, ino in path)]
+        above = [ROOT_NUMBER, *(ino for _, ino in path)]
         # refresh the attributes of these directories before they expire
         old_s = now_s - self._cache_s / 2
         described = [ino for ino in above if self._read_s.get(ino, float("-inf")) <= old_s]
@@ -197,7 +201,9 @@ class NameReader:
         await self._read_details(names, described, now_s)
         return True
 
-    async def _read_details(self, names: list[bytes], described: list[int], now_s: float) -> None:
+    async def _read_details(
+        self, names: list[bytes], described: list[InodeNumber], now_s: float
+    ) -> None:
         """Reads the times of directories, and the other names of hard-linked files.
 
         While etcd is unreachable, changes need these other names.
@@ -217,7 +223,7 @@ class NameReader:
         await self._read_keys(map(name_key, places))
         self._note_time(self._read_s, inos, now_s)
 
-    def _knows_names_of(self, ino: int) -> bool:
+    def _knows_names_of(self, ino: InodeNumber) -> bool:
         return {*self._cache.places(ino)} == {*self._cache.where(ino)}
 
     # listings
@@ -236,7 +242,7 @@ class NameReader:
             if await self._locate(directory):
                 await self._read(directory, lists=True)
 
-    async def refresh_listing(self, directory: int) -> None:
+    async def refresh_listing(self, directory: InodeNumber) -> None:
         """Reads the names of a directory, to answer from them while etcd is unreachable. Raises EtcdError.
 
         Reads only names that have changed. Skips large directories, because every node would read all files that the
@@ -289,17 +295,17 @@ class NameReader:
             await self.read_inode(ino)
         self._note_time(self._read_s, [ino], trio.current_time())
 
-    async def read_path(self, ino: int) -> None:
+    async def read_path(self, ino: InodeNumber) -> None:
         """Reads the record of an inode, and the directories above it. Raises EtcdError."""
         await self.read_inode(ino)
         for directory, _ in self._cache.places(ino):
             await self._locate(directory)
 
-    async def read_inode(self, ino: int) -> None:
+    async def read_inode(self, ino: InodeNumber) -> None:
         """Reads the record of an inode, wherever it is now. Raises EtcdError."""
-        known = [ROOT_PLACE] if ino == ROOT_INO else self._cache.places(ino)[:1]
+        known = [ROOT_PLACE] if ino == ROOT_NUMBER else self._cache.places(ino)[:1]
         for place in known:
-            await self._read(place[0] or ROOT_INO, place)
+            await self._read(place[0] or ROOT_NUMBER, place)
             record = self._cache.name(place)
             if record is not None and record.ino == ino:
                 return
@@ -310,7 +316,7 @@ class NameReader:
         """Reads keys that are not cached, many in one request. Raises EtcdError."""
         await self._read_keys(key for key in keys if self._inodes.get(key) is None)
 
-    async def read_old_names(self, deleted: Iterable[int]) -> None:
+    async def read_old_names(self, deleted: Iterable[InodeNumber]) -> None:
         """Reads the names of deleted inodes again before these are freed: a new file may have the name.
 
         Raises EtcdError.
@@ -320,7 +326,7 @@ class NameReader:
             name_key(place) for node in nodes for place in self._index.names(node)
         )
 
-    def directory_to_change(self, parent: int) -> int:
+    def directory_to_change(self, parent: int) -> InodeNumber:
         """Returns the directory in which a change is to be made.
 
         Raises FsError ESTALE: the kernel walks the path again.

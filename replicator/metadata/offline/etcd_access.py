@@ -17,7 +17,7 @@ from typing import Protocol, TypeVar
 import trio
 
 from fs.errors import FsError
-from fs.types import Op
+from fs.types import InodeNumber, Op
 from replicator.etcd import EtcdError, OutOfSpace, Unavailable
 from replicator.metadata.inodes import Inodes
 from replicator.metadata.records import (
@@ -37,7 +37,7 @@ MAX_REMEMBERED = 100_000
 class PeerListings(Protocol):
     """Other nodes, which know names while etcd is unreachable."""
 
-    async def read(self, directory: int) -> None:
+    async def read(self, directory: InodeNumber) -> None:
         """Learns the names in a directory from them."""
 
 
@@ -57,7 +57,7 @@ class EtcdAccess:
         self._index = inodes.index
         self._read_timeout_s = read_timeout_s
         self._peers = peers
-        self._asked: dict[int, trio.Event] = {}  # directories, during this outage
+        self._asked: dict[InodeNumber, trio.Event] = {}  # directories, during this outage
         self.is_offline = len(self._cache) > 0
         self.went_offline = trio.Event()
 
@@ -84,7 +84,7 @@ class EtcdAccess:
             while self.is_offline:  # noqa: ASYNC110
                 await trio.sleep(RETRY_S)
 
-    async def read_from_peers(self, directory: int) -> None:
+    async def read_from_peers(self, directory: InodeNumber) -> None:
         """Brings the names of a directory up to the beginning of the outage."""
         if self._peers is None or not self.is_offline:
             return

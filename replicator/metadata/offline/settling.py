@@ -21,7 +21,7 @@ import time
 from typing import NamedTuple
 
 from fs.errors import FsError
-from fs.types import ROOT_INO, Op
+from fs.types import NO_INODE, ROOT_NUMBER, InodeNumber, Op
 from replicator.metadata.changes import Namespace
 from replicator.metadata.inodes import Inodes
 from replicator.metadata.records import (
@@ -31,6 +31,7 @@ from replicator.metadata.records import (
     Record,
     View,
     decode,
+    ino_of,
     is_head,
     name_key,
     replace,
@@ -142,14 +143,16 @@ class Settler:
         self._inodes = inodes
         self._namespace = namespace
         self._transactions = transactions
-        self._merged: dict[int, int] = {}  # directories of this node, and those that replace them
-        self._waiting: set[int] = set()
+        self._merged: dict[
+            InodeNumber, InodeNumber
+        ] = {}  # directories of this node, and those that replace them
+        self._waiting: set[InodeNumber] = set()
         self._is_last_try = False
         self.conflicts = 0
         # the transaction that is decided on now
         self._now_ns = 0
-        self._group: dict[int, SettledInode] = {}
-        self._created: set[int] = set()  # directories
+        self._group: dict[InodeNumber, SettledInode] = {}
+        self._created: set[InodeNumber] = set()  # directories
 
     async def run(self) -> None:
         """Settles the changes that wait now. Changes made during the run may remain.
@@ -167,7 +170,7 @@ class Settler:
             waiting = deferred
         await self._accept_results(keys, upto)
 
-    async def _try(self, ino: int) -> bool:
+    async def _try(self, ino: InodeNumber) -> bool:
         """Settles one inode; returns whether that is done."""
         if ino not in self._waiting:
             return True  # it was settled with another one; later changes follow in the next run
@@ -185,12 +188,12 @@ class Settler:
         self._waiting.discard(ino)
         return True
 
-    def _changed_inodes(self, keys: list[bytes]) -> list[int]:
+    def _changed_inodes(self, keys: list[bytes]) -> list[InodeNumber]:
         """Returns the inodes that changed, in the order of their last changes."""
-        found: dict[int, None] = {}
+        found: dict[InodeNumber, None] = {}
         for key in keys:
             if key.startswith(b"where/"):
-                found[int(key[6:], 16)] = None
+                found[ino_of(key)] = None
                 continue
             known = self._cache.get(key)
             for record in (self._cache.before(key), None if known is None else known.value):
@@ -198,7 +201,7 @@ class Settler:
                     found[record.ino] = None
         return list(found)
 
-    def _offline_change(self, ino: int) -> OfflineChange:
+    def _offline_change(self, ino: InodeNumber) -> OfflineChange:
         """Returns how an inode was changed here."""
         cache, where = self._cache, where_key(ino)
         before, places = cache.names_before(ino), cache.places(ino)
@@ -211,12 +214,12 @@ class Settler:
             old_names = list(cache.before(where) or [*before, *kept])
         return OfflineChange(old_names, old, names if record is not None else [], record)
 
-    def _defer(self, ino: int) -> None:
+    def _defer(self, ino: InodeNumber) -> None:
         """Raises Deferred if the inode that has a wanted name waits itself."""
         if not self._is_last_try and ino in self._waiting:
             raise Deferred
 
-    def _settle(self, view: View, ino: int) -> set[int]:
+    def _settle(self, view: View, ino: InodeNumber) -> set[InodeNumber]:
         """Settles an inode together with those whose names it has taken here, so that no name is ever missing.
 
         Returns the settled inodes.
@@ -241,7 +244,7 @@ class Settler:
         """Returns whether this node was the last to change a key in etcd."""
         return view.read.get(key) in self._transactions.own_revisions
 
-    def _remove_lost_names(self, view: View, ino: int) -> SettledInode:
+    def _remove_lost_names(self, view: View, ino: InodeNumber) -> SettledInode:
         """Removes the names that an inode lost here."""
         change = self._offline_change(ino)
         etcd_names = view.where(ino)
@@ -322,7 +325,7 @@ class Settler:
             return None
         if record.is_dir and not found.is_dir:
             # the directory keeps the name: paths lead through it
-            aside = self._namespace.free_place(view, place, 0)
+            aside = self._namespace.free_place(view, place, NO_INODE)
             self._namespace.move(view, found, place, aside, self._now_ns)
             return place
         if found.is_dir or (is_later(found, record) and is_moved):
@@ -337,23 +340,23 @@ class Settler:
         self._namespace.drop(view, place, found, self._now_ns)
         return place
 
-    def _is_inside(self, view: View, directory: int, ino: int) -> bool:
+    def _is_inside(self, view: View, directory: InodeNumber, ino: InodeNumber) -> bool:
         try:
             self._namespace.require_outside(view, directory, ino)
         except FsError:
             return True
         return False
 
-    def _directory(self, view: View, ino: int) -> int:
+    def _directory(self, view: View, ino: InodeNumber) -> InodeNumber:
         """Returns the directory of etcd that stands for one of this node: itself, or another one of that name.
 
         If there is neither, it is created again.
         """
-        if ino == ROOT_INO or view.where(ino):
+        if ino == ROOT_NUMBER or view.where(ino):
             return ino
         remembered = self._cache.remembered(ino)
         if remembered is None:
-            return ROOT_INO
+            return ROOT_NUMBER
         place, record = remembered
         place = self._directory(view, place[0]), place[1]
         in_etcd = view.name(place)

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from fs.cache.arena import Arena
 from fs.metadata.node_ids import NodeIds
 from fs.storage.files.syscalls import memfd_create
-from fs.types import Attr
+from fs.types import Attr, InodeNumber
 
 MAX_KEPT = 256
 MAX_BYTES = 64 << 10
@@ -25,7 +25,7 @@ MAX_UNCHANGED = 4096
 class _Kept(NamedTuple):
     """The contents of all versions from *first* to *last*: a file can be closed again without a change."""
 
-    ino: int
+    ino: InodeNumber
     first: int
     last: int
     fd: int
@@ -38,7 +38,7 @@ class KeptVersions:
         self._arena = arena
         self._number_of = node_ids.ino
         self._kept: deque[_Kept] = deque()
-        self._unchanged_since: OrderedDict[int, int] = OrderedDict()
+        self._unchanged_since: OrderedDict[InodeNumber, int] = OrderedDict()
 
     def note_unchanged(self, ino: int, version: int) -> None:
         """Notes that the next version of a file has the same bytes as *version*, judging by size and mtime."""

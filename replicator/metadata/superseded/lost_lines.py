@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
+from fs.types import InodeNumber
 
 log = logging.getLogger("ckptfs.logs")
 
@@ -31,14 +32,14 @@ class LostLines:
 
     def __init__(self, index: Index) -> None:
         self._index = index
-        self._losses: OrderedDict[int, _Loss] = OrderedDict()
+        self._losses: OrderedDict[InodeNumber, _Loss] = OrderedDict()
 
-    def report(self, number: int, reason: str = TWO_WRITERS) -> None:
+    def report(self, number: InodeNumber, reason: str = TWO_WRITERS) -> None:
         """Reports that the log with an inode number has lost lines."""
         last, now_s = self._losses.get(number), time.monotonic()
         if last is not None and last.reason == reason and now_s < last.at_s + REPEAT_S:
             return
-        keys = ObjectKeys(self._index).current_keys(number)
+        keys = ObjectKeys(self._index).keys(self._index.node_ids.node(number))
         path = keys[0] if keys else f"inode {number}"
         log.warning("lines of %s were lost: %s", path, reason)
         self._losses[number] = _Loss(now_s, path, reason)

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fs.cache.arena import DATA, Arena
-from fs.types import Attr
+from fs.types import Attr, InodeNumber
 
 ANY_VERSION = 0  # in a request of another node: the previous copy, whatever its version is
 _NAME = re.compile(r"(\d+)-(\d+)-(\d+)")
@@ -24,7 +24,7 @@ _NAME = re.compile(r"(\d+)-(\d+)-(\d+)")
 class PreviousCopy(NamedTuple):
     """A version of the log with the inode number *number*."""
 
-    number: int
+    number: InodeNumber
     version: int
     size: int
 
@@ -36,10 +36,11 @@ class PreviousCopies:
         self._data = arena.root / DATA
         self._directory = arena.root / "logs"
         self._directory.mkdir(mode=0o700, exist_ok=True)
-        self._copies: dict[int, PreviousCopy] = {}
+        self._copies: dict[InodeNumber, PreviousCopy] = {}
         self.get = self._copies.get
         matches = filter(None, map(_NAME.fullmatch, os.listdir(self._directory)))
-        for copy in sorted(PreviousCopy(*map(int, match.groups())) for match in matches):
+        for number, *rest in sorted(tuple(map(int, match.groups())) for match in matches):
+            copy = PreviousCopy(InodeNumber(number), *rest)
             self.drop(copy.number)  # a worker has died between two steps of `put`
             self._copies[copy.number] = copy
 
@@ -49,7 +50,7 @@ class PreviousCopies:
     def path(self, copy: PreviousCopy) -> Path:
         return self._directory / f"{copy.number}-{copy.version}-{copy.size}"
 
-    def keep(self, number: int, attr: Attr) -> None:
+    def keep(self, number: InodeNumber, attr: Attr) -> None:
         """Keeps the backing file of a version that is about to be replaced."""
         with contextlib.suppress(OSError), open(self._data / str(attr.ino), "rb") as file:
             self.put(PreviousCopy(number, attr.version, attr.size), file.fileno())
@@ -62,7 +63,7 @@ class PreviousCopies:
             self.drop(copy.number)
             self._copies[copy.number] = copy
 
-    def drop(self, number: int) -> None:
+    def drop(self, number: InodeNumber) -> None:
         copy = self._copies.pop(number, None)
         if copy is not None:
             self.path(copy).unlink(missing_ok=True)

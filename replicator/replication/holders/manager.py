@@ -19,6 +19,7 @@ from typing import NamedTuple
 import trio
 
 from fs.errors import FsError
+from fs.types import NO_INODE, InodeNumber
 from replicator.etcd import EtcdError
 from replicator.membership import Membership
 from replicator.metadata.cluster_metadata import ClusterMetadata
@@ -52,7 +53,7 @@ class HolderManager:
         metadata: ClusterMetadata,
         locations: ReplicaLocations,
         membership: Membership,
-        on_adopted: Callable[[int], None],
+        on_adopted: Callable[[InodeNumber], None],
     ) -> None:
         self._metadata = metadata
         self._locations = locations
@@ -60,11 +61,11 @@ class HolderManager:
         self._membership = membership
         self._relevant: object = None
         self.replica_set = ReplicaSet({})
-        self._moving: set[int] = set()
+        self._moving: set[InodeNumber] = set()
         self._scan_now = trio.Event()
         self._on_adopted = on_adopted
         # by inode number: evicted versions of which etcd still names this node as a holder
-        self._evicted: dict[int, int] = {}
+        self._evicted: dict[InodeNumber, int] = {}
         self._has_evicted = trio.Event()
 
     def members_changed(self) -> None:
@@ -109,11 +110,11 @@ class HolderManager:
 
     # files that this node moves away (replicator.replication.holders.relocation)
 
-    def begin_move(self, number: int) -> None:
+    def begin_move(self, number: InodeNumber) -> None:
         """Leaves the choice of a file's holders to the caller."""
         self._moving.add(number)
 
-    def end_move(self, number: int, *, has_moved: bool) -> None:
+    def end_move(self, number: InodeNumber, *, has_moved: bool) -> None:
         self._moving.discard(number)
         if not has_moved:
             self._scan_now.set()  # it may have too many holders
@@ -136,7 +137,7 @@ class HolderManager:
         try:
             self._locations.forget_deleted()
             await self._adopt()
-            after = 0
+            after = NO_INODE
             while page := self._metadata.cache.stored(after, PAGE_FILES):
                 after = page[-1].ino
                 mine = [record for record in page if self._is_responsible_for(record)]

@@ -26,6 +26,7 @@ import trio.lowlevel
 from fs.cache.eviction import Evictor
 from fs.cache.pins import VersionId
 from fs.errors import FsError
+from fs.types import NO_INODE, InodeNumber
 from replicator.etcd import RETRY_S, EtcdError
 from replicator.membership import Membership
 from replicator.metadata.cluster_metadata import ClusterMetadata
@@ -83,7 +84,7 @@ class Relocator:
         self._space = space
         self._evictor = evictor
         self._safe = safe
-        self._moves: dict[int, _Move] = {}  # by inode number
+        self._moves: dict[InodeNumber, _Move] = {}  # by inode number
         self._oldest: deque[Record] = deque()
         self._scan_again_s = float("-inf")
         self._avoided_until_s: dict[str, float] = {}  # nodes that did not finish a copy in time
@@ -150,7 +151,7 @@ class Relocator:
         return trio.current_time() + PATIENCE_S + copy_s
 
     async def _scan(self) -> None:
-        after = 0
+        after = NO_INODE
         found: list[Record] = []
         while page := self._metadata.cache.stored(after, PAGE_FILES):
             found += (record for record in page if record.size and not record.is_log)
