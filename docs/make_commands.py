@@ -17,8 +17,9 @@ from mount.cli.main import TASKS, cli  # noqa: E402
 HEAD = """# Commands
 
 Every command has `--help`. Most have `--json` for scripts. A failure is one line on stderr that says what failed, on
-what, and what to do. With `--json` it is also `{"error": ..., "exit_status": ...}` on stdout. For shell completion:
-`ckptfs completion bash > /etc/bash_completion.d/ckptfs`.
+what, and what to do. With `--json` it is also `{"error": ..., "exit_status": ...}` on stdout. `mount` adds the
+`code` `store_owned` if another mount has claimed the store, or `store_changed` if one has used it since this arena was
+mounted. For shell completion: `ckptfs completion bash > /etc/bash_completion.d/ckptfs`.
 
 | exit status | meaning |
 | --- | --- |

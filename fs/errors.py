@@ -10,9 +10,21 @@ FAILURES = frozenset(
     [errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EAGAIN, errno.ETIMEDOUT]
 )
 
+# codes of a mount that was refused
+STORE_OWNED = "store_owned"  # another mount has a claim that has not expired
+STORE_CHANGED = "store_changed"  # another mount has used the store since this arena was mounted
+
 
 class CkptfsError(Exception):
     """An error for the user. The message says what failed, on which path, and what to do."""
+
+
+class CodedError(CkptfsError):
+    """An error that programs can recognise: `--json` shows its *code*, unless that is empty."""
+
+    def __init__(self, message: str, code: str = "") -> None:
+        super().__init__(message)
+        self.code = code
 
 
 class IndexDamaged(CkptfsError):

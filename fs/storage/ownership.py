@@ -22,7 +22,7 @@ from typing import Any
 import msgspec
 import trio
 
-from fs.errors import CkptfsError
+from fs.errors import STORE_CHANGED, STORE_OWNED, CodedError
 from fs.storage.base import (
     ABSENT,
     HIDDEN,
@@ -55,7 +55,7 @@ _KEY_AT = {
 }  # position of the key that a call changes
 
 
-class Owned(CkptfsError):
+class Owned(CodedError):
     """Another mount owns the store."""
 
 
@@ -228,12 +228,14 @@ class Ownership:
                 raise Owned(
                     f"{store} belongs to {found.name}, which renewed its claim {age_s:.0f} s ago: unmount that one or "
                     f"choose another prefix; if it is dead, wait {EXPIRED_S:.0f} s or mount with --take-over; "
-                    "to read beside it, mount with --read-only"
+                    "to read beside it, mount with --read-only",
+                    STORE_OWNED,
                 )
             if not self._takes_over and self._was_last_owner:
                 raise Owned(
                     f"{store} was changed by {found.name} since this arena was last mounted: mount with --set-aside to "
-                    "start with an empty arena, or with --take-over to overwrite the changes"
+                    "start with an empty arena, or with --take-over to overwrite the changes",
+                    STORE_CHANGED,
                 )
 
     def _require_no_nesting(self) -> None:

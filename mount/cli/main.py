@@ -16,7 +16,7 @@ import sys
 
 import click
 
-from fs.errors import CkptfsError
+from fs.errors import CkptfsError, CodedError
 from mount import VERSION
 from mount.cli.output import CommandGroup, plain_text, print_json, say_error
 from mount.system.exit_status import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE
@@ -96,6 +96,7 @@ def cli() -> None:
 
 def run(command: click.Command, arguments: list[str]) -> int:
     """Runs a command, reports its failure in one line, and returns the exit status."""
+    details = {}
     try:
         result = command.main(args=arguments, prog_name="ckptfs", standalone_mode=False)
         return result if isinstance(result, int) else 0
@@ -113,6 +114,8 @@ def run(command: click.Command, arguments: list[str]) -> int:
         text, status = error.format_message(), EXIT_FAILED
     except CkptfsError as error:
         text, status = str(error), int(getattr(error, "exit_status", EXIT_FAILED))
+        if isinstance(error, CodedError) and error.code:
+            details["code"] = error.code
     except OSError as error:
         path = f"{error.filename}: " if error.filename else ""
         text, status = f"{path}{error.strerror or error}", EXIT_FAILED
@@ -127,7 +130,7 @@ def run(command: click.Command, arguments: list[str]) -> int:
     say_error(text)
     if "--json" in arguments:
         with contextlib.suppress(OSError):  # the command may have failed because the disk is full
-            print_json({"error": text, "exit_status": status}, indent=None)
+            print_json({"error": text, "exit_status": status, **details}, indent=None)
     return status
 
 

@@ -58,7 +58,11 @@ RETRY_DELAYS_S = (0.0, 0.1, 0.5, 1.0, 2.0, 5.0)
 
 
 class StartRefused(Exception):
-    """The mount cannot start; the text says why."""
+    """The mount cannot start; the text says why. *code*: see fs.errors.CodedError."""
+
+    def __init__(self, why: str, code: str = "") -> None:
+        super().__init__(why)
+        self.code = code
 
 
 class Supervisor:
@@ -121,7 +125,7 @@ class Supervisor:
                     noexec=self.config["noexec"],
                 )
         except (StartRefused, OSError) as error:
-            self.start_report.fail(_error_text(error))
+            self.start_report.fail(_error_text(error), getattr(error, "code", ""))
             self.pool.kill_all()
             return 1
         self.pool.set_standby(standby)
@@ -156,7 +160,7 @@ class Supervisor:
                     )
                 for message in messages:
                     if message["type"] == "failed":
-                        raise StartRefused(message["error"])
+                        raise StartRefused(message["error"], message.get("code", ""))
                     if message["type"] == "opened":
                         return
                     if message["type"] == "opening":

@@ -30,7 +30,7 @@ import msgspec
 import pyfuse3
 import trio
 
-from fs.errors import CkptfsError, FsError, IndexDamaged
+from fs.errors import CkptfsError, CodedError, FsError, IndexDamaged
 from fs.fuse.operations import FuseOps
 from fs.fuse.session import Session, trio_for_pyfuse3
 from fs.fuse.takeover import OpenTable
@@ -284,7 +284,8 @@ def main() -> None:
         link.send(type="failed", error=f"{error}; {advice}")
         sys.exit(1)
     except (CkptfsError, OSError, sqlite3.Error) as error:
-        link.send(type="failed", error=str(error))
+        code = error.code if isinstance(error, CodedError) else ""
+        link.send(type="failed", error=str(error), code=code)
         sys.exit(1)
     link.send(type="opened")
     _, (device_fd,) = link.wait_for("serve")

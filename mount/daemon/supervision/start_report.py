@@ -27,10 +27,10 @@ class StartReport:
             with contextlib.suppress(BrokenPipeError):
                 os.write(self.ready_fd, b"\n")
 
-    def fail(self, why: str) -> None:
+    def fail(self, why: str, code: str = "") -> None:
         log.error("not mounted: %s", why)
         self._systemd.notify(f"STATUS=not mounted: {why}")
-        self.reply({"error": why})
+        self.reply({"error": why, "code": code})
 
     def reply(self, message: dict[str, Any]) -> None:
         if self.ready_fd is not None:

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from fs.errors import STORE_CHANGED, STORE_OWNED
 from mount.cli.output import say, say_warnings
 from mount.config import active
 from mount.config.loader import LoadedSettings
@@ -27,8 +28,6 @@ from mount.system.run_dir import RunDir
 
 CLAIM_S = 130.0  # a little longer than fs.storage.ownership.EXPIRED_S
 RETRY_S = 5.0
-# parts of the errors of fs.storage.ownership
-OWNED, CHANGED = "which renewed its claim", "since this arena was last mounted"
 MARK = "job"  # a file in the run directory: `ckptfs run` has made this mount
 
 
@@ -105,18 +104,18 @@ class JobMount:
             self.path.mkdir(mode=0o700, parents=True)
             self._is_new_directory = True
         status, result = self._try(*options)
-        if CHANGED in result.get("error", ""):
+        if result.get("code") == STORE_CHANGED:
             self._start_empty()
             status, result = self._try(*options)
-        if OWNED in result.get("error", "") and self._claim and self._claim.is_of_earlier_start():
+        if result.get("code") == STORE_OWNED and self._claim and self._claim.is_of_earlier_start():
             self._start_empty()
             status, result = self._try(*options, "--take-over")
-        if OWNED in result.get("error", ""):
+        if result.get("code") == STORE_OWNED:
             say(f"ckptfs: waiting up to {CLAIM_S:.0f} s: {result['error']}", err=True)
         for _ in pauses(CLAIM_S):
-            if CHANGED in result.get("error", ""):
+            if result.get("code") == STORE_CHANGED:
                 self._start_empty()
-            elif OWNED in result.get("error", ""):
+            elif result.get("code") == STORE_OWNED:
                 pause_start(RETRY_S)
             else:
                 break

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 
 import pytest
 
-from mount.launcher.job import job_mount
-from tests.support.harness import REPO_ROOT, wait_until
+from tests.support.harness import wait_until
 
 pytestmark = pytest.mark.mount
 
@@ -101,7 +101,20 @@ def test_mistakes_get_one_line_and_change_nothing(site):
     assert (node.path / "precious").exists()
 
 
-def test_errors_that_a_job_recognises_exist():
-    messages = (REPO_ROOT / "fs/storage/ownership.py").read_text()
-    assert job_mount.OWNED in messages
-    assert job_mount.CHANGED in messages
+def test_refusals_of_a_store_have_codes(site):
+    for name in "ab":
+        site.start("true", node=name).succeeds()
+    a, b = site.nodes["a"], site.nodes["b"]
+    durable = ("--durable", str(site.store))
+
+    def refusal(node):
+        options = ("--name", node.name, "--size", "64MiB", "--json", *durable)
+        return json.loads(node.cli("mount", str(node.path), *options, check=False).stdout)
+
+    a.mount(extra_args=durable)
+    (a.path / "first").touch()
+    assert refusal(b)["code"] == "store_owned"
+    a.cli("umount", str(a.path))
+    b.mount(extra_args=durable)
+    b.cli("umount", str(b.path))
+    assert refusal(a)["code"] == "store_changed"
