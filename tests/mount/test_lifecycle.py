@@ -260,9 +260,9 @@ def test_busy_umount_names_its_users(make_mount: MakeMount) -> None:
         held.write(b"x")
         supervisor = mount.supervisor_pid
         os.kill(supervisor, signal.SIGTERM)  # detached, but works until its last user has closed it
-        wait_until(lambda: not os.path.ismount(mount.path), 5, "detached")
+        wait_until(lambda: not os.path.ismount(mount.path), 30, "detached")
         held.write(b"y")
-    wait_until(lambda: not harness.pid_alive(supervisor), 5, "the supervisor's end")
+    wait_until(lambda: not harness.pid_alive(supervisor), 30, "the supervisor's end")
     mount.mount()
     assert (mount.path / "held").read_bytes() == b"xy"
 

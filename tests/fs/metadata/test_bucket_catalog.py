@@ -899,10 +899,9 @@ def test_a_bucket_written_by_other_tools_can_be_used(tmp_path: Path, s3: S3Store
     put_plainly(s3, objects)
 
     async def main() -> None:
-        began_s = time.monotonic()
         node = DiscoveryNode(tmp_path / "one", s3)
         assert await node.names() == ["latest"] + [f"step_{step}" for step in range(5)]
-        assert time.monotonic() - began_s < 3
+        assert node.index.counts() == (1, 6), "only the root was listed"
         async with node.running():
             assert await node.read("latest") == b"step_4"
             assert await node.read("step_1/sub dir/ü +%/x&y") == b"odd"

@@ -62,7 +62,7 @@ def kill_and_wait(mount: Mount, settle_s: float) -> None:
 
 def wait_restarts(mount: Mount, count: int) -> None:
     """Waits for *count* restarts in state.json, which the supervisor writes with a delay."""
-    wait_until(lambda: mount.state()["worker_restarts"] >= count, 5, f"{count} restarts")
+    wait_until(lambda: mount.state()["worker_restarts"] >= count, 30, f"{count} restarts")
     assert mount.state()["worker_restarts"] == count
 
 

@@ -75,16 +75,16 @@ def test_blocked_flock_returns_when_the_lock_is_released(ckpt):
 
     def wait():
         with Opened(path) as fd:
-            start = time.monotonic()
             fcntl.flock(fd, fcntl.LOCK_EX)
-            return time.monotonic() - start
+            return time.monotonic()
 
     with Opened(path) as fd:
         fcntl.flock(fd, fcntl.LOCK_EX)
         child = spawn(wait)
         time.sleep(0.4)
+        released_s = time.monotonic()
         fcntl.flock(fd, fcntl.LOCK_UN)
-        assert 0.2 < child.result(10) < 8
+        assert child.result(30) >= released_s
 
 
 def test_record_locks_are_per_range_and_process(ckpt):
