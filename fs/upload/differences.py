@@ -33,6 +33,7 @@ from fs.upload.retention import Retention
 
 PAGE_ENTRIES = 200
 TOP = ""
+RECORDED = 0  # the number of a difference that comes from the record of a checkpoint
 
 
 class Version(NamedTuple):
@@ -66,6 +67,11 @@ class Difference(NamedTuple):
     def group(self) -> str:
         """The name of the checkpoint, which is uploaded as a whole or not at all, or the key of a single file."""
         return self.checkpoint or self.key
+
+    @property
+    def is_recorded(self) -> bool:
+        """Whether *new* is a target's version (fs.upload.safe.targets) that the filesystem may no longer have."""
+        return self.number == RECORDED
 
     @property
     def has_new_contents(self) -> bool:

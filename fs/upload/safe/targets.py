@@ -13,7 +13,7 @@ from fs.metadata.object_table import StoredObject
 from fs.policy.keeping.book import directory_of
 from fs.policy.keeping.local_site import attr_of
 from fs.policy.series import UploadAction
-from fs.upload.differences import Difference, Version
+from fs.upload.differences import RECORDED, Difference, Version
 from fs.upload.scheduler import Schedule
 from fs.upload.transfer.context import TransferContext
 
@@ -205,6 +205,6 @@ class StoreTargets:
                 self._objects.get(file.key),
                 Version(attr_of(file, self._node_ids.node(file.ino)), names, file.text),
                 since_ns=file.mtime_ns,
-                number=0,
+                number=RECORDED,
                 forced=True,
             )
