@@ -1,4 +1,4 @@
-"""Single S3 requests; the only module that uses boto3.
+"""Single S3 requests; the only module that uses botocore, the core of boto3. The rest of boto3 is slow to import.
 
 Invariants:
 - boto3 does not retry. The caller retries, because it knows the deadline.
@@ -26,7 +26,6 @@ from email.utils import parsedate_to_datetime
 from http.client import HTTPException
 from typing import Any
 
-import boto3
 import botocore.auth
 import botocore.exceptions as boto_errors
 import botocore.loaders
@@ -92,6 +91,7 @@ def clean_xml(body: bytes) -> bytes:
 log = logging.getLogger("ckptfs.tier")
 
 RECEIVE_BYTES = 1 << 20
+EAGER_BODY_BYTES = 32 << 10  # fits into a socket's buffer, so an early refusal can still be read
 CLEANED = "CkptfsCleaned"  # set in answers that contained invalid XML characters
 # Loading credentials may run a program or query the instance metadata: do not do it for every failed call.
 RENEW_EVERY_S = 2.0
@@ -301,19 +301,14 @@ class S3Client:
             s3={"addressing_style": options.addressing_style},
         )
         try:
-            core = _session()
-            session = boto3.Session(
-                profile_name=options.profile or None,
-                region_name=options.region or None,
-                botocore_session=core,
-            )
+            session = _session(options)
             # a file of variables with CRLF leaves a carriage return in each value
-            providers = core.get_component("credential_provider")
+            providers = session.get_component("credential_provider")
             with contextlib.suppress(boto_errors.UnknownCredentialError):  # a profile is named
                 providers.get_provider("env").environ = {
                     name: text.strip() for name, text in os.environ.items()
                 }
-            client = session.client(
+            client = session.create_client(
                 "s3",
                 endpoint_url=options.endpoint_url or None,
                 verify=options.ca_bundle or None,
@@ -325,6 +320,7 @@ class S3Client:
                 text += "; check its syntax, and save it as UTF-8 without a byte order mark"
             raise StoreRefused(text) from error
         client.meta.events.register_first("choose-signer.s3", self._choose_signer)
+        client.meta.events.register_last("before-call.s3", _send_small_body_at_once)
         # botocore calls handlers with a "*" first, so this runs before its own handler "before-parse.s3.*"
         client.meta.events.register("before-parse.*.*", _clean_answer)
         self._created_s = time.monotonic()
@@ -344,16 +340,36 @@ def _content_md5(body: BodyReader | bytes) -> str:
     return base64.b64encode(md5.digest()).decode()
 
 
+class _ModelLoader(botocore.loaders.Loader):  # type: ignore[misc]
+    """Loads descriptions of APIs. botocore's own loader first searches the directories of all 400 services."""
+
+    def list_available_services(self, type_name: str) -> list[str]:
+        """Returns the names in the search paths. Loading a description that does not exist still fails."""
+        directories = filter(os.path.isdir, self.search_paths)
+        return sorted({name for directory in directories for name in os.listdir(directory)})
+
+
 @functools.cache
 def _loader(paths: str | None) -> Any:
-    return botocore.loaders.create_loader(paths)
+    search_paths = botocore.loaders.create_loader(paths).search_paths
+    return _ModelLoader(search_paths, include_default_search_paths=False)
 
 
-def _session() -> Any:
+def _session(options: S3Options) -> Any:
     """Creates a session. All sessions share the description of the S3 API, which is megabytes of JSON."""
     session = botocore.session.Session()
     session.register_component("data_loader", _loader(session.get_config_variable("data_path")))
+    for name, value in ("profile", options.profile), ("region", options.region):
+        if value:
+            session.set_config_variable(name, value)
     return session
+
+
+def _send_small_body_at_once(params: Any, **_: Any) -> None:
+    """Saves the round trip in which the service would allow the client to send the body."""
+    body = params.get("body")
+    if isinstance(body, BodyReader) and len(body) <= EAGER_BODY_BYTES:
+        params["headers"].pop("Expect", None)
 
 
 def _clean_answer(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import select
 import threading
 from collections.abc import Iterator
@@ -240,3 +241,31 @@ def test_errors_and_log_contain_no_secrets(
             store.put("file", b"x", {})
         assert "secret" not in str(caught.value)
     assert "secret" not in caplog.text
+
+
+def test_only_large_bodies_wait_for_permission(server: ReplyServer, store: S3Store) -> None:
+    server.replies = [Reply(headers={"ETag": '"e"'})]
+    for extra_bytes, expect in (0, None), (1, "100-continue"):
+        body = bytes(boto3_client.EAGER_BODY_BYTES + extra_bytes)
+        store.put("file", body, {})
+        headers = server.requests[-1][2]
+        assert headers.get("Expect") == expect
+        assert headers["X-Amz-Content-SHA256"] == hashlib.sha256(body).hexdigest()
+
+
+def test_option_region_replaces_that_of_the_environment(
+    server: ReplyServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("AWS_DEFAULT_REGION", "us-west-2")
+    server.replies = [HEAD]
+    for option, used in ("", "us-west-2"), ("eu-north-1", "eu-north-1"):
+        S3Store("bucket", "", S3Options(endpoint_url=server.url, region=option)).head("file")
+        assert f"/{used}/s3/" in server.requests[-1][2]["Authorization"]
+
+
+def test_clients_for_credentials_can_be_created() -> None:
+    """Roles and single sign-on use other services than S3."""
+    loader = boto3_client._loader(None)
+    for service in "sts", "sso", "sso-oidc":
+        for kind in "service-2", "endpoint-rule-set-1":
+            assert loader.load_service_model(service, kind)

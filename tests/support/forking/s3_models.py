@@ -1,4 +1,4 @@
-"""Imports boto3 and reads its description of S3 before the fork, which saves each worker 0.15 s of CPU time."""
+"""Imports botocore and reads its description of S3 before the fork, which saves each worker 0.15 s of CPU time."""
 
 from fs.storage.s3 import boto3_client, store
 
