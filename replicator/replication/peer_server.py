@@ -63,6 +63,7 @@ UNKNOWN_S = 5.0  # an older file of which a node knows nothing was deleted
 PIECE_BYTES = 4 << 20  # sent at a time
 PIECES_PER_S = 16  # with a bandwidth limit: small pieces, so that all readers make progress
 MIN_PIECE_BYTES = 64 << 10
+SMALL_BYTES = 64 << 10  # hashed without a thread, and sent in one write with their header
 URGENT_BYTES = 1 << 20  # smaller transfers end before a pause of the uploads could help
 BROKEN = (EOFError, OSError, ProtocolError, trio.BrokenResourceError, trio.TooSlowError)
 
@@ -337,9 +338,12 @@ class PeerServer:
     async def _store_digests(self, ino: int, version: int) -> None:
         try:
             with self._open(ino, version) as (fd, size), self._before_uploads(size):
-                digests, _ = await run_in_thread(
-                    hash_file, fd, size, limiter=self._hash_limiter, abandon_on_cancel=True
-                )
+                if size <= SMALL_BYTES:
+                    digests, _ = hash_file(fd, size)
+                else:
+                    digests, _ = await run_in_thread(
+                        hash_file, fd, size, limiter=self._hash_limiter, abandon_on_cancel=True
+                    )
                 self._require_unchanged(ino, version, fd)
             self._remember_digests(ino, version, digests)
         except (OSError, EOFError, Refused) as error:
@@ -372,6 +376,13 @@ class PeerServer:
         await link.send(messages.Chunk(count), table)
 
     async def _send_file(self, link: Link, ino: int, fd: int, offset: int, count: int) -> None:
+        if count <= SMALL_BYTES and not self.rate_bytes_s:
+            data = os.pread(fd, count, offset)
+            if len(data) < count:
+                raise EOFError(f"the file ends {count - len(data)} bytes early")
+            await link.send(messages.Chunk(count), data)
+            self._count_sent(ino, count)
+            return
         await link.send(messages.Chunk(count))
         end = offset + count
         while offset < end:
@@ -379,10 +390,13 @@ class PeerServer:
             with self._before_uploads(piece):
                 await link.send_file(fd, offset, piece)
             offset += piece
-            self.sent_bytes += piece
-            self._sent_by_file[ino] = self._sent_by_file.pop(ino, 0) + piece
-            if len(self._sent_by_file) > MAX_COUNTED:
-                self._sent_by_file.popitem(last=False)
+            self._count_sent(ino, piece)
+
+    def _count_sent(self, ino: int, size_bytes: int) -> None:
+        self.sent_bytes += size_bytes
+        self._sent_by_file[ino] = self._sent_by_file.pop(ino, 0) + size_bytes
+        if len(self._sent_by_file) > MAX_COUNTED:
+            self._sent_by_file.popitem(last=False)
 
     def _before_uploads(self, size_bytes: int) -> contextlib.AbstractContextManager[None]:
         if size_bytes < URGENT_BYTES or self.rate_bytes_s:

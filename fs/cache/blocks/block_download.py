@@ -33,7 +33,7 @@ from fs.cache.replica_reader import (
 )
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import RangeReader
-from fs.storage.files.movers.buffers import Buffer, new_buffer
+from fs.storage.files.movers.buffers import MIN_MOVED_BYTES, Buffer, new_buffer
 
 log = logging.getLogger("ckptfs.fetch")
 
@@ -63,6 +63,15 @@ class BlockDownloader:
 
     def free_buffers(self) -> None:
         self._buffers.clear()
+
+    def _take_buffer(self, block_bytes: int) -> Buffer:
+        """Returns a buffer for any range of a block. Only a block that a mover may receive gets a shared one."""
+        if block_bytes < min(MIN_MOVED_BYTES, RANGE_BYTES):
+            return bytearray(block_bytes)
+        try:
+            return self._buffers.pop()
+        except IndexError:
+            return new_buffer(RANGE_BYTES)
 
     async def download(self, file: PartialFile, block: int) -> None:
         """Downloads a block until its checksum is right. Raises Unreadable."""
@@ -107,10 +116,7 @@ class BlockDownloader:
         def receive(start: int, found: StoredObject) -> Buffer | None:
             if file.is_closed:
                 return None
-            try:
-                buffer = self._buffers.pop()
-            except IndexError:
-                buffer = new_buffer(RANGE_BYTES)
+            buffer = self._take_buffer(length)
             view = memoryview(buffer)[: offset + length - start]
             self._store.read_into(found.key, start, view, found.etag)
             return buffer
@@ -125,7 +131,8 @@ class BlockDownloader:
                 if file.digests is not None:
                     checksum.add(fd, start, view)
             finally:
-                self._buffers.append(buffer)
+                if len(buffer) == RANGE_BYTES:
+                    self._buffers.append(buffer)
                 os.close(fd)
 
         async def download_some() -> None:

@@ -178,6 +178,25 @@ def test_any_range_of_a_file_can_be_read(
     a.serve(test)
 
 
+@pytest.mark.parametrize("size", [serving_module.SMALL_BYTES, serving_module.SMALL_BYTES + 1])
+def test_small_file_is_described_sent_and_counted(holder: Make, size: int) -> None:
+    a = holder(os.urandom(size))
+
+    def test() -> None:
+        peers = a.peers()
+        assert peers.describe(PeerKey("a", INO, FILE_VERSION)).whole == digest(a.data)
+        assert read(peers, 0, size) == a.data
+        wait_until(lambda: a.service.sent_bytes_of(INO) == size, 30, "the count of sent bytes")
+        fd = a.arena.open(INO)
+        os.ftruncate(fd, size - 1)
+        os.close(fd)
+        with pytest.raises(StoreError, match=r"closed|reset"):
+            read(peers, 0, size)
+        peers.close()
+
+    a.serve(test)
+
+
 def test_bandwidth_limit_slows_reads_without_failing_them(
     holder: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:

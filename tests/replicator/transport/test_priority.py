@@ -64,7 +64,7 @@ class SlowLink:
 
 
 @pytest.mark.parametrize(
-    ("size", "rate_bytes_s", "waits"), [(MIB, 0, True), (100, 0, False), (MIB, 1e9, False)]
+    ("size", "rate_bytes_s", "waits"), [(MIB, 0, True), (MIB // 2, 0, False), (MIB, 1e9, False)]
 )
 def test_part_waits_only_for_large_unlimited_transfers(
     tmp_path: Path, size: int, rate_bytes_s: float, waits: bool
