@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import subprocess
 
 from mount.system import isolated
@@ -75,6 +76,11 @@ class Ckptfs(System):
         )  # fmt: skip
 
     def is_safe(self, machine, directory, sizes):
+        """Looks at the other arenas first: each question to the mount costs requests to etcd."""
+        others = (each for each in self.machines if each is not machine)
+        arenas = (arena for each in others for arena in each.base.glob("run/*/arena"))
+        if sum(shutil.disk_usage(arena).used for arena in arenas) < sum(sizes.values()):
+            return False
         paths = (machine.path / directory / name for name in sizes)
         states = {os.getxattr(path, "user.ckptfs.state") for path in paths}
         return states <= {b"replicated", b"durable"}
