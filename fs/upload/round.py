@@ -217,7 +217,10 @@ class Round:
             held |= lost
 
     async def _read_pointers(self, changes: dict[str, Difference]) -> dict[str, UploadDecision]:
-        """Reads small files that are on other nodes: they may be pointers. Returns those that cannot be read."""
+        """Reads small files that are on other nodes: they may be pointers. Returns those that cannot be read.
+
+        A target brings its own pointers. Its files are uploaded although they were replaced, whatever their names.
+        """
         lost: dict[str, UploadDecision] = {}
 
         async def read(found: Difference) -> None:
@@ -235,6 +238,7 @@ class Round:
             found
             for found in (changes.values() if self._transfer.remote is not None else ())
             if found.new is not None
+            and not found.is_recorded
             and not found.new.names
             and not found.new.attr.cached
             and found.has_new_contents
