@@ -216,10 +216,19 @@ class ClusterMetadata:
             await trio.sleep(RETRY_S)
 
     async def settle(self) -> None:
-        """Settles all offline changes. Raises EtcdError, FsError."""
+        """Settles all offline changes. Raises EtcdError, FsError.
+
+        Jobs go on while each run halves the changes that wait. Otherwise they would keep this node offline for ever,
+        so they pause for the last run.
+        """
         await self.transactions.claim()
-        while len(self.cache):
+        while count := len(self.cache):
             await self.settler.run()
+            if len(self.cache) > count // 2:
+                break
+        with self.catalog.access.pausing_changes():
+            while len(self.cache):
+                await self.settler.run()
 
     async def _publish_leftovers(self) -> None:
         """Publishes files that an earlier worker or mount has left unpublished, except open ones."""

@@ -58,6 +58,7 @@ class EtcdAccess:
         self._read_timeout_s = read_timeout_s
         self._peers = peers
         self._asked: dict[InodeNumber, trio.Event] = {}  # directories, during this outage
+        self._pause: trio.Event | None = None  # set when changes may be made here again
         self.is_offline = len(self._cache) > 0
         self.went_offline = trio.Event()
 
@@ -76,6 +77,16 @@ class EtcdAccess:
         self.is_offline = False
         self.went_offline = trio.Event()
         self._asked.clear()
+
+    @contextlib.contextmanager
+    def pausing_changes(self) -> Iterator[None]:
+        """Makes changes that would stay on this node wait until the block ends."""
+        self._pause = pause = trio.Event()
+        try:
+            yield
+        finally:
+            self._pause = None
+            pause.set()
 
     async def wait_online(self) -> None:
         """Returns when changes go to etcd again, or after the timeout of reads."""
@@ -135,6 +146,9 @@ class EtcdAccess:
                 with self.noticing_outage():
                     return await self._transactions.change(self._inodes, decide, op)
                 # the change may have been executed; settling finds that out
+            if self._pause is not None:
+                await self._pause.wait()
+                continue
             view = View(self._inodes.get)
             try:
                 result = decide(view)

@@ -147,6 +147,7 @@ class Settler:
             InodeNumber, InodeNumber
         ] = {}  # directories of this node, and those that replace them
         self._waiting: set[InodeNumber] = set()
+        self._keys: set[bytes] = set()  # that this run settles
         self._is_last_try = False
         self.conflicts = 0
         # the transaction that is decided on now
@@ -160,7 +161,7 @@ class Settler:
         Raises EtcdError, and FsError EAGAIN if other nodes keep changing the same names. All changes then still wait.
         """
         upto, keys = self._cache.sequence, self._cache.changed_keys()
-        self._merged = {}
+        self._merged, self._keys = {}, set(keys)
         waiting = self._changed_inodes(keys)
         self._waiting = set(waiting)
         self._is_last_try = False
@@ -168,7 +169,7 @@ class Settler:
             deferred = [ino for ino in waiting if not await self._try(ino)]
             self._is_last_try = len(deferred) == len(waiting)
             waiting = deferred
-        await self._accept_results(keys, upto)
+        await self._accept_results(sorted(self._keys), upto)
 
     async def _try(self, ino: InodeNumber) -> bool:
         """Settles one inode; returns whether that is done."""
@@ -220,9 +221,9 @@ class Settler:
             raise Deferred
 
     def _settle(self, view: View, ino: InodeNumber) -> set[InodeNumber]:
-        """Settles an inode together with those whose names it has taken here, so that no name is ever missing.
+        """Settles an inode together with those whose names it has taken here, and those that have taken its names.
 
-        Returns the settled inodes.
+        So no name is ever missing. Returns the settled inodes.
         """
         self._now_ns, self._created, self._group = time.time_ns(), set(), {}
         waiting = [ino]
@@ -235,10 +236,24 @@ class Settler:
                 in_etcd = view.name((self._directory(view, parent), name))
                 if in_etcd is not None and in_etcd.ino != each and in_etcd.ino in self._waiting:
                     waiting.append(in_etcd.ino)
+            waiting += self._successors(member)
         for member in self._group.values():
             if member.record is not None:
                 self._put(view, member, member.record)
         return self._created | self._group.keys()
+
+    def _successors(self, member: SettledInode) -> list[InodeNumber]:
+        """Returns the files that have replaced a file here. They join this run, also if they are newer than it."""
+        found: list[InodeNumber] = []
+        for place in () if member.change.is_dir else member.before:
+            if place in member.stay or not self._cache.has_changed(name_key(place)):
+                continue
+            record = self._cache.name(place)
+            if record is not None and not record.is_dir:
+                found.append(record.ino)
+                keys = where_key(record.ino), *map(name_key, self._cache.places(record.ino))
+                self._keys.update(filter(self._cache.has_changed, keys))
+        return found
 
     def _is_own(self, view: View, key: bytes) -> bool:
         """Returns whether this node was the last to change a key in etcd."""
