@@ -73,7 +73,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     command = COMMANDS[config.getoption("--s3-server")]
-    Rgw.start = lambda base: OtherServer(base).run(command)
+    Rgw.start = lambda base: OtherServer(base, None).run(command)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
