@@ -91,7 +91,6 @@ def clean_xml(body: bytes) -> bytes:
 log = logging.getLogger("ckptfs.tier")
 
 RECEIVE_BYTES = 1 << 20
-EAGER_BODY_BYTES = 32 << 10  # fits into a socket's buffer, so an early refusal can still be read
 CLEANED = "CkptfsCleaned"  # set in answers that contained invalid XML characters
 # Loading credentials may run a program or query the instance metadata: do not do it for every failed call.
 RENEW_EVERY_S = 2.0
@@ -320,7 +319,6 @@ class S3Client:
                 text += "; check its syntax, and save it as UTF-8 without a byte order mark"
             raise StoreRefused(text) from error
         client.meta.events.register_first("choose-signer.s3", self._choose_signer)
-        client.meta.events.register_last("before-call.s3", _send_small_body_at_once)
         # botocore calls handlers with a "*" first, so this runs before its own handler "before-parse.s3.*"
         client.meta.events.register("before-parse.*.*", _clean_answer)
         self._created_s = time.monotonic()
@@ -363,13 +361,6 @@ def _session(options: S3Options) -> Any:
         if value:
             session.set_config_variable(name, value)
     return session
-
-
-def _send_small_body_at_once(params: Any, **_: Any) -> None:
-    """Saves the round trip in which the service would allow the client to send the body."""
-    body = params.get("body")
-    if isinstance(body, BodyReader) and len(body) <= EAGER_BODY_BYTES:
-        params["headers"].pop("Expect", None)
 
 
 def _clean_answer(

@@ -243,14 +243,13 @@ def test_errors_and_log_contain_no_secrets(
     assert "secret" not in caplog.text
 
 
-def test_only_large_bodies_wait_for_permission(server: ReplyServer, store: S3Store) -> None:
+def test_small_bodies_wait_for_permission_too(server: ReplyServer, store: S3Store) -> None:
+    """Otherwise MinIO closes the connection after a refusal, and the next request may fail."""
     server.replies = [Reply(headers={"ETag": '"e"'})]
-    for extra_bytes, expect in (0, None), (1, "100-continue"):
-        body = bytes(boto3_client.EAGER_BODY_BYTES + extra_bytes)
-        store.put("file", body, {})
-        headers = server.requests[-1][2]
-        assert headers.get("Expect") == expect
-        assert headers["X-Amz-Content-SHA256"] == hashlib.sha256(body).hexdigest()
+    store.put("file", b"x", {})
+    headers = server.requests[-1][2]
+    assert headers["Expect"] == "100-continue"
+    assert headers["X-Amz-Content-SHA256"] == hashlib.sha256(b"x").hexdigest()
 
 
 def test_option_region_replaces_that_of_the_environment(
