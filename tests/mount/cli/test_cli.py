@@ -69,7 +69,7 @@ def test_commands_do_not_import_libraries_of_daemons(module: str) -> None:
     )
     loaded = set(done.stdout.split())
     assert module in loaded
-    assert not loaded & {"trio", "pyfuse3", "requests", "boto3", "prometheus_client"}
+    assert not loaded & {"trio", "pyfuse3", "requests", "botocore", "prometheus_client"}
     assert loaded & set(MODULES) <= {module, "mount.cli.files", "mount.cli.status"}
 
 
