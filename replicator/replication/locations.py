@@ -24,6 +24,7 @@ from fs.cache.replica_reader import CopyRank
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.storage.base import ObjectChanged, ObjectMissing, StoreError, TransferDamaged
+from fs.threads import run_in_thread
 from fs.types import Attr, InodeNumber
 from replicator.etcd import EtcdError, Txn, below
 from replicator.metadata.cache import RecordCache
@@ -78,6 +79,9 @@ class PeerHealth(Protocol):
 
     def is_late(self, node: str) -> bool:
         """Returns whether a node has stopped answering."""
+
+    def has_file(self, wanted: PeerKey, size: int) -> bool:
+        """Asks a node whether it has a whole file. Blocks. Raises StoreError."""
 
 
 class ReplicaCounts(Protocol):
@@ -212,6 +216,16 @@ class ReplicaLocations:
     def live_copies(self, record: Record) -> list[str]:
         arenas = self.arenas()
         return [arenas[arena] for arena in self.copies(record) if arena in arenas]
+
+    async def confirms(self, arena: int, record: Record) -> bool:
+        """Returns whether a node answers now that it has a version. A dead node keeps its lease for a while."""
+        name = self.arenas().get(arena)
+        if name is not None:
+            key = PeerKey(name, record.ino, record.version)
+            with trio.move_on_after(LOOK_UP_S), contextlib.suppress(StoreError):
+                ask = self._peers.has_file
+                return await run_in_thread(ask, key, record.size, abandon_on_cancel=True)
+        return False
 
     # reading copies
 

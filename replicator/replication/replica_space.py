@@ -6,7 +6,8 @@ Invariants:
 - Files that are written or read here take precedence over replicas. If no uploaded file can be evicted, replicas are
   dropped, the oldest first.
 - The last copy is never dropped, even if several nodes drop theirs at the same time: the transaction that removes this
-  node from the holders requires that another one has a complete copy and is alive. Without etcd nothing is dropped.
+  node from the holders requires that another one has a complete copy and is alive, and that one has just confirmed its
+  copy. Without etcd nothing is dropped.
 - A replica of a safe checkpoint or a target is dropped only for a write or a read that waits, never for a forecast.
 - Replicas that an fsync has waited for are never dropped (*is_promised*).
 """
@@ -27,7 +28,7 @@ from fs.errors import FsError
 from fs.types import BLOCK_BYTES, NO_INODE, InodeNumber
 from replicator.etcd import EtcdError
 from replicator.metadata.cluster_metadata import ClusterMetadata
-from replicator.metadata.records import View, copy_key
+from replicator.metadata.records import Record, View, copy_key
 from replicator.replication.locations import ReplicaLocations
 from replicator.schema import NodeRecord, node_key
 
@@ -173,25 +174,34 @@ class ReplicaSpace:
         self._oldest = deque(sorted(each for each in found if each.size_bytes))
         self._scan_again_s = trio.current_time() + RESCAN_S
 
+    async def _find_other_holder(self, record: Record) -> int | None:
+        """Returns the arena of another holder that confirms its copy; the writer, if that does."""
+        others = (self._locations.copies(record) & {*record.holders}) - {self._me.arena}
+        for arena in sorted(others, key=lambda each: (each != record.writer, each)):
+            if await self._locations.confirms(arena, record):
+                return arena
+        return None
+
     async def _drop(self, ino: int) -> bool:
         """Stops being a holder of a file if another one remains. Returns whether this node did. Raises EtcdError."""
         if self._open_files.is_open(ino) or self._is_promised(ino):
             return False
         number = self._metadata.inodes.ino(ino)
         await self._locations.refresh([number])
+        known = self._metadata.cache.published(number)
+        stays = None if known is None else await self._find_other_holder(known)
+        if known is None or stays is None:
+            return False
         namespace, now_ns = self._metadata.namespace, self._metadata.now_ns()
 
         def decide(view: View) -> bool:
             record = namespace.locate(view, [number]).get(number)
-            if record is None or self._me.arena not in record.holders:
+            name = self._locations.arenas().get(stays)
+            if record is None or record.version != known.version or name is None:
                 return False
-            arenas = self._locations.arenas()
-            others = self._locations.copies(record) & arenas.keys() & {*record.holders}
-            others.discard(self._me.arena)
-            if not others:
+            if not {self._me.arena, stays} <= {*record.holders}:
                 return False
-            stays = record.writer if record.writer in others else min(others)
-            view.present.add(node_key(arenas[stays]))
+            view.present.add(node_key(name))
             if stays != record.writer:
                 view.present.add(copy_key(number, stays))
             namespace.resign(view, record, now_ns)

@@ -6,6 +6,7 @@ import random
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
+from unittest import mock
 
 import pytest
 import trio
@@ -38,6 +39,7 @@ def space_of(node: Node, arenas: dict[int, str]) -> ReplicaSpace:
     counts = SimpleNamespace(replicas_of=lambda ino: 1)
     peers = SimpleNamespace(is_failing=lambda node: False, is_late=lambda node: False)
     locations = ReplicaLocations(node.metadata, SimpleNamespace(arenas=arenas), counts, peers)
+    locations.confirms = mock.AsyncMock(side_effect=lambda arena, record: arena in arenas)
     cache = node.parts.cache.manager
     return ReplicaSpace(node.metadata, locations, cache, share=0.1, is_promised=lambda ino: False)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import threading
 
 import pytest
@@ -42,6 +43,31 @@ def test_local_writes_evict_replicas_of_other_nodes(nodes: NodeMaker) -> None:
     for name in ours:
         (two.path / name).unlink()
     wait_until(lambda: not cluster_of(one)["under_replicated_files"], 60, "replicas on b")
+
+
+@pytest.mark.parametrize("is_silent", [False, True], ids=["dead", "silent"])
+def test_replicas_stay_while_their_dead_writer_still_has_its_lease(
+    nodes: NodeMaker, is_silent
+) -> None:
+    nodes.settings = "lease_s = 120.0\nfull_wait_s = 3.0\n"
+    one, two = nodes.add("a", size="100MiB"), nodes.add("b", size="100MiB")
+    wait_until(lambda: len(members_of(one)) == 2, 30, "both nodes")
+    data = {f"f{number}": os.urandom(30 * MIB) for number in range(2)}
+    for name, content in data.items():
+        (one.path / name).write_bytes(content)
+    wait_replicated(one.path, mount=one)
+    if is_silent:
+        for pid in (one.supervisor_pid, one.worker_pid):
+            os.kill(pid, signal.SIGSTOP)
+    else:
+        one.kill_supervisor()
+    with pytest.raises(OSError, match="No space"), open(two.path / "own", "wb", 0) as file:
+        for _ in range(70):
+            file.write(bytes(MIB))
+    (two.path / "own").unlink()
+    one.abort()
+    for name, content in data.items():
+        assert (two.path / name).read_bytes() == content
 
 
 def test_another_node_takes_the_replica_if_the_first_is_full(nodes: NodeMaker) -> None:
