@@ -161,6 +161,11 @@ class Vfs:
     def getattr(self, ino: int) -> Attr:
         """Returns the current attributes, also while the file is being written."""
         attr = self.index.attr(ino)
+        if attr is None or not attr.nlink:
+            # a process may be in a directory that another node has moved
+            moved = self.index.current_attr(ino)
+            if moved is not None and stat.S_ISDIR(moved.mode):
+                return moved._replace(ino=ino)
         if attr is None:
             raise FsError(errno.ESTALE)  # the kernel then looks up the path again
         return self._current(attr)
@@ -317,7 +322,7 @@ class Vfs:
     # names
 
     def _new_attr(self, parent: int, mode: int, op: Op, rdev: int = 0, size: int = 0) -> Attr:
-        directory = self.index.attr(parent)
+        directory = self.index.current_attr(parent)
         if directory is None or directory.nlink == 0:
             raise not_found("the directory has been removed")
         gid = op.gid

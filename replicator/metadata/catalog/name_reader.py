@@ -289,7 +289,9 @@ class NameReader:
         ino = self._inodes.ino(node)
         if self._access.is_offline or self._is_recent(self._read_s, ino):
             return
-        if self._index.attr(node) is None or self._inodes.is_unpublished(node):
+        # a directory is remembered after it has lost its name here: it may have been moved
+        is_known = self._index.attr(node) is not None or self._cache.remembered(ino) is not None
+        if not is_known or self._inodes.is_unpublished(node):
             return
         with self._access.noticing_outage():
             await self.read_inode(ino)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import random
+import shutil
 import stat
 import threading
 from collections.abc import Iterator
@@ -199,6 +200,30 @@ def test_directory_moved_by_another_node_can_be_moved_again(nodes: NodeMaker) ->
     (two.path / "moved").rename(two.path / "x/again")
     assert (one.path / "x/again/deep").is_dir()
     assert sorted(os.listdir(two.path)) == ["x"]
+
+
+def test_process_works_on_in_a_directory_that_another_node_has_moved(nodes: NodeMaker) -> None:
+    nodes.settings += "directory_cache_s = 0.0\n"
+    one, two = nodes.add("a"), nodes.add("b")
+    for case in ("unnoticed", "missed", "forgotten"):
+        (two.path / case).mkdir()
+        (two.path / case / "before").write_text(case)
+        fd = os.open(two.path / case, os.O_PATH)  # like a working directory
+        try:
+            (one.path / case).rename(one.path / f"{case}-moved")
+            if case != "unnoticed":
+                assert not (two.path / case).exists()
+            if case == "forgotten":  # a new worker deletes the rows of inodes without names
+                two.wait_new_worker(two.kill_worker())
+            os.mkdir("step", dir_fd=fd)
+            os.close(os.open("after", os.O_WRONLY | os.O_CREAT, dir_fd=fd))
+            assert os.stat("before", dir_fd=fd).st_size == len(case)
+            assert sorted(os.listdir(one.path / f"{case}-moved")) == ["after", "before", "step"]
+            shutil.rmtree(one.path / f"{case}-moved")
+            with pytest.raises(FileNotFoundError):
+                os.mkdir("late", dir_fd=fd)
+        finally:
+            os.close(fd)
 
 
 def test_files_are_checked_at_each_open_after_a_listing(nodes: NodeMaker) -> None:
