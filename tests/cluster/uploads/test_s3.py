@@ -9,6 +9,7 @@ import threading
 import pytest
 
 from tests.cluster.conftest import SHORT_LEASE, NodeMaker
+from tests.cluster.recovery.jobs import wait
 from tests.cluster.replication.test_copies import kill_node, members_of, state, wait_replicated
 from tests.cluster.uploads.test_durable import durable_of, leader_of, wait_durable
 from tests.fs.upload.test_killed import S3
@@ -141,3 +142,34 @@ def test_cluster_goes_on_after_refused_requests(nodes, bucket, rgw, proxy) -> No
     assert bucket._bucket.get("run/step_3/model") == data
     assert bucket._bucket.get("busy") == b"updated by its owner"
     assert "ALARM: run/step_1/refused" in other.cli("status", str(other.path), check=False).stdout
+
+
+def test_small_target_that_was_replaced_does_not_block_uploads(nodes, bucket, rgw, proxy) -> None:
+    """With this name and size, the file might be a tracker."""
+    nodes.settings = nodes.settings.replace(rgw.endpoint_url, proxy.url)
+    publisher, writer = map(nodes.add, "ab")
+    key = "run/last.pt"
+    path = writer.path / key
+    path.parent.mkdir()
+
+    def save(data: bytes) -> None:
+        path.with_suffix(".tmp").write_bytes(data)
+        path.with_suffix(".tmp").rename(path)
+        wait(writer, "replicated")
+
+    tried = threading.Event()
+
+    def is_the_file(request) -> bool:
+        if found := request.key.endswith(key):
+            tried.set()
+        return found
+
+    writes = "put_object", "copy_object"  # a copy, if the temporary name was uploaded
+    with proxy.inject(s3_faults.slow_down(), operation=writes, when=is_the_file, times=None):
+        save(b"\0first")
+        assert tried.wait(60)
+        wait(writer, "replicated")  # the keeper has its target
+        save(b"\0second")
+        publisher.kill_worker()  # ends the round that has pinned the first save
+    wait(writer)
+    assert bucket.objects()[key] == b"\0second"
