@@ -6,6 +6,7 @@ import contextlib
 import json
 import shutil
 from collections.abc import Iterator
+from itertools import compress
 from typing import Any
 
 import click
@@ -76,7 +77,10 @@ def _print_status(reports: list[dict[str, Any]]) -> None:
         counts = [str(report.get(name, "")) for name in ("files", "worker_restarts")]
         rows.append(words + sizes + counts)
     columns = ("name", "mountpoint", "state", "lane", "used", "size", "files", "restarts")
-    table = table_lines(columns, rows)
+    shown = [any(values) for values in zip(*rows, strict=True)]
+    table = table_lines(
+        tuple(compress(columns, shown)), [list(compress(row, shown)) for row in rows]
+    )
     if max(map(len, table)) <= terminal_columns():
         for line in table:
             say(line)
@@ -101,6 +105,8 @@ def report_of(run: run_dir.RunDir, request: TopRequest | None = None) -> dict[st
         "mountpoint": run.mountpoint(),
         "state": run.state(),
     }
+    if isinstance(run, run_dir.PodVolume):
+        return report | {"in_pod": True}  # the other facts concern the files of all pods
     supervisor = run.supervisor()
     if supervisor is None:
         if run.arena.is_dir():
@@ -126,7 +132,14 @@ def agent_report(run: run_dir.RunDir) -> dict[str, Any] | None:
 
 def report_lines(report: dict[str, Any]) -> Lines:
     """Describes how safe the files of a mount are, and its problems."""
-    if report["state"] == "dead":
+    if report.get("in_pod"):
+        if report["state"] == "dead":
+            yield "this volume has lost its mount; replace the pod to get the files back", "red"
+        yield (
+            "`ckptfs ls` shows how safe your checkpoints are; the full status is in the node's ckptfs pod",
+            "",
+        )
+    elif report["state"] == "dead":
         yield "its supervisor has died; run `ckptfs mount` again to get the files back", "red"
     if "error" in report:
         yield report["error"], "red"

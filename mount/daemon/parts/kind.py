@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
@@ -13,6 +14,8 @@ from fs.posix.xattrs import FileStates
 from mount.control.handlers.keeper import KeeperCommands
 from mount.control.interfaces import CommandHandlers
 from mount.daemon.parts.core import Core
+
+log = logging.getLogger("ckptfs.keeper")
 
 PROGRESS_S = 2.0
 
@@ -68,6 +71,12 @@ async def until_recovered(keeping: KeeperCommands, on_progress: Callable[[], Non
     """Delays a new mount while a recovery is pending, so that a job that starts next finds a whole checkpoint."""
 
     async def report_progress() -> None:
+        on_progress()
+        await trio.sleep(PROGRESS_S)
+        log.info(
+            "the mount waits for the recovery of checkpoints, so that jobs find whole ones; "
+            "after the loss of a node this takes up to three times lease_s (docs/recovery.md)"
+        )
         while True:
             on_progress()
             await trio.sleep(PROGRESS_S)

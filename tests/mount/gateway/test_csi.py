@@ -337,6 +337,8 @@ def test_commands_in_a_pod_see_only_its_volumes(node: Node) -> None:
     rows = json.loads(output("ls", "--json", volume))["entries"]
     assert len(rows) == 4
     assert json.loads(output("status", "--json", volume))["state"] == "mounted"
+    shown = " ".join(output("status", volume).split())
+    assert "the node's ckptfs pod" in shown and "restarts" not in shown
     assert "only ls, latest and wait" in node.in_pod(commands, *CKPTFS, "evict", volume).stderr
 
     def error_of(path: bytes, uid: int = 0) -> str:
