@@ -35,14 +35,16 @@ log = logging.getLogger("ckptfs.waiting")
 COPY_PIECE_BYTES = 64 << 20  # the kernel asks for the rest
 MAX_BLOCKED_BYTES = 256 << 20  # blocked writes are kept in memory
 RETRY_S = 0.05  # the arena was full although there should have been space
+INTERRUPTED_S = 5.0  # an unknown writer waits this long after a signal
 _FROM_PAGE_CACHE = 1  # flag of a WRITE request
 _BODY = protocol.REQUEST_HEADER_BYTES
 
 
 class BlockedRequest(NamedTuple):
-    """A request that waits in its own task. *pid*: the calling thread."""
+    """A request that waits in its own task. *pid*: the calling thread; 0 in another PID namespace."""
 
     pid: int
+    opcode: int
     scope: trio.CancelScope
 
 
@@ -96,6 +98,16 @@ class DataRequests:
         except OSError as error:
             self._fail(unique, error)
         return True
+
+    def interrupt(self, request: memoryview) -> None:
+        """Handles INTERRUPT: a caller has received a signal, but the kernel does not say which.
+
+        For a known thread, /proc shows whether that is SIGKILL. An unknown one that waits for space soon gets EINTR,
+        because it could not be killed otherwise.
+        """
+        blocked = self.blocked.get(struct.unpack_from("<Q", request, _BODY)[0])
+        if blocked is not None and not blocked.pid and blocked.opcode == protocol.WRITE:
+            blocked.scope.deadline = trio.current_time() + INTERRUPTED_S
 
     def _serve_remote(self, opcode: int, unique: int, request: memoryview) -> bool:
         """Serves a handle that was opened for reading while the contents were not in the arena."""
@@ -288,7 +300,8 @@ class DataRequests:
         *arguments: Any,
     ) -> None:
         """Runs *action*, which answers a request, in its own task. An exception from it is answered as an error."""
-        self.blocked[unique] = BlockedRequest(protocol.pid_of(request), trio.CancelScope())
+        opcode = protocol.REQUEST_HEADER.unpack_from(request)[1]
+        self.blocked[unique] = BlockedRequest(protocol.pid_of(request), opcode, trio.CancelScope())
         self._nursery.start_soon(self._run_blocked, action, unique, bytes(request), *arguments)
 
     async def _run_blocked(

@@ -284,6 +284,8 @@ class Session:
         request = self._table.request[:size]
         _, opcode, unique, _ = protocol.REQUEST_HEADER.unpack_from(request)
         if opcode in protocol.IGNORED:
+            if opcode == protocol.INTERRUPT:
+                self._data.interrupt(request)
             self._table.mark_answered(unique)
             return False
         if self._is_poisonous(unique):
