@@ -163,7 +163,8 @@ class ClusterUploadCommands(ClusterCommands):
             else:
                 uploads = answer.status
         self._problem = problem
-        return self.status() | uploads
+        is_known = not problem and not self._cluster.metadata.catalog.is_offline
+        return self.status() | uploads | {"is_known": is_known}
 
     def _why_unanswered(self) -> str:
         if not self._leader.node:

@@ -618,6 +618,8 @@ def test_uploads_continue_after_an_etcd_outage(nodes_own_etcd: NodeMaker, store:
     (one.path / "before").write_bytes(b"written meanwhile")
     time.sleep(3)
     assert objects(store) == {"before": b"before"}
+    for mount in (one, two):
+        assert "file is uploaded" not in mount.cli("status", str(mount.path), check=False).stdout
     etcd.again()
     wanted = {
         f"of-{mount.name}": (mount.path / f"of-{mount.name}").read_bytes() for mount in (one, two)
