@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     class InodeNumber:
         """Identifies an inode on all nodes. A plain `int` is a node id, which is valid on one node.
 
-        It is an int at run time. For mypy it is none, so that neither can stand in for the other.
+        It is an int at run time. For mypy it is a separate type, so that neither can stand in for the other.
         fs.metadata.node_ids translates. Call this class only for a number that was stored or received, or for the
         node id of a new inode, which becomes its number.
         """

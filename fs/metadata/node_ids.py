@@ -32,9 +32,8 @@ class NodeIds:
         self._node_of: dict[InodeNumber, int] = {
             ino: node for node, ino, is_current in rows if is_current
         }
-        self._older: dict[
-            InodeNumber, set[int]
-        ] = {}  # older versions of files that may still be open
+        # older versions of files that may still be open
+        self._older: dict[InodeNumber, set[int]] = {}
         for node, ino, is_current in rows:
             if not is_current:
                 self._older.setdefault(ino, set()).add(node)

@@ -174,7 +174,7 @@ def _durable_lines(durable: dict[str, Any]) -> Lines:
         skipped = skipped_text(durable["skipped_files"], durable["skipped_bytes"])
     summary = f"every {'other ' if skipped else ''}closed file is uploaded"
     if not durable.get("is_known", True):
-        summary = "it is unknown now whether all files are uploaded"
+        summary = "cannot tell now whether all files are uploaded"
     if durable.get("read_only"):
         summary = "read-only, this mount uploads nothing"
     if durable["pending_objects"]:

@@ -91,9 +91,7 @@ class ReplicaCopier:
         self._peers = peers
         self._space = space
         self._logs = logs
-        self._notes: dict[
-            InodeNumber, tuple[Record, int]
-        ] = {}  # by inode number, with the revision
+        self._notes: dict[InodeNumber, tuple[Record, int]] = {}  # with the revision
         self._done: dict[InodeNumber, int] = {}  # completed notes: inode numbers and revisions
         self._publish_now = trio.Event()
         self._queue = CopyQueue()

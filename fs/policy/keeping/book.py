@@ -74,9 +74,8 @@ class KeptSeries:
     trackers: dict[str, SavedFile] = field(default_factory=dict)
     verdicts: dict[VersionId, str] = field(default_factory=dict)
     kept: set[VersionId] = field(default_factory=set)
-    spared: set[InodeNumber] = field(
-        default_factory=set
-    )  # inodes whose objects wait for their deletion
+    # inodes whose objects wait for their deletion
+    spared: set[InodeNumber] = field(default_factory=set)
     is_loaded: bool = False  # its manifest is known
     is_released: bool = False
     is_recording: bool = False  # its manifest is out of date

@@ -61,9 +61,8 @@ class NameReader:
         self._read_s: dict[InodeNumber, float] = {}  # inodes: when their attributes were read
         self._listed_s: dict[InodeNumber, float] = {}  # directories: when all their names were read
         self.in_use_s: dict[InodeNumber, float] = {}  # directories: when they were used last
-        self._moved: set[InodeNumber] = (
-            set()
-        )  # directories that a path reached, but that others have moved
+        # directories that a path reached, but that others have moved
+        self._moved: set[InodeNumber] = set()
 
     def expire(self) -> None:
         """Treats all earlier answers as outdated."""

@@ -143,9 +143,8 @@ class Settler:
         self._inodes = inodes
         self._namespace = namespace
         self._transactions = transactions
-        self._merged: dict[
-            InodeNumber, InodeNumber
-        ] = {}  # directories of this node, and those that replace them
+        # directories of this node, and those that replace them
+        self._merged: dict[InodeNumber, InodeNumber] = {}
         self._waiting: set[InodeNumber] = set()
         self._keys: set[bytes] = set()  # that this run settles
         self._is_last_try = False

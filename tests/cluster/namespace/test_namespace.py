@@ -202,7 +202,7 @@ def test_directory_moved_by_another_node_can_be_moved_again(nodes: NodeMaker) ->
     assert sorted(os.listdir(two.path)) == ["x"]
 
 
-def test_process_works_on_in_a_directory_that_another_node_has_moved(nodes: NodeMaker) -> None:
+def test_working_directory_survives_a_move_by_another_node(nodes: NodeMaker) -> None:
     nodes.settings += "directory_cache_s = 0.0\n"
     one, two = nodes.add("a"), nodes.add("b")
     for case in ("unnoticed", "missed", "forgotten"):

@@ -46,9 +46,7 @@ def test_local_writes_evict_replicas_of_other_nodes(nodes: NodeMaker) -> None:
 
 
 @pytest.mark.parametrize("is_silent", [False, True], ids=["dead", "silent"])
-def test_replicas_stay_while_their_dead_writer_still_has_its_lease(
-    nodes: NodeMaker, is_silent
-) -> None:
+def test_replicas_stay_while_a_dead_writer_has_its_lease(nodes: NodeMaker, is_silent) -> None:
     nodes.settings = "lease_s = 120.0\nfull_wait_s = 3.0\n"
     one, two = nodes.add("a", size="100MiB"), nodes.add("b", size="100MiB")
     wait_until(lambda: len(members_of(one)) == 2, 30, "both nodes")

@@ -65,7 +65,7 @@ def test_a_file_inherits_the_present_override(index):
     assert Overrides(index).of(FILE) == "always"
 
 
-def test_a_cycle_of_half_known_moves_ends_the_search_for_an_override(index):
+def test_search_for_an_override_ends_in_a_cycle(index):
     with index.transaction():
         index.set_xattr(ROOT_INO, PERSIST, b"never")
         move(index, RUN, STEP, b"inner", 22)

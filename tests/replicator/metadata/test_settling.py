@@ -119,7 +119,7 @@ async def test_outage_ends_although_a_job_never_pauses(cluster, one, two):
 
 
 @with_nodes
-async def test_replaced_name_is_never_missing_while_changes_are_settled(cluster, one, two):
+async def test_replaced_name_is_never_missing_during_settling(cluster, one, two):
     """Also if the job replaces it again after the node has begun to settle."""
     execute, seen = one.line.txn, []
 
