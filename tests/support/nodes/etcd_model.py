@@ -15,20 +15,22 @@ import trio
 from replicator.etcd import Compacted, Kv, Txn, TxnResult, Unavailable
 from replicator.schema import NodeRecord
 
+WATCHED = b"a", b"{"  # all keys that do not begin with "_"
 MAX_OPERATIONS = 128
 MAX_REQUEST_BYTES = 3 << 19  # 1.5 MiB
 
 
 class EtcdModel:
-    """Executes transactions like etcd and keeps their history."""
+    """Executes transactions like etcd and keeps their history. *on_changes* gets those of each revision."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_changes: Callable[[list[Kv]], None] = lambda changes: None) -> None:
+        self._on_changes = on_changes
+        self._leased: dict[bytes, int] = {}
         self.keys: dict[bytes, tuple[bytes, int, int]] = {}  # value, create revision, mod revision
         self.revision = 1
         self.history: list[list[Kv]] = [[], []]  # by revision
         self.compacted = 0
         self.moved = trio.Event()
-        self._watched = b"a", b"{"  # all keys that do not begin with "_"
 
     def execute(self, txn: Txn) -> int | None:
         """Executes a transaction; returns its revision, or None if a condition failed."""
@@ -37,7 +39,17 @@ class EtcdModel:
 
     def txn(self, txn: Txn) -> TxnResult:
         """Executes the success or the failure branch of a transaction."""
-        request = txn.as_request()
+        return self.apply(txn.as_request())
+
+    def revoke(self, lease: int) -> None:
+        """Deletes the keys of a lease."""
+        txn = Txn()
+        for key in [key for key, of in self._leased.items() if of == lease]:
+            txn.delete(key)
+        self.txn(txn)
+
+    def apply(self, request: dict[str, Any]) -> TxnResult:
+        """Executes the request of a transaction."""
         assert max(map(len, request.values())) <= MAX_OPERATIONS
         sent = sum(len(str(operation)) for operation in request["success"]) * 3 // 4
         assert sent <= MAX_REQUEST_BYTES, "etcd takes no more than 1.5 MiB"
@@ -53,10 +65,11 @@ class EtcdModel:
                 key, value = put["key"], put["value"]
                 created = self.keys[key][1] if key in self.keys else before + 1
                 self.keys[key] = value, created, before + 1
+                self._leased[key] = int(put.get("lease", 0))
                 events.append(Kv(key, value, before + 1))
             elif "request_delete_range" in operation:
                 for key in list(self._range(operation["request_delete_range"])):
-                    del self.keys[key]
+                    del self.keys[key], self._leased[key]
                     events.append(Kv(key, None, before + 1))
             else:
                 ranged = operation["request_range"]
@@ -68,8 +81,8 @@ class EtcdModel:
                 found.append(kvs[:limit])
         if events:
             self.revision += 1
-            start, end = self._watched
-            self.history.append([kv for kv in events if start <= kv.key < end])
+            self.history.append(events)
+            self._on_changes(events)
             self.moved.set()
             self.moved = trio.Event()
         return TxnResult(succeeded, self.revision, found, tuple(counts))
@@ -80,7 +93,7 @@ class EtcdModel:
             yield from [start] if start in self.keys else []
             return
         end = request["range_end"]
-        yield from (key for key in sorted(self.keys) if start <= key < end)
+        yield from sorted(key for key in self.keys if start <= key < end)
 
     def _holds(self, compare: dict[str, Any]) -> bool:
         if "range_end" in compare:
@@ -95,15 +108,12 @@ class EtcdModel:
 
     def all(self) -> list[Kv]:
         """Returns all keys that every node watches."""
-        return self.between(*self._watched)
+        return self.between(*WATCHED)
 
     def between(self, start: bytes, end: bytes) -> list[Kv]:
         """Returns the keys of a range."""
-        return [
-            Kv(key, value, modified)
-            for key, (value, _, modified) in sorted(self.keys.items())
-            if start <= key < end
-        ]
+        keys = self._range({"key": start, "range_end": end})
+        return [Kv(key, self.keys[key][0], self.keys[key][2]) for key in keys]
 
 
 def assert_written_once(operations: list[dict[str, Any]]) -> None:
@@ -218,7 +228,10 @@ class ModelClient:
                 raise Unavailable("the watch is cut off")
             upto = min(self._model.revision, from_revision + self._chance.choice((0, 1, 5, 50)))
             events = [
-                kv for changes in self._model.history[from_revision : upto + 1] for kv in changes
+                kv
+                for changes in self._model.history[from_revision : upto + 1]
+                for kv in changes
+                if WATCHED[0] <= kv.key < WATCHED[1]
             ]
             from_revision = upto + 1
             if events:

@@ -1,14 +1,14 @@
-"""A sample of the simulation. To see a case: python -m tests.fs.checkpoints.keeping.simulation --trace CASE"""
+"""A sample of the simulation. To see a case: python -m tests.cluster.simulation --trace CASE"""
 
 import itertools
 
 import pytest
 
-from tests.fs.checkpoints.keeping.simulation.faults import FAULTS
-from tests.fs.checkpoints.keeping.simulation.jobs import LAYOUTS
-from tests.fs.checkpoints.keeping.simulation.limits import LIMITS, limit_of
-from tests.fs.checkpoints.keeping.simulation.matrix import all_cases, parse_case
-from tests.fs.checkpoints.keeping.simulation.trial import (
+from tests.cluster.simulation.faults import FAULTS
+from tests.cluster.simulation.jobs import LAYOUTS
+from tests.cluster.simulation.limits import LIMITS, limit_of
+from tests.cluster.simulation.matrix import all_cases, parse_case
+from tests.cluster.simulation.trial import (
     FAILED,
     LEAK,
     MIXTURE,

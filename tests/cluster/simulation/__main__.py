@@ -1,14 +1,14 @@
-"""Runs the matrix of layouts, speeds, paces and faults: python -m tests.fs.checkpoints.keeping.simulation"""
+"""Runs the matrix of layouts, speeds, paces and faults: python -m tests.cluster.simulation"""
 
 import argparse
 import re
 import sys
 from collections import Counter
 
-from tests.fs.checkpoints.keeping.simulation.jobs import LAYOUTS
-from tests.fs.checkpoints.keeping.simulation.limits import limit_of
-from tests.fs.checkpoints.keeping.simulation.matrix import all_cases, parse_case
-from tests.fs.checkpoints.keeping.simulation.trial import OUTCOMES, SPEEDS, run_trial
+from tests.cluster.simulation.jobs import LAYOUTS
+from tests.cluster.simulation.limits import limit_of
+from tests.cluster.simulation.matrix import all_cases, parse_case
+from tests.cluster.simulation.trial import OUTCOMES, SPEEDS, run_trial
 
 
 def main():

@@ -2,7 +2,7 @@
 
 import trio
 
-from tests.fs.checkpoints.keeping.simulation.nodes import LEASE_S
+from tests.support.virtual.cluster import LEASE_S
 
 FAULTS = {}
 NEED_A_STORE = "all nodes", "all nodes and etcd"
@@ -33,8 +33,7 @@ async def writer(trial):
 @fault
 async def elected_writer(trial):
     await _until_warm(trial)
-    trial.lose([trial.any_writer()])
-    trial.elect()
+    trial.lose([trial.bystander])
     await trial.resume()
 
 
@@ -43,8 +42,7 @@ async def elected(trial):
     """The job goes on without the keeper's node, which also held replicas."""
     await _until_warm(trial)
     trial.lose([trial.bystander])
-    trial.elect()
-    await trio.sleep(2 * LEASE_S)
+    await trial.sleep(2 * LEASE_S)
     await trial.job.until_saved(trial.lag)
     await _lose_writer(trial)
 
@@ -52,20 +50,17 @@ async def elected(trial):
 @fault
 async def all_nodes(trial):
     await _until_warm(trial)
-    trial.lose(list(trial.cluster.nodes))
-    trial.elect()
-    trial.cluster.join()
+    trial.lose(trial.cluster.reachable())
+    await trial.cluster.add()
     await trial.resume()
 
 
 @fault
 async def all_nodes_and_etcd(trial):
     await _until_warm(trial)
-    trial.lose(list(trial.cluster.nodes))
-    trial.elect(after_s=LEASE_S + 1)
-    trial.cluster.lose_etcd()
-    trial.bucket.mount_again()
-    trial.cluster.join()
+    trial.lose(trial.cluster.reachable())
+    trial.cluster.etcd.lose_data()
+    await trial.cluster.add()
     await trial.resume()
 
 
@@ -75,8 +70,10 @@ async def keeper_in_recovery(trial):
     trial.lose([trial.any_writer()])
     with trio.move_on_after(2 * LEASE_S):
         await trial.restoring.next.wait()
-        await trio.sleep(trial.rng.uniform(0, 0.03))
-    trial.elect()
+        await trial.sleep(trial.rng.uniform(0, 0.1))
+    trial.bystander.kill()
+    await trial.bystander.worker.ended.wait()
+    await trial.bystander.mount()
     await trial.resume()
 
 
@@ -90,14 +87,13 @@ async def two_writers(trial):
 
 @fault
 async def partition(trial):
-    """A writer is unreachable for less than its lease. The job waits for it."""
+    """A writer is unreachable for less than its lease."""
     await _until_warm(trial)
-    arena = trial.any_writer()
-    trial.cluster.disconnect(arena)
-    trial.job.stalled_s = trial.rng.uniform(0, LEASE_S)
-    await trio.sleep(trial.job.stalled_s)
-    trial.cluster.reconnect(arena)
-    await trio.sleep(LEASE_S)
+    node = trial.any_writer()
+    node.freeze()
+    await trial.sleep(trial.rng.uniform(0, LEASE_S / 2))
+    node.heal()
+    await trial.sleep(LEASE_S)
     await _lose_writer(trial)
 
 
@@ -105,13 +101,23 @@ async def partition(trial):
 async def returning_node(trial):
     """A partition outlasts the lease and the job. The node returns with its memory, before or after the restart."""
     await _until_warm(trial)
-    arena = trial.any_writer()
-    trial.lose([arena])
-    trial.world.clock.after(trial.rng.uniform(1.5, 4) * LEASE_S, trial.cluster.reconnect, arena)
+    node = trial.any_writer()
+    trial.lose([node], keeps_memory=True)
+
+    async def heal():
+        await trial.sleep(trial.rng.uniform(1.5, 4) * LEASE_S)
+        node.heal()
+
+    trial.cluster.nursery.start_soon(heal)
     await trial.resume()
-    await trio.sleep(LEASE_S)
+    await trial.sleep(LEASE_S)
     await trial.job.until_saved(trial.lag - 2)
     await _lose_writer(trial)
+
+
+def _give_up_retired(trial):
+    for node in trial.cluster.reachable():
+        node.parts.core.open_files.pins.give_up()
 
 
 @fault
@@ -120,7 +126,7 @@ async def full_memory(trial):
     await trial.warm_up()
     for _ in range(2):
         await trial.job.until_inside_save()
-        trial.cluster.give_up_retired()
+        _give_up_retired(trial)
     await trial.job.until_saved(trial.lag)
     await _lose_writer(trial)
 
@@ -129,8 +135,8 @@ async def full_memory(trial):
 async def loss_with_full_memory(trial):
     """Only the store can have a safe checkpoint."""
     await _until_warm(trial)
-    trial.cluster.give_up_retired()
-    trial.is_protected = bool(trial.bucket.objects)
+    _give_up_retired(trial)
+    trial.is_protected = trial.checks_bucket
     trial.lose([trial.any_writer()])
     await trial.resume()
 
@@ -149,7 +155,7 @@ async def job_crash(trial):
     await trial.warm_up()
     await trial.job.until_inside_save()
     trial.job.kill()
-    await trio.sleep(trial.rng.choice([5, 100]))
+    await trial.sleep(trial.rng.choice([5, 100]))
     trial.restart(trial.job)
     await trial.job.until_saved(trial.rng.randrange(3))
     await _lose_writer(trial)
@@ -158,7 +164,7 @@ async def job_crash(trial):
 async def _stop(trial):
     await trial.warm_up()
     trial.job.kill()
-    await trio.sleep(trial.rng.choice([5, 100]))
+    await trial.sleep(trial.rng.choice([5, 100]))
 
 
 @fault
@@ -168,14 +174,14 @@ async def user_deletes(trial):
     await _stop(trial)
     trial.end_protection()
     newest = max(job.finished.values())
-    for step in sorted(job.steps_in(trial.world.files)):
+    for step in sorted(job.steps_in(trial.view())):
         for entry in job.entries(step) if step >= newest else ():
-            trial.world.remove(entry)
+            await trial.bystander.remove(entry)
     job.finished = job.whole_saves(trial.view())
-    trial.world.remove(job.root + "latest")
+    await trial.bystander.remove(job.root + "latest")
     if job.finished and job.layout.resume == "pointer":
-        job.point_to(max(job.finished.values()))
-    await trio.sleep(trial.rng.choice([5, 100, 700]))
+        await job.point_to(max(job.finished.values()))
+    await trial.sleep(trial.rng.choice([5, 100, 700]))
     trial.restart(job)
     await writer(trial)
 
@@ -185,9 +191,9 @@ async def user_prunes(trial):
     """All checkpoints but the newest lose a file, while the job runs."""
     job = trial.job
     await _until_warm(trial)
-    for step in sorted(job.steps_in(trial.world.files)):
+    for step in sorted(job.steps_in(trial.view())):
         if step < max(job.finished.values()):
-            trial.world.remove(job.files(step)[0])
+            await trial.bystander.remove(job.files(step)[0])
     await _lose_writer(trial)
 
 
@@ -197,7 +203,7 @@ async def user_moves(trial):
     job = trial.job
     await _stop(trial)
     trial.end_protection()
-    trial.world.rename(job.root, job.root[:-1] + "-moved/")
+    await trial.bystander.rename(job.root, job.root[:-1] + "-moved/")
     job.root = job.root[:-1] + "-moved/"
     trial.restart(job)
     await writer(trial)

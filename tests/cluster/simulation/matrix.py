@@ -3,9 +3,9 @@
 import itertools
 import random
 
-from tests.fs.checkpoints.keeping.simulation.faults import FAULTS, NEED_A_STORE
-from tests.fs.checkpoints.keeping.simulation.jobs import LAYOUTS, PACES
-from tests.fs.checkpoints.keeping.simulation.trial import SPEEDS, Case
+from tests.cluster.simulation.faults import FAULTS, NEED_A_STORE
+from tests.cluster.simulation.jobs import LAYOUTS, PACES
+from tests.cluster.simulation.trial import SPEEDS, Case
 
 
 def all_cases(seeds):

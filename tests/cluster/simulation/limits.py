@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
-from tests.fs.checkpoints.keeping.simulation.jobs import LAYOUTS
-from tests.fs.checkpoints.keeping.simulation.trial import (
+from tests.cluster.simulation.jobs import LAYOUTS
+from tests.cluster.simulation.trial import (
     BUCKET,
     FAILED,
     LEAK,

@@ -1,0 +1,1 @@
+"""Jobs and faults on a virtual cluster (tests.support.virtual)."""

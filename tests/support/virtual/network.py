@@ -1,0 +1,396 @@
+"""The links of virtual nodes: to etcd, to each other, and to the object store.
+
+Only the sockets are replaced. Clients and servers, with their retries and time limits, are those of ckptfs.
+"""
+
+from __future__ import annotations
+
+import base64
+import math
+import os
+import random
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
+import trio
+
+from fs.storage.base import ObjectStore, StoreError
+from replicator import etcd
+from replicator.etcd import Kv
+from replicator.transport import messages
+from replicator.transport.peer_client import CONNECT_S, TCP_CONNECT_S
+from tests.support.nodes.etcd_model import EtcdModel
+from tests.support.virtual.clock import VirtualClock
+from tests.support.virtual.processes import Worker, block_on, current
+
+ETCD, PEERS, STORE = LINKS = "etcd", "peers", "store"
+STORE_TIMEOUT_S = 5.0
+UNMETERED_BYTES = 96 << 10  # smaller transfers pass larger ones
+ADDRESS = "10.0.0.1"
+
+
+@dataclass(eq=False)
+class Host:
+    """A machine. *cut*: the links on which its packets vanish."""
+
+    name: str
+    network: Network
+    cut: set[str] = field(default_factory=set)
+
+
+class Network:
+    """Connects hosts. *bytes_per_s*: of all transfers between nodes together, and of those with the store."""
+
+    def __init__(self, clock: VirtualClock, rng: random.Random, bytes_per_s: float) -> None:
+        self.clock = clock
+        self.bytes_per_s = bytes_per_s
+        self.listeners: dict[tuple[str, int], Listener] = {}
+        self.etcd = EtcdServer(clock)
+        self._rng = rng
+        self._in_use = {PEERS: trio.Lock(), STORE: trio.Lock()}
+
+    async def travel(self) -> None:
+        await self.clock.sleep(self._rng.uniform(0.0005, 0.005))
+
+    async def transfer(self, link: str, size_bytes: int) -> None:
+        """Waits until some bytes have arrived, after those that were sent before."""
+        if size_bytes > UNMETERED_BYTES:
+            async with self._in_use[link]:
+                await self.clock.sleep(size_bytes / self.bytes_per_s)
+        await self.travel()
+        self.clock.touch()
+
+
+def _is_cut(worker: Worker, link: str) -> bool:
+    return link in worker.host.cut or not worker.is_alive
+
+
+# etcd
+
+
+class _Watch:
+    def __init__(self, start: bytes, end: bytes) -> None:
+        self.start, self.end = start, end
+        self.changes: list[Kv] = []
+        self.moved = trio.Event()
+
+    def add(self, changes: list[Kv]) -> None:
+        self.changes += [kv for kv in changes if self.start <= kv.key < self.end]
+        if self.changes:
+            self.moved.set()
+
+
+class EtcdServer:
+    """Adds leases, watches and the JSON gateway to EtcdModel. `run` must be running."""
+
+    def __init__(self, clock: VirtualClock) -> None:
+        self.is_up = True
+        self.watches: list[_Watch] = []
+        self._clock = clock
+        self._lease_ids = iter(range(1, 1 << 60))
+        self._granted = trio.Event()
+        self.lose_data()
+
+    def lose_data(self) -> None:
+        self.model = EtcdModel(self._on_changes)
+        self._leases: dict[int, tuple[int, float]] = {}  # the length, and the time of the renewal
+
+    def _on_changes(self, changes: list[Kv]) -> None:
+        if any(not kv.key.startswith(b"_") for kv in changes):
+            self._clock.touch()
+        for watch in self.watches:
+            watch.add(changes)
+
+    async def run(self) -> None:
+        """Ends leases. As in etcd, they begin again after an outage."""
+        while True:
+            now_s = trio.current_time()
+            for lease, (ttl_s, renewed_s) in list(self._leases.items()):
+                if not self.is_up:
+                    self._leases[lease] = ttl_s, now_s
+                elif renewed_s + ttl_s <= now_s:
+                    self._revoke(lease)
+            if self._leases:
+                await self._clock.sleep_until(min(map(sum, self._leases.values())))
+            else:
+                self._granted = trio.Event()
+                await self._granted.wait()
+
+    def _revoke(self, lease: int) -> None:
+        self._leases.pop(lease, None)
+        self.model.revoke(lease)
+
+    def answer(self, path: str, body: dict[str, Any]) -> dict[str, Any]:
+        answer, lease = {}, int(body.get("ID", 0))
+        if path == "/kv/txn":
+            puts = (each.get("request_put", {}) for each in body["success"])
+            if not {int(put["lease"]) for put in puts if "lease" in put} <= self._leases.keys():
+                raise etcd.EtcdError("etcd rejected a request: requested lease not found")
+            result = self.model.apply(body)
+            reads = zip(result.found, result.counts, strict=True)
+            ranges = [{"response_range": {"kvs": kvs, "count": count}} for kvs, count in reads]
+            answer = {"succeeded": result.succeeded, "responses": ranges}
+        elif path == "/kv/range":
+            answer = {"kvs": self.model.between(body["key"], body["range_end"])}
+        elif path == "/lease/grant":
+            answer = {"ID": next(self._lease_ids)}
+            self._leases[answer["ID"]] = int(body["TTL"]), trio.current_time()
+            self._granted.set()
+        elif path == "/lease/keepalive" and lease in self._leases:
+            self._leases[lease] = self._leases[lease][0], trio.current_time()
+            answer = {"result": {"TTL": self._leases[lease][0]}}
+        elif path == "/lease/revoke":
+            self._revoke(lease)
+        elif path == "/kv/compaction":
+            self.model.compacted = int(body["revision"]) - 1
+        return answer | {"header": {"revision": self.model.revision}}
+
+
+def _decoded(value: Any) -> Any:
+    if isinstance(value, list):
+        return [_decoded(each) for each in value]
+    if not isinstance(value, dict):
+        return value
+    return {
+        name: base64.b64decode(each) if name in ("key", "range_end", "value") else _decoded(each)
+        for name, each in value.items()
+    }
+
+
+class VirtualEtcd(etcd.Etcd):
+    """The client of etcd in the current worker. The model has one cluster, so keys need no prefix."""
+
+    def __init__(self, endpoints: Any, prefix: bytes, **options: Any) -> None:
+        super().__init__(endpoints, **options)
+        self._worker = current.get()
+        self._network: Network = self._worker.host.network
+
+    def _is_connected(self) -> bool:
+        return self._network.etcd.is_up and not _is_cut(self._worker, ETCD)
+
+    async def quota_bytes(self) -> int | None:
+        return None
+
+    def _kv(self, kv: Any) -> Kv:
+        return kv
+
+    def _post(self, endpoint: Any, path: str, data: bytes, timeout_s: float) -> dict[str, Any]:
+        async def post() -> dict[str, Any]:
+            answer = None
+            if self._is_connected():
+                answer = self._network.etcd.answer(path, _decoded(msgspec.json.decode(data)))
+                await self._network.travel()
+            if answer is None or not self._is_connected():
+                await self._network.clock.sleep(timeout_s)
+                raise etcd._EndpointFailed(etcd._TIMED_OUT)
+            return answer
+
+        self.requests += 1
+        return block_on(post)
+
+    def _stream(self, endpoint: Any, data: bytes) -> Iterator[list[Kv]]:
+        request, server = _decoded(msgspec.json.decode(data))["create_request"], self._network.etcd
+        watch, model = _Watch(request["key"], request["range_end"]), server.model
+        first = int(request["start_revision"])
+        if self._is_connected() and first <= model.compacted:
+            raise etcd.Compacted(model.compacted)
+
+        async def receive() -> list[Kv]:
+            with trio.move_on_after(random.uniform(*etcd.WATCH_IDLE_S)):
+                await watch.moved.wait()
+                await self._network.travel()
+                while not self._is_connected():  # noqa: ASYNC110 (TCP sends it again)
+                    await trio.sleep(1)
+                if server.model is not model:
+                    raise etcd._EndpointFailed("connection closed")
+                changes, watch.changes, watch.moved = watch.changes, [], trio.Event()
+                return changes
+            raise etcd._EndpointFailed(etcd._TIMED_OUT)
+
+        watch.add([kv for changes in model.history[first:] for kv in changes])
+        server.watches.append(watch)
+        try:
+            while True:
+                yield block_on(receive)
+        finally:
+            server.watches.remove(watch)
+
+
+# other nodes
+
+
+class Listener(trio.abc.Listener):
+    """The port of the current worker."""
+
+    def __init__(self) -> None:
+        self.worker = current.get()
+        listeners = self.worker.host.network.listeners
+        self.address = ADDRESS, 1024 + len(listeners)
+        listeners[self.address] = self
+        self.backlog, self._accepted = trio.open_memory_channel(math.inf)
+
+    async def accept(self) -> ServerEnd:
+        return await self._accepted.receive()
+
+    async def aclose(self) -> None:
+        self._accepted.close()
+
+
+class ServerEnd:
+    """Replaces replicator.transport.link.Link."""
+
+    def __init__(self, peer: str) -> None:
+        self.peer = peer
+        self.requests, self._requests = trio.open_memory_channel(math.inf)
+        self._answers, self.answers = trio.open_memory_channel(math.inf)
+
+    async def authenticate(self) -> ServerEnd:
+        self._answers.send_nowait(messages.Done())
+        return self
+
+    async def receive(self) -> Any:
+        try:
+            return await self._requests.receive()
+        except trio.EndOfChannel:
+            raise EOFError("connection closed by peer") from None
+
+    async def send(self, message: Any, body: bytes = b"") -> None:
+        self._answers.send_nowait(message)
+        if body:
+            self._answers.send_nowait(body)
+
+    async def send_file(self, fd: int, offset: int, count: int) -> None:
+        data = os.pread(fd, count, offset)
+        if len(data) < count:
+            raise EOFError(f"the file ends {count - len(data)} bytes early")
+        self._answers.send_nowait(data)
+
+    def expect_file(self, size_bytes: int) -> None:
+        pass
+
+    def should_reconnect(self) -> bool:
+        return False
+
+    def close(self) -> None:
+        self._answers.close()
+
+    async def aclose(self) -> None:
+        self.close()
+
+
+class ClientEnd:
+    """Replaces replicator.transport.peer_client.PeerConnection."""
+
+    channel = None
+
+    def __init__(
+        self,
+        address: tuple[str, int],
+        ours: messages.Hello,
+        node: str,
+        credentials: object,
+        on_bytes: Callable[[], None] = lambda: None,
+        *,
+        is_bulk: bool = False,
+    ) -> None:
+        self.address, self.is_bulk, self.body_bytes = address, is_bulk, 0
+        self._on_bytes = on_bytes
+        self._worker = current.get()
+        self._network: Network = self._worker.host.network
+        self._listener = self._network.listeners[address]
+        self._server = ServerEnd(ours.node)
+        self._call = trio.CancelScope()
+        block_on(self._connect)
+
+    async def _until_connected(self) -> None:
+        while _is_cut(self._worker, PEERS) or PEERS in self._listener.worker.host.cut:  # noqa: ASYNC110
+            await trio.sleep(1)
+
+    async def _connect(self) -> None:
+        with trio.move_on_after(TCP_CONNECT_S) as waiting:
+            await self._until_connected()
+        if waiting.cancelled_caught:
+            raise TimeoutError("timed out")
+        if not self._listener.worker.is_alive:
+            await self._network.travel()
+            raise ConnectionRefusedError("connection refused")
+        self._listener.backlog.send_nowait(self._server)
+        await self._receive(CONNECT_S)
+
+    async def _receive(self, timeout_s: float) -> Any:
+        with trio.move_on_after(timeout_s) as waiting:
+            try:
+                item = await self._server.answers.receive()
+            except trio.EndOfChannel:
+                item = None
+            waiting.deadline = math.inf  # on a slow link, bytes keep arriving
+            size_bytes = len(item) if isinstance(item, bytes) else 0
+            await self._network.transfer(PEERS, size_bytes)
+            waiting.relative_deadline = timeout_s
+            await self._until_connected()
+            if item is None or not self._listener.worker.is_alive:
+                raise ConnectionError("connection closed by peer")
+            self._on_bytes()
+            return item
+        raise TimeoutError("timed out")
+
+    def call(
+        self, request: Any, timeout_s: float, buffer: memoryview | None = None, *ignored: Any
+    ) -> tuple[Any, memoryview]:
+        async def exchange() -> tuple[Any, memoryview]:
+            with trio.CancelScope() as self._call:
+                if _is_cut(self._worker, PEERS) or PEERS in self._listener.worker.host.cut:
+                    await trio.sleep(timeout_s)
+                    raise TimeoutError("timed out")
+                self._server.requests.send_nowait(request)
+                answer, body = await self._receive(timeout_s), b""
+                while isinstance(answer, messages.Chunk) and len(body) < answer.size_bytes:
+                    body += await self._receive(timeout_s)
+                if buffer is not None and body:
+                    buffer[:] = body
+                return answer, memoryview(body)
+            raise ConnectionError("connection closed by peer")
+
+        return block_on(exchange)
+
+    def abort(self) -> None:
+        self._call.cancel()
+
+    def close(self) -> None:
+        self._server.requests.close()
+
+
+# the object store
+
+
+class RemoteStore:
+    """An object store behind the link of the current worker. *on_request* is called after each request."""
+
+    def __init__(self, store: ObjectStore, on_request: Callable[[], None]) -> None:
+        self.limits, self.describe, self.url = store.limits, store.describe, store.url
+        self._store = store
+        self._on_request = on_request
+        self._worker = current.get()
+
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        method, worker = getattr(self._store, name), self._worker
+        network: Network = worker.host.network
+
+        async def travel(size_bytes: int) -> None:
+            await network.transfer(STORE, size_bytes)
+            if _is_cut(worker, STORE):
+                await network.clock.sleep(STORE_TIMEOUT_S)
+                raise StoreError(f"{self.describe()}: timed out")
+
+        def request(*args: Any, **options: Any) -> Any:
+            body = {"put": 1, "put_part": 3, "read_into": 2}.get(name)
+            block_on(travel, 0 if body is None else len(args[body]))
+            try:
+                return method(*args, **options)
+            finally:
+                self._on_request()
+                block_on(travel, 0)
+
+        return request

@@ -1,0 +1,25 @@
+"""The one deadline of the tests. It only ends a test that would hang, so no result depends on it.
+
+To show that something happens before a timer of ckptfs expires, set that timer to NEVER_S.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+DEADLINE_S = 120.0
+DEADLINE = f"{DEADLINE_S:.0f}s"  # for options of commands
+PROGRAM_S = 2 * DEADLINE_S  # for a program, which may itself wait until the deadline
+NEVER_S = 600.0
+
+
+def wait_until(condition: Callable[[], Any], what: str, interval_s: float = 0.02) -> Any:
+    """Waits until `condition()` is true and returns its value. Raises AssertionError with *what* at the deadline."""
+    deadline_s = time.monotonic() + DEADLINE_S
+    while not (value := condition()):
+        if time.monotonic() > deadline_s:
+            raise AssertionError(f"not within {DEADLINE}: {what}")
+        time.sleep(interval_s)
+    return value
