@@ -29,6 +29,7 @@ from tests.support.services import rgw as rgw_module
 from tests.support.services.etcd import EtcdCluster
 from tests.support.services.fault_proxy import FaultProxy
 from tests.support.services.rgw import Rgw
+from tests.support.waiting import DEADLINE_S
 
 MOUNT_FIXTURES = {
     "lane",
@@ -289,7 +290,7 @@ def _fresh_directory(parent: Path) -> Iterator[Path]:
     end_children()
     # rm, not rmtree: some tests leave paths longer than PATH_MAX.
     done = subprocess.run(
-        ["rm", "-rf", str(path)], capture_output=True, text=True, timeout=60, check=False
+        ["rm", "-rf", str(path)], capture_output=True, text=True, timeout=DEADLINE_S, check=False
     )
     assert not os.path.lexists(path), f"rm -rf {path}: {done.stderr[-2000:]}"
 

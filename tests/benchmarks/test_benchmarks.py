@@ -28,7 +28,6 @@ from tests.support.harness import Mount
 from tests.support.services.etcd import EtcdCluster
 from tests.support.services.rgw import Rgw
 
-pytestmark = pytest.mark.timeout(240)
 SMALL = ("--size-mib", "8", "--rounds", "1", "--no-torch", "--json")
 
 

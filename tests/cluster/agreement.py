@@ -22,8 +22,7 @@ from replicator.metadata.records import decode, object_of
 from replicator.schema import prefix_of
 from tests.fs.posix.test_side_by_side import World
 from tests.support.harness import Mount
-
-CLEAN_S = 20.0
+from tests.support.waiting import DEADLINE_S
 
 Tree = dict[str, Any]
 
@@ -61,7 +60,7 @@ def agree(
     ]
     assert not wrong, f"{len(wrong)} of {len(saved)} acknowledged files are wrong: {wrong[:10]}"
     _wait_until_none(
-        lambda: _find_leftovers(url, certificates, mounts, len(trees[0])), CLEAN_S, "left over"
+        lambda: _find_leftovers(url, certificates, mounts, len(trees[0])), DEADLINE_S, "left over"
     )
     return trees[0]
 

@@ -17,10 +17,9 @@ from tests.cluster.conftest import NodeMaker
 from tests.fs.posix.lib import NOBODY, OTHER, in_child
 from tests.mount.test_user_share import save
 from tests.replicator.test_etcd_space import follow_remedy
-from tests.support.harness import wait_until
 from tests.support.services.etcd import EtcdCluster
+from tests.support.waiting import DEADLINE_S, NEVER_S, wait_until
 
-pytestmark = pytest.mark.timeout(600)
 QUOTA_BYTES = 32 << 20
 # several times as much as one user can add before the node reads the size of etcd again
 FREE_BYTES = 12 << 20
@@ -60,20 +59,18 @@ def test_saves_succeed_while_etcd_fills_up(
 
         trio.run(fill_etcd, FREE_BYTES)
         time.sleep(CHECK_INTERVAL_S + 1)
-        assert in_child(lambda: fill(mount.path / "greedy"), uid=NOBODY, timeout_s=400) > 100
+        assert in_child(lambda: fill(mount.path / "greedy"), uid=NOBODY, timeout_s=NEVER_S) > 100
         in_child(lambda: save(mount.path / "other"), uid=OTHER)
         with pytest.raises(OutOfSpace):
             trio.run(fill_etcd, -QUOTA_BYTES)
-        wait_until(lambda: mount.status()["cluster"]["etcd"] == "full", 30, "the alarm")
+        wait_until(lambda: mount.status()["cluster"]["etcd"] == "full", "the alarm")
         in_child(lambda: (mount.path / "other/later").write_text("x"), uid=OTHER)
         shown = mount.cli("status").stdout
         assert "etcd is out of space" in shown
         assert REMEDY in " ".join(shown.split())
         assert "etcd is unreachable" not in shown + mount.log()
         follow_remedy(etcd)
-        wait_until(
-            lambda: mount.status()["cluster"]["etcd"] == "reachable", 30, "the end of the alarm"
-        )
-        nodes.agree(within_s=30)
+        wait_until(lambda: mount.status()["cluster"]["etcd"] == "reachable", "the end of the alarm")
+        nodes.agree(within_s=DEADLINE_S)
     finally:
         etcd.close()

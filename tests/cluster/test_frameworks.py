@@ -18,9 +18,10 @@ from tests.cluster.replication.test_copies import members_of, wait_replicated
 from tests.frameworks import lib
 from tests.frameworks.conftest import _environment, torch
 from tests.frameworks.test_worker_killed import Killer
-from tests.support.harness import REPO_ROOT, wait_until
+from tests.support.harness import REPO_ROOT
+from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.timeout(240), pytest.mark.frameworks]
+pytestmark = pytest.mark.frameworks
 _ = torch, _environment
 
 MAKER = """
@@ -82,7 +83,7 @@ def train(roots: Sequence[Path], *arguments: str) -> list[dict[str, Any]]:
         for rank in range(len(roots))
     ]
     commands = [(sys.executable, lib.JOBS / "trainer.py", root, *arguments) for root in roots]
-    outputs = lib.run_all(commands, timeout_s=120, envs=envs)
+    outputs = lib.run_all(commands, envs=envs)
     lines = [line for output in outputs for line in output.splitlines()]
     return [json.loads(line) for line in lines if line.startswith('{"weights"')]
 
@@ -93,7 +94,7 @@ def test_distributed_checkpoints_while_workers_are_killed(torch: Any, nodes: Nod
     # a worker needs a second to recover
     killers = [Killer(mount, seed, (1.0, 3.0)) for seed, mount in enumerate(mounts)]
     with killers[0], killers[1]:
-        lib.ranks("dcp", 2, "save", places=roots, timeout_s=160)
+        lib.ranks("dcp", 2, "save", places=roots)
         lib.ranks("dcp", 2, "load", places=roots[::-1])
         while sum(killer.kills for killer in killers) < 4:
             lib.ranks("dcp", 2, "load", places=roots)
@@ -103,7 +104,7 @@ def test_distributed_checkpoints_while_workers_are_killed(torch: Any, nodes: Nod
 def test_concurrent_makedirs_on_two_nodes(nodes: NodeMaker) -> None:
     """All processes create the same directories: none gets an error, and each name exists once."""
     mounts = [nodes.add("a"), nodes.add("b")]
-    wait_until(lambda: len(members_of(mounts[0])) == 2, 10, "both nodes")
+    wait_until(lambda: len(members_of(mounts[0])) == 2, "both nodes")
     processes = int(os.environ.get("CKPTFS_MAKEDIRS_PROCESSES", "32"))
     rounds = int(os.environ.get("CKPTFS_MAKEDIRS_ROUNDS", "3"))
     running = [

@@ -12,10 +12,8 @@ import trio
 
 from replicator.etcd import Etcd
 from tests.cluster.conftest import SHORT_LEASE, NodeMaker
-from tests.cluster.replication.test_copies import NODE_LOST_S, members_of, state
-from tests.support.harness import wait_until
-
-pytestmark = pytest.mark.timeout(200)
+from tests.cluster.replication.test_copies import members_of, state
+from tests.support.waiting import DEADLINE_S, wait_until
 
 
 def test_restarted_node_sees_all_missed_changes(nodes_own_etcd: NodeMaker) -> None:
@@ -72,7 +70,7 @@ def test_replicated_tracker_file_is_readable_after_node_loss(nodes: NodeMaker, h
                 seen.append(int(text or 0))
 
     def kill() -> None:
-        wait_until(lambda: saved > 20, 100, "twenty steps")
+        wait_until(lambda: saved > 20, "twenty steps")
         one.kill_supervisor()
 
     poller, killer = threading.Thread(target=poll), threading.Thread(target=kill)
@@ -89,12 +87,12 @@ def test_replicated_tracker_file_is_readable_after_node_loss(nodes: NodeMaker, h
                     (one.path / "latest.tmp").rename(one.path / "latest")
                 saved = step
         killer.join()
-        wait_until(lambda: "a" not in members_of(two), NODE_LOST_S, "removal of node a")
+        wait_until(lambda: "a" not in members_of(two), "removal of node a")
         count = len(seen) + len(errors)
-        wait_until(lambda: len(seen) + len(errors) > count + 2, 90, "reads after the removal")
+        wait_until(lambda: len(seen) + len(errors) > count + 2, "reads after the removal")
     finally:
         over.set()
-        poller.join(60)
+        poller.join(DEADLINE_S)
         killer.join()
     assert seen == sorted(seen)
     if how == "in-place" and state(two.path / "latest") == "lost":

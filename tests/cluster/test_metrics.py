@@ -9,8 +9,9 @@ import yaml
 
 from examples.monitoring import make_dashboard
 from tests.cluster.conftest import SHORT_LEASE, NodeMaker
-from tests.support.harness import REPO_ROOT, wait_until
+from tests.support.harness import REPO_ROOT
 from tests.support.scrape import Scrape, names_in
+from tests.support.waiting import DEADLINE, wait_until
 
 MONITORING = REPO_ROOT / "examples/monitoring"
 
@@ -26,9 +27,9 @@ def test_alerts_and_dashboard_use_documented_metrics(nodes: NodeMaker, store: Pa
     (one.path / "f").write_bytes(b"x" * 2_000_000)
     assert (two.path / "f").read_bytes() == b"x" * 2_000_000
     for mount in (one, two):
-        mount.cli("wait", str(mount.path), "--timeout", "20s", "-q")
-    one.cli("wait", str(one.path), "--until", "replicated", "--timeout", "20s", "-q")
-    wait_until(lambda: Scrape.of(two).value("ckptfs_load_seconds_count"), 10, "the load is counted")
+        mount.cli("wait", str(mount.path), "--timeout", DEADLINE, "-q")
+    one.cli("wait", str(one.path), "--until", "replicated", "--timeout", DEADLINE, "-q")
+    wait_until(lambda: Scrape.of(two).value("ckptfs_load_seconds_count"), "the load is counted")
     scrapes = [Scrape.of(mount) for mount in (one, two)]
     exported = scrapes[0].names() | scrapes[1].names()
     for rule in alerts():
@@ -50,7 +51,7 @@ def test_alerts_and_dashboard_use_documented_metrics(nodes: NodeMaker, store: Pa
     assert sum(each.value("ckptfs_publishing_node") for each in scrapes) == 1
     assert [each.value("ckptfs_members") for each in scrapes] == [2, 2]
     assert scrapes[0].value("ckptfs_etcd_up") == 1
-    wait_until(lambda: not Scrape.of(one).value("ckptfs_under_replicated_files"), 20, "replicas")
+    wait_until(lambda: not Scrape.of(one).value("ckptfs_under_replicated_files"), "replicas")
 
 
 def test_metrics_show_lost_nodes_and_etcd_outages(nodes_own_etcd: NodeMaker) -> None:
@@ -61,15 +62,15 @@ def test_metrics_show_lost_nodes_and_etcd_outages(nodes_own_etcd: NodeMaker) -> 
     two.kill_supervisor()
     (one.path / "g").write_text("g")
     wait_until(
-        lambda: Scrape.of(one).value("ckptfs_under_replicated_files") > 0, 20, "missing replicas"
+        lambda: Scrape.of(one).value("ckptfs_under_replicated_files") > 0, "missing replicas"
     )
-    wait_until(lambda: Scrape.of(one).value("ckptfs_degraded") == 1, 20, "expiry of the lease")
+    wait_until(lambda: Scrape.of(one).value("ckptfs_degraded") == 1, "expiry of the lease")
     shown = one.cli("top", str(one.path), "--once").stdout
     assert "on fewer nodes than configured" in shown
     assert "on 1 of 2 nodes (a)" in shown
     nodes_own_etcd.etcd.kill()
     (one.path / "h").write_text("h")
-    wait_until(lambda: Scrape.of(one).value("ckptfs_etcd_up") == 0, 20, "the outage is noticed")
+    wait_until(lambda: Scrape.of(one).value("ckptfs_etcd_up") == 0, "the outage is noticed")
     assert Scrape.of(one).value("ckptfs_outbox_changes") > 0
 
 

@@ -14,6 +14,8 @@ from typing import Any
 
 import yaml
 
+from tests.support.waiting import DEADLINE_S
+
 
 def documents(path: Path) -> dict[str, dict[str, Any]]:
     """Returns the objects of a manifest by kind."""
@@ -79,7 +81,7 @@ class Pod:
                 capture_output=True,
                 text=True,
                 check=False,
-                timeout=60,
+                timeout=DEADLINE_S,
             )
             assert done.returncode == 0, done.stderr
 

@@ -18,8 +18,8 @@ from tests.cluster.network.net import Net, why_not
 from tests.deploy.api_server import ApiServer
 from tests.deploy.pods import Pod, documents
 from tests.frameworks.lib import need_command
-from tests.support import harness
 from tests.support.harness import REPO_ROOT, Mount
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.services]
 
@@ -78,7 +78,7 @@ class Kubernetes:
             env=self.env,
             capture_output=True,
             text=True,
-            timeout=60,
+            timeout=DEADLINE_S,
         )
 
     def start_etcd(self) -> None:
@@ -133,7 +133,7 @@ class Kubernetes:
         """Starts the daemon's pod and waits until it is ready. Returns the process that has PID 1 in the pod."""
         pod.prepare()
         self.started.append(pod.start(self.log))
-        harness.wait_until(lambda: pod.probe("startupProbe"), 60, "the pod to be ready")
+        wait_until(lambda: pod.probe("startupProbe"), "the pod to be ready")
         children = Path(f"/proc/{self.started[-1].pid}/task/{self.started[-1].pid}/children")
         (first,) = children.read_text().split()
         return int(first)
@@ -141,7 +141,7 @@ class Kubernetes:
     def close(self) -> None:
         for process in self.started:
             process.kill()
-            process.wait(20)
+            process.wait(DEADLINE_S)
         self.api.close()
         subprocess.run(["umount", "-l", self.mount.path / "ckpt"], capture_output=True, check=False)
         subprocess.run(["chattr", "-i", self.mount.path / "ckpt"], check=False)
@@ -182,7 +182,7 @@ def test_a_replacement_pod_finds_the_arena(kubernetes: Kubernetes) -> None:
     assert "denied: 'system:serviceaccount:ckptfs:default' is neither" in refused.stderr
     kubernetes.start_etcd()
     for name in "xyz":
-        harness.wait_until(lambda name=name: kubernetes.is_healthy(name), 30, f"etcd {name}")  # type: ignore[misc]
+        wait_until(lambda name=name: kubernetes.is_healthy(name), f"etcd {name}")  # type: ignore[misc]
     pod = kubernetes.node()
     assert not pod.probe("readinessProbe")  # a plain directory on the node's disk is not a mount
     supervisor = kubernetes.run(pod)
@@ -196,14 +196,14 @@ def test_a_replacement_pod_finds_the_arena(kubernetes: Kubernetes) -> None:
     kubernetes.mount.cli("restart", str(files))
 
     os.kill(supervisor, signal.SIGKILL)
-    kubernetes.started[-1].wait(20)
+    kubernetes.started[-1].wait(DEADLINE_S)
     with pytest.raises(OSError, match=r"connect|abort"):
         (files / "f").read_bytes()
     supervisor = kubernetes.run(pod)  # the next pod
     assert (files / "f").read_bytes() == b"f" * 5_000_000
 
     os.kill(supervisor, signal.SIGTERM)
-    assert kubernetes.started[-1].wait(60) == 0
+    assert kubernetes.started[-1].wait(DEADLINE_S) == 0
     assert not os.path.ismount(files)
     # a job that continues to write does not write to the node's disk
     with pytest.raises(PermissionError):

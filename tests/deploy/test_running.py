@@ -21,6 +21,7 @@ from tests.support.forking import shell_commands
 from tests.support.harness import REPO_ROOT, Mount
 from tests.support.services.etcd import EtcdCluster
 from tests.support.services.rgw import free_ports
+from tests.support.waiting import DEADLINE_S, PROGRAM_S
 
 pytestmark = pytest.mark.mount
 
@@ -34,7 +35,7 @@ class Manager:
         self.address = directory / "notify"
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._socket.bind(str(self.address))
-        self._socket.settimeout(30)
+        self._socket.settimeout(DEADLINE_S)
         self.received: list[str] = []
 
     def receive(self) -> None:
@@ -83,7 +84,7 @@ def test_systemd_is_notified_and_stop_waits_for_uploads(prepared: Mount, tmp_pat
         (prepared.path / "f").write_bytes(b"x" * 3_000_000)
         process.send_signal(signal.SIGTERM)
         manager.wait_for("STOPPING=1")
-        assert process.wait(20) == 0
+        assert process.wait(DEADLINE_S) == 0
         assert (store / "f").stat().st_size == 3_000_000
         assert not os.path.ismount(prepared.path)
         # after a crash, Restart= brings the files back
@@ -91,13 +92,13 @@ def test_systemd_is_notified_and_stop_waits_for_uploads(prepared: Mount, tmp_pat
         manager.received.clear()
         manager.wait_for("READY=1")
         again.kill()
-        again.wait(20)
+        again.wait(DEADLINE_S)
         third = start(prepared, manager, "--durable", f"file://{store}")
         manager.received.clear()
         manager.wait_for("READY=1")
         assert (prepared.path / "f").stat().st_size == 3_000_000
         third.terminate()
-        assert third.wait(20) == 0
+        assert third.wait(DEADLINE_S) == 0
     finally:
         manager.close()
 
@@ -106,7 +107,7 @@ def test_systemd_gets_the_reason_of_a_failed_mount(prepared: Mount) -> None:
     manager = Manager(prepared.base)
     process = start(prepared, manager, "--durable", "file:///no/such/directory")
     try:
-        assert process.wait(30) == 1
+        assert process.wait(DEADLINE_S) == 1
         manager.receive()
         assert any(line.startswith("STATUS=not mounted: ") for line in manager.received)
     finally:
@@ -163,7 +164,7 @@ class Slurm:
         env |= {"CKPTFS_SLURM_ENV": str(settings)}  # replaces /etc/ckptfs/slurm.env
         script = DEPLOY / f"slurm/{name}.sh"
         return subprocess.run(
-            [script], env=env, check=False, timeout=90, capture_output=True, text=True
+            [script], env=env, check=False, timeout=PROGRAM_S, capture_output=True, text=True
         )
 
     def prolog(self, job: int, comment: str = "", nodes: int = 1) -> Path:
@@ -184,7 +185,7 @@ class Slurm:
                 env=os.environ | {"CKPTFS_RUN_DIR": str(self.run_dir)},
                 capture_output=True,
                 check=False,
-                timeout=60,
+                timeout=DEADLINE_S,
             )
 
 
@@ -267,7 +268,6 @@ def test_slurm_jobs_on_several_nodes(slurm: Slurm, etcd: EtcdCluster) -> None:
 
 
 @pytest.mark.frameworks
-@pytest.mark.timeout(240)
 def test_restarted_ranks_resume_from_the_newest_checkpoint(prepared: Mount, tmp_path: Path) -> None:
     lib.need_installed("torch")
     prepared.mount(size="512MiB")
@@ -284,7 +284,6 @@ def test_restarted_ranks_resume_from_the_newest_checkpoint(prepared: Mount, tmp_
             prepared.path / name,
             *options,
             env=prepared.env | env | settings,
-            timeout_s=180,
         )
 
     steps = ("--steps", "12", "--every", "4")

@@ -22,6 +22,7 @@ from tests.support import harness
 from tests.support.forking import shell_commands
 from tests.support.harness import REPO_ROOT, Mount
 from tests.support.services.etcd import EtcdCluster
+from tests.support.waiting import PROGRAM_S, wait_until
 
 PAGES = [REPO_ROOT / "README.md", *sorted((REPO_ROOT / "docs").glob("*.md"))]
 _INLINE = re.compile(r"`(ckptfs [a-z][^`]*)`")
@@ -201,7 +202,7 @@ class Reader:
                 stdout=stream,
                 stderr=stream,
                 check=False,
-                timeout=100,
+                timeout=PROGRAM_S,
             )
         assert may_fail or done.returncode == 0, (
             f"{where}: {line!r} exited {done.returncode}\n{self.translate(line)}\n{out.read_text(errors='replace')}"
@@ -219,9 +220,8 @@ def base(own_etcd: Callable[..., EtcdCluster]) -> Iterator[Path]:
             subprocess.run(["umount", "-l", target], check=False)
     for pid in harness.pids_carrying(str(mount.base / "reader")):
         harness.kill_pid(pid)
-    harness.wait_until(
+    wait_until(
         lambda: not harness.pids_carrying(str(mount.base / "reader")),
-        20,
         "the end of its processes",
     )
     for line in reversed(Path("/proc/self/mounts").read_text().splitlines()):
@@ -237,7 +237,6 @@ RUN = [page for page in PAGES if any(not block.not_run for block in blocks_of(pa
 @pytest.mark.mount
 @pytest.mark.services
 @pytest.mark.frameworks
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("page", RUN, ids=name_of)
 def test_commands_of_a_page_succeed(
     page: Path, base: Path, own_etcd: Callable[..., EtcdCluster], tmp_path: Path

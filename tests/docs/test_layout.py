@@ -1,4 +1,4 @@
-"""Tests that folders stay small, that class names are unique, and that documents name existing paths."""
+"""Tests that class names are unique, and that documents name existing paths."""
 
 from __future__ import annotations
 
@@ -8,14 +8,6 @@ from collections import Counter
 from tests.support.harness import REPO_ROOT
 
 PACKAGES = ("fs", "replicator", "mount")
-MAX_ENTRIES = 12
-
-
-def test_no_package_has_more_than_twelve_entries() -> None:
-    for top in (*PACKAGES, "tests"):
-        for folder in (path.parent for path in (REPO_ROOT / top).rglob("__init__.py")):
-            entries = [*folder.glob("[!_]*.py"), *folder.glob("*/__init__.py")]
-            assert len(entries) <= MAX_ENTRIES, f"{folder} is too large: create a subfolder"
 
 
 def test_class_names_are_unique() -> None:

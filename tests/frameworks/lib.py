@@ -22,8 +22,8 @@ from typing import IO, Any
 
 import pytest
 
-from tests.support import harness
 from tests.support.forking.warm_python import Script
+from tests.support.waiting import DEADLINE_S, PROGRAM_S, wait_until
 
 Process = subprocess.Popen[bytes] | Script
 JOBS = Path(__file__).parent / "jobs"
@@ -66,18 +66,16 @@ def need_command(command: str) -> str:
 
 def run(
     *command: str | os.PathLike[str],
-    timeout_s: float = 60,
     cwd: Path | None = None,
     env: Mapping[str, str] | None = None,
 ) -> str:
     """Runs a command and returns its output. Raises AssertionError with the output if it fails or takes too long."""
-    return run_all([command], timeout_s=timeout_s, cwd=cwd, envs=[env or {}])[0]
+    return run_all([command], cwd=cwd, envs=[env or {}])[0]
 
 
 def run_all(
     commands: Sequence[Sequence[str | os.PathLike[str]]],
     *,
-    timeout_s: float,
     envs: Sequence[Mapping[str, str]],
     cwd: Path | None = None,
 ) -> list[str]:
@@ -93,7 +91,7 @@ def run_all(
         for command, env, output in zip(commands, envs, outputs, strict=True):
             processes.append(start(command, output, cwd=cwd, env=env))
         try:
-            _wait(processes, timeout_s)
+            _wait(processes)
         except AssertionError:
             timed_out = True
     finally:
@@ -111,7 +109,7 @@ def run_all(
             for command, code, text in zip(commands, codes, texts, strict=True)
         )
         raise AssertionError(
-            f"{f'not done within {timeout_s} s' if timed_out else 'failed'}:\n{shown}"
+            f"{f'not done within {PROGRAM_S} s' if timed_out else 'failed'}:\n{shown}"
         )
     return texts
 
@@ -146,29 +144,27 @@ def start(
     )
 
 
-def _wait(processes: Sequence[Process], timeout_s: float) -> None:
+def _wait(processes: Sequence[Process]) -> None:
     """Waits until all have exited or one has failed. The others could wait for that one forever."""
 
     def ended() -> bool:
         codes = [process.poll() for process in processes]
         return None not in codes or any(codes)
 
-    harness.wait_until(ended, timeout_s, "the end of the processes", interval_s=0.01)
+    wait_until(ended, "the end of the processes", interval_s=0.01)
 
 
 def kill_session(process: Process) -> None:
     """Kills a process that `start` has started, and all its child processes."""
     with contextlib.suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
-    process.wait(30)
+    process.wait(DEADLINE_S)
 
 
-def jobs(
-    name: str, *argument_lists: Sequence[str | os.PathLike[str]], timeout_s: float = 100
-) -> list[Any]:
+def jobs(name: str, *argument_lists: Sequence[str | os.PathLike[str]]) -> list[Any]:
     """Runs jobs/NAME.py with each list of arguments, in parallel. Returns the last line of each output, decoded."""
     commands = [(sys.executable, JOBS / f"{name}.py", *arguments) for arguments in argument_lists]
-    outputs = run_all(commands, timeout_s=timeout_s, envs=[{}] * len(commands))
+    outputs = run_all(commands, envs=[{}] * len(commands))
     return [json.loads(output.splitlines()[-1]) for output in outputs]
 
 
@@ -176,7 +172,6 @@ def ranks(
     name: str,
     world_size: int,
     *arguments: str | os.PathLike[str],
-    timeout_s: float = 100,
     places: Sequence[str | os.PathLike[str]] = (),
     env: Mapping[str, str] | None = None,
 ) -> None:
@@ -201,4 +196,4 @@ def ranks(
             (*command, places[rank % len(places)]) if places else command
             for rank in range(world_size)
         ]
-        run_all(commands, timeout_s=timeout_s, envs=envs)
+        run_all(commands, envs=envs)

@@ -13,8 +13,6 @@ import pytest
 
 from tests.frameworks import lib
 
-pytestmark = pytest.mark.timeout(180)
-
 
 @pytest.mark.parametrize("lane", ["passthrough"], indirect=True)
 @pytest.mark.parametrize("world_size", [1, 2])

@@ -16,6 +16,7 @@ from tests.frameworks import lib
 from tests.support import harness
 from tests.support.forking import shell_commands
 from tests.support.services import etcd
+from tests.support.waiting import DEADLINE_S, wait_until
 
 EXAMPLES = harness.REPO_ROOT / "examples"
 TRAIN = (sys.executable, EXAMPLES / "train.py")
@@ -33,13 +34,12 @@ def kill_after(directory: Path, checkpoint: str) -> None:
     try:
         # newer ones count too, because `--keep` may already have deleted this one
         seen = lambda: any(p.name >= checkpoint for p in directory.glob("step-*.pt"))  # noqa: E731
-        harness.wait_until(seen, 60, f"{checkpoint} of train.py", interval_s=0.005)
+        wait_until(seen, f"{checkpoint} of train.py", interval_s=0.005)
         assert process.poll() is None, "training ended before it could be killed"
     finally:
         lib.kill_session(process)
 
 
-@pytest.mark.timeout(180)
 @pytest.mark.parametrize("lane", ["passthrough"], indirect=True)
 def test_train_killed_and_resumed(has_torch: None, ckpt: Path, tmpfs_dir: Path) -> None:
     uninterrupted = last_line(lib.run(*TRAIN, tmpfs_dir / "run", *OPTIONS))
@@ -100,18 +100,15 @@ def assert_nothing_left(env: dict[str, str], mountpoint: Path) -> None:
 
 def assert_no_daemons(run_dir: Path) -> None:
     assert harness.mounts_under(run_dir) == []
-    harness.wait_until(
-        lambda: not harness.pids_carrying(str(run_dir)), 10, "the end of the daemons"
-    )
+    wait_until(lambda: not harness.pids_carrying(str(run_dir)), "the end of the daemons")
 
 
 @pytest.mark.services
-@pytest.mark.timeout(240)
 def test_quickstart(forked_env: dict[str, str], tmp_path: Path) -> None:
     mountpoint = tmp_path / "ckpt"
     # The script looks at the open files of the job, which must therefore be its own child.
     env = forked_env | {"QUICKSTART_TRAIN_VENV": sys.prefix}
-    output = lib.run(EXAMPLES / "quickstart.sh", mountpoint, env=env, timeout_s=200)
+    output = lib.run(EXAMPLES / "quickstart.sh", mountpoint, env=env)
     assert "node a dies with its memory while the job writes step-0000" in output
     assert "resumed from step-0000" in output
     undisturbed, _, resumed = (line for line in output.splitlines() if line.startswith("done: "))
@@ -121,13 +118,12 @@ def test_quickstart(forked_env: dict[str, str], tmp_path: Path) -> None:
 
 
 @pytest.mark.services
-@pytest.mark.timeout(240)
 def test_three_nodes(forked_env: dict[str, str]) -> None:
     if (reason := etcd.why_not()) is not None:
         pytest.skip(reason)
     before = set(Path("/mnt").glob("ckptfs-nodes-*"))
     env = forked_env | {"CKPTFS_LEASE_S": "3"}  # a dead node is detected sooner
-    output = lib.run(EXAMPLES / "three_nodes.sh", env=env, timeout_s=200)
+    output = lib.run(EXAMPLES / "three_nodes.sh", env=env)
     assert "without a: no file would be lost" in output
     assert "every value is as it was saved" in output
     assert "node b: 2 nodes" in output
@@ -149,10 +145,10 @@ def test_quickstart_interrupted(quickstart_env: dict[str, str], tmp_path: Path) 
         start_new_session=True,
     )
     try:
-        harness.wait_until(lambda: os.path.ismount(mountpoint), 60, "the mount")
+        wait_until(lambda: os.path.ismount(mountpoint), "the mount")
         time.sleep(1)  # so that one of the next steps is interrupted
         os.killpg(process.pid, signal.SIGTERM)
-        assert process.wait(30) == 143
+        assert process.wait(DEADLINE_S) == 143
     finally:
         lib.kill_session(process)
     assert_nothing_left(quickstart_env, mountpoint)

@@ -176,7 +176,7 @@ def test_sqlite_wal_from_two_processes(ckpt: Path) -> None:
     transactions = 300
     job = (sys.executable, lib.JOBS / "sqlite_writer.py", path)
     commands = [(*job, str(writer), str(transactions)) for writer in range(2)]
-    lib.run_all(commands, timeout_s=90, envs=[{}, {}])
+    lib.run_all(commands, envs=[{}, {}])
 
     assert database.execute("pragma integrity_check").fetchall() == [("ok",)]
     assert database.execute("select sum(amount) from account").fetchone() == (100_000,)

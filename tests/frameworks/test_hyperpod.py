@@ -16,12 +16,11 @@ from tests.frameworks import lib
 from tests.mount.gateway.test_hyperpod import Client
 from tests.s3.bucket import PREFIX
 from tests.s3.mounted.lib import mounted
-from tests.support.harness import Mount, wait_until
+from tests.support.harness import Mount
 from tests.support.services.etcd import EtcdCluster, free_ports
 from tests.support.services.fault_proxy import FaultProxy
 from tests.support.services.rgw import Rgw
-
-pytestmark = pytest.mark.timeout(240)
+from tests.support.waiting import DEADLINE, DEADLINE_S, wait_until
 
 
 @contextlib.contextmanager
@@ -40,11 +39,11 @@ def gateway(mount: Mount) -> Iterator[dict[str, str]]:
         return False
 
     try:
-        wait_until(listens, 20, "the gateway")
+        wait_until(listens, "the gateway")
         yield {"http_proxy": f"http://127.0.0.1:{port}", "no_proxy": ""}
     finally:
         process.terminate()
-        process.wait(10)
+        process.wait(DEADLINE_S)
 
 
 @pytest.mark.parametrize("lane", ["passthrough"], indirect=True)
@@ -72,7 +71,7 @@ def test_load_through_another_node_after_the_first_died(has_torch: None, etcd: E
         one, two = nodes.add("a"), nodes.add("b")
         with gateway(one) as env:
             lib.ranks("hyperpod", 2, "run", "save=7", env=env)
-        one.cli("wait", str(one.path), "--until", "replicated", "--timeout", "30s", "-q")
+        one.cli("wait", str(one.path), "--until", "replicated", "--timeout", DEADLINE, "-q")
         one.kill_supervisor()
         with gateway(two) as env:
             lib.ranks("hyperpod", 1, "run", "latest=7", env=env)

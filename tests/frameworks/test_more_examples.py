@@ -14,6 +14,7 @@ from tests.frameworks import lib
 from tests.support import harness
 from tests.support.forking import shell_commands
 from tests.support.harness import Mount
+from tests.support.waiting import PROGRAM_S
 
 pytestmark = [pytest.mark.mount, pytest.mark.frameworks]
 EXAMPLES = harness.REPO_ROOT / "examples"
@@ -46,7 +47,6 @@ def commands_env(tmp_path: Path) -> dict[str, str]:
     return {"PATH": f"{directory}:{os.environ['PATH']}"} | lib.LOOPBACK
 
 
-@pytest.mark.timeout(240)
 @pytest.mark.parametrize("name", EXPECTED)
 def test_examples(has_torch: None, tmp_path: Path, commands_env: dict[str, str], name: str) -> None:
     (tmp_path / "tier").mkdir()
@@ -56,9 +56,7 @@ def test_examples(has_torch: None, tmp_path: Path, commands_env: dict[str, str],
         message, file, checkpoint = EXPECTED[name]
         (mount.path / name).mkdir()
         (mount.path / name / file).write_bytes(b"of a run before")
-        output = lib.run(
-            sys.executable, EXAMPLES / f"{name}.py", mount.path, env=env, timeout_s=110
-        )
+        output = lib.run(sys.executable, EXAMPLES / f"{name}.py", mount.path, env=env)
         assert message in output
         rows = [line.split() for line in output.splitlines()]
         shown_lines = [row for row in rows if checkpoint in row]
@@ -78,7 +76,7 @@ def test_missing_directory_is_reported_without_a_traceback(
         capture_output=True,
         text=True,
         check=False,
-        timeout=100,
+        timeout=PROGRAM_S,
     )
     assert done.returncode == 2
     assert "Traceback" not in done.stderr
@@ -91,7 +89,6 @@ def test_missing_directory_is_reported_without_a_traceback(
     assert "not on a ckptfs mount" in output
 
 
-@pytest.mark.timeout(240)
 def test_stall_and_goodput_are_drawn(
     has_torch: None, tmp_path: Path, commands_env: dict[str, str]
 ) -> None:
@@ -106,7 +103,6 @@ def test_stall_and_goodput_are_drawn(
             *("--baseline", tmp_path, "--saves", "3", "--every", "5", "--size-mib", "16"),
             *("--png", png),
             env=mount.env | commands_env,
-            timeout_s=110,
         )
     finally:
         mount.close()

@@ -64,7 +64,7 @@ def test_git(ckpt: Path, tmpfs_dir: Path) -> None:
     git(outside, "add", "-A")
     git(outside, "commit", "-qm", "one")
 
-    lib.run("git", "clone", "-q", outside, ckpt / "clone", timeout_s=60)
+    lib.run("git", "clone", "-q", outside, ckpt / "clone")
     lib.run("git", "clone", "-q", ckpt / "clone", ckpt / "linked")
     lib.run("git", "clone", "-q", "--no-local", ckpt / "clone", ckpt / "copied")
     work = ckpt / "linked"
@@ -195,7 +195,6 @@ def test_fio_verify(ckpt: Path, tmp_path: Path, engine: str, direct: str, patter
         "--verify_backlog=32",
         "--do_verify=1",
         "--randseed=7",
-        timeout_s=60,
         cwd=tmp_path,  # fio leaves files here
     )
     # frees the space for the next test
@@ -235,7 +234,6 @@ def test_stress_ng(ckpt: Path, lane: str, first: int) -> None:
         "--hdd-bytes=32m",
         "--iomix-bytes=32m",
         *workers,
-        timeout_s=60,
     )
     assert " successful run completed" in output
     assert os.listdir(ckpt) == []

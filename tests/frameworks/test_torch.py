@@ -188,7 +188,6 @@ def test_training_continues_exactly_after_loading(torch: Any, ckpt: Path) -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(240)
 # tests/fs/posix/contents/test_sparse.py tests large offsets in the plain lane
 @pytest.mark.parametrize("lane", ["passthrough"], indirect=True)
 def test_more_than_4_gib(torch: Any, lane: str, make_mount: Callable[..., Mount]) -> None:

@@ -13,10 +13,7 @@ import pytest
 
 from tests.frameworks import lib
 
-pytestmark = [
-    pytest.mark.timeout(180),
-    pytest.mark.parametrize("lane", ["passthrough"], indirect=True),
-]
+pytestmark = pytest.mark.parametrize("lane", ["passthrough"], indirect=True)
 
 
 def test_transformers_trainer(torch: Any, ckpt: Path, tmpfs_dir: Path) -> None:

@@ -9,6 +9,7 @@ import contextlib
 import itertools
 import os
 import random
+import shutil
 import sqlite3
 import sys
 import threading
@@ -21,8 +22,7 @@ import pytest
 from tests.frameworks import lib
 from tests.frameworks.test_tools import assert_same_tree, make_tree
 from tests.support.harness import REPO_ROOT, Mount
-
-pytestmark = pytest.mark.timeout(240)
+from tests.support.waiting import DEADLINE_S
 
 # Programs must finish even on a busy machine, where a worker takes seconds to start.
 MAX_KILLS = 25
@@ -61,7 +61,7 @@ class Killer:
 
     def __exit__(self, *exc: object) -> None:
         self._stop.set()
-        self._thread.join(30)
+        self._thread.join(DEADLINE_S)
 
 
 @pytest.fixture
@@ -78,7 +78,7 @@ def test_torch_saves_and_loads(torch: Any, killed: tuple[Path, Killer]) -> None:
     path, killer = killed
     generator = torch.Generator().manual_seed(1)
     with killer:
-        for number in range(1000):
+        for number in itertools.count():
             want = torch.randn(500_000 + number, generator=generator)
             temporary = path / "model.pt.tmp"
             torch.save({"weight": want, "step": number}, temporary)
@@ -90,7 +90,6 @@ def test_torch_saves_and_loads(torch: Any, killed: tuple[Path, Killer]) -> None:
             assert os.listdir(path) == ["model.pt"]
             if killer.kills >= 8:
                 break
-    assert killer.kills >= 8
 
 
 @pytest.mark.parametrize("lane", ["passthrough"], indirect=True)
@@ -101,10 +100,12 @@ def test_training_loop(torch: Any, killed: tuple[Path, Killer], tmpfs_dir: Path)
     with killer:
         output, uninterrupted = lib.run_all(
             [(*train, path / "run", *options), (*train, tmpfs_dir / "run", *options)],
-            timeout_s=100,
             envs=[{}, {}],
         )
-    assert killer.kills >= 5
+        while killer.kills < 5:
+            assert output.splitlines()[-1] == uninterrupted.splitlines()[-1]
+            shutil.rmtree(path / "run")
+            output = lib.run(*train, path / "run", *options)
     assert output.splitlines()[-1] == uninterrupted.splitlines()[-1]
     names = set(os.listdir(path / "run"))
     assert names == {"step-000116.pt", "step-000118.pt", "step-000120.pt"}
@@ -135,13 +136,15 @@ def test_sqlite(killed: tuple[Path, Killer]) -> None:
         (sys.executable, lib.JOBS / "sqlite_writer.py", path / "run.sqlite", str(writer), "1500")
         for writer in range(2)
     ]
+    rounds = 0
     with killer:
-        lib.run_all(commands, timeout_s=100, envs=[{}, {}])
-    assert killer.kills >= 1
+        while not rounds or not killer.kills:
+            lib.run_all(commands, envs=[{}, {}])
+            rounds += 1
     database = sqlite3.connect(path / "run.sqlite", isolation_level=None)
     assert database.execute("pragma integrity_check").fetchall() == [("ok",)]
     assert database.execute("select sum(amount) from account").fetchone() == (100_000,)
-    assert database.execute("select count(*) from entry").fetchone() == (3000,)
+    assert database.execute("select count(*) from entry").fetchone() == (3000 * rounds,)
     database.close()
 
 
@@ -154,7 +157,7 @@ def test_trees_copied_packed_and_removed(killed: tuple[Path, Killer], tmpfs_dir:
             copy = path / f"copy-{number}"
             lib.run("cp", "-a", tmpfs_dir / "tree", copy)
             assert_same_tree(tmpfs_dir / "tree", copy)
-            lib.run("rsync", "-aHX", f"{copy}/", path / "mirror", timeout_s=60)
+            lib.run("rsync", "-aHX", f"{copy}/", path / "mirror")
             assert_same_tree(tmpfs_dir / "tree", path / "mirror")
             lib.run("tar", "-C", path, "-cf", path / "tree.tar", copy.name)
             assert lib.run("tar", "-C", path, "--compare", "-f", path / "tree.tar") == ""
@@ -171,7 +174,9 @@ def test_git(killed: tuple[Path, Killer]) -> None:
     identity = ("git", "-c", "user.name=t", "-c", "user.email=t@example.org", "-C", path / "work")
     lib.run("git", "init", "-q", "-b", "main", path / "work")
     with killer:
-        for number in range(15):
+        number = 0
+        while number < 15 or killer.kills < 3:
+            number += 1
             (path / "work" / f"file-{number % 4}").write_text(f"{number}\n" * 50)
             lib.run(*identity, "add", "-A")
             lib.run(*identity, "commit", "-qm", str(number))
@@ -182,5 +187,4 @@ def test_git(killed: tuple[Path, Killer]) -> None:
                 "git", "-C", path / repository, "fsck", "--full", "--strict"
             )
             assert lib.run("git", "-C", path / repository, "status", "--porcelain") == ""
-    assert killer.kills >= 3
-    assert lib.run(*identity, "rev-list", "--count", "HEAD").strip() == "15"
+    assert lib.run(*identity, "rev-list", "--count", "HEAD").strip() == str(number)

@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 from tests.support.harness import REPO_ROOT
+from tests.support.waiting import DEADLINE_S
 
 # runs in its own process, whose limited address space leaves no room for the stack of a thread
 SHORTAGE = """
@@ -38,7 +39,11 @@ trio.run(main)
 
 def test_work_waits_while_no_thread_can_be_started() -> None:
     done = subprocess.run(
-        [sys.executable, "-c", SHORTAGE], cwd=REPO_ROOT, capture_output=True, text=True, timeout=60
+        [sys.executable, "-c", SHORTAGE],
+        cwd=REPO_ROOT,
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
     )
     assert done.returncode == 0, done.stderr
     assert done.stderr.count("cannot start a thread") == 1

@@ -20,9 +20,10 @@ from mount.pending_uploads import find_pending_uploads
 from mount.system.run_dir import RunDir
 from tests.support import harness
 from tests.support.disk import Disk, MakeMount, durable_mount
-from tests.support.harness import Mount, wait_until
+from tests.support.harness import Mount
 from tests.support.nodes.durable_node import OP, DurableNode, run
 from tests.support.nodes.memory_store import MemoryStore
+from tests.support.waiting import DEADLINE, DEADLINE_S, wait_until
 
 # pending uploads of an unmounted arena
 
@@ -77,23 +78,21 @@ def test_discard_of_a_kept_arena(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setenv("CKPTFS_RUN_DIR", str(tmp_path))
     kept = kept_arena(tmp_path, MemoryStore())
     with pytest.raises(lifecycle.NotDurable, match="memory:"):
-        lifecycle.umount("kept", timeout_s=5, force=False, discard=True)
+        lifecycle.umount("kept", timeout_s=DEADLINE_S, force=False, discard=True)
     assert kept.has_data()
     (kept.index / "index.sqlite").write_bytes(b"damaged beyond recognition" * 100)
     with pytest.raises(lifecycle.NotDurable, match="cannot check"):
-        lifecycle.umount("kept", timeout_s=5, force=False, discard=True)
+        lifecycle.umount("kept", timeout_s=DEADLINE_S, force=False, discard=True)
     assert kept.has_data()
-    lifecycle.umount("kept", timeout_s=5, force=True, discard=True)
+    lifecycle.umount("kept", timeout_s=DEADLINE_S, force=True, discard=True)
     assert not kept.path.exists()
 
 
 # mounts
 
 
-def wait_for_end(mount: Mount, supervisor: int, timeout_s: float) -> None:
-    wait_until(
-        lambda: not harness.pid_alive(supervisor), timeout_s, f"the end of the mount\n{mount.log()}"
-    )
+def wait_for_end(mount: Mount, supervisor: int) -> None:
+    wait_until(lambda: not harness.pid_alive(supervisor), f"the end of the mount\n{mount.log()}")
     assert not os.path.ismount(mount.path)
 
 
@@ -147,7 +146,7 @@ def test_umount_lists_pending_files_and_next_mount_uploads(
     assert "--discard --force" in refused.stderr
     disk.go_online()
     mount.mount(size="128MiB", extra_args=disk.option)
-    mount.cli("wait", str(mount.path), "--timeout", "20s")
+    mount.cli("wait", str(mount.path), "--timeout", DEADLINE)
     assert {p.name: p.stat().st_size for p in disk.path.iterdir() if p.name[0] == "f"} == {
         f"f{number:02}": number for number in range(25)
     }
@@ -160,7 +159,7 @@ def test_forced_discard_does_not_wait(make_mount: MakeMount, disk: Disk) -> None
     (mount.path / "a").write_bytes(b"a")
     began_s = time.monotonic()
     done = mount.cli("umount", str(mount.path), "--discard", "--force")
-    assert time.monotonic() - began_s < 8
+    assert time.monotonic() - began_s < DEADLINE_S  # umount_drain_s is longer
     assert "not durable" in done.stderr
     assert not (mount.run_dir / mount.name).exists()
 
@@ -172,12 +171,12 @@ def test_sigterm_drains_while_mounted(make_mount: MakeMount, disk: Disk) -> None
     (mount.path / "a").write_bytes(b"a")
     supervisor = mount.supervisor_pid
     os.kill(supervisor, signal.SIGTERM)
-    wait_until(lambda: mount.log().count("draining for") == 1, 10, "the drain")
+    wait_until(lambda: mount.log().count("draining for") == 1, "the drain")
     mount.wait_new_worker(mount.kill_worker())
-    wait_until(lambda: mount.log().count("draining for") == 2, 10, "the next worker's drain")
+    wait_until(lambda: mount.log().count("draining for") == 2, "the next worker's drain")
     (mount.path / "b").write_bytes(b"b")  # still works
     disk.go_online()
-    wait_for_end(mount, supervisor, 15)
+    wait_for_end(mount, supervisor)
     assert (disk.path / "a").read_bytes() == b"a"
     assert (disk.path / "b").read_bytes() == b"b"
     assert "everything is durable" in mount.log()
@@ -189,7 +188,7 @@ def test_sigterm_stops_after_the_grace_period(make_mount: MakeMount, disk: Disk)
     (mount.path / "a").write_bytes(b"a")
     supervisor = mount.supervisor_pid
     os.kill(supervisor, signal.SIGTERM)
-    wait_for_end(mount, supervisor, 5)
+    wait_for_end(mount, supervisor)
     assert "not durable: a" in mount.log()
     assert mount.status()["state"] == "unmounted"  # its files are kept
 
@@ -200,9 +199,9 @@ def test_second_sigterm_stops_at_once(make_mount: MakeMount, disk: Disk) -> None
     (mount.path / "a").write_bytes(b"a")
     supervisor = mount.supervisor_pid
     os.kill(supervisor, signal.SIGTERM)
-    wait_until(lambda: "draining for" in mount.log(), 10, "the drain")
+    wait_until(lambda: "draining for" in mount.log(), "the drain")
     os.kill(supervisor, signal.SIGTERM)
-    wait_for_end(mount, supervisor, 5)
+    wait_for_end(mount, supervisor)
 
 
 def test_commands_on_a_mount(make_mount: MakeMount, disk: Disk) -> None:
@@ -212,7 +211,7 @@ def test_commands_on_a_mount(make_mount: MakeMount, disk: Disk) -> None:
     data = os.urandom(3 << 20)
     (step / "model").write_bytes(data)
     os.symlink("step_1", mount.path / "latest")
-    mount.cli("wait", str(mount.path / "latest"), "--until", "durable", "--timeout", "20s")
+    mount.cli("wait", str(mount.path / "latest"), "--until", "durable", "--timeout", DEADLINE)
     assert (disk.path / "step_1" / "model").read_bytes() == data
     model = str(step / "model")
     assert os.getxattr(model, "user.ckptfs.state") == b"durable"
@@ -223,7 +222,7 @@ def test_commands_on_a_mount(make_mount: MakeMount, disk: Disk) -> None:
         stays = mount.cli("evict", "-r", str(step), check=False)
         assert stays.returncode == 1
         assert re.search(f"kept .* {re.escape(model)} +it is open", stays.stdout)
-    wait_until(lambda: mount.cli("evict", model, check=False).returncode == 0, 10, "evicted")
+    wait_until(lambda: mount.cli("evict", model, check=False).returncode == 0, "evicted")
     assert os.getxattr(model, "user.ckptfs.state") == b"remote"
     listed = mount.cli("ls", "-v", str(step)).stdout
     for word in ("version", "age", "remote"):
@@ -248,7 +247,7 @@ def test_commands_on_a_mount(make_mount: MakeMount, disk: Disk) -> None:
     assert durable["pending_bytes"] == 4
     assert "step_1/late" in mount.cli("status", str(mount.path)).stdout
     disk.go_online()
-    mount.cli("persist", str(step), "--wait", "--timeout", "20s")
+    mount.cli("persist", str(step), "--wait", "--timeout", DEADLINE)
     assert (disk.path / "step_1" / "late").read_bytes() == b"late"
 
 
@@ -258,7 +257,7 @@ def test_command_survives_a_worker_restart(make_mount: MakeMount, disk: Disk) ->
     (mount.path / "a").write_bytes(b"a")
     waiting = threading.Thread(
         target=lambda: done.append(
-            mount.cli("wait", str(mount.path), "--timeout", "25s", check=False)
+            mount.cli("wait", str(mount.path), "--timeout", DEADLINE, check=False)
         )
     )
     done: list[subprocess.CompletedProcess[str]] = []
@@ -266,8 +265,8 @@ def test_command_survives_a_worker_restart(make_mount: MakeMount, disk: Disk) ->
     time.sleep(1.0)  # until the command waits
     mount.wait_new_worker(mount.kill_worker())
     disk.go_online()
-    mount.cli("persist", str(mount.path), "--wait", "--timeout", "20s")  # uploads without delay
-    waiting.join(25)
+    mount.cli("persist", str(mount.path), "--wait", "--timeout", DEADLINE)  # uploads without delay
+    waiting.join(DEADLINE_S)
     assert done[0].returncode == 0, done[0].stderr
     assert (disk.path / "a").read_bytes() == b"a"
 
@@ -275,7 +274,7 @@ def test_command_survives_a_worker_restart(make_mount: MakeMount, disk: Disk) ->
 def test_discard_after_crash_names_open_files(make_mount: MakeMount, disk: Disk) -> None:
     mount = durable_mount(make_mount, disk)
     (mount.path / "closed").write_bytes(b"c")
-    mount.cli("wait", str(mount.path), "--timeout", "20s")
+    mount.cli("wait", str(mount.path), "--timeout", DEADLINE)
     held = os.open(mount.path / "held", os.O_WRONLY | os.O_CREAT)
     os.write(held, b"bytes")
     mount.kill_supervisor()

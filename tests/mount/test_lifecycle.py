@@ -22,7 +22,8 @@ import pytest
 
 from mount.system import mounts
 from tests.support import harness
-from tests.support.harness import REPO_ROOT, Mount, mounts_under, wait_until
+from tests.support.harness import REPO_ROOT, Mount, mounts_under
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.mount
 MakeMount = Callable[..., Mount]
@@ -82,7 +83,7 @@ def test_remount_after_crash_hides_no_files(
             mount.mount()
     finally:
         stopped.set()
-        training.join(60)
+        training.join(DEADLINE_S)
     assert written <= set(os.listdir(mount.path))
     # at most one dead mount is left, until umount
     assert len([m for m in mounts_under(mount.path) if m[1].startswith("fuse")]) <= 2
@@ -171,7 +172,7 @@ def test_without_dev_fuse(prepared: Mount) -> None:
         cwd="/",
         capture_output=True,
         text=True,
-        timeout=30,
+        timeout=DEADLINE_S,
         check=False,
     )
     assert done.returncode == 1
@@ -188,7 +189,7 @@ def test_root_without_cap_sys_admin(prepared: Mount) -> None:
         cwd="/",
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=DEADLINE_S,
         check=False,
     )
     assert done.returncode == 1
@@ -230,17 +231,16 @@ def test_interrupted_mount_leaves_nothing(
     is_mounted = moment == "mounted"
     wait_until(
         lambda: os.path.ismount(prepared.path) if is_mounted else (private / moment).exists(),
-        30,
         moment,
         interval_s=0.001,
     )
     process.send_signal(number)
-    message = process.communicate(timeout=60)[1]
+    message = process.communicate(timeout=DEADLINE_S)[1]
     if process.returncode == 0:  # the signal came too late
         assert prepared.answers()
         return
     if number == signal.SIGKILL:
-        wait_until(lambda: not prepared.pids(), 30, "the end of its processes")
+        wait_until(lambda: not prepared.pids(), "the end of its processes")
     else:
         assert (process.returncode, message.strip()) == (130, "ckptfs: interrupted")
     assert prepared.pids() == []
@@ -260,9 +260,9 @@ def test_busy_umount_names_its_users(make_mount: MakeMount) -> None:
         held.write(b"x")
         supervisor = mount.supervisor_pid
         os.kill(supervisor, signal.SIGTERM)  # detached, but works until its last user has closed it
-        wait_until(lambda: not os.path.ismount(mount.path), 30, "detached")
+        wait_until(lambda: not os.path.ismount(mount.path), "detached")
         held.write(b"y")
-    wait_until(lambda: not harness.pid_alive(supervisor), 30, "the supervisor's end")
+    wait_until(lambda: not harness.pid_alive(supervisor), "the supervisor's end")
     mount.mount()
     assert (mount.path / "held").read_bytes() == b"xy"
 
@@ -422,13 +422,13 @@ def test_foreground_ends_with_ctrl_c(prepared: Mount) -> None:
             command, env=prepared.env, cwd="/", stderr=err, start_new_session=True
         )
     try:
-        wait_until(lambda: os.path.ismount(prepared.path), 15, "mounted")
+        wait_until(lambda: os.path.ismount(prepared.path), "mounted")
         (prepared.path / "a").write_text("a")
         children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
-        wait_until(lambda: len(children.read_text().split()) > 1, 15, "a starting standby")
+        wait_until(lambda: len(children.read_text().split()) > 1, "a starting standby")
         time.sleep(0.1)  # it is importing modules now
         os.killpg(process.pid, signal.SIGINT)  # as a terminal does
-        assert process.wait(15) == 0
+        assert process.wait(DEADLINE_S) == 0
     finally:
         process.kill()
         process.wait()
@@ -576,7 +576,7 @@ def test_as_a_user_without_root(prepared: Mount, nobody: pwd.struct_passwd) -> N
             cwd="/",
             capture_output=True,
             text=True,
-            timeout=60,
+            timeout=DEADLINE_S,
             check=False,
         )
         assert done.returncode == 0 or not check, done.stderr + done.stdout

@@ -31,8 +31,9 @@ from mount.monitoring.access_log import SEND_INTERVAL_S, AccessLog
 from mount.monitoring.log_format import JsonFormatter, TextFormatter
 from tests.fs.integrity.test_scrub_mount import MIB, Scrubbed
 from tests.fs.integrity.test_verifier import flip
-from tests.support.harness import REPO_ROOT, Mount, wait_until
+from tests.support.harness import REPO_ROOT, Mount
 from tests.support.scrape import Scrape
+from tests.support.waiting import DEADLINE, DEADLINE_S, wait_until
 
 
 def test_histogram_buckets() -> None:
@@ -68,7 +69,11 @@ thread.start()
 thread.join()
 raise OSError(5, "x\\ny")"""
     done = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, timeout=60, cwd=REPO_ROOT
+        [sys.executable, "-c", code],
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        cwd=REPO_ROOT,
     )
     assert done.returncode == 1
     first, second = (json.loads(line) for line in done.stderr.splitlines())
@@ -99,13 +104,13 @@ def test_saves_loads_and_uploads_are_counted(tmp_path: Path) -> None:
         assert before.value("ckptfs_saved_bytes_total") == 0
         (mount.path / "a").write_bytes(b"x" * 3_000_000)
         assert (mount.path / "a").read_bytes() == b"x" * 3_000_000
-        mount.cli("wait", str(mount.path), "--timeout", "20s", "-q")
+        mount.cli("wait", str(mount.path), "--timeout", DEADLINE, "-q")
 
         def saved() -> Scrape | None:
             found = Scrape.of(mount)
             return found if found.value("ckptfs_load_seconds_count") else None
 
-        after = wait_until(saved, 10, "the release")
+        after = wait_until(saved, "the release")
         assert after.value("ckptfs_saved_bytes_total") == 3_000_000
         assert after.value("ckptfs_save_seconds_count") == 1
         assert after.value("ckptfs_loaded_bytes_total") == 3_000_000
@@ -130,7 +135,7 @@ def test_saves_loads_and_uploads_are_counted(tmp_path: Path) -> None:
                 and found.value("ckptfs_undurable_bytes") > 0
             )
 
-        wait_until(refused, 20, "the refusal")
+        wait_until(refused, "the refusal")
         scrape = Scrape.of(mount)
         assert scrape.value("ckptfs_undurable_oldest_seconds") > 0
         assert scrape.value("ckptfs_tier_retries_total") > 0
@@ -143,7 +148,7 @@ def test_saves_loads_and_uploads_are_counted(tmp_path: Path) -> None:
         # a new worker
         mount.wait_new_worker(mount.kill_worker())
         assert Scrape.of(mount).value("ckptfs_worker_restarts_total") == 1
-        mount.cli("wait", str(mount.path), "--timeout", "30s", "-q")
+        mount.cli("wait", str(mount.path), "--timeout", DEADLINE, "-q")
         shown = mount.cli("top", str(mount.path), "--once").stdout
         assert "every closed file is uploaded" in shown
     finally:
@@ -154,7 +159,7 @@ def test_saves_loads_and_uploads_are_counted(tmp_path: Path) -> None:
 def test_idle_metrics_clients_use_no_threads() -> None:
     mount = Mount.start(extra_args=("--metrics", "127.0.0.1:0"))
     try:
-        url = str(wait_until(lambda: mount.status()["metrics"], 20, "/metrics"))
+        url = str(wait_until(lambda: mount.status()["metrics"], "/metrics"))
         port = int(url.removesuffix("/metrics").rpartition(":")[2])
         threads = Path(f"/proc/{mount.worker_pid}/task")
         with contextlib.ExitStack() as idle:
@@ -177,7 +182,7 @@ def test_two_mounts_use_different_metrics_ports() -> None:
         port = one.status()["metrics"].split(":")[2].split("/")[0]
         two = Mount.start(extra_args=("--metrics", f"127.0.0.1:{port}"))
         try:
-            wait_until(lambda: two.status()["metrics"], 20, "another port")
+            wait_until(lambda: two.status()["metrics"], "another port")
             assert two.status()["metrics"] != one.status()["metrics"]
             labels = {"cluster": "", "node": "", "tier": "", "version": VERSION}
             labels |= {"mount": two.name, "mountpoint": str(two.path), "lane": two.status()["lane"]}
@@ -185,7 +190,7 @@ def test_two_mounts_use_different_metrics_ports() -> None:
             # Prometheus knows only the port, so it stays the same
             port = two.status()["metrics"]
             two.wait_new_worker(two.kill_worker())
-            assert wait_until(lambda: two.status()["metrics"], 20, "/metrics again") == port
+            assert wait_until(lambda: two.status()["metrics"], "/metrics again") == port
         finally:
             two.close()
         none = Mount.start(extra_args=("--metrics", ""))
@@ -218,7 +223,7 @@ def test_access_log_has_path_and_error() -> None:
                 os.statvfs(mount.path)
                 return bool(lines)
 
-            wait_until(begun, 20, "the first line")
+            wait_until(begun, "the first line")
             name = b"caf\xe9"
             (mount.path / "d/f").write_text("x")
             (mount.path / "d/f").rename(mount.path / "g")
@@ -228,7 +233,7 @@ def test_access_log_has_path_and_error() -> None:
             with pytest.raises(OSError, match="not empty"):
                 (mount.path / "d/x").write_text("")
                 (mount.path / "d").rmdir()
-            wait_until(lambda: any(each["operation"] == "rmdir" for each in lines), 20, "the last")
+            wait_until(lambda: any(each["operation"] == "rmdir" for each in lines), "the last")
             log.terminate()
             reader.join()
         # file names cannot send escape sequences to the terminal
@@ -297,7 +302,7 @@ def test_error_counters_survive_worker_restarts(
         file.flush()
         it.mount.wait_new_worker(it.mount.kill_worker())
         file.write(b"x" * MIB)
-    wait_until(lambda: value("saved_bytes_total") == 2 * MIB, 20, "the save")
+    wait_until(lambda: value("saved_bytes_total") == 2 * MIB, "the save")
     # a bit flips in memory
     path = it.saved("model.pt", os.urandom(3 * MIB))
     it.spoil(path, 5)

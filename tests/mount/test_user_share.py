@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from tests.fs.posix.lib import NOBODY, OTHER, in_child, outcome
-from tests.support.harness import Mount, wait_until
+from tests.support.harness import Mount
 from tests.support.scrape import Scrape
+from tests.support.waiting import DEADLINE_S, wait_until
 
 VALUE = b"x" * 60_000
 
@@ -43,7 +44,9 @@ def test_one_user_cannot_stop_the_saves_of_others() -> None:
     try:
         index = mount.run_dir / mount.name / "index"
         # a smaller filesystem is full sooner
-        subprocess.run(["mount", "-o", "remount,size=40m", str(index)], check=True, timeout=20)
+        subprocess.run(
+            ["mount", "-o", "remount,size=40m", str(index)], check=True, timeout=DEADLINE_S
+        )
         for name, uid in (("greedy", NOBODY), ("other", OTHER)):
             (mount.path / name).mkdir()
             os.chown(mount.path / name, uid, uid)
@@ -69,7 +72,7 @@ def test_one_user_cannot_stop_the_saves_of_others() -> None:
         # deleting files frees the quota
         in_child(lambda: [os.unlink(path) for path in sorted(greedy.iterdir())[1:]], uid=NOBODY)
         (greedy / "f0").unlink()
-        wait_until(lambda: not mount.status()["warnings"], 30, "the space of deleted files")
+        wait_until(lambda: not mount.status()["warnings"], "the space of deleted files")
         in_child(lambda: save(greedy), uid=NOBODY)
     finally:
         mount.close()

@@ -18,13 +18,14 @@ from mount.cli.cluster import make_authority, make_node
 from replicator.etcd import Compacted, Etcd, EtcdError, Kv, NeedsLogin, Txn, Unavailable, follow
 from tests.support.services.etcd import EtcdCluster
 from tests.support.services.rgw import free_ports
+from tests.support.waiting import DEADLINE_S
 
 
 def run(body: Callable[[], Awaitable[None]]) -> None:
     """Runs *body* in trio, with a limit of one minute."""
 
     async def bounded() -> None:
-        with trio.fail_after(60):
+        with trio.fail_after(DEADLINE_S):
             await body()
 
     trio.run(bounded)
@@ -210,7 +211,9 @@ def test_lost_quorum_raises_unavailable_in_time(
             began_s = time.monotonic()
             with pytest.raises(Unavailable) as caught:
                 await request()
-            assert time.monotonic() - began_s < 6
+            assert (
+                time.monotonic() - began_s < DEADLINE_S
+            )  # exactly: tests/cluster/simulation/test_timing.py
             assert client.names in str(caught.value)
 
     run(body)

@@ -19,6 +19,7 @@ from replicator.membership import Membership
 from replicator.schema import NodeRecord
 from tests.support.nodes.etcd_model import FixedNode
 from tests.support.services.etcd import EtcdCluster
+from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.services
 MIB = 1 << 20
@@ -38,7 +39,7 @@ def follow_remedy(cluster: EtcdCluster) -> None:
     for command in re.findall("`(.+?)`", REMEDY):
         subprocess.run(
             [*command.split(), "--endpoints", f"{host}:{port}"],
-            env={"ETCDCTL_API": "3", "PATH": "/usr/bin:/usr/local/bin"}, check=True, timeout=60,
+            env={"ETCDCTL_API": "3", "PATH": "/usr/bin:/usr/local/bin"}, check=True, timeout=DEADLINE_S,
         )  # fmt: skip
 
 

@@ -15,7 +15,9 @@ from fs.storage.s3.store import S3Store
 from tests.s3.bucket import PREFIX, Bucket
 from tests.s3.cases import SHORT_S
 from tests.support.services.fault_proxy import FaultProxy
+from tests.support.services.patient_sockets import time_out_only_in_faults
 from tests.support.services.rgw import REGION, Rgw, User
+from tests.support.waiting import NEVER_S
 
 
 @pytest.fixture
@@ -34,15 +36,18 @@ def environment(monkeypatch: pytest.MonkeyPatch, rgw: Rgw) -> None:
 
 
 @pytest.fixture
-def make_store(environment: None, proxy: FaultProxy, bucket: Bucket) -> Callable[..., S3Store]:
+def make_store(
+    environment: None, proxy: FaultProxy, bucket: Bucket, monkeypatch: pytest.MonkeyPatch
+) -> Callable[..., S3Store]:
     """Returns a function that creates object stores in the bucket of `bucket` (or *name*) behind `proxy`.
 
-    Keywords are fields of S3Options. The default timeouts are long.
+    Keywords are fields of S3Options. The default timeouts are long, and short ones expire only in a fault.
     """
+    time_out_only_in_faults(proxy, monkeypatch)
 
     def make(name: str = bucket.name, **changes: Any) -> S3Store:
         defaults = {"endpoint_url": proxy.url, "region": REGION}
-        timeouts = {"connect_timeout_s": 20.0, "read_timeout_s": 20.0}
+        timeouts = {"connect_timeout_s": NEVER_S, "read_timeout_s": NEVER_S}
         return S3Store(name, PREFIX, S3Options(**(defaults | timeouts | changes)))
 
     return make

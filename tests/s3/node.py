@@ -7,14 +7,15 @@ import trio
 from fs.upload.transfer.context import TransferSizes
 from tests.s3.bucket import MIB, Bucket
 from tests.support.nodes.durable_node import DurableNode
+from tests.support.waiting import DEADLINE_S
 
 # All S3 parts but the last need at least 5 MiB.
 SIZES = TransferSizes(part_bytes=8 * MIB, single_put_bytes=1 * MIB, uploads=3)
 
 
-async def drained(node: DurableNode, timeout_s: float = 40.0) -> None:
+async def drained(node: DurableNode) -> None:
     """Waits until everything is uploaded. Retries failures at once."""
-    with trio.fail_after(timeout_s):
+    with trio.fail_after(DEADLINE_S):
         while not node.durable.is_saved(""):
             node.publisher.retry_now()
             await trio.sleep(0.02)

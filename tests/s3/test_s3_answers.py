@@ -27,11 +27,11 @@ from tests.s3.cases import (
     read,
     read_into,
 )
-from tests.support.harness import wait_until
 from tests.support.services import s3_faults
 from tests.support.services.exchange import Exchange
 from tests.support.services.fault_proxy import FaultProxy
 from tests.support.services.http_wire import Head
+from tests.support.waiting import wait_until
 
 # truncated answers
 
@@ -67,7 +67,7 @@ def test_reset_or_stall_in_answer_is_an_error(
         case.call(hasty if stalls else store)
     assert type(caught.value) in (StoreError, TransferDamaged)
     assert bool(re.search(r"time(d )?out", str(caught.value), re.IGNORECASE)) == stalls
-    wait_until(lambda: rule.hits, 30, "the proxy to read the request")
+    wait_until(lambda: rule.hits, "the proxy to read the request")
     assert case.call(store) == case.expected
 
 

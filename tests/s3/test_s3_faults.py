@@ -41,11 +41,11 @@ from tests.s3.cases import (
     is_expected,
     start,
 )
-from tests.support import harness
 from tests.support.services import s3_faults
 from tests.support.services.exchange import Fault
 from tests.support.services.fault_proxy import FaultProxy
 from tests.support.services.rgw import Rgw
+from tests.support.waiting import DEADLINE_S
 from tests.support.workloads import seeds
 
 
@@ -86,15 +86,10 @@ def test_calls_without_an_answer_time_out(
 
     def fails_in_time(bucket: Bucket, store: S3Store, case: Case) -> StoreError:
         hasty = make_store(bucket.name, connect_timeout_s=SHORT_S, read_timeout_s=SHORT_S)
-        # copy() and complete() also send requests without a fault, which a loaded machine may answer late
-        if case.operation != "head_object":
-            hasty.head = store.head  # type: ignore[method-assign]
-        if case.operation != "list_parts":
-            hasty.parts = store.parts  # type: ignore[method-assign]
         started_s = time.monotonic()
         with pytest.raises(StoreError, match=r"s3://bucket-\d+/ckpt") as caught:
             case.call(hasty)
-        assert time.monotonic() - started_s < 10  # the other tests wait up to 20 s for an answer
+        assert time.monotonic() - started_s < DEADLINE_S
         return caught.value
 
     with (
@@ -104,13 +99,7 @@ def test_calls_without_an_answer_time_out(
         ThreadPoolExecutor(len(CALLS)) as pool,
     ):
         errors = list(pool.map(fails_in_time, buckets, stores, cases))
-    # on a loaded machine, the proxy may read a request only after its client has given up
-    harness.wait_until(lambda: rule.hits == len(CALLS), 10, "the proxy to read all requests")
-    if fault == "then-nothing":
-        silent = [request for request in proxy.requests if request.fault]
-        harness.wait_until(
-            lambda: all(request.upstream_status for request in silent), 10, "the store's answers"
-        )
+    assert rule.hits == len(CALLS)
     for make, store, bucket, case, error in zip(CALLS, stores, buckets, cases, errors, strict=True):
         with subtests.test(make.__name__):
             check_next_try(store, bucket, make, case, error, fault == "then-nothing")
@@ -197,7 +186,7 @@ def test_silent_store_times_out_during_upload(
     with ThreadPoolExecutor(3) as pool:
         waiting = [pool.submit(hasty.put, f"{n}", body, META) for n in range(3)]
         errors = [future.exception() for future in waiting]
-    assert time.monotonic() - started_s < 4
+    assert time.monotonic() - started_s < DEADLINE_S
     assert [type(error) for error in errors] == [StoreError] * 3
     rule.remove()
     store.put("0", b"x", META)

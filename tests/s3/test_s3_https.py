@@ -11,11 +11,11 @@ from fs.storage.base import StoreError, StoreRefused, TransferDamaged
 from fs.storage.s3.store import S3Store
 from tests.s3.bucket import DATA, META, MIB, PART, Bucket
 from tests.s3.cases import SHORT_S, filled
-from tests.support.harness import wait_until
 from tests.support.services import s3_faults
 from tests.support.services.certificates import server_context, write_bundle
 from tests.support.services.fault_proxy import FaultProxy
 from tests.support.services.rgw import Rgw
+from tests.support.waiting import wait_until
 
 BLACK_HOLE, STALL = s3_faults.black_hole(), s3_faults.stall_in_answer(MIB // 2)
 
@@ -105,7 +105,7 @@ def test_failed_upload_over_https_stores_nothing(
     with pytest.raises(StoreError) as caught:
         make_secure(**time_limits(fault)).put("file", DATA, META)
     assert type(caught.value) in (StoreError, TransferDamaged)
-    wait_until(lambda: rule.hits, 30, "the proxy to read the request")
+    wait_until(lambda: rule.hits, "the proxy to read the request")
     assert bucket.objects() == {}
     make_secure().put("file", DATA, META)
     assert bucket.objects() == {"file": DATA}
@@ -130,5 +130,5 @@ def test_truncated_download_over_https_fails(
         hasty = make_secure(**time_limits(fault))
         filled(hasty, "file", 0, MIB, etag)
     assert type(caught.value) in (StoreError, TransferDamaged)
-    wait_until(lambda: rule.hits, 30, "the proxy to read the request")
+    wait_until(lambda: rule.hits, "the proxy to read the request")
     assert filled(make_secure(), "file", 0, MIB, etag) == DATA

@@ -23,6 +23,7 @@ from tests.s3.cases import (
 from tests.support.services import s3_faults
 from tests.support.services.fault_proxy import FaultProxy
 from tests.support.services.rgw import Rgw, User
+from tests.support.waiting import DEADLINE_S
 
 
 def test_503_is_retried_and_reported(store: S3Store, bucket: Bucket, proxy: FaultProxy) -> None:
@@ -39,7 +40,7 @@ def test_503_is_retried_and_reported(store: S3Store, bucket: Bucket, proxy: Faul
 
     async def main() -> None:
         caller = StoreCaller(trio.CapacityLimiter(4))
-        with trio.fail_after(30):
+        with trio.fail_after(DEADLINE_S):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(watch, caller)
                 stored = await caller.call("new", "storing", partial(store.put, "new", DATA, META))

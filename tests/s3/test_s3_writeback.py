@@ -18,13 +18,13 @@ from fs.storage.s3.store import S3Store
 from tests.fs.upload.test_publisher import Job, check_pointers
 from tests.s3.bucket import MIB, Bucket
 from tests.s3.node import SIZES, drained, finished
-from tests.support.harness import wait_until
 from tests.support.nodes.durable_node import DurableNode, run
 from tests.support.services import s3_faults
 from tests.support.services.exchange import Fault
 from tests.support.services.fault_proxy import FaultProxy
 from tests.support.services.rgw import Rgw, User
 from tests.support.services.s3_requests import Request
+from tests.support.waiting import DEADLINE_S, wait_until
 from tests.support.workloads import seeds
 
 STORM = [
@@ -137,7 +137,7 @@ def test_problem_of_a_cancelled_upload_is_cleared(
         node = DurableNode(tmp_path, make_store(), sizes=SIZES)
         async with node.running():
             await node.write("file", b"f" * (2 * MIB))
-            with trio.fail_after(10):
+            with trio.fail_after(DEADLINE_S):
                 while not node.transfer.caller.troubles:  # noqa: ASYNC110 (there is no event to wait for)
                     await trio.sleep(0.01)
             await node.write("file", b"small now")
@@ -183,7 +183,7 @@ def test_timeouts_are_reported_and_retried(
         node = DurableNode(tmp_path, make_store(read_timeout_s=1.0), sizes=SIZES)
         async with node.running():
             await node.write("f", b"data")
-            with trio.fail_after(10):
+            with trio.fail_after(DEADLINE_S):
                 while not node.transfer.caller.troubles:  # noqa: ASYNC110 (there is no event to wait for)
                     await trio.sleep(0.02)
             (trouble, *_) = node.transfer.caller.troubles.values()
@@ -217,7 +217,7 @@ def test_refusal_is_logged_and_keeps_the_data(
             await node.mkdir("d")
             await node.write("d/large", b"l" * (3 * MIB))
             troubles = node.transfer.caller.troubles
-            with trio.fail_after(30):
+            with trio.fail_after(DEADLINE_S):
                 while not all(key in troubles and troubles[key].attempts > 1 for key in keys):  # noqa: ASYNC110 (there is no event to wait for)
                     await trio.sleep(0.02)
             for key in keys:
@@ -264,7 +264,7 @@ def test_credentials_expire_during_file_upload(
 
         async with node.running():
             await node.write("large", os.urandom(8 * MIB) * 6)
-            with trio.fail_after(20):
+            with trio.fail_after(DEADLINE_S):
                 while not has_expired():  # noqa: ASYNC110 (there is no event to wait for)
                     await trio.sleep(0.01)
             await trio.sleep(0.3)

@@ -31,14 +31,14 @@ from mount.control.protocol import client
 from mount.system.run_dir import RunDir
 from tests.mount.control.lib import request_of
 from tests.support.forking.warm_python import REPO_ROOT, Script
+from tests.support.waiting import DEADLINE_S, PROGRAM_S, wait_until
 
 RUN_CKPTFS = str(REPO_ROOT / "tests/support/forking/run_ckptfs.py")
 LANES = ("passthrough", "plain")
 LANE_ARGS = {"passthrough": ("--require-passthrough",), "plain": ("--force-plain",)}
 BASE_PREFIX = "cfs-"
 MNT_DETACH = 2
-START_TIMEOUT_S = 60.0
-CLOSE_TIMEOUT_S = 30.0
+UMOUNT_S = 15.0  # then the daemons of a test that has ended are killed
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _live: list[Mount] = []
@@ -144,18 +144,6 @@ def pid_alive(pid: int) -> bool:
     return stat.rpartition(")")[2].split()[0] != "Z"
 
 
-def wait_until(condition: Any, timeout_s: float, what: str, interval_s: float = 0.02) -> Any:
-    """Waits until `condition()` is true and returns its value. Raises AssertionError with `what` after `timeout_s`."""
-    deadline = time.monotonic() + timeout_s
-    while True:
-        value = condition()
-        if value:
-            return value
-        if time.monotonic() > deadline:
-            raise AssertionError(f"not within {timeout_s} s: {what}")
-        time.sleep(interval_s)
-
-
 class Mount:
     """One `ckptfs mount` with its own private state."""
 
@@ -219,7 +207,7 @@ class Mount:
     def mount(self, size: str = "1GiB", extra_args: Sequence[str] = ()) -> None:
         """Runs `ckptfs mount`, also to restore the mount after `kill_supervisor`."""
         args = ("--size", size, "--name", self.name, *LANE_ARGS[self.lane], *extra_args)
-        self.warnings = self.cli("mount", str(self.path), *args, timeout=START_TIMEOUT_S).stderr
+        self.warnings = self.cli("mount", str(self.path), *args).stderr
         assert os.path.ismount(self.path), (
             f"mount succeeded but {self.path} is no mountpoint\n{self.log()}"
         )
@@ -228,7 +216,7 @@ class Mount:
         self.first_pids = [pid for pid in pids if pid]
 
     def cli(
-        self, *args: str, check: bool = True, timeout: float = 30
+        self, *args: str, check: bool = True, timeout: float = PROGRAM_S
     ) -> subprocess.CompletedProcess[str]:
         """Runs `ckptfs ARGS`. Output goes to files, because a daemon that keeps a pipe open would hang the test."""
         if "umount" in args:
@@ -315,7 +303,7 @@ class Mount:
 
     @property
     def worker_pid(self) -> int:
-        return int(wait_until(lambda: self.state()["worker_pid"], 20, "a worker"))
+        return int(wait_until(lambda: self.state()["worker_pid"], "a worker"))
 
     @property
     def supervisor_pid(self) -> int:
@@ -332,13 +320,12 @@ class Mount:
         os.kill(pid, signal.SIGKILL)
         return pid
 
-    def wait_new_worker(self, old_pid: int, timeout: float = 15) -> int:
+    def wait_new_worker(self, old_pid: int) -> int:
         """Waits until the filesystem answers again; returns the pid of the worker that replaced `old_pid`."""
         os.statvfs(self.path)
         return int(
             wait_until(
                 lambda: (pid := self.state()["worker_pid"]) and pid != old_pid and pid,
-                timeout,
                 f"a worker after {old_pid}",
             )
         )
@@ -347,7 +334,7 @@ class Mount:
         """Kills the supervisor with SIGKILL, waits until it has exited and returns its pid."""
         pid = self.supervisor_pid
         os.kill(pid, signal.SIGKILL)
-        wait_until(lambda: not pid_alive(pid), 10, f"the end of supervisor {pid}")
+        wait_until(lambda: not pid_alive(pid), f"the end of supervisor {pid}")
         return pid
 
     def umount(self, discard: bool = True) -> None:
@@ -373,13 +360,15 @@ class Mount:
         return pids_carrying(str(self.run_dir))
 
     def close(self) -> None:
-        """Removes the mount in any state within CLOSE_TIMEOUT_S."""
+        """Removes the mount in any state within DEADLINE_S."""
         if self.closed:
             return
         self.closed = True
-        deadline = time.monotonic() + CLOSE_TIMEOUT_S
+        deadline = time.monotonic() + DEADLINE_S
         if mounts_under(self.path) or self.pids():
-            self.cli("umount", str(self.path), "--force", "--discard", check=False, timeout=15)
+            self.cli(
+                "umount", str(self.path), "--force", "--discard", check=False, timeout=UMOUNT_S
+            )
         self.collect_tracebacks()
         _take_apart(self.base, self.path, deadline)
         if self in _live:
@@ -427,7 +416,7 @@ def close_all() -> list[str]:
         mount.close()
     if _session_base is not None:
         left += [point for point, _ in mounts_under(_session_base)]
-        _take_apart(_session_base, None, time.monotonic() + CLOSE_TIMEOUT_S)
+        _take_apart(_session_base, None, time.monotonic() + DEADLINE_S)
     return left
 
 
@@ -437,7 +426,7 @@ def close_stale() -> None:
         pid = base.name.removeprefix(BASE_PREFIX).split("-")[0]
         if pid.isdigit() and not pid_alive(int(pid)) and base.stat().st_uid == os.geteuid():
             for number in [*base.glob("*"), base]:
-                _take_apart(number, None, time.monotonic() + CLOSE_TIMEOUT_S)
+                _take_apart(number, None, time.monotonic() + DEADLINE_S)
 
 
 class Guard:

@@ -7,7 +7,8 @@ import urllib.request
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.support.harness import Mount, wait_until
+from tests.support.harness import Mount
+from tests.support.waiting import DEADLINE_S, wait_until
 
 _NAME = re.compile(r"\bckptfs_[a-z0-9_]+\b")
 
@@ -16,14 +17,14 @@ class Scrape:
     """The result of one request to /metrics."""
 
     def __init__(self, url: str) -> None:
-        with urllib.request.urlopen(url, timeout=20) as answer:
+        with urllib.request.urlopen(url, timeout=DEADLINE_S) as answer:
             self.text = answer.read().decode()
         self.families = list(text_string_to_metric_families(self.text))
 
     @classmethod
     def of(cls, mount: Mount) -> Scrape:
         """Reads the metrics of a mount from its own address."""
-        return cls(str(wait_until(lambda: mount.status().get("metrics"), 20, "/metrics")))
+        return cls(str(wait_until(lambda: mount.status().get("metrics"), "/metrics")))
 
     def value(self, name: str, **labels: str) -> float:
         """Returns the value of one sample. Raises KeyError if it is missing."""

@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 from tests.support.harness import REPO_ROOT
+from tests.support.waiting import PROGRAM_S
 
 TESTS = """
 import threading
@@ -59,7 +60,7 @@ def test_thread_errors_and_skips_in_ci_are_failures(tmp_path: Path) -> None:
         env=os.environ | {"CI": "true"},
         capture_output=True,
         text=True,
-        timeout=100,
+        timeout=PROGRAM_S,
     ).stdout
     assert "3 failed, 1 passed, 1 xfailed, 2 errors" in output, output
     for noticed in ("in a thread", "in a destructor", "in a daemon", "when skipped", "when marked"):

@@ -15,11 +15,20 @@ PROGRAM_S = 2 * DEADLINE_S  # for a program, which may itself wait until the dea
 NEVER_S = 600.0
 
 
-def wait_until(condition: Callable[[], Any], what: str, interval_s: float = 0.02) -> Any:
-    """Waits until `condition()` is true and returns its value. Raises AssertionError with *what* at the deadline."""
-    deadline_s = time.monotonic() + DEADLINE_S
+def wait_until(
+    condition: Callable[[], Any],
+    what: str,
+    interval_s: float = 0.02,
+    *,
+    limit_s: float = DEADLINE_S,
+) -> Any:
+    """Waits until `condition()` is true and returns its value. Raises AssertionError with *what* at the deadline.
+
+    *limit_s*: only for the runs behind flags, in which Kubernetes, Slurm or etcd have longer timers of their own.
+    """
+    deadline_s = time.monotonic() + limit_s
     while not (value := condition()):
         if time.monotonic() > deadline_s:
-            raise AssertionError(f"not within {DEADLINE}: {what}")
+            raise AssertionError(f"not within {limit_s:.0f} s: {what}")
         time.sleep(interval_s)
     return value

@@ -9,7 +9,7 @@ import re
 import urllib.request
 from collections.abc import Iterator
 
-from tests.support.harness import wait_until
+from tests.support.waiting import DEADLINE_S, wait_until
 from tests.upgrade.files import write
 from tests.upgrade.site import ReleaseMount, Site
 
@@ -71,15 +71,13 @@ def _use(mount: ReleaseMount, commands: list[tuple[str, str]]) -> Iterator[str]:
     write(mount.path / "scratch/s", 10)
     (mount.path / "run/step_1/link").symlink_to("a")
     mount.run("wait", path="run")
-    wait_until(
-        lambda: mount.run("latest", path="run", check=False).returncode == 0, 60, "latest", 0.3
-    )
+    wait_until(lambda: mount.run("latest", path="run", check=False).returncode == 0, "latest", 0.3)
     for name in XATTRS:
         with contextlib.suppress(OSError):
             value = os.getxattr(mount.path / FILE, f"user.ckptfs.{name}").decode()
             yield f"attribute {name}" + (f" = {value}" if name in ("state", "digest") else "")
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with opener.open(mount.status()["metrics"], timeout=60) as answer:
+    with opener.open(mount.status()["metrics"], timeout=DEADLINE_S) as answer:
         yield from _metrics(answer.read().decode())
     with open(mount.path / "run/open", "wb", buffering=0) as busy:
         busy.write(b"x")

@@ -13,6 +13,7 @@ from tests.support.services import s3_faults
 from tests.support.services.etcd import EtcdCluster
 from tests.support.services.fault_proxy import FaultProxy
 from tests.support.services.rgw import Rgw
+from tests.support.waiting import wait_until
 from tests.upgrade.files import change, describe, fill
 from tests.upgrade.interface import list_interface
 from tests.upgrade.site import RECORDINGS, Site
@@ -37,7 +38,7 @@ def killed(site: Site) -> None:
     fill(mount.path)
     change(mount.path)
     mount.kill_supervisor()
-    harness.wait_until(lambda: not mount.pids(), 30, "the end of the worker")
+    wait_until(lambda: not mount.pids(), "the end of the worker")
 
 
 def s3(site: Site, kind: str = "s3") -> None:
@@ -115,9 +116,8 @@ def main() -> None:
             with new_site() as site:
                 scenario(site)
                 assert not any(mount.answers() for mount in site.mounts.values())
-                harness.wait_until(
+                wait_until(
                     lambda: not {b"node/a", b"node/b"} & {*site.keys()},
-                    60,
                     "the end of the leases",
                     0.5,
                 )

@@ -39,7 +39,7 @@ class ReleaseMount(Mount):
 
     def run(self, command: str, *options: str, path: str = "", check: bool = True):
         """Runs a command for a path in this mount."""
-        return self.cli(*command.split(), str(self.path / path), *options, check=check, timeout=90)
+        return self.cli(*command.split(), str(self.path / path), *options, check=check)
 
     def json(self, command: str):
         return json.loads(self.run(command, "--json").stdout)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 
 from fs.storage.files.checksums import MAX_BLOCKS, MIN_BLOCK_BYTES
-from tests.support.harness import wait_until
 from tests.support.scrape import Scrape
+from tests.support.waiting import wait_until
 from tests.upgrade.test_restart import install, pytest_generate_tests  # noqa: F401
 
 SIZE = MAX_BLOCKS * MIN_BLOCK_BYTES + 1
@@ -49,7 +49,7 @@ def test_short_read_of_a_large_file_fetches_one_piece(site, tmp_path, previous):
 def test_publishing_node_stores_the_table_of_another_node(site):
     site.settings = 'replicas = 0\nmetrics = "127.0.0.1:0"\n'
     publisher = site.mount("a", "cluster", "directory")
-    wait_until(lambda: publisher.status()["durable"]["publishing_node"] == "a", 60, "the election")
+    wait_until(lambda: publisher.status()["durable"]["publishing_node"] == "a", "the election")
     writer = site.mount("b", "cluster", "directory")
     write_sparse(writer.path / "large")
     writer.run("wait", "--until", "durable", path="large")

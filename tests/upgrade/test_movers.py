@@ -8,7 +8,7 @@ import re
 from mount.cli.cluster import make_authority, make_node
 from replicator.transport.moved.streams import START_BYTES
 from tests.cluster.network.test_movers import movers_of
-from tests.support.harness import wait_until
+from tests.support.waiting import wait_until
 from tests.upgrade.test_restart import install, pytest_generate_tests  # noqa: F401
 
 
@@ -30,7 +30,7 @@ def test_previous_release_serves_and_reads_a_node_with_movers(site, tmp_path, pr
     for name, writer, reader in (("one", old, new), ("two", old, new), ("three", new, old)):
         (writer.path / name).write_bytes(content)
         if name == "one":
-            wait_until(lambda: movers_of(new), 60, "a mover")
+            wait_until(lambda: movers_of(new), "a mover")
         writer.run("wait", "--until", "replicated", path=name)
         assert (reader.path / name).read_bytes() == content
     assert not re.search("refused a connection|invalid message|unexpected request", old.log())

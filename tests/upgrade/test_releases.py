@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.support.harness import wait_until
+from tests.support.waiting import wait_until
 from tests.upgrade.files import change, describe, expected, fill, write
 from tests.upgrade.interface import list_interface
 from tests.upgrade.site import RECORDINGS, RELEASES
@@ -71,7 +71,7 @@ def test_replicas_and_offline_changes(site, release):
     assert describe(new.path) == expected(fill)
     save(new.path)
     late = site.mount("a", "cluster")
-    wait_until(lambda: not late.status()["cluster"]["waiting"], 60, "the offline changes")
+    wait_until(lambda: not late.status()["cluster"]["waiting"], "the offline changes")
     for mount in site.mounts.values():
         assert describe(mount.path) == expected(fill, change, save)
 

@@ -13,7 +13,8 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 from mount import VERSION
-from tests.support.harness import REPO_ROOT, wait_until
+from tests.support.harness import REPO_ROOT
+from tests.support.waiting import wait_until
 from tests.upgrade.files import describe, expected, fill
 
 PACKAGES = ("fs", "mount", "replicator")
@@ -131,7 +132,7 @@ def test_cluster_is_upgraded_node_by_node_under_a_job(site, tmp_path, previous):
                 mount.run(command)
             mount.run("restart")
             versions[name] = VERSION
-            wait_until(lambda: shown() == versions, 30, f"the versions {versions}", 0.2)
+            wait_until(lambda: shown() == versions, f"the versions {versions}", 0.2)
             for node in (a, b):
                 (node.path / f"note-{name}-{node.name}").write_text("saved")
                 node.run("wait", path=f"note-{name}-{node.name}")

@@ -16,6 +16,7 @@ from tests.benchmarks.kills import job
 from tests.cluster.resume.site import Site
 from tests.frameworks import lib
 from tests.support import harness
+from tests.support.waiting import wait_until
 
 SAFE_SAVES = 2
 WINDOW_S = 1.5  # in which the node dies: about five saves
@@ -54,7 +55,7 @@ def kill_once(site: Site, number: int, layout: str, rng: random.Random) -> Kill:
                 [sys.executable, job.__file__, layout, *runs, str(saves), *resume], file
             )
         try:
-            harness.wait_until(output.read_text, 150, "the job's first line")
+            wait_until(output.read_text, "the job's first line")
             yield process
         finally:
             lib.kill_session(process)

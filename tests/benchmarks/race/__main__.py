@@ -18,7 +18,7 @@ from mount.cli.bench.report import BenchReport, Row
 from mount.cli.bench.targets import describe_machine
 from mount.cli.output import json_option
 from tests.benchmarks.race.distant_store import BYTES_PER_S, DELAY_S
-from tests.benchmarks.race.lab import LIMIT_S, Lab
+from tests.benchmarks.race.lab import Lab
 from tests.benchmarks.race.measures import (
     DURABLE,
     KILLED,
@@ -34,6 +34,7 @@ from tests.benchmarks.race.measures import (
 )
 from tests.benchmarks.race.systems import SYSTEMS
 from tests.support import harness
+from tests.support.waiting import DEADLINE_S, wait_until
 
 POLL_S = 0.03
 DISTANCE = f"{DELAY_S * 1e3:.0f} ms and {BYTES_PER_S / 1e6:.0f} MB/s for each request to the store"
@@ -52,8 +53,8 @@ class Race:
         self._answer()
 
     def _answer(self):
-        if not select.select([self._trainer.stdout], [], [], LIMIT_S)[0]:
-            raise click.ClickException(f"the trainer has not answered within {LIMIT_S} s")
+        if not select.select([self._trainer.stdout], [], [], DEADLINE_S)[0]:
+            raise click.ClickException(f"the trainer has not answered within {DEADLINE_S} s")
         if not (line := self._trainer.stdout.readline()):
             raise click.ClickException("the trainer has failed")
         return line.split()
@@ -71,9 +72,7 @@ class Race:
         sizes = dict.fromkeys((path.name for path in paths), paths[0].stat().st_size)  # all alike
         times_s = [ended_s - began_s]
         for check in checks:
-            harness.wait_until(
-                lambda check=check: check(machine, directory, sizes), LIMIT_S, "a copy", POLL_S
-            )
+            wait_until(lambda check=check: check(machine, directory, sizes), "a copy", POLL_S)
             times_s.append(time.monotonic() - began_s)
         return times_s
 

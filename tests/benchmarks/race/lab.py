@@ -11,12 +11,11 @@ from pathlib import Path
 
 from mount.cli.cluster import make_authority, make_node
 from tests.support import harness
-from tests.support.harness import wait_until
 from tests.support.services.etcd import EtcdCluster
 from tests.support.services.rgw import Rgw, free_ports
+from tests.support.waiting import DEADLINE_S, wait_until
 
 NODES = "abcde"
-LIMIT_S = 120
 
 
 def wait_for_port(port):
@@ -24,7 +23,7 @@ def wait_for_port(port):
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", port)) == 0
 
-    wait_until(listens, LIMIT_S, f"a server on port {port}")
+    wait_until(listens, f"a server on port {port}")
 
 
 class Machine:
@@ -51,14 +50,14 @@ class Machine:
         return process
 
     def run(self, *command, env=None):
-        assert self.start(*command, env=env).wait(LIMIT_S) == 0, self.log()
+        assert self.start(*command, env=env).wait(DEADLINE_S) == 0, self.log()
 
     def mount(self, *command, env=None):
         """Starts a filesystem that stays in the foreground, and returns when it answers."""
         process = self.start(*command, env=env)
         wait_until(
             lambda: process.poll() is not None or harness.mounts_under(self.path),
-            LIMIT_S, "a mount", interval_s=0.01,
+             "a mount", interval_s=0.01,
         )  # fmt: skip
         assert process.poll() is None, self.log()
         self.run("ls", self.path)
@@ -77,7 +76,7 @@ class Machine:
     def close(self):
         self.signal(signal.SIGKILL)
         for process in self._processes:
-            process.wait(LIMIT_S)
+            process.wait(DEADLINE_S)
         for point, _ in reversed(harness.mounts_under(self.base)):
             harness.detach(point)
 

@@ -15,12 +15,11 @@ import trio
 from replicator.etcd import Etcd, Kv, Txn, below
 from replicator.schema import prefix_of
 from tests.cluster.conftest import SHORT_LEASE, NodeMaker
-from tests.cluster.namespace.test_offline import AGREEMENT_S, Pair
+from tests.cluster.namespace.test_offline import Pair
 from tests.cluster.replication.test_copies import cluster_of, wait_replicated
-from tests.support.harness import wait_until
 from tests.support.services.etcd import EtcdCluster
+from tests.support.waiting import DEADLINE, DEADLINE_S, wait_until
 
-pytestmark = pytest.mark.timeout(200)
 MIB = 1 << 20
 
 
@@ -48,7 +47,7 @@ def test_nodes_restore_etcd_after_it_lost_data(pair: Pair, backup: str, mounted:
     shutil.copytree(data, kept)
     pair.etcd.again()
     for mount in (pair.one, pair.two):
-        wait_until(lambda m=mount: cluster_of(m)["etcd"] == "reachable", 30, "etcd is reachable")
+        wait_until(lambda m=mount: cluster_of(m)["etcd"] == "reachable", "etcd is reachable")
 
     saved = {"step/model": os.urandom(2 * MIB), "rewritten": b"anew", "of b": b"b's"}
     (pair.a / "step").mkdir()
@@ -82,7 +81,7 @@ def test_nodes_restore_etcd_after_it_lost_data(pair: Pair, backup: str, mounted:
     (pair.a / "afterwards").write_text("goes on")
     saved["afterwards"] = b"goes on"
     for mount in (pair.one, pair.two):
-        wait_until(lambda m=mount: cluster_of(m)["etcd"] == "reachable", 60, "etcd is restored")
+        wait_until(lambda m=mount: cluster_of(m)["etcd"] == "reachable", "etcd is restored")
     after = pair.agree(saved)
     assert after.keys() == before.keys() | {"afterwards"}
     assert all(after[path] == before[path] for path in before if path)
@@ -141,18 +140,16 @@ def test_node_that_only_read_restores_the_same_snapshot_twice(
         saved[name] = os.urandom(1000)
         (pair.b / name).write_bytes(saved[name])
         pair.agree(saved)
-        wait_until(lambda: has_current_witness(pair, b"a"), 30, "node a has written its witness")
+        wait_until(lambda: has_current_witness(pair, b"a"), "node a has written its witness")
         workers = [mount.worker_pid for mount in (pair.one, pair.two)]
         for pid in workers:
             os.kill(pid, signal.SIGSTOP)
         restore_snapshot(pair.etcd, tmp_path / "snapshot")
         for pid in workers:
             os.kill(pid, signal.SIGCONT)
-            wait_until(
-                lambda: len(keys_of(pair, b"name/")) == 1 + len(saved), 30, "etcd has all names"
-            )
+            wait_until(lambda: len(keys_of(pair, b"name/")) == 1 + len(saved), "etcd has all names")
         for mount in (pair.one, pair.two):
-            wait_until(lambda m=mount: cluster_of(m)["etcd"] == "reachable", 60, "etcd is restored")
+            wait_until(lambda m=mount: cluster_of(m)["etcd"] == "reachable", "etcd is restored")
         pair.agree(saved)
 
 
@@ -173,7 +170,7 @@ def test_evicted_files_survive_the_loss_of_etcd(nodes_own_etcd: NodeMaker, store
     data = os.urandom(3 * MIB)
     (one.path / "d").mkdir()
     (one.path / "d/model").write_bytes(data)
-    one.cli("wait", str(one.path), "--timeout", "60s")
+    one.cli("wait", str(one.path), "--timeout", DEADLINE)
     for mount in (one, two):
         mount.cli("evict", "-r", str(mount.path / "d"), check=False)
     etcd.kill()
@@ -181,11 +178,11 @@ def test_evicted_files_survive_the_loss_of_etcd(nodes_own_etcd: NodeMaker, store
     etcd.again()
     (one.path / "afterwards").write_text("goes on")
     for mount in (one, two):
-        wait_until(lambda m=mount: cluster_of(m)["etcd"] == "reachable", 60, "etcd is restored")
-    one.cli("wait", str(one.path), "--timeout", "60s")
+        wait_until(lambda m=mount: cluster_of(m)["etcd"] == "reachable", "etcd is restored")
+    one.cli("wait", str(one.path), "--timeout", DEADLINE)
     assert (store / "d/model").read_bytes() == data
     assert (two.path / "d/model").read_bytes() == data
-    nodes.agree({"d/model": data, "afterwards": b"goes on"}, within_s=AGREEMENT_S)
+    nodes.agree({"d/model": data, "afterwards": b"goes on"}, within_s=DEADLINE_S)
 
 
 def test_invalid_history_id_in_etcd_deletes_no_files(pair: Pair, tmp_path: Path) -> None:
@@ -210,5 +207,5 @@ def test_invalid_history_id_in_etcd_deletes_no_files(pair: Pair, tmp_path: Path)
         assert (path / "new").read_text() == "newer than the backup"
     etcdctl("del", name)
     for mount in (pair.one, pair.two):
-        wait_until(lambda m=mount: cluster_of(m)["etcd"] == "reachable", 60, "etcd is restored")
+        wait_until(lambda m=mount: cluster_of(m)["etcd"] == "reachable", "etcd is restored")
     pair.agree({"new": b"newer than the backup"})

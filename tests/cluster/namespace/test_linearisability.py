@@ -25,6 +25,7 @@ from tests.support import harness
 from tests.support.harness import Mount
 from tests.support.linearisability import Call, History, Unexplained
 from tests.support.services.etcd import EtcdCluster
+from tests.support.waiting import DEADLINE_S
 from tests.support.workloads.random_calls import (
     FILES_ONLY,
     IN_PLACE,
@@ -172,7 +173,7 @@ def make_calls(mounts: list[Mount], scenario: Scenario, seed: str) -> list[Call]
             while len(each.calls) == count and time.monotonic() < until_s:
                 time.sleep(0.01)
     for thread in threads:
-        thread.join(60)
+        thread.join(DEADLINE_S)
         assert not thread.is_alive(), "a call does not return"
     return [call for caller in callers for call in caller.calls]
 

@@ -8,7 +8,7 @@ import random
 import shutil
 import stat
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -16,8 +16,7 @@ import pytest
 
 from tests.cluster.conftest import NodeMaker
 from tests.fs.posix.test_side_by_side import Generator, World, compare_trees, run, short
-
-pytestmark = pytest.mark.timeout(300)
+from tests.support.waiting import DEADLINE_S
 
 
 @pytest.fixture
@@ -73,13 +72,16 @@ def make_start_tree(world: World) -> None:
         world.write_file(path, path.encode() * 5000)
 
 
-def run_operations(ours: SeveralNodes, tmpfs: World, seed: int, count: int) -> None:
+def run_operations(
+    ours: SeveralNodes, tmpfs: World, seed: int, count: int, goes_on: Callable[[], bool] = bool
+) -> None:
+    """Runs *count* operations, and more while `goes_on()` is true."""
     generator = Generator(seed)
     history: list[str] = []
     for world in (ours, tmpfs):
         make_start_tree(world)
     done = 0
-    while done < count:
+    while done < count or goes_on():
         name, args = generator.next()
         if name not in CLOSED_FILE_OPERATIONS:
             continue
@@ -89,7 +91,7 @@ def run_operations(ours: SeveralNodes, tmpfs: World, seed: int, count: int) -> N
         if actual != expected:
             lines = "\n".join(history[-30:])
             pytest.fail(f"seed {seed}: tmpfs {short(expected)}, ours {short(actual)}\n{lines}")
-        if done % 100 == 0 or done == count:
+        if done % 100 == 0 or done >= count:
             for root in ours.roots:
                 ours.root = root
                 compare_trees(ours.tree(), tmpfs.tree(), seed, done, history)
@@ -135,11 +137,10 @@ def test_nodes_behave_like_one_tmpfs_despite_killed_workers(
     killer = threading.Thread(target=kill, daemon=True)
     killer.start()
     try:
-        run_operations(ours, World(tmpfs_dir), seed=13, count=350)
+        run_operations(ours, World(tmpfs_dir), seed=13, count=350, goes_on=lambda: kills < 5)
     finally:
         stop.set()
-        killer.join(30)
-    assert kills >= 5
+        killer.join(DEADLINE_S)
     nodes.agree()
 
 

@@ -17,14 +17,10 @@ from tests.cluster.conftest import NodeMaker
 from tests.cluster.namespace.test_namespace import CLOSED_FILE_OPERATIONS, make_start_tree
 from tests.cluster.replication.test_copies import cluster_of
 from tests.fs.posix.test_side_by_side import Generator, World
-from tests.support.harness import wait_until
-
-pytestmark = pytest.mark.timeout(200)
+from tests.support.waiting import DEADLINE_S, wait_until
 
 # CKPTFS_OFFLINE_SEEDS="3 4 5" tries other seeds
 SEEDS = [int(seed) for seed in os.environ.get("CKPTFS_OFFLINE_SEEDS", "1").split()]
-AGREEMENT_S = 10.0
-OUTAGE_S = 8.0  # until a node notices that etcd is unreachable
 
 
 class Pair:
@@ -43,17 +39,13 @@ class Pair:
         with ThreadPoolExecutor() as pool:  # each waits for etcd until its node gives up
             list(pool.map(lambda path: (path / "nothing").exists(), (self.a, self.b)))
         for mount in (self.one, self.two):
-            wait_until(
-                lambda m=mount: cluster_of(m)["etcd"] == "unreachable", OUTAGE_S, "the outage"
-            )
+            wait_until(lambda m=mount: cluster_of(m)["etcd"] == "unreachable", "the outage")
 
     def restart_etcd(self) -> None:
         """Starts etcd again, and waits until both nodes have published their changes."""
         self.etcd.again()
         for mount in (self.one, self.two):
-            wait_until(
-                lambda m=mount: cluster_of(m)["etcd"] == "reachable", 30, "etcd is reachable"
-            )
+            wait_until(lambda m=mount: cluster_of(m)["etcd"] == "reachable", "etcd is reachable")
 
     def remount(self) -> None:
         """Mounts both nodes again after an unmount."""
@@ -62,7 +54,7 @@ class Pair:
 
     def agree(self, saved: Mapping[str, bytes] | None = None) -> dict[str, Any]:
         """Waits until both nodes agree. Returns the tree that they show."""
-        return self._maker.agree(saved, within_s=AGREEMENT_S)
+        return self._maker.agree(saved, within_s=DEADLINE_S)
 
 
 @pytest.fixture
@@ -86,7 +78,7 @@ def test_offline_changes_are_published_when_etcd_returns(pair: Pair) -> None:
         (path / "model.tmp").write_bytes(os.urandom(1000))
         os.rename(path / "model.tmp", path / "model")
         (pair.a / "latest").write_text(str(number))
-    assert time.monotonic() - began_s < 60
+    assert time.monotonic() - began_s < DEADLINE_S  # no change waits for etcd again
     (pair.a / "before").write_text("after")
     os.rename(pair.a / "d", pair.a / "e")
     (pair.a / "gone").unlink()

@@ -10,7 +10,8 @@ import pytest
 
 from tests.cluster.conftest import NodeMaker
 from tests.cluster.uploads.test_durable import leader_of
-from tests.support.harness import pid_alive, wait_until
+from tests.support.harness import pid_alive
+from tests.support.waiting import wait_until
 
 # each change of a directory with the file "file" and the directory "dir", and the names after it
 CHANGES = {
@@ -36,7 +37,7 @@ def test_change_succeeds_once(nodes_own_etcd: NodeMaker, tmp_path, kind, publish
     (tmp_path / "store").mkdir()
     nodes.options = ("--durable", f"file://{tmp_path}/store")
     first = nodes.add("a")
-    wait_until(lambda: leader_of(first) == "a", 30, "the election")
+    wait_until(lambda: leader_of(first) == "a", "the election")
     one = first if publishes else nodes.add("b")
     (one.path / "file").write_text("old")
     (one.path / "dir").mkdir()
@@ -49,15 +50,15 @@ def test_change_succeeds_once(nodes_own_etcd: NodeMaker, tmp_path, kind, publish
         os.kill(supervisor_pid, signal.SIGSTOP)  # so that no worker takes over yet
         try:
             changing = pool.submit(change, one.path)
-            wait_until(lambda: not pid_alive(worker_pid), 30, "the death of the worker")
+            wait_until(lambda: not pid_alive(worker_pid), "the death of the worker")
             etcd.stop()
         finally:
             os.kill(supervisor_pid, signal.SIGCONT)
         try:
-            wait_until(lambda: "etcd is unreachable" in one.log(), 60, "the outage")
+            wait_until(lambda: "etcd is unreachable" in one.log(), "the outage")
         finally:
             etcd.go_on()
         changing.result()
-    wait_until(lambda: "etcd is back" in one.log(), 60, "the end of the outage")
+    wait_until(lambda: "etcd is back" in one.log(), "the end of the outage")
     for mount in nodes.mounts:
-        wait_until(lambda m=mount: set(os.listdir(m.path)) == names, 30, f"the names {names}")
+        wait_until(lambda m=mount: set(os.listdir(m.path)) == names, f"the names {names}")

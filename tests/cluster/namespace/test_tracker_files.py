@@ -11,8 +11,6 @@ import pytest
 
 from tests.cluster.conftest import NodeMaker
 
-pytestmark = pytest.mark.timeout(600)
-
 
 def replace(path: Path, text: str) -> None:
     """Writes a new file and renames it, like most frameworks."""

@@ -10,11 +10,13 @@ import itertools
 import os
 import subprocess
 
+from tests.support.waiting import DEADLINE_S
+
 _numbers = itertools.count(1)
 
 
 def _run(*command: str) -> None:
-    done = subprocess.run(command, capture_output=True, text=True, timeout=20, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
     if done.returncode:
         raise OSError(f"{' '.join(command)}: {done.stderr.strip()}")
 
@@ -125,7 +127,12 @@ class Net:
                 ("link", "del", self._namespace(name)),
                 ("netns", "del", self._namespace(name)),
             ):
-                subprocess.run(["ip", *arguments], capture_output=True, timeout=20, check=False)
+                subprocess.run(
+                    ["ip", *arguments], capture_output=True, timeout=DEADLINE_S, check=False
+                )
         subprocess.run(
-            ["ip", "link", "del", self._bridge], capture_output=True, timeout=20, check=False
+            ["ip", "link", "del", self._bridge],
+            capture_output=True,
+            timeout=DEADLINE_S,
+            check=False,
         )

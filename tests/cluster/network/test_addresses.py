@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from tests.support.harness import REPO_ROOT
+from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.mount  # needs root
 
@@ -42,6 +43,6 @@ SET_UP = 'ip -batch - && until ! ip -brief link | grep @ | grep -qv " UP "; do s
 def test_node_beside_etcd_advertises_a_reachable_address(network, etcd_listens, address):
     output = subprocess.check_output(
         ["unshare", "--net", "sh", "-c", SET_UP, "-", sys.executable, "-c", NODE, etcd_listens],
-        input=f"link set lo up; {network}\n".replace("; ", "\n"), cwd=REPO_ROOT, text=True, timeout=60,
+        input=f"link set lo up; {network}\n".replace("; ", "\n"), cwd=REPO_ROOT, text=True, timeout=DEADLINE_S,
     )  # fmt: skip
     assert output.split() == [address.strip("[]"), "127.0.0.1", f"{address}:9470"]

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from mount.cli.cluster import make_authority, make_node
 from tests.cluster.conftest import NodeMaker
-from tests.support.harness import wait_until
+from tests.support.waiting import wait_until
 
 
 def test_bad_certificates_are_reported(nodes: NodeMaker, tmp_path: Path) -> None:
@@ -22,7 +22,7 @@ def test_bad_certificates_are_reported(nodes: NodeMaker, tmp_path: Path) -> None
     cause = "cannot copy files from node a: its certificate is not accepted"
     (one.path / "model.pt").write_bytes(b"weights")
     wait = ("wait", str(one.path), "--until", "replicated", "--timeout")
-    wait_until(lambda: cause in one.cli(*wait, "1s", check=False).stderr, 60, "the cause is shown")
+    wait_until(lambda: cause in one.cli(*wait, "1s", check=False).stderr, "the cause is shown")
     for command in ("status", "nodes"):
         assert cause in one.cli(command, str(one.path)).stdout
     assert cause in one.cli("top", str(one.path), "--once").stdout
@@ -35,4 +35,4 @@ def test_bad_certificates_are_reported(nodes: NodeMaker, tmp_path: Path) -> None
     good.rename(certificates / "b")
     two.cli("restart", str(two.path))
     one.cli(*wait, "60s")
-    wait_until(lambda: cause not in one.cli("nodes", str(one.path)).stdout, 60, "no error is shown")
+    wait_until(lambda: cause not in one.cli("nodes", str(one.path)).stdout, "no error is shown")

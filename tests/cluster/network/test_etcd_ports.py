@@ -9,8 +9,9 @@ import pytest
 
 from mount.cli.cluster import make_authority, make_node
 from mount.doctor.etcd import check_ports
-from tests.support.harness import REPO_ROOT, wait_until
+from tests.support.harness import REPO_ROOT
 from tests.support.services.rgw import free_ports
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.services
 
@@ -48,7 +49,7 @@ def test_doctor_names_exactly_the_open_ports(tmp_path, pattern, replacement, ope
     url = f"etcds://127.0.0.1:{ports['2379']}"
     with subprocess.Popen(command.split(), cwd=tmp_path) as etcd:
         try:
-            wait_until(lambda: len(check_ports(url, certificates)) == 2, 30, "etcd answers")
+            wait_until(lambda: len(check_ports(url, certificates)) == 2, "etcd answers")
             findings = check_ports(url, certificates)
         finally:
             etcd.kill()

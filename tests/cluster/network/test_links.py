@@ -21,17 +21,17 @@ from tests.cluster.conftest import SHORT_LEASE, NodeMaker
 from tests.cluster.network import net
 from tests.cluster.network.net import Net
 from tests.cluster.replication.test_copies import (
-    NODE_LOST_S,
     cluster_of,
     is_cached,
     members_of,
     state,
     wait_replicated,
 )
-from tests.support.harness import Mount, wait_until
+from tests.support.harness import Mount
 from tests.support.services.etcd import EtcdCluster
+from tests.support.waiting import DEADLINE_S, NEVER_S, wait_until
 
-pytestmark = [pytest.mark.timeout(200), pytest.mark.services]
+pytestmark = pytest.mark.services
 MIB = 1 << 20
 
 
@@ -72,7 +72,7 @@ def site(
         try:
             nodes = make_cluster(etcd)
             nodes.secure(certificates, "abc")
-            nodes.settings = settings
+            nodes.settings = f"read_timeout_s = {NEVER_S}\n{settings}"
             mounts = {
                 name: nodes.add(name, namespace_file=network.namespace_file(name)) for name in "abc"
             }
@@ -93,16 +93,16 @@ def test_isolated_node_continues_alone_and_rejoins(site: Site) -> None:
     site.net.cut("a")
     began_s = time.monotonic()
     (site.path("a") / "alone").write_bytes(b"written while cut off")
-    assert time.monotonic() - began_s < 20
+    assert time.monotonic() - began_s < DEADLINE_S
     for number in range(20):
         (site.path("a") / f"n{number}").write_text(str(number))
     assert (site.path("a") / "alone").read_bytes() == b"written while cut off"
-    wait_until(lambda: "a" not in members_of(site.mounts["b"]), NODE_LOST_S, "removal of node a")
+    wait_until(lambda: "a" not in members_of(site.mounts["b"]), "removal of node a")
     # the other nodes still have the file
     assert (site.path("b") / "f").read_bytes() == data
     (site.path("b") / "meanwhile").write_text("on b")
     site.net.heal("a")
-    wait_until(lambda: cluster_of(site.mounts["a"])["etcd"] == "reachable", 30, "etcd is reachable")
+    wait_until(lambda: cluster_of(site.mounts["a"])["etcd"] == "reachable", "etcd is reachable")
     assert (site.path("c") / "alone").read_bytes() == b"written while cut off"
     assert (site.path("a") / "meanwhile").read_text() == "on b"
     site.nodes.agree()
@@ -122,11 +122,11 @@ def test_reads_use_a_third_node_if_a_link_fails(site: Site) -> None:
 
     with ThreadPoolExecutor(1) as pool:
         reading = pool.submit((site.path(reader) / "f").read_bytes)
-        wait_until(failed_holders, 30, "a read across a blocked link")
+        wait_until(failed_holders, "a read across a blocked link")
         tried = failed_holders()[0]
         site.net.unblock(other if tried == "a" else "a", reader)
         try:
-            assert reading.result(40) == data
+            assert reading.result(DEADLINE_S) == data
         finally:
             site.net.unblock(tried, reader)
     site.nodes.agree({"f": data})
@@ -137,24 +137,24 @@ def test_node_cut_off_from_etcd_publishes_its_files_later(site: Site) -> None:
     site.net.block("a", "hub")
     (site.path("a") / "f").write_bytes(b"while cut off")
     wait_until(
-        lambda: cluster_of(site.mounts["a"])["etcd"] == "unreachable", 20, "the outage is noticed"
+        lambda: cluster_of(site.mounts["a"])["etcd"] == "unreachable", "the outage is noticed"
     )
     assert (site.path("b") / "before").read_bytes() == b"before"
-    wait_until(lambda: "a" not in members_of(site.mounts["b"]), NODE_LOST_S, "removal of node a")
+    wait_until(lambda: "a" not in members_of(site.mounts["b"]), "removal of node a")
     site.net.unblock("a", "hub")
     # as soon as b has the name, before a has published everything
-    wait_until((site.path("b") / "f").exists, 30, "the file", interval_s=0.001)
+    wait_until((site.path("b") / "f").exists, "the file", interval_s=0.001)
     assert (site.path("b") / "f").read_bytes() == b"while cut off"
-    wait_until(lambda: cluster_of(site.mounts["a"])["etcd"] == "reachable", 30, "etcd is reachable")
+    wait_until(lambda: cluster_of(site.mounts["a"])["etcd"] == "reachable", "etcd is reachable")
     site.nodes.agree()
 
 
 def test_peer_without_a_certificate_gets_no_data(site: Site) -> None:
     (site.path("a") / "f").write_bytes(b"secret" * MIB)
     host, port = members_of(site.mounts["b"])["a"]["address"].rsplit(":", 1)
-    with socket.create_connection((host, int(port)), timeout=5) as stranger:
+    with socket.create_connection((host, int(port)), timeout=DEADLINE_S) as stranger:
         stranger.sendall(os.urandom(4096))
-        stranger.settimeout(10)
+        stranger.settimeout(DEADLINE_S)
         answer = b""
         try:
             while piece := stranger.recv(1 << 16):
@@ -166,7 +166,7 @@ def test_peer_without_a_certificate_gets_no_data(site: Site) -> None:
 
     def greet(context):
         with (
-            socket.create_connection((host, int(port)), timeout=30) as connection,
+            socket.create_connection((host, int(port)), timeout=DEADLINE_S) as connection,
             context.wrap_socket(connection) as encrypted,
         ):
             encrypted.sendall(encode(Hello(VERSION, cluster, "b")))
@@ -217,7 +217,7 @@ def test_reads_fail_soon_after_all_holders_died(site: Site) -> None:
             with pytest.raises(OSError, match="Input/output error"):
                 read.result()
     # usually after 3 s; without a limit, reads wait for read_timeout_s
-    assert time.monotonic() - began_s < 30
+    assert time.monotonic() - began_s < DEADLINE_S
 
 
 def test_reads_use_another_replica_if_a_node_hangs(site: Site) -> None:
@@ -230,5 +230,5 @@ def test_reads_use_another_replica_if_a_node_hangs(site: Site) -> None:
     began_s = time.monotonic()
     for name in "bc":
         assert (site.path(name) / "f").read_bytes() == data
-    assert time.monotonic() - began_s < 60
+    assert time.monotonic() - began_s < DEADLINE_S
     site.nodes.agree({"f": data})

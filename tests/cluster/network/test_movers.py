@@ -9,7 +9,8 @@ from pathlib import Path
 from replicator.transport.moved.streams import START_BYTES
 from tests.cluster.conftest import NodeMaker
 from tests.cluster.replication.test_copies import wait_replicated
-from tests.support.harness import Mount, wait_until
+from tests.support.harness import Mount
+from tests.support.waiting import DEADLINE_S, wait_until
 
 
 def movers_of(mount: Mount) -> list[int]:
@@ -35,11 +36,11 @@ def test_movers_serve_large_files_and_end_with_the_worker(nodes: NodeMaker, tmp_
     for name in ("first", "second"):
         saved[name] = name.encode() + content
         (a.path / name).write_bytes(saved[name])
-        wait_until(lambda: movers_of(b), 60, "a mover of the receiver")
-        movers = wait_until(lambda: movers_of(a), 60, "a mover of the sender")
+        wait_until(lambda: movers_of(b), "a mover of the receiver")
+        movers = wait_until(lambda: movers_of(a), "a mover of the sender")
         wait_replicated(a.path, mount=a)
     a.wait_new_worker(a.kill_worker())
     wait_until(
-        lambda: not any(os.path.exists(f"/proc/{pid}") for pid in movers), 30, "no mover is left"
+        lambda: not any(os.path.exists(f"/proc/{pid}") for pid in movers), "no mover is left"
     )
-    nodes.agree(saved, within_s=30)
+    nodes.agree(saved, within_s=DEADLINE_S)

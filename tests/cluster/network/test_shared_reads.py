@@ -17,11 +17,11 @@ from tests.cluster.network import net
 from tests.cluster.network.net import Net
 from tests.cluster.network.reading_nodes import ReadingNodes
 from tests.cluster.replication.test_copies import cluster_of, kill_node, members_of
-from tests.support.harness import wait_until
 from tests.support.services.fault_proxy import FaultProxy
 from tests.support.services.rgw import Rgw
+from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.timeout(200), pytest.mark.services]
+pytestmark = pytest.mark.services
 MIB = 1 << 20
 HOLDER, READERS = "h", "abcdefgi"
 # small blocks, so that the file has as many as a large one
@@ -122,7 +122,7 @@ def test_reads_succeed_if_a_node_that_serves_them_fails(
 def test_cached_file_of_a_reader_becomes_a_replica(nodes: NodeMaker) -> None:
     """With real mounts."""
     mounts = {name: nodes.add(name, "--replicas", "0") for name in "abc"}
-    wait_until(lambda: len(members_of(mounts["c"])) == 3, 10, "all nodes")
+    wait_until(lambda: len(members_of(mounts["c"])) == 3, "all nodes")
     data = os.urandom(40 * MIB)
     (mounts["a"].path / "f").write_bytes(data)
     for name in "bc":
@@ -139,4 +139,4 @@ def test_cached_file_of_a_reader_becomes_a_replica(nodes: NodeMaker) -> None:
             return file.read_bytes() == data
         return False
 
-    wait_until(is_readable, 20, "a new replica")
+    wait_until(is_readable, "a new replica")

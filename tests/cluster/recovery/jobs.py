@@ -3,6 +3,8 @@
 import os
 import shutil
 
+from tests.support.waiting import DEADLINE
+
 SIZE = 128 << 10
 
 
@@ -120,6 +122,4 @@ def resume_all(mounts):
 
 
 def wait(mount, until="durable", path=""):
-    mount.cli(
-        "wait", str(mount.path / path), "--until", until, "--timeout", "60s", "-q", timeout=80
-    )
+    mount.cli("wait", str(mount.path / path), "--until", until, "--timeout", DEADLINE, "-q")

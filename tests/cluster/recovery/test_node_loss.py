@@ -21,10 +21,9 @@ from tests.cluster.recovery.jobs import (
     weights,
     write,
 )
-from tests.support.harness import pid_alive, wait_until
+from tests.support.harness import pid_alive
 from tests.support.scrape import Scrape
-
-pytestmark = pytest.mark.timeout(200)
+from tests.support.waiting import DEADLINE, wait_until
 
 SLOW_LINK = SHORT_LEASE + "peer_mib_s = 1.0\n"
 TOO_LARGE_TO_COPY = 30 << 20
@@ -50,7 +49,7 @@ def test_a_rotated_or_overwritten_checkpoint_comes_back(nodes, victim):
     mounts[victim].kill_supervisor()
     ranks[0] = new = nodes.add("d", "--metrics", "127.0.0.1:0")
     assert resume_all(ranks) == {1}
-    wait_until(lambda: kept(new)["recoveries"] == len(JOBS), 10, "the reports")
+    wait_until(lambda: kept(new)["recoveries"] == len(JOBS), "the reports")
     reports = {report["path"]: report for report in kept(new)["last_recoveries"]}
     report = reports["numbered/step_1"]
     assert report["paths"] == ["numbered/step_2"]
@@ -85,7 +84,7 @@ def test_jobs_survive_two_losses_inside_saves(nodes, store, persist):
         save_all(ranks, step)
         for job in JOBS:
             third.cli(
-                "wait", str(third.path / job.name), "--until", "replicated", "--timeout", "30s"
+                "wait", str(third.path / job.name), "--until", "replicated", "--timeout", DEADLINE
             )
     assert sorted(os.listdir(neighbour / "numbered")) == ["step_1", "step_2"]
     folders = list(third.path.glob(".ckptfs-aside/*/numbered"))
@@ -101,7 +100,7 @@ def test_the_publishing_node_dies_just_after_it_replaced_the_safe_object(nodes, 
     pid = publisher.supervisor_pid
     publisher.fault_file.write_text("node commit:visible")
     InPlace().save([publisher.path], 2, TOO_LARGE_TO_COPY)
-    wait_until(lambda: not pid_alive(pid), 60, "the death of the node")
+    wait_until(lambda: not pid_alive(pid), "the death of the node")
     assert InPlace().resume([nodes.add("c").path]) == InPlace().resume([store])
 
 
@@ -127,13 +126,13 @@ def test_a_whole_checkpoint_needs_no_recovery(nodes):
     wait(one, "replicated")
     first = two.path / "other/step_1.pt"  # nothing shows yet that it is complete
     write(first, weights(1, 0))
-    wait_until(lambda: os.getxattr(first, "user.ckptfs.state") == b"replicated", 20, "a replica")
+    wait_until(lambda: os.getxattr(first, "user.ckptfs.state") == b"replicated", "a replica")
     two.kill_supervisor()
     ranks = [one.path, nodes.add("c").path]
     assert "b" in one.ask("nodes")["nodes"]
     assert Numbered().resume(ranks) == 1
     Numbered().save(ranks, 2, finishes=False)
-    wait_until(lambda: "b" not in one.ask("nodes")["nodes"], 30, "the end of the lease")
+    wait_until(lambda: "b" not in one.ask("nodes")["nodes"], "the end of the lease")
     time.sleep(1)  # enough for a recovery
     write(ranks[1] / "numbered/step_2/rank_1.pt", weights(2, 1))
     wait_for_recovery(one)
@@ -164,7 +163,7 @@ def test_a_wait_during_a_save_does_not_confirm_it(nodes):
             job.save(ranks, step, finishes=step == 1)
         wait(one, "replicated", "" if step == 1 else "other")
     late = [open(two.path / job.name / "step_2/rank_1.pt", "wb") for job in jobs]  # noqa: SIM115
-    wait_until(lambda: len(one.ask("checkpoints")["writing"]) == 2, 20, "the marks")
+    wait_until(lambda: len(one.ask("checkpoints")["writing"]) == 2, "the marks")
     wait(one, "replicated", "numbered/step_1")
     two.kill_supervisor()
     for file in late:
@@ -193,16 +192,16 @@ def test_a_deleted_target_is_copied_and_then_freed(nodes):
     wait(one, "replicated")
     job.save([two.path], 2, size)
     held = two.run_dir / two.name / "arena/held"
-    wait_until(lambda: len(os.listdir(held)) == 2, 20, "the choice of the target")
+    wait_until(lambda: len(os.listdir(held)) == 2, "the choice of the target")
     job.save([two.path], 3, TOO_LARGE_TO_COPY)
-    wait_until(lambda: kept(one)["retired_bytes"] == size, 25, "step 2 in place of step 1")
+    wait_until(lambda: kept(one)["retired_bytes"] == size, "step 2 in place of step 1")
     two.kill_supervisor()
     wait_for_recovery(one)
     assert job.resume([one.path]) == 2
     shutil.rmtree(one.path / job.name)
     assert kept(one)["retired_bytes"] == size
     wait(one, "replicated")
-    wait_until(lambda: not kept(one)["retired_bytes"], 10, "the release")
+    wait_until(lambda: not kept(one)["retired_bytes"], "the release")
 
 
 def test_retired_bytes_cause_no_enospc(nodes):
@@ -222,7 +221,7 @@ def test_wait_includes_files_that_are_open_on_another_node(nodes):
     wait(one, "replicated")
     command = "wait", str(one.path), "--until", "replicated", "--timeout", "1s"
     with open(two.path / "numbered/step_1/rank_1.pt", "wb"), open(two.path / "train.log", "w"):
-        wait_until(lambda: "rank_1.pt" in one.cli(*command, check=False).stderr, 20, "the mark")
+        wait_until(lambda: "rank_1.pt" in one.cli(*command, check=False).stderr, "the mark")
         refused = one.cli(*command, check=False)
     assert refused.returncode == 5 and "train.log" not in refused.stderr
     wait(one, "replicated")

@@ -2,14 +2,10 @@
 
 import re
 
-import pytest
-
 from tests.cluster.conftest import SHORT_LEASE
 from tests.cluster.recovery.jobs import JOBS, SIZE, resume_all, save_all, wait, weights, write
-from tests.support.harness import wait_until
 from tests.support.scrape import Scrape
-
-pytestmark = pytest.mark.timeout(200)
+from tests.support.waiting import wait_until
 
 REPORT = re.compile(r"replacing node (\w+): fetched (\d+) of its (\d+) ")
 
@@ -19,7 +15,7 @@ def reports(mount):
 
 
 def wait_for_report(mount):
-    return wait_until(lambda: reports(mount), 60, "the end of the fetch")
+    return wait_until(lambda: reports(mount), "the end of the fetch")
 
 
 def fetched_bytes(mount):

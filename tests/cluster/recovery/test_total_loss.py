@@ -7,9 +7,8 @@ import pytest
 
 from tests.cluster.conftest import SHORT_LEASE
 from tests.cluster.recovery.jobs import JOBS, InPlace, Numbered, resume_all, save_all, wait, weights
-from tests.support.harness import Mount, wait_until
-
-pytestmark = pytest.mark.timeout(200)
+from tests.support.harness import Mount
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture
@@ -27,7 +26,7 @@ def wait_for_first_ranks(store, step):
         files = [path for job in JOBS for path in (store / job.name).glob("**/*_0.pt")]
         return sum(path.read_bytes() == weights(step, 0) for path in files)
 
-    wait_until(lambda: count() == len(JOBS), 30, "the upload of half a save")
+    wait_until(lambda: count() == len(JOBS), "the upload of half a save")
 
 
 @pytest.mark.parametrize("successor", ["same cluster", "new cluster", "single mount"])
@@ -103,6 +102,6 @@ def test_old_folders_are_deleted_and_rules_are_questioned(start_single, tmp_path
         Numbered().save([root], 1)
     prepared.rename(aside)
     InPlace().save([mount.path / "run-b"], 1)
-    wait_until(lambda: sorted(os.listdir(aside)) == names[1:], 20, "the deletion")
-    (warning,) = wait_until(lambda: mount.status()["warnings"], 20, "the warning")
+    wait_until(lambda: sorted(os.listdir(aside)) == names[1:], "the deletion")
+    (warning,) = wait_until(lambda: mount.status()["warnings"], "the warning")
     assert warning.startswith("run-b/in-place/: rule 1 has `retain`, but no numbered checkpoint")

@@ -14,12 +14,12 @@ from typing import Any
 import pytest
 
 from tests.cluster.conftest import NodeMaker
-from tests.support.harness import Mount, wait_until
+from tests.support.harness import Mount
+from tests.support.waiting import DEADLINE, DEADLINE_S, wait_until
 
-pytestmark = [pytest.mark.timeout(200), pytest.mark.usefixtures("short_lease")]
+pytestmark = pytest.mark.usefixtures("short_lease")
 
 MIB = 1 << 20
-NODE_LOST_S = 15.0  # until etcd has removed a dead node: its lease, and some seconds
 
 
 def state(path: Path) -> str:
@@ -37,13 +37,13 @@ def members_of(mount: Mount) -> dict[str, Any]:
 
 
 def wait_replicated(*paths: Path, mount: Mount) -> None:
-    mount.cli("wait", *map(str, paths), "--until", "replicated", "--timeout", "30s", "-q")
+    mount.cli("wait", *map(str, paths), "--until", "replicated", "--timeout", DEADLINE, "-q")
 
 
 def kill_node(mount: Mount, seen_by: Mount, name: str) -> None:
     """Kills a node, and waits until another one has noticed."""
     mount.kill_supervisor()
-    wait_until(lambda: name not in members_of(seen_by), NODE_LOST_S, f"removal of node {name}")
+    wait_until(lambda: name not in members_of(seen_by), f"removal of node {name}")
 
 
 def is_cached(mount: Mount, path: str) -> bool:
@@ -76,7 +76,7 @@ def test_replicated_files_survive_the_loss_of_their_node(nodes: NodeMaker) -> No
 
 def test_lost_replicas_are_replaced_with_few_etcd_requests(nodes: NodeMaker) -> None:
     one, two, three = (nodes.add(name) for name in "abc")
-    wait_until(lambda: len(members_of(one)) == 3, 10, "all nodes")
+    wait_until(lambda: len(members_of(one)) == 3, "all nodes")
     (one.path / "d").mkdir()
     for number in range(400):
         (one.path / f"d/f{number}").write_bytes(b"%d" % number)
@@ -87,7 +87,7 @@ def test_lost_replicas_are_replaced_with_few_etcd_requests(nodes: NodeMaker) -> 
 
     copied, transactions = count("copied_files"), count("etcd_transactions")
     one.kill_supervisor()
-    wait_until(lambda: count("copied_files") >= copied + 400, 100, "new replicas", interval_s=1)
+    wait_until(lambda: count("copied_files") >= copied + 400, "new replicas", interval_s=1)
     # heartbeats count too, and their number depends on the speed of the machine
     assert count("etcd_transactions") - transactions <= 400 // 2
     wait_replicated(two.path / "d", mount=two)
@@ -109,7 +109,7 @@ def test_peer_mib_s_limits_traffic_between_nodes(
 def test_replicas_are_in_other_failure_domains(nodes: NodeMaker) -> None:
     racks = {"a": "r1", "b": "r1", "c": "r2"}
     mounts = {name: nodes.add(name, "--domain", f"rack={rack}") for name, rack in racks.items()}
-    wait_until(lambda: len(members_of(mounts["a"])) == 3, 10, "all nodes")
+    wait_until(lambda: len(members_of(mounts["a"])) == 3, "all nodes")
     for name in racks:
         (mounts[name].path / f"of-{name}").write_bytes(os.urandom(MIB))
     wait_replicated(mounts["a"].path, mount=mounts["a"])
@@ -130,20 +130,20 @@ def test_lost_file_gives_eio_until_its_node_returns(nodes: NodeMaker) -> None:
     (one.path / "empty").touch()
     three.kill_supervisor()
     kill_node(one, two, "a")
-    wait_until(lambda: "c" not in members_of(two), NODE_LOST_S, "removal of node c")
+    wait_until(lambda: "c" not in members_of(two), "removal of node c")
     for name in ("only", "third"):
         with pytest.raises(OSError, match="Input/output error"):
             (two.path / name).read_bytes()
     assert (two.path / "empty").read_bytes() == b""
     assert state(two.path / "only") == "lost"
     # `read` is not lost, since b has it in its cache
-    wait_until(lambda: cluster_of(two)["lost"] == ["only", "third"], 60, "two lost files")
+    wait_until(lambda: cluster_of(two)["lost"] == ["only", "third"], "two lost files")
     assert cluster_of(two)["lost_files"] == 2
     assert "only" in two.cli("status", str(two.path)).stdout
     (two.path / "empty").unlink()
     (two.path / "third").unlink()
     nodes.remount(one, "a", "--replicas", "0")
-    wait_until(lambda: cluster_of(two)["lost_files"] == 0, 60, "no lost files")
+    wait_until(lambda: cluster_of(two)["lost_files"] == 0, "no lost files")
     assert (two.path / "only").read_bytes() == b"only on a" * 1000
     assert (one.path / "other").read_bytes() == b"on b"
     assert nodes.agree({"read": b"read on b"}).keys() == {"only", "other", "read"}
@@ -285,7 +285,6 @@ def test_open_file_never_mixes_two_versions(nodes: NodeMaker, lane: str) -> None
             (one.path / "f").chmod(0o600 + number)
             wait_until(
                 lambda f=seen, n=number: os.fstat(f.fileno()).st_mode & 0o777 == 0o600 + n,
-                10,
                 "the new mode",
             )
             seen.seek(MIB)
@@ -318,7 +317,7 @@ def test_fsync_waits_for_replicas_if_a_rule_says_so(nodes: NodeMaker) -> None:
         save("safe/alone")
     save("other")
     two, three = nodes.add("b"), nodes.add("c")
-    wait_until(lambda: len(members_of(one)) == 3, 10, "all nodes")
+    wait_until(lambda: len(members_of(one)) == 3, "all nodes")
     for number in range(3):
         save(f"safe/f{number}")
         assert sum(is_cached(each, f"safe/f{number}") for each in (two, three)) == 1
@@ -353,6 +352,6 @@ def test_read_continues_if_its_source_dies(nodes: NodeMaker) -> None:
     thread.start()
     time.sleep(0.05)
     one.kill_supervisor()
-    thread.join(60)
+    thread.join(DEADLINE_S)
     assert got == [data]
     nodes.agree({"f": data})

@@ -15,15 +15,12 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-import pytest
-
 from tests.cluster.conftest import SHORT_LEASE, NodeMaker
-from tests.cluster.replication.test_copies import NODE_LOST_S, members_of
-from tests.support.harness import Mount, wait_until
+from tests.cluster.replication.test_copies import members_of
+from tests.support.harness import Mount
 from tests.support.services.etcd import EtcdCluster
+from tests.support.waiting import DEADLINE_S, wait_until
 from tests.support.workloads import seeds
-
-pytestmark = pytest.mark.timeout(400)
 
 KEPT = 4
 PAUSE_S = 0.05
@@ -87,7 +84,7 @@ class Saver(threading.Thread):
                 return False
             return True
 
-        wait_until(is_clean, 120, f"node {self._name} is back", interval_s=0.2)
+        wait_until(is_clean, f"node {self._name} is back", interval_s=0.2)
 
 
 def test_saved_files_survive_kills_of_all_processes(
@@ -100,7 +97,7 @@ def test_saved_files_survive_kills_of_all_processes(
     nodes = make_cluster(etcd)
     nodes.settings = SHORT_LEASE + '[[rules]]\npath = "**"\nfsync = "replicated"\n'
     mounts = {name: nodes.add(name) for name in "abc"}
-    wait_until(lambda: len(members_of(mounts["a"])) == 3, 20, "all nodes")
+    wait_until(lambda: len(members_of(mounts["a"])) == 3, "all nodes")
     over = threading.Event()
     savers = {name: Saver(mount, name, over) for name, mount in mounts.items()}
 
@@ -108,7 +105,7 @@ def test_saved_files_survive_kills_of_all_processes(
         """Waits until each saver has started and finished a save."""
         wanted = {saver: saver.saves + 2 for saver in savers.values()}
         for saver, saves in wanted.items():
-            wait_until(lambda s=saver, n=saves: s.saves >= n, 60, f"two saves of {saver.name}")
+            wait_until(lambda s=saver, n=saves: s.saves >= n, f"two saves of {saver.name}")
 
     for saver in savers.values():
         saver.start()
@@ -117,9 +114,9 @@ def test_saved_files_survive_kills_of_all_processes(
             member.kill()
             wait_for_saves()
             member.again()
-            wait_until(member.is_healthy, 30, "the etcd member is healthy")
+            wait_until(member.is_healthy, "the etcd member is healthy")
         for mount in rng.sample([*mounts.values()], 3):
-            mount.wait_new_worker(mount.kill_worker(), 60)
+            mount.wait_new_worker(mount.kill_worker())
             wait_for_saves()
         # so far, no saver has seen an error
         assert [error for saver in savers.values() for error in saver.errors] == []
@@ -131,14 +128,14 @@ def test_saved_files_survive_kills_of_all_processes(
         other = next(mount for name, mount in mounts.items() if name != lost)
         mounts[lost].kill_supervisor()
         mounts[lost].cli("umount", str(mounts[lost].path), "--force", "--discard")
-        wait_until(lambda: lost not in members_of(other), NODE_LOST_S, f"removal of node {lost}")
+        wait_until(lambda: lost not in members_of(other), f"removal of node {lost}")
         nodes.remount(mounts[lost], lost)
         wait_for_saves()
         assert savers[next(name for name in "abc" if name not in (dying, lost))].errors == []
     finally:
         over.set()
         for saver in savers.values():
-            saver.join(60)
+            saver.join(DEADLINE_S)
     saved: dict[str, bytes] = {}
     for saver in savers.values():
         saved |= saver.saved

@@ -7,21 +7,19 @@ import signal
 import time
 from pathlib import Path
 
-import pytest
-
 from mount.system.exit_status import EXIT_NOT_DURABLE
 from tests.cluster.conftest import NodeMaker
 from tests.cluster.replication.test_copies import cluster_of, members_of, state, wait_replicated
-from tests.support.harness import REPO_ROOT, pid_alive, wait_until
-
-pytestmark = pytest.mark.timeout(120)
+from tests.support.harness import REPO_ROOT, pid_alive
+from tests.support.waiting import DEADLINE, NEVER_S, wait_until
 
 MIB = 1 << 20
 
 
 def test_draining_a_node_loses_no_files(nodes: NodeMaker) -> None:
+    nodes.settings += f"lease_s = {NEVER_S}\n"
     one, two, _ = (nodes.add(name, "--replicas", "0") for name in "abc")
-    wait_until(lambda: len(members_of(one)) == 3, 10, "all nodes")
+    wait_until(lambda: len(members_of(one)) == 3, "all nodes")
     data = {f"f{number}": os.urandom(MIB + number) for number in range(5)}
     for name, content in data.items():
         (one.path / name).write_bytes(content)
@@ -35,10 +33,10 @@ def test_draining_a_node_loses_no_files(nodes: NodeMaker) -> None:
     )
     unknown = one.cli("whatif", str(one.path), "--lose", "nobody", check=False)
     assert "no such node: nobody" in unknown.stderr
-    one.cli("drain", str(one.path), "--timeout", "30s")
+    one.cli("drain", str(one.path), "--timeout", DEADLINE)
     assert not os.path.ismount(one.path)
     # at once, not only when its lease expires
-    wait_until(lambda: set(members_of(two)) == {"b", "c"}, 3, "removal of node a")
+    wait_until(lambda: set(members_of(two)) == {"b", "c"}, "removal of node a")
     nodes.agree(data)
     two.cli("umount", str(two.path))
     for mount in (one, two):  # node c has all files
@@ -80,7 +78,7 @@ def test_files_changed_during_an_etcd_outage_block_a_drain(nodes_own_etcd: NodeM
     assert done.returncode == EXIT_NOT_DURABLE
     assert "2 files are on no other node" in done.stderr
     etcd.again()
-    one.cli("drain", str(one.path), "--timeout", "25s")
+    one.cli("drain", str(one.path), "--timeout", DEADLINE)
     assert (two.path / "f").read_bytes() == b"changed"
     assert (two.path / "g").read_bytes() == b"new"
 
@@ -88,7 +86,7 @@ def test_files_changed_during_an_etcd_outage_block_a_drain(nodes_own_etcd: NodeM
 def test_sigterm_drains_within_the_grace_period(nodes: NodeMaker) -> None:
     nodes.settings = "stop_grace_s = 20.0\nreplicas = 0\n"
     one, two = map(nodes.add, "ab")
-    wait_until(lambda: len(members_of(one)) == 2, 10, "both nodes")
+    wait_until(lambda: len(members_of(one)) == 2, "both nodes")
     data = os.urandom(8 * MIB)
     (one.path / "f").write_bytes(data)
     pid = one.supervisor_pid
@@ -98,7 +96,7 @@ def test_sigterm_drains_within_the_grace_period(nodes: NodeMaker) -> None:
         # the job gets SIGTERM at the same time, and saves once more
         (one.path / "emergency").write_bytes(data)
         job.write("saved")
-    wait_until(lambda: not pid_alive(pid), 20, "exit of the supervisor")
+    wait_until(lambda: not pid_alive(pid), "exit of the supervisor")
     assert (two.path / "f").read_bytes() == data
     assert (two.path / "emergency").read_bytes() == data
     assert cluster_of(two)["lost_files"] == 0
@@ -116,13 +114,13 @@ def test_new_files_are_replicated_after_a_preemption_notice(
     two = nodes.add("b", "--replicas", "0")
     (one.path / "before").write_bytes(b"before" * MIB)
     notice.touch()
-    wait_until(lambda: members_of(two)["a"]["leaving"], 20, "the notice")
+    wait_until(lambda: members_of(two)["a"]["leaving"], "the notice")
     (one.path / "emergency").write_bytes(b"after" * MIB)
 
     def whatif_status() -> int:
         return two.cli("whatif", str(two.path), "--lose", "a", check=False).returncode
 
-    wait_until(lambda: whatif_status() == 0, 20, "replicas of all files", interval_s=0.2)
+    wait_until(lambda: whatif_status() == 0, "replicas of all files", interval_s=0.2)
     one.kill_supervisor()
     assert (two.path / "before").read_bytes() == b"before" * MIB
     assert (two.path / "emergency").read_bytes() == b"after" * MIB
@@ -130,7 +128,7 @@ def test_new_files_are_replicated_after_a_preemption_notice(
 
 def test_commands_in_a_cluster_without_an_object_store(nodes: NodeMaker) -> None:
     one, two = nodes.add("a"), nodes.add("b")
-    wait_until(lambda: len(members_of(one)) == 2, 10, "both nodes")
+    wait_until(lambda: len(members_of(one)) == 2, "both nodes")
     with open(one.path / "f", "wb") as file:
         file.write(b"f" * MIB)
         file.flush()

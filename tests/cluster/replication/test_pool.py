@@ -13,16 +13,14 @@ from pathlib import Path
 
 import pytest
 
-from replicator.replication.holders.manager import SCAN_INTERVAL_S
 from tests.cluster.conftest import SHORT_LEASE, NodeMaker
 from tests.cluster.recovery.jobs import wait
 from tests.cluster.replication.test_copies import cluster_of, kill_node, members_of, wait_replicated
 from tests.cluster.uploads.test_durable import leader_of
 from tests.fs.upload.test_killed import S3
-from tests.support.harness import Mount, wait_until
+from tests.support.harness import Mount
 from tests.support.services import s3_faults
-
-pytestmark = pytest.mark.timeout(200)
+from tests.support.waiting import wait_until
 
 MIB = 1 << 20
 SIZE, SMALL, LARGE = 9 * MIB, "48MiB", "256MiB"  # a small node has room for five files
@@ -30,7 +28,7 @@ SIZE, SMALL, LARGE = 9 * MIB, "48MiB", "256MiB"  # a small node has room for fiv
 
 def start(nodes: NodeMaker, **sizes: str) -> list[Mount]:
     mounts = [nodes.add(name, size=size) for name, size in sizes.items()]
-    wait_until(lambda: all(len(members_of(each)) == len(sizes) for each in mounts), 20, "all nodes")
+    wait_until(lambda: all(len(members_of(each)) == len(sizes) for each in mounts), "all nodes")
     return mounts
 
 
@@ -98,7 +96,7 @@ def test_moved_files_survive_two_losses(nodes: NodeMaker) -> None:
         (a.path / name).unlink()
         del data[name]
     kill_node(c, b, "c")
-    wait_until(lambda: cluster_of(a)["copied_files"], 60, "a replica on the writer")
+    wait_until(lambda: cluster_of(a)["copied_files"], "a replica on the writer")
     assert all(count <= has(a, ino) for ino, count in listed(b).items())
 
     d = nodes.add("d", size=LARGE)
@@ -113,7 +111,7 @@ def test_full_cluster_fails_with_enospc_and_rests(nodes: NodeMaker) -> None:
     a, b = start(nodes, a=SMALL, b=SMALL)
     names = "klmnopqrs"
     for name in names:
-        wait_until(lambda name=name: fits(a, name), 60, f"space for {name}")
+        wait_until(lambda name=name: fits(a, name), f"space for {name}")
     assert not cluster_of(a)["peer_received_bytes"]
     assert not fits(a, "large", 3 * SIZE)
     assert not fits(b, "large", 3 * SIZE)
@@ -142,7 +140,7 @@ def test_dropped_replica_is_replaced_at_once(nodes: NodeMaker) -> None:
     assert has(b, ino)
     with open(b.path / "open", "wb") as file:
         file.write(bytes(4 * SIZE + MIB))  # with the replica, less than the reserve is left
-        wait_until(lambda: has(c, ino), SCAN_INTERVAL_S - 5, "another replica")
+        wait_until(lambda: has(c, ino), "another replica")
 
 
 def test_safe_checkpoint_moves_only_once_it_is_held(nodes: NodeMaker) -> None:
@@ -153,7 +151,7 @@ def test_safe_checkpoint_moves_only_once_it_is_held(nodes: NodeMaker) -> None:
     model.write_bytes(bytes(2 * SIZE))  # too large for the keeper's node
     wait(writer, "replicated")
     ino = model.stat().st_ino
-    wait_until(lambda: holds(writer, ino), 30, "the safe checkpoint")
+    wait_until(lambda: holds(writer, ino), "the safe checkpoint")
 
     pids = keeper.supervisor_pid, keeper.worker_pid
     try:
@@ -167,7 +165,7 @@ def test_safe_checkpoint_moves_only_once_it_is_held(nodes: NodeMaker) -> None:
     finally:
         for pid in reversed(pids):
             os.kill(pid, signal.SIGCONT)
-    wait_until(lambda: fits(writer, "k", 4 * SIZE), 60, "the move")
+    wait_until(lambda: fits(writer, "k", 4 * SIZE), "the move")
     assert holds(other, ino)
     assert not has(writer, ino)
     assert not holds(writer, ino)
@@ -188,7 +186,7 @@ def test_moved_checkpoint_returns_after_the_loss_of_its_writer(nodes: NodeMaker)
         writer.abort()
         with contextlib.suppress(OSError):
             file.close()
-    wait_until(lambda: os.listdir(c.path / "run") == ["step_1"], 60, "the recovery")
+    wait_until(lambda: os.listdir(c.path / "run") == ["step_1"], "the recovery")
     assert {name: (c.path / name).read_bytes() for name in data} == data
 
 
@@ -199,7 +197,7 @@ def test_rewrite_and_crash_during_a_move(nodes: NodeMaker) -> None:
     with open(a.path / "open", "wb", 0) as file:
         file.write(bytes(SIZE))
         wait_until(
-            lambda: cluster_of(a)["peer_sent_bytes"] or cluster_of(b)["to_copy_files"], 30, "a move"
+            lambda: cluster_of(a)["peer_sent_bytes"] or cluster_of(b)["to_copy_files"], "a move"
         )
         data["k"] = contents("new")
         (a.path / "k").write_bytes(data["k"])
@@ -216,7 +214,7 @@ def test_moved_files_are_uploaded(nodes, rgw, proxy, monkeypatch, publishes) -> 
     config = bucket.config.replace(rgw.endpoint_url, proxy.url)
     nodes.settings, nodes.options = f'replicas = 0\npart_size = "5MiB"\n{config}', bucket.options
     first = nodes.add("a", size=SMALL if publishes else LARGE)
-    wait_until(lambda: leader_of(first) == "a", 30, "the election")
+    wait_until(lambda: leader_of(first) == "a", "the election")
     second = nodes.add("b", size=LARGE if publishes else SMALL)
     proxy.inject(s3_faults.black_hole(), operation="upload_part", times=None)
     data = write(first if publishes else second, *"klmnopqr")

@@ -10,9 +10,9 @@ import pytest
 
 from tests.cluster.conftest import NodeMaker
 from tests.cluster.replication.test_copies import cluster_of, state
-from tests.support.harness import wait_until
+from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.timeout(100), pytest.mark.services]
+pytestmark = pytest.mark.services
 
 
 def test_store_is_read_while_the_only_holder_is_silent(nodes: NodeMaker, tmp_path: Path) -> None:
@@ -22,7 +22,7 @@ def test_store_is_read_while_the_only_holder_is_silent(nodes: NodeMaker, tmp_pat
     data = os.urandom(1 << 20)
     for name in ("first", "second"):
         (a.path / name).write_bytes(data)
-    wait_until(lambda: state(a.path / "second") == "durable", 30, "the upload")
+    wait_until(lambda: state(a.path / "second") == "durable", "the upload")
     assert (b.path / "first").read_bytes() == data
     assert cluster_of(b)["peer_received_bytes"] == len(data), "a prompt node is preferred"
     worker_pid = a.worker_pid

@@ -17,15 +17,15 @@ from tests.cluster.replication.test_copies import (
     members_of,
     wait_replicated,
 )
-from tests.support.harness import wait_until
+from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.timeout(200), pytest.mark.usefixtures("short_lease")]
+pytestmark = pytest.mark.usefixtures("short_lease")
 MIB = 1 << 20
 
 
 def test_local_writes_evict_replicas_of_other_nodes(nodes: NodeMaker) -> None:
     one, two = nodes.add("a", size="200MiB"), nodes.add("b", size="200MiB")
-    wait_until(lambda: len(members_of(one)) == 2, 10, "both nodes")
+    wait_until(lambda: len(members_of(one)) == 2, "both nodes")
     theirs = {f"a{number}": os.urandom(30 * MIB) for number in range(5)}
     ours = {f"b{number}": os.urandom(30 * MIB) for number in range(5)}
     for name, data in theirs.items():
@@ -34,7 +34,7 @@ def test_local_writes_evict_replicas_of_other_nodes(nodes: NodeMaker) -> None:
     # 150 MiB of b's memory now hold replicas
     for name, data in ours.items():
         (two.path / name).write_bytes(data)
-    wait_until(lambda: cluster_of(one)["under_replicated_files"], 20, "b drops replicas")
+    wait_until(lambda: cluster_of(one)["under_replicated_files"], "b drops replicas")
     assert not cluster_of(one)["lost_files"]
     for name, data in (theirs | ours).items():
         assert (one.path / name).read_bytes() == data
@@ -42,14 +42,14 @@ def test_local_writes_evict_replicas_of_other_nodes(nodes: NodeMaker) -> None:
     # the replicas return when there is space again
     for name in ours:
         (two.path / name).unlink()
-    wait_until(lambda: not cluster_of(one)["under_replicated_files"], 60, "replicas on b")
+    wait_until(lambda: not cluster_of(one)["under_replicated_files"], "replicas on b")
 
 
 @pytest.mark.parametrize("is_silent", [False, True], ids=["dead", "silent"])
 def test_replicas_stay_while_a_dead_writer_has_its_lease(nodes: NodeMaker, is_silent) -> None:
     nodes.settings = "lease_s = 120.0\nfull_wait_s = 3.0\n"
     one, two = nodes.add("a", size="100MiB"), nodes.add("b", size="100MiB")
-    wait_until(lambda: len(members_of(one)) == 2, 30, "both nodes")
+    wait_until(lambda: len(members_of(one)) == 2, "both nodes")
     data = {f"f{number}": os.urandom(30 * MIB) for number in range(2)}
     for name, content in data.items():
         (one.path / name).write_bytes(content)
@@ -72,7 +72,7 @@ def test_another_node_takes_the_replica_if_the_first_is_full(nodes: NodeMaker) -
     next_of_a = Ring(Member(name, {}) for name in "abc").place("a", 1).holders[1]
     size = {name: "64MiB" if name == next_of_a else "512MiB" for name in "abc"}
     mounts = {name: nodes.add(name, size=size[name]) for name in "abc"}
-    wait_until(lambda: len(members_of(mounts["a"])) == 3, 10, "all nodes")
+    wait_until(lambda: len(members_of(mounts["a"])) == 3, "all nodes")
     data = os.urandom(80 * MIB)
     (mounts["a"].path / "f").write_bytes(data)
     wait_replicated(mounts["a"].path / "f", mount=mounts["a"])
@@ -85,7 +85,7 @@ def test_replica_that_fsync_waited_for_is_not_evicted(nodes: NodeMaker) -> None:
     """Even if its node needs the space for new files."""
     nodes.settings += 'full_wait_s = 1.0\nread_timeout_s = 3.0\n[[rules]]\npath = "safe/**"\nfsync = "replicated"\n'
     one, two = nodes.add("a", size="200MiB"), nodes.add("b", size="200MiB")
-    wait_until(lambda: len(members_of(one)) == 2, 10, "both nodes")
+    wait_until(lambda: len(members_of(one)) == 2, "both nodes")
     (one.path / "safe").mkdir()
 
     def save(name: str, size: int) -> None:
@@ -106,7 +106,7 @@ def test_replica_that_fsync_waited_for_is_not_evicted(nodes: NodeMaker) -> None:
 def test_concurrent_evictions_keep_the_last_replica(nodes: NodeMaker) -> None:
     """Both nodes have a replica of each file of a dead node, and need space at the same time."""
     mounts = {name: nodes.add(name, size="200MiB") for name in "abc"}
-    wait_until(lambda: len(members_of(mounts["a"])) == 3, 10, "all nodes")
+    wait_until(lambda: len(members_of(mounts["a"])) == 3, "all nodes")
     data = {f"f{number}": os.urandom(20 * MIB) for number in range(4)}
     for name, content in data.items():
         (mounts["a"].path / name).write_bytes(content)

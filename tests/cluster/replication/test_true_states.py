@@ -10,9 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.cluster.replication.test_copies import MIB, flip, members_of, wait_replicated
-from tests.support.harness import pid_alive, wait_until
-
-pytestmark = pytest.mark.timeout(200)
+from tests.support.harness import pid_alive
+from tests.support.waiting import wait_until
 
 
 def damage(mount, name):
@@ -60,20 +59,20 @@ def test_sigterm_to_all_nodes_uploads_the_newest_save(nodes, store):
     nodes.settings = '[[rules]]\npath = "**"\npersist = "every 30m"\n'
     nodes.options = "--durable", f"file://{store}"
     mounts = one, _ = nodes.add("a"), nodes.add("b")
-    wait_until(lambda: len(members_of(one)) == 2, 10, "all nodes")
+    wait_until(lambda: len(members_of(one)) == 2, "all nodes")
     for step in ("step_1", "step_2"):
         (one.path / step).mkdir()
         for rank, mount in enumerate(mounts):
             (mount.path / step / f"rank{rank}.bin").write_text(step)
         os.close(os.open(one.path / step / "DONE", os.O_RDONLY | os.O_CREAT))
         (one.path / "latest").write_text(step)
-        wait_until((store / "latest").exists, 60, "the first upload")
+        wait_until((store / "latest").exists, "the first upload")
     with pytest.raises(PermissionError):  # its upload would stop all others
         os.link(one.path / "latest", one.path / ".ckptfs-tier")
     pids = [mount.supervisor_pid for mount in mounts]
     for pid in pids:
         os.kill(pid, signal.SIGTERM)
-    wait_until(lambda: not any(map(pid_alive, pids)), 90, "the end of all nodes")
+    wait_until(lambda: not any(map(pid_alive, pids)), "the end of all nodes")
     assert (store / "latest").read_text() == "step_2"
     assert {"DONE", "rank0.bin", "rank1.bin"} <= set(os.listdir(store / "step_2"))
 
@@ -84,7 +83,7 @@ def test_copies_of_other_files_are_no_progress_for_fsync(nodes):
     )
     nodes.settings = "lease_s = 60.0\n" + nodes.settings
     one, two, stuck = (nodes.add(name, "--replicas", "0") for name in "abc")
-    wait_until(lambda: len(members_of(one)) == 3, 10, "all nodes")
+    wait_until(lambda: len(members_of(one)) == 3, "all nodes")
     stuck.kill_supervisor()
     with open(one.path / "synced", "wb", 0) as file, ThreadPoolExecutor() as pool:
         file.write(b"data")
@@ -95,5 +94,5 @@ def test_copies_of_other_files_are_no_progress_for_fsync(nodes):
             (two.path / "other").read_bytes()
             return fsync.done()
 
-        wait_until(copy_another_file, 20, "the end of fsync")
+        wait_until(copy_another_file, "the end of fsync")
         assert fsync.exception().errno == errno.EIO

@@ -12,7 +12,8 @@ from pathlib import Path
 from tests.cluster.conftest import SHORT_LEASE, NodeMaker
 from tests.frameworks import lib
 from tests.support import harness
-from tests.support.harness import Mount, wait_until
+from tests.support.harness import Mount
+from tests.support.waiting import DEADLINE, wait_until
 
 LOG = "train.log"
 
@@ -45,12 +46,12 @@ class Site:
             node = (mount.status()["durable"] or {}).get("publishing_node")
             return node if node in self.nodes else ""
 
-        return wait_until(publisher, 30, "an election")
+        return wait_until(publisher, "an election")
 
     def wait_safe(self, name: str, run: str) -> None:
         mount = self.nodes[name]
-        arguments = (str(mount.path / run), "--until", "replicated", "--timeout", "60s", "-q")
-        mount.cli("wait", *arguments, timeout=70)
+        arguments = (str(mount.path / run), "--until", "replicated", "--timeout", DEADLINE, "-q")
+        mount.cli("wait", *arguments)
 
     def destroy(self, name: str, job: lib.Process) -> None:
         """Ends a node and the job as a power failure does: files that are open there are never closed."""
@@ -62,16 +63,16 @@ class Site:
             harness.kill_pid(pid, number)
         mount.abort()
         lib.kill_session(job)
-        wait_until(lambda: not mount.pids(), 20, "the end of the daemons")
+        wait_until(lambda: not mount.pids(), "the end of the daemons")
         self._maker.mounts.remove(mount)
         mount.close()
 
     def replace(self, name: str, run: str) -> Mount:
         """Starts a new node, and waits for the recovery from the loss of *name*."""
         mount = self._add()
-        wait_until(lambda: name not in mount.ask("nodes")["nodes"], 30, "the end of the lease", 0.1)
+        wait_until(lambda: name not in mount.ask("nodes")["nodes"], "the end of the lease", 0.1)
         # Only the waiting counts. The job chooses its checkpoint by itself.
-        mount.cli("latest", str(mount.path / run), check=False, timeout=90)
+        mount.cli("latest", str(mount.path / run), check=False)
         return mount
 
 

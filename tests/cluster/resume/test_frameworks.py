@@ -17,9 +17,9 @@ import pytest
 
 from tests.cluster.resume.site import LOG, Site, start_logged
 from tests.frameworks import lib
-from tests.support.harness import wait_until
+from tests.support.waiting import DEADLINE_S, wait_until
 
-pytestmark = [pytest.mark.frameworks, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.frameworks
 
 SAVE_STEPS = {"torchrun_dcp": 2, "trainer": 2, "lightning_fit": 5}
 SAFE_SAVES, ALL_SAVES = 2, 12
@@ -45,7 +45,7 @@ def train(job, runs, saves, *resume):
     """Runs a job to its end, and returns the report that it has appended to its log."""
     process = start(job, runs, saves, *resume)
     try:
-        status = process.wait(120)
+        status = process.wait(DEADLINE_S)
     finally:
         lib.kill_session(process)
     log = (runs[0] / LOG).read_text()
@@ -67,7 +67,7 @@ def wait_for_saves(run, process, count):
 
     seen = entries()
     for _ in range(count):
-        wait_until(lambda: entries() - seen or process.poll() is not None, 120, "a save", 0.001)
+        wait_until(lambda: entries() - seen or process.poll() is not None, "a save", 0.001)
         seen.update(entries())
     assert not process.poll(), (run / LOG).read_text()[-5000:]
 
@@ -88,7 +88,7 @@ def test_the_job_resumes_after_its_node_died(nodes, store, job, tier, role, seed
     process = start(job, runs, ALL_SAVES - 1, "resume", STOP_IN_SAVE=str(saves))
     try:
         if job == "lightning_fit":
-            wait_until(lambda: "frozen\n" in (runs[0] / LOG).read_text(), 60, "a half-written save")
+            wait_until(lambda: "frozen\n" in (runs[0] / LOG).read_text(), "a half-written save")
         else:
             wait_for_saves(runs[0], process, saves)
         time.sleep(rng.uniform(0, 0.2) ** 2)

@@ -80,7 +80,9 @@ class Trial:
             nodes = [self.bystander] if case.fault == "elected writer" and not self.jobs else []
             nodes += [await cluster.add() for _ in range(RANKS - len(nodes))]
             rng = random.Random(f"{case}{root}")
-            self.jobs.append(Job(cluster, nodes, layout, PACES[case.pace], root, rng, self._measure))
+            self.jobs.append(
+                Job(cluster, nodes, layout, PACES[case.pace], root, rng, self._measure)
+            )
         self.job = self.jobs[0]
         for job in self.jobs:
             job.start(0)

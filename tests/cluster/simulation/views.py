@@ -70,7 +70,9 @@ def of_store(store):
 
 def _large_files(cluster):
     """Returns the size of each version in RAM by its time, which is unique."""
-    folders = (node.run_dir / "arena" / name for node in cluster.reachable() for name in ("data", "held"))
+    folders = (
+        node.run_dir / "arena" / name for node in cluster.reachable() for name in ("data", "held")
+    )
     files = (entry.stat() for folder in folders for entry in os.scandir(folder))
     return {each.st_mtime_ns: each.st_size for each in files if each.st_size > LINGERING_BYTES}
 
@@ -92,6 +94,6 @@ def leftovers(cluster):
     left = [key for key in records if not is_aside(key)]
     in_ram = _large_files(cluster).keys() - {record.mtime_ns for record in records.values()}
     left += [f"the version of {at_ns} in RAM" for at_ns in in_ram]
-    left += [key for key in cluster.store._objects.keys() - records.keys() - {OWNER_KEY, ASIDE + "/"}]
+    left += cluster.store._objects.keys() - records.keys() - {OWNER_KEY, ASIDE + "/"}
     keys = {kv.key.decode() for kv in cluster.etcd.model.between(*below(b"keeper/"))}
-    return left + [*keys - {"keeper/notes", "keeper/followed", "keeper/members"}]
+    return [*left, *keys - {"keeper/notes", "keeper/followed", "keeper/members"}]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 
 from tests.mount.cli.test_rollback import refusal, roll_back, save, tree
-from tests.support.harness import wait_until
+from tests.support.waiting import wait_until
 
 
 def test_rollback_reaches_all_nodes_and_the_store(nodes, store):
@@ -26,6 +26,6 @@ def test_rollback_reaches_all_nodes_and_the_store(nodes, store):
     publisher.cli("wait", str(run))
     roll_back(other, other.path / "run/step_10")
     assert tree(store / "run") == then
-    wait_until(lambda: tree(run) == then, 10, "the rollback on the other node")
+    wait_until(lambda: tree(run) == then, "the rollback on the other node")
     roll_back(publisher, run, "--undo")
     assert tree(store / "run") == tree(other.path / "run") == now

@@ -4,15 +4,11 @@ from __future__ import annotations
 
 import random
 
-import pytest
-
 from tests.cluster.conftest import SHORT_LEASE
 from tests.cluster.replication.test_copies import MIB, wait_replicated
 from tests.cluster.replication.test_true_states import damage
 from tests.cluster.uploads.test_durable import leader_of, wait_durable
-from tests.support.harness import wait_until
-
-pytestmark = pytest.mark.timeout(200)
+from tests.support.waiting import wait_until
 
 FILES = {name: random.Random(size).randbytes(size) for name, size in (("a", MIB), ("b", 9 * MIB))}
 
@@ -21,7 +17,7 @@ def test_publisher_does_not_upload_its_damaged_replica(nodes, store):
     nodes.settings = SHORT_LEASE + 'scrub_mib_s = 0\n[[rules]]\npath = "**"\npersist = "never"\n'
     nodes.options = "--durable", f"file://{store}"
     mounts = {name: nodes.add(name) for name in "ab"}
-    publisher = mounts.pop(wait_until(lambda: leader_of(mounts["a"]), 30, "the election"))
+    publisher = mounts.pop(wait_until(lambda: leader_of(mounts["a"]), "the election"))
     (writer,) = mounts.values()
     for name, data in FILES.items():
         for folder in ("intact", "hopeless"):
@@ -43,7 +39,6 @@ def test_publisher_does_not_upload_its_damaged_replica(nodes, store):
             publisher.cli("unsaved", str(publisher.path), check=False).stdout.count("damaged")
             == len(FILES)
         ),
-        60,
         "the report of both files",
     )
     assert not any((store / "hopeless" / name).exists() for name in FILES)
@@ -53,7 +48,7 @@ def test_small_file_from_another_node_is_verified(nodes, store):
     nodes.settings = 'scrub_mib_s = 0\n[[rules]]\npath = "**"\npersist = "never"\n'
     nodes.options = "--durable", f"file://{store}"
     mounts = {name: nodes.add(name) for name in "abc"}
-    del mounts[wait_until(lambda: leader_of(mounts["a"]), 30, "the election")]
+    del mounts[wait_until(lambda: leader_of(mounts["a"]), "the election")]
     writer, _ = mounts.values()
     names = [f"file_{letter}" for letter in "abcdef"]
     for name in names:

@@ -25,9 +25,8 @@ from mount.control.protocol.requests import UnsavedRequest, WaitRequest
 from tests.cluster.conftest import SHORT_LEASE, NodeMaker
 from tests.cluster.replication.test_copies import cluster_of, kill_node, state, wait_replicated
 from tests.mount.control.test_permissions import BOB, acting_as
-from tests.support.harness import Mount, wait_until
-
-pytestmark = pytest.mark.timeout(200)
+from tests.support.harness import Mount
+from tests.support.waiting import DEADLINE, DEADLINE_S, wait_until
 
 MIB = 1 << 20
 
@@ -52,9 +51,7 @@ def with_store(nodes: NodeMaker, store: Path) -> NodeMaker:
 def wait_durable(mount: Mount, *paths: Path) -> None:
     wanted = paths or (mount.path,)
     # enough for a busy machine
-    mount.cli(
-        "wait", *map(str, wanted), "--until", "durable", "--timeout", "90s", "-q", timeout=100
-    )
+    mount.cli("wait", *map(str, wanted), "--until", "durable", "--timeout", DEADLINE, "-q")
 
 
 def durable_of(mount: Mount) -> dict[str, Any]:
@@ -98,7 +95,7 @@ def test_files_of_all_nodes_become_durable(nodes: NodeMaker, store: Path) -> Non
     (three.path / "d/b1").unlink()
     (one.path / "d/c1").write_bytes(b"again")
     wait_durable(three)
-    wait_until(lambda: "d/b1" not in objects(store), 10, "the deletion")
+    wait_until(lambda: "d/b1" not in objects(store), "the deletion")
     found = objects(store)
     assert "d/a1" not in found
     assert found["d/moved"] == data["d/a1"]
@@ -175,7 +172,7 @@ def test_tracker_file_is_uploaded_after_its_checkpoint(nodes: NodeMaker, store: 
             new.write_text(str(step))
             new.rename(mount.path / "run/latest")
             if step % 4 == 0:
-                wait_until(lambda m=mount: leader_of(m) != "", 10, "a leader")
+                wait_until(lambda m=mount: leader_of(m) != "", "a leader")
                 name = leader_of(mount)
                 mounts[name].kill_supervisor()
                 nodes.remount(mounts[name], name)
@@ -235,7 +232,7 @@ def test_files_without_a_replica_are_read_from_the_store(nodes: NodeMaker, store
     (three.path / "link").unlink()
     (three.path / "large").rename(three.path / "huge")
     wait_durable(three)
-    wait_until(lambda: sorted(objects(store)) == ["huge"], 20, "the changes in the store")
+    wait_until(lambda: sorted(objects(store)) == ["huge"], "the changes in the store")
     assert objects(store)["huge"] == data["large"]
 
 
@@ -277,7 +274,7 @@ def test_uploaded_replicas_make_room_for_new_ones(nodes: NodeMaker) -> None:
             (one.path / f"{directory}/f{number}").write_bytes(bytes(16 * MIB))
         # if b is asked before the uploads are finished, it refuses new replicas for 30 s
         path = str(one.path / directory)
-        one.cli("wait", path, "--until", "replicated", "--timeout", "60s", "-q", timeout=70)
+        one.cli("wait", path, "--until", "replicated", "--timeout", DEADLINE, "-q")
 
 
 def test_fsync_and_persist_on_a_node_that_is_not_the_leader(nodes: NodeMaker, store: Path) -> None:
@@ -298,7 +295,7 @@ def test_fsync_and_persist_on_a_node_that_is_not_the_leader(nodes: NodeMaker, st
     time.sleep(1)
     assert "never/f" not in objects(store)
     other.cli("persist", str(other.path / "never/f"))
-    wait_until(lambda: objects(store).get("never/f") == b"never", 10, "the upload")
+    wait_until(lambda: objects(store).get("never/f") == b"never", "the upload")
 
 
 def test_concurrent_fsyncs_cost_etcd_linearly(nodes: NodeMaker, store: Path) -> None:
@@ -308,7 +305,7 @@ def test_concurrent_fsyncs_cost_etcd_linearly(nodes: NodeMaker, store: Path) -> 
     for path in paths:
         path.write_bytes(b"x")
     wait_durable(one)
-    together = threading.Barrier(len(paths) + 1, timeout=60)
+    together = threading.Barrier(len(paths) + 1, timeout=DEADLINE_S)
 
     def fsync(path):
         with path.open("rb") as file:
@@ -341,7 +338,7 @@ def test_persist_survives_the_death_of_the_leader(
     other.cli("persist", str(other.path / "wanted"), str(uploaded))
     leader.kill_supervisor()
     hidden.rename(store)
-    wait_until(lambda: objects(store).get("wanted") == b"wanted", 60, "the upload")
+    wait_until(lambda: objects(store).get("wanted") == b"wanted", "the upload")
     wait_durable(other, uploaded)
     assert "other" not in objects(store)
 
@@ -528,7 +525,7 @@ def test_store_matches_the_namespace_after_random_kills(
         wait_durable(mount)
     trees = [tree_of(mount.path) for mount in mounts.values()]
     assert trees[0] == trees[1] == trees[2]
-    wait_until(lambda: not durable_of(mounts["a"])["pending_objects"], 20, "no pending objects")
+    wait_until(lambda: not durable_of(mounts["a"])["pending_objects"], "no pending objects")
     assert store_tree(store) == trees[0]
 
 
@@ -565,7 +562,7 @@ def test_new_cluster_imports_existing_objects(nodes: NodeMaker, store: Path) -> 
     (mount.path / "others").rename(mount.path / "ours")
     wait_durable(mount)
     deleted = store / "run/step-1/model", store / "others/deep/file"
-    wait_until(lambda: not any(path.exists() for path in deleted), 30, "the deletions")
+    wait_until(lambda: not any(path.exists() for path in deleted), "the deletions")
     assert objects(store) == {
         "run/latest": b"2",
         "run/link": b"latest",
@@ -625,7 +622,7 @@ def test_uploads_continue_after_an_etcd_outage(nodes_own_etcd: NodeMaker, store:
         f"of-{mount.name}": (mount.path / f"of-{mount.name}").read_bytes() for mount in (one, two)
     }
     wanted["before"] = b"written meanwhile"
-    wait_until(lambda: objects(store) == wanted, 30, "uploads of the saved files")
+    wait_until(lambda: objects(store) == wanted, "uploads of the saved files")
     for mount in (one, two):
         wait_durable(mount)
 
@@ -648,7 +645,7 @@ def test_objects_deleted_by_hand_are_uploaded_again(
     mount.cli("prefetch", str(mount.path / "f"))
     (store / "f").unlink()
     assert mount.cli("evict", str(mount.path / "f"), check=False).returncode == 1
-    wait_until(lambda: (store / "f").exists(), 20, "uploaded again")
+    wait_until(lambda: (store / "f").exists(), "uploaded again")
     wait_durable(mount, mount.path / "f")
     (store / "g").unlink()
     wait_durable(two, two.path / "g")
@@ -662,10 +659,10 @@ def test_overwritten_file_is_kept_until_its_upload_ends(nodes: NodeMaker, store:
     first, second = os.urandom(MIB) * 128, b"second"
     (other.path / "f").write_bytes(first)
     uploads = store / ".ckptfs-tier/uploads"
-    wait_until(lambda: uploads.is_dir() and any(uploads.iterdir()), 20, "the upload to begin")
+    wait_until(lambda: uploads.is_dir() and any(uploads.iterdir()), "the upload to begin")
     (other.path / "f").write_bytes(second)
     seen = b""
-    deadline_s = time.monotonic() + 60
+    deadline_s = time.monotonic() + DEADLINE_S
     while seen != second:
         assert time.monotonic() < deadline_s
         if (store / "f").exists():

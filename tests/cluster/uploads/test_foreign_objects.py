@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import pytest
-
 from tests.cluster.uploads.test_durable import leader_of, objects, wait_durable, with_store
-from tests.support.harness import wait_until
-
-pytestmark = pytest.mark.timeout(200)
+from tests.support.waiting import wait_until
 
 
 def test_renamed_file_keeps_its_contents(nodes, store):
@@ -16,7 +12,7 @@ def test_renamed_file_keeps_its_contents(nodes, store):
         (store / name).write_bytes(b"first")
     with_store(nodes, store)
     mounts = {name: nodes.add(name, "--replicas", "0") for name in "ab"}
-    del mounts[wait_until(lambda: leader_of(mounts["a"]), 30, "the election")]
+    del mounts[wait_until(lambda: leader_of(mounts["a"]), "the election")]
     (other,) = mounts.values()
     for name, data in theirs.items():
         assert (other.path / name).read_bytes() == b"first"

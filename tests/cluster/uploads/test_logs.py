@@ -6,12 +6,8 @@ import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-import pytest
-
 from tests.cluster.replication.test_copies import MIB, cluster_of
-from tests.support.harness import wait_until
-
-pytestmark = pytest.mark.timeout(200)
+from tests.support.waiting import DEADLINE, wait_until
 
 
 def keep_logging(path, stop):
@@ -27,7 +23,7 @@ def test_growing_log_is_uploaded_with_pauses(nodes, store):
     nodes.settings = '[[rules]]\npath = "**"\npersist = "every 30m"\n'
     nodes.options = "--durable", f"file://{store}"
     publisher = nodes.add("a")
-    wait_until(lambda: cluster_of(publisher)["is_publishing_node"], 30, "the election")
+    wait_until(lambda: cluster_of(publisher)["is_publishing_node"], "the election")
     for mount, name in ((publisher, "a.log"), (nodes.add("b"), "b.log")):
         path, stop = mount.path / name, threading.Event()
 
@@ -37,11 +33,11 @@ def test_growing_log_is_uploaded_with_pauses(nodes, store):
         with ThreadPoolExecutor() as pool:
             logger = pool.submit(keep_logging, path, stop)
             try:
-                wait_until((store / name).exists, 60, "the first upload")
+                wait_until((store / name).exists, "the first upload")
             finally:
                 stop.set()
         logger.result()
-        wait_until(is_paused, 30, "the pause")
+        wait_until(is_paused, "the pause")
         assert path.read_bytes().startswith((store / name).read_bytes())
-        mount.cli("wait", str(path), "--timeout", "60s")
+        mount.cli("wait", str(path), "--timeout", DEADLINE)
         assert path.read_bytes() == (store / name).read_bytes()

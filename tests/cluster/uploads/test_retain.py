@@ -8,12 +8,9 @@ import shutil
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import pytest
-
 from tests.cluster.conftest import SHORT_LEASE, NodeMaker
-from tests.support.harness import Mount, wait_until
-
-pytestmark = pytest.mark.timeout(200)
+from tests.support.harness import Mount
+from tests.support.waiting import DEADLINE, wait_until
 
 RULE = """
 [[rules]]
@@ -23,7 +20,7 @@ retain = "all"
 
 
 def wait(mount: Mount) -> None:
-    mount.cli("wait", str(mount.path), "--timeout", "30s", "-q")
+    mount.cli("wait", str(mount.path), "--timeout", DEADLINE, "-q")
 
 
 def in_store(mount: Mount) -> list[str]:
@@ -56,7 +53,7 @@ def test_restored_checkpoint_appears_on_every_node(nodes: NodeMaker, store: Path
             deep = mount.path / "run" / step / "deep"
             assert {path.name: path.read_bytes() for path in deep.iterdir()} == contents
         wait(mount)
-        wait_until(lambda mount=mount: in_store(mount) == [], 10, "restore of all checkpoints")
+        wait_until(lambda mount=mount: in_store(mount) == [], "restore of all checkpoints")
     for step in ("step_1", "step_2"):
         found = {path.name: path.read_bytes() for path in (store / "run" / step).rglob("*.pt")}
         assert found == contents
@@ -83,9 +80,9 @@ def test_restore_can_be_repeated_after_the_publishing_node_died(
 
     with ThreadPoolExecutor() as pool:
         first = pool.submit(is_restored)
-        wait_until(lambda: step.exists() and os.listdir(step), 30, "the first names")
+        wait_until(lambda: step.exists() and os.listdir(step), "the first names")
         publisher.kill_supervisor()
         first.result()
-    wait_until(is_restored, 60, "the other names")
+    wait_until(is_restored, "the other names")
     assert {path.name: path.read_bytes() for path in step.iterdir()} == contents
     wait(other)

@@ -13,11 +13,9 @@ from tests.cluster.recovery.jobs import wait
 from tests.cluster.replication.test_copies import kill_node, members_of, state, wait_replicated
 from tests.cluster.uploads.test_durable import durable_of, leader_of, wait_durable
 from tests.fs.upload.test_killed import S3
-from tests.support.harness import wait_until
 from tests.support.services import s3_faults
 from tests.support.services.rgw import Rgw
-
-pytestmark = pytest.mark.timeout(200)
+from tests.support.waiting import DEADLINE, DEADLINE_S, wait_until
 
 MIB = 1 << 20
 
@@ -61,9 +59,7 @@ def test_files_in_a_bucket_survive_loss_of_nodes_and_etcd(nodes: NodeMaker, buck
     for anew in ("", "-anew"):
         nodes.url += anew
         fresh = nodes.add(f"d{anew}", "--take-over")
-        wait_until(
-            lambda m=fresh, n=f"d{anew}": set(members_of(m)) == {n}, 15, "removal of the others"
-        )
+        wait_until(lambda m=fresh, n=f"d{anew}": set(members_of(m)) == {n}, "removal of the others")
         shown = fresh.cli("latest", str(fresh.path / "run"), "--tier", "durable").stdout
         assert shown.startswith(f"{fresh.path}/run/step-3 (durable, 3 files")
         for key, content in data.items():
@@ -86,13 +82,13 @@ def test_nodes_upload_the_files_that_they_hold(nodes: NodeMaker, bucket: S3) -> 
     assert (leader.path / "d/f").read_bytes() == data
     (leader.path / "d/f").rename(leader.path / "g")
     wait_durable(other)
-    wait_until(lambda: sorted(bucket.objects()) == ["g"], 20, "the rename in the bucket")
+    wait_until(lambda: sorted(bucket.objects()) == ["g"], "the rename in the bucket")
     assert bucket.objects()["g"] == data
 
 
 def test_transfers_applies_to_each_node(nodes, bucket, rgw, proxy) -> None:
     """The store answers a part only while all three nodes are sending one."""
-    together = threading.Barrier(3, timeout=40)
+    together = threading.Barrier(3, timeout=DEADLINE_S)
 
     def meet(exchange):
         together.wait()
@@ -129,16 +125,16 @@ def test_cluster_goes_on_after_refused_requests(nodes, bucket, rgw, proxy) -> No
     assert sorted(os.listdir(other.path)) == ["busy", "private"]
     assert (other.path / "busy").read_bytes() == b"first"
     bucket._bucket.put("busy", b"updated by its owner")
-    other.cli("wait", str(other.path / "busy"), "--timeout", "60s")
+    other.cli("wait", str(other.path / "busy"), "--timeout", DEADLINE)
     (other.path / "busy").unlink()
 
     data, run = os.urandom(9 * MIB), other.path / "run"
     for path in (run / "step_1/refused", run / "step_2/model"):
         path.parent.mkdir(parents=True)
         path.write_bytes(data)
-    other.cli("wait", str(run / "step_2"), "--timeout", "60s")
+    other.cli("wait", str(run / "step_2"), "--timeout", DEADLINE)
     (run / "step_2").rename(run / "step_3")
-    other.cli("wait", str(run / "step_3"), "--timeout", "60s")
+    other.cli("wait", str(run / "step_3"), "--timeout", DEADLINE)
     assert bucket._bucket.get("run/step_3/model") == data
     assert bucket._bucket.get("busy") == b"updated by its owner"
     assert "ALARM: run/step_1/refused" in other.cli("status", str(other.path), check=False).stdout
@@ -167,7 +163,7 @@ def test_small_target_that_was_replaced_does_not_block_uploads(nodes, bucket, rg
     writes = "put_object", "copy_object"  # a copy, if the temporary name was uploaded
     with proxy.inject(s3_faults.slow_down(), operation=writes, when=is_the_file, times=None):
         save(b"\0first")
-        assert tried.wait(60)
+        assert tried.wait(DEADLINE_S)
         wait(writer, "replicated")  # the keeper has its target
         save(b"\0second")
         publisher.kill_worker()  # ends the round that has pinned the first save

@@ -6,12 +6,8 @@ import json
 import os
 from pathlib import Path
 
-import pytest
-
 from tests.cluster.conftest import SHORT_LEASE
-from tests.support.harness import wait_until
-
-pytestmark = pytest.mark.timeout(200)
+from tests.support.waiting import DEADLINE, wait_until
 
 PERSIST = "user.ckptfs.persist"
 DIFFER = "differ from those of the cluster"
@@ -40,7 +36,7 @@ def save(path):
 
 
 def wait_skipped(mount, count):
-    wait_until(lambda: mount.status()["durable"]["skipped_files"] == count, 30, "skipped files")
+    wait_until(lambda: mount.status()["durable"]["skipped_files"] == count, "skipped files")
 
 
 def start(nodes, store):
@@ -48,7 +44,7 @@ def start(nodes, store):
     nodes.options = ("--durable", f"file://{store}")
     nodes.settings = never("scratch")
     publisher = nodes.add("a")
-    publisher.cli("wait", str(publisher.path), "--timeout", "30s")
+    publisher.cli("wait", str(publisher.path), "--timeout", DEADLINE)
     nodes.settings = SHORT_LEASE
     return publisher, nodes.add("b")
 
@@ -66,7 +62,7 @@ def test_one_set_of_rules_applies_to_all_nodes(nodes_own_etcd, store):
 
     worker_pid = publisher.worker_pid
     assert reload(other, never(other.path / "private")).stdout == "changed: rules\n"
-    wait_until((store / "scratch/f").exists, 30, "upload under the new rules")
+    wait_until((store / "scratch/f").exists, "upload under the new rules")
     wait_skipped(publisher, 0)
     save(publisher.path / "private/f")
     wait_skipped(publisher, 1)
@@ -95,11 +91,11 @@ def test_persist_attribute_works_on_another_node(nodes, store):
     wait_skipped(publisher, 3)
     os.setxattr(other.path / "scratch/later", PERSIST, b"never")
     os.setxattr(other.path / "scratch/later", PERSIST, b"always")
-    wait_until((store / "scratch/later/f").exists, 30, "upload after 'always'")
+    wait_until((store / "scratch/later/f").exists, "upload after 'always'")
     os.setxattr(other.path / "scratch/now é%", PERSIST, b"now")
-    wait_until(lambda: list(store.glob("scratch/now*")), 30, "upload after 'now'")
+    wait_until(lambda: list(store.glob("scratch/now*")), "upload after 'now'")
     assert not (store / "private/f").exists()
     moved = (other.path / "private").rename(other.path / "moved")
     assert "persist = never" in other.cli("policy", str(moved / "f")).stdout
     os.removexattr(moved, PERSIST)
-    wait_until((store / "moved/f").exists, 30, "upload after the removal of 'never'")
+    wait_until((store / "moved/f").exists, "upload after the removal of 'never'")

@@ -9,9 +9,8 @@ from pathlib import Path
 
 from tests.support import harness
 from tests.support.forking.warm_python import Script
-from tests.support.harness import Mount, wait_until
-
-TIMEOUT_S = 120
+from tests.support.harness import Mount
+from tests.support.waiting import PROGRAM_S, wait_until
 
 
 class Task:
@@ -35,7 +34,7 @@ class Task:
         return self._output.read_text()
 
     def wait(self) -> int:
-        return self.process.wait(TIMEOUT_S)
+        return self.process.wait(PROGRAM_S)
 
     def succeeds(self) -> str:
         assert self.wait() == 0, self.output
@@ -47,7 +46,7 @@ class Task:
             assert is_running or text in self.output, self.output
             return text in self.output
 
-        wait_until(is_printed, TIMEOUT_S, f"the output {text!r}")
+        wait_until(is_printed, f"the output {text!r}")
 
     def signal_all(self, number: int) -> None:
         """Signals all processes of the node, as Slurm does with those of a cgroup."""
@@ -56,7 +55,7 @@ class Task:
 
     def kill_all(self) -> None:
         self.signal_all(signal.SIGSTOP)  # none can react to the end of another
-        wait_until(lambda: self.signal_all(signal.SIGKILL) or not self.node.pids(), 30, "the kill")
+        wait_until(lambda: self.signal_all(signal.SIGKILL) or not self.node.pids(), "the kill")
         self.wait()
 
 

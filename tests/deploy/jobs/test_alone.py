@@ -8,7 +8,7 @@ import signal
 
 import pytest
 
-from tests.support.harness import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
 
@@ -44,7 +44,7 @@ def test_command_gets_signals_and_can_save_once_more(site):
     for pid in (task.process.pid, task.node.supervisor_pid):
         os.kill(pid, signal.SIGTERM)
     task.until_printed("stopping")
-    wait_until(lambda: "everything is durable" in task.node.log(), 60, "the supervisor's drain")
+    wait_until(lambda: "everything is durable" in task.node.log(), "the supervisor's drain")
     site.flag("drained")
     assert task.wait() == 3, task.output
     assert (site.store / "step_1/w.pt").exists()
@@ -68,7 +68,7 @@ def test_killed_run_ends_its_command_and_its_mount(site):
     task = site.start(SAVE.format(1) + SAVE.format(2) + "echo ready; await never")
     task.until_printed("ready")
     os.kill(task.process.pid, signal.SIGKILL)
-    wait_until(lambda: not task.node.pids(), 60, "the end of all processes")
+    wait_until(lambda: not task.node.pids(), "the end of all processes")
     assert (site.store / "step_2/w.pt").exists()
     assert not list(task.node.run_dir.glob("job-*"))
 

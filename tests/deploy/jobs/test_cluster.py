@@ -13,7 +13,7 @@ import pytest
 from mount.config.settings import ConfigError
 from mount.launcher.job.slurm import SlurmStep
 from tests.deploy.jobs.test_alone import HOURLY, SAVE
-from tests.support.harness import wait_until
+from tests.support.waiting import wait_until
 
 
 def with_etcd(test):
@@ -26,7 +26,7 @@ def test_node_that_ends_early_serves_the_others(site):
     late = """await ended; cat "$CKPTFS_DIR/step_2/w.pt"; ln -s step_2 "$CKPTFS_DIR/newest" """
     scripts = {"a": SAVE.format(1) + SAVE.format(2) + "exit 9", "b": late, "c": "true"}
     a, b, c = site.start_step(scripts, "--replicas", "0")
-    wait_until(lambda: len(list(site.home.rglob("ended.*"))) == 2, 120, "the end of two commands")
+    wait_until(lambda: len(list(site.home.rglob("ended.*"))) == 2, "the end of two commands")
     (meeting,) = site.home.glob(".local/state/ckptfs/jobs/*/0.0")
     assert stat.S_IMODE(meeting.stat().st_mode) == 0o700
     assert not (meeting / "token").exists()
@@ -44,7 +44,7 @@ def test_requeued_cluster_resumes_after_sigkill(site):
     scripts = {"a": unfinished + "await never", "b": SAVE.format(1) + "await never"}
     tasks = site.start_step(scripts)
     tasks[0].until_printed("ready")
-    wait_until((site.store / "step_1/w.pt").exists, 120, "the upload")
+    wait_until((site.store / "step_1/w.pt").exists, "the upload")
     for task in tasks:
         task.kill_all()
     read = 'cat "$CKPTFS_DIR/step_1/w.pt"\n'

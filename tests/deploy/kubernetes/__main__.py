@@ -18,7 +18,8 @@ from pathlib import Path
 from typing import Any
 
 from examples.deploy import make_manifests
-from tests.support.harness import REPO_ROOT, wait_until
+from tests.support.harness import REPO_ROOT
+from tests.support.waiting import wait_until
 
 HERE = Path(__file__).parent
 IMAGE, NEXT_IMAGE = "localhost/ckptfs:1", "localhost/ckptfs:2"
@@ -122,7 +123,7 @@ class Training:
 
     def __init__(self, node: str) -> None:
         selection = f"-l job-name=train --field-selector spec.nodeName={node},status.phase!=Pending"
-        (pod,) = wait_until(lambda: pods(selection), TIMEOUT_S, f"the job on {node}", 2)
+        (pod,) = wait_until(lambda: pods(selection), f"the job on {node}", 2, limit_s=TIMEOUT_S)
         self.name = pod["metadata"]["name"]
 
     def lines(self, word: str) -> list[list[str]]:
@@ -133,7 +134,7 @@ class Training:
     def continues(self, after: str) -> int:
         """Waits for two more checkpoints. Returns the last step."""
         count = len(self.lines("saved"))
-        wait_until(lambda: len(self.lines("saved")) >= count + 2, TIMEOUT_S, "two steps", 2)
+        wait_until(lambda: len(self.lines("saved")) >= count + 2, "two steps", 2, limit_s=TIMEOUT_S)
         saves = self.lines("saved")
         slowest_s = max(float(seconds) for _, seconds in saves)
         say(f"{after}: {len(saves)} saves without an error, the slowest in {slowest_s} s")
@@ -205,9 +206,9 @@ def outlast_lease(job: Training) -> None:
     nodes = f"-n ckptfs exec {other['metadata']['name']} -c ckptfs -- ckptfs nodes /mnt/ckptfs/ckpt"
     wait_until(
         lambda: "node-1" not in json.loads(kubectl(nodes, "--json"))["nodes"],
-        TIMEOUT_S,
         "the end of the lease",
         5,
+        limit_s=TIMEOUT_S,
     )
     inside("node-1", "ctr", "-n", "k8s.io", "images", "tag", IMAGE, image)
     job.continues("no daemon for longer than the lease")

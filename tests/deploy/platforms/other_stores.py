@@ -11,8 +11,8 @@ import subprocess
 import botocore.exceptions
 import pytest
 
-from tests.support.harness import wait_until
 from tests.support.services.rgw import Rgw
+from tests.support.waiting import wait_until
 
 PORT = 19000
 COMMANDS = {
@@ -55,7 +55,7 @@ class OtherServer(Rgw):
             self._processes.append(
                 subprocess.Popen(words, cwd=self.base, env=env, stdout=log, stderr=log)
             )
-        wait_until(self._stores_objects, 100, f"the start of `{command}`", 0.5)
+        wait_until(self._stores_objects, f"the start of `{command}`", 0.5)
         return self
 
     def _stores_objects(self) -> bool:

@@ -11,6 +11,7 @@ import pytest
 from mount.cli.cluster import make_authority, make_node
 from tests.cluster.conftest import SHORT_LEASE, NodeMaker
 from tests.fs.upload.test_killed import S3, Directory
+from tests.support.waiting import DEADLINE, DEADLINE_S
 
 MIB = 1 << 20
 # larger than the kernel's read-ahead and than a part of an upload; each shard is read in another way
@@ -29,7 +30,7 @@ def save_and_die(mount, *wait_options):
             file.write(data[MIB:])
     (run / "tmp").rename(run / "step_1")
     (run / "latest").write_text("step_1")
-    mount.cli("wait", str(run), "--timeout", "60s", *wait_options, timeout=90)
+    mount.cli("wait", str(run), "--timeout", DEADLINE, *wait_options)
     (run / "tmp").mkdir()
     (run / "tmp/read").write_bytes(b"the first shard of the next save")
     mount.kill_supervisor()
@@ -48,11 +49,11 @@ def resume(mount):
     # the second copy is of a cached file, for which the worker calls copy_file_range
     source = checkpoint / "copied"
     for copy in (mount.path / "copy", mount.path / "second copy"):
-        subprocess.run(["cp", source, copy], check=True, timeout=60)
+        subprocess.run(["cp", source, copy], check=True, timeout=DEADLINE_S)
         assert copy.read_bytes() == SHARDS["copied"]
         source = copy
     # the time of birth makes the kernel send STATX
-    size, _ = subprocess.check_output(["stat", "-c", "%s %W", source], timeout=30).split()
+    size, _ = subprocess.check_output(["stat", "-c", "%s %W", source], timeout=DEADLINE_S).split()
     assert int(size) == len(SHARDS["copied"])
 
 

@@ -19,7 +19,7 @@ import pytest
 from tests.cluster.network.net import Net
 from tests.mount.test_lifecycle import readable_python
 from tests.support import harness
-from tests.support.harness import wait_until
+from tests.support.waiting import NEVER_S, PROGRAM_S, wait_until
 
 NODES = "abc"
 USER = pwd.getpwnam("nobody")
@@ -106,14 +106,14 @@ class Slurm:
         (munge / "key").write_bytes(os.urandom(128))
         files = {"key-file": "key", "socket": "socket", "pid-file": "pid", "seed-file": "seed"}
         self._daemon("munged", "-F", *(f"--{flag}={munge / name}" for flag, name in files.items()))
-        wait_until((munge / "socket").exists, 60, "the start of munged")
+        wait_until((munge / "socket").exists, "the start of munged")
         self._daemon("slurmctld", "-D")
         Path(f"/tmp/ckptfs-{USER.pw_uid}").mkdir(exist_ok=True)
         for name in NODES:
             setup = ("sh", "-c", NODE_SETUP, "-", name, net.hub, str(USER.pw_uid))
             self._daemon(*net.prefix(name), "unshare", "--mount", "--uts", *setup)
         idle = ("sinfo", "-h", "-o", "%D %t")
-        wait_until(lambda: self.run(*idle).stdout == "3 idle\n", 120, "idle nodes", 0.5)
+        wait_until(lambda: self.run(*idle).stdout == "3 idle\n", "idle nodes", 0.5)
 
     def _daemon(self, *command: str) -> None:
         with open(self._base / "daemons.log", "ab") as log:
@@ -127,7 +127,7 @@ class Slurm:
             cwd=self.home,
             capture_output=True,
             text=True,
-            timeout=200,
+            timeout=PROGRAM_S,
             check=False,
             **user,
         )
@@ -178,7 +178,6 @@ def test_nodes_share_files_and_return_the_status(slurm: Slurm) -> None:
     assert slurm.leftovers() == ""
 
 
-@pytest.mark.timeout(400)
 @pytest.mark.parametrize(("ending", "step"), [("graceful", 2), ("killed", 1)])
 def test_requeued_job_resumes(slurm: Slurm, ending: str, step: int) -> None:
     store, output = slurm.home / ending, slurm.home / f"{ending}.out"
@@ -195,14 +194,16 @@ def test_requeued_job_resumes(slurm: Slurm, ending: str, step: int) -> None:
         return slurm.run("squeue", "-h", "-t", "all", "-j", job, "-o", "%T").stdout.strip()
 
     try:
-        wait_until(lambda: len(lines("ready")) == 3, 120, "the start of the job")
+        wait_until(lambda: len(lines("ready")) == 3, "the start of the job")
         slurm.run("scancel", "--signal=USR1", job)
-        wait_until(lambda: len(lines("warned")) >= 3, 60, "the signal")
-        wait_until(lambda: len(list(store.glob("step_1/*.pt"))) == 3, 60, "the upload")
+        wait_until(lambda: len(lines("warned")) >= 3, "the signal")
+        wait_until(lambda: len(list(store.glob("step_1/*.pt"))) == 3, "the upload")
         slurm.run("scontrol", "requeue", job, as_root=True)
-        wait_until(lambda: state() == "PENDING", 120, "the requeue", 0.5)
+        wait_until(lambda: state() == "PENDING", "the requeue", 0.5)
         slurm.run("scontrol", "update", f"JobId={job}", "StartTime=now", as_root=True)
-        wait_until(lambda: state() in ("COMPLETED", "FAILED"), 200, "the end of the job", 0.5)
+        wait_until(
+            lambda: state() in ("COMPLETED", "FAILED"), "the end of the job", 0.5, limit_s=NEVER_S
+        )
     finally:
         print(*lines(""), sep="\n")
     assert state() == "COMPLETED"

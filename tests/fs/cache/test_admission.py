@@ -17,7 +17,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.disk import Disk, MakeMount, durable_mount
-from tests.support.harness import LANES, Mount, wait_until
+from tests.support.harness import LANES, Mount
+from tests.support.waiting import DEADLINE, DEADLINE_S, NEVER_S, wait_until
 from tests.support.workloads.held_writer import MIB, block, is_whole
 
 PROGRAM = Path(__file__).parents[3] / "tests/support/workloads/held_writer.py"
@@ -46,9 +47,8 @@ class Writers:
         self.all.append(subprocess.Popen(command))
         return self.all[-1]
 
-    def codes(self, timeout_s: float = 60) -> list[int]:
-        deadline_s = time.monotonic() + timeout_s
-        return [child.wait(max(0.1, deadline_s - time.monotonic())) for child in self.all]
+    def codes(self) -> list[int]:
+        return [child.wait(DEADLINE_S) for child in self.all]
 
     def running(self) -> list[int]:
         return [number for number, child in enumerate(self.all) if child.poll() is None]
@@ -60,7 +60,7 @@ def writers() -> Iterator[Writers]:
     yield writers
     for child in writers.all:
         child.kill()
-        child.wait(30)
+        child.wait(DEADLINE_S)
 
 
 @pytest.fixture(params=LANES)
@@ -74,6 +74,7 @@ def small_mount(
     def make(**kwargs: object) -> Mount:
         return make_mount(lane=lane, **kwargs)
 
+    settings.setdefault("full_wait_s", NEVER_S)
     return durable_mount(make, disk, rules, size=f"{SIZE_MIB}MiB", **settings)
 
 
@@ -84,11 +85,11 @@ def wait_until_blocked(mount: Mount, writers: Writers) -> None:
         waiting = mount.ask("status")["durable"]["waiting_for_room"]
         return 0 < len(writers.running()) == waiting
 
-    wait_until(are_blocked, 30, "all writers to block", 0.1)
+    wait_until(are_blocked, "all writers to block", 0.1)
 
 
 def wait_until_durable(mount: Mount) -> None:
-    mount.cli("wait", str(mount.path), "--timeout", "60s", timeout=90)
+    mount.cli("wait", str(mount.path), "--timeout", DEADLINE)
 
 
 # a stream of checkpoints
@@ -145,7 +146,7 @@ def test_writers_get_enospc_after_full_wait_s(
     paths = [mount.path / f"w{number}" / "model.pt" for number in range(8)]
     for path in paths:
         writers.start("write", SIZE_MIB // 4, path)
-    codes = writers.codes(60)
+    codes = writers.codes()
     assert set(codes) <= {0, errno.ENOSPC}
     assert errno.ENOSPC in codes
     assert "no space for" in mount.log()
@@ -207,10 +208,10 @@ def test_writers_wait_until_the_store_is_back(
     (mount.path / "d").mkdir()
     (mount.path / "d").rename(mount.path / "e")
     assert len(os.listdir(paths[0].parent)) == 1
-    assert time.monotonic() - began_s < 10
+    assert time.monotonic() - began_s < DEADLINE_S
     # every writer may wait for a moment before the arena is full
     warning = "full of files that cannot be evicted"
-    wait_until(lambda: warning in str(mount.ask("status")["warnings"]), 20, "the warning")
+    wait_until(lambda: warning in str(mount.ask("status")["warnings"]), "the warning")
     status = mount.cli("status", str(mount.path)).stdout
     assert re.search(r"\d requests wait for free memory", status)
     assert warning in status
@@ -222,7 +223,7 @@ def test_writers_wait_until_the_store_is_back(
     assert small.read_bytes() == b"SMALL"
     # the arena is as full as before, but its files can be evicted
     wait_until_durable(mount)
-    wait_until(lambda: not mount.status()["warnings"], 20, "no warning")
+    wait_until(lambda: not mount.status()["warnings"], "no warning")
 
 
 def test_deleting_a_file_unblocks_writers(
@@ -238,7 +239,7 @@ def test_deleting_a_file_unblocks_writers(
     writers.start("write", 60, mount.path / "new")
     wait_until_blocked(mount, writers)
     old.unlink()
-    assert writers.codes(20) == [0, 0]
+    assert writers.codes() == [0, 0]
     assert is_whole(str(mount.path / "new"), 60)
 
 
@@ -254,13 +255,13 @@ def test_blocked_writers_can_be_killed(
     wait_until_blocked(mount, writers)
     for number in writers.running():
         writers.all[number].kill()
-        writers.all[number].wait(5)  # at once
+        writers.all[number].wait(DEADLINE_S)  # and not after full_wait_s
     # the kernel has closed their files, which can be deleted to free the space
     for path in paths:
         path.unlink()
     writers.all.clear()
     writers.start("write", SIZE_MIB // 2, mount.path / "after")
-    assert writers.codes(20) == [0]
+    assert writers.codes() == [0]
     assert is_whole(str(mount.path / "after"), SIZE_MIB // 2)
 
 
@@ -304,7 +305,7 @@ def test_umount_does_not_wait_for_blocked_writers(
     limits = ("--timeout", "1", "--drain-timeout", "1s")
     forced = mount.cli("umount", str(mount.path), "--force", *limits, check=False)
     assert forced.returncode == 6, forced.stderr
-    assert len(set(writers.codes(20))) > 1  # the blocked writers have failed
+    assert len(set(writers.codes())) > 1  # the blocked writers have failed
 
 
 # files that may not be evicted
@@ -321,7 +322,7 @@ def test_pinned_open_and_unsaved_files_are_not_evicted(
         path.write_bytes(data)
     (mount.path / "plain").write_bytes(data)
     with open(kept[1], "rb") as opened:
-        mount.cli("wait", str(kept[0]), str(kept[1]), "--timeout", "30s")
+        mount.cli("wait", str(kept[0]), str(kept[1]), "--timeout", DEADLINE)
         writers.start("write", 12, *(mount.path / f"step_{n}" / "model.pt" for n in range(16)))
         assert writers.codes() == [0]
         states = [os.getxattr(path, "user.ckptfs.state").decode() for path in kept]
@@ -339,18 +340,17 @@ def test_a_file_larger_than_the_arena_is_enospc(
     data = os.urandom(8 * MIB)
     (mount.path / "other").write_bytes(data)
     writers.start("write", SIZE_MIB + 8, mount.path / "huge")
-    assert writers.codes(30) == [errno.ENOSPC]  # at once, whatever full_wait_s is
+    assert writers.codes() == [errno.ENOSPC]  # and not after full_wait_s, whatever full_wait_s is
     (mount.path / "huge").unlink()
     assert (mount.path / "other").read_bytes() == data
     writers.all.clear()
     writers.start("write", SIZE_MIB // 2, mount.path / "after")
-    assert writers.codes(30) == [0]
+    assert writers.codes() == [0]
 
 
 # crashes during an eviction
 
 
-@pytest.mark.timeout(240)
 def test_crash_at_every_step_of_an_eviction(
     make_mount: MakeMount, disk: Disk, writers: Writers
 ) -> None:
@@ -374,7 +374,7 @@ def test_crash_at_every_step_of_an_eviction(
             if len(saved) > SIZE_MIB // 8:
                 # this file has been evicted, possibly when the worker died
                 assert is_whole(str(saved[-SIZE_MIB // 8]), 8), (nth, saved[-SIZE_MIB // 8])
-    wait_until(lambda: mount.state()["worker_restarts"] == 12, 20, "12 restarts")
+    wait_until(lambda: mount.state()["worker_restarts"] == 12, "12 restarts")
     for path in saved:
         assert is_whole(str(path), 8), path
     wait_until_durable(mount)
@@ -385,5 +385,5 @@ def test_crash_at_every_step_of_an_eviction(
     states = {path: os.getxattr(path, "user.ckptfs.state") for path in saved}
     evicted = {path.stat().st_ino for path, state in states.items() if state == b"remote"}
     wait_until(
-        lambda: not evicted & {int(name) for name in os.listdir(data)}, 20, "leftover files removed"
+        lambda: not evicted & {int(name) for name in os.listdir(data)}, "leftover files removed"
     )

@@ -26,6 +26,7 @@ from fs.storage.base import ObjectMissing, StoreError
 from fs.storage.files.checksums import Digests, digest
 from fs.types import FH_CACHED, FH_WRITABLE, ROOT_INO, Change
 from tests.support.nodes.fetch_node import MIB, OP, FetchNode, OddStore
+from tests.support.waiting import DEADLINE_S
 
 Make = Callable[..., FetchNode]
 
@@ -112,7 +113,7 @@ def test_sequential_reads_download_ahead_in_parallel(make: Make) -> None:
             if node.store.at_once >= 4:
                 four_at_once.set()
             if offset >= 64 * MIB:  # readahead has grown by now
-                four_at_once.wait(10)
+                four_at_once.wait(DEADLINE_S)
 
         node.store.before = before
         fh = await node.open(ino)
@@ -128,7 +129,7 @@ def test_transfers_sets_the_number_of_downloads(make: Make) -> None:
 
     async def test(node: FetchNode) -> None:
         inos = [await node.remote(f"f{number}", b"data") for number in range(2 * count)]
-        together = threading.Barrier(count, timeout=20)
+        together = threading.Barrier(count, timeout=DEADLINE_S)
         node.store.before = lambda offset, size: together.wait()
         async with trio.open_nursery() as nursery:
             for ino in inos:
@@ -172,7 +173,7 @@ def test_a_cancelled_read_does_not_stop_the_download(make: Make) -> None:
     async def test(node: FetchNode) -> None:
         ino = await node.remote("f", DATA)
         go = threading.Event()
-        node.store.before = lambda offset, size: go.wait(10) and None
+        node.store.before = lambda offset, size: go.wait(DEADLINE_S) and None
         fh = await node.open(ino)
         with trio.move_on_after(0.1):
             await node.read(fh, 0, 10)
@@ -274,7 +275,7 @@ def test_reads_fail_with_eio_after_the_timeout(
             assert error.value.errno == errno.EIO
         assert trio.current_time() - began < 6
         node.store.before = lambda offset, size: None
-        with trio.fail_after(30):
+        with trio.fail_after(DEADLINE_S):
             while True:
                 with contextlib.suppress(FsError):
                     assert await node.read(fh, 0, 10) == DATA[:10]
@@ -358,7 +359,7 @@ def test_a_late_download_does_not_overwrite_new_data(make: Make) -> None:
 
         def before(offset: int, size: int) -> None:
             began.set()
-            go.wait(10)
+            go.wait(DEADLINE_S)
 
         node.store.before = before
         reader = await node.open(ino)
@@ -638,7 +639,7 @@ def test_complete_copy_of_the_finder_is_read_in_parallel(make: Make) -> None:
         other = node.objects.of(ino)[0]._replace(
             key="other", etag=node.store.put("other", DATA, {})
         )
-        together = threading.Barrier(3, timeout=20)
+        together = threading.Barrier(3, timeout=DEADLINE_S)
         node.store.before = lambda offset, size: together.wait()
         await node.fetcher.ensure_cached(ino)
         assert [read[0] for read in node.store.reads] == ["other"] * 3

@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from tests.support import harness
-from tests.support.harness import Mount, wait_until
+from tests.support.harness import Mount
+from tests.support.waiting import DEADLINE_S, PROGRAM_S, wait_until
 
 MIB = 1 << 20
 SIZE = 64 * MIB
@@ -113,7 +114,7 @@ def test_unlinked_file_keeps_its_memory_while_in_use(small: Mount, user: str) ->
     else:
         assert view[-4:] == b"uuuu"
         view.close()
-    wait_until(lambda: free_bytes(small) >= before, 5, "memory of the file freed")
+    wait_until(lambda: free_bytes(small) >= before, "memory of the file freed")
 
 
 def test_a_failed_allocation_uses_no_memory(small: Mount) -> None:
@@ -149,19 +150,19 @@ def test_concurrent_writers_fill_the_arena(small: Mount) -> None:
         subprocess.Popen([*command, str(small.path / f"w{number}")], stdout=subprocess.PIPE)
         for number in range(8)
     ]
-    outputs = [writer.communicate(timeout=90)[0] for writer in writers]
+    outputs = [writer.communicate(timeout=PROGRAM_S)[0] for writer in writers]
     assert [writer.returncode for writer in writers] == [0] * 8
     assert any(outputs), "the arena was never full"
     assert (small.path / "kept").read_bytes() == kept
     os.unlink(small.path / "kept")
-    wait_until(lambda: free_bytes(small) > SIZE - MIB, 5, "all memory freed")
+    wait_until(lambda: free_bytes(small) > SIZE - MIB, "all memory freed")
 
 
 def test_a_full_index_still_allows_deletions(make_mount: Callable[..., Mount]) -> None:
     mount = make_mount(size="1GiB")
     index = mount.run_dir / mount.name / "index"
     options = "remount,size=14m"
-    subprocess.run(["mount", "-o", options, str(index)], check=True, timeout=10)
+    subprocess.run(["mount", "-o", options, str(index)], check=True, timeout=DEADLINE_S)
     made = 0
     with pytest.raises(OSError) as failed:
         while made < 200_000:
@@ -186,7 +187,7 @@ def test_no_descriptor_leaks_after_many_files(small: Mount) -> None:
         path.write_bytes(b"n" * 100_000)
         os.replace(path, small.path / "current")
     os.unlink(small.path / "current")
-    wait_until(lambda: free_bytes(small) >= before, 5, "all memory freed")
+    wait_until(lambda: free_bytes(small) >= before, "all memory freed")
     assert len(os.listdir(f"/proc/{supervisor}/fd")) <= descriptors
 
 
@@ -228,7 +229,7 @@ def test_mapped_stores_into_a_full_arena_fail(small: Mount) -> None:
     (small.path / "kept").write_bytes(kept)
     fill(small.path / "filler")
     command = [sys.executable, "-c", MAPPER, str(small.path / "mapped")]
-    done = subprocess.run(command, stdout=subprocess.PIPE, timeout=60, check=False)
+    done = subprocess.run(command, stdout=subprocess.PIPE, timeout=DEADLINE_S, check=False)
     if small.lane == "passthrough":
         assert done.returncode == -signal.SIGBUS
     else:

@@ -60,7 +60,7 @@ def run(
         return CacheOptions(*args)._replace(rank_of=store.rank_of)
 
     async def main() -> None:
-        async with node.running(20):
+        async with node.running():
             ino = await node.remote("other", DATA)
             (other,) = node.objects.of(ino)
             silent = other._replace(key="silent", etag=store.put("silent", silent_data, {}))

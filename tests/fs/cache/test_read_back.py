@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import harness
 from tests.support.harness import Mount
+from tests.support.waiting import DEADLINE, DEADLINE_S, wait_until
 
 MIB = 1 << 20
 MakeMount = Callable[..., Mount]
@@ -37,7 +37,7 @@ def remote(mount: Mount, name: str, data: bytes = DATA) -> Path:
     """Creates a file and evicts it, so that its contents are only in the object store."""
     path = mount.path / name
     path.write_bytes(data)
-    mount.cli("wait", str(path), "--until", "durable", "--timeout", "60")
+    mount.cli("wait", str(path), "--until", "durable", "--timeout", DEADLINE)
     mount.cli("evict", str(path))
     assert os.getxattr(path, "user.ckptfs.state") == b"remote"
     assert os.stat(path).st_size == len(data)
@@ -47,9 +47,7 @@ def remote(mount: Mount, name: str, data: bytes = DATA) -> Path:
 def test_evicted_files_can_be_read_and_changed(mount: Mount) -> None:
     path = remote(mount, "f")
     assert path.read_bytes() == DATA
-    harness.wait_until(
-        lambda: os.getxattr(path, "user.ckptfs.state") == b"durable", 10, "cached again"
-    )
+    wait_until(lambda: os.getxattr(path, "user.ckptfs.state") == b"durable", "cached again")
     mount.cli("evict", str(path))
     with open(path, "rb") as file:
         mapped = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)
@@ -62,7 +60,7 @@ def test_evicted_files_can_be_read_and_changed(mount: Mount) -> None:
         file.write(b"changed")
     wanted = DATA[: 10 * MIB] + b"changed" + DATA[10 * MIB + 7 :]
     assert path.read_bytes() == wanted
-    mount.cli("wait", str(path), "--until", "durable", "--timeout", "60")
+    mount.cli("wait", str(path), "--until", "durable", "--timeout", DEADLINE)
     assert path.read_bytes() == wanted
 
 
@@ -84,7 +82,7 @@ def test_a_read_of_an_evicted_file_survives_a_crash(mount: Mount) -> None:
     reader.start()
     os.kill(mount.worker_pid, signal.SIGKILL)
     (mount.path / "other").write_bytes(b"others go on")
-    reader.join(60)
+    reader.join(DEADLINE_S)
     assert found == [DATA]
     assert (mount.path / "other").read_bytes() == b"others go on"
 

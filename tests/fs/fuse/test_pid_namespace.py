@@ -13,7 +13,7 @@ from fs.errors import CkptfsError
 from mount.control.protocol import client
 from mount.control.protocol.requests import StatusRequest
 from tests.support import harness
-from tests.support.harness import wait_until
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.mount
 CKPTFS = Path(sys.executable).with_name("ckptfs")
@@ -35,12 +35,12 @@ def contained():
         [*namespace, CKPTFS, "mount", path, *options, "--foreground"], env=env
     )
     try:
-        wait_until(lambda: os.path.ismount(path), 60, "the mount")
+        wait_until(lambda: os.path.ismount(path), "the mount")
         yield path, run / "m/control.sock"
     finally:
         daemon.kill()
-        daemon.wait(30)
-        wait_until(lambda: not harness.pids_carrying(str(run)), 30, "the end of the namespace")
+        daemon.wait(DEADLINE_S)
+        wait_until(lambda: not harness.pids_carrying(str(run)), "the end of the namespace")
         for mountpoint, _ in reversed(harness.mounts_under(base)):
             harness.detach(mountpoint)
 
@@ -57,7 +57,7 @@ def test_blocked_writer_in_another_pid_namespace_can_be_killed(contained):
         held.write(bytes(20 << 20))
         writer = subprocess.Popen(["dd", "if=/dev/zero", f"of={path}/f", "bs=1M", "count=20"])
         try:
-            wait_until(is_blocked, 60, "a full arena", 0.1)
+            wait_until(is_blocked, "a full arena", 0.1)
         finally:
             writer.kill()
-        assert writer.wait(60) == -9
+        assert writer.wait(DEADLINE_S) == -9

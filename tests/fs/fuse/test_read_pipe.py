@@ -20,7 +20,7 @@ from fs.fuse.backing import BackingFiles
 from fs.fuse.data_requests import DataRequests
 from fs.fuse.takeover import OpenTable
 from fs.types import FH_CACHED
-from tests.support.harness import wait_until
+from tests.support.waiting import wait_until
 
 MIB = 1 << 20
 INO, UNIQUE, SIZE = 5, 8, 256 << 10
@@ -130,7 +130,7 @@ def test_reads_are_right_while_workers_are_killed(sparse_file):
             for _ in range(3):
                 mount.wait_new_worker(mount.kill_worker())
                 wanted = len(rounds) + 2
-                wait_until(lambda n=wanted: len(rounds) >= n or reading.done(), 60, "more reads")
+                wait_until(lambda n=wanted: len(rounds) >= n or reading.done(), "more reads")
         finally:
             stop.set()
         reading.result()

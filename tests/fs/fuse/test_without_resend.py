@@ -12,7 +12,7 @@ import pytest
 
 from fs.fuse.takeover import DATABASE_RESERVE_BYTES
 from tests.support.disk import durable_mount
-from tests.support.harness import wait_until
+from tests.support.waiting import wait_until
 
 MIB = 1 << 20
 DATA = bytes(range(256)) * 4000  # one request, wherever it begins in a page
@@ -41,7 +41,7 @@ def block_writers(mount, count):
         assert not [writer.result() for writer in writers if writer.done()]
         return mount.ask("status")["durable"]["waiting_for_room"] == count
 
-    wait_until(all_wait, 60, "all writers wait", 0.1)
+    wait_until(all_wait, "all writers wait", 0.1)
     return writers
 
 
@@ -49,7 +49,7 @@ def test_many_writers_wait_and_survive_a_worker_crash(full_mount):
     writers = block_writers(full_mount, WRITERS)
     full_mount.wait_new_worker(full_mount.kill_worker())
     (full_mount.path / "pinned").unlink()
-    assert [writer.result(60) for writer in writers] == [len(DATA)] * WRITERS
+    assert [writer.result() for writer in writers] == [len(DATA)] * WRITERS
     assert all(path.read_bytes() == DATA for path in full_mount.path.glob("shard*"))
 
 
@@ -64,7 +64,7 @@ def test_writes_that_cannot_be_saved_wait_and_never_hang(full_mount, crash):
         assert [writer.exception(60).errno for writer in writers] == [errno.EIO] * 4
     else:
         (full_mount.path / "pinned").unlink()
-        assert [writer.result(60) for writer in writers] == [len(DATA)] * 4
+        assert [writer.result() for writer in writers] == [len(DATA)] * 4
 
 
 def test_waiting_writers_get_eio_while_no_worker_starts(full_mount):
@@ -73,7 +73,7 @@ def test_waiting_writers_get_eio_while_no_worker_starts(full_mount):
     full_mount.kill_worker()
     assert [writer.exception(60).errno for writer in writers] == [errno.EIO] * 4
     full_mount.fault_file.unlink()
-    wait_until(lambda: full_mount.state()["worker_pid"], 60, "a worker again")
+    wait_until(lambda: full_mount.state()["worker_pid"], "a worker again")
     (full_mount.path / "pinned").unlink()
     (full_mount.path / "afterwards").write_bytes(DATA)
     assert [path.stat().st_size for path in full_mount.path.glob("shard*")] == [0] * 4

@@ -12,6 +12,7 @@ import pytest
 
 from tests.fs.checkpoints.test_checkpoint_formats import safetensors
 from tests.support.harness import Mount
+from tests.support.waiting import DEADLINE
 
 pytestmark = pytest.mark.mount
 
@@ -59,7 +60,7 @@ def drill(mount: Mount, path: Path) -> tuple[int, dict[str, object], dict[str, s
 def test_drill_reads_everything_from_the_object_store(mount: Mount, store: Path, run: Path) -> None:
     save(run / "step-1")
     (run / "m.safetensors").write_bytes(safetensors([5000]))
-    mount.cli("wait", str(run), "--timeout", "20s", "-q")
+    mount.cli("wait", str(run), "--timeout", DEADLINE, "-q")
     code, report, outcomes = drill(mount, run)
     assert code == 0
     assert report["formats"] == {"DCP": 1, "safetensors": 1}
@@ -87,7 +88,7 @@ def test_drill_reads_everything_from_the_object_store(mount: Mount, store: Path,
     damaged.unlink()
     for path in (run / "step-1").iterdir():
         path.touch()
-    mount.cli("wait", str(run), "--timeout", "20s", "-q")
+    mount.cli("wait", str(run), "--timeout", DEADLINE, "-q")
     assert drill(mount, run)[0] == 0
 
 
@@ -96,20 +97,20 @@ def test_drill_fails_for_missing_or_partial_checkpoints(mount: Mount, run: Path)
     assert (done.returncode, "no files to verify" in done.stderr) == (1, True)
     save(run / "step-1")
     (run / "step-1/.metadata").unlink()
-    mount.cli("wait", str(run), "--timeout", "20s", "-q")
+    mount.cli("wait", str(run), "--timeout", DEADLINE, "-q")
     assert drill(mount, run)[2][f"{run.name}/step-1"] == "incomplete"
 
 
 def test_drill_reports_outdated_objects(mount: Mount, run: Path) -> None:
     (run / "f").write_bytes(b"one")
-    mount.cli("wait", str(run), "--timeout", "20s", "-q")
+    mount.cli("wait", str(run), "--timeout", DEADLINE, "-q")
     os.setxattr(run / "f", "user.ckptfs.persist", b"never")
     (run / "f").write_bytes(b"two")
     code, _, outcomes = drill(mount, run / "f")
     assert (code, outcomes) == (1, {"f": "old"})
     os.setxattr(run / "f", "user.ckptfs.persist", b"always")
     (run / "g").symlink_to("f")
-    mount.cli("wait", str(run), "--timeout", "30s", "-q")
+    mount.cli("wait", str(run), "--timeout", DEADLINE, "-q")
     assert drill(mount, run)[0] == 0
 
 
@@ -126,6 +127,6 @@ def test_drill_names_a_missing_store_or_node(mount: Mount) -> None:
 
 def test_drill_accepts_very_short_files(mount: Mount, run: Path) -> None:
     (run / "config.json").write_text("{}")
-    mount.cli("wait", str(run), "--timeout", "20s", "-q")
+    mount.cli("wait", str(run), "--timeout", DEADLINE, "-q")
     code, _, outcomes = drill(mount, run)
     assert (code, list(outcomes.values())) == (0, ["ok"])

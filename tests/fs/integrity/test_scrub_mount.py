@@ -17,7 +17,8 @@ from mount.control.protocol import client
 from mount.control.protocol.answers import Answer
 from tests.fs.integrity.test_verifier import flip
 from tests.mount.control.lib import request_of
-from tests.support.harness import Mount, wait_until
+from tests.support.harness import Mount
+from tests.support.waiting import DEADLINE_S, wait_until
 
 MakeMount = Callable[..., Mount]
 MIB = 1 << 20
@@ -53,7 +54,7 @@ class Scrubbed:
     def saved(self, name: str, data: bytes) -> Path:
         path = self.path / name
         path.write_bytes(data)
-        assert not self.ask("wait", name.encode(), timeout_s=20.0).timed_out
+        assert not self.ask("wait", name.encode(), timeout_s=DEADLINE_S).timed_out
         return path
 
     def backing(self, path: Path) -> Path:
@@ -114,8 +115,8 @@ def test_background_pass_repairs_despite_killed_workers(
         def is_repaired() -> bool:
             return not order.exists() and node.backing(path).read_bytes() == data
 
-        wait_until(is_repaired, 30, f"scrub:{point}\n{node.mount.log()}")
-        wait_until(lambda number=number: node.status()["repaired_files"] == number, 20, point)
+        wait_until(is_repaired, f"scrub:{point}\n{node.mount.log()}")
+        wait_until(lambda number=number: node.status()["repaired_files"] == number, point)
     assert node.mount.state()["worker_restarts"] == len(POINTS)
     assert node.status()["damaged"] == []
     assert path.read_bytes() == data
@@ -186,12 +187,12 @@ def test_scrubbing_disturbs_no_writer_mapping_or_eviction(
             node.ask("evict", recursive=True)
             node.ask("prefetch")
         for writer in writers:
-            out, err = writer.communicate(timeout=30)
+            out, err = writer.communicate(timeout=DEADLINE_S)
             assert out == "right\n", err
     finally:
         for writer in writers:
             writer.kill()
-            writer.wait(30)
+            writer.wait(DEADLINE_S)
     status = node.status()
     assert (status["damaged_files"], status["damaged"]) == (0, [])
     assert status["scrubbed_files"] > 0

@@ -30,6 +30,7 @@ from tests.fs.storage.lib import let_attempts_finish
 from tests.support.nodes.durable_node import MIB, OP, DurableNode, run
 from tests.support.nodes.memory_store import MemoryStore
 from tests.support.nodes.store_faults import Call, FaultPlan
+from tests.support.waiting import DEADLINE_S
 
 BLOCK = 8 * MIB
 
@@ -52,7 +53,7 @@ class ScrubNode(DurableNode):
         self.points: list[str] = []
         self.kill_at = ""
         super().__init__(directory, store, fault=self._fault)
-        self.timeout_s = 10.0
+        self.timeout_s = DEADLINE_S
         self.scrubber = self.scrubber_at(rate_bytes_s, period_s)
 
     def _fault(self, point: str) -> None:
@@ -339,7 +340,7 @@ def test_repair_does_not_overwrite_concurrent_changes(
     def decide(call: Call, when: str) -> None:
         if call.operation == "read_into" and when == "after" and at == "fetching":
             held.set()
-            assert go.wait(10)
+            assert go.wait(DEADLINE_S)
 
     store = MemoryStore()
     node = ScrubNode(ram, store)
@@ -434,7 +435,7 @@ def test_a_rate_of_zero_turns_passes_off(node: ScrubNode) -> None:
         ino = await node.saved("f", b"stored")
         node.spoil(ino, 2)
         off = node.scrubber_at(0)
-        with trio.fail_after(5):
+        with trio.fail_after(DEADLINE_S):
             await off.run()
         assert off.status()["scrubbed_files"] == 0
         assert (await off.scrub(ino)).outcome == "repaired"  # explicit requests still work

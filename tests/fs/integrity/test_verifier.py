@@ -25,6 +25,7 @@ from tests.support.nodes.discovery_node import DiscoveryNode, filled
 from tests.support.nodes.durable_node import MIB, OP, DurableNode, run
 from tests.support.nodes.memory_store import MemoryStore
 from tests.support.nodes.store_faults import Call, FaultPlan
+from tests.support.waiting import DEADLINE_S
 
 BLOCK = 8 * MIB
 
@@ -246,7 +247,7 @@ def make_blocking_plan(operation: str) -> tuple[FaultPlan, threading.Event, thre
     def decide(call: Call, when: str) -> None:
         if call.operation == operation and when == "before" and not held.is_set():
             held.set()
-            assert go.wait(10)
+            assert go.wait(DEADLINE_S)
 
     return FaultPlan(decide), held, go
 
@@ -308,7 +309,7 @@ def test_an_attribute_update_in_progress_is_not_damage(
         copy(source, key, meta, *etags)
         store._objects[key] = store._objects[key]._replace(etag="another")
         copied.set()
-        assert go.wait(10)
+        assert go.wait(DEADLINE_S)
         return "another"
 
     monkeypatch.setattr(store, "copy", copy_late)

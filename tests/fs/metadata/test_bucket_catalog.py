@@ -27,6 +27,7 @@ from tests.support.nodes.discovery_node import DiscoveryNode, calls, facts, fill
 from tests.support.nodes.durable_node import OP, DurableNode, contents, run
 from tests.support.nodes.memory_store import MemoryStore
 from tests.support.nodes.store_faults import Call, FaultPlan
+from tests.support.waiting import DEADLINE_S
 
 
 def code_of(error: pytest.ExceptionInfo[FsError]) -> int | None:
@@ -580,7 +581,7 @@ def test_outdated_response_restores_no_removed_name(tmp_path: Path) -> None:
     def decide(call: Call, when: str) -> None:
         if call.operation == "list" and when == "after" and hold.is_set():
             held.set()
-            assert go.wait(10)
+            assert go.wait(DEADLINE_S)
 
     store = filled({f"f{number}": b"" for number in range(10)} | {"g/x": b""})
     store.plan = FaultPlan(decide)

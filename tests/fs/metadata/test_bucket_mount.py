@@ -17,13 +17,19 @@ import pytest
 from fs.storage.directory.store import DirectoryStore
 from tests.support.harness import Mount
 from tests.support.scrape import Scrape
+from tests.support.waiting import DEADLINE, DEADLINE_S
 
 MakeMount = Callable[..., Mount]
 
 
 def sh(command: str, cwd: Path) -> str:
     done = subprocess.run(
-        ["sh", "-ec", command], cwd=cwd, capture_output=True, text=True, timeout=60, check=False
+        ["sh", "-ec", command],
+        cwd=cwd,
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
     )
     assert done.returncode == 0, f"{command}: {done.stderr}"
     return done.stdout
@@ -116,7 +122,7 @@ def test_ls_l_shows_the_saved_attributes(make_mount: MakeMount, large: Path) -> 
     )
     listing = ls(mount)
     assert len(listing) > 3000
-    mount.cli("wait", str(mount.path), "--until", "durable", "--timeout", "30")
+    mount.cli("wait", str(mount.path), "--until", "durable", "--timeout", DEADLINE)
     mount.umount()
 
     mount = mounted(make_mount, large)
@@ -133,9 +139,9 @@ def test_a_new_worker_finishes_deletions_that_had_to_wait(
     mount = mounted(make_mount, kept)
     sh("rm -r step_100 step_200 && sleep 2", mount.path)
     assert list(kept.glob("step_*/*"))
-    mount.wait_new_worker(mount.kill_worker(), 60)
+    mount.wait_new_worker(mount.kill_worker())
     sh("ls && sleep 2", mount.path)
-    mount.cli("wait", str(mount.path), "--until", "durable", "--timeout", "30")
+    mount.cli("wait", str(mount.path), "--until", "durable", "--timeout", DEADLINE)
     assert not list(kept.glob("step_*/*"))
 
 
@@ -150,7 +156,7 @@ def test_changes_reach_the_store_and_a_new_arena(make_mount: MakeMount, kept: Pa
     os.kill(mount.worker_pid, signal.SIGKILL)
     assert sorted(os.listdir(mount.path)) == ["latest", "link", "new", "old"]
     assert (mount.path / "link").read_bytes() == wanted
-    mount.cli("wait", str(mount.path), "--until", "durable", "--timeout", "30")
+    mount.cli("wait", str(mount.path), "--until", "durable", "--timeout", DEADLINE)
     mount.close()
     assert not (kept / "step_200").exists()
 
@@ -169,7 +175,7 @@ def test_verify_reads_every_copy(make_mount: MakeMount, kept: Path) -> None:
     store = DirectoryStore(str(kept))
     mount = mounted(make_mount, kept)
     (mount.path / "mine").write_bytes(b"m" * 100_000)
-    mount.cli("wait", str(mount.path), "--until", "durable", "--timeout", "30")
+    mount.cli("wait", str(mount.path), "--until", "durable", "--timeout", DEADLINE)
     done = mount.cli("verify", str(mount.path), "--json", "--all")
     results = {each["path"]: each for each in json.loads(done.stdout)["results"]}
     assert len(results) == 82

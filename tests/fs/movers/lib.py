@@ -8,14 +8,15 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from fs.storage.files.movers.pool import MoverKind, MoverPool
-from tests.support.harness import kill_pid, wait_until
+from tests.support.harness import kill_pid
+from tests.support.waiting import wait_until
 
 
 def start_mover(pool: MoverPool) -> int:
     """Returns the pid of one more mover, when it is ready."""
     before = set(pool.pids())
     pool.count(1 << 40)
-    (pid,) = wait_until(lambda: set(pool.pids()) - before, 60, "a mover")
+    (pid,) = wait_until(lambda: set(pool.pids()) - before, "a mover")
     return pid
 
 
@@ -28,7 +29,7 @@ def pool_of(kind: MoverKind, limit: int = 1) -> Iterator[MoverPool]:
     finally:
         for pid in pool.pids():
             kill_pid(pid, signal.SIGKILL)
-        wait_until(lambda: not pool.pids(), 60, "the end of the movers")
+        wait_until(lambda: not pool.pids(), "the end of the movers")
 
 
 def read_bytes_of(pid: int) -> int:

@@ -20,8 +20,9 @@ from fs.storage.request_metrics import MeteredStore
 from fs.storage.s3.moved.store import MovedStore, store_movers
 from tests.fs.movers.lib import pool_of, start_mover
 from tests.fs.storage.conftest import credentials  # noqa: F401
-from tests.support.harness import kill_pid, wait_until
+from tests.support.harness import kill_pid
 from tests.support.services.rgw import Rgw
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.services, pytest.mark.usefixtures("credentials")]
 
@@ -72,7 +73,7 @@ def test_worker_repeats_the_request_of_a_killed_mover(site: SimpleNamespace) -> 
     (mover,) = site.pool._movers
     with ThreadPoolExecutor(1) as threads:
         reading = threads.submit(read, site.moved, "a", 0, etag)
-        wait_until(lambda: mover.working or reading.done(), 60, "the order")
+        wait_until(lambda: mover.working or reading.done(), "the order")
         kill_pid(pid, signal.SIGKILL)
         assert reading.result() == DATA
     assert site.here.calls["read_into", "ok"] == 1

@@ -16,7 +16,8 @@ from mount.cli.cluster import make_authority, make_node
 from replicator.transport.moved.streams import tls_movers
 from replicator.transport.tls import TlsContexts
 from tests.fs.movers.lib import pool_of, start_mover
-from tests.support.harness import kill_pid, wait_until
+from tests.support.harness import kill_pid
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture
@@ -26,7 +27,7 @@ def kind(tmp_path: Path) -> MoverKind:
 
 
 def wait_for_exit(pid: int) -> None:
-    wait_until(lambda: not os.path.exists(f"/proc/{pid}"), 60, "the mover is collected")
+    wait_until(lambda: not os.path.exists(f"/proc/{pid}"), "the mover is collected")
 
 
 def test_little_work_starts_no_mover(kind: MoverKind) -> None:
@@ -34,7 +35,7 @@ def test_little_work_starts_no_mover(kind: MoverKind) -> None:
         pool.count(99)
         assert not pool._movers and pool.open_channel() is None
         pool.count(1)
-        wait_until(pool.pids, 60, "a mover")
+        wait_until(pool.pids, "a mover")
 
 
 def test_pool_grows_only_while_all_are_busy(kind: MoverKind) -> None:
@@ -86,7 +87,7 @@ def test_mover_of_another_version_is_reported_and_not_used(
     monkeypatch.setattr(pool_module, "RETRY_S", 600.0)
     pool = MoverPool(kind)
     pool.count(100)
-    wait_until(lambda: not pool._movers, 60, "the mover has failed")
+    wait_until(lambda: not pool._movers, "the mover has failed")
     assert "another version of ckptfs is installed" in caplog.text
     pool.count(100)
     assert not pool._movers

@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.disk import Disk, MakeMount, durable_mount
-from tests.support.harness import Mount, wait_until
+from tests.support.harness import Mount
+from tests.support.waiting import DEADLINE, DEADLINE_S, wait_until
 
 RULES = """
 [[rules]]
@@ -59,7 +60,7 @@ def settled(mount: Mount, path: str) -> None:
         answer = json.loads(mount.cli("unsaved", str(mount.path / path), "--json").stdout)
         return [each["state"] for each in answer["unsaved"]]
 
-    wait_until(lambda: set(states()) <= {"skipped", "held"}, 20, f"{path}: {states()}")
+    wait_until(lambda: set(states()) <= {"skipped", "held"}, f"{path}: {states()}")
 
 
 def test_every_nth_checkpoint_is_uploaded_completely(mount: Mount, disk: Disk) -> None:
@@ -86,10 +87,10 @@ def test_umount_reports_and_keeps_files_excluded_by_rules(mount: Mount, disk: Di
     assert "not uploaded yet" not in refused.stderr
     model = mount.path / "scratch" / "a" / "model.pt"
     assert os.getxattr(model, "user.ckptfs.state") == b"skipped"
-    waited = mount.cli("wait", str(model), "--timeout", "20s", check=False)
+    waited = mount.cli("wait", str(model), "--timeout", DEADLINE, check=False)
     assert waited.returncode == 1
     assert "never" in waited.stderr
-    mount.cli("persist", str(model), "--wait", "--timeout", "20s")
+    mount.cli("persist", str(model), "--wait", "--timeout", DEADLINE)
     assert stored(disk) == ["scratch/a/model.pt"]
     mount.cli("umount", str(mount.path))
     refused = mount.cli("umount", mount.name, "--discard", check=False)
@@ -105,14 +106,14 @@ def test_a_users_request_overrides_the_rules(mount: Mount, disk: Disk) -> None:
     scratch.mkdir()
     os.setxattr(scratch, "user.ckptfs.persist", b"always")
     save(scratch / "a")
-    mount.cli("wait", str(scratch), "--timeout", "20s")
+    mount.cli("wait", str(scratch), "--timeout", DEADLINE)
     assert stored(disk) == ["scratch/a/model.pt", "scratch/a/optimizer.pt"]
     os.removexattr(scratch, "user.ckptfs.persist")
     save(scratch / "b")
     settled(mount, "scratch")
     assert len(stored(disk)) == 2
     os.setxattr(scratch, "user.ckptfs.persist", b"always")  # uploads the skipped files now
-    mount.cli("wait", str(scratch), "--timeout", "20s")
+    mount.cli("wait", str(scratch), "--timeout", DEADLINE)
     assert len(stored(disk)) == 4
 
 
@@ -122,7 +123,7 @@ def test_policy_command_shows_rule_and_upload_state(mount: Mount) -> None:
     settled(mount, "third")
     os.setxattr(mount.path / "third" / "step_1", "user.ckptfs.persist", b"always")
     second, first = (str(mount.path / "third" / f"step_{n}" / "model.pt") for n in (2, 1))
-    mount.cli("wait", first, "--timeout", "20s")
+    mount.cli("wait", first, "--timeout", DEADLINE)
     answer = json.loads(mount.cli("policy", second, first, "--json").stdout)["paths"]
     assert answer[0]["rule"] == 2
     assert answer[0]["checkpoint"] == "third/step_2"
@@ -152,52 +153,54 @@ def test_fsync_waits_for_the_upload_if_a_rule_says_so(mount: Mount, disk: Disk) 
         file.flush()
         os.fsync(file.fileno())
     os.rename(safe / "b.tmp", safe / "b")
-    mount.cli("wait", str(safe), "--timeout", "20s")
+    mount.cli("wait", str(safe), "--timeout", DEADLINE)
     assert sorted(os.listdir(disk.path / "safe")) == ["a", "b"]
 
 
 def test_only_fsync_waits_for_an_unreachable_store(mount: Mount, disk: Disk) -> None:
     (mount.path / "safe").mkdir()
-    mount.cli("wait", str(mount.path), "--timeout", "20s")
+    mount.cli("wait", str(mount.path), "--timeout", DEADLINE)
     disk.go_offline()
     waiting = [
         subprocess.Popen([sys.executable, "-c", SYNC, mount.path / "safe" / str(number)])
         for number in range(12)
     ]
     try:
-        wait_until(lambda: len(os.listdir(mount.path / "safe")) == 12, 20, "all have written")
+        wait_until(lambda: len(os.listdir(mount.path / "safe")) == 12, "all have written")
         time.sleep(0.5)
         assert [child.poll() for child in waiting] == [None] * 12
         (mount.path / "other").write_bytes(b"others go on")
         assert (mount.path / "other").read_bytes() == b"others go on"
         os.kill(waiting[0].pid, signal.SIGKILL)
-        assert waiting[0].wait(10) == -signal.SIGKILL
+        assert waiting[0].wait(DEADLINE_S) == -signal.SIGKILL
         mount.wait_new_worker(mount.kill_worker())
         time.sleep(0.5)
         assert [child.poll() for child in waiting[1:]] == [None] * 11
         disk.go_online()
-        mount.cli("wait", str(mount.path), "--timeout", "30s")  # retries at once
+        mount.cli("wait", str(mount.path), "--timeout", DEADLINE)  # retries at once
         for child in waiting[1:]:
-            assert child.wait(30) == 0
+            assert child.wait(DEADLINE_S) == 0
         for number in range(1, 12):
             assert (disk.path / "safe" / str(number)).stat().st_size == 100000
     finally:
         for child in waiting:
             child.kill()
-            child.wait(30)
+            child.wait(DEADLINE_S)
 
 
 def test_fsync_fails_if_the_store_refuses_the_upload(make_mount: MakeMount, disk: Disk) -> None:
     mount = durable_mount(make_mount, disk, RULES, read_timeout_s=1.0)
     (mount.path / "safe").mkdir()
-    mount.cli("wait", str(mount.path), "--timeout", "20s")
+    mount.cli("wait", str(mount.path), "--timeout", DEADLINE)
     disk.go_offline()  # a missing directory is a permanent error: fsync fails after read_timeout_s
-    done = subprocess.run([sys.executable, "-c", SYNC, mount.path / "safe" / "a"], timeout=60)
+    done = subprocess.run(
+        [sys.executable, "-c", SYNC, mount.path / "safe" / "a"], timeout=DEADLINE_S
+    )
     assert done.returncode == 1
     assert "fsync fails with EIO: safe/a" in mount.log()
     assert (mount.path / "safe" / "a").stat().st_size == 100000
     disk.go_online()
-    mount.cli("persist", str(mount.path), "--wait", "--timeout", "20s")
+    mount.cli("persist", str(mount.path), "--wait", "--timeout", DEADLINE)
     assert (disk.path / "safe" / "a").stat().st_size == 100000
 
 

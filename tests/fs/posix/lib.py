@@ -13,6 +13,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from tests.support.waiting import DEADLINE_S
+
 RENAME_NOREPLACE = 1
 RENAME_EXCHANGE = 2
 FALLOC_FL_KEEP_SIZE = 0x01
@@ -88,7 +90,7 @@ def in_child(
     uid: int | None = None,
     gid: int | None = None,
     groups: tuple[int, ...] = (),
-    timeout_s: float = 30,
+    timeout_s: float = DEADLINE_S,
 ) -> Any:
     """Runs `action` in a forked process, optionally as another user, and returns its result.
 
@@ -104,7 +106,7 @@ class Child:
         self.pid = pid
         self.pipe = pipe
 
-    def result(self, timeout_s: float = 30) -> Any:
+    def result(self, timeout_s: float = DEADLINE_S) -> Any:
         deadline_s = time.monotonic() + timeout_s
         # The child writes less than a pipe holds, so waiting for its end before reading cannot block it.
         while os.waitpid(self.pid, os.WNOHANG)[0] == 0:

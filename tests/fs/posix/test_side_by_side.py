@@ -435,7 +435,6 @@ def worlds(ckpt, tmpfs_dir):
         world.close_all()
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("number", range(len(SEEDS)))
 def test_random_operations_agree_with_tmpfs(worlds, number, request):
     seed = request.config.getoption("side_by_side_seed")
@@ -443,7 +442,6 @@ def test_random_operations_agree_with_tmpfs(worlds, number, request):
     run(*worlds, SEEDS[number] if seed is None else seed + number, count)
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("seed", [100, 101])
 def test_random_operations_agree_while_the_worker_is_killed(worlds, mnt_obj, seed, request):
     """The worker is killed several times. Open descriptors must stay usable."""

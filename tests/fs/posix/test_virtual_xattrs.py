@@ -17,6 +17,7 @@ from fs.types import Op
 from tests.support.nodes.command_node import CommandNode
 from tests.support.nodes.durable_node import OP, DurableNode, run
 from tests.support.nodes.memory_store import MemoryStore
+from tests.support.waiting import DEADLINE_S
 
 STATE, GENERATION, DIGEST = (
     b"user.ckptfs." + name for name in (b"state", b"generation", b"digest")
@@ -85,7 +86,7 @@ def test_state_generation_and_digest_follow_a_file(tmp_path: Path) -> None:
 
 async def wait_for_state(node: CommandNode, ino: int, state: bytes) -> None:
     """Waits until a file has a state."""
-    with trio.fail_after(5):
+    with trio.fail_after(DEADLINE_S):
         while node.vfs.getxattr(ino, STATE, OP) != state:  # noqa: ASYNC110
             await trio.sleep(0.01)
 
@@ -160,12 +161,12 @@ def test_persist_now_uploads_at_once(tmp_path: Path) -> None:
             await node.write("d/f", b"f")
             top = await node.write("top", b"t")
             await node.vfs.setxattr(await ino_of(node, "d"), PERSIST, b"now", OP)
-            await node.ask("wait", "d", timeout_s=10.0)
+            await node.ask("wait", "d", timeout_s=DEADLINE_S)
             assert store.head("d/f").size == 1
             assert node.vfs.getxattr(top, STATE, OP) == b"held"
             assert await missing(node, "d", PERSIST)
             await node.vfs.setxattr(1, PERSIST, b"now", Op(0, 0))
-            await node.ask("wait", "top", timeout_s=10.0)
+            await node.ask("wait", "top", timeout_s=DEADLINE_S)
             assert store.head("top").size == 1
 
     run(main)

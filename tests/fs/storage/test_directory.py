@@ -20,6 +20,7 @@ from fs.storage.directory.store import DirectoryStore
 from fs.storage.object_metadata import metadata_of
 from fs.types import Attr
 from tests.fs.storage.lib import MIB, listed, read
+from tests.support.waiting import DEADLINE_S
 
 MTIME_NS = 1_700_000_000_123_456_789
 
@@ -187,7 +188,7 @@ def test_copied_directory_keeps_metadata(root: Path) -> None:
     store.put("a/", b"", {"ckptfs-kind": "directory"})
     store.put("a/file", b"x" * 1000, meta_of(stat.S_IFREG | 0o600))
     info = store.head("a/file")
-    subprocess.run(["cp", "-a", root, f"{root}2"], check=True, timeout=30)
+    subprocess.run(["cp", "-a", root, f"{root}2"], check=True, timeout=DEADLINE_S)
     copy = DirectoryStore(f"{root}2")
     assert copy.head("a/file") == info
     assert copy.head("a/").meta == {"ckptfs-kind": "directory"}
@@ -338,12 +339,12 @@ class TestDisksThatFail:
         path = tmp_path / "disk"
         path.mkdir()
         done = subprocess.run(
-            ["mount", "-t", "tmpfs", "-o", "size=4m", "none", path], timeout=30, check=False
+            ["mount", "-t", "tmpfs", "-o", "size=4m", "none", path], timeout=DEADLINE_S, check=False
         )
         if done.returncode:
             pytest.skip("this container may not mount")
         yield path
-        subprocess.run(["umount", path], check=True, timeout=30)
+        subprocess.run(["umount", path], check=True, timeout=DEADLINE_S)
 
     def test_full_disk_is_temporary_and_loses_nothing(self, disk: Path) -> None:
         store = DirectoryStore(str(disk))
@@ -367,7 +368,7 @@ class TestDisksThatFail:
     def test_read_only_disk_can_be_read(self, disk: Path) -> None:
         store = DirectoryStore(str(disk))
         store.put("file", b"x", {})
-        subprocess.run(["mount", "-o", "remount,ro", disk], check=True, timeout=30)
+        subprocess.run(["mount", "-o", "remount,ro", disk], check=True, timeout=DEADLINE_S)
         for call in (
             lambda: store.put("file", b"y", {}),
             lambda: store.delete("file"),

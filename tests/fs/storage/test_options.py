@@ -21,6 +21,7 @@ from fs.storage.options import (
     open_store,
     parse_url,
 )
+from tests.support.waiting import DEADLINE_S
 
 
 @pytest.mark.parametrize(
@@ -134,4 +135,4 @@ def test_directory_store_does_not_import_boto3(tmp_path: Path) -> None:
         "assert not {m for m in sys.modules if m.startswith('boto')}"
     )
     root = Path(__file__).parents[3]
-    subprocess.run([sys.executable, "-c", script], check=True, timeout=30, cwd=root)
+    subprocess.run([sys.executable, "-c", script], check=True, timeout=DEADLINE_S, cwd=root)

@@ -17,6 +17,7 @@ from fs.storage.directory.store import DirectoryStore
 from fs.storage.ownership import EXPIRED_S, Owned, OwnedStore, Owner, Ownership, Process
 from tests.fs.storage.lib import s3_store
 from tests.support.nodes.memory_store import MemoryStore
+from tests.support.waiting import DEADLINE_S
 
 
 @pytest.fixture
@@ -89,7 +90,7 @@ def test_replaced_owner_stops_uploading(monkeypatch: pytest.MonkeyPatch) -> None
     async def main() -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(first.run)
-            with trio.fail_after(10):
+            with trio.fail_after(DEADLINE_S):
                 while not first.warnings():  # noqa: ASYNC110
                     await trio.sleep(0.01)
             nursery.cancel_scope.cancel()

@@ -17,7 +17,7 @@ from fs.storage.options import S3Options
 from fs.storage.s3 import boto3_client
 from fs.storage.s3.store import S3Store
 from tests.fs.storage.lib import MIB
-from tests.support.harness import wait_until
+from tests.support.waiting import wait_until
 
 
 class Reply(NamedTuple):
@@ -149,7 +149,7 @@ def test_silent_server_times_out(server: ReplyServer) -> None:
     with pytest.raises(StoreError, match=r"[Tt]ime") as caught:
         store.list("")
     assert type(caught.value) is StoreError
-    wait_until(lambda: server.requests, 30, "the request")
+    wait_until(lambda: server.requests, "the request")
     assert len(server.requests) == 1
 
 

@@ -26,8 +26,9 @@ from mount.system.run_dir import RunDir
 from tests.s3.bucket import PREFIX, Bucket
 from tests.support import harness
 from tests.support.disk import Disk
-from tests.support.harness import Mount, pid_alive, wait_until
+from tests.support.harness import Mount, pid_alive
 from tests.support.services.rgw import Rgw
+from tests.support.waiting import DEADLINE_S, wait_until
 from tests.support.workloads import seeds, training_story
 from tests.support.workloads.training_story import Story, check_bucket
 
@@ -111,7 +112,7 @@ class Node:
 
     def wait_durable(self) -> None:
         """Waits until all files are uploaded. Raises OSError if the node dies."""
-        deadline_s = time.monotonic() + 60
+        deadline_s = time.monotonic() + DEADLINE_S
         while True:
             answer = WaitAnswer(timed_out=True)
             try:
@@ -165,7 +166,7 @@ def check_recovered(node: Node, top: str, story: Story, label: str) -> None:
     story.check_tree(found)
     objects = node.bucket.objects()
     assert {key: data for key, data in objects.items() if key.startswith(f"{top}/")} == found, label
-    wait_until(lambda: node.bucket.uploads() == [], 20, f"{label}: no upload is left over")
+    wait_until(lambda: node.bucket.uploads() == [], f"{label}: no upload is left over")
     training_story.end(node.path, top)  # `prepare_story` waits for the deletions
 
 
@@ -187,7 +188,7 @@ class Watcher:
             yield
         finally:
             over.set()
-            thread.join(30)
+            thread.join(DEADLINE_S)
 
     def _run(self, top: str, over: threading.Event) -> None:
         while not over.wait(0.03) and not self.wrong:
@@ -239,14 +240,13 @@ def kill_node(node: Node, nth: int) -> bool:
         story.play()
     died = not node.order.exists()
     if died:
-        wait_until(node.is_dead, 10, "the node is dead")
+        wait_until(node.is_dead, "the node is dead")
         check_bucket(node.bucket.objects(), top)
         node.go_online()
     check_recovered(node, top, story, f"killed at step {nth}")
     return died
 
 
-@pytest.mark.timeout(400)
 def test_the_store_is_consistent_after_a_worker_crash(
     directory_node: Node, pytestconfig: pytest.Config
 ) -> None:
@@ -277,14 +277,12 @@ def kill_nodes(node: Node, stride: int) -> None:
     assert nth > 60
 
 
-@pytest.mark.timeout(400)
 def test_the_store_is_consistent_after_a_node_crash(
     directory_node: Node, pytestconfig: pytest.Config
 ) -> None:
     kill_nodes(directory_node, pytestconfig.getoption("--node-kill-stride"))
 
 
-@pytest.mark.timeout(400)
 def test_an_s3_bucket_is_consistent_after_a_node_crash(
     s3_node: Node, pytestconfig: pytest.Config
 ) -> None:

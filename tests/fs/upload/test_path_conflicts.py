@@ -63,7 +63,7 @@ def test_files_and_directories_can_take_each_others_names(
         for step in steps:
             await apply(node, step)
         async with node.running():
-            await node.drained(10)
+            await node.drained()
         assert contents(store) == await node.tree()
         node.close()
 
@@ -82,7 +82,7 @@ def test_evicted_files_survive_a_swap_with_a_directory(
         for step in ("mv a t", "mv d a", "mv t d"):
             await apply(node, step)
         async with node.running():
-            await node.drained(10)
+            await node.drained()
             assert await node.read("d") == b"old"
             assert await node.read("a/f") == b"deep"
         assert contents(store) == {"a/": b"", "a/f": b"deep", "d": b"old"}
@@ -141,9 +141,9 @@ def test_the_store_matches_after_random_changes_of_names(
                 if rng.random() < 0.15:
                     await trio.sleep(rng.random() * 0.01)
                 if rng.random() < 0.05:
-                    await node.drained(10)
+                    await node.drained()
                     done.append("drained")
-            await node.drained(10)
+            await node.drained()
         assert contents(store) == await node.tree(), done
         node.close()
 

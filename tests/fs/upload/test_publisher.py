@@ -33,6 +33,7 @@ from fs.upload.transfer.context import TransferSizes
 from fs.upload.transfer.multipart import MultipartUpload
 from tests.support.nodes.durable_node import MIB, OP, DurableNode, contents, run
 from tests.support.nodes.memory_store import MemoryStore
+from tests.support.waiting import DEADLINE_S
 
 SMALL = TransferSizes(part_bytes=1 * MIB, single_put_bytes=1 * MIB, uploads=3)
 
@@ -303,7 +304,7 @@ def test_persist_does_not_abort_the_upload_of_an_old_version(
             await trio.sleep(0.5)
             await node.write("f", b"2" * (3 * MIB))
             await node.durable.persist("f")
-            await node.drained(15)
+            await node.drained()
             assert node.publisher.progress().aborted_uploads == 0
         assert contents(store) == {"f": b"2" * (3 * MIB)}
         node.close()
@@ -324,7 +325,7 @@ def test_an_upload_keeps_the_contents_when_its_round_ends(
         upload = MultipartUpload(node.transfer, "f", attr, pin)
         pin.close()
         await node.unlink("f")
-        with trio.fail_after(10):
+        with trio.fail_after(DEADLINE_S):
             await upload.run()
         assert upload.ready is not None
         with pytest.raises(OSError, match="Bad file descriptor"):
@@ -427,7 +428,7 @@ def test_failed_uploads_are_retried_until_they_succeed(tmp_path: Path) -> None:
             for number in range(6):
                 await node.write(f"d/{number}", bytes([number]) * (number * MIB // 2))
             await node.rename("d", "e")
-            with trio.fail_after(50):
+            with trio.fail_after(DEADLINE_S):
                 while not node.durable.is_saved(""):
                     node.publisher.retry_now()
                     await trio.sleep(0.02)
@@ -452,7 +453,7 @@ def test_a_deleted_file_frees_memory_while_its_upload_fails(
         pins = node.transfer.open_files.pins
         async with node.running():
             await node.write("f", b"1" * (3 * MIB))
-            with trio.fail_after(20):
+            with trio.fail_after(DEADLINE_S):
                 while not node.transfer.caller.troubles:  # noqa: ASYNC110
                     await trio.sleep(0.01)
                 await node.unlink("f")
@@ -531,7 +532,7 @@ def test_a_large_upload_does_not_delay_others(tmp_path: Path, store: MemoryStore
 
     def called(point: str) -> None:
         if point == "complete before":
-            assert may_finish.wait(30)
+            assert may_finish.wait(DEADLINE_S)
 
     async def main() -> None:
         node = DurableNode(tmp_path, WatchedStore(store, called=called), sizes=SMALL)  # type: ignore[arg-type]
@@ -546,7 +547,7 @@ def test_a_large_upload_does_not_delay_others(tmp_path: Path, store: MemoryStore
             await node.write("two/small", b"s")
             new = await node.write("one/new", b"n")
             await node.write("one/log", b"2")
-            with trio.fail_after(20):
+            with trio.fail_after(DEADLINE_S):
                 for ino in (new, replaced):
                     await node.durable.until_durable(ino)
                 while "two/small" not in contents(store):  # noqa: ASYNC110
@@ -750,7 +751,7 @@ def _run_and_kill(directory: Path, store: MemoryStore, kill_at: int) -> bool:
 
     async def main() -> None:
         try:
-            with trio.fail_after(20):
+            with trio.fail_after(DEADLINE_S):
                 async with node.running():
                     await _story(node)
         except* Killed:

@@ -13,6 +13,7 @@ from fs.types import ROOT_INO
 from fs.upload import scheduler
 from tests.support.nodes.durable_node import DurableNode, contents, run
 from tests.support.nodes.memory_store import MemoryStore
+from tests.support.waiting import DEADLINE_S
 
 Body = Callable[[DurableNode], Awaitable[None]]
 
@@ -54,8 +55,8 @@ def has_steps(store: MemoryStore, *steps: int) -> bool:
     }
 
 
-async def until(condition: Callable[[], bool], timeout_s: float = 10.0) -> None:
-    with trio.fail_after(timeout_s):
+async def until(condition: Callable[[], bool]) -> None:
+    with trio.fail_after(DEADLINE_S):
         while not condition():  # noqa: ASYNC110 (no event to wait for)
             await trio.sleep(0.02)
 

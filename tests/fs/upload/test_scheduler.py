@@ -15,6 +15,7 @@ from fs.policy.rules import Policy, Rule
 from fs.upload.transfer.context import TransferSizes
 from tests.support.nodes.durable_node import OP, DurableNode, contents, run
 from tests.support.nodes.memory_store import MemoryStore
+from tests.support.waiting import DEADLINE_S
 
 
 @pytest.fixture
@@ -279,7 +280,7 @@ def test_low_memory_uploads_held_checkpoints(tmp_path: Path, store: MemoryStore)
         await node.write("no/x", b"x")
         node.schedule.has_memory_pressure = True
         node.publisher.wake()
-        with trio.fail_after(10):
+        with trio.fail_after(DEADLINE_S):
             while steps(store) != {"step_1", "step_2", "step_3", "step_4"}:  # noqa: ASYNC110
                 await trio.sleep(0.05)
         assert await states(node, "no/x") == ["skipped"]
@@ -414,7 +415,7 @@ def test_skipped_files_do_not_count_as_pending(tmp_path: Path, store: MemoryStor
             await node.mkdir(f"step_{step}")
             for part in range(20):
                 await node.write(f"step_{step}/{part}", b"x")
-        with trio.fail_after(10):
+        with trio.fail_after(DEADLINE_S):
             while node.differences.count_skipped() < 3 + 9 * 21:  # noqa: ASYNC110
                 await trio.sleep(0.05)
         assert node.differences.count() - node.differences.count_skipped() == 21

@@ -13,6 +13,7 @@ import trio.testing
 from fs.upload.transfer.stages import MAX_STEPS, ObjectStep, in_batches, in_stages, run_stage
 from tests.fs.upload.test_publisher import SMALL, WatchedStore, small_store
 from tests.support.nodes.durable_node import MIB, DurableNode, contents, run
+from tests.support.waiting import DEADLINE_S
 
 
 def step(key, size=4096, *, is_pointer=False, inos=None, run=None):
@@ -124,7 +125,7 @@ def test_a_stage_that_hangs_stops_no_other():
 
 def test_small_files_are_put_copied_and_deleted_side_by_side(tmp_path):
     """The store answers a request for a file only when three others are in flight too."""
-    store, together, met = small_store(), threading.Barrier(4, timeout=20), []
+    store, together, met = small_store(), threading.Barrier(4, timeout=DEADLINE_S), []
 
     def seen(operation, key):
         if key.endswith(".txt") and together.wait() == 0:

@@ -13,9 +13,8 @@ import pytest
 from mount.daemon.bootstrap.state_dir import StateDir
 from tests.frameworks.lib import need_command
 from tests.support import harness
-from tests.support.harness import Mount, wait_until
-
-WAIT_S = 90.0
+from tests.support.harness import Mount
+from tests.support.waiting import wait_until
 
 
 class Node:
@@ -36,7 +35,7 @@ class Node:
     def start(self, *flags: str | Path, status: int = 0) -> dict[str, Any]:
         """Runs `ckptfs mount`, expects the exit status, and returns the JSON output."""
         words = ("mount", str(self.path), *self.options, *map(str, flags))
-        done = self.mount.cli(*words, check=False, timeout=WAIT_S)
+        done = self.mount.cli(*words, check=False)
         assert done.returncode == status, f"{done.stderr}\n{self.mount.log()}"
         self.answer = json.loads(done.stdout)
         return self.answer
@@ -56,13 +55,13 @@ class Node:
             listed = [(member["node"], member["alive"]) for member in agent["members"]]
             return agent["has_quorum"] and listed == wanted
 
-        wait_until(has_members, WAIT_S, f"node {self.name} sees the members {names}", 0.2)
+        wait_until(has_members, f"node {self.name} sees the members {names}", 0.2)
 
     def kill(self) -> None:
         """Kills all its processes. Its files and its state stay."""
         self.mount.kill_supervisor()
         self.mount.abort()
-        wait_until(lambda: not self.mount.pids(), WAIT_S, f"the end of node {self.name}")
+        wait_until(lambda: not self.mount.pids(), f"the end of node {self.name}")
 
 
 class Nodes:

@@ -9,15 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.mount.bootstrap.conftest import WAIT_S, Node
-from tests.support.harness import wait_until
+from tests.mount.bootstrap.conftest import Node
+from tests.support.waiting import DEADLINE, NEVER_S, wait_until
 
-pytestmark = [
-    pytest.mark.mount,
-    pytest.mark.services,
-    pytest.mark.slow,
-    pytest.mark.timeout(600),
-]
+pytestmark = [pytest.mark.mount, pytest.mark.services, pytest.mark.slow]
 
 
 def at_once(work, nodes) -> None:
@@ -43,7 +38,7 @@ def reboot(nodes: list[Node]) -> None:
 
 
 def umount(one: Node) -> None:
-    one.mount.cli("umount", str(one.path), "--timeout", "60s", timeout=WAIT_S)
+    one.mount.cli("umount", str(one.path), "--timeout", DEADLINE)
 
 
 def live_members(one: Node) -> str:
@@ -70,7 +65,7 @@ def test_cluster_returns_after_a_power_failure(node):
     c.wait_for_members("abc")
 
     at_once(Node.kill, nodes)
-    b.mount.cli("recover-quorum", str(b.path), "--state-dir", str(b.state.path), timeout=WAIT_S)
+    b.mount.cli("recover-quorum", str(b.path), "--state-dir", str(b.state.path))
     b.start("--join", a.answer["join"], "--set-aside")
     assert os.listdir(b.path) == ["kept"]
     (b.path / "new").mkdir()
@@ -89,6 +84,8 @@ def test_a_broken_member_is_made_again(node, fault):
         for path in (b.state.etcd_data / "member/wal").glob("*.wal"):
             shutil.copyfile(__file__, path)
     os.kill(b.agent()["etcd_pid"], signal.SIGSTOP if fault == "hangs" else signal.SIGKILL)
-    wait_until(lambda: b.state.config().member_id not in (0, before), 300, "a new member", 0.5)
+    wait_until(
+        lambda: b.state.config().member_id not in (0, before), "a new member", 0.5, limit_s=NEVER_S
+    )
     a.wait_for_members("abc")
     assert os.listdir(b.path) == ["kept"]

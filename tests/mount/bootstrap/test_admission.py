@@ -23,8 +23,8 @@ from mount.daemon.bootstrap.state_dir import Address, NodeConfig, StateDir, writ
 from mount.daemon.bootstrap.tokens import JoinToken, why_refused
 from mount.doctor.etcd import check_ports
 from replicator.transport.tls import TlsContexts
-from tests.mount.bootstrap.conftest import WAIT_S, Node
-from tests.support.harness import wait_until
+from tests.mount.bootstrap.conftest import Node
+from tests.support.waiting import wait_until
 
 
 def certify(state: StateDir, by: Node, names: list[str], days: int) -> None:
@@ -35,7 +35,6 @@ def certify(state: StateDir, by: Node, names: list[str], days: int) -> None:
 
 @pytest.mark.mount
 @pytest.mark.services
-@pytest.mark.timeout(300)
 def test_only_the_current_token_admits_a_node(node, tmp_path):
     a, b = map(node, "ab")
     first = Path(a.start("--new-cluster", "--token-ttl", "0.001s")["token_file"])
@@ -85,16 +84,15 @@ def test_only_the_current_token_admits_a_node(node, tmp_path):
 
 @pytest.mark.mount
 @pytest.mark.services
-@pytest.mark.timeout(300)
 def test_certificates_renew_themselves(node, tmp_path):
     a = node("a")
     a.start("--new-cluster")
     address, worker = a.state.config().address, a.mount.worker_pid
     with open(a.path / "log", "w") as log:
         certify(a.state, a, ["a", address.host], days=1)
-        a.mount.wait_new_worker(worker, WAIT_S)
+        a.mount.wait_new_worker(worker)
         log.write("no error")
-    wait_until(lambda: not is_renewal_due(a.state), WAIT_S, "a new certificate")
+    wait_until(lambda: not is_renewal_due(a.state), "a new certificate")
     context = TlsContexts(a.state.tls).client
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     for port in range(address.port, address.port + 4):

@@ -14,8 +14,8 @@ import pytest
 from mount.daemon.bootstrap import plan
 from mount.daemon.bootstrap.plan import EtcdMember
 from mount.daemon.bootstrap.state_dir import Address
-from tests.mount.bootstrap.conftest import WAIT_S, Node
-from tests.support.harness import wait_until
+from tests.mount.bootstrap.conftest import Node
+from tests.support.waiting import DEADLINE, wait_until
 
 
 def wait_for_text(reader: Node, name: str, text: str) -> None:
@@ -25,12 +25,11 @@ def wait_for_text(reader: Node, name: str, text: str) -> None:
         except OSError:
             return False
 
-    wait_until(has_text, WAIT_S, f"node {reader.name} reads {name}", 0.2)
+    wait_until(has_text, f"node {reader.name} reads {name}", 0.2)
 
 
 @pytest.mark.mount
 @pytest.mark.services
-@pytest.mark.timeout(400)
 def test_cluster_outlives_its_first_node_and_its_quorum(node, tmp_path):
     a, b, c, d = map(node, "abcd")
     token, store, config = tmp_path / "token", tmp_path / "store", tmp_path / "a.toml"
@@ -41,7 +40,7 @@ def test_cluster_outlives_its_first_node_and_its_quorum(node, tmp_path):
         list(pool.map(lambda each: each.join(a, token), (b, c)))
     a.wait_for_members("abc")
     (a.path / "first").write_text("from a")
-    a.mount.cli("wait", str(a.path / "first"), "--timeout", "60s", timeout=WAIT_S)
+    a.mount.cli("wait", str(a.path / "first"), "--timeout", DEADLINE)
 
     a.kill()
     d.join(b, token)
@@ -56,12 +55,12 @@ def test_cluster_outlives_its_first_node_and_its_quorum(node, tmp_path):
 
     b.kill()
     c.kill()
-    wait_until(lambda: not d.agent()["has_quorum"], WAIT_S, "d notices the loss", 0.2)
+    wait_until(lambda: not d.agent()["has_quorum"], "d notices the loss", 0.2)
     (d.path / "second").write_text("without a quorum")
     printed = " ".join(d.mount.cli("status", str(d.path)).stdout.split())
     command = re.search(r"run: ckptfs (recover-quorum \S+)", printed)
     assert command, printed
-    d.mount.cli(*shlex.split(command[1]), timeout=WAIT_S)
+    d.mount.cli(*shlex.split(command[1]))
     d.wait_for_members("d")
 
     # b returns with the database of the old quorum, and without a token
@@ -74,7 +73,6 @@ def test_cluster_outlives_its_first_node_and_its_quorum(node, tmp_path):
 
 @pytest.mark.mount
 @pytest.mark.services
-@pytest.mark.timeout(400)
 def test_etcd_survives_kills_and_unmounts_of_its_nodes(node):
     a, b = map(node, "ab")
     token = a.start("--new-cluster")["token_file"]
@@ -84,19 +82,18 @@ def test_etcd_survives_kills_and_unmounts_of_its_nodes(node):
         os.kill(before[process], signal.SIGKILL)
         wait_until(
             lambda old=before["etcd_pid"]: a.agent()["etcd_pid"] not in (None, old),
-            WAIT_S,
             f"another etcd after the kill of {process}",
             0.2,
         )
     b.join(a, token)
     b.wait_for_members("ab")
 
-    a.mount.cli("umount", str(a.path), "--discard", "--force", "--timeout", "60s", timeout=WAIT_S)
+    a.mount.cli("umount", str(a.path), "--discard", "--force", "--timeout", DEADLINE)
     assert not a.state.path.exists() and not a.mount.pids()
     b.wait_for_members("b")
 
     # after a reboot: the memory is empty, and the state directory has the cluster
-    b.mount.cli("umount", str(b.path), "--timeout", "60s", timeout=WAIT_S)
+    b.mount.cli("umount", str(b.path), "--timeout", DEADLINE)
     b.start("--join", a.answer["join"], "--set-aside")
     assert os.listdir(b.path) == ["kept"]
 

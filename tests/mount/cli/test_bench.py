@@ -17,6 +17,7 @@ from mount.cli.bench import file_io, metadata
 from mount.cli.bench.report import ARENA, CYCLE, MOUNT, SHM, Row, measures_table
 from mount.cli.bench.targets import PREFIX, Target, measure_rounds, temporary_directory
 from tests.support.harness import REPO_ROOT, pid_alive
+from tests.support.waiting import DEADLINE_S, PROGRAM_S
 
 
 def leftovers(*directories: Path) -> list[Path]:
@@ -104,7 +105,7 @@ def test_report_is_complete_and_nothing_is_left(make_mount, tmp_path):
         cwd=REPO_ROOT,
         capture_output=True,
         text=True,
-        timeout=100,
+        timeout=PROGRAM_S,
     )
     assert done.returncode == 0, done.stderr
     report = json.loads(done.stdout)
@@ -140,7 +141,7 @@ def test_sigterm_cleans_up(make_mount):
         assert b"metadata operations" in seen, seen
         time.sleep(0.2)
         process.send_signal(signal.SIGTERM)
-        assert process.wait(30) != 0, seen
+        assert process.wait(DEADLINE_S) != 0, seen
     finally:
         process.kill()
         process.wait()

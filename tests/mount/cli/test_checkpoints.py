@@ -13,6 +13,7 @@ import pytest
 from tests.fs.checkpoints.test_checkpoint_formats import archive
 from tests.fs.integrity.test_restore_drill import save
 from tests.support.harness import Mount
+from tests.support.waiting import DEADLINE
 
 pytestmark = pytest.mark.mount
 
@@ -44,7 +45,7 @@ def test_the_newest_complete_checkpoint(mount: Mount, run: Path) -> None:
     for step in (9, 10):
         save(run / f"step-{step}")
     (run / "step-11.tmp").mkdir()
-    mount.cli("wait", str(run), "--timeout", "20s", "-q")
+    mount.cli("wait", str(run), "--timeout", DEADLINE, "-q")
     done = mount.cli("latest", str(run), "--link")
     assert done.stdout == f"{run}/step-10 (durable, 3 files, 195.4 KiB)\n"
     assert os.readlink(run / "latest") == "step-10"
@@ -128,7 +129,7 @@ def test_latest_knows_the_names_of_frameworks(mount: Mount, run: Path) -> None:
 
 def test_latest_follows_a_symlink_to_the_directory(mount: Mount, run: Path, tmp_path: Path) -> None:
     save(run / "step-1")
-    mount.cli("wait", str(run), "--timeout", "20s", "-q")
+    mount.cli("wait", str(run), "--timeout", DEADLINE, "-q")
     (tmp_path / "home").symlink_to(run)
     assert latest(mount, tmp_path / "home", "--link") == ["step-1"]
     assert os.readlink(run / "latest") == "step-1"
@@ -137,7 +138,7 @@ def test_latest_follows_a_symlink_to_the_directory(mount: Mount, run: Path, tmp_
 
 def test_latest_skips_checkpoints_that_are_less_safe(mount: Mount, store: Path, run: Path) -> None:
     save(run / "step-1")
-    mount.cli("wait", str(run), "--timeout", "20s", "-q")
+    mount.cli("wait", str(run), "--timeout", DEADLINE, "-q")
     mount.cli("evict", "-r", str(run))  # evicted files are durable too
     shown = mount.cli("latest", str(run), "--tier", "durable").stdout
     assert shown.startswith(f"{run}/step-1 (durable")
@@ -192,7 +193,7 @@ def test_checkpoints_in_the_store_are_checked_without_download(mount: Mount, run
     for step in range(20):
         (run / f"step_{step}.pt").write_bytes(archive(tensor_bytes=200_000))
     os.truncate(run / "step_19.pt", 500_000)
-    mount.cli("wait", str(run), "--timeout", "20s", "-q")
+    mount.cli("wait", str(run), "--timeout", DEADLINE, "-q")
     mount.cli("evict", "-r", str(run))
     assert latest(mount, run) == ["step_18.pt"]
     rows, below = table(mount, run)
@@ -212,7 +213,7 @@ def test_a_checkpoint_is_as_safe_as_its_least_safe_file(mount: Mount, run: Path)
     (run / "logs").mkdir()
     (run / "logs/a").write_text("a")
     (run / "notes").write_text("b")
-    mount.cli("wait", str(run), "--timeout", "20s", "-q")
+    mount.cli("wait", str(run), "--timeout", DEADLINE, "-q")
     os.setxattr(run / "step_1", "user.ckptfs.persist", b"never")
     (run / "step_1/__0_0.distcp").write_bytes(os.urandom(100_000))
     mount.cli("evict", str(run / "step_2/__0_0.distcp"))

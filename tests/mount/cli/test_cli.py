@@ -24,6 +24,7 @@ from mount.control.protocol.answers import Answer, FileResult, Notice, Processed
 from mount.control.protocol.requests import VerifyRequest
 from mount.system.run_dir import RunDir
 from tests.support.harness import REPO_ROOT
+from tests.support.waiting import DEADLINE_S
 
 # their output is of no use to scripts
 WITHOUT_JSON = {
@@ -65,7 +66,7 @@ def test_commands_do_not_import_libraries_of_daemons(module: str) -> None:
     """Commands must start fast, because scripts run them in loops, and shells for each completion."""
     code = f"import sys, mount.cli.main, {module}; print(*sys.modules)"
     done = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True
+        [sys.executable, "-c", code], capture_output=True, text=True, timeout=DEADLINE_S, check=True
     )
     loaded = set(done.stdout.split())
     assert module in loaded
@@ -145,7 +146,7 @@ def test_closed_stdout_is_not_an_error(tmp_path: Path) -> None:
     ckptfs = f"CKPTFS_RUN_DIR={tmp_path} {sys.executable} -m mount.cli.main"
     for line in (f"{ckptfs} status >&-", f"{ckptfs} config reference | true"):
         done = subprocess.run(
-            ["bash", "-c", line], capture_output=True, text=True, timeout=60, check=True
+            ["bash", "-c", line], capture_output=True, text=True, timeout=DEADLINE_S, check=True
         )
         assert done.stderr == ""
 
@@ -157,7 +158,7 @@ def test_ctrl_c_never_shows_a_traceback() -> None:
         process = subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
         time.sleep(number * 0.02)
         process.send_signal(signal.SIGINT)
-        error = process.communicate(timeout=60)[1].strip()
+        error = process.communicate(timeout=DEADLINE_S)[1].strip()
         assert error in ("", "ckptfs: interrupted") or "no such directory" in error, error
 
 
@@ -172,7 +173,7 @@ def complete(**variables: str) -> str:
         env=os.environ | {VARIABLE: "bash_complete"} | variables,
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=DEADLINE_S,
         check=True,
     )
     return done.stdout
@@ -193,7 +194,7 @@ def test_completion_prints_a_script_for_the_shell(shell: str) -> None:
         [sys.executable, "-m", "mount.cli.main", "completion", shell],
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=DEADLINE_S,
         check=True,
     )
     assert f"{VARIABLE}={shell}_complete" in done.stdout
@@ -219,7 +220,7 @@ def test_bash_uses_the_completion_script(tmp_path: Path) -> None:
         cwd=tmp_path,
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=DEADLINE_S,
         check=True,
     )
     assert done.stdout == "persist\nreference reload\n", done.stderr

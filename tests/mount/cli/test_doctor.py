@@ -17,6 +17,7 @@ from mount.doctor.command import check_mountpoint
 from mount.doctor.findings import DoctorFinding
 from mount.system.memory import CgroupLimit
 from tests.support.harness import REPO_ROOT
+from tests.support.waiting import DEADLINE_S
 
 GIB = 1 << 30
 
@@ -165,7 +166,7 @@ def doctor_command(*arguments: str, env: dict[str, str] | None = None) -> tuple[
         env=env or dict(os.environ),
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=DEADLINE_S,
         check=False,
     )
     assert not done.stderr, done.stderr

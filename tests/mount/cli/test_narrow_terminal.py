@@ -14,6 +14,7 @@ import pytest
 from mount.cli.main import MODULES, cli, run
 from mount.cli.output import short
 from tests.support import harness
+from tests.support.waiting import DEADLINE_S
 
 SHARD = "experiments/llama-70b/global_step123456/bf16_zero_pp_rank_17_mp_rank_00_optim_states.pt"
 
@@ -36,7 +37,7 @@ def on_terminal(mount, *arguments, quit_after=None):
                     if quit_after and quit_after in output:
                         os.write(ours, b"xq")
                         quit_after = None
-            assert process.wait(10) == 0
+            assert process.wait(DEADLINE_S) == 0
             assert termios.tcgetattr(ours) == modes
         finally:
             process.kill()

@@ -16,6 +16,7 @@ from mount.cli.checkpoints.rollback_journal import Rollbacks
 from mount.cli.checkpoints.rollback_plan import RollbackPlanner
 from mount.system.run_dir import RunDir
 from tests.support.harness import Mount
+from tests.support.waiting import DEADLINE
 
 pytestmark = pytest.mark.mount
 
@@ -61,7 +62,9 @@ def tree(top):
 
 
 def roll_back(mount, path, *flags):
-    return json.loads(mount.cli("rollback", str(path), "--json", "--timeout", "20s", *flags).stdout)
+    return json.loads(
+        mount.cli("rollback", str(path), "--json", "--timeout", DEADLINE, *flags).stdout
+    )
 
 
 def refusal(mount, path, *flags):

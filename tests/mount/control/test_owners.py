@@ -20,6 +20,7 @@ from tests.fs.posix.lib import in_child
 from tests.mount.cli.test_rollback import save, tree
 from tests.mount.control.test_permissions import ALICE, BOB, TEAM, as_user, refusal
 from tests.support.harness import Mount
+from tests.support.waiting import DEADLINE
 
 RULES = """
 [[rules]]
@@ -57,7 +58,7 @@ class Site(SimpleNamespace):
         return str(path.relative_to(self.mount.path))
 
     def wait(self, path):
-        self.mount.cli("wait", str(path), "--timeout", "60s")
+        self.mount.cli("wait", str(path), "--timeout", DEADLINE)
 
 
 @pytest.fixture(

@@ -25,7 +25,8 @@ from tests.fs.checkpoints.test_checkpoint_formats import archive
 from tests.fs.posix.lib import in_child
 from tests.mount.control.lib import request_of
 from tests.support.disk import Disk, MakeMount
-from tests.support.harness import Mount, wait_until
+from tests.support.harness import Mount
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
 ALICE, BOB, TEAM = 70001, 70002, 70003
@@ -117,7 +118,7 @@ def test_users_can_query_files_that_they_can_read(shared: tuple[Mount, Disk]) ->
     # errors show the names of files only to users who can list them
     disk.go_offline()
     in_child(lambda: (mount.path / "secret" / "new.pt").write_bytes(b"n"), ALICE)
-    wait_until(lambda: mount.ask("status")["durable"]["troubles"], 20, "a failed upload")
+    wait_until(lambda: mount.ask("status")["durable"]["troubles"], "a failed upload")
     assert "secret/new.pt" in mount.cli("unsaved", top).stdout
     for command, *options in (("unsaved",), ("top", "--once"), ("status", "--json")):
         output = bob(command, top, *options)[1]

@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.disk import Disk, MakeMount, durable_mount
 from tests.support.harness import Mount
+from tests.support.waiting import DEADLINE
 
 RULES = """
 [[rules]]
@@ -34,7 +35,7 @@ def save(directory: Path) -> None:
 
 
 def wait(mount: Mount) -> None:
-    mount.cli("wait", str(mount.path), "--timeout", "30s")
+    mount.cli("wait", str(mount.path), "--timeout", DEADLINE)
 
 
 def in_store(mount: Mount, path: Path) -> list[str]:

@@ -32,10 +32,11 @@ from replicator.uploads.leader import Leader
 from tests.support.nodes.command_node import CommandNode
 from tests.support.nodes.durable_node import MIB, OP, run
 from tests.support.nodes.memory_store import MemoryStore
+from tests.support.waiting import DEADLINE_S
 
 
-async def until(condition: object, timeout_s: float = 10.0) -> None:
-    with trio.fail_after(timeout_s):
+async def until(condition: object) -> None:
+    with trio.fail_after(DEADLINE_S):
         while not condition():  # type: ignore[operator]  # noqa: ASYNC110 (no event for it)
             await trio.sleep(0.01)
 
@@ -51,7 +52,7 @@ def test_wait_for_a_directory(tmp_path: Path) -> None:
             await node.write("run/a", b"a" * 1000)
             await node.write("run/b", b"b")
             notices = []
-            answer = await node.ask("wait", "run", notices.append, timeout_s=20.0)
+            answer = await node.ask("wait", "run", notices.append, timeout_s=DEADLINE_S)
             assert notices, "no progress reports"
             assert notices[0].pending_objects >= 2
             assert not answer.timed_out and not answer.unsaved
@@ -73,7 +74,7 @@ def test_wait_timeout_lists_files_and_reasons(tmp_path: Path) -> None:
             await node.mkdir("run")
             await node.write("run/a", b"aaaa")
             await node.write("other", b"")
-            with trio.fail_after(5):
+            with trio.fail_after(DEADLINE_S):
                 answer = await node.ask("wait", "run", timeout_s=0.5)
             assert answer.timed_out
             assert (answer.unsaved_count, answer.skipped_count) == (2, 0)
@@ -104,7 +105,7 @@ def test_persist_uploads_files_that_rules_skip(tmp_path: Path) -> None:
             [skipped] = [each for each in answer.unsaved if each.state == "skipped"]
             assert skipped.key == "run/a"
             assert (await node.ask("persist", "run")).changes == 2
-            answer = await node.ask("wait", "run", timeout_s=10.0)
+            answer = await node.ask("wait", "run", timeout_s=DEADLINE_S)
             assert not answer.timed_out and not answer.unsaved
             assert store.head("run/a").size == 1
             assert (await node.ask("persist", "run")).changes == 0
@@ -123,7 +124,7 @@ def test_wait_waits_for_writers_to_close(tmp_path: Path) -> None:
             done = trio.Event()
 
             async def wait() -> None:
-                assert not (await node.ask("wait", timeout_s=10.0)).timed_out
+                assert not (await node.ask("wait", timeout_s=DEADLINE_S)).timed_out
                 done.set()
 
             async with trio.open_nursery() as nursery:
@@ -182,7 +183,7 @@ def test_drain_uploads_delayed_files(tmp_path: Path) -> None:
             await node.write("run/a", b"a")
             ino = await node.write("run/never", b"n")
             await node.vfs.setxattr(ino, PERSIST, b"never", OP)
-            answer = await node.ask("drain", timeout_s=10.0)
+            answer = await node.ask("drain", timeout_s=DEADLINE_S)
             assert not answer.timed_out
             assert (answer.unsaved_count, answer.skipped_count) == (0, 1)
             assert store.head("run/a").size == 1
@@ -354,7 +355,7 @@ def test_status_and_ls_show_uploads(tmp_path: Path) -> None:
             assert len(entries[b"good"].digest) == 32
             assert entries[b"bad"].state in ("local", "uploading") and entries[b"bad"].since_ns > 0
             refused.times = 0
-            assert not (await node.ask("wait", timeout_s=10.0)).timed_out
+            assert not (await node.ask("wait", timeout_s=DEADLINE_S)).timed_out
             durable = (await node.ask("status")).status["durable"]
             assert durable["troubles"] == [] and durable["pending_objects"] == 0
             assert durable["retries"] >= 1
@@ -400,7 +401,7 @@ def test_invalid_requests_do_not_stop_the_worker(
 ) -> None:
     def talk(path: Path, data: bytes) -> bytes:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client:
-            client.settimeout(5)
+            client.settimeout(DEADLINE_S)
             client.connect(str(path))
             received = b""
             try:

@@ -13,7 +13,7 @@ from fs.cache.arena import Arena
 from mount.daemon import charges
 from mount.system import memory
 from tests.support import harness
-from tests.support.harness import wait_until
+from tests.support.waiting import wait_until
 
 MIB = 1 << 20
 # Writes files of 16 MiB, and prints for each whether the kernel has moved the bytes without the worker.
@@ -69,7 +69,7 @@ def job():
             pytest.skip("new cgroups have no memory controller")
         yield group
     finally:
-        wait_until(lambda: not (group.path / "cgroup.procs").read_text(), 20, "the end of the job")
+        wait_until(lambda: not (group.path / "cgroup.procs").read_text(), "the end of the job")
         group.path.rmdir()
 
 

@@ -17,7 +17,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.harness import Mount, kill_pid, wait_until
+from tests.support.harness import Mount, kill_pid
+from tests.support.waiting import DEADLINE_S, wait_until
 from tests.support.workloads import seeds
 
 LOAD = Path(__file__).parents[3] / "tests/support/workloads/load.py"
@@ -26,32 +27,36 @@ FAULTS = {"CKPTFS_FAULTS": "1"}
 
 
 class Load:
-    """Runs load.py in several processes, each in its own directory."""
+    """Runs load.py in several processes, each in its own directory and for at least *rounds*."""
 
-    def __init__(self, mount: Mount, tmp: Path, count: int) -> None:
+    def __init__(self, mount: Mount, tmp: Path, count: int, rounds: int = 0) -> None:
         self.stop = tmp / "stop"
         self.processes = []
         for number in range(count):
             top = mount.path / f"load{number}"
             top.mkdir()
-            command = [sys.executable, str(LOAD), str(top), str(self.stop), str(number)]
+            command = [
+                sys.executable,
+                str(LOAD),
+                str(top),
+                str(self.stop),
+                str(number),
+                str(rounds),
+            ]
             pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
             self.processes.append(subprocess.Popen(command, text=True, **pipes))
 
-    def finish(self) -> int:
-        """Stops the processes and returns their number of rounds. Fails if a process saw an error."""
+    def finish(self) -> None:
+        """Stops the processes. Fails if a process saw an error."""
         self.stop.touch()
-        rounds = 0
         try:
             for process in self.processes:
-                out, err = process.communicate(timeout=60)
+                _, err = process.communicate(timeout=DEADLINE_S)
                 assert process.returncode == 0, err
-                rounds += int(out)
         finally:
             for process in self.processes:
                 process.kill()
                 process.wait()
-        return rounds
 
 
 def kill_and_wait(mount: Mount, settle_s: float) -> None:
@@ -62,11 +67,10 @@ def kill_and_wait(mount: Mount, settle_s: float) -> None:
 
 def wait_restarts(mount: Mount, count: int) -> None:
     """Waits for *count* restarts in state.json, which the supervisor writes with a delay."""
-    wait_until(lambda: mount.state()["worker_restarts"] >= count, 30, f"{count} restarts")
+    wait_until(lambda: mount.state()["worker_restarts"] >= count, f"{count} restarts")
     assert mount.state()["worker_restarts"] == count
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("resend", RESENDS)
 @pytest.mark.parametrize("which_lane", ["passthrough", "plain"])
 def test_worker_killed_under_load(
@@ -80,14 +84,13 @@ def test_worker_killed_under_load(
     seed = seeds.seed()
     rng = random.Random(seed)
     mount = make_mount(lane=which_lane, env=RESENDS[resend])
-    load = Load(mount, tmp_path, 3)
+    load = Load(mount, tmp_path, 3, rounds=kills)
     for _ in range(kills):
         kill_and_wait(mount, rng.random() * 0.2)
     wait_restarts(mount, kills)
-    assert load.finish() > kills
+    load.finish()
 
 
-@pytest.mark.timeout(120)
 def test_worker_killed_before_standby_is_ready(
     make_mount: Callable[..., Mount], tmp_path: Path
 ) -> None:
@@ -101,16 +104,15 @@ def test_worker_killed_before_standby_is_ready(
     load.finish()
 
 
-@pytest.mark.timeout(120)
 def test_restart_command_under_load(make_mount: Callable[..., Mount], tmp_path: Path) -> None:
     mount = make_mount()
-    load = Load(mount, tmp_path, 2)
+    load = Load(mount, tmp_path, 2, rounds=5)
     for number in range(5):
         before = mount.worker_pid
         mount.cli("restart", str(mount.path))
         assert mount.worker_pid != before
         wait_restarts(mount, number + 1)
-    assert load.finish() > 5
+    load.finish()
 
 
 # a worker dies before and after the commit of each kind of change
@@ -260,11 +262,10 @@ def test_worker_dies_around_commit(faulty: Mount, point: str, change: Change, mo
     assert not fault.exists(), "the fault was not reached"
     wait_restarts(faulty, restarts + 1)
     used = faulty.status()["arena"]["used_bytes"]
-    subprocess.run(["rm", "-r", str(top)], check=True, timeout=30)
+    subprocess.run(["rm", "-r", str(top)], check=True, timeout=DEADLINE_S)
     assert faulty.status()["arena"]["used_bytes"] <= used
 
 
-@pytest.mark.timeout(60)
 def test_hung_worker_is_replaced(make_mount: Callable[..., Mount], tmp_path: Path) -> None:
     config = tmp_path / "c.toml"
     config.write_text("hang_timeout_s = 3.0\n")
@@ -276,7 +277,6 @@ def test_hung_worker_is_replaced(make_mount: Callable[..., Mount], tmp_path: Pat
     assert "has not answered" in mount.log()
 
 
-@pytest.mark.timeout(60)
 def test_request_that_kills_every_worker_gets_eio(make_mount: Callable[..., Mount]) -> None:
     mount = make_mount(env=FAULTS)
     fault = mount.run_dir / mount.name / "index" / "fault"
@@ -290,7 +290,6 @@ def test_request_that_kills_every_worker_gets_eio(make_mount: Callable[..., Moun
     os.link(mount.path / "a", mount.path / "b")
 
 
-@pytest.mark.timeout(60)
 def test_request_survives_workers_killed_during_takeover(
     make_mount: Callable[..., Mount],
 ) -> None:
@@ -300,12 +299,12 @@ def test_request_survives_workers_killed_during_takeover(
     fault.write_text("hang make:after_commit")
     made = subprocess.Popen(["mkdir", mount.path / "d"], stderr=subprocess.PIPE, text=True)
     try:
-        wait_until(lambda: not fault.exists(), 10, "the worker is at the request")
+        wait_until(lambda: not fault.exists(), "the worker is at the request")
         fault.write_text("always taken_over")
         mount.kill_worker()
-        wait_until(lambda: mount.state()["worker_restarts"] >= 5, 20, "five dead workers")
+        wait_until(lambda: mount.state()["worker_restarts"] >= 5, "five dead workers")
         fault.unlink()
-        assert made.communicate(timeout=30)[1] == ""
+        assert made.communicate(timeout=DEADLINE_S)[1] == ""
     finally:
         made.kill()
         made.wait()
@@ -313,7 +312,6 @@ def test_request_survives_workers_killed_during_takeover(
     assert (mount.path / "d").is_dir()
 
 
-@pytest.mark.timeout(90)
 def test_eio_while_no_worker_starts(make_mount: Callable[..., Mount], tmp_path: Path) -> None:
     config = tmp_path / "c.toml"
     config.write_text("give_up_s = 2.0\n")
@@ -327,7 +325,7 @@ def test_eio_while_no_worker_starts(make_mount: Callable[..., Mount], tmp_path: 
     assert failed.value.errno == errno.EIO
     assert held.write(b"bytes still move") == 16
     fault.unlink()
-    wait_until(lambda: mount.state()["worker_pid"], 30, "a worker again")
+    wait_until(lambda: mount.state()["worker_pid"], "a worker again")
     held.close()
     (mount.path / "d").mkdir()
     assert (mount.path / "held").read_bytes() == b"bytes still move"
@@ -340,23 +338,22 @@ def process_limit() -> Iterator[Path]:
     group = (top if top.is_dir() else top.parent) / f"ckptfs-test-{os.getpid()}"
     group.mkdir()
     yield group
-    wait_until(lambda: not (group / "cgroup.procs").read_text(), 20, "the end of its processes")
+    wait_until(lambda: not (group / "cgroup.procs").read_text(), "the end of its processes")
     group.rmdir()
 
 
 @pytest.mark.mount
-@pytest.mark.timeout(90)
 def test_takeover_when_no_process_can_start(process_limit: Path) -> None:
     """The standby takes over without starting a thread, and the supervisor keeps trying to start workers."""
     mount = Mount.start()
     try:
-        standby = int(wait_until(lambda: mount.state()["standby_pid"], 20, "the standby"))
+        standby = int(wait_until(lambda: mount.state()["standby_pid"], "the standby"))
         for pid in (mount.supervisor_pid, mount.worker_pid, standby):
             (process_limit / "cgroup.procs").write_text(str(pid))
         (process_limit / "pids.max").write_text("1")
         mount.wait_new_worker(mount.kill_worker())
         (mount.path / "f").write_bytes(b"x")
-        wait_until(lambda: "cannot start a worker" in mount.log(), 20, "an attempt")
+        wait_until(lambda: "cannot start a worker" in mount.log(), "an attempt")
         assert mount.worker_pid == standby
         os.kill(standby, signal.SIGKILL)
         time.sleep(1)  # no worker is left
@@ -366,7 +363,6 @@ def test_takeover_when_no_process_can_start(process_limit: Path) -> None:
         mount.close()
 
 
-@pytest.mark.timeout(60)
 @pytest.mark.parametrize("which_lane", ["passthrough", "plain"])
 def test_supervisor_killed_then_mounted_again(
     make_mount: Callable[..., Mount], which_lane: str
@@ -405,7 +401,6 @@ def test_supervisor_killed_then_mounted_again(
         assert failed.value.errno in (errno.ENOTCONN, errno.ECONNABORTED)
 
 
-@pytest.mark.timeout(60)
 def test_suspended_supervisor_keeps_the_worker(
     make_mount: Callable[..., Mount], tmp_path: Path
 ) -> None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.support import harness
-from tests.support.harness import Mount, wait_until
+from tests.support.harness import Mount
+from tests.support.waiting import DEADLINE, wait_until
 
 pytestmark = pytest.mark.mount
 
@@ -40,8 +41,8 @@ def test_preemption_notice_uploads_a_delayed_checkpoint(make_mount, tmp_path):
     )
     mount = make_mount(extra_args=("--config", str(config)))
     (mount.path / "step_1.dat").write_bytes(b"\xff" * 100_000)
-    mount.cli("wait", str(mount.path), "--timeout", "20s")
+    mount.cli("wait", str(mount.path), "--timeout", DEADLINE)
     (mount.path / "step_2.dat").write_bytes(b"\xff" * 100_000)
     assert mount.cli("wait", str(mount.path), "--timeout", "1s", check=False).returncode
     notice.touch()
-    wait_until((store / "step_2.dat").exists, 30, "upload after the notice")
+    wait_until((store / "step_2.dat").exists, "upload after the notice")

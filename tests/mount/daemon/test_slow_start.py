@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.harness import REPO_ROOT
+from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.slow
 
@@ -46,14 +47,14 @@ def start(base: Path, waits_s: float, end: str) -> tuple[str, list[str]]:
     }
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(str(base / "notify"))
-        manager.settimeout(5)
+        manager.settimeout(DEADLINE_S)
         done = subprocess.run(
             [sys.executable, "-c", SUPERVISOR, json.dumps(settings), str(waits_s)],
             env={"PYTHONPATH": str(REPO_ROOT), "NOTIFY_SOCKET": str(base / "notify")},
             capture_output=True,
             text=True,
             check=False,
-            timeout=60,
+            timeout=DEADLINE_S,
         )
         assert done.returncode == 1
         received: list[str] = []

@@ -10,7 +10,8 @@ import pytest
 
 from fs.storage.files.syscalls import seqpacket_pair
 from mount.daemon.supervision.worker_process import Worker
-from tests.support.harness import Mount, kill_pid, pid_alive, wait_until
+from tests.support.harness import Mount, kill_pid, pid_alive
+from tests.support.waiting import wait_until
 
 
 def test_last_message_of_a_dead_worker_is_received():
@@ -33,16 +34,14 @@ def test_sigterm_right_after_the_mount_keeps_files(has_file):
     try:
         with ThreadPoolExecutor() as pool:
             mounting = pool.submit(mount.cli, *command, check=False)
-            wait_until(lambda: os.path.ismount(mount.path), 30, "the mount")
+            wait_until(lambda: os.path.ismount(mount.path), "the mount")
             if has_file:
                 (mount.path / "f").write_text("saved")
-            wait_until(
-                (mount.run_dir / mount.name / "state.json").exists, 30, "the supervisor's pid"
-            )
+            wait_until((mount.run_dir / mount.name / "state.json").exists, "the supervisor's pid")
             supervisor_pid = mount.supervisor_pid
             kill_pid(supervisor_pid, signal.SIGTERM)
             assert mounting.result().returncode == 1
-        wait_until(lambda: not pid_alive(supervisor_pid), 30, "the supervisor's exit")
+        wait_until(lambda: not pid_alive(supervisor_pid), "the supervisor's exit")
         assert (mount.run_dir / mount.name / "index/index.sqlite").exists() == has_file
         del mount.env["CKPTFS_NO_REPORT"]
         mount.mount()

@@ -8,7 +8,8 @@ import os
 import pytest
 
 from tests.support.disk import Disk, durable_mount
-from tests.support.harness import wait_until, why_no_passthrough
+from tests.support.harness import why_no_passthrough
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.skipif(bool(why_no_passthrough()), reason="only passthrough outlives a mount")
@@ -29,7 +30,7 @@ def test_writes_through_an_earlier_mount_are_uploaded(make_mount, tmp_path):
         os.write(fd, b" and after")
         assert path.stat().st_size == 16
         assert os.getxattr(path, "user.ckptfs.state") == b"writing"
-    wait_until(lambda: stored.read_bytes() == b"before and after", 30, "the upload")
+    wait_until(lambda: stored.read_bytes() == b"before and after", "the upload")
 
 
 def close_quietly(fd):

@@ -21,7 +21,8 @@ from mount.control.protocol.requests import LsRequest
 from mount.gateway.csi.volumes import INLINE_KEY, NAMESPACE_KEY, InvalidVolume, parse_volume
 from mount.system import mounts
 from tests.support import harness
-from tests.support.harness import REPO_ROOT, Mount, wait_until
+from tests.support.harness import REPO_ROOT, Mount
+from tests.support.waiting import DEADLINE_S, wait_until
 
 CKPTFS = (sys.executable, "-m", "mount.cli.main")
 # Works in the directory argv[1] until the file argv[2] exists, with one file open all the time.
@@ -92,7 +93,7 @@ class Node:
     def start_plugin(self, *options: str) -> None:
         where = ("--name", self.mount.name, "--kubelet-dir", self.mount.base, "--node", "node-1")
         self.plugin = self.spawn(*CKPTFS, "csi", self.mount.path, *where, *options)
-        wait_until(lambda: self.call("Identity/Probe")[0] == "OK", 60, "the plugin", 0.1)
+        wait_until(lambda: self.call("Identity/Probe")[0] == "OK", "the plugin", 0.1)
 
     def spawn_daemon(self, *options: str) -> subprocess.Popen:
         fixed = ("--name", self.mount.name, "--size", "64MiB", "--mode", "1777", "--metrics", "")
@@ -104,16 +105,23 @@ class Node:
     def start_daemon(self, *options: str) -> None:
         before = self.logged("keeps this mount")
         self.spawn_daemon(*options)
-        wait_until(lambda: self.logged("keeps this mount") > before, 60, "the daemon")
+        wait_until(lambda: self.logged("keeps this mount") > before, "the daemon")
 
-    def call(self, method: str, request: bytes = b"", timeout_s: float = 60) -> tuple[str, str]:
+    def call(
+        self, method: str, request: bytes = b"", timeout_s: float = DEADLINE_S
+    ) -> tuple[str, str]:
         method = f"/{method}" if "." in method else f"/csi.v1.{method}"
         line = json.dumps([str(self.socket), method, request.hex(), timeout_s])
         print(line, file=self.kubelet.stdin, flush=True)
         return tuple(json.loads(self.kubelet.stdout.readline()))
 
     def try_publish(
-        self, name: str, *, read_only: bool = False, timeout_s: float = 60, **attributes: str
+        self,
+        name: str,
+        *,
+        read_only: bool = False,
+        timeout_s: float = DEADLINE_S,
+        **attributes: str,
     ) -> tuple[str, str]:
         pairs = {INLINE_KEY: "true", NAMESPACE_KEY: "team"} | attributes
         request = field(1, name) + field(4, str(self.mount.base / name))
@@ -139,7 +147,7 @@ class Node:
             env=self.mount.env,
             capture_output=True,
             text=True,
-            timeout=60,
+            timeout=DEADLINE_S,
         )
 
 
@@ -156,7 +164,7 @@ def node(_nothing_left: None) -> Iterator[Node]:
         for process in node.processes:
             process.kill()
         for process in node.processes:
-            process.communicate(timeout=60)
+            process.communicate(timeout=DEADLINE_S)
         for target, kind in reversed(harness.mounts_under(node.mount.base)):
             if kind == mounts.FUSE_TYPE:
                 harness.detach(target)
@@ -179,30 +187,30 @@ def test_a_job_outlives_daemon_and_plugin(node: Node) -> None:
 
     def job_continues() -> None:
         size = progress.stat().st_size
-        wait_until(lambda: progress.stat().st_size > size + 10 or job.poll(), 60, "the job")
+        wait_until(lambda: progress.stat().st_size > size + 10 or job.poll(), "the job")
         assert job.poll() is None
 
     job_continues()
     node.daemon.kill()
-    node.daemon.wait(60)
+    node.daemon.wait(DEADLINE_S)
     node.start_daemon(*options)
     job_continues()
 
     # an upgrade stops both at once; here the daemon has to wait for the next plugin
     node.plugin.terminate()
-    assert node.plugin.wait(60) == 0
+    assert node.plugin.wait(DEADLINE_S) == 0
     node.daemon.terminate()
-    wait_until(lambda: node.logged("draining: "), 60, "the drain")
+    wait_until(lambda: node.logged("draining: "), "the drain")
     node.start_plugin()
-    assert node.daemon.wait(60) == 0
+    assert node.daemon.wait(DEADLINE_S) == 0
     # and here the plugin for the next daemon
     node.plugin.terminate()
     node.start_daemon(*options)
-    assert node.plugin.wait(60) == 0
+    assert node.plugin.wait(DEADLINE_S) == 0
     job_continues()
 
     end.touch()
-    assert job.wait(60) == 0
+    assert job.wait(DEADLINE_S) == 0
     rounds = int(progress.read_text().split()[-1])
     node.mount.cli("wait", str(node.mount.path / "team/run"))
     assert (store / "team/run/log").read_bytes() == b"x" * rounds
@@ -223,7 +231,6 @@ def test_volumes_wait_and_are_limited(node: Node) -> None:
 
     wait_until(
         lambda: "not mounted" in node.try_publish("early", directory="a/b", timeout_s=2)[1],
-        60,
         "the refusal",
     )
     assert not (node.mount.base / "early").exists()
@@ -255,7 +262,7 @@ def test_volumes_wait_and_are_limited(node: Node) -> None:
         node.unpublish(target)
         assert not target.exists()
     node.daemon.terminate()
-    assert node.daemon.wait(60) == 0
+    assert node.daemon.wait(DEADLINE_S) == 0
     assert mounts.mount_at(str(node.mount.path)) is None
 
 
@@ -267,7 +274,7 @@ def test_calls_fail_until_a_suitable_daemon_starts(node: Node) -> None:
     volume = node.publish("volume")
     (volume / "model").write_text("weights")
     node.daemon.kill()
-    node.daemon.wait(60)
+    node.daemon.wait(DEADLINE_S)
     with pytest.raises(OSError) as caught:
         (volume / "new").write_text("x")
     assert caught.value.errno == errno.EIO
@@ -275,7 +282,7 @@ def test_calls_fail_until_a_suitable_daemon_starts(node: Node) -> None:
     formats = node.mount.run_dir / node.mount.name / "index/formats.json"
     recorded = formats.read_text()
     formats.write_text(json.dumps({"shared state": 99}))
-    assert node.spawn_daemon().wait(60) == 1
+    assert node.spawn_daemon().wait(DEADLINE_S) == 1
     assert node.logged("cannot continue: the mount uses shared state format 99")
     formats.write_text(recorded)
     node.start_daemon("--read-only")
@@ -285,9 +292,9 @@ def test_calls_fail_until_a_suitable_daemon_starts(node: Node) -> None:
 
     # the node leaves: no plugin returns
     node.plugin.terminate()
-    assert node.plugin.wait(60) == 0
+    assert node.plugin.wait(DEADLINE_S) == 0
     node.daemon.terminate()
-    assert node.daemon.wait(60) == 0
+    assert node.daemon.wait(DEADLINE_S) == 0
     assert mounts.mount_at(str(node.mount.path)) is None
     assert mounts.is_dead(str(volume))
     node.start_plugin()
@@ -301,14 +308,14 @@ def test_a_waiting_call_can_be_killed(node: Node) -> None:
     node.start_daemon()
     volume = node.publish("volume")
     node.daemon.terminate()
-    assert node.daemon.wait(60) == 0
+    assert node.daemon.wait(DEADLINE_S) == 0
     waiter = node.spawn("mkdir", volume / "x")
     status = Path(f"/proc/{waiter.pid}/stat")
-    wait_until(lambda: "(mkdir) S" in status.read_text(), 60, "the call to wait")
+    wait_until(lambda: "(mkdir) S" in status.read_text(), "the call to wait")
     waiter.kill()
-    assert waiter.wait(60) == -signal.SIGKILL
+    assert waiter.wait(DEADLINE_S) == -signal.SIGKILL
     node.unpublish(volume)
-    wait_until(lambda: mounts.is_dead(str(node.mount.path)), 60, "the plugin to close the device")
+    wait_until(lambda: mounts.is_dead(str(node.mount.path)), "the plugin to close the device")
 
 
 @pytest.mark.mount

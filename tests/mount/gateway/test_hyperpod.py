@@ -20,6 +20,7 @@ from fs.errors import CkptfsError
 from mount.gateway import dcp_metadata
 from mount.gateway.hyperpod import Gateway, _checksum
 from mount.gateway.shards import Shards
+from tests.support.waiting import DEADLINE_S
 
 DATA = bytes(range(256)) * 9000  # more than one buffer
 SHARD = "/v1/cp/checkpoints/run/0/5"
@@ -35,7 +36,7 @@ class Client:
 
     def __init__(self, port: int) -> None:
         self.port = port
-        self._connection = HTTPConnection("127.0.0.1", port, timeout=10)
+        self._connection = HTTPConnection("127.0.0.1", port, timeout=DEADLINE_S)
 
     def ask(
         self, method: str, path: str, body: bytes | None = None, **headers: str
@@ -223,7 +224,7 @@ def test_a_file_that_cannot_be_read_does_not_end_the_gateway(tmp_path: Path) -> 
 @pytest.mark.parametrize("header", ["Transfer-Encoding: chunked", "Content-Length: x"])
 def test_body_of_unknown_length_ends_the_connection(client: Client, header: str) -> None:
     """Otherwise the gateway would take the body for the next request."""
-    with socket.create_connection(("127.0.0.1", client.port), timeout=10) as connection:
+    with socket.create_connection(("127.0.0.1", client.port), timeout=DEADLINE_S) as connection:
         connection.sendall(f"POST {SHARD} HTTP/1.1\r\n{header}\r\n\r\n".encode())
         with connection.makefile("rb") as answer:
             assert b"Connection: close" in answer.read()

@@ -12,6 +12,7 @@ from fs.cache.replica_reader import FoundBlock
 from replicator.replication.broker import Broker
 from replicator.replication.shared_reads import SharedReads
 from replicator.transport.peer_client import PeerKey
+from tests.support.waiting import DEADLINE_S
 
 SIZE = 64 << 20
 ON_B = PeerKey("b", 7, 1).as_copy(7, SIZE)
@@ -71,7 +72,7 @@ def test_late_node_is_neither_awaited_nor_asked_again(silent_in: str) -> None:
 
     async def test() -> None:
         finder = finder_of(peers)
-        with trio.fail_after(20):
+        with trio.fail_after(DEADLINE_S):
             for offset in range(0, SIZE, 8 << 20):
                 assert await finder.find(7, 1, SIZE, offset) is None
 

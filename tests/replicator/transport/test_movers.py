@@ -32,7 +32,8 @@ from tests.replicator.transport.test_peers import (
     directory_of,
     hello,
 )
-from tests.support.harness import kill_pid, wait_until
+from tests.support.harness import kill_pid
+from tests.support.waiting import wait_until
 
 DATA = random.Random(1).randbytes(6 * MIB)
 
@@ -96,9 +97,9 @@ def test_transfers_move_to_movers_as_these_get_ready(pair: Pair) -> None:
         assert channels_of(pair.receiving) == 1
         total = 3 * len(DATA) + 5 * MIB + 101
         assert pair.b.received_bytes == total and not pair.b.is_failing("a")
-        wait_until(lambda: pair.a.service.sent_bytes == total, 30, "the server has counted")
+        wait_until(lambda: pair.a.service.sent_bytes == total, "the server has counted")
         pair.b.close()
-        wait_until(lambda: not channels_of(pair.sending), 30, "the end of the connections")
+        wait_until(lambda: not channels_of(pair.sending), "the end of the connections")
 
     pair.a.serve(test)
 
@@ -113,7 +114,7 @@ def test_both_movers_start_before_a_large_file_is_read(pair: Pair) -> None:
         assert pair.b.describe(key).size == len(DATA)
         assert not any(pool._movers for pool in pools)
         assert pair.b.describe(key, len(DATA)).size == len(DATA)
-        wait_until(lambda: all(pool.pids() for pool in pools), 60, "both movers")
+        wait_until(lambda: all(pool.pids() for pool in pools), "both movers")
 
     pair.a.serve(test)
 
@@ -127,7 +128,7 @@ def test_killed_mover_costs_a_retry(pair: Pair, side: str) -> None:
         pids = {name: start_mover(getattr(pair, name)) for name in ("sending", "receiving")}
         with ThreadPoolExecutor(1) as threads:
             reading = threads.submit(pair.read)
-            wait_until(lambda: pair.b.received_bytes and pair.a.service.sent_bytes, 30, "bytes")
+            wait_until(lambda: pair.b.received_bytes and pair.a.service.sent_bytes, "bytes")
             assert not reading.done()
             kill_pid(pids[side], signal.SIGKILL)
             pair.a.service.rate_bytes_s = 0
@@ -144,7 +145,7 @@ def test_call_in_a_mover_ends_when_its_node_dies(pair: Pair) -> None:
         start_mover(pair.receiving)
         with ThreadPoolExecutor(1) as threads:
             reading = threads.submit(pair.read)
-            wait_until(lambda: pair.b.received_bytes, 30, "bytes")
+            wait_until(lambda: pair.b.received_bytes, "bytes")
             pair.is_alive = False
             pair.b.members_changed()
             assert "aborted" in str(reading.exception())
@@ -191,7 +192,7 @@ def test_movers_refuse_wrong_certificates(
         channel = pair.receiving.open_channel()
         with pytest.raises((OSError, ProtocolError), match=reason):
             PeerConnection(pair.a.address, hello("b"), "a", tls[of_b], channel=channel)
-        wait_until(lambda: not channels_of(pair.sending), 30, "the end of the connection")
+        wait_until(lambda: not channels_of(pair.sending), "the end of the connection")
         assert not channels_of(pair.receiving)
 
     pair.a.serve(test)

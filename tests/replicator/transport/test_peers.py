@@ -48,12 +48,11 @@ from replicator.transport.messages import VERSION, Fetch, Hello, ProtocolError, 
 from replicator.transport.part_upload import PartSender
 from replicator.transport.peer_client import PeerClient, PeerKey
 from replicator.transport.tls import TlsContexts
-from tests.support.harness import wait_until
 from tests.support.nodes.memory_store import MemoryStore
+from tests.support.waiting import DEADLINE_S, NEVER_S, wait_until
 
 MIB = 1 << 20
 INO, FILE_VERSION = 77, 3
-pytestmark = pytest.mark.timeout(60)
 
 
 def hello(node: str) -> Hello:
@@ -122,7 +121,7 @@ class Holder:
         """Serves while *test* runs in a thread."""
 
         async def main() -> None:
-            with trio.fail_after(40):
+            with trio.fail_after(DEADLINE_S):
                 (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
                 self.address = listener.socket.getsockname()[:2]
                 async with trio.open_nursery() as nursery:
@@ -186,7 +185,7 @@ def test_small_file_is_described_sent_and_counted(holder: Make, size: int) -> No
         peers = a.peers()
         assert peers.describe(PeerKey("a", INO, FILE_VERSION)).whole == digest(a.data)
         assert read(peers, 0, size) == a.data
-        wait_until(lambda: a.service.sent_bytes_of(INO) == size, 30, "the count of sent bytes")
+        wait_until(lambda: a.service.sent_bytes_of(INO) == size, "the count of sent bytes")
         fd = a.arena.open(INO)
         os.ftruncate(fd, size - 1)
         os.close(fd)
@@ -286,8 +285,8 @@ def test_client_that_receives_nothing_is_disconnected(
         with socket.create_connection(a.address) as taker:
             SECRET.check_server(taker)
             taker.sendall(encode(hello("b")) + encode(Fetch(INO, FILE_VERSION, 0, 16 * MIB)))
-            assert gave_up.wait(30)
-            taker.settimeout(5)
+            assert gave_up.wait(DEADLINE_S)
+            taker.settimeout(DEADLINE_S)
             got = 0
             try:
                 while piece := taker.recv(MIB):
@@ -328,7 +327,7 @@ def test_half_open_connections_do_not_delay_reads(
 ) -> None:
     monkeypatch.setattr(serving_module, "MAX_LINKS", 8)
     monkeypatch.setattr(serving_module, "MAX_UNAUTHENTICATED", 8)
-    monkeypatch.setattr(serving_module, "AUTHENTICATION_S", 20.0)
+    monkeypatch.setattr(serving_module, "AUTHENTICATION_S", NEVER_S)
     a = holder(os.urandom(1000))
 
     def test() -> None:
@@ -336,9 +335,9 @@ def test_half_open_connections_do_not_delay_reads(
         began_s = time.monotonic()
         peers = a.peers()
         assert read(peers, 0, 1000) == a.data
-        assert time.monotonic() - began_s < 10
+        assert time.monotonic() - began_s < DEADLINE_S
         for stranger in strangers[:90]:  # the oldest were replaced
-            stranger.settimeout(10)
+            stranger.settimeout(DEADLINE_S)
             assert stranger.recv(1) == b""
         for stranger in strangers:
             stranger.close()
@@ -354,7 +353,7 @@ def test_silent_client_is_disconnected(holder: Make, monkeypatch: pytest.MonkeyP
     a = holder(b"")
 
     def test() -> None:
-        with socket.create_connection(a.address, timeout=20) as stranger:
+        with socket.create_connection(a.address, timeout=DEADLINE_S) as stranger:
             assert stranger.recv(1) == b""
 
     a.serve(test)
@@ -367,7 +366,7 @@ def test_nodes_without_tls_need_the_loopback_secret(holder: Make) -> None:
     def test() -> None:
         with pytest.raises(StoreError, match="does not know the loopback secret"):
             read(a.peers(credentials=other), 0, 7)
-        with socket.create_connection(a.address, timeout=20) as thief:
+        with socket.create_connection(a.address, timeout=DEADLINE_S) as thief:
             with pytest.raises(ProtocolError, match="does not know the loopback secret"):
                 other.check_server(thief)
             thief.sendall(bytes(PROOF_BYTES))
@@ -426,7 +425,7 @@ def test_certificate_of_another_cluster_is_refused(
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         with (
-            socket.create_connection(a.address, timeout=20) as thief,
+            socket.create_connection(a.address, timeout=DEADLINE_S) as thief,
             contextlib.suppress(ssl.SSLError, ConnectionError),
             context.wrap_socket(thief) as encrypted,
         ):
@@ -453,7 +452,7 @@ def silent_server() -> Iterator[tuple[tuple[str, int], list[socket.socket]]]:
         thread.start()
         yield listener.getsockname(), callers
         listener.shutdown(socket.SHUT_RDWR)
-        thread.join(5)
+        thread.join(DEADLINE_S)
     for caller in callers:
         caller.close()
 
@@ -468,7 +467,7 @@ def test_silent_node_delays_one_reader_at_a_time(monkeypatch: pytest.MonkeyPatch
         monkeypatch.setattr(peers_module, "CONNECT_S", 30.0)
         with ThreadPoolExecutor(1) as threads:
             waiting = threads.submit(read, peers, 0, 10)
-            wait_until(lambda: len(callers) == 2, 30, "the second connection")
+            wait_until(lambda: len(callers) == 2, "the second connection")
             for _ in range(7):
                 with pytest.raises(StoreError, match="timed out"):
                     read(peers, 0, 10)
@@ -483,7 +482,7 @@ def test_silent_node_is_late_before_its_call_ends(monkeypatch: pytest.MonkeyPatc
     with silent_server() as (address, callers), ThreadPoolExecutor(1) as threads:
         peers = PeerClient(hello("b"), SECRET, directory_of(lambda name: address))
         waiting = threads.submit(read, peers, 0, 10)
-        wait_until(lambda: callers and peers.is_late("a"), 30, "node a is late")
+        wait_until(lambda: callers and peers.is_late("a"), "node a is late")
         assert not waiting.done() and not peers.is_failing("a")
         callers[0].close()
 

@@ -16,6 +16,7 @@ from tests.support import harness
 from tests.support.harness import Mount
 from tests.support.services.fault_proxy import FaultProxy
 from tests.support.services.rgw import Rgw
+from tests.support.waiting import wait_until
 
 _numbers = itertools.count()
 
@@ -66,8 +67,8 @@ def directory(node: S3Mount) -> Iterator[Path]:
     node.proxy.heal()
     shutil.rmtree(path)
     node.wait_durable()
-    harness.wait_until(lambda: node.bucket.uploads() == [], 20, "no upload is left over")
-    harness.wait_until(lambda: node.bucket.keys() == [], 20, "the release of the last checkpoint")
+    wait_until(lambda: node.bucket.uploads() == [], "no upload is left over")
+    wait_until(lambda: node.bucket.keys() == [], "the release of the last checkpoint")
     assert node.durable_status()["troubles"] == []
     assert node.proxy.errors == []
 

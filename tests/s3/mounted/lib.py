@@ -17,9 +17,10 @@ from mount.control.protocol.requests import StatusRequest
 from mount.system.run_dir import RunDir
 from tests.mount.control.lib import request_of
 from tests.s3.bucket import PREFIX, Bucket
-from tests.support.harness import Mount, wait_until
+from tests.support.harness import Mount
 from tests.support.services.fault_proxy import FaultProxy
 from tests.support.services.rgw import REGION, Rgw, User
+from tests.support.waiting import DEADLINE_S, wait_until
 
 MIB = 1 << 20
 SMALL_BYTES = 300_000  # one PUT
@@ -116,7 +117,7 @@ class S3Mount:
         assert isinstance(found, list)
         return found
 
-    def trouble(self, pattern: str, timeout_s: float = 30.0) -> dict[str, Any]:
+    def trouble(self, pattern: str) -> dict[str, Any]:
         """Waits for a failing upload whose reason matches *pattern*."""
 
         def look() -> dict[str, Any] | None:
@@ -125,7 +126,7 @@ class S3Mount:
             )
 
         try:
-            found = wait_until(look, timeout_s, "")
+            found = wait_until(look, "")
         except AssertionError:
             raise AssertionError(
                 f"no failing upload matches {pattern}: {self.troubles()}\n{self.mount.log()}"
@@ -137,13 +138,13 @@ class S3Mount:
         """Returns whether everything is uploaded. Like `ckptfs wait`, retries failed uploads at once."""
         return not self.ask("wait", path, timeout_s=timeout_s).timed_out
 
-    def wait_durable(self, path: Path | None = None, timeout_s: float = 40.0) -> None:
+    def wait_durable(self, path: Path | None = None) -> None:
         """Waits until everything is uploaded, and retries failed uploads every 0.4 s."""
-        deadline_s = time.monotonic() + timeout_s
+        deadline_s = time.monotonic() + DEADLINE_S
         while not self.is_durable(path, 0.4):
             if time.monotonic() > deadline_s:
                 left = self.ask("wait", path, timeout_s=0.0).unsaved
-                raise AssertionError(f"not durable in {timeout_s} s: {left}\n{self.mount.log()}")
+                raise AssertionError(f"not durable in {DEADLINE_S} s: {left}\n{self.mount.log()}")
 
     def evict(self, path: Path) -> None:
         """Evicts a file, so that only the object store has it."""
@@ -152,7 +153,7 @@ class S3Mount:
             self.ask("evict", path)
             return _state(path) == "remote"
 
-        wait_until(evicted, 20, f"{path} evicted; it is {_state(path)}")
+        wait_until(evicted, f"{path} evicted; it is {_state(path)}")
 
     # the bucket
 

@@ -8,7 +8,7 @@ import shutil
 import pytest
 
 from tests.s3.bucket import PREFIX
-from tests.support.harness import wait_until
+from tests.support.waiting import wait_until
 
 
 def test_read_only_mount_sees_new_checkpoints(node, directory, make_mount, proxy, monkeypatch):
@@ -28,12 +28,10 @@ def test_read_only_mount_sees_new_checkpoints(node, directory, make_mount, proxy
     assert os.listdir(seen) == []
     for step in (1, 2):
         save(step)
-        wait_until(
-            lambda step=step: os.readlink(seen / "latest") == f"step_{step}", 20, "the pointer"
-        )
+        wait_until(lambda step=step: os.readlink(seen / "latest") == f"step_{step}", "the pointer")
         assert (seen / "latest/model.data").read_bytes() == b"%d" % step * 100_000
         reader.wait_new_worker(reader.kill_worker())
-    wait_until(lambda: sorted(os.listdir(seen)) == ["latest", "step_2"], 20, "the deletion")
+    wait_until(lambda: sorted(os.listdir(seen)) == ["latest", "step_2"], "the deletion")
     with pytest.raises(OSError, match="Read-only"):
         (seen / "file").touch()
     assert "step_2" in reader.cli("latest", str(seen)).stdout

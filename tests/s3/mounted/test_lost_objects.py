@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tests.s3.bucket import PREFIX
 from tests.s3.mounted.lib import S3Mount
-from tests.support.harness import wait_until
+from tests.support.waiting import wait_until
 
 
 def test_files_are_not_evicted_if_their_objects_are_missing(node: S3Mount, directory: Path) -> None:
@@ -51,7 +51,7 @@ def test_cached_files_are_uploaded_to_a_recreated_bucket(node: S3Mount, director
     (directory / "new").write_bytes(b"new")
     node.trouble("NoSuchBucket")
     node.bucket.client.create_bucket(Bucket=node.bucket.name)
-    wait_until(lambda: node.stored(directory / "kept") == b"kept", 60, "uploaded again")
+    wait_until(lambda: node.stored(directory / "kept") == b"kept", "uploaded again")
     node.wait_durable(directory / "new")
     status = node.cli_status()
     assert "lost files: 1," in status

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.s3.mounted.lib import LARGE_BYTES, READ_TIMEOUT_S, SMALL_BYTES, S3Mount
-from tests.support.harness import wait_until
 from tests.support.services import s3_faults
 from tests.support.services.exchange import Fault
+from tests.support.waiting import DEADLINE_S, wait_until
 
 GET = "get_object"
 TEMPORARY: dict[str, tuple[Fault, int]] = {
@@ -95,7 +95,7 @@ def test_one_blocked_read_does_not_block_others(node: S3Mount, directory: Path) 
     thread = threading.Thread(target=read)
     thread.start()
     try:
-        wait_until(lambda: node.proxy.count(GET) > gets, 30, "the download")
+        wait_until(lambda: node.proxy.count(GET) > gets, "the download")
         assert (directory / "cached").read_bytes() == cached
         (directory / "new").write_bytes(cached)
         (directory / "new").unlink()
@@ -104,7 +104,7 @@ def test_one_blocked_read_does_not_block_others(node: S3Mount, directory: Path) 
         assert not seen  # none of the calls waited for the read
         before, began_s = _cpu_s(node), time.monotonic()
     finally:
-        thread.join(30)
+        thread.join(DEADLINE_S)
     assert seen == [errno.EIO]
     assert _cpu_s(node) - before < (time.monotonic() - began_s) / 2
 

@@ -12,6 +12,7 @@ import pytest
 from tests.s3.mounted.lib import LARGE_BYTES, SMALL_BYTES, S3Mount, files, use
 from tests.support.services import s3_faults
 from tests.support.services.exchange import Fault
+from tests.support.waiting import DEADLINE_S
 
 REFUSALS: dict[str, Fault] = {
     "AccessDenied": s3_faults.access_denied(),
@@ -56,7 +57,7 @@ def test_umount_keeps_its_deadline_if_the_store_hangs(own: Callable[..., S3Mount
     began_s = time.monotonic()
     done = node.mount.cli("umount", str(node.path), "--drain-timeout", "2s", check=False)
     assert done.returncode == 6
-    assert time.monotonic() - began_s < 15
+    assert time.monotonic() - began_s < DEADLINE_S  # umount_drain_s is longer
     assert "run/model" in done.stdout + done.stderr
     assert not os.path.ismount(node.path)
     assert node.bucket.keys() == []

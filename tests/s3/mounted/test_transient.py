@@ -13,11 +13,11 @@ import pytest
 from fs.storage.base import HIDDEN
 from tests.s3.bucket import Bucket
 from tests.s3.mounted.lib import LARGE_BYTES, MIB, SMALL_BYTES, S3Mount, below, files, use
-from tests.support.harness import wait_until
 from tests.support.services import s3_faults
 from tests.support.services.exchange import Fault
 from tests.support.services.fault_proxy import FaultProxy
 from tests.support.services.rgw import Rgw, User
+from tests.support.waiting import wait_until
 
 PUT, PART = "put_object", "upload_part"
 BEGIN, COMPLETE = "create_multipart_upload", "complete_multipart_upload"
@@ -89,7 +89,7 @@ def test_failing_upload_is_reported_and_loses_nothing(
     assert trouble["attempts"] >= 1 and trouble["age_s"] >= 0
     line = rf"retrying {directory.name}/\S+: .*({reason}).*\(for \d+\S*, \d+ attempts?\)"
     # not shown during a new attempt
-    wait_until(lambda: re.search(line, node.cli_status()), 20, f"{line} in the status")
+    wait_until(lambda: re.search(line, node.cli_status()), f"{line} in the status")
     exit_status, output = node.cli_wait(model)
     assert exit_status == 5, node.log()[-2000:]
     assert f"{model}: timed out" in output and node.key(model) in output
@@ -142,7 +142,7 @@ def test_upload_succeeds_after_a_long_outage(node: S3Mount, directory: Path) -> 
         node.is_durable()
         return any(each["attempts"] >= times for each in node.troubles())
 
-    wait_until(lambda: tried(60), 60, "60 attempts", interval_s=0.005)
+    wait_until(lambda: tried(60), "60 attempts", interval_s=0.005)
     now = node.trouble("SlowDown")
     assert now["since_ns"] == first["since_ns"]  # still the same failure
     oldest_s = node.durable_status()["oldest_age_s"]
@@ -150,7 +150,7 @@ def test_upload_succeeds_after_a_long_outage(node: S3Mount, directory: Path) -> 
     assert node.durable_status()["retries"] >= 60
     node.mount.wait_new_worker(node.mount.kill_worker())
     assert model.read_bytes() == data
-    wait_until(lambda: tried(3), 30, "retries by the next worker")
+    wait_until(lambda: tried(3), "retries by the next worker")
     assert node.durable_status()["oldest_age_s"] > oldest_s  # since the file was closed
     assert node.stored(model) is None
     node.proxy.heal()

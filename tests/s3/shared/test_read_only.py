@@ -17,7 +17,7 @@ from tests.support.nodes.durable_node import contents, run
 
 
 def follower(directory, store):
-    return DiscoveryNode(directory, store, timeout_s=20, claim=None)
+    return DiscoveryNode(directory, store, claim=None)
 
 
 @pytest.mark.parametrize("seed", range(5))

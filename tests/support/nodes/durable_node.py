@@ -24,6 +24,7 @@ from mount.config.settings import Settings
 from mount.daemon.builder import build_worker
 from mount.daemon.parts import uploads
 from mount.daemon.parts.resources import Resources, StoreClaim
+from tests.support.waiting import DEADLINE_S
 
 OP = Op(0, 0)
 MIB = 1 << 20
@@ -93,15 +94,15 @@ class DurableNode:
             yield
             nursery.cancel_scope.cancel()
 
-    async def drained(self, timeout_s: float = 30.0) -> None:
+    async def drained(self) -> None:
         """Waits until all changes are uploaded, and tells the keeper so, as `ckptfs wait` does."""
-        with trio.move_on_after(timeout_s):
+        with trio.move_on_after(DEADLINE_S):
             await self.publisher.wait_until(self.publisher.is_idle)
             await self.publisher.keeper.accept("")
             await self.publisher.wait_until(self.publisher.is_idle)
             return
         left = [(each.key, self.differences.decisions.get(each.key)) for each in self.differences]
-        raise AssertionError(f"not uploaded after {timeout_s} s: {left}")
+        raise AssertionError(f"not uploaded after {DEADLINE_S} s: {left}")
 
     async def settled(self) -> None:
         """Waits until the publisher has looked at all changes a few times, however slow the machine is."""
@@ -115,9 +116,9 @@ class DurableNode:
                 while publisher._rounds or not self.schedule.book.is_settled(""):  # noqa: ASYNC110
                     await trio.sleep(0.002)
 
-    async def tidied(self, timeout_s: float = 10.0) -> None:
+    async def tidied(self) -> None:
         """Waits until no multipart upload is pending."""
-        with trio.fail_after(timeout_s):
+        with trio.fail_after(DEADLINE_S):
             while self.transfer.multipart_table.entries():  # noqa: ASYNC110 (no event to wait for)
                 await trio.sleep(0.01)
 
@@ -230,7 +231,7 @@ def run(function: Callable[[], object]) -> None:
     """Runs a test's coroutine function with trio and a time limit."""
 
     async def bounded() -> None:
-        with trio.fail_after(60):
+        with trio.fail_after(DEADLINE_S):
             await function()  # type: ignore[misc]
 
     trio.run(bounded)

@@ -25,6 +25,7 @@ from mount.daemon.builder import build_worker
 from mount.daemon.parts import cache
 from tests.support.nodes.durable_node import resources_of
 from tests.support.nodes.memory_store import MemoryStore
+from tests.support.waiting import DEADLINE_S
 
 MIB = 1 << 20
 OP = Op(0, 0)
@@ -96,8 +97,8 @@ class FetchNode:
         self.arena.close()
 
     @asynccontextmanager
-    async def running(self, timeout_s: float = 60.0) -> AsyncIterator[None]:
-        with trio.fail_after(timeout_s):
+    async def running(self) -> AsyncIterator[None]:
+        with trio.fail_after(DEADLINE_S):
             async with trio.open_nursery() as nursery:
                 await nursery.start(self.fetcher.run)
                 yield

@@ -17,8 +17,8 @@ from pathlib import Path
 
 from replicator.transport.tls import CA, CERTIFICATE, KEY, TlsContexts
 from tests.support.services.rgw import free_ports
+from tests.support.waiting import DEADLINE_S, PROGRAM_S
 
-START_TIMEOUT_S = 30.0
 PR_SET_PDEATHSIG = 1
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -93,7 +93,7 @@ class Member:
         """Kills the member with SIGKILL."""
         if self._process is not None:
             self._process.kill()
-            self._process.wait(30)
+            self._process.wait(DEADLINE_S)
             self._process = None
 
     def stop(self) -> None:
@@ -183,15 +183,15 @@ class EtcdCluster:
         if self._certificates is not None:
             files = {"cacert": CA, "cert": CERTIFICATE, "key": KEY}
             command += [f"--{flag}={self._certificates / name}" for flag, name in files.items()]
-        return subprocess.check_output([*command, *arguments], text=True, timeout=90)
+        return subprocess.check_output([*command, *arguments], text=True, timeout=PROGRAM_S)
 
     def wait(self) -> None:
         """Waits until every member is healthy."""
-        deadline_s = time.monotonic() + START_TIMEOUT_S
+        deadline_s = time.monotonic() + DEADLINE_S
         while not all(member.is_healthy() for member in self.members):
             if time.monotonic() > deadline_s:
                 logs = "\n".join(member.log() for member in self.members)
-                raise AssertionError(f"etcd is not healthy after {START_TIMEOUT_S} s\n{logs}")
+                raise AssertionError(f"etcd is not healthy after {DEADLINE_S} s\n{logs}")
             time.sleep(0.05)
 
     def kill(self) -> None:

@@ -123,11 +123,12 @@ class Exchange:
 
     def pause(self, duration_s: float) -> None:
         """Waits *duration_s*, or until the proxy heals or closes."""
+        self.connection.is_delayed = True
         self.proxy._healed.wait(duration_s)
 
     def hang(self) -> None:
         """Hangs until the client disconnects, or the proxy heals or closes; then resets the connection."""
-        healed = self.proxy._healed
+        healed, self.connection.is_delayed = self.proxy._healed, True
         while not healed.wait(POLL_S):
             # do not read the rest of the request
             if self.client.is_closed_by_peer():

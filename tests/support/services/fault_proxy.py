@@ -27,8 +27,7 @@ from typing import Any
 from tests.support.services.exchange import LINGER_S, Ended, Exchange, Fault
 from tests.support.services.http_wire import Head, Stream
 from tests.support.services.s3_requests import Request, request_of
-
-UPSTREAM_TIMEOUT_S = 60.0
+from tests.support.waiting import DEADLINE_S
 
 When = Callable[[Request], bool]
 
@@ -199,13 +198,18 @@ class FaultProxy:
     ) -> None:
         self.close()
 
+    def is_delaying(self, client_port: int) -> bool:
+        """Returns whether a fault has stalled the current request of a client."""
+        with self._lock:
+            return any(each.is_delayed and each.port == client_port for each in self._connections)
+
     def _accept(self, listener: socket.socket) -> None:
         while True:
             try:
-                sock, _ = listener.accept()
+                sock, address = listener.accept()
             except OSError:
                 return
-            Connection(self, sock).thread.start()
+            Connection(self, sock, address[1]).thread.start()
 
     def _take(self, head: Head) -> tuple[Request, Rule | None]:
         with self._lock:
@@ -220,8 +224,10 @@ class FaultProxy:
 class Connection:
     """One connection of a client and its own connection to the store."""
 
-    def __init__(self, proxy: FaultProxy, sock: socket.socket) -> None:
+    def __init__(self, proxy: FaultProxy, sock: socket.socket, port: int) -> None:
         self.proxy = proxy
+        self.port = port
+        self.is_delayed = False
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.client = Stream(sock)
         self._upstream: Stream | None = None
@@ -232,7 +238,7 @@ class Connection:
     def upstream(self) -> Stream:
         """Returns the connection to the store."""
         if self._upstream is None:
-            sock = socket.create_connection(self.proxy.upstream, UPSTREAM_TIMEOUT_S)
+            sock = socket.create_connection(self.proxy.upstream, DEADLINE_S)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._upstream = Stream(sock)
         return self._upstream
@@ -268,6 +274,7 @@ class Connection:
     def _serve(self, head: Head) -> None:
         if self._upstream is not None and self._upstream.is_closed_by_peer():
             self.close_upstream()  # the store closed an idle connection
+        self.is_delayed = False
         request, rule = self.proxy._take(head)
         exchange = Exchange(self.proxy, request, head, self.client, self)
         try:

@@ -30,11 +30,11 @@ import botocore.loaders
 import botocore.session
 from botocore.config import Config
 
+from tests.support.waiting import DEADLINE_S
+
 COMMANDS = ("ceph", "ceph-mon", "ceph-osd", "monmaptool", "radosgw", "radosgw-admin")
 REGION = "us-east-1"
 MEMORY_BYTES = 5 << 30  # the OSD only allocates memory for stored data
-START_TIMEOUT_S = 60.0
-COMMAND_TIMEOUT_S = 30.0
 START_ATTEMPTS = 3  # another process may have taken a port meanwhile
 PR_SET_PDEATHSIG = 1
 
@@ -209,7 +209,7 @@ class Rgw:
         for process in reversed(self._processes):
             process.kill()
         for process in self._processes:
-            process.wait(COMMAND_TIMEOUT_S)
+            process.wait(DEADLINE_S)
         self._processes.clear()
         shutil.rmtree(self.base, ignore_errors=True)
 
@@ -286,13 +286,13 @@ class Rgw:
             )
 
     def _wait_for_answer(self) -> None:
-        deadline = time.monotonic() + START_TIMEOUT_S
+        deadline = time.monotonic() + DEADLINE_S
         while not _answers(self.port):
             for process in self._processes:
                 if process.poll() is not None:
                     raise AssertionError(f"{process.args!r} ended with {process.returncode}")
             if time.monotonic() > deadline:
-                raise AssertionError(f"no answer within {START_TIMEOUT_S} s")
+                raise AssertionError(f"no answer within {DEADLINE_S} s")
             time.sleep(0.02)
 
     def _log_ends(self) -> str:
@@ -327,7 +327,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def _answers(port: int) -> bool:
-    connection = HTTPConnection("127.0.0.1", port, timeout=5)
+    connection = HTTPConnection("127.0.0.1", port, timeout=DEADLINE_S)
     try:
         connection.request("GET", "/")
         return connection.getresponse().status == 200
@@ -345,11 +345,11 @@ def _run(args: Sequence[str]) -> None:
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
-            timeout=COMMAND_TIMEOUT_S,
+            timeout=DEADLINE_S,
             check=True,
         )
     except subprocess.TimeoutExpired as error:
-        raise AssertionError(f"{args[0]}: no end within {COMMAND_TIMEOUT_S} s") from error
+        raise AssertionError(f"{args[0]}: no end within {DEADLINE_S} s") from error
     except subprocess.CalledProcessError as error:
         output = error.stdout.decode(errors="replace")[-1500:]
         raise AssertionError(f"{args[0]} ended with {error.returncode}: {output}") from error

@@ -26,6 +26,7 @@ from tests.support.services import s3_faults
 from tests.support.services.exchange import Exchange
 from tests.support.services.fault_proxy import FaultProxy
 from tests.support.services.rgw import Rgw, User
+from tests.support.waiting import DEADLINE_S, wait_until
 
 MIB = 1 << 20
 DATA = os.urandom(3 * MIB)
@@ -200,7 +201,7 @@ def test_truncated_responses(
     )
     with pytest.raises(errors):
         failing.get_object(Bucket=bucket, Key="key")["Body"].read()
-    harness.wait_until(lambda: rule.hits, 30, "the proxy to read the request")
+    wait_until(lambda: rule.hits, "the proxy to read the request")
     assert client.get_object(Bucket=bucket, Key="key")["Body"].read() == DATA
 
 
@@ -310,12 +311,12 @@ def test_close_while_requests_hang(rgw: Rgw, bucket: str) -> None:
         for thread in threads:
             thread.start()
         for thread in threads[:-1]:
-            thread.join(30)
+            thread.join(DEADLINE_S)
         assert proxy.count("put_object") == 9
         assert threads[-1].is_alive()
-    threads[-1].join(30)
+    threads[-1].join(DEADLINE_S)
     assert not threads[-1].is_alive()
-    harness.wait_until(lambda: threading.active_count() <= before, 10, "the end of all threads")
+    wait_until(lambda: threading.active_count() <= before, "the end of all threads")
     assert stored(rgw, bucket, "hangs") is None
     assert stored(rgw, bucket, "7") == DATA[:MIB]
 
@@ -351,9 +352,9 @@ def test_store_exits_with_the_test_process(end: str, tmp_path: Path, rgw: Rgw) -
         if end == "kill":
             process.kill()
         process.stdin.close()
-        process.wait(30)
-        harness.wait_until(lambda: not any(map(harness.pid_alive, pids)), 10, f"the end of {pids}")
+        process.wait(DEADLINE_S)
+        wait_until(lambda: not any(map(harness.pid_alive, pids)), f"the end of {pids}")
         assert base.exists() is (end == "kill")
     finally:
         process.kill()
-        process.wait(30)
+        process.wait(DEADLINE_S)

@@ -33,7 +33,9 @@ from tests.support.virtual.network import LINKS, Host, Network
 from tests.support.virtual.processes import Killed, Worker, run_sync
 
 ROOT = Op(0, 0)
-LARGE_BYTES = 128 << 10  # larger files are uploaded in parts by the nodes that have them, as checkpoints are
+LARGE_BYTES = (
+    128 << 10
+)  # larger files are uploaded in parts by the nodes that have them, as checkpoints are
 
 
 class Node:

@@ -127,7 +127,10 @@ async def run_sync(
         finally:
             release()
 
-    await (trio.lowlevel.checkpoint() if limiter is None else limiter.acquire_on_behalf_of(thread))
+    if limiter is None:
+        await trio.lowlevel.checkpoint()
+    else:
+        await limiter.acquire_on_behalf_of(thread)
     step = thread.switch()
     if thread.dead:
         release()

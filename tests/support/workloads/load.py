@@ -1,7 +1,7 @@
-"""A load generator that checks every result. Usage: `python load.py DIRECTORY STOP_FILE SEED`.
+"""A load generator that checks every result. Usage: `python load.py DIRECTORY STOP_FILE SEED ROUNDS`.
 
 Each round creates, writes, renames, links and removes its own files and checks the exact outcome. An operation that is
-executed twice or not at all ends the program with a traceback. Prints the number of rounds.
+executed twice or not at all ends the program with a traceback. It stops after at least ROUNDS.
 """
 
 from __future__ import annotations
@@ -60,12 +60,11 @@ def main() -> None:
     top, stop, seed = Path(sys.argv[1]), Path(sys.argv[2]), int(sys.argv[3])
     rng = random.Random(seed)
     rounds = 0
-    while not stop.exists():
+    while rounds < int(sys.argv[4]) or not stop.exists():
         one_round(top, rng, rounds)
         rounds += 1
     left = sorted(os.listdir(top))
     assert left == [f"f{i}" for i in range(min(rounds, 7))], left
-    print(rounds)
 
 
 if __name__ == "__main__":

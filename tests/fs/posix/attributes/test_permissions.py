@@ -15,6 +15,7 @@ from tests.fs.posix.lib import (
     outcome,
     write_file,
 )
+from tests.support.waiting import DEADLINE_S
 
 
 def mode_of(path):
@@ -291,7 +292,7 @@ def test_suid_programs_do_not_raise_privileges(ckpt):
 
     def run():
         return subprocess.run(
-            [str(ckpt / "id"), "-u"], capture_output=True, text=True, timeout=20, check=True
+            [str(ckpt / "id"), "-u"], capture_output=True, text=True, timeout=DEADLINE_S, check=True
         ).stdout.strip()
 
     assert in_child(run, uid=OTHER) == str(OTHER)

@@ -3,6 +3,7 @@
 import os
 
 from tests.fs.posix.lib import Opened, write_file
+from tests.support.waiting import DEADLINE_S
 
 MIB = 1 << 20
 
@@ -52,7 +53,7 @@ def test_unlinked_open_file_uses_space_until_its_close(ckpt):
 
     # RELEASE is asynchronous.
     wait_until(
-        lambda: abs(free_bytes(ckpt) - before) < MIB, 5, "the space of an unlinked file to return"
+        lambda: abs(free_bytes(ckpt) - before) < MIB, "the space of an unlinked file to return"
     )
 
 
@@ -80,7 +81,7 @@ def test_df_shows_the_mount(mnt_obj):
         ["df", "-B1", "--output=size,target", str(mnt_obj.path)],
         capture_output=True,
         text=True,
-        timeout=20,
+        timeout=DEADLINE_S,
         check=True,
     )
     size, target = done.stdout.splitlines()[1].split()

@@ -6,6 +6,7 @@ import subprocess
 import threading
 
 from tests.fs.posix.lib import Opened, assert_same, fails_with, write_file
+from tests.support.waiting import DEADLINE_S
 
 MIB = 1 << 20
 
@@ -95,7 +96,7 @@ def test_sendfile_out_and_in(ckpt, tmpfs_dir):
         while sent < len(data):
             sent += os.sendfile(left.fileno(), src, sent, len(data) - sent)
     left.close()
-    thread.join(30)
+    thread.join(DEADLINE_S)
     right.close()
     assert received == data
     write_file(tmpfs_dir / "s", data)
@@ -131,9 +132,9 @@ def test_cp_and_tar_keep_bytes_modes_and_times(ckpt, tmpfs_dir):
     os.symlink("sub/f", tmpfs_dir / "tree" / "l")
     os.link(tmpfs_dir / "tree" / "sub" / "f", tmpfs_dir / "tree" / "hard")
     os.utime(tmpfs_dir / "tree" / "sub" / "f", ns=(1, 1_234_567_890_123_456_789))
-    subprocess.run(["cp", "-a", f"{tmpfs_dir}/tree", f"{ckpt}/cp"], check=True, timeout=60)
+    subprocess.run(["cp", "-a", f"{tmpfs_dir}/tree", f"{ckpt}/cp"], check=True, timeout=DEADLINE_S)
     command = f"tar -C {tmpfs_dir} -cf - tree | tar -C {ckpt} -xf -"
-    subprocess.run(["sh", "-c", command], check=True, timeout=60)
+    subprocess.run(["sh", "-c", command], check=True, timeout=DEADLINE_S)
     for copy in (ckpt / "cp", ckpt / "tree"):
         got = (copy / "sub" / "f").stat()
         assert (copy / "sub" / "f").read_bytes() == (tmpfs_dir / "tree/sub/f").read_bytes()

@@ -84,7 +84,7 @@ def test_blocked_flock_returns_when_the_lock_is_released(ckpt):
         time.sleep(0.4)
         released_s = time.monotonic()
         fcntl.flock(fd, fcntl.LOCK_UN)
-        assert child.result(30) >= released_s
+        assert child.result() >= released_s
 
 
 def test_record_locks_are_per_range_and_process(ckpt):

@@ -6,6 +6,7 @@ import os
 import signal
 
 from tests.fs.posix.lib import Opened, assert_same, fails_with, in_child, spawn, write_file
+from tests.support.waiting import DEADLINE_S
 
 MIB = 1 << 20
 
@@ -146,4 +147,4 @@ def test_program_runs_from_the_mount(ckpt):
     import subprocess
 
     shutil.copy("/bin/true", ckpt / "true")
-    subprocess.run([str(ckpt / "true")], check=True, timeout=20)
+    subprocess.run([str(ckpt / "true")], check=True, timeout=DEADLINE_S)

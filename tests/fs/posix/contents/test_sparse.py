@@ -19,6 +19,7 @@ from tests.fs.posix.lib import (
     outcome,
     write_file,
 )
+from tests.support.waiting import DEADLINE_S
 
 MIB = 1 << 20
 
@@ -220,7 +221,7 @@ def test_sparse_copy_keeps_holes(ckpt):
         os.ftruncate(fd, 64 * MIB)
         os.pwrite(fd, b"x" * 100_000, 32 * MIB)
     subprocess.run(
-        ["cp", "--sparse=always", str(ckpt / "f"), str(ckpt / "g")], check=True, timeout=60
+        ["cp", "--sparse=always", str(ckpt / "f"), str(ckpt / "g")], check=True, timeout=DEADLINE_S
     )
     assert (ckpt / "g").stat().st_size == 64 * MIB
     assert (ckpt / "g").stat().st_blocks * 512 < 4 * MIB

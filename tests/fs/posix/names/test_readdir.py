@@ -7,6 +7,7 @@ import subprocess
 import pytest
 
 from tests.fs.posix.lib import Opened, all_names, getdents, in_child, spawn, write_file
+from tests.support.waiting import DEADLINE_S
 
 ENTRIES = 1100  # more than ckptfs reads from its database at once
 SMALL_BUFFER_BYTES = 1024
@@ -124,7 +125,7 @@ def test_rm_r_of_a_large_tree(ckpt):
         (tree / f"d{number}").mkdir(parents=True)
         fill(tree / f"d{number}", 50)
     fill(tree, ENTRIES)
-    subprocess.run(["rm", "-r", str(tree)], check=True, timeout=60)
+    subprocess.run(["rm", "-r", str(tree)], check=True, timeout=DEADLINE_S)
     assert not tree.exists()
 
 

@@ -238,7 +238,7 @@ def test_path_operations_succeed_while_a_file_is_replaced(ckpt):
         os.utime(path, ns=(1, 1))
         os.setxattr(path, "user.a", b"b")
         assert path.stat().st_size == 1000
-    child.result(60)
+    child.result()
 
 
 def test_reads_of_a_recreated_file_fail_only_with_enoent(ckpt):
@@ -253,4 +253,4 @@ def test_reads_of_a_recreated_file_fail_only_with_enoent(ckpt):
     for _ in range(300):
         assert outcome(path.read_bytes) in (b"x", b"", "ENOENT")
         assert outcome(lambda: path.stat().st_mode) in (0o100644, "ENOENT")
-    child.result(60)
+    child.result()
