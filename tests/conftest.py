@@ -1,7 +1,7 @@
-"""Fixtures: real mounts in both lanes, and a plain tmpfs to compare them with.
+"""The tiers of tests, and fixtures: real mounts in both lanes, and a plain tmpfs to compare them with.
 
 Tests with a fixture that mounts get the marker `mount`. Tests with a real object store or etcd get the markers
-`services` and `mount`. So `-m "not mount and not slow"` is the quick suite, which needs neither root nor /dev/fuse.
+`services` and `mount`. `--quick` leaves out these and the `slow` ones. Those marked `long` run only with `--long`.
 
 If a program or a privilege is missing, the test is skipped with the reason. With CI=true, every skipped test fails.
 A traceback in the log of a daemon fails the test, unless it matches the marker `expects_traceback(pattern)`.
@@ -13,7 +13,7 @@ import itertools
 import os
 import re
 import subprocess
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -41,9 +41,8 @@ MOUNT_FIXTURES = {
     "tmpfs_dir",
     "make_cluster",
 }
-# The timeout of tests that set none. The guard kills the daemons of mounts GUARD_GRACE_S after a timeout.
-DEFAULT_TIMEOUT_S = 120.0
-GUARD_GRACE_S = 15.0
+GUARD_GRACE_S = 15.0  # after the timeout of a test, the guard kills the daemons of its mounts
+ONLY_LONG = pytest.StashKey[set[str]]()  # names of test functions that the default tier lacks
 
 _numbers = itertools.count()
 
@@ -51,6 +50,10 @@ _numbers = itertools.count()
 def pytest_addoption(parser: pytest.Parser) -> None:
     ops = int(os.environ.get("CKPTFS_SIDE_BY_SIDE_OPS", "400"))
     seed = os.environ.get("CKPTFS_SIDE_BY_SIDE_SEED")
+    parser.addoption(
+        "--quick", action="store_true", help="only tests that need no root and little time"
+    )
+    parser.addoption("--long", action="store_true", help="also long series and benchmarks")
     parser.addoption("--kills", type=int, default=13, help="random kills per load test")
     parser.addoption(
         "--node-kill-stride", type=int, default=9, help="kill the node at every N-th step"
@@ -67,12 +70,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     if not config.getoption("--hypothesis-profile"):
         hypothesis.settings.load_profile("ci")  # fixed seeds, and no limits of time
-    config.addinivalue_line("markers", "mount: needs a real mount (root and /dev/fuse)")
-    config.addinivalue_line("markers", "slow: takes long or needs much memory")
-    config.addinivalue_line("markers", "expects_traceback(pattern): a daemon may log such a one")
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     for item in items:
         if MOUNT_FIXTURES & set(getattr(item, "fixturenames", ())):
             item.add_marker(pytest.mark.mount)
@@ -81,8 +82,23 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         # tests that request one of these fixtures at run time set the marker themselves
         if item.get_closest_marker("services") is not None:
             item.add_marker(pytest.mark.mount)
-        if item.get_closest_marker("timeout") is None:
-            item.add_marker(pytest.mark.timeout(DEFAULT_TIMEOUT_S))
+    _select_tier(config, items)
+
+
+def _select_tier(config: pytest.Config, items: list[pytest.Item]) -> None:
+    def names_of(chosen: Iterable[pytest.Item]) -> set[str]:
+        return {getattr(item, "originalname", item.name) for item in chosen}
+
+    default = [item for item in items if not item.get_closest_marker("long")]
+    config.stash[ONLY_LONG] = names_of(items) - names_of(default)
+    chosen = items if config.getoption("--long") else default
+    if config.getoption("--quick"):
+        chosen = [
+            item for item in chosen if not any(map(item.get_closest_marker, ("mount", "slow")))
+        ]
+    if len(chosen) < len(items):
+        config.hook.pytest_deselected(items=list({*items} - {*chosen}))
+        items[:] = chosen
 
 
 def _fail_if_skipped(report: Any) -> None:
@@ -123,8 +139,8 @@ def _guarded(request: pytest.FixtureRequest) -> Iterator[None]:
         return
     guard = request.getfixturevalue("_guard")
     marker = request.node.get_closest_marker("timeout")
-    timeout_s = marker.args[0] if marker and marker.args else DEFAULT_TIMEOUT_S
-    guard.set((timeout_s or DEFAULT_TIMEOUT_S) + GUARD_GRACE_S)
+    timeout_s = marker.args[0] if marker else float(request.config.getini("timeout"))
+    guard.set(timeout_s + GUARD_GRACE_S)
     yield
     guard.set(None)
 

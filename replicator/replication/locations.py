@@ -52,6 +52,11 @@ class ReplicationState(NamedTuple):
         return len(self.live) >= self.wanted
 
 
+class _Avoided(NamedTuple):
+    until_s: float = 0.0
+    is_missing: bool = False
+
+
 def _copies(db: Connection, record: Record) -> set[int]:
     """Returns the arenas that hold the current version of a file, as far as this node knows."""
     query = "SELECT arena FROM copy WHERE ino=? AND version=?"
@@ -122,7 +127,7 @@ class ReplicaLocations:
         self._peers = peers
         self._on_damage = on_damage
         self._doubted: deque[int] = deque(maxlen=FILES_PER_READ)
-        self._avoided: dict[PeerKey, float] = {}
+        self._avoided: dict[PeerKey, _Avoided] = {}
         objects = self._objects = ObjectTable(self._index)
         self.get, self.is_uploaded = objects.get, objects.is_durable
         self.digests, self.set_digests = objects.digests, objects.set_digests
@@ -272,9 +277,13 @@ class ReplicaLocations:
         return [key for key in keys if not self._is_avoided(key)]
 
     def _is_avoided(self, replica: PeerKey) -> bool:
-        return time.monotonic() < self._avoided.get(replica, 0.0) or self._peers.is_failing(
-            replica.node
-        )
+        until_s = self._avoided.get(replica, _Avoided()).until_s
+        return time.monotonic() < until_s or self._peers.is_failing(replica.node)
+
+    def is_missing(self, found: StoredObject) -> bool:
+        """Returns whether the node of a replica has answered recently that it lacks the version."""
+        avoided = self._avoided.get(PeerKey.parse(found.key), _Avoided())
+        return avoided.is_missing and time.monotonic() < avoided.until_s
 
     def is_good(self, found: StoredObject) -> bool:
         """Returns whether reading a replica has not failed recently."""
@@ -325,7 +334,8 @@ class ReplicaLocations:
         if isinstance(error, TransferDamaged | ObjectMissing | ObjectChanged):
             if len(self._avoided) >= MAX_AVOIDED:
                 self._avoided.clear()
-            self._avoided[key] = time.monotonic() + AVOID_S
+            is_missing = isinstance(error, ObjectMissing)
+            self._avoided[key] = _Avoided(time.monotonic() + AVOID_S, is_missing)
         if isinstance(error, TransferDamaged):
             self._on_damage(key)
 

@@ -1,4 +1,8 @@
-"""Lets the publishing node upload files that only other nodes have."""
+"""Lets the publishing node upload files that only other nodes have.
+
+Invariant: a node that has just answered that it lacks a version is no source. A holder that never got its copy would
+otherwise be asked for ever, and the upload would block all later ones.
+"""
 
 from __future__ import annotations
 
@@ -144,7 +148,7 @@ class RemoteCopies:
             *(copy for copy in named if copy.version == version),
             *(key.as_copy(ino, 0) for key in held),
         )
-        return next(iter(found), None)
+        return next((copy for copy in found if not self._locations.is_missing(copy)), None)
 
     def _find_from_thread(self, ino: int, version: int) -> StoredObject:
         """Like `_find`, but runs in a thread, and raises ObjectMissing if there is none."""

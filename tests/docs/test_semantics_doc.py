@@ -7,6 +7,8 @@ import functools
 import re
 from pathlib import Path
 
+from tests.conftest import ONLY_LONG
+
 TESTS = Path(__file__).resolve().parents[1]
 DOCUMENT = TESTS.parent / "SEMANTICS.md"
 
@@ -38,7 +40,8 @@ def test_every_posix_test_is_named():
     assert not missing, f"SEMANTICS.md does not name these tests: {sorted(missing)}"
 
 
-def test_every_row_of_a_table_names_a_test():
+def test_every_row_names_a_test_of_the_default_tier(pytestconfig):
     for line in DOCUMENT.read_text().splitlines():
         if line.startswith("| ") and not line.startswith(("| ---", "| guarantee", "| where")):
-            assert re.search(r"`(test_|Test)\w+`", line.split("|")[2]), line
+            names = set(re.findall(r"`((?:test_|Test)\w+)`", line.split("|")[2]))
+            assert names - pytestconfig.stash[ONLY_LONG], line

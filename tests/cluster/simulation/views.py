@@ -74,7 +74,9 @@ def _large_files(cluster):
         node.run_dir / "arena" / name for node in cluster.reachable() for name in ("data", "held")
     )
     files = (entry.stat() for folder in folders for entry in os.scandir(folder))
-    return {each.st_mtime_ns: each.st_size for each in files if each.st_size > LINGERING_BYTES}
+    return {
+        each.st_mtime_ns: each.st_size for each in files if 512 * each.st_blocks > LINGERING_BYTES
+    }
 
 
 def used_bytes(cluster):

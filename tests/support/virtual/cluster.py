@@ -169,6 +169,9 @@ def _replacing(cluster: Cluster) -> Iterator[None]:
         "trio.to_thread.run_sync": processes.run_sync,
         "trio.from_thread.run": processes.block_on,
         "trio.from_thread.run_sync": lambda function, *args: function(*args),
+        "fs.integrity.object_check.ThreadPoolExecutor": lambda *args: contextlib.nullcontext(
+            SimpleNamespace(map=map)
+        ),
         # sockets
         "trio.SocketListener": lambda listener: listener,
         "trio.socket.from_stdlib_socket": lambda listener: listener,

@@ -1,0 +1,123 @@
+"""How long a cluster takes to notice faults, to give up, and to take over. The virtual clock makes this exact."""
+
+import errno
+
+import pytest
+import trio
+
+from replicator.etcd import GIVE_UP_S, Unavailable
+from tests.support.virtual.cluster import LEASE_S, run
+from tests.support.virtual.network import ETCD
+
+DATA = bytes(200_000)
+
+
+async def seconds_of(call):
+    began_s = trio.current_time()
+    await call
+    return trio.current_time() - began_s
+
+
+async def with_replica(cluster):
+    """Returns the writer of the file "f", the holder of its replica, and a node without it."""
+    writer, holder = await cluster.add(), await cluster.add()
+    await writer.write("f", DATA)
+    await writer.ask("wait", until="replicated")
+    return writer, holder, await cluster.add()
+
+
+def test_a_request_to_a_silent_etcd_ends_in_time():
+    async def story(cluster):
+        node = await cluster.add()
+        cluster.etcd.is_up = False
+        began_s = trio.current_time()
+        with pytest.raises(Unavailable):
+            await node.worker.call(node.parts.kind.names.metadata.etcd.get, b"key")
+        assert trio.current_time() - began_s < 2 * GIVE_UP_S
+
+    run(story)
+
+
+def test_a_node_that_is_cut_off_waits_for_etcd_only_once():
+    async def story(cluster):
+        writer, _, other = await with_replica(cluster)
+        await writer.listdir("")
+        writer.cut()
+        assert await seconds_of(writer.write("first", DATA)) < 8
+        assert await seconds_of(writer.write("second", DATA)) == 0
+        await cluster.sleep(2 * LEASE_S)
+        writer.heal()
+        await cluster.sleep(LEASE_S)
+        assert [await other.read(name) for name in ("first", "second")] == [DATA] * 2
+
+    run(story)
+
+
+def test_a_read_fails_when_the_leases_of_all_holders_have_ended():
+    async def story(cluster):
+        writer, holder, reader = await with_replica(cluster)
+        writer.kill()
+        holder.power_off()
+        began_s = trio.current_time()
+        with pytest.raises(OSError) as raised:
+            await reader.read("f")
+        assert raised.value.errno == errno.EIO
+        assert trio.current_time() - began_s < 3 * LEASE_S
+
+    run(story)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_read_does_not_wait_for_a_frozen_holder(seed):
+    async def story(cluster):
+        writer, _, reader = await with_replica(cluster)
+        writer.freeze()
+        assert await seconds_of(reader.read("f")) < LEASE_S / 2
+
+    run(story, seed=seed)
+
+
+def test_a_dead_node_is_a_member_until_its_lease_ends():
+    async def story(cluster):
+        dead, other = await cluster.add("dead"), await cluster.add("other")
+        dead.power_off()
+        await cluster.sleep(LEASE_S / 2)
+        assert (await other.ask("nodes")).status["members"] == ["dead", "other"]
+        await cluster.sleep(LEASE_S / 2 + 1)
+        assert (await other.ask("nodes")).status["members"] == ["other"]
+
+    run(story)
+
+
+@pytest.mark.parametrize("fault", ["power_off", "freeze", "cut", "etcd"])
+@pytest.mark.parametrize("seed", range(2))
+def test_the_store_never_has_two_publishers(fault, seed):
+    """The successor takes over within two leases, and its predecessor changes nothing when it returns."""
+
+    async def story(cluster):
+        first, second = await cluster.add(), await cluster.add()
+        assert await cluster.elected() is first
+        await first.write("f", b"old")
+        await cluster.sleep(cluster.rng.uniform(0, 0.1))
+        first.cut(ETCD) if fault == "etcd" else getattr(first, fault)()
+        await second.write("f", b"new")
+        assert LEASE_S < await seconds_of(second.ask("wait")) < 3 * LEASE_S
+        changes = len(cluster.store.history)
+        first.heal()
+        await cluster.sleep(3 * LEASE_S)
+        assert cluster.store.read("f", 10)[0] == b"new"
+        assert "f" not in {change.key for change in cluster.store.history[changes:]}
+        assert [node for node in cluster.reachable() if node.is_elected] == [second]
+
+    run(story, seed=seed, has_store=True)
+
+
+def test_a_seed_decides_everything():
+    async def story(cluster):
+        writer, _, _ = await with_replica(cluster)
+        writer.power_off()
+        await cluster.sleep(4 * LEASE_S)
+        return cluster.log, cluster.etcd.model.history
+
+    first, again, other = (run(story, seed=seed, has_store=True) for seed in (1, 1, 2))
+    assert first == again != other
