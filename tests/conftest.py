@@ -29,6 +29,7 @@ from tests.support.services import rgw as rgw_module
 from tests.support.services.etcd import EtcdCluster
 from tests.support.services.fault_proxy import FaultProxy
 from tests.support.services.rgw import Rgw
+from tests.support.tiers import LONG_VARIABLE
 from tests.support.waiting import DEADLINE_S
 
 MOUNT_FIXTURES = {
@@ -54,9 +55,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--quick", action="store_true", help="only tests that need no root and little time"
     )
     parser.addoption("--long", action="store_true", help="also long series and benchmarks")
+    parser.addoption("--timed", choices=("only", "not"), help="select by the marker `timed`")
     parser.addoption("--kills", type=int, default=13, help="random kills per load test")
     parser.addoption(
-        "--node-kill-stride", type=int, default=9, help="kill the node at every N-th step"
+        "--node-kill-stride",
+        type=int,
+        default=0,
+        help="kill the node at every N-th step (default: by tier)",
     )
     parser.addoption(
         "--worker-kill-stride", type=int, default=3, help="kill the worker at every N-th step"
@@ -68,6 +73,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("--long"):
+        os.environ[LONG_VARIABLE] = "1"
     if not config.getoption("--hypothesis-profile"):
         hypothesis.settings.load_profile("ci")  # fixed seeds, and no limits of time
 
@@ -95,6 +102,10 @@ def _select_tier(config: pytest.Config, items: list[pytest.Item]) -> None:
     if config.getoption("--quick"):
         chosen = [
             item for item in chosen if not any(map(item.get_closest_marker, ("mount", "slow")))
+        ]
+    if timed := config.getoption("--timed"):
+        chosen = [
+            item for item in chosen if bool(item.get_closest_marker("timed")) == (timed == "only")
         ]
     if len(chosen) < len(items):
         config.hook.pytest_deselected(items=list({*items} - {*chosen}))

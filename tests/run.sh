@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Runs all checks of this repository. Works on a fresh Debian or Ubuntu machine, as root:
 #
-#     ./tests/run.sh                                 all checks
-#     ./tests/run.sh -m "not mount and not slow"     quick tests, which need neither root nor /dev/fuse
+#     ./tests/run.sh                                 lint, types and the default tier of tests
+#     ./tests/run.sh --quick                         only tests that need neither root nor /dev/fuse
+#     ./tests/run.sh --long                          also long random series and benchmarks
 #     ./tests/run.sh tests/fs/posix -k rename        any arguments of pytest
 #     ./tests/run.sh --platforms [PART...]           other stores, etcd, Pythons and kernels (docs/platforms.md)
 #     ./tests/run.sh --kubernetes                    the Helm chart on three real kubelets (docs/kubernetes.md)
@@ -13,19 +14,21 @@
 #   CKPTFS_TEST_VENV        directory of the virtual environment (default: .venv-test in the repository)
 #   CKPTFS_TEST_PYTHON      Python to create it with (default: the first of python3, python3.13, ... that is >= 3.11)
 #   CKPTFS_TEST_WORKERS     number of pytest processes (default: 4, or 2 on a single CPU)
-#   CKPTFS_TEST_TIMEOUT_S   time limit for pytest in seconds (default: 4500)
+#   CKPTFS_TEST_TIMEOUT_S   time limit for each of the two runs of pytest in seconds (default: 7200)
 set -euo pipefail
 
 repo=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 cd "$repo"
 venv=${CKPTFS_TEST_VENV:-$repo/.venv-test}
-timeout_s=${CKPTFS_TEST_TIMEOUT_S:-4500}
+timeout_s=${CKPTFS_TEST_TIMEOUT_S:-7200}
 workers=${CKPTFS_TEST_WORKERS:-$(($(nproc) < 2 ? 2 : 4))}
 apart= # a run apart from the default suite: a package in tests/deploy
 if [[ ${1:-} == --platforms || ${1:-} == --kubernetes ]]; then apart=${1#--}; shift; fi
 export PIP_DISABLE_PIP_VERSION_CHECK=1
 # The tests start thousands of Python processes, which would otherwise all compile the modules again.
 unset PYTHONDONTWRITEBYTECODE
+export PYTHONHASHSEED=0 # so that a seed decides everything in simulations
+export AWS_EC2_METADATA_DISABLED=true
 
 say() { printf '\n-- %s\n' "$*"; }
 die() { printf 'tests/run.sh: %s\n' "$*" >&2; exit 1; }
@@ -190,21 +193,41 @@ clean_up() {
 # --- The run -----------------------------------------------------------------------------------------------------
 
 failed=()
-check() {
-    say "$*"
-    "$@" || failed+=("$1 $2")
+has_run=
+
+lint() {
+    local status=0 command
+    for command in "ruff check ." "ruff format --check ." "mypy --strict fs replicator mount" "lint-imports --no-cache"; do
+        say "$command"
+        # shellcheck disable=SC2086 # the words of the command
+        nice -n 19 $command || status=1
+    done
+    return $status
+}
+
+run_pytest() {
+    local log=$work/pytest.log status=0 tee_pid
+    say "pytest $*"
+    # tee runs in a process substitution, because a pipeline would wait for every daemon that keeps the output open.
+    TMPDIR=$work CKPTFS_TEST_RUN=$work \
+        timeout --foreground --signal=INT --kill-after=60 "$timeout_s" \
+        python -m pytest "$@" > >(exec tee -a "$log") 2>&1 || status=$?
+    tee_pid=$!
+    for _ in {1..50}; do
+        kill -0 "$tee_pid" 2>/dev/null || break
+        sleep 0.1
+    done
+    case $status in
+        0 | 5) ;;
+        124 | 137) failed+=("pytest $1 (timed out after $timeout_s s)") ;;
+        *) failed+=("pytest $1 (exit status $status)") ;;
+    esac
+    [[ $status == 5 ]] || has_run=yes
 }
 
 install_packages
 update_venv
 PATH=$venv/bin:$PATH
-
-if [[ -z $apart ]]; then
-    check ruff check .
-    check ruff format --check .
-    check mypy --strict fs replicator mount
-    check lint-imports --no-cache
-fi
 
 if [[ $EUID == 0 ]]; then
     python -c 'from tests.support import harness; harness.close_stale()'
@@ -220,28 +243,18 @@ if [[ -n $apart ]]; then
     exit
 fi
 
-say "pytest $*"
-log=$work/pytest.log
-status=0
+# Tests with real leases or short timeouts run one at a time. Lint only takes the CPU time that they leave.
+lint >"$work/lint.log" 2>&1 &
+lint_pid=$!
+run_pytest --timed=only "$@"
+wait "$lint_pid" || failed+=("lint or types")
+cat "$work/lint.log"
 # Without --no-loadscope-reorder, files with few but long tests run last, while other processes are idle.
-# tee runs in a process substitution, because a pipeline would wait for every daemon that keeps the output open.
-TMPDIR=$work CKPTFS_TEST_RUN=$work \
-    timeout --foreground --signal=INT --kill-after=60 "$timeout_s" \
-    python -m pytest -n "$workers" --dist loadfile --no-loadscope-reorder "$@" > >(exec tee "$log") 2>&1 || status=$?
-tee_pid=$!
-for _ in {1..50}; do
-    kill -0 "$tee_pid" 2>/dev/null || break
-    sleep 0.1
-done
-case $status in
-    0) ;;
-    5) failed+=("pytest (no tests ran)") ;;
-    124 | 137) failed+=("pytest (timed out after $timeout_s s)") ;;
-    *) failed+=("pytest (exit status $status)") ;;
-esac
+run_pytest --timed=not -n "$workers" --dist loadfile --no-loadscope-reorder "$@"
+[[ -n $has_run ]] || failed+=("pytest (no tests ran)")
 check_leftovers || failed+=("leftovers")
 
 say "result"
 for name in "${failed[@]}"; do echo "FAILED: $name"; done
-grep -E '^=*.* in [0-9.]+s( \([0-9:]+\))?( =+)?$' "$log" | tail -n 1 || true
+grep -E '^=*.* in [0-9.]+s( \([0-9:]+\))?( =+)?$' "$work/pytest.log" || true
 ((${#failed[@]} == 0))

@@ -74,6 +74,7 @@ def test_goals_use_medians_or_the_99th_percentile() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_object_store(rgw: Rgw, tmp_path: Path) -> None:
     bucket = Bucket(rgw)
     bucket.put("theirs")
@@ -99,6 +100,7 @@ def test_object_store(rgw: Rgw, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_two_nodes(etcd: EtcdCluster, tmp_path: Path) -> None:
     run_dir = harness.session_base() / "bench-cluster"
     rows = run_benchmark(tmp_path, "--cluster", etcd.url, env={"CKPTFS_RUN_DIR": str(run_dir)})
@@ -114,6 +116,7 @@ def test_two_nodes(etcd: EtcdCluster, tmp_path: Path) -> None:
     trio.run(check_keys)
 
 
+@pytest.mark.long
 def test_one_mount(make_mount: Callable[..., Mount], tmp_path: Path) -> None:
     mount = make_mount(size="256MiB")
     options = ("--restarts", "1", "--memory-files", "300", "--baseline", "--entries", "200")
@@ -125,6 +128,7 @@ def test_one_mount(make_mount: Callable[..., Mount], tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_event_loop() -> None:
     command = [
         sys.executable,

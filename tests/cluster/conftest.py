@@ -19,7 +19,7 @@ from tests.support.services.etcd import EtcdCluster
 
 RUN_IN_NETWORK = str(harness.REPO_ROOT / "tests/support/forking/run_in_network.py")
 _names = itertools.count(1)
-SHORT_LEASE = "lease_s = 2.0\n"  # the other nodes soon notice that a node is dead
+SHORT_LEASE_S = 2.0
 
 
 class MountInNetwork(Mount):
@@ -33,10 +33,12 @@ class MountInNetwork(Mount):
 class NodeMaker:
     """Starts the nodes of one cluster, usually named a, b, c and so on.
 
-    *settings* (TOML) and *options* (of `ckptfs mount`) apply to all nodes that start from now on.
+    *settings* (TOML) and *options* (of `ckptfs mount`) apply to all nodes that start from now on. *is_alone*: no
+    other test runs, so the nodes can have a short lease, and soon notice a dead node.
     """
 
-    def __init__(self, etcd: EtcdCluster) -> None:
+    def __init__(self, etcd: EtcdCluster, *, is_alone: bool = False) -> None:
+        self._is_alone = is_alone
         self.etcd = etcd
         self.url = f"{etcd.url}/t{next(_names)}"
         self.settings = ""
@@ -50,7 +52,8 @@ class NodeMaker:
         if self.certificates is not None:
             trust = ("--tls", str(self.certificates / name))
         config = harness.session_base() / f"{self.url.rpartition('/')[2]}-{name}.toml"
-        config.write_text(self.settings)
+        is_short = self._is_alone and "lease_s" not in self.settings
+        config.write_text((f"lease_s = {SHORT_LEASE_S}\n" if is_short else "") + self.settings)
         settings = ("--config", str(config))
         return ("--cluster", self.url, "--node", name, *trust, *settings, *self.options, *extra)
 
@@ -110,12 +113,13 @@ class NodeMaker:
 
 
 @pytest.fixture
-def make_cluster() -> Iterator[Callable[[EtcdCluster], NodeMaker]]:
-    """Returns a function that creates a cluster on an etcd."""
+def make_cluster(request: pytest.FixtureRequest) -> Iterator[Callable[[EtcdCluster], NodeMaker]]:
+    """Returns a function that creates a cluster on an etcd. A test with the marker `timed` gets a short lease."""
+    is_alone = request.node.get_closest_marker("timed") is not None
     made: list[NodeMaker] = []
 
     def make(etcd: EtcdCluster) -> NodeMaker:
-        made.append(NodeMaker(etcd))
+        made.append(NodeMaker(etcd, is_alone=is_alone))
         return made[-1]
 
     yield make
@@ -136,12 +140,6 @@ def nodes_own_etcd(
 ) -> NodeMaker:
     """A new cluster with an etcd of its own, which the test may stop."""
     return make_cluster(own_etcd(1))
-
-
-@pytest.fixture
-def short_lease(nodes: NodeMaker) -> None:
-    """Gives the nodes a short lease."""
-    nodes.settings += SHORT_LEASE
 
 
 @pytest.fixture

@@ -39,6 +39,7 @@ def fill(top: Path) -> int:
     raise AssertionError("no quota error")
 
 
+@pytest.mark.long
 def test_saves_succeed_while_etcd_fills_up(
     make_cluster: Callable[[EtcdCluster], NodeMaker], tmp_path: Path
 ) -> None:

@@ -35,6 +35,7 @@ for number in range(rounds):
 """
 
 
+@pytest.mark.long
 def test_distributed_checkpoints_on_several_nodes(torch: Any, nodes: NodeMaker) -> None:
     """Saved by two ranks and loaded by three, and the other way round.
 
@@ -52,6 +53,7 @@ def test_distributed_checkpoints_on_several_nodes(torch: Any, nodes: NodeMaker) 
     nodes.agree()
 
 
+@pytest.mark.long
 def test_transformers_trainer_on_two_nodes(torch: Any, nodes: NodeMaker, tmpfs_dir: Path) -> None:
     """One rank on each node. A resumed run ends with the same weights as an uninterrupted one."""
     lib.need("transformers")

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from replicator.etcd import Etcd
-from tests.cluster.conftest import SHORT_LEASE, NodeMaker
+from tests.cluster.conftest import NodeMaker
 from tests.cluster.replication.test_copies import members_of, state
 from tests.support.waiting import DEADLINE_S, wait_until
 
@@ -43,13 +43,14 @@ def test_restarted_node_sees_all_missed_changes(nodes_own_etcd: NodeMaker) -> No
 
 
 @pytest.mark.parametrize("how", ["renamed", "in-place"])
+@pytest.mark.timed
 def test_replicated_tracker_file_is_readable_after_node_loss(nodes: NodeMaker, how: str) -> None:
     """After an fsync, readers see that step or a newer one: never an older or incomplete one, and no error.
 
     Exception: a file that is rewritten in place, as by Megatron, is lost if the node dies between a write and its
     replication. Reads then fail until the file is written again.
     """
-    nodes.settings = SHORT_LEASE + '[[rules]]\npath = "latest*"\nfsync = "replicated"\n'
+    nodes.settings = '[[rules]]\npath = "latest*"\nfsync = "replicated"\n'
     one, two, _ = map(nodes.add, "abc")
     written = "latest.tmp" if how == "renamed" else "latest"
     saved = 0
@@ -106,7 +107,8 @@ def test_replicated_tracker_file_is_readable_after_node_loss(nodes: NodeMaker, h
     nodes.agree({"latest": b"anew", "latest.tmp": b"anew"})
 
 
-def test_the_name_of_a_live_node_is_refused(nodes: NodeMaker, short_lease: None) -> None:
+@pytest.mark.timed
+def test_the_name_of_a_live_node_is_refused(nodes: NodeMaker) -> None:
     first = nodes.add("a")
     with pytest.raises(AssertionError, match="already has a node a"):
         nodes.add("a")

@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
 import yaml
 
 from examples.monitoring import make_dashboard
-from tests.cluster.conftest import SHORT_LEASE, NodeMaker
+from tests.cluster.conftest import NodeMaker
 from tests.support.harness import REPO_ROOT
 from tests.support.scrape import Scrape, names_in
 from tests.support.waiting import DEADLINE, wait_until
@@ -54,8 +55,8 @@ def test_alerts_and_dashboard_use_documented_metrics(nodes: NodeMaker, store: Pa
     wait_until(lambda: not Scrape.of(one).value("ckptfs_under_replicated_files"), "replicas")
 
 
+@pytest.mark.timed
 def test_metrics_show_lost_nodes_and_etcd_outages(nodes_own_etcd: NodeMaker) -> None:
-    nodes_own_etcd.settings = SHORT_LEASE
     nodes_own_etcd.options = ("--metrics", "127.0.0.1:0")
     one, two = map(nodes_own_etcd.add, "ab")
     (one.path / "f").write_text("f")

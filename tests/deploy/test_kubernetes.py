@@ -175,6 +175,7 @@ def kubernetes(_nothing_left: None) -> Iterator[Kubernetes]:
             pass
 
 
+@pytest.mark.long
 def test_a_replacement_pod_finds_the_arena(kubernetes: Kubernetes) -> None:
     kubernetes.start_signer()
     refused = kubernetes.request_certificate("default")

@@ -104,6 +104,7 @@ def assert_no_daemons(run_dir: Path) -> None:
 
 
 @pytest.mark.services
+@pytest.mark.timed
 def test_quickstart(forked_env: dict[str, str], tmp_path: Path) -> None:
     mountpoint = tmp_path / "ckpt"
     # The script looks at the open files of the job, which must therefore be its own child.
@@ -118,6 +119,8 @@ def test_quickstart(forked_env: dict[str, str], tmp_path: Path) -> None:
 
 
 @pytest.mark.services
+@pytest.mark.timed
+@pytest.mark.long
 def test_three_nodes(forked_env: dict[str, str]) -> None:
     if (reason := etcd.why_not()) is not None:
         pytest.skip(reason)

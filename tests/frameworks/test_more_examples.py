@@ -14,6 +14,7 @@ from tests.frameworks import lib
 from tests.support import harness
 from tests.support.forking import shell_commands
 from tests.support.harness import Mount
+from tests.support.tiers import mostly_long
 from tests.support.waiting import PROGRAM_S
 
 pytestmark = [pytest.mark.mount, pytest.mark.frameworks]
@@ -47,7 +48,9 @@ def commands_env(tmp_path: Path) -> dict[str, str]:
     return {"PATH": f"{directory}:{os.environ['PATH']}"} | lib.LOOPBACK
 
 
-@pytest.mark.parametrize("name", EXPECTED)
+@pytest.mark.parametrize(
+    "name", mostly_long(EXPECTED, "torch_plain", "dcp_async", "safetensors_save")
+)
 def test_examples(has_torch: None, tmp_path: Path, commands_env: dict[str, str], name: str) -> None:
     (tmp_path / "tier").mkdir()
     mount = Mount.start(extra_args=("--durable", f"file://{tmp_path / 'tier'}"))

@@ -214,6 +214,7 @@ SLOW_STRESSORS = ("link", "symlink")  # they create 8192 links even with a short
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, len(STRESSORS), STRESSORS_AT_ONCE))
+@pytest.mark.long
 def test_stress_ng(ckpt: Path, lane: str, first: int) -> None:
     """Runs a few stressors in parallel. Each checks its own results and removes its files."""
     lib.need_command("stress-ng")

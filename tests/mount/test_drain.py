@@ -23,7 +23,7 @@ from tests.support.disk import Disk, MakeMount, durable_mount
 from tests.support.harness import Mount
 from tests.support.nodes.durable_node import OP, DurableNode, run
 from tests.support.nodes.memory_store import MemoryStore
-from tests.support.waiting import DEADLINE, DEADLINE_S, wait_until
+from tests.support.waiting import DEADLINE, DEADLINE_S, NEVER_S, wait_until
 
 # pending uploads of an unmounted arena
 
@@ -166,7 +166,7 @@ def test_forced_discard_does_not_wait(make_mount: MakeMount, disk: Disk) -> None
 
 def test_sigterm_drains_while_mounted(make_mount: MakeMount, disk: Disk) -> None:
     """Also if the worker dies during the drain."""
-    mount = durable_mount(make_mount, disk, stop_grace_s=25.0)
+    mount = durable_mount(make_mount, disk, stop_grace_s=NEVER_S)
     disk.go_offline()
     (mount.path / "a").write_bytes(b"a")
     supervisor = mount.supervisor_pid
@@ -194,7 +194,7 @@ def test_sigterm_stops_after_the_grace_period(make_mount: MakeMount, disk: Disk)
 
 
 def test_second_sigterm_stops_at_once(make_mount: MakeMount, disk: Disk) -> None:
-    mount = durable_mount(make_mount, disk, stop_grace_s=60.0)
+    mount = durable_mount(make_mount, disk, stop_grace_s=NEVER_S)
     disk.go_offline()
     (mount.path / "a").write_bytes(b"a")
     supervisor = mount.supervisor_pid

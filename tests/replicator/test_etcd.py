@@ -158,7 +158,7 @@ def test_requests_survive_the_loss_of_one_member(own_etcd: Callable[[int], EtcdC
     cluster = own_etcd(3)
 
     async def body() -> None:
-        client = Etcd(cluster.endpoints, give_up_s=15)
+        client = Etcd(cluster.endpoints, give_up_s=DEADLINE_S)
         received: list[int] = []
         last = 0
         end = trio.Event()

@@ -19,6 +19,7 @@ from tests.support.nodes.durable_node import DurableNode, run
 from tests.support.services import s3_faults
 from tests.support.services.exchange import CHANGES, Exchange
 from tests.support.services.fault_proxy import FaultProxy
+from tests.support.tiers import mostly_long
 
 
 class Killed(BaseException):
@@ -76,7 +77,13 @@ async def abandon_an_upload(node: DurableNode, proxy: FaultProxy) -> None:
 
 
 @pytest.mark.parametrize(
-    "operation", [*CHANGES, "create_multipart_upload", "upload_part", "abort_multipart_upload"]
+    "operation",
+    mostly_long(
+        [*CHANGES, "create_multipart_upload", "upload_part", "abort_multipart_upload"],
+        "complete_multipart_upload",
+        "create_multipart_upload",
+        "abort_multipart_upload",
+    ),
 )
 def test_a_kill_between_request_and_answer_loses_no_file(
     tmp_path: Path,

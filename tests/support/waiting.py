@@ -18,17 +18,19 @@ NEVER_S = 600.0
 def wait_until(
     condition: Callable[[], Any],
     what: str,
-    interval_s: float = 0.02,
+    interval_s: float = 0.0,
     *,
     limit_s: float = DEADLINE_S,
 ) -> Any:
     """Waits until `condition()` is true and returns its value. Raises AssertionError with *what* at the deadline.
 
-    *limit_s*: only for the runs behind flags, in which Kubernetes, Slurm or etcd have longer timers of their own.
+    *interval_s*: between two calls. By default it grows, so that a long wait costs little CPU time.
+    *limit_s*: only for a timer that no setting changes, such as those of Kubernetes and Slurm.
     """
-    deadline_s = time.monotonic() + limit_s
+    began_s = time.monotonic()
     while not (value := condition()):
-        if time.monotonic() > deadline_s:
+        waited_s = time.monotonic() - began_s
+        if waited_s > limit_s:
             raise AssertionError(f"not within {limit_s:.0f} s: {what}")
-        time.sleep(interval_s)
+        time.sleep(interval_s or min(0.01 + waited_s / 10, 0.25))
     return value

@@ -37,7 +37,7 @@ def run_cluster(position: int, options: argparse.Namespace) -> list[Kill]:
     with contextlib.ExitStack() as stack:
         stack.callback(harness.close_all)
         etcd = stack.enter_context(contextlib.closing(EtcdCluster(harness.session_base() / "etcd")))
-        maker = stack.enter_context(contextlib.closing(NodeMaker(etcd)))
+        maker = stack.enter_context(contextlib.closing(NodeMaker(etcd, is_alone=True)))
         maker.settings = SLOW_COPIES if "slow" in kind else ""
         store = harness.session_base() / "store"
         store.mkdir()

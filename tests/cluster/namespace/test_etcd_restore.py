@@ -14,10 +14,11 @@ import trio
 
 from replicator.etcd import Etcd, Kv, Txn, below
 from replicator.schema import prefix_of
-from tests.cluster.conftest import SHORT_LEASE, NodeMaker
+from tests.cluster.conftest import NodeMaker
 from tests.cluster.namespace.test_offline import Pair
 from tests.cluster.replication.test_copies import cluster_of, wait_replicated
 from tests.support.services.etcd import EtcdCluster
+from tests.support.tiers import only_long
 from tests.support.waiting import DEADLINE, DEADLINE_S, wait_until
 
 MIB = 1 << 20
@@ -27,13 +28,13 @@ MIB = 1 << 20
 def pair(nodes_own_etcd: NodeMaker) -> Pair:
     """Two nodes whose leases expire before they notice that etcd is unreachable."""
     # tests stop the workers, which must not be replaced meanwhile
-    nodes_own_etcd.settings = SHORT_LEASE + "hang_timeout_s = 120.0\n"
+    nodes_own_etcd.settings = "hang_timeout_s = 120.0\n"
     return Pair(nodes_own_etcd)
 
 
 @pytest.mark.parametrize(
     ("backup", "mounted"),
-    [("older", True), ("older", False), ("none", False)],
+    [("older", True), only_long("older", False), only_long("none", False)],
     ids=["old-backup", "old-backup-remounted", "no-backup-remounted"],
 )
 def test_nodes_restore_etcd_after_it_lost_data(pair: Pair, backup: str, mounted: bool) -> None:

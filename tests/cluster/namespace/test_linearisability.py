@@ -25,6 +25,7 @@ from tests.support import harness
 from tests.support.harness import Mount
 from tests.support.linearisability import Call, History, Unexplained
 from tests.support.services.etcd import EtcdCluster
+from tests.support.tiers import mostly_long
 from tests.support.waiting import DEADLINE_S
 from tests.support.workloads.random_calls import (
     FILES_ONLY,
@@ -194,7 +195,7 @@ def start(nodes: NodeMaker, *, is_exact: bool) -> list[Mount]:
     return [nodes.add(name, lane=lane) for name, lane in lanes.items()]
 
 
-@pytest.mark.parametrize("name", SCENARIOS)
+@pytest.mark.parametrize("name", mostly_long(SCENARIOS, "killed"))
 def test_concurrent_calls_are_linearisable(nodes: NodeMaker, name: str) -> None:
     scenario = SCENARIOS[name]
     calls = make_calls(start(nodes, is_exact=scenario.is_exact), scenario, name)

@@ -16,6 +16,7 @@ import pytest
 
 from tests.cluster.conftest import NodeMaker
 from tests.fs.posix.test_side_by_side import Generator, World, compare_trees, run, short
+from tests.support.tiers import by_tier
 from tests.support.waiting import DEADLINE_S
 
 
@@ -113,9 +114,10 @@ def test_nodes_together_behave_like_one_tmpfs(
     ]
     assert {stat.S_IMODE(mount.path.stat().st_mode) for mount in mounts} == {0o1777}
     ours = SeveralNodes([mount.path for mount in mounts], seed=3)
-    run_operations(ours, World(tmpfs_dir), seed=12, count=800)
+    run_operations(ours, World(tmpfs_dir), seed=12, count=by_tier(150, 800))
 
 
+@pytest.mark.long
 def test_nodes_behave_like_one_tmpfs_despite_killed_workers(
     nodes: NodeMaker, tmpfs_dir: Path, no_umask: None, uncached: None
 ) -> None:

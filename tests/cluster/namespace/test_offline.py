@@ -214,6 +214,7 @@ def test_open_file_stays_writable_during_an_etcd_outage(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.long
 def test_nodes_agree_after_random_offline_changes(pair: Pair, seed: int) -> None:
     """Random operations on both nodes. The tests above check the rules of merging."""
     generator = Generator(seed)

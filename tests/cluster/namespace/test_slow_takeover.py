@@ -11,6 +11,7 @@ import pytest
 from tests.cluster.conftest import NodeMaker
 from tests.cluster.uploads.test_durable import leader_of
 from tests.support.harness import pid_alive
+from tests.support.tiers import mostly_long
 from tests.support.waiting import wait_until
 
 # each change of a directory with the file "file" and the directory "dir", and the names after it
@@ -29,7 +30,12 @@ CHANGES = {
 
 
 @pytest.mark.parametrize(
-    ("kind", "publishes"), [("rename", True), ("setxattr", True), *((k, False) for k in CHANGES)]
+    ("kind", "publishes"),
+    mostly_long(
+        [("rename", True), ("setxattr", True), *((k, False) for k in CHANGES)],
+        ("rename", True),
+        ("unlink", False),
+    ),
 )
 def test_change_succeeds_once(nodes_own_etcd: NodeMaker, tmp_path, kind, publishes) -> None:
     nodes, etcd = nodes_own_etcd, nodes_own_etcd.etcd.members[0]

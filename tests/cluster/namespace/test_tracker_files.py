@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.conftest import NodeMaker
+from tests.support.tiers import by_tier
 
 
 def replace(path: Path, text: str) -> None:
@@ -26,7 +27,9 @@ def rewrite(path: Path, text: str) -> None:
 
 # many rounds, because reads and replacements overlap only by chance
 @pytest.mark.parametrize(
-    ("save", "times"), [(replace, 1000), (rewrite, 250)], ids=["replace", "rewrite"]
+    ("save", "times"),
+    [(replace, by_tier(80, 1000)), (rewrite, by_tier(40, 250))],
+    ids=["replace", "rewrite"],
 )
 def test_tracker_file_is_readable_while_it_is_replaced(
     nodes: NodeMaker, save: Callable[[Path, str], None], times: int
@@ -57,16 +60,17 @@ def test_tracker_file_is_readable_while_it_is_replaced(
     for reader in readers:
         reader.start()
     try:
-        for step in range(1, times + 1):
-            save(one.path / "latest", f"step-{step}")
+        last = 0
+        while last < times or (not errors and any(len({*steps}) <= 10 for steps in seen.values())):
+            last += 1
+            save(one.path / "latest", f"step-{last}")
     finally:
         over.set()
         for reader in readers:
             reader.join()
     assert errors == []
-    assert all(len(set(steps)) > 10 for steps in seen.values())
-    assert (two.path / "latest").read_text() == f"step-{times}"
-    for step in range(times + 1, times + 21):
+    assert (two.path / "latest").read_text() == f"step-{last}"
+    for step in range(last + 1, last + 21):
         with open(two.path / "latest") as opened:
             save(one.path / "latest", f"step-{step}")
             assert opened.read() in (f"step-{step - 1}", f"step-{step}")

@@ -17,7 +17,7 @@ import pytest
 
 from mount.cli.cluster import make_authority, make_node
 from replicator.transport.messages import VERSION, Hello, encode, take_message
-from tests.cluster.conftest import SHORT_LEASE, NodeMaker
+from tests.cluster.conftest import NodeMaker
 from tests.cluster.network import net
 from tests.cluster.network.net import Net
 from tests.cluster.replication.test_copies import (
@@ -50,7 +50,7 @@ class Site:
 @pytest.fixture
 def settings() -> str:
     """The settings of all nodes, unless a test has a parameter with this name."""
-    return SHORT_LEASE
+    return ""
 
 
 @pytest.fixture
@@ -85,6 +85,8 @@ def site(
         network.close()
 
 
+@pytest.mark.timed
+@pytest.mark.long
 def test_isolated_node_continues_alone_and_rejoins(site: Site) -> None:
     data = os.urandom(5 * MIB)
     (site.path("a") / "f").write_bytes(data)
@@ -132,6 +134,7 @@ def test_reads_use_a_third_node_if_a_link_fails(site: Site) -> None:
     site.nodes.agree({"f": data})
 
 
+@pytest.mark.timed
 def test_node_cut_off_from_etcd_publishes_its_files_later(site: Site) -> None:
     (site.path("a") / "before").write_bytes(b"before")
     site.net.block("a", "hub")
@@ -185,6 +188,8 @@ def test_peer_without_a_certificate_gets_no_data(site: Site) -> None:
 
 
 @pytest.mark.parametrize("settings", [""], ids=["default lease"])
+@pytest.mark.timed
+@pytest.mark.long
 def test_slow_link_delays_no_save(site: Site) -> None:
     """Node a sends only 1 MB/s. Its heartbeats queue for up to a second, so a short lease could expire."""
     site.net.limit_sending("a", 8)
@@ -202,6 +207,8 @@ def test_slow_link_delays_no_save(site: Site) -> None:
     site.nodes.agree(data)
 
 
+@pytest.mark.timed
+@pytest.mark.long
 def test_reads_fail_soon_after_all_holders_died(site: Site) -> None:
     """One holder is killed, the machine of the other one is powered off, and the cluster has not noticed it yet."""
     (site.path("a") / "f").write_bytes(os.urandom(3 * MIB))
@@ -220,6 +227,7 @@ def test_reads_fail_soon_after_all_holders_died(site: Site) -> None:
     assert time.monotonic() - began_s < DEADLINE_S
 
 
+@pytest.mark.long
 def test_reads_use_another_replica_if_a_node_hangs(site: Site) -> None:
     """The worker is stopped, but the kernel of its machine still accepts connections."""
     data = os.urandom(2 * MIB)

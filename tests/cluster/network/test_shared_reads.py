@@ -19,7 +19,8 @@ from tests.cluster.network.reading_nodes import ReadingNodes
 from tests.cluster.replication.test_copies import cluster_of, kill_node, members_of
 from tests.support.services.fault_proxy import FaultProxy
 from tests.support.services.rgw import Rgw
-from tests.support.waiting import wait_until
+from tests.support.tiers import only_long
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.services
 MIB = 1 << 20
@@ -70,6 +71,7 @@ def test_concurrent_readers_get_a_file_from_each_other(start: Callable[..., Read
     assert 1 <= nodes.sent_files(HOLDER) - before <= 2
 
 
+@pytest.mark.long
 def test_concurrent_readers_download_an_object_about_once(
     start: Callable[..., ReadingNodes], network: Net, rgw: Rgw, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -90,7 +92,7 @@ def test_concurrent_readers_download_an_object_about_once(
     assert 1 <= sent <= 1.5
 
 
-@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP], ids=["dead", "silent"])
+@pytest.mark.parametrize("how", [signal.SIGKILL, only_long(signal.SIGSTOP)], ids=["dead", "silent"])
 def test_read_succeeds_if_its_broker_fails(
     start: Callable[..., ReadingNodes], how: signal.Signals
 ) -> None:
@@ -99,10 +101,12 @@ def test_read_succeeds_if_its_broker_fails(
     nodes.start("a", f"read {nodes.new_file()}")
     time.sleep(0.5)
     nodes.processes["b"].send_signal(how)
-    assert nodes.result("a").seconds < 40
+    assert nodes.result("a").seconds < DEADLINE_S
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP], ids=["dead", "silent"])
+@pytest.mark.long
+@pytest.mark.timed
 def test_reads_succeed_if_a_node_that_serves_them_fails(
     start: Callable[..., ReadingNodes], how: signal.Signals
 ) -> None:
@@ -114,11 +118,10 @@ def test_reads_succeed_if_a_node_that_serves_them_fails(
     time.sleep(0.5)
     nodes.processes["a"].send_signal(how)
     for name in "bc":
-        assert nodes.result(name).seconds < 60
+        assert nodes.result(name).seconds < DEADLINE_S
     assert nodes.sent_files(HOLDER) < 2.5
 
 
-@pytest.mark.usefixtures("short_lease")
 def test_cached_file_of_a_reader_becomes_a_replica(nodes: NodeMaker) -> None:
     """With real mounts."""
     mounts = {name: nodes.add(name, "--replicas", "0") for name in "abc"}

@@ -9,7 +9,6 @@ import time
 
 import pytest
 
-from tests.cluster.conftest import SHORT_LEASE
 from tests.cluster.recovery.jobs import (
     JOBS,
     SIZE,
@@ -23,9 +22,10 @@ from tests.cluster.recovery.jobs import (
 )
 from tests.support.harness import pid_alive
 from tests.support.scrape import Scrape
+from tests.support.tiers import only_long
 from tests.support.waiting import DEADLINE, wait_until
 
-SLOW_LINK = SHORT_LEASE + "peer_mib_s = 1.0\n"
+SLOW_LINK = "peer_mib_s = 1.0\n"
 TOO_LARGE_TO_COPY = 30 << 20
 
 
@@ -38,7 +38,8 @@ def kept(mount):
     return mount.status()["checkpoints"]
 
 
-@pytest.mark.parametrize("victim", ["a", "c"], ids=["elected", "other"])
+@pytest.mark.parametrize("victim", ["a", only_long("c")], ids=["elected", "other"])
+@pytest.mark.timed
 def test_a_rotated_or_overwritten_checkpoint_comes_back(nodes, victim):
     nodes.settings = SLOW_LINK
     mounts = {name: nodes.add(name) for name in "abc"}
@@ -61,8 +62,9 @@ def test_a_rotated_or_overwritten_checkpoint_comes_back(nodes, victim):
 
 
 @pytest.mark.parametrize("persist", ["", "always", "every 1h"])
+@pytest.mark.timed
+@pytest.mark.long
 def test_jobs_survive_two_losses_inside_saves(nodes, store, persist):
-    nodes.settings = SHORT_LEASE
     if persist:
         nodes.settings += f'[[rules]]\npath = "**"\npersist = "{persist}"\n'
         nodes.options = ("--durable", f"file://{store}")
@@ -91,6 +93,8 @@ def test_jobs_survive_two_losses_inside_saves(nodes, store, persist):
     assert [stat.S_IMODE(each.stat().st_mode) for each in folders] == [0o700] * 2
 
 
+@pytest.mark.timed
+@pytest.mark.long
 def test_the_publishing_node_dies_just_after_it_replaced_the_safe_object(nodes, store):
     nodes.settings, nodes.options = SLOW_LINK, ("--durable", f"file://{store}")
     publisher = nodes.add("a")
@@ -104,6 +108,7 @@ def test_the_publishing_node_dies_just_after_it_replaced_the_safe_object(nodes, 
     assert InPlace().resume([nodes.add("c").path]) == InPlace().resume([store])
 
 
+@pytest.mark.timed
 def test_on_loss_fail_changes_nothing(nodes):
     nodes.settings = SLOW_LINK + '[[rules]]\npath = "**"\non_loss = "fail"\n'
     one, two = map(nodes.add, "ab")
@@ -118,6 +123,8 @@ def test_on_loss_fail_changes_nothing(nodes):
     assert os.listdir(one.path) == ["numbered"]
 
 
+@pytest.mark.timed
+@pytest.mark.long
 def test_a_whole_checkpoint_needs_no_recovery(nodes):
     """The new node mounts while the dead one has its lease. The job's next save is running when that ends."""
     nodes.settings = "lease_s = 12.0\n"
@@ -140,8 +147,8 @@ def test_a_whole_checkpoint_needs_no_recovery(nodes):
     assert sorted(os.listdir(one.path)) == ["numbered", "other"]
 
 
+@pytest.mark.timed
 def test_a_save_that_nobody_finishes_is_set_aside_later(nodes):
-    nodes.settings = SHORT_LEASE
     one, two = map(nodes.add, "ab")
     Numbered().save([one.path, two.path], 1)
     wait(one, "replicated")
@@ -152,9 +159,9 @@ def test_a_save_that_nobody_finishes_is_set_aside_later(nodes):
     assert Numbered().resume(ranks) == 1
 
 
+@pytest.mark.timed
 def test_a_wait_during_a_save_does_not_confirm_it(nodes):
     """One run is awaited between the files of its ranks, and of another only the previous checkpoint."""
-    nodes.settings = SHORT_LEASE
     one, two = map(nodes.add, "ab")
     ranks, jobs = [one.path, two.path], [Numbered(), Numbered()]
     jobs[1].name = "other"
@@ -174,6 +181,7 @@ def test_a_wait_during_a_save_does_not_confirm_it(nodes):
     assert [job.resume(ranks) for job in jobs] == [1, 1]
 
 
+@pytest.mark.timed
 def test_without_a_whole_checkpoint_the_log_says_why(nodes):
     nodes.settings = SLOW_LINK
     one, two = map(nodes.add, "ab")
@@ -184,6 +192,7 @@ def test_without_a_whole_checkpoint_the_log_says_why(nodes):
     assert os.listdir(one.path) == ["numbered"]
 
 
+@pytest.mark.timed
 def test_a_deleted_target_is_copied_and_then_freed(nodes):
     nodes.settings = SLOW_LINK
     one, two = map(nodes.add, "ab")
@@ -205,7 +214,7 @@ def test_a_deleted_target_is_copied_and_then_freed(nodes):
 
 
 def test_retired_bytes_cause_no_enospc(nodes):
-    nodes.settings = SHORT_LEASE + "full_wait_s = 2.0\n"
+    nodes.settings = "full_wait_s = 2.0\n"
     one = nodes.add("a", "--replicas", "0", size="64MiB")
     Numbered().save([one.path], 1, 320 * SIZE)
     wait(one, "replicated")

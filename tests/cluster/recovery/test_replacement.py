@@ -2,7 +2,8 @@
 
 import re
 
-from tests.cluster.conftest import SHORT_LEASE
+import pytest
+
 from tests.cluster.recovery.jobs import JOBS, SIZE, resume_all, save_all, wait, weights, write
 from tests.support.scrape import Scrape
 from tests.support.waiting import wait_until
@@ -22,8 +23,9 @@ def fetched_bytes(mount):
     return Scrape.of(mount).value("ckptfs_fetched_bytes_total")
 
 
+@pytest.mark.timed
+@pytest.mark.long
 def test_the_replacement_fetches_the_part_that_came_back(nodes):
-    nodes.settings = SHORT_LEASE
     first, second, third = map(nodes.add, "abc")
     for step in (1, 2):
         save_all([third, second], step)
@@ -43,8 +45,8 @@ def test_the_replacement_fetches_the_part_that_came_back(nodes):
     assert reports(first) == reports(joined) == []
 
 
+@pytest.mark.timed
 def test_the_replacement_fetches_only_its_part_and_what_fits(nodes, store):
-    nodes.settings = SHORT_LEASE
     nodes.options = ("--durable", f"file://{store}", "--replicas", "0")
     first, second = map(nodes.add, "ab")
     sizes = {"small_1.pt": SIZE, "large_1.pt": 62 << 20}  # it would take the reserve

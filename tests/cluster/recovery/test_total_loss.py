@@ -5,9 +5,9 @@ import shutil
 
 import pytest
 
-from tests.cluster.conftest import SHORT_LEASE
 from tests.cluster.recovery.jobs import JOBS, InPlace, Numbered, resume_all, save_all, wait, weights
 from tests.support.harness import Mount
+from tests.support.tiers import mostly_long
 from tests.support.waiting import wait_until
 
 
@@ -29,9 +29,12 @@ def wait_for_first_ranks(store, step):
     wait_until(lambda: count() == len(JOBS), "the upload of half a save")
 
 
-@pytest.mark.parametrize("successor", ["same cluster", "new cluster", "single mount"])
+@pytest.mark.parametrize(
+    "successor", mostly_long(["same cluster", "new cluster", "single mount"], "new cluster")
+)
+@pytest.mark.timed
 def test_half_a_save_in_the_store_is_set_aside(nodes, make_cluster, start_single, store, successor):
-    nodes.settings, nodes.options = SHORT_LEASE, ("--durable", f"file://{store}")
+    nodes.options = ("--durable", f"file://{store}")
     ranks = list(map(nodes.add, "ab"))[::-1]
     save_all(ranks, 1)
     wait(ranks[0])

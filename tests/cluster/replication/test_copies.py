@@ -17,8 +17,6 @@ from tests.cluster.conftest import NodeMaker
 from tests.support.harness import Mount
 from tests.support.waiting import DEADLINE, DEADLINE_S, wait_until
 
-pytestmark = pytest.mark.usefixtures("short_lease")
-
 MIB = 1 << 20
 
 
@@ -52,6 +50,7 @@ def is_cached(mount: Mount, path: str) -> bool:
     return bool(entry["memory_bytes"])
 
 
+@pytest.mark.timed
 def test_replicated_files_survive_the_loss_of_their_node(nodes: NodeMaker) -> None:
     one, two, three = (nodes.add(name) for name in "abc")
     data = {f"d/f{number}": os.urandom(number * MIB + 17) for number in range(6)}
@@ -74,6 +73,8 @@ def test_replicated_files_survive_the_loss_of_their_node(nodes: NodeMaker) -> No
     assert "degraded" in two.cli("nodes", str(two.path)).stdout
 
 
+@pytest.mark.timed
+@pytest.mark.long
 def test_lost_replicas_are_replaced_with_few_etcd_requests(nodes: NodeMaker) -> None:
     one, two, three = (nodes.add(name) for name in "abc")
     wait_until(lambda: len(members_of(one)) == 3, "all nodes")
@@ -119,6 +120,7 @@ def test_replicas_are_in_other_failure_domains(nodes: NodeMaker) -> None:
     assert not cluster_of(mounts["a"])["degraded"]
 
 
+@pytest.mark.timed
 def test_lost_file_gives_eio_until_its_node_returns(nodes: NodeMaker) -> None:
     """Two nodes die at once."""
     one, two, three = (nodes.add(name, "--replicas", "0") for name in "abc")
@@ -298,6 +300,7 @@ def test_open_file_never_mixes_two_versions(nodes: NodeMaker, lane: str) -> None
         assert (two.path / "f").read_bytes() == b"new" * MIB
 
 
+@pytest.mark.timed
 def test_fsync_waits_for_replicas_if_a_rule_says_so(nodes: NodeMaker) -> None:
     nodes.settings += (
         "read_timeout_s = 2.0\n"

@@ -15,7 +15,9 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.cluster.conftest import SHORT_LEASE, NodeMaker
+import pytest
+
+from tests.cluster.conftest import NodeMaker
 from tests.cluster.replication.test_copies import members_of
 from tests.support.harness import Mount
 from tests.support.services.etcd import EtcdCluster
@@ -87,6 +89,7 @@ class Saver(threading.Thread):
         wait_until(is_clean, f"node {self._name} is back", interval_s=0.2)
 
 
+@pytest.mark.timed
 def test_saved_files_survive_kills_of_all_processes(
     own_etcd: Callable[[int], EtcdCluster],
     make_cluster: Callable[[EtcdCluster], NodeMaker],
@@ -95,7 +98,7 @@ def test_saved_files_survive_kills_of_all_processes(
     rng = random.Random(seed)
     etcd = own_etcd(3)
     nodes = make_cluster(etcd)
-    nodes.settings = SHORT_LEASE + '[[rules]]\npath = "**"\nfsync = "replicated"\n'
+    nodes.settings = '[[rules]]\npath = "**"\nfsync = "replicated"\n'
     mounts = {name: nodes.add(name) for name in "abc"}
     wait_until(lambda: len(members_of(mounts["a"])) == 3, "all nodes")
     over = threading.Event()

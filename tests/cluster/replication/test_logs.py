@@ -17,8 +17,6 @@ from tests.cluster.replication.test_copies import (
 )
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("short_lease")
-
 
 def append(path, data):
     with open(path, "ab") as file:
@@ -63,6 +61,8 @@ def test_growing_log_is_read_and_copied_by_its_new_bytes(nodes):
     assert not previous_copies(two)
 
 
+@pytest.mark.timed
+@pytest.mark.long
 def test_job_appends_after_the_newest_version_was_lost(nodes):
     nodes.settings += "peer_mib_s = 0.1\n"  # the large versions are never copied
     one, two = nodes.add("a"), nodes.add("b", lane="plain")
@@ -91,6 +91,7 @@ def test_job_appends_after_the_newest_version_was_lost(nodes):
     assert (one.path / "resumed.log").read_bytes() == b"safe\nresumed\n"
 
 
+@pytest.mark.timed
 def test_log_without_replicas_continues_from_the_store(nodes, store):
     nodes.options = "--durable", f"file://{store}", "--replicas", "0"
     one = nodes.add("a")

@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.conftest import SHORT_LEASE, NodeMaker
+from replicator.replication.holders.manager import SCAN_INTERVAL_S
+from tests.cluster.conftest import NodeMaker
 from tests.cluster.recovery.jobs import wait
 from tests.cluster.replication.test_copies import cluster_of, kill_node, members_of, wait_replicated
 from tests.cluster.uploads.test_durable import leader_of
@@ -80,8 +81,9 @@ def listed(mount: Mount) -> dict[int, int]:
     return {entry["ino"]: entry["replicas"] for entry in entries}
 
 
+@pytest.mark.timed
+@pytest.mark.long
 def test_moved_files_survive_two_losses(nodes: NodeMaker) -> None:
-    nodes.settings += SHORT_LEASE
     a, b, c = start(nodes, a=SMALL, b=LARGE, c=LARGE)
     data = write(a, *"klmnopqrst")
     wait_replicated(a.path, mount=a)
@@ -107,7 +109,7 @@ def test_moved_files_survive_two_losses(nodes: NodeMaker) -> None:
 
 
 def test_full_cluster_fails_with_enospc_and_rests(nodes: NodeMaker) -> None:
-    nodes.settings += SHORT_LEASE + "full_wait_s = 2.0\nreplicas = 0\n"
+    nodes.settings += "full_wait_s = 2.0\nreplicas = 0\n"
     a, b = start(nodes, a=SMALL, b=SMALL)
     names = "klmnopqrs"
     for name in names:
@@ -131,6 +133,7 @@ def test_file_stays_if_a_move_would_cost_a_copy(nodes: NodeMaker) -> None:
     assert all(has(a, ino) and has(b, ino) for ino in listed(a))
 
 
+@pytest.mark.timed
 def test_dropped_replica_is_replaced_at_once(nodes: NodeMaker) -> None:
     nodes.settings += "lease_s = 600.0\n"  # no node publishes that it is full
     a, b, c = start(nodes, a=LARGE, b=SMALL, c=LARGE)
@@ -140,7 +143,7 @@ def test_dropped_replica_is_replaced_at_once(nodes: NodeMaker) -> None:
     assert has(b, ino)
     with open(b.path / "open", "wb") as file:
         file.write(bytes(4 * SIZE + MIB))  # with the replica, less than the reserve is left
-        wait_until(lambda: has(c, ino), "another replica")
+        wait_until(lambda: has(c, ino), "another replica", limit_s=SCAN_INTERVAL_S - 5)
 
 
 def test_safe_checkpoint_moves_only_once_it_is_held(nodes: NodeMaker) -> None:
@@ -171,8 +174,9 @@ def test_safe_checkpoint_moves_only_once_it_is_held(nodes: NodeMaker) -> None:
     assert not holds(writer, ino)
 
 
+@pytest.mark.timed
+@pytest.mark.long
 def test_moved_checkpoint_returns_after_the_loss_of_its_writer(nodes: NodeMaker) -> None:
-    nodes.settings += SHORT_LEASE
     a, writer, c = start(nodes, a=LARGE, b=SMALL, c=LARGE)
     data = write(writer, *(f"run/step_1/{name}" for name in "klmnopqr"))
     wait(writer, "replicated")
@@ -207,6 +211,7 @@ def test_rewrite_and_crash_during_a_move(nodes: NodeMaker) -> None:
 
 
 @pytest.mark.parametrize("publishes", [True, False])
+@pytest.mark.long
 def test_moved_files_are_uploaded(nodes, rgw, proxy, monkeypatch, publishes) -> None:
     bucket = S3(rgw)
     for name, value in bucket.environment.items():

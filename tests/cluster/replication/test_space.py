@@ -19,7 +19,6 @@ from tests.cluster.replication.test_copies import (
 )
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("short_lease")
 MIB = 1 << 20
 
 
@@ -81,6 +80,7 @@ def test_another_node_takes_the_replica_if_the_first_is_full(nodes: NodeMaker) -
     assert (mounts["b"].path / "f").read_bytes() == data
 
 
+@pytest.mark.timed
 def test_replica_that_fsync_waited_for_is_not_evicted(nodes: NodeMaker) -> None:
     """Even if its node needs the space for new files."""
     nodes.settings += 'full_wait_s = 1.0\nread_timeout_s = 3.0\n[[rules]]\npath = "safe/**"\nfsync = "replicated"\n'

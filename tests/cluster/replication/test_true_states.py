@@ -77,6 +77,7 @@ def test_sigterm_to_all_nodes_uploads_the_newest_save(nodes, store):
     assert {"DONE", "rank0.bin", "rank1.bin"} <= set(os.listdir(store / "step_2"))
 
 
+@pytest.mark.timed
 def test_copies_of_other_files_are_no_progress_for_fsync(nodes):
     nodes.settings = (
         'read_timeout_s = 1.0\n[[rules]]\npath = "synced"\nfsync = "replicated"\nreplicas = 2\n'

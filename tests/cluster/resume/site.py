@@ -9,7 +9,7 @@ import signal
 import sys
 from pathlib import Path
 
-from tests.cluster.conftest import SHORT_LEASE, NodeMaker
+from tests.cluster.conftest import NodeMaker
 from tests.frameworks import lib
 from tests.support import harness
 from tests.support.harness import Mount
@@ -22,7 +22,6 @@ class Site:
     """Starts the nodes. *store*: a directory that serves as the object store. `nodes` has the oldest first."""
 
     def __init__(self, maker: NodeMaker, store: Path | None) -> None:
-        maker.settings += SHORT_LEASE
         maker.options = ("--durable", f"file://{store}") if store else ()
         self._maker = maker
         self._has_store = store is not None

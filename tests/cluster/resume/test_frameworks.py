@@ -73,6 +73,8 @@ def wait_for_saves(run, process, count):
 
 
 @pytest.mark.parametrize(("job", "tier", "role", "seed"), KILLS)
+@pytest.mark.timed
+@pytest.mark.long
 def test_the_job_resumes_after_its_node_died(nodes, store, job, tier, role, seed):
     for module in ("torch", "transformers", "lightning"):
         lib.need_installed(module)

@@ -38,11 +38,13 @@ def sample():
 
 
 @pytest.mark.parametrize("case", [*sample(), *map(parse_case, HARD_CASES)], ids=str)
+@pytest.mark.long
 def test_job_resumes_from_one_whole_save(case):
     assert run_trial(case).wrong == set()
 
 
 @pytest.mark.parametrize("name", LIMITS)
+@pytest.mark.long
 def test_known_limit_still_exists(name):
     case = parse_case(LIMITS[name].example)
     result = run_trial(case)
@@ -58,6 +60,7 @@ def test_known_limit_still_exists(name):
         ("review.Reviewer._release_if_unused", "keep 1", LEAK),
     ],
 )
+@pytest.mark.long
 def test_oracle_notices_a_broken_keeper(monkeypatch, removed, layout, outcome):
     monkeypatch.setattr(f"fs.policy.keeping.{removed}", lambda *args: None)
     cases = (Case(layout, "no store", "usual", "writer", seed) for seed in range(30))

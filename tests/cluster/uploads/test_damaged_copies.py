@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 
-from tests.cluster.conftest import SHORT_LEASE
 from tests.cluster.replication.test_copies import MIB, wait_replicated
 from tests.cluster.replication.test_true_states import damage
 from tests.cluster.uploads.test_durable import leader_of, wait_durable
@@ -14,7 +13,7 @@ FILES = {name: random.Random(size).randbytes(size) for name, size in (("a", MIB)
 
 
 def test_publisher_does_not_upload_its_damaged_replica(nodes, store):
-    nodes.settings = SHORT_LEASE + 'scrub_mib_s = 0\n[[rules]]\npath = "**"\npersist = "never"\n'
+    nodes.settings = 'scrub_mib_s = 0\n[[rules]]\npath = "**"\npersist = "never"\n'
     nodes.options = "--durable", f"file://{store}"
     mounts = {name: nodes.add(name) for name in "ab"}
     publisher = mounts.pop(wait_until(lambda: leader_of(mounts["a"]), "the election"))

@@ -22,10 +22,11 @@ from fs.storage.options import S3Options, open_store
 from mount.control.permissions import HIDDEN
 from mount.control.protocol import client
 from mount.control.protocol.requests import UnsavedRequest, WaitRequest
-from tests.cluster.conftest import SHORT_LEASE, NodeMaker
+from tests.cluster.conftest import NodeMaker
 from tests.cluster.replication.test_copies import cluster_of, kill_node, state, wait_replicated
 from tests.mount.control.test_permissions import BOB, acting_as
 from tests.support.harness import Mount
+from tests.support.tiers import by_tier
 from tests.support.waiting import DEADLINE, DEADLINE_S, wait_until
 
 MIB = 1 << 20
@@ -33,7 +34,7 @@ MIB = 1 << 20
 
 @pytest.fixture
 def nodes(nodes: NodeMaker, store: Path) -> NodeMaker:
-    """Nodes with a short lease and an object store (a directory)."""
+    """Nodes with an object store (a directory)."""
     return with_store(nodes, store)
 
 
@@ -43,7 +44,6 @@ def nodes_own_etcd(nodes_own_etcd: NodeMaker, store: Path) -> NodeMaker:
 
 
 def with_store(nodes: NodeMaker, store: Path) -> NodeMaker:
-    nodes.settings = SHORT_LEASE
     nodes.options = ("--durable", f"file://{store}")
     return nodes
 
@@ -102,6 +102,8 @@ def test_files_of_all_nodes_become_durable(nodes: NodeMaker, store: Path) -> Non
     assert found["d/c1"] == b"again"
 
 
+@pytest.mark.timed
+@pytest.mark.long
 def test_only_the_upload_leader_loads_all_names(nodes: NodeMaker, store: Path) -> None:
     mounts = {name: nodes.add(name, "--replicas", "0") for name in "abc"}
     first = leader_of(mounts["a"])
@@ -158,7 +160,7 @@ def test_tracker_file_is_uploaded_after_its_checkpoint(nodes: NodeMaker, store: 
     rng = random.Random(4)
     try:
         (mounts["a"].path / "run").mkdir()
-        for step, saver in zip(range(1, 13), itertools.cycle("abcb"), strict=False):
+        for step, saver in zip(range(1, by_tier(5, 13)), itertools.cycle("abcb"), strict=False):
             mount = mounts[saver]
             content = {
                 f"rank-{rank}": rng.randbytes(rng.choice([100, MIB, 9 * MIB])) for rank in range(3)
@@ -185,12 +187,13 @@ def test_tracker_file_is_uploaded_after_its_checkpoint(nodes: NodeMaker, store: 
         watcher.join()
     assert wrong == []
     found = objects(store)
-    assert found["run/latest"] == b"12"
+    assert found["run/latest"] == b"%d" % max(saved)
     for step, content in saved.items():
         for name, data in content.items():
             assert found[f"run/step-{step}/{name}"] == data
 
 
+@pytest.mark.timed
 def test_another_node_takes_over_uploads_from_a_lost_leader(nodes: NodeMaker, store: Path) -> None:
     one, two, three = (nodes.add(name) for name in "abc")
     mounts = {"a": one, "b": two, "c": three}
@@ -208,6 +211,8 @@ def test_another_node_takes_over_uploads_from_a_lost_leader(nodes: NodeMaker, st
     assert {name: objects(store).get(name) for name in data} == data
 
 
+@pytest.mark.timed
+@pytest.mark.long
 def test_files_without_a_replica_are_read_from_the_store(nodes: NodeMaker, store: Path) -> None:
     nodes.settings += "replicas = 0\n"
     one, two = map(nodes.add, "ab")
@@ -236,6 +241,7 @@ def test_files_without_a_replica_are_read_from_the_store(nodes: NodeMaker, store
     assert objects(store)["huge"] == data["large"]
 
 
+@pytest.mark.long
 def test_cluster_stores_more_than_fits_into_memory(nodes: NodeMaker, store: Path) -> None:
     one, two = (nodes.add(name, size="96MiB") for name in "ab")
     data = {f"f{number}": os.urandom(16 * MIB) for number in range(12)}
@@ -249,6 +255,7 @@ def test_cluster_stores_more_than_fits_into_memory(nodes: NodeMaker, store: Path
     assert cluster_of(one)["lost_files"] == 0
 
 
+@pytest.mark.long
 def test_many_files_are_evicted_with_few_etcd_requests(nodes: NodeMaker, store: Path) -> None:
     one, two = (nodes.add(name, "--replicas", "0") for name in "ab")
     (one.path / "d").mkdir()
@@ -322,6 +329,8 @@ def test_concurrent_fsyncs_cost_etcd_linearly(nodes: NodeMaker, store: Path) -> 
     assert one.status()["cluster"]["etcd_requests"] - before < 6 * len(paths)
 
 
+@pytest.mark.timed
+@pytest.mark.long
 def test_persist_survives_the_death_of_the_leader(
     nodes: NodeMaker, tmp_path: Path, store: Path
 ) -> None:
@@ -343,6 +352,7 @@ def test_persist_survives_the_death_of_the_leader(
     assert "other" not in objects(store)
 
 
+@pytest.mark.long
 def test_all_nodes_show_why_a_file_is_not_uploaded(nodes: NodeMaker) -> None:
     for path in ("never", "many/**"):
         nodes.settings += f'[[rules]]\npath = "{path}"\npersist = "never"\n'
@@ -513,11 +523,12 @@ def test_store_matches_the_namespace_after_random_kills(
     print(f"seed {seed}")
     mounts = {name: nodes.add(name) for name in "abc"}
     story = Story(seed, [mount.path for mount in mounts.values()])
-    for number in range(200):
+    count = by_tier(60, 200)
+    for number in range(count):
         story.step()
         if number % 25 == 20:
             mounts[story.rng.choice("abc")].kill_worker()
-        if number == 100:
+        if number == count // 2:
             name = leader_of(mounts["a"]) or "a"
             mounts[name].kill_supervisor()
             nodes.remount(mounts[name], name)
@@ -628,6 +639,7 @@ def test_uploads_continue_after_an_etcd_outage(nodes_own_etcd: NodeMaker, store:
 
 
 @pytest.mark.parametrize("publishes", [True, False])
+@pytest.mark.long
 def test_objects_deleted_by_hand_are_uploaded_again(
     nodes: NodeMaker, store: Path, publishes: bool
 ) -> None:

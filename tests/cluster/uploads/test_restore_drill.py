@@ -6,6 +6,8 @@ import json
 import os
 from pathlib import Path
 
+import pytest
+
 from tests.cluster.conftest import NodeMaker
 from tests.cluster.replication.test_copies import wait_replicated
 from tests.fs.checkpoints.test_checkpoint_formats import archive
@@ -19,6 +21,7 @@ def drill(mount: Mount, path: Path) -> tuple[int, dict[str, str]]:
     return done.returncode, {Path(each["path"]).name: each["outcome"] for each in result["results"]}
 
 
+@pytest.mark.long
 def test_restore_drill_reads_replicas_of_other_nodes(nodes: NodeMaker) -> None:
     one, two = nodes.add("a"), nodes.add("b")
     save(one.path / "step-1")

@@ -8,8 +8,11 @@ import shutil
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tests.cluster.conftest import SHORT_LEASE, NodeMaker
+import pytest
+
+from tests.cluster.conftest import NodeMaker
 from tests.support.harness import Mount
+from tests.support.tiers import by_tier
 from tests.support.waiting import DEADLINE, wait_until
 
 RULE = """
@@ -29,7 +32,7 @@ def in_store(mount: Mount) -> list[str]:
 
 
 def test_restored_checkpoint_appears_on_every_node(nodes: NodeMaker, store: Path) -> None:
-    nodes.settings = SHORT_LEASE + RULE
+    nodes.settings = RULE
     nodes.options = ("--durable", f"file://{store}")
     one, two = map(nodes.add, "ab")
     contents = {f"shard{number}.pt": bytes([number]) * 100_000 for number in range(20)}
@@ -59,14 +62,15 @@ def test_restored_checkpoint_appears_on_every_node(nodes: NodeMaker, store: Path
         assert found == contents
 
 
+@pytest.mark.timed
 def test_restore_can_be_repeated_after_the_publishing_node_died(
     nodes: NodeMaker, store: Path
 ) -> None:
-    nodes.settings = SHORT_LEASE + RULE
+    nodes.settings = RULE
     nodes.options = ("--durable", f"file://{store}")
     publisher, other = map(nodes.add, "ab")
     step = other.path / "run/step_1"
-    contents = {f"{number}.pt": b"%d" % number for number in range(200)}
+    contents = {f"{number}.pt": b"%d" % number for number in range(by_tier(40, 200))}
     step.mkdir(parents=True)
     for name, data in contents.items():
         (step / name).write_bytes(data)

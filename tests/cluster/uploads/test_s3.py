@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from tests.cluster.conftest import SHORT_LEASE, NodeMaker
+from tests.cluster.conftest import NodeMaker
 from tests.cluster.recovery.jobs import wait
 from tests.cluster.replication.test_copies import kill_node, members_of, state, wait_replicated
 from tests.cluster.uploads.test_durable import durable_of, leader_of, wait_durable
@@ -26,11 +26,13 @@ def bucket(rgw: Rgw, nodes: NodeMaker, monkeypatch: pytest.MonkeyPatch) -> S3:
     found = S3(rgw)
     for name, value in found.environment.items():
         monkeypatch.setenv(name, value)
-    nodes.settings = SHORT_LEASE + 'part_size = "5MiB"\n' + found.config
+    nodes.settings = 'part_size = "5MiB"\n' + found.config
     nodes.options = found.options
     return found
 
 
+@pytest.mark.timed
+@pytest.mark.long
 def test_files_in_a_bucket_survive_loss_of_nodes_and_etcd(nodes: NodeMaker, bucket: S3) -> None:
     mounts = {name: nodes.add(name) for name in "abc"}
     rng = random.Random(7)
@@ -86,6 +88,7 @@ def test_nodes_upload_the_files_that_they_hold(nodes: NodeMaker, bucket: S3) -> 
     assert bucket.objects()["g"] == data
 
 
+@pytest.mark.long
 def test_transfers_applies_to_each_node(nodes, bucket, rgw, proxy) -> None:
     """The store answers a part only while all three nodes are sending one."""
     together = threading.Barrier(3, timeout=DEADLINE_S)

@@ -6,7 +6,6 @@ import json
 import os
 from pathlib import Path
 
-from tests.cluster.conftest import SHORT_LEASE
 from tests.support.waiting import DEADLINE, wait_until
 
 PERSIST = "user.ckptfs.persist"
@@ -14,7 +13,7 @@ DIFFER = "differ from those of the cluster"
 
 
 def never(path):
-    return f'{SHORT_LEASE}[[rules]]\npath = "{path}"\npersist = "never"\n'
+    return f'[[rules]]\npath = "{path}"\npersist = "never"\n'
 
 
 def shown(mount):
@@ -45,7 +44,7 @@ def start(nodes, store):
     nodes.settings = never("scratch")
     publisher = nodes.add("a")
     publisher.cli("wait", str(publisher.path), "--timeout", DEADLINE)
-    nodes.settings = SHORT_LEASE
+    nodes.settings = ""
     return publisher, nodes.add("b")
 
 
@@ -56,7 +55,7 @@ def test_one_set_of_rules_applies_to_all_nodes(nodes_own_etcd, store):
         assert "'scratch' persist never" in text
     origins = {value["key"]: value["origin"] for value in shown(other)["settings"]}
     assert origins["rules"] == "the cluster (node a)"
-    assert reload(other, SHORT_LEASE).stdout == "no setting has changed\n"
+    assert reload(other, "").stdout == "no setting has changed\n"
     save(other.path / "scratch/f")
     wait_skipped(publisher, 1)
 

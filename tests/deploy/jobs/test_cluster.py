@@ -39,6 +39,7 @@ def test_node_that_ends_early_serves_the_others(site):
 
 
 @with_etcd
+@pytest.mark.long
 def test_requeued_cluster_resumes_after_sigkill(site):
     unfinished = 'exec 3> "$CKPTFS_DIR/open.bin"; echo x >&3; echo ready\n'
     scripts = {"a": unfinished + "await never", "b": SAVE.format(1) + "await never"}

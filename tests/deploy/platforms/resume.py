@@ -9,7 +9,7 @@ import subprocess
 import pytest
 
 from mount.cli.cluster import make_authority, make_node
-from tests.cluster.conftest import SHORT_LEASE, NodeMaker
+from tests.cluster.conftest import NodeMaker
 from tests.fs.upload.test_killed import S3, Directory
 from tests.support.waiting import DEADLINE, DEADLINE_S
 
@@ -69,9 +69,8 @@ def test_job_resumes_from_the_store(request, make_mount, disk, tmp_path, kind):
 def test_job_resumes_on_another_node(own_etcd, tmp_path):
     certificates = tmp_path / "certs"
     make_authority(certificates, 1)
-    nodes = NodeMaker(own_etcd(1, make_node(certificates, "127.0.0.1", 1)))
+    nodes = NodeMaker(own_etcd(1, make_node(certificates, "127.0.0.1", 1)), is_alone=True)
     nodes.secure(certificates, "abc")
-    nodes.settings = SHORT_LEASE
     try:
         nodes.add("b")
         save_and_die(nodes.add("a"), "--until", "replicated")

@@ -164,6 +164,7 @@ def test_many_lookups_list_the_directory(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_large_directory_is_listed_in_pages(tmp_path: Path) -> None:
     """With 100,000 objects in a directory, the number of requests depends only on the entries read."""
     count = 100_000
@@ -945,6 +946,7 @@ def test_restores_a_tree_from_a_bucket(tmp_path: Path, s3: S3Store) -> None:
 
 @pytest.mark.services
 @pytest.mark.slow
+@pytest.mark.long
 def test_large_bucket_directory_is_listed_in_pages(tmp_path: Path, s3: S3Store) -> None:
     count = 2100  # three pages
     put_plainly(s3, {f"all/{number:05}": b"x" * (number % 7) for number in range(count)})

@@ -18,6 +18,7 @@ from fs.errors import FsError
 from tests.support.nodes.discovery_node import DiscoveryNode, filled
 from tests.support.nodes.durable_node import run
 from tests.support.nodes.memory_store import MemoryStore
+from tests.support.tiers import by_tier
 
 NAMES = ("a", "b", "c")
 OPERATIONS = 70
@@ -199,7 +200,7 @@ class Run:
             await self.node.drained()
 
 
-@pytest.mark.parametrize("seed", [*range(16), 4951, 5269])
+@pytest.mark.parametrize("seed", [*range(by_tier(4, 16)), 4951, 5269])
 def test_random_operations_match_the_model(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
 

@@ -188,6 +188,7 @@ def test_only_fsync_waits_for_an_unreachable_store(mount: Mount, disk: Disk) -> 
             child.wait(DEADLINE_S)
 
 
+@pytest.mark.timed
 def test_fsync_fails_if_the_store_refuses_the_upload(make_mount: MakeMount, disk: Disk) -> None:
     mount = durable_mount(make_mount, disk, RULES, read_timeout_s=1.0)
     (mount.path / "safe").mkdir()

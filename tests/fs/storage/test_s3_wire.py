@@ -142,6 +142,7 @@ def test_truncated_body_is_an_error(server: ReplyServer, store: S3Store, sent: i
         store.read_into("file", 0, memoryview(bytearray(100_000)), "e")
 
 
+@pytest.mark.timed
 def test_silent_server_times_out(server: ReplyServer) -> None:
     options = S3Options(endpoint_url=server.url, addressing_style="path", read_timeout_s=0.5)
     store = S3Store("bucket", "ckpt", options)

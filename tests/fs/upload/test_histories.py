@@ -25,10 +25,11 @@ from fs.storage.directory.store import DirectoryStore
 from tests.support.nodes.history import PART, History
 from tests.support.nodes.memory_store import MemoryStore
 from tests.support.nodes.training_jobs import JOBS, save_dcp, shortcut
+from tests.support.tiers import by_tier
 
 REPOSITORY = Path(__file__).parents[3]
 INTERVAL_S = 1.0
-SEEDS = 10  # try thousands after a change of the publisher
+SEEDS = by_tier(3, 10)  # try thousands after a change of the publisher
 
 
 def make_store(kind: str, directory: Path) -> ObjectStore:

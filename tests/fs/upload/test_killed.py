@@ -28,6 +28,7 @@ from tests.support import harness
 from tests.support.disk import Disk
 from tests.support.harness import Mount, pid_alive
 from tests.support.services.rgw import Rgw
+from tests.support.tiers import by_tier
 from tests.support.waiting import DEADLINE_S, wait_until
 from tests.support.workloads import seeds, training_story
 from tests.support.workloads.training_story import Story, check_bucket
@@ -247,6 +248,7 @@ def kill_node(node: Node, nth: int) -> bool:
     return died
 
 
+@pytest.mark.long
 def test_the_store_is_consistent_after_a_worker_crash(
     directory_node: Node, pytestconfig: pytest.Config
 ) -> None:
@@ -280,10 +282,11 @@ def kill_nodes(node: Node, stride: int) -> None:
 def test_the_store_is_consistent_after_a_node_crash(
     directory_node: Node, pytestconfig: pytest.Config
 ) -> None:
-    kill_nodes(directory_node, pytestconfig.getoption("--node-kill-stride"))
+    kill_nodes(directory_node, pytestconfig.getoption("--node-kill-stride") or by_tier(27, 9))
 
 
+@pytest.mark.long
 def test_an_s3_bucket_is_consistent_after_a_node_crash(
     s3_node: Node, pytestconfig: pytest.Config
 ) -> None:
-    kill_nodes(s3_node, 2 * pytestconfig.getoption("--node-kill-stride"))
+    kill_nodes(s3_node, 2 * (pytestconfig.getoption("--node-kill-stride") or 9))

@@ -30,6 +30,7 @@ def wait_for_text(reader: Node, name: str, text: str) -> None:
 
 @pytest.mark.mount
 @pytest.mark.services
+@pytest.mark.timed
 def test_cluster_outlives_its_first_node_and_its_quorum(node, tmp_path):
     a, b, c, d = map(node, "abcd")
     token, store, config = tmp_path / "token", tmp_path / "store", tmp_path / "a.toml"

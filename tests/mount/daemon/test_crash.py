@@ -266,6 +266,7 @@ def test_worker_dies_around_commit(faulty: Mount, point: str, change: Change, mo
     assert faulty.status()["arena"]["used_bytes"] <= used
 
 
+@pytest.mark.timed
 def test_hung_worker_is_replaced(make_mount: Callable[..., Mount], tmp_path: Path) -> None:
     config = tmp_path / "c.toml"
     config.write_text("hang_timeout_s = 3.0\n")
@@ -312,6 +313,7 @@ def test_request_survives_workers_killed_during_takeover(
     assert (mount.path / "d").is_dir()
 
 
+@pytest.mark.timed
 def test_eio_while_no_worker_starts(make_mount: Callable[..., Mount], tmp_path: Path) -> None:
     config = tmp_path / "c.toml"
     config.write_text("give_up_s = 2.0\n")
@@ -401,6 +403,7 @@ def test_supervisor_killed_then_mounted_again(
         assert failed.value.errno in (errno.ENOTCONN, errno.ECONNABORTED)
 
 
+@pytest.mark.timed
 def test_suspended_supervisor_keeps_the_worker(
     make_mount: Callable[..., Mount], tmp_path: Path
 ) -> None:

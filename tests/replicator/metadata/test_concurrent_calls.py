@@ -26,6 +26,7 @@ from fs.types import FH_INO_MASK, ROOT_INO, Attr, DirEntry, Op
 from tests.support.linearisability import Call, History
 from tests.support.nodes.etcd_model import EtcdModel
 from tests.support.nodes.offline_nodes import ModelCache, Node
+from tests.support.tiers import by_tier
 from tests.support.workloads.random_calls import FILES_ONLY, WITH_DIRECTORIES, Choice, RandomCalls
 
 T = TypeVar("T")
@@ -38,7 +39,7 @@ TRUNCATE = os.O_WRONLY | os.O_TRUNC
 def chosen() -> list[int]:
     """Returns the seeds of the histories."""
     seeds: list[int] = []
-    for text in os.environ.get("CKPTFS_CALL_HISTORIES", "1-8").split():
+    for text in os.environ.get("CKPTFS_CALL_HISTORIES", by_tier("1-2", "1-8")).split():
         first, _, last = text.partition("-")
         seeds += range(int(first), int(last or first) + 1)
     return seeds

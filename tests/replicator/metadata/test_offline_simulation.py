@@ -28,6 +28,7 @@ from replicator.metadata.records import (
 from tests.fs.posix.test_side_by_side import Generator
 from tests.support.nodes.etcd_model import EtcdModel
 from tests.support.nodes.offline_nodes import Node
+from tests.support.tiers import by_tier
 
 pytestmark = pytest.mark.slow
 OPERATIONS = {
@@ -43,7 +44,7 @@ TICK_NS = 10_000_000  # resolution of file times
 def chosen() -> list[int]:
     """Returns the seeds of the histories."""
     seeds: list[int] = []
-    for text in os.environ.get("CKPTFS_OFFLINE_HISTORIES", "1-12").split():
+    for text in os.environ.get("CKPTFS_OFFLINE_HISTORIES", by_tier("1-4", "1-12")).split():
         first, _, last = text.partition("-")
         seeds += range(int(first), int(last or first) + 1)
     return seeds

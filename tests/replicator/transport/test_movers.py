@@ -153,6 +153,7 @@ def test_call_in_a_mover_ends_when_its_node_dies(pair: Pair) -> None:
     pair.a.serve(test)
 
 
+@pytest.mark.timed
 def test_call_in_a_mover_has_a_time_limit(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     def test() -> None:
         sender = start_mover(pair.sending)

@@ -196,6 +196,7 @@ def test_small_file_is_described_sent_and_counted(holder: Make, size: int) -> No
     a.serve(test)
 
 
+@pytest.mark.timed
 def test_bandwidth_limit_slows_reads_without_failing_them(
     holder: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -348,6 +349,7 @@ def test_half_open_connections_do_not_delay_reads(
     assert len(caplog.records) == 1
 
 
+@pytest.mark.timed
 def test_silent_client_is_disconnected(holder: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(serving_module, "AUTHENTICATION_S", 0.3)
     a = holder(b"")

@@ -1,4 +1,4 @@
-"""Fixtures: one mount that all tests here share, each with its own directory; and separate mounts."""
+"""Fixtures: one mount that the tests of a module share, each with its own directory; and separate mounts."""
 
 from __future__ import annotations
 
@@ -34,13 +34,19 @@ def _environment() -> Iterator[None]:
         yield
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
+def settings() -> dict[str, Any]:
+    """The settings of the shared mount. A module can override this fixture."""
+    return {}
+
+
+@pytest.fixture(scope="module")
 def _shared(
-    rgw: Rgw, _environment: None, tmp_path_factory: pytest.TempPathFactory
+    rgw: Rgw, settings: dict[str, Any], _environment: None, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[S3Mount]:
     base = tmp_path_factory.mktemp("s3mount")
     with FaultProxy(rgw.port) as proxy:
-        shared = mounted(lambda **kw: Mount.start(lane=_lane(), **kw), rgw, proxy, base)
+        shared = mounted(lambda **kw: Mount.start(lane=_lane(), **kw), rgw, proxy, base, **settings)
         yield shared
         shared.mount.close()
     assert proxy.errors == []

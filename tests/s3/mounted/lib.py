@@ -25,9 +25,8 @@ from tests.support.waiting import DEADLINE_S, wait_until
 MIB = 1 << 20
 SMALL_BYTES = 300_000  # one PUT
 LARGE_BYTES = 11 * MIB  # three parts
-# Timeouts of the mounts here. A late answer is only retried, but each test has to wait for that.
+# The timeout of requests to the store. A late answer is only retried, but each test has to wait for that.
 CALL_TIMEOUT_S = 1.5
-READ_TIMEOUT_S = 4.0
 
 
 class Credentials:
@@ -202,7 +201,7 @@ def mounted(
     bucket = bucket or Bucket(rgw)
     credentials = Credentials(base)
     credentials.write_keys(User(rgw.access_key, rgw.secret_key))
-    defaults: dict[str, object] = {"part_size": "5MiB", "read_timeout_s": READ_TIMEOUT_S}
+    defaults: dict[str, object] = {"part_size": "5MiB"}
     write_config(base / "c.toml", proxy, **(defaults | settings))
     arguments = ("--durable", f"s3://{bucket.name}/{PREFIX}", "--config", str(base / "c.toml"))
     made = make(size=size, extra_args=arguments, env=credentials.environment())

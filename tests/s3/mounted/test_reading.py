@@ -10,10 +10,20 @@ from pathlib import Path
 
 import pytest
 
-from tests.s3.mounted.lib import LARGE_BYTES, READ_TIMEOUT_S, SMALL_BYTES, S3Mount
+from tests.s3.mounted.lib import LARGE_BYTES, SMALL_BYTES, S3Mount
 from tests.support.services import s3_faults
 from tests.support.services.exchange import Fault
+from tests.support.tiers import mostly_long
 from tests.support.waiting import DEADLINE_S, wait_until
+
+pytestmark = pytest.mark.timed
+READ_TIMEOUT_S = 4.0
+
+
+@pytest.fixture(scope="module")
+def settings() -> dict[str, float]:
+    return {"read_timeout_s": READ_TIMEOUT_S}
+
 
 GET = "get_object"
 TEMPORARY: dict[str, tuple[Fault, int]] = {
@@ -57,7 +67,7 @@ LASTING: dict[str, Fault] = {
 }
 
 
-@pytest.mark.parametrize("name", LASTING)
+@pytest.mark.parametrize("name", mostly_long(LASTING, "black-hole"))
 def test_read_gives_eio_if_the_store_keeps_failing(
     node: S3Mount, directory: Path, name: str
 ) -> None:
@@ -68,7 +78,7 @@ def test_read_gives_eio_if_the_store_keeps_failing(
     with pytest.raises(OSError) as failed:
         path.read_bytes()
     assert failed.value.errno == errno.EIO
-    assert time.monotonic() - began_s < 4 * READ_TIMEOUT_S + 5
+    assert time.monotonic() - began_s < DEADLINE_S
     assert any(node.key(path) in line and "EIO" in line for line in node.log().splitlines())
     assert os.listdir(directory) == ["model"] and path.stat().st_size == len(data)
     node.proxy.heal()

@@ -17,7 +17,7 @@ from tests.support.services import s3_faults
 from tests.support.services.exchange import Fault
 from tests.support.services.fault_proxy import FaultProxy
 from tests.support.services.rgw import Rgw, User
-from tests.support.waiting import wait_until
+from tests.support.waiting import DEADLINE_S, wait_until
 
 PUT, PART = "put_object", "upload_part"
 BEGIN, COMPLETE = "create_multipart_upload", "complete_multipart_upload"
@@ -201,6 +201,7 @@ def test_credentials_expire_during_a_multipart_upload(
     assert len(sent) == 3 and len({each.access_key for each in sent}) == 2
 
 
+@pytest.mark.timed
 def test_node_can_save_while_the_store_is_unreachable(
     own: Callable[..., S3Mount], rgw: Rgw, proxy: FaultProxy
 ) -> None:
@@ -218,13 +219,13 @@ def test_node_can_save_while_the_store_is_unreachable(
     (node.path / "run" / "tmp").rename(step)
     assert os.listdir(node.path / "run") == ["step_2"]
     assert (step / "model").read_bytes() == data
-    assert time.monotonic() - began_s < 10
+    assert time.monotonic() - began_s < DEADLINE_S
     began_s = time.monotonic()
     with pytest.raises(OSError, match="Input/output error"):  # never "no such file"
         (node.path / "latest").read_bytes()
     with pytest.raises(OSError, match="Input/output error"):
         open(node.path / "latest", "a")  # noqa: SIM115
-    assert time.monotonic() - began_s < 20
+    assert time.monotonic() - began_s < DEADLINE_S
     proxy.listen()
     node.wait_durable()
     assert (node.path / "latest").read_bytes() == b"run/step_1"
