@@ -135,9 +135,9 @@ class SupervisorLink:
                 elif message["type"] == "drain":
                     nursery.start_soon(self._drain, mount, message["timeout_s"])
                 elif message["type"] == "leave":
+                    await mount.leave()
                     break
-            await mount.leave()
-            os._exit(0)
+            os._exit(0)  # without "leave" the supervisor has died, and SIGKILL is on its way
 
     async def _drain(self, mount: MountKind, timeout_s: float) -> None:
         left = await mount.commands.drain_before_exit(timeout_s)
