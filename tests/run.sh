@@ -200,9 +200,16 @@ lint() {
     for command in "ruff check ." "ruff format --check ." "mypy --strict fs replicator mount" "lint-imports --no-cache"; do
         say "$command"
         # shellcheck disable=SC2086 # the words of the command
-        nice -n 19 $command || status=1
+        $command || status=1
     done
     return $status
+}
+
+prioritise_lint() {
+    [[ $EUID == 0 ]] || return 0 # nobody else can raise a priority again
+    renice "$1" -p "$lint_pid" >/dev/null 2>&1 || true
+    # shellcheck disable=SC2046 # one argument for each child
+    renice "$1" -p $(cat "/proc/$lint_pid/task/$lint_pid/children" 2>/dev/null) >/dev/null 2>&1 || true
 }
 
 run_pytest() {
@@ -246,7 +253,9 @@ fi
 # Tests with real leases or short timeouts run one at a time. Lint only takes the CPU time that they leave.
 lint >"$work/lint.log" 2>&1 &
 lint_pid=$!
+prioritise_lint 19
 run_pytest --timed=only "$@"
+prioritise_lint 0 # a busy machine may have left it none
 wait "$lint_pid" || failed+=("lint or types")
 cat "$work/lint.log"
 # Without --no-loadscope-reorder, files with few but long tests run last, while other processes are idle.

@@ -16,9 +16,15 @@ from tests.cluster.simulation.trial import (
     Case,
     run_trial,
 )
+from tests.support.tiers import only_long
 
 pytestmark = pytest.mark.slow
 
+CASES = (
+    "keep 1/fast/frequent/elected writer/0",
+    "keep 2, pointer/no store/frequent/writer/0",
+    "DCP/fast/frequent/all nodes and etcd/0",
+)
 HARD_CASES = (
     "DCP, one name/fast/rare/partition/0",
     "keep 1/slow, no store/usual/writer/0",
@@ -37,8 +43,11 @@ def sample():
     return [cases[pair] for pair in zip(LAYOUTS, itertools.cycle(FAULTS))]
 
 
-@pytest.mark.parametrize("case", [*sample(), *map(parse_case, HARD_CASES)], ids=str)
-@pytest.mark.long
+@pytest.mark.parametrize(
+    "case",
+    [*map(parse_case, CASES), *map(only_long, (*sample(), *map(parse_case, HARD_CASES)))],
+    ids=str,
+)
 def test_job_resumes_from_one_whole_save(case):
     assert run_trial(case).wrong == set()
 

@@ -92,6 +92,10 @@ class FaultProxy:
         self.listen()
 
     @property
+    def port(self) -> int:
+        return self._address[1]
+
+    @property
     def url(self) -> str:
         """The endpoint URL for clients."""
         scheme = "https" if self.tls else "http"
