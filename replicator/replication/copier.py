@@ -150,12 +150,21 @@ class ReplicaCopier:
                     metadata.inodes.delete(record.ino)
                 elif self._me.arena in record.holders:
                     metadata.inodes.apply_stored_file(record)
+                elif self._has_useless_copy(record):
+                    metadata.inodes.delete(record.ino)
                 metadata.cache.note(record, revision)
         self._notes[record.ino] = record, revision
         if record.links and self._me.arena in record.holders:
             self.check_file(record.ino, urgency)
         else:
             self._complete_note(record.ino)
+
+    def _has_useless_copy(self, record: Record) -> bool:
+        """Returns whether this node has an older version without a name. Nobody would tell it of the deletion."""
+        attr = self._index.attr_by_number(record.ino)
+        if attr is None or attr.version >= record.version or record.is_log:
+            return False
+        return not (self._index.names(attr.ino) or self._metadata.open_files.is_open(attr.ino))
 
     def _complete_note(self, number: InodeNumber) -> None:
         """Marks the note about a file as completed."""

@@ -23,6 +23,7 @@ pytestmark = pytest.mark.slow
 CASES = (
     "keep 1/fast/frequent/elected writer/0",
     "keep 2, pointer/no store/frequent/writer/0",
+    "several in place/no store/frequent/writer/0",
     "DCP/fast/frequent/all nodes and etcd/0",
 )
 HARD_CASES = (

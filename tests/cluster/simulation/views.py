@@ -65,6 +65,11 @@ def of_store(store):
             places = filter(None, map(objects.get, (file.path, file.spare)))
             copies = (each.data for each in places if _mtime_ns(each) == file.mtime_ns)
             view[file.path] = file.text or next(copies, None)
+        data = [file.path for file in manifest.files if file.as_file(0).is_data]
+        if len(data) == 1 and view[data[0]] is None and data[0] in objects:
+            view[data[0]] = objects[
+                data[0]
+            ].data  # one request replaces such a save, without a spare
     return view
 
 
