@@ -1,7 +1,8 @@
 """Copies this node's files to other nodes before it leaves the cluster.
 
 Invariants:
-- A file counts as safe only if a node that stays has its current version.
+- A file counts as safe only if a node that stays, and that answers, has its current version. A dead node keeps its
+  lease for a while.
 - Changes made while etcd was unreachable exist only on this node, even if other nodes have an older version.
 - A file that is open for writing is never safe. A drain reports it, but does not wait for its close.
 - As soon as no node stays, rules delay no upload. Other nodes may begin to leave at any time during a drain.
@@ -15,6 +16,7 @@ import trio
 
 from mount.daemon.cluster.names import ClusterNames
 from mount.daemon.cluster.publishing import ClusterPublishing
+from replicator.checkpoints.losses import Losses
 from replicator.etcd import EtcdError
 from replicator.replication.locations import ReplicaLocations
 
@@ -29,7 +31,11 @@ class Handover:
     """Prepares this node for its exit. *publishing*: None without an object store."""
 
     def __init__(
-        self, names: ClusterNames, locations: ReplicaLocations, publishing: ClusterPublishing | None
+        self,
+        names: ClusterNames,
+        locations: ReplicaLocations,
+        losses: Losses,
+        publishing: ClusterPublishing | None,
     ) -> None:
         self._me = names.metadata.me
         self._membership = names.membership
@@ -37,7 +43,9 @@ class Handover:
         self._leader = names.leader
         self._background = names.background
         self._locations = locations
+        self._losses = losses
         self._publishing = publishing
+        self._silent: set[str] = set()
         self._draining = False
         self._drains = 0
         self._preempted = False
@@ -96,24 +104,39 @@ class Handover:
         await self._locations.refresh([inodes.ino(ino) for ino in unsafe])
         return self.stored_only_on(leaving)
 
+    async def _probe_holders(self) -> None:
+        """Finds the nodes that should have copies of this node's files, and do not answer."""
+        holders = {arena for record in self._metadata.cache.stored() for arena in record.holders}
+        silent = await self._losses.find_silent(holders - {self._me.arena})
+        self._silent = {name for arena, name in self._membership.arenas.items() if arena in silent}
+
+    def _left(self) -> list[int]:
+        leaving = {name for name, record in self._membership.members.items() if record.leaving}
+        return self.stored_only_on(leaving | self._silent)
+
+    async def _has_last_copies(self) -> bool:
+        if await self.find_unsafe():
+            return True
+        await self._probe_holders()
+        return bool(self._left())
+
     async def drain(self, timeout_s: float) -> list[int]:
         """Waits until other nodes have copied this node's files. Returns those that are left (node ids)."""
         self._draining = True
         self._drains += 1
         try:
+            await self._probe_holders()
             with trio.move_on_after(timeout_s):
                 await self._membership.refresh()
                 # no single event reports the progress of other nodes
-                while await self.find_unsafe() and await self._can_progress():  # noqa: ASYNC110
+                while await self._has_last_copies() and await self._can_progress():  # noqa: ASYNC110
                     await trio.sleep(POLL_S)
                 await self._finish_uploads()
         except EtcdError as error:
             log.warning("%s", error)
         finally:
             self._background.start_soon(self._cancel_later, self._drains)
-        members = self._membership.members
-        left = self.stored_only_on({name for name, record in members.items() if record.leaving})
-        return list(dict.fromkeys([*left, *self.open_for_writing()]))
+        return list(dict.fromkeys([*self._left(), *self.open_for_writing()]))
 
     async def _can_progress(self) -> bool:
         """Returns whether waiting can help: there are nodes that stay, or uploads."""

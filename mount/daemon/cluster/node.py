@@ -80,7 +80,7 @@ class ClusterNode:
                 RemoteCopies(uploads.transfer, names.peers, replicas.locations, replicas.site)
             )
 
-        self._handover = Handover(names, replicas.locations, self.publishing)
+        self._handover = Handover(names, replicas.locations, replicas.site.losses, self.publishing)
         cycles.local_node.bind(Presence(core, access, names, replicas, self._handover))
         self.restorer = Restorer(names.metadata, self)
         self._etcd_space = EtcdSpace(

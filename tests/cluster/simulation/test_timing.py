@@ -77,6 +77,37 @@ def test_a_read_does_not_wait_for_a_frozen_holder(seed):
     run(story, seed=seed)
 
 
+@pytest.mark.parametrize("fault", ["power_off", "kill"])
+def test_a_drain_does_not_count_the_copy_of_a_dead_node(fault):
+    async def story(cluster):
+        writer, holder, other = await with_replica(cluster)
+        getattr(writer, fault)()
+        assert (await holder.ask("drain", timeout_s=1.0)).timed_out
+        assert not (await holder.umount()).timed_out
+        assert await other.read("f") == DATA
+
+    run(story)
+
+
+def test_a_holder_that_never_got_its_copy_blocks_no_upload():
+    """The job deletes the target of the store, and its node dies before any other has copied that."""
+
+    async def story(cluster):
+        await cluster.add()
+        await cluster.elected()
+        writer = await cluster.add()
+        for step in (1, 2):
+            await writer.write(f"run/step_{step}.pt", DATA)
+            await writer.ask("wait") if step == 1 else await cluster.sleep(2)
+        writer.power_off()
+        await cluster.sleep(3 * LEASE_S)
+        node = await cluster.add()
+        await node.write("run/step_3.pt", DATA)
+        assert not (await node.ask("wait", "run", timeout_s=300.0)).timed_out
+
+    run(story, has_store=True, bytes_per_s=len(DATA) / 10)
+
+
 def test_a_dead_node_is_a_member_until_its_lease_ends():
     async def story(cluster):
         dead, other = await cluster.add("dead"), await cluster.add("other")
