@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Kills a node during a save, and resumes the unchanged job on a new node. Works on a fresh Debian or Ubuntu, as root:
+# Kills a job during a save, and later its node. The unchanged job resumes. Works on a fresh Debian or Ubuntu, as root:
 #
 #     sudo examples/quickstart.sh [MOUNTPOINT]
 #
@@ -55,7 +55,7 @@ mount_node a "$mountpoint" --new-cluster --durable "file://$base/store"
 mount_node b "$base/b" --join "$(address_of "$mountpoint")"
 mount_node c "$base/c" --join "$(address_of "$mountpoint")"
 
-# --- Train, and lose the node ------------------------------------------------------------------------------------
+# --- Lose the job, then the node ---------------------------------------------------------------------------------
 
 # A plain job: torch.save to the final name, keep one checkpoint, load the highest number. One thread, for equal sums.
 export OMP_NUM_THREADS=1
@@ -70,12 +70,11 @@ say "training on node a, until a first checkpoint is safe"
 "$ckptfs" wait "$run" --timeout 60s
 "$ckptfs" ls "$run"
 
-say "training on"
-daemons=$(daemons_of "$mountpoint")
-"${train[@]}" "$run" &
-job_pid=$!
-# Freezes the job while it has the file of step 40 or a later one open.
-torn=$("$trainer" - "$job_pid" <<'PY'
+# Starts the job, and freezes it while it has the file of step ${1}0 or a later one open.
+train_until_save() {
+    "${train[@]}" "$run" &
+    job_pid=$!
+    torn=$("$trainer" - "$job_pid" "$1" <<'PY'
 import contextlib, glob, os, re, signal, sys, time
 
 pid = int(sys.argv[1])
@@ -84,7 +83,7 @@ pid = int(sys.argv[1])
 def open_checkpoint():
     for descriptor in glob.glob(f"/proc/{pid}/fd/*"):
         with contextlib.suppress(OSError):
-            if match := re.search(r"step-0000[4-9]0\.pt$", os.readlink(descriptor)):
+            if match := re.search(rf"step-0000[{sys.argv[2]}-9]0\.pt$", os.readlink(descriptor)):
                 return match[0]
 
 
@@ -98,9 +97,18 @@ while os.path.lexists(f"/proc/{pid}/fd/1"):
         os.kill(pid, signal.SIGCONT)
     time.sleep(0.0005)
 PY
-)
-[[ -n $torn ]] || die "the job ended before a save could be interrupted"
+    )
+    [[ -n $torn ]] || die "the job ended before a save could be interrupted"
+}
 
+say "training on"
+train_until_save 3
+say "the job is killed while it writes $torn"
+stop "$job_pid"
+
+say "the same command again"
+daemons=$(daemons_of "$mountpoint")
+train_until_save 6
 say "node a dies with its memory while the job writes $torn"
 # shellcheck disable=SC2086
 kill -STOP $daemons && kill -KILL $daemons

@@ -109,12 +109,17 @@ def missing_tracker(group: Group, keys: Iterable[str], beside: Collection[str]) 
     return ""
 
 
+def role_of(name: str) -> str:
+    """Returns a name without its ranks, steps and hashes."""
+    return _VARIABLE.sub("#", _DECORATION.sub("", name))
+
+
 def _by_role(sizes: Mapping[str, int]) -> dict[str, dict[str, int]]:
     """Groups filled files whose names differ only in ranks, steps and hashes."""
     roles: dict[str, dict[str, int]] = {}
     for name, size in sizes.items():
         if size:
-            roles.setdefault(_VARIABLE.sub("#", _DECORATION.sub("", name)), {})[name] = size
+            roles.setdefault(role_of(name), {})[name] = size
     return roles
 
 

@@ -25,7 +25,7 @@ Buffer = bytes | bytearray | memoryview
 # opcodes
 LOOKUP, FORGET, GETATTR, SETATTR = 1, 2, 3, 4
 SYMLINK, MKNOD, MKDIR, LINK = 6, 8, 9, 13
-OPEN, READ, WRITE, RELEASE = 14, 15, 16, 18
+OPEN, READ, WRITE, RELEASE, FLUSH = 14, 15, 16, 18, 25
 INIT, CREATE, INTERRUPT = 26, 35, 36
 BATCH_FORGET, FALLOCATE, READDIRPLUS, LSEEK, COPY_FILE_RANGE, TMPFILE = 42, 43, 44, 46, 47, 51
 LAST_OPCODE = TMPFILE  # the kernel has a fallback for each later one, such as GETATTR for STATX
@@ -149,7 +149,7 @@ def open_access(request: Buffer) -> int:
 
 
 def fh_of(request: Buffer) -> int:
-    """Returns the file handle in a RELEASE, READ, WRITE, FALLOCATE or LSEEK request."""
+    """Returns the file handle in a RELEASE, FLUSH, READ, WRITE, FALLOCATE or LSEEK request."""
     return int(struct.unpack_from("<Q", request, REQUEST_HEADER_BYTES)[0])
 
 

@@ -34,6 +34,7 @@ from fs.fuse import protocol
 from fs.fuse.backing import BackingFiles
 from fs.fuse.callers import is_dying
 from fs.fuse.data_requests import DataRequests
+from fs.fuse.exits import ExitWatcher
 from fs.fuse.loop_share import LoopShare
 from fs.fuse.pending_calls import PendingCalls, PendingRequest
 from fs.fuse.takeover import OpenTable, SuspendedRequests
@@ -66,6 +67,7 @@ class Session:
     *nodes*: the node ids, or None if no other node can write the same files. With it, the kernel drops a file's pages
     when the file is opened again.
     *charges*: denies passthrough to writers with a tight memory limit.
+    *exits*: watches the writers, or None if nobody needs to know how they end.
     """
 
     def __init__(
@@ -82,10 +84,12 @@ class Session:
         cache: CacheManager | None,
         nodes: NodeIds | None,
         charges: ChargePolicy | None = None,
+        exits: ExitWatcher | None = None,
     ) -> None:
         self.ours, self.theirs = seqpacket_pair()
         self._nodes = nodes
         self._charges = charges
+        self._exits = exits
         self.serving = trio.Event()
         self.resends_done = trio.Event()  # all requests that the kernel resent have been read
         self._device_fd = device_fd
@@ -213,6 +217,8 @@ class Session:
         async with trio.open_nursery() as nursery:
             await nursery.start(self._data.run)
             nursery.start_soon(self._answer_dying_callers)
+            if self._exits is not None:
+                nursery.start_soon(self._exits.run)
             task_status.started()
             while True:  # notifications and late replies
                 await trio.lowlevel.wait_readable(self.ours)
@@ -317,6 +323,8 @@ class Session:
         elif opcode in (protocol.OPEN, protocol.CREATE, protocol.TMPFILE):
             access = protocol.open_access(request)
         pid = protocol.pid_of(request)
+        if opcode == protocol.FLUSH and self._exits is not None:
+            self._exits.note_flush(pid, protocol.fh_of(request) & FH_INO_MASK)
         protocol.number_request(request, unique | protocol.RESENT_UNIQUE if resent else unique)
         if opcode == protocol.TMPFILE:
             opcode, request = protocol.CREATE, memoryview(protocol.tmpfile_as_create(request))
@@ -420,6 +428,8 @@ class Session:
             self._cancel_open(parsed.fh)
             self._backings.send_error(unique, errno.EIO)
             return
+        if parsed.fh & FH_WRITABLE and self._exits is not None:
+            self._exits.note_open(pending.pid, parsed.fh & FH_INO_MASK)
         # with passthrough, file contents can change without the kernel's cached pages being updated
         keep_cache = not self._backings.passthrough and self._nodes is None
         protocol.patch_open_reply(reply, parsed, pending.access, backing_id, keep_cache=keep_cache)

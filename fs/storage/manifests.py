@@ -14,7 +14,7 @@ from typing import Annotated, Literal, TypeVar
 
 import msgspec
 
-from fs.checkpoints.keeping.records import MAX_RECORD_BYTES, SavedFile, series_id
+from fs.checkpoints.keeping.records import MAX_RECORD_BYTES, Habit, SavedFile, series_id
 from fs.storage.base import MANIFESTS, SPARE, ObjectMissing, ObjectStore, StoreRefused
 from fs.storage.object_metadata import is_usable_part
 from fs.types import InodeNumber
@@ -74,6 +74,7 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     pointers: tuple[ListedFile, ...] = ()
     directories: tuple[ListedFile, ...] = ()
     carried: tuple[str, ...] = ()
+    habit: Habit = Habit()
 
     def __post_init__(self) -> None:
         if not all(file.path.startswith(self.homes) for file in self.files):

@@ -15,13 +15,20 @@ from functools import partial
 
 import trio
 
-from fs.checkpoints.keeping.records import OpenWriter, SavedFile, SeriesRecord, VersionId, series_id
+from fs.checkpoints.keeping.records import (
+    Ending,
+    OpenWriter,
+    SavedFile,
+    SeriesRecord,
+    VersionId,
+    series_id,
+)
 from fs.policy.keeping.book import SeriesBook, Signal
 from fs.policy.keeping.local_site import OwnFiles
-from fs.policy.keeping.site import Recover
+from fs.policy.keeping.site import OnEnding, Recover
 from fs.storage.base import StoreError
 from replicator.checkpoints import keys
-from replicator.checkpoints.keys import KEEPER, MEMBERS, WRITING, Hold, value_of
+from replicator.checkpoints.keys import ENDED, KEEPER, MEMBERS, WRITING, Hold, value_of
 from replicator.checkpoints.losses import KnownMembers, Losses
 from replicator.checkpoints.orders import HoldOrders
 from replicator.checkpoints.vacancies import Vacancies
@@ -36,6 +43,7 @@ from replicator.schema import node_key
 from replicator.transport.peer_client import PeerClient, PeerKey
 
 ANSWER_S = 1.0
+RECENT_DEATH_NS = 120 * 10**9  # the last keeper may not have handled such a one
 
 
 class ClusterSite:
@@ -68,6 +76,8 @@ class ClusterSite:
         self._is_elected = is_elected
         self._orders = HoldOrders(self._etcd, self._commit)
         self._marks: dict[int, list[OpenWriter]] = {}
+        self._endings: dict[int, list[Ending]] = {}
+        self._on_ending: OnEnding = lambda ending: None
         self._uploading: Counter[VersionId] = Counter()
         self._uploads_changed = Signal()
         self._answered = Signal()
@@ -91,7 +101,7 @@ class ClusterSite:
         records = {kv.key.removeprefix(KEEPER).decode(errors="replace"): kv for kv in kvs}
         members = records.pop(MEMBERS, None)
         self.losses.known = (members and value_of(KnownMembers, members)) or {}
-        self._orders = HoldOrders(self._etcd, self._commit)
+        self._orders, self._endings = HoldOrders(self._etcd, self._commit), {}
         for series in set(await self._orders.load()) - records.keys():
             await self._orders.order(series, {})
         await self._on_marks(*await self._etcd.get_range(*below(WRITING)))
@@ -103,8 +113,10 @@ class ClusterSite:
 
     # events
 
-    async def run(self, recover: Recover) -> None:
+    async def run(self, recover: Recover, on_ending: OnEnding) -> None:
+        self._on_ending = on_ending
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(follow, self._etcd, ENDED, self._on_endings)
             nursery.start_soon(follow, self._etcd, WRITING, self._on_marks)
             nursery.start_soon(self._orders.run, self._on_answers)
             nursery.start_soon(self._hold_uploads)
@@ -136,6 +148,19 @@ class ClusterSite:
             if writers:
                 self._marks[arena] = writers
 
+    async def _on_endings(self, kvs: list[Kv], snapshot_revision: int) -> None:
+        if kvs:
+            await self._metadata.catch_up()  # with the files that these processes have closed
+        since_ns = self._metadata.now_ns() - RECENT_DEATH_NS if snapshot_revision else 0
+        for kv in kvs:
+            arena = keys.parse_arena_key(kv.key)[0]
+            known, endings = {*self._endings.pop(arena, ())}, value_of(list[Ending], kv)
+            if endings:
+                self._endings[arena] = endings
+            for ending in endings or ():
+                if ending not in known and ending.at_ns > since_ns:
+                    self._on_ending(ending)
+
     def _on_answers(self, ids: set[str]) -> None:
         self._answered.send()
         for name, series in self._book.series.items():
@@ -144,10 +169,24 @@ class ClusterSite:
 
     async def _on_loss(self, recover: Recover, dead: set[int], cause: str) -> None:
         await self._metadata.catch_up()
-        marked = [arena for arena in dead if self._marks.pop(arena, None)]
-        await recover(dead, cause)
-        for arena in marked:
-            await self._commit(Txn().delete(keys.arena_key(WRITING, arena)))
+        # the watches may be late
+        marks, _ = await self._etcd.get_range(*below(WRITING))
+        await self._on_endings(*await self._etcd.get_range(*below(ENDED)))
+        open_keys = {
+            keys.parse_arena_key(kv.key)[0]: tuple(
+                each.key for each in value_of(list[OpenWriter], kv) or ()
+            )
+            for kv in marks
+        }
+        for arena in dead:
+            self._marks.pop(arena, None)
+        now_ns = self._metadata.now_ns()
+        await recover(
+            [Ending(each, now_ns, True, None, open_keys.get(each, ())) for each in dead], cause
+        )
+        for arena in dead:
+            txn = Txn().delete(keys.arena_key(WRITING, arena))
+            await self._commit(txn.delete(keys.arena_key(ENDED, arena)))
         names = {arena: self.losses.known[arena][0] for arena in dead}
         with contextlib.suppress(EtcdError):  # a hint is no reason to repeat the recovery
             await Vacancies(self._etcd).announce(names, list(self._book.series.values()))
@@ -157,6 +196,11 @@ class ClusterSite:
     def writers(self) -> Iterable[OpenWriter]:
         known = self.losses.known.keys() | self._live.keys()
         return [writer for arena in self._marks.keys() & known for writer in self._marks[arena]]
+
+    def endings(self, arena: int) -> list[Ending]:
+        if arena not in self.losses.known and arena not in self._live:
+            return [Ending(arena, 2**63, has_died=False)]  # its loss was handled
+        return self._endings.get(arena, [])
 
     def writer_of(self, file: SavedFile) -> int:
         return arena_of(file.version)

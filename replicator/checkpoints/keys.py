@@ -8,6 +8,7 @@
     hold/<arena>/uploads       the same for large files whose parts are being uploaded
     held/<arena>/<series id>   HoldReport: the arena's answer
     writing/<arena>            list of OpenWriter; it outlives the arena's lease
+    ended/<arena>              list of Ending: how its last writers have ended; it outlives the lease too
     vacant/files/<node>        Vacancy: a lost node's part of the newest checkpoints
     vacant/open/<hash>         OpenVacancy, until another node takes the place of that node
     vacant/news                empty; written after new vacancies
@@ -28,7 +29,7 @@ from replicator.etcd import Kv
 T = TypeVar("T")
 log = logging.getLogger("ckptfs.keeper")
 
-KEEPER, HOLD, HELD, WRITING = b"keeper/", b"hold/", b"held/", b"writing/"
+KEEPER, HOLD, HELD, WRITING, ENDED = b"keeper/", b"hold/", b"held/", b"writing/", b"ended/"
 VACANCY_FILES, VACANCY_OPEN, VACANCY_NEWS = b"vacant/files/", b"vacant/open/", b"vacant/news"
 MEMBERS, UPLOADS = "members", "uploads"
 

@@ -1,17 +1,20 @@
-"""Publishes which files this node has open for writing, so that no node takes their checkpoint for complete.
+"""Publishes which files this node has open for writing, so that no node takes their checkpoint for complete, and how
+its writers have ended.
 
 Invariants:
 - open(2) does not wait for a mark. To other nodes, a mark that is late looks like an open that is late.
-- A node writes one key, at most every POLL_S. A file that is closed sooner costs nothing.
+- A node sends one request, at most every POLL_S. A file that is closed sooner costs nothing.
 """
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 import trio
 
 from fs.checkpoints.keeping.records import OpenWriter, pack
 from fs.policy.keeping.local_site import OwnFiles
-from replicator.checkpoints.keys import WRITING, arena_key, value_of
+from replicator.checkpoints.keys import ENDED, WRITING, arena_key, value_of
 from replicator.etcd import RETRY_S, Etcd, EtcdError, Txn, below
 from replicator.membership import Membership
 
@@ -20,30 +23,47 @@ MAX_MARKS = 1000
 
 
 class OpenMarks:
-    """The marks of the files in *own*. With a new lease in *membership*, this node's key may be gone."""
+    """The marks of the files in *own*. With a new lease in *membership*, this node's keys may be gone."""
 
     def __init__(self, etcd: Etcd, own: OwnFiles, membership: Membership) -> None:
         self._etcd = etcd
         self._own = own
         self._membership = membership
+        self._published: dict[bytes, tuple[Sequence[object], int]] = {}
+        self._publishing = trio.Lock()
 
     async def run(self) -> None:
-        key = arena_key(WRITING, self._own.arena)
-        published: object = None
         before: set[OpenWriter] = set()
         while True:
             writers = set(self._own.writers())
             marks, before = sorted(writers & before)[:MAX_MARKS], writers
-            if (marks, self._membership.lease) != published:
-                try:
-                    published = marks, self._membership.lease
-                    await self._etcd.txn(
-                        Txn().put(key, pack(marks)) if marks else Txn().delete(key)
-                    )
-                except EtcdError:
-                    published = None
-                    await trio.sleep(RETRY_S)
+            try:
+                await self._publish(marks)
+            except EtcdError:
+                await trio.sleep(RETRY_S)
             await trio.sleep(POLL_S)
+
+    async def leave(self) -> None:
+        """Tells the keeper that the end of this node's lease is no death of its writers. Raises EtcdError."""
+        self._own.note_leaving()
+        await self._publish(self._own.writers()[:MAX_MARKS])
+
+    async def _publish(self, marks: list[OpenWriter]) -> None:
+        async with self._publishing:
+            values: dict[bytes, Sequence[object]] = {WRITING: marks, ENDED: self._own.endings}
+            txn, lease = Txn(), self._membership.lease
+            changed = {
+                kind: (value, lease)
+                for kind, value in values.items()
+                if (value, lease) != self._published.get(kind)
+            }
+            for kind, (value, _) in changed.items():
+                key = arena_key(kind, self._own.arena)
+                txn = txn.put(key, pack(value)) if value else txn.delete(key)
+                self._published.pop(kind, None)
+            if changed:
+                await self._etcd.txn(txn)
+                self._published |= changed
 
     async def read(self) -> list[OpenWriter]:
         """Returns the files that are open for writing on all nodes, also on those that have just died.

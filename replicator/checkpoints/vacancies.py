@@ -16,7 +16,7 @@ import msgspec
 import trio
 
 from fs.checkpoints.keeping.records import MAX_FILES, SavedFile, pack, series_id
-from fs.checkpoints.keeping.saves import Save
+from fs.checkpoints.keeping.save import Save
 from fs.policy.keeping.book import KeptSeries
 from replicator.checkpoints.keys import VACANCY_FILES, VACANCY_NEWS, VACANCY_OPEN, value_of
 from replicator.etcd import Etcd, Txn, below

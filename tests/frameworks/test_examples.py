@@ -110,6 +110,7 @@ def test_quickstart(forked_env: dict[str, str], tmp_path: Path) -> None:
     # The script looks at the open files of the job, which must therefore be its own child.
     env = forked_env | {"QUICKSTART_TRAIN_VENV": sys.prefix}
     output = lib.run(EXAMPLES / "quickstart.sh", mountpoint, env=env)
+    assert "the job is killed while it writes step-0000" in output
     assert "node a dies with its memory while the job writes step-0000" in output
     assert "resumed from step-0000" in output
     undisturbed, _, resumed = (line for line in output.splitlines() if line.startswith("done: "))

@@ -24,6 +24,7 @@ MAX_FILES = 10_000  # of a checkpoint: etcd accepts a record of 1.5 MiB
 MAX_RECORD_BYTES = 64 << 20
 _REPORTS = tuple(".json .txt .yaml .yml .csv .html .png .jpg .jpeg .svg .pdf .db .sqlite".split())
 VersionId = tuple[InodeNumber, int]  # inode number, version
+EVERY_ARENA = -1
 replace = msgspec.structs.replace
 
 
@@ -67,6 +68,35 @@ class SavedFile(msgspec.Struct, frozen=True, array_like=True):
         return stat.S_ISREG(self.mode) and (is_large or has_weights_suffix(self.key))
 
 
+class Ending(msgspec.Struct, frozen=True, array_like=True):
+    """The end of a process in an arena, which has written the files *inos*; None: the end of all its processes.
+
+    *open_keys*: the files that were open for writing when it died.
+    """
+
+    arena: int
+    at_ns: int
+    has_died: bool
+    inos: frozenset[InodeNumber] | None = None
+    open_keys: tuple[str, ...] = ()
+
+    def has_written(self, file: SavedFile) -> bool:
+        """Returns whether it may have written a version of its arena."""
+        return self.inos is None or (file.ino in self.inos and file.mtime_ns <= self.at_ns)
+
+
+class Habit(msgspec.Struct, frozen=True, array_like=True):
+    """What a whole save and its predecessor have in common. Without a predecessor, it is empty.
+
+    *names*: one for each file; in a numbered series without their numbers. *length_ns*: of the longer save.
+    *deletes_first*: the job deleted its last checkpoint, or its directory, before it saved.
+    """
+
+    names: tuple[str, ...] = ()
+    length_ns: int = 0
+    deletes_first: bool = False
+
+
 class WholeSave(msgspec.Struct, frozen=True, array_like=True):
     """A complete checkpoint. *label*: its name without directories; "" for fixed names.
 
@@ -79,6 +109,7 @@ class WholeSave(msgspec.Struct, frozen=True, array_like=True):
     pointers: tuple[SavedFile, ...] = ()
     directories: tuple[SavedFile, ...] = ()
     carried: tuple[str, ...] = ()
+    habit: Habit = Habit()
 
     def continues(self, other: WholeSave) -> bool:
         """Returns whether this is the same save as *other*, perhaps with more files."""
@@ -110,6 +141,7 @@ class SeriesRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """A series. *homes*: the directories that hold its checkpoints, each "" or ending in "/".
 
     *pause_ns*: between its last two saves. *accepted_ns*: a user has waited for all files that are not newer.
+    *outlived_ns*: the writers of saves that are not newer have ended well or lived on, although these look unfinished.
     """
 
     name: str
@@ -119,6 +151,7 @@ class SeriesRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     store: TierRecord = TierRecord()
     pause_ns: int = 0
     accepted_ns: int = 0
+    outlived_ns: int = 0
     restoration: Restoration | None = None
 
     def checkpoints(self) -> list[WholeSave]:

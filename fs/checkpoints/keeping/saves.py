@@ -2,27 +2,25 @@
 
 Invariants:
 - Writing a data file again begins the next save. Files of two saves are never evidence for each other.
-- A save is complete only if no file is open for writing, none is cut off, and the names show no unfinished save. It
-  also needs evidence: its pointer, its final marker, or as many and as large files as a predecessor without marker.
+- A save is complete only if no file is open for writing, and it has no flaw. It also needs evidence: its pointer, its
+  final marker, or as many and as large files as a predecessor without marker, and the small files of the job's habit.
 - Without evidence, only a first save or a shape seen twice running is complete, once it has ended: after a pause, or
   when the next save begins. Any other takes PATIENCE_NS. No pause counts while a writer is silent.
 """
 
 from __future__ import annotations
 
-import itertools
+from collections import Counter
 from collections.abc import Container, Iterable, Mapping
-from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from fs.checkpoints.completeness import covers, has_final_marker, objection
-from fs.checkpoints.frameworks import FINAL_MARKERS
-from fs.checkpoints.keeping.records import MAX_FILES, OpenWriter, SavedFile, VersionId, WholeSave
+from fs.checkpoints.completeness import covers, objection, role_of
+from fs.checkpoints.keeping.flaws import FileVerdict, flaw_of
+from fs.checkpoints.keeping.habit import learn_habit, small_names
+from fs.checkpoints.keeping.records import MAX_FILES, Habit, SavedFile, VersionId, WholeSave
+from fs.checkpoints.keeping.save import SAME_WRITE_NS, Save, SaveListing
 
 PATIENCE_NS = 600 * 10**9
-SAME_WRITE_NS = (
-    10**9
-)  # the mark of an open file can be this much earlier or later than its versions
 MIN_BREAK_NS = 250 * 10**6
 BREAK_RATIO = (
     4  # a pause inside a save that is this many times the pause after it separates two saves
@@ -30,97 +28,30 @@ BREAK_RATIO = (
 REMEMBERED = 4  # saves without names
 
 
-@dataclass
-class SaveListing:
-    """The names that one checkpoint has now. *entries*: its files and directories beside the other checkpoints."""
-
-    numbers: tuple[int, ...] = ()
-    entries: list[SavedFile] = field(default_factory=list)
-    files: dict[str, SavedFile] = field(default_factory=dict)
-    directories: list[SavedFile] = field(default_factory=list)
-    pointers: list[SavedFile] = field(default_factory=list)
-    writing: list[OpenWriter] = field(default_factory=list)
-
-
-@dataclass(eq=False)
-class Save:
-    """One attempt to write a checkpoint. *written* also has files that were deleted since.
-
-    *shape*: the sizes of its files. *checkpoint*: the save as it was when it was last complete.
-    """
-
-    label: str
-    changed_ns: int
-    listing: SaveListing = field(default_factory=SaveListing)
-    written: dict[str, SavedFile] = field(default_factory=dict)
-    began_ns: dict[str, int] = field(default_factory=dict)
-    pointers: dict[str, SavedFile] = field(default_factory=dict)
-    shape: list[int] = field(default_factory=list)
-    is_rewrite: bool = False
-    is_complete: bool = False
-    checkpoint: WholeSave | None = None
-    problem: str = ""
-
-    @property
-    def saved_ns(self) -> int:
-        """The time of the save: a median, because jobs add files to old checkpoints."""
-        files = list(self.written.values())
-        files = [file for file in files if file.is_data] or files or self.listing.entries
-        times = sorted(file.mtime_ns for file in files)
-        return times[(len(times) - 1) // 2] if times else self.changed_ns
-
-    @property
-    def last_ns(self) -> int:
-        return max((file.mtime_ns for file in self.written.values()), default=0)
-
-    def is_below(self, path: str) -> bool:
-        """Returns whether all that the save has written, or is writing, lies at or below a path."""
-        keys = *self.written, *(writer.key for writer in self.listing.writing)
-        return all(f"{key}/".startswith(f"{path}/".lstrip("/")) for key in keys)
-
-    def markers(self) -> set[str]:
-        """Returns the final markers that this save has written, and not an earlier one under the same names."""
-        first_ns = min((file.mtime_ns for file in self.written.values()), default=0)
-        since_ns = max(first_ns, self.last_ns - SAME_WRITE_NS)  # the clocks of nodes differ
-        keys = [
-            key
-            for key, file in self.listing.files.items()
-            if key in self.written or file.mtime_ns >= since_ns
-        ]
-        markers = {key for key in keys if FINAL_MARKERS.fullmatch(key.rpartition("/")[2])}
-        return markers if markers and has_final_marker(keys) else set()
-
-    def longest_break(self) -> tuple[int, int]:
-        """Returns the length and the start of the longest time in which no file of the save was open."""
-        spans = sorted(
-            (self.began_ns.get(key, file.mtime_ns), file.mtime_ns)
-            for key, file in self.written.items()
-            if file.is_data
-        )
-        ends = itertools.accumulate((end for _, end in spans), max)
-        breaks = ((began - end, end) for end, (began, _) in zip(ends, spans[1:], strict=False))
-        return max(breaks, default=(0, 0))
-
-
 class Circumstances(NamedTuple):
-    """Facts for a judgement. *verdicts*: why a version is cut off, or ""; *unexamined*: versions still to check."""
+    """Facts for a judgement. *verdicts*: what the contents of versions show; *unexamined*: versions still to check."""
 
     now_ns: int
-    verdicts: Mapping[VersionId, str]
+    verdicts: Mapping[VersionId, FileVerdict]
     unexamined: Container[VersionId] = ()
     has_silent_writer: bool = False
     accepted_ns: int = 0
 
 
 class SaveHistory:
-    """The saves of a series, the oldest first. *current*: those that have names, by label."""
+    """The saves of a series, the oldest first. *current*: those that have names, by label.
+
+    *changed_ns*: when a save last began, grew, had a writer or lost a file.
+    """
 
     def __init__(self, *, is_fixed: bool, settle_ns: int, pause_ns: int = 0) -> None:
         self.is_fixed = is_fixed
         self.pause_ns = pause_ns
         self.saves: list[Save] = []
         self.current: dict[str, Save] = {}
+        self.changed_ns = 0
         self._settle_ns = settle_ns
+        self._deleted_ns = 0  # since when the last complete save lacks a file; 0: it has all
         self._seen: dict[str, tuple[SavedFile, int]] = {}  # each closed file, and when it appeared
         self._opened_ns: dict[str, int] = {}
 
@@ -139,7 +70,14 @@ class SaveHistory:
             }
             save.pointers = {file.key: file for file in checkpoint.pointers}
             save.shape, save.is_complete, save.checkpoint = self._shape(save), True, checkpoint
+            save.names = Counter(map(self.name_of, save.written)) | Counter(checkpoint.habit.names)
+            save.habit, save.is_learned = checkpoint.habit, True
+            save.follows_deletion = save.habit.deletes_first or not save.habit.names
             self._seen |= {key: (file, 0) for key, file in files.items()}
+
+    def name_of(self, key: str) -> str:
+        """Returns the name under which a file is a part of a habit."""
+        return key if self.is_fixed else role_of(key)
 
     def _counts(self, file: SavedFile) -> bool:
         """Returns whether writing a file is a part of saving. Beside fixed names, a job also writes its status."""
@@ -151,6 +89,7 @@ class SaveHistory:
         """Compares the names that the series has now with those seen before."""
         for label in self.current.keys() - listings.keys():
             del self.current[label]
+            self.changed_ns = now_ns
         for label, listing in listings.items():
             self._observe_one(label, listing, now_ns)
         live = {key for listing in listings.values() for key in listing.files}
@@ -163,6 +102,13 @@ class SaveHistory:
         complete = [save for save in past if save.is_complete]
         forgotten = {*past[:-REMEMBERED]} - {*complete[-1:]}
         self.saves = [save for save in self.saves if save not in forgotten]
+        last = self.since_complete()[:1]
+        is_deleted = any(not save.written.keys() <= live | writing for save in last)
+        self._deleted_ns = (self._deleted_ns or now_ns) if is_deleted else 0
+        changes = (
+            now_ns if each.listing.writing else each.changed_ns for each in self.current.values()
+        )
+        self.changed_ns = max([self.changed_ns, *changes])
 
     def _begin(self, label: str, now_ns: int) -> Save:
         save = self.current[label] = Save(label, now_ns)
@@ -189,6 +135,9 @@ class SaveHistory:
             elif not is_same and self._counts(file):
                 save = self._add(save, file, now_ns - seen_ns, now_ns)
                 has_grown = True
+            elif not is_same:
+                save.rewrites[file.key] += bool(file.size and not writing)
+                save.is_learned = False
         if save.written.keys() & (save.listing.files.keys() - listing.files.keys()):
             save.changed_ns = now_ns
         save.listing = listing
@@ -211,7 +160,8 @@ class SaveHistory:
             if not (is_rest and age_ns < SAME_WRITE_NS):
                 save = self._begin_next(save, began_ns, now_ns)
         save.written[file.key], save.began_ns[file.key] = file, began_ns
-        save.changed_ns, save.is_complete = now_ns, False
+        save.changed_ns, save.is_complete, save.is_learned = now_ns, False, False
+        save.follows_deletion |= file.is_data and 0 < self._deleted_ns < file.mtime_ns
         return save
 
     def _begin_next(self, save: Save, began_ns: int, now_ns: int) -> Save:
@@ -259,10 +209,15 @@ class SaveHistory:
             if is_current:
                 self._accept_deletions(save, facts)
             if not save.is_complete:
-                save.problem = self._objection(save, facts, is_current=is_current)
+                obstacle = self._obstacle(save, facts, is_current=is_current)
+                save.flaw = flaw_of(save, self.predecessor_of(save), facts.verdicts)
+                save.problem = obstacle or save.flaw
                 save.is_complete = not save.problem and self._has_evidence(
                     save, previous, predecessor, facts
                 )
+            if save.is_complete and not save.is_learned:
+                before = self.predecessor_of(save)
+                learn_habit(save, before, self._names_of(save, before))
             if save.is_complete and is_current and self._is_ready(save, predecessor, facts):
                 self._record(save, facts)
             is_repeated = not self.is_fixed and not is_current and save.label in self.current
@@ -295,7 +250,12 @@ class SaveHistory:
         if is_pruned and save.listing.files and self._has_paused(save, facts, PATIENCE_NS):
             self._forget_deleted(save)
 
-    def _objection(self, save: Save, facts: Circumstances, *, is_current: bool) -> str:
+    def _names_of(self, save: Save, before: Save | None) -> Counter[str]:
+        small = small_names(save, before) if self.is_fixed else []
+        return Counter([*map(self.name_of, save.written), *small])
+
+    def _obstacle(self, save: Save, facts: Circumstances, *, is_current: bool) -> str:
+        """Returns why a save cannot be judged yet, or ""."""
         if not save.written:
             return "it has no files"
         if is_current and save.listing.writing:
@@ -305,9 +265,7 @@ class SaveHistory:
         for key, file in save.written.items():
             if file.id in facts.unexamined:
                 return f"{key} cannot be read"
-            if verdict := facts.verdicts.get(file.id):
-                return f"{key}: {verdict}"
-        return objection(list(save.listing.files))
+        return ""
 
     def _has_evidence(
         self, save: Save, previous: Save | None, predecessor: Save | None, facts: Circumstances
@@ -324,7 +282,10 @@ class SaveHistory:
         may_be_two = self.is_fixed and self._is_break(break_ns) and not is_followed
         if may_be_two and not self._has_paused(save, facts, wait_ns):
             return False
-        if predecessor and not predecessor.markers() and covers(save.shape, predecessor.shape):
+        is_alike = (
+            predecessor and not predecessor.markers() and covers(save.shape, predecessor.shape)
+        )
+        if is_alike and not (self.is_fixed and self.missing_names(save)):
             return True
         if predecessor is None or (previous is not None and _repeats(save, previous)):
             has_ended = is_followed and (predecessor is None or not facts.has_silent_writer)
@@ -362,6 +323,7 @@ class SaveHistory:
                 tuple(file for _, file in sorted(save.pointers.items())),
                 tuple(save.listing.directories),
                 tuple(sorted(files.keys() - save.written.keys() - save.markers())),
+                save.habit,
             )
 
     def forget_pointers(self, existing: Container[str]) -> None:
@@ -390,6 +352,37 @@ class SaveHistory:
         """Returns the last complete save, and all after it."""
         complete = [at for at, save in enumerate(self.saves) if save.is_complete]
         return self.saves[complete[-1] if complete else 0 :]
+
+    def predecessor_of(self, save: Save) -> Save | None:
+        """Returns the last save before another that is or was complete."""
+        earlier = reversed(self.saves[: self.saves.index(save)])
+        return next((each for each in earlier if each.is_complete or each.checkpoint), None)
+
+    @property
+    def habit(self) -> Habit:
+        whole = (each for each in reversed(self.saves) if each.is_complete or each.checkpoint)
+        return next((each.habit for each in whole), Habit())
+
+    def missing_names(self, save: Save) -> list[str]:
+        """Returns the names of the job's habit that a save lacks. A save with other data files is no such save.
+
+        One numbered save is a model for the next. One directory of fixed names is not: a user may change one file.
+        """
+        before = self.predecessor_of(save)
+        if before is None:
+            return []
+        usual = Counter(before.habit.names) or (Counter() if self.is_fixed else before.names)
+        if any(self.name_of(file.key) not in before.names for file in save.data()):
+            return []
+        return sorted(usual - self._names_of(save, before))
+
+    def doubted(self) -> list[Save]:
+        """Returns the saves that a death could prove broken, and the last complete one if it has lost files."""
+        saves = self.since_complete()
+        if not saves or not saves[0].is_complete:
+            return []
+        unfinished = [save for save in saves[1:] if self.current.get(save.label) is save]
+        return unfinished or (saves[:1] if self._deleted_ns else [])
 
 
 def _repeats(save: Save, previous: Save) -> bool:

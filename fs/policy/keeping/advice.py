@@ -1,15 +1,18 @@
-"""Finds rules that apply to no checkpoint, and series whose saves never count as complete."""
+"""Finds rules that apply to no checkpoint, and saves that do not count as complete."""
 
 from __future__ import annotations
 
+import shlex
+
 from fs.checkpoints.keeping.records import SavedFile
-from fs.policy.keeping.book import SeriesBook, directory_of
+from fs.policy.keeping.book import KeptSeries, SeriesBook, directory_of
 from fs.policy.keeping.site import Names
 from fs.policy.rules import PersistMode, RetainMode
 
 MAX_DIRECTORIES = 100
 MAX_WARNINGS = 5
 INCOMPLETE_SAVES = 3
+QUIET_NS = 10 * 10**9
 
 
 class Advice:
@@ -64,4 +67,27 @@ class Advice:
                     f"the last {len(refused)} saves are not protected, because they seem incomplete"
                 )
                 found.insert(0, (each.record.homes[0], f"{text}: {refused[-2].problem}"))
+            elif text := self._about_unfinished(each):
+                found.insert(0, (each.record.homes[0], text))
         return found[:MAX_WARNINGS]
+
+    def _about_unfinished(self, series: KeptSeries) -> str:
+        """Describes a save that looks interrupted, without the proof that a recovery needs."""
+        history = series.history
+        save = next(reversed(history.doubted()), None)
+        quiet_ns = self._names.now_ns() - history.changed_ns
+        if save is None or save.is_complete or quiet_ns < max(QUIET_NS, history.habit.length_ns):
+            return ""
+        if save.last_ns <= series.record.accepted_ns and not save.flaw:
+            return ""
+        missing, before = history.missing_names(save), history.predecessor_of(save)
+        why = save.flaw or (f"it lacks {missing[0]}" if missing else "")
+        if not why or before is None or before.checkpoint is None:
+            return ""
+        key = max(before.checkpoint.files, key=lambda file: file.size).key
+        place = self._book.locate(key)
+        path = place.group.entry if place is not None and place.group is not None else key
+        return (
+            f"the newest save seems unfinished ({why}); if its job cannot resume from it, "
+            f"run `ckptfs rollback {shlex.quote(path)}` at the top of the mount"
+        )

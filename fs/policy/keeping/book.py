@@ -16,7 +16,9 @@ from typing import NamedTuple
 
 import trio
 
+from fs.checkpoints.keeping.flaws import FileVerdict
 from fs.checkpoints.keeping.records import (
+    Ending,
     KeeperNotes,
     SavedFile,
     SeriesRecord,
@@ -72,7 +74,10 @@ class KeptSeries:
     grace_until_s: float = -math.inf  # until then, a recovery waits for the end of a running save
     inos: set[InodeNumber] = field(default_factory=set)  # a change of these may change the series
     trackers: dict[str, SavedFile] = field(default_factory=dict)
-    verdicts: dict[VersionId, str] = field(default_factory=dict)
+    verdicts: dict[VersionId, FileVerdict] = field(default_factory=dict)
+    deaths: dict[Ending, str] = field(
+        default_factory=dict
+    )  # still to be handled, with their causes
     kept: set[VersionId] = field(default_factory=set)
     # inodes whose objects wait for their deletion
     spared: set[InodeNumber] = field(default_factory=set)

@@ -16,6 +16,8 @@ from typing import TypeVar
 import trio
 
 from fs.checkpoints.keeping.records import (
+    EVERY_ARENA,
+    Ending,
     KeeperNotes,
     RecoveryReport,
     Restoration,
@@ -69,7 +71,7 @@ class Keeper:
         try:
             self._open(await _retried("read the records of checkpoints", self.site.load))
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self.site.run, self.recover)
+                nursery.start_soon(self.site.run, self.recover, self._reviewer.deaths.note)
                 nursery.start_soon(_retried, "read the manifests", self._follow_manifests)
                 nursery.start_soon(self._tidy)
                 task_status.started()
@@ -156,6 +158,8 @@ class Keeper:
             try:
                 if series.record.restoration is not None:
                     await self._recoverer.finish(series, series.record.restoration)
+                if series.deaths and await self._is_job_over(series):
+                    await self._recover(series, "")
                 await self._reviewer.review(series)
                 await self._save_notes()
                 if self._is_forgettable(series):
@@ -194,7 +198,7 @@ class Keeper:
 
     # recovery
 
-    async def recover(self, dead: Collection[int], cause: str) -> None:
+    async def recover(self, dead: Collection[Ending], cause: str) -> None:
         """Recovers all series after the loss of arenas."""
         await _retried("assign files to series", self._assign_noted)
         await self._recover_all(list(self.book.series.values()), dead, cause)
@@ -209,7 +213,8 @@ class Keeper:
             while not series.is_loaded or series.needs_review:
                 await series.reviewed.next.wait()
         unused = [each for each in found if not self._is_in_use(each, began_ns)]
-        await self._recover_all(unused, None, "the end of the previous mount")
+        everyone = Ending(EVERY_ARENA, self.names.now_ns(), has_died=True)
+        await self._recover_all(unused, [everyone], "the end of the previous mount")
         await self.site.save(FOLLOWED, b"")
         self.has_followed = True
         self.book.progress.send()
@@ -221,21 +226,35 @@ class Keeper:
         is_saving = any(save.listing.writing or save.last_ns > since_ns for save in saves)
         return is_saving or any(map(self.site.is_readable, files))
 
+    async def _is_job_over(self, series: KeptSeries) -> bool:
+        """Returns whether a writer of a series has died, and no other can finish its save."""
+        deaths = self._reviewer.deaths
+        await self._reviewer.judge(series)
+        return deaths.select(series) is not None and deaths.is_over(series)
+
+    async def _recover(self, series: KeptSeries, loss: str) -> bool:
+        """Recovers a series after its deaths, or after a *loss*. Returns False if that must wait. Needs its lock."""
+        plan = await self._recoverer.plan(series)
+        handled = dict(series.deaths) if self._reviewer.deaths.is_over(series) else {}
+        if plan and trio.current_time() < series.grace_until_s:
+            return False  # the first save of a job that has resumed looks like an interrupted one
+        rule_for = self.book.grouping.policy.rule_for
+        if plan and all(rule_for(each.key).rule.on_loss != "fail" for each in plan.back.files):
+            await self._recoverer.begin(
+                series, plan, loss or next(iter(handled.values()), "a loss")
+            )
+        series.deaths = {key: each for key, each in series.deaths.items() if key not in handled}
+        return True
+
     async def _recover_all(
-        self, found: list[KeptSeries], dead: Collection[int] | None, cause: str
+        self, found: list[KeptSeries], dead: Collection[Ending], cause: str
     ) -> None:
         async def recover(series: KeptSeries) -> bool:
             async with series.lock:
                 if series.record.restoration is not None:
                     await self._recoverer.finish(series, series.record.restoration)
-                plan = await self._recoverer.plan(series, dead)
-                if plan and trio.current_time() < series.grace_until_s:
-                    return False  # the first save of a job that has resumed looks like an interrupted one
-                rule_for = self.book.grouping.policy.rule_for
-                if plan and all(
-                    rule_for(each.key).rule.on_loss != "fail" for each in plan.back.files
-                ):
-                    await self._recoverer.begin(series, plan, cause)
+                if not await self._recover(series, cause):
+                    return False
                 await self._save_notes()
             series.wake()
             return True
@@ -254,6 +273,8 @@ class Keeper:
                     )
                     await trio.sleep(RETRY_S)
 
+        for series in found:
+            series.deaths |= dict.fromkeys(dead, cause)
         found.sort(key=lambda series: -series.changed_ns)
         await for_each(found, until_recovered, RECOVERIES_AT_ONCE)
 
@@ -268,12 +289,14 @@ class Keeper:
 
         *check*: raises an exception if the plan must not be executed.
         """
-        series = self.book.series_of(key)
+        places = filter(None, map(self.book.locate, (key + "/", key)))
+        place = next((each for each in places if each.series in self.book.series), None)
+        series = self.book.series_of(key) if place is None else self.book.series[place.series]
         if series is None:
             return None
         async with series.lock:
-            plan = await self._recoverer.plan(series, None)
-            if plan is None:
+            plan = await self._recoverer.plan(series, is_requested=True)
+            if plan is None or plan.back.label != (place.label if place else ""):
                 return None
             if check is not None:
                 await check(plan)

@@ -12,9 +12,11 @@ from typing import TypeVar
 
 import trio
 
-from fs.checkpoints.formats import is_torn
+from fs.checkpoints.formats import Read, examine, is_torn
+from fs.checkpoints.frameworks import INDEXES
+from fs.checkpoints.keeping.flaws import FileVerdict
 from fs.checkpoints.keeping.records import MAX_FILES, SavedFile, VersionId, replace
-from fs.checkpoints.keeping.saves import SaveListing
+from fs.checkpoints.keeping.save import SaveListing
 from fs.checkpoints.names import Group, has_weights_suffix
 from fs.checkpoints.pointers import is_tracker, may_point, mentions
 from fs.policy.keeping.book import KeptSeries, SeriesBook, directory_of
@@ -158,10 +160,9 @@ class SeriesReader:
         ]
 
         async def check(file: SavedFile) -> None:
-            name = file.key.rpartition("/")[2]
-            verdict: str | None = "it is empty"
+            verdict: FileVerdict | None = FileVerdict("it is empty")
             if file.size:
-                verdict = await self._read(file, lambda read: is_torn(name, file.size, read))
+                verdict = await self._read(file, lambda read: _verdict_of(file, read))
             if verdict is not None:
                 series.verdicts[file.id] = verdict
 
@@ -185,6 +186,13 @@ class SeriesReader:
             except (StoreError, OSError):
                 continue
         return None
+
+
+def _verdict_of(file: SavedFile, read: Read) -> FileVerdict:
+    name = file.key.rpartition("/")[2]
+    problem = is_torn(name, file.size, read)
+    found = examine(name, file.size, read) if not problem and INDEXES.fullmatch(name) else None
+    return FileVerdict(problem, found.names if found else ())
 
 
 def _was_closed(file: SavedFile) -> bool:

@@ -3,31 +3,37 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 
 import trio
 
 from fs.cache.open_files import OpenFiles
 from fs.checkpoints.keeping.records import (
+    Ending,
     OpenWriter,
     SavedFile,
     SeriesRecord,
     VersionId,
 )
+from fs.checkpoints.keeping.save import SAME_WRITE_NS
 from fs.metadata.catalog import Catalog
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
 from fs.policy.keeping.book import SeriesBook
-from fs.policy.keeping.site import Recover
-from fs.types import Attr, Op
+from fs.policy.keeping.site import OnEnding, Recover
+from fs.types import NO_INODE, Attr, Op
 
 NOTE = "keeper:"
 POLL_S = 0.1
+MAX_ENDINGS, MAX_ENDED_FILES, MAX_OPEN_KEYS = 64, 8192, 16
 CLOCK_ERROR_NS = 20 * 10**6  # the clock of files ticks coarsely
 
 
 class OwnFiles:
-    """The versions and the writers in the arena of this node, whose number is *arena*."""
+    """The versions and the writers in the arena of this node, whose number is *arena*.
+
+    *endings*: of the writers that have ended last, the oldest first.
+    """
 
     def __init__(self, index: Index, open_files: OpenFiles, paths: ObjectKeys, arena: int) -> None:
         self.held = open_files.pins.held
@@ -35,6 +41,7 @@ class OwnFiles:
         self.open_files = open_files
         self.paths = paths
         self.arena = arena
+        self.endings: tuple[Ending, ...] = ()
         self._since_ns: dict[int, int] = {}
 
     def writers(self) -> list[OpenWriter]:
@@ -50,6 +57,40 @@ class OwnFiles:
         return [
             OpenWriter(key, self.arena, ns) for node, ns in since_ns.items() for key in keys(node)
         ]
+
+    def note_exit(
+        self, opened_ns: Mapping[int, int], torn: Collection[int], *, has_died: bool
+    ) -> None:
+        """Notes the end of a process: when it has opened each file (node id), and which it has left open."""
+        inos, open_keys = set(), []
+        for node, since_ns in opened_ns.items():
+            attr = self.index.attr(node)
+            keys = self.paths.keys(node) if attr is not None and attr.nlink else []
+            if attr is not None and keys:
+                is_data = SavedFile(keys[0], NO_INODE, 0, attr.size, 0, attr.mode).is_data
+                if attr.mtime_ns < since_ns - SAME_WRITE_NS or not (is_data or has_died):
+                    continue
+            elif not has_died:
+                continue
+            inos.add(self.index.node_ids.ino(node))
+            open_keys += keys[:1] if node in torn else []
+        if inos:
+            now_ns = self.open_files.arena.now_ns()
+            self._add(
+                Ending(
+                    self.arena, now_ns, has_died, frozenset(inos), tuple(open_keys[-MAX_OPEN_KEYS:])
+                )
+            )
+
+    def note_leaving(self) -> None:
+        """Notes that the node leaves in order, which is no death of its writers."""
+        self._add(Ending(self.arena, self.open_files.arena.now_ns(), has_died=False))
+
+    def _add(self, ending: Ending) -> None:
+        endings = [*self.endings, ending][-MAX_ENDINGS:]
+        while sum(len(each.inos or ()) for each in endings) > MAX_ENDED_FILES:
+            del endings[0]
+        self.endings = tuple(endings)
 
     def node_of(self, version: VersionId) -> int | None:
         """Returns the file that has all of a version in this arena, and that no process is changing."""
@@ -107,6 +148,7 @@ class LocalSite:
         self._catalog = catalog
         self._wanted: dict[str, set[VersionId]] = {}
         self._reported: set[OpenWriter] = set()
+        self._endings: tuple[Ending, ...] = ()
 
     async def load(self) -> dict[str, bytes]:
         rows = self._index.db.execute("SELECT key,value FROM note WHERE key GLOB ?", (NOTE + "*",))
@@ -119,13 +161,24 @@ class LocalSite:
             else:
                 self._index.set_note(NOTE + record_id, data)
 
-    async def run(self, recover: Recover) -> None:
+    async def run(self, recover: Recover, on_ending: OnEnding) -> None:
         while True:
             writers = set(self._own.writers())
             for writer in writers ^ self._reported:
                 self._book.note_writer(writer.key)
             self._reported = writers
+            self._report_endings(on_ending)
             await trio.sleep(POLL_S)
+
+    def _report_endings(self, on_ending: OnEnding) -> None:
+        if self._endings is not self._own.endings:
+            known, self._endings = set(self._endings), self._own.endings
+            for ending in self._endings:
+                if ending not in known:
+                    on_ending(ending)
+
+    def endings(self, arena: int) -> tuple[Ending, ...]:
+        return self._endings
 
     def writers(self) -> list[OpenWriter]:
         writers = self._own.writers()

@@ -1,4 +1,4 @@
-"""Recovers series after a loss, so that each job finds a whole checkpoint where it looks.
+"""Recovers series after a loss or a death, so that each job finds a whole checkpoint where it looks.
 
 Invariants:
 - The intent of a recovery is recorded before any name changes. A keeper that finds one executes it again.
@@ -13,7 +13,6 @@ import logging
 import math
 import os
 import time
-from collections.abc import Collection
 
 import trio
 
@@ -58,17 +57,19 @@ class Recoverer:
         self._site = site
         self._store = store
 
-    async def plan(self, series: KeptSeries, dead: Collection[int] | None) -> Restoration | None:
-        """Returns the changes that a series needs after the loss of the arenas *dead* (None: of its job)."""
+    async def plan(self, series: KeptSeries, *, is_requested: bool = False) -> Restoration | None:
+        """Returns the changes that a series needs after its deaths and losses. *is_requested*: by a user."""
         reviewer, history = self._reviewer, series.history
-        writers = reviewer.writers(history.since_complete())
         await reviewer.judge(series, is_recovery=True)
-        writers |= reviewer.writers(history.since_complete())
+        death = reviewer.deaths.select(series)
         damage = Aftermath(
-            dead is None or not writers.isdisjoint(dead),
             self._is_lost,
-            lambda checkpoint: self._can_return(series, checkpoint),
+            lambda checkpoint: self._can_return(series, checkpoint, is_requested=is_requested),
+            self._numbers_of,
+            death if reviewer.deaths.is_over(series) else None,
+            is_requested,
             series.record.accepted_ns,
+            series.record.outlived_ns,
         )
         deadline_s = trio.current_time() + HOLD_S
         while True:
@@ -82,6 +83,10 @@ class Recoverer:
             if trio.current_time() > deadline_s:
                 raise CkptfsError(f"the object store has not answered a request for {doubted.key}")
             await trio.sleep(POLL_S)
+
+    def _numbers_of(self, checkpoint: WholeSave) -> tuple[int, ...]:
+        place = self._book.locate(checkpoint.files[0].key)
+        return place.group.numbers if place is not None and place.group is not None else ()
 
     def _report_losses(self, series: KeptSeries) -> None:
         """Says why the job will get EIO, if its newest save has a lost file."""
@@ -104,7 +109,7 @@ class Recoverer:
         has_bytes = replace(file, text=None).has_bytes
         return has_bytes and not self._reviewer.is_stored(file) and not self._site.is_readable(file)
 
-    def _can_return(self, series: KeptSeries, checkpoint: WholeSave) -> bool:
+    def _can_return(self, series: KeptSeries, checkpoint: WholeSave, *, is_requested: bool) -> bool:
         """Returns whether a checkpoint has a copy, and a user has neither removed its run nor moved it elsewhere."""
         place = self._book.locate(checkpoint.files[0].key) if checkpoint.files else None
         if place is None or place.series != series.record.name:
@@ -114,7 +119,11 @@ class Recoverer:
         missing = [file for file in checkpoint.files if self._names.find(file.key) is None]
         if not missing:
             return True
-        run = directory_of(place.home) if series.record.is_fixed else place.home
+        for old in checkpoint.directories:
+            if (new := self._names.find(old.key)) and new.ino != old.ino and new.uid != old.uid:
+                return False  # the path belongs to another user now
+        replaces_home = is_requested or series.history.habit.deletes_first
+        run = directory_of(place.home) if series.record.is_fixed and replaces_home else place.home
         then = next((each for each in checkpoint.directories if each.key == run), None)
         now = self._names.find(run) if run else None
         if then is not None and (now is None or (then.ino and now.ino != then.ino)):
@@ -213,7 +222,7 @@ class Recoverer:
         record, back = series.record, updated(plan.back)
         ram = TierRecord(updated(record.ram.safe), back if self._site.has_replicas else None)
         store = TierRecord(updated(record.store.safe), updated(record.store.target))
-        series.record = replace(record, ram=ram, store=store, restoration=None)
+        series.record = replace(record, ram=ram, store=store, outlived_ns=0, restoration=None)
         series.history.adopt(filter(None, [back]), self._names.now_ns())
 
     def describe(

@@ -19,9 +19,11 @@ from fs.checkpoints.keeping.records import (
     replace,
     series_id,
 )
-from fs.checkpoints.keeping.saves import PATIENCE_NS, Circumstances, Save
+from fs.checkpoints.keeping.save import Save
+from fs.checkpoints.keeping.saves import PATIENCE_NS, Circumstances
 from fs.checkpoints.keeping.tiers import choose_target
 from fs.policy.keeping.book import KeptSeries, SeriesBook
+from fs.policy.keeping.deaths import Deaths
 from fs.policy.keeping.habits import Habits
 from fs.policy.keeping.listing import SeriesReader
 from fs.policy.keeping.site import Names, Site, StoreSide
@@ -32,6 +34,7 @@ class Reviewer:
 
     def __init__(self, book: SeriesBook, names: Names, site: Site, store: StoreSide | None) -> None:
         self.habits = Habits(book, names)
+        self.deaths = Deaths(book, names, site)
         self._book = book
         self._names = names
         self._site = site
@@ -41,6 +44,7 @@ class Reviewer:
     async def review(self, series: KeptSeries) -> None:
         """Reviews a series. Raises CkptfsError, FsError."""
         await self.judge(series)
+        await self.deaths.note_outlived(series, self.writers)
         self._release_if_unused(series)
         self._choose_targets(series)
         await self.commit(series)

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable
 from typing import TYPE_CHECKING, Protocol
 
 from fs.checkpoints.keeping.records import (
+    Ending,
     OpenWriter,
     Restoration,
     SavedFile,
@@ -17,7 +18,8 @@ from fs.types import InodeNumber
 if TYPE_CHECKING:
     from fs.policy.keeping.book import KeptSeries
 
-Recover = Callable[[Collection[int], str], Awaitable[None]]  # the dead arenas, and the cause
+Recover = Callable[[Collection[Ending], str], Awaitable[None]]  # the lost arenas, and the cause
+OnEnding = Callable[[Ending], None]
 
 
 class Names(Protocol):
@@ -60,8 +62,11 @@ class Site(Protocol):
 
     async def save(self, record_id: str, data: bytes | None) -> None: ...
 
-    async def run(self, recover: Recover) -> None:
-        """Reports changes of writers and copies to the book, and calls *recover* after a loss, until cancelled."""
+    async def run(self, recover: Recover, on_ending: OnEnding) -> None:
+        """Reports changes of writers and copies to the book, losses and the ends of processes, until cancelled."""
+
+    def endings(self, arena: int) -> Iterable[Ending]:
+        """Returns how the last writers in an arena have ended, as far as that was reported."""
 
     def writers(self) -> Iterable[OpenWriter]: ...
 

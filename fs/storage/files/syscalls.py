@@ -17,6 +17,7 @@ SOCKET_BUFFER_BYTES = 4 << 20
 PR_SET_PDEATHSIG = 1  # of prctl(2)
 _SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33
 _MFD_CLOEXEC = 1
+_SYS_PIDFD_OPEN = 434  # on all architectures
 
 
 def seqpacket_pair() -> tuple[socket.socket, socket.socket]:
@@ -41,6 +42,11 @@ libc = ctypes.CDLL(None, use_errno=True)
 def memfd_create(name: str) -> int:
     """Creates a file in memory and returns its descriptor, which is closed on exec. Raises OSError."""
     return _call("memfd_create", ctypes.c_int, os.fsencode(name), _MFD_CLOEXEC)
+
+
+def pidfd_open(pid: int) -> int:
+    """Returns a descriptor that is readable once a process has ended, and closed on exec. Raises OSError."""
+    return _call("syscall", ctypes.c_long, *map(ctypes.c_long, (_SYS_PIDFD_OPEN, pid, 0)))
 
 
 def copy_file_range(

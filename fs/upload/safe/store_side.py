@@ -47,7 +47,7 @@ class _Written:
 
     has_manifest: bool | None = None
     is_marked: bool | None = None
-    accepted_ns: int = 0  # in the mark
+    facts: object = None  # those in the mark
     rounds: int = 0
     lock: trio.Lock = field(default_factory=trio.Lock)
 
@@ -166,6 +166,7 @@ class SafeStore(StoreTargets):
             pointers=tuple(map(ListedFile.of, checkpoint.pointers)),
             directories=tuple(map(ListedFile.of, checkpoint.directories)),
             carried=checkpoint.carried,
+            habit=checkpoint.habit,
         )
 
     def _state(self, series: KeptSeries) -> _Written:
@@ -202,14 +203,15 @@ class SafeStore(StoreTargets):
         async with state.lock:
             is_outdated = state.is_marked is not is_unfinished or self._has_old_mark(series)
             if is_outdated and (is_unfinished or not state.rounds):
-                state.is_marked, state.accepted_ns = None, series.record.accepted_ns
-                mark = self._manifest(series.record) if is_unfinished else None
+                state.is_marked, state.facts = None, _facts_of_mark(series)
+                manifest = replace(self._manifest(series.record), habit=series.history.habit)
+                mark = manifest if is_unfinished else None
                 if await self._write(unfinished_key(series.record.name), mark) or not mark:
                     state.is_marked = is_unfinished
 
     def _has_old_mark(self, series: KeptSeries) -> bool:
         state = self._state(series)
-        return bool(state.is_marked) and state.accepted_ns != series.record.accepted_ns
+        return bool(state.is_marked) and state.facts != _facts_of_mark(series)
 
     async def tend(self, series: KeptSeries) -> None:
         state, key = self._state(series), manifest_key(series.record.name)
@@ -244,7 +246,9 @@ class SafeStore(StoreTargets):
         record = series.record
         is_idle = self._names.now_ns() - series.changed_ns >= PATIENCE_NS
         is_busy = series.needs_listing or record.store.target or self._state(series).rounds
-        if is_busy or not (is_idle or 0 < series.changed_ns <= record.accepted_ns):
+        doubted = series.history.doubted()
+        is_outlived = doubted and all(each.touched_ns <= record.outlived_ns for each in doubted)
+        if is_busy or not (is_idle or is_outlived or 0 < series.changed_ns <= record.accepted_ns):
             return False
         for save in series.history.current.values():
             stored = set(map(self._is_in_place, save.written.values()))
@@ -284,6 +288,10 @@ class SafeStore(StoreTargets):
             safe = None if manifest is None else await self._find_objects(series, manifest)
             if manifest is not None and safe is not None:
                 self._learn(manifest)
+                if mark is not None and not safe.habit.names:
+                    safe = replace(
+                        safe, habit=mark.habit
+                    )  # the save that was being uploaded has shown it
                 accepted_ns = self._newest_stored_ns(series) if mark is None else mark.accepted_ns
                 homes = tuple(dict.fromkeys(series.record.homes + manifest.homes))
                 series.record = replace(
@@ -324,7 +332,7 @@ class SafeStore(StoreTargets):
             for each in manifest.directories
         )
         pointers = tuple(map(self._as_stored, manifest.pointers))
-        parts = tuple(files), pointers, tuple(directories), manifest.carried
+        parts = tuple(files), pointers, tuple(directories), manifest.carried, manifest.habit
         return WholeSave(manifest.label, manifest.saved_ns, *parts) if files else None
 
     def _as_stored(self, file: ListedFile) -> SavedFile:
@@ -356,3 +364,8 @@ class SafeStore(StoreTargets):
                 self._objects.set_digests(found.ino, saved.version, digests)
         await self._transfer.announce(None, found)
         return saved
+
+
+def _facts_of_mark(series: KeptSeries) -> object:
+    """Returns the facts whose change makes the mark of a series outdated."""
+    return series.record.accepted_ns, series.record.is_fixed and series.history.habit.names

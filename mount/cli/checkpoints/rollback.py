@@ -124,7 +124,14 @@ class _RollbackCommand:
                 self._restore(retained)
             plan = self._plan(path)
         if plan is None:
-            return self._bring_back(path)
+            returned = self._bring_back(path)
+            # a numbered checkpoint that is back may have whole successors
+            if (
+                self._is_dry_run
+                or (plan := self._plan(path)) is None
+                or not (plan.aside or plan.rewritten)
+            ):
+                return returned
         journal = None if self._is_dry_run else self._rollbacks.execute(plan)
         return (plan, "") if journal is None else (journal.plan, journal.folder)
 
@@ -141,7 +148,7 @@ class _RollbackCommand:
             os.mkdir(self.tree.absolute(path))
 
     def _bring_back(self, path: str) -> tuple[RollbackPlan, str]:
-        """Asks the keeper for the last whole save under a fixed name."""
+        """Asks the keeper for the last whole save under a fixed name, or for one that the job has deleted."""
         directory, key, shown = os.path.dirname(path), key_of(path), self.tree.absolute(path)
         view = MountView(self._run, directory or ".", after_recovery=False)
         if any(
@@ -149,7 +156,8 @@ class _RollbackCommand:
         ):
             raise CkptfsError(f"{shown}: it is being written: stop the job first")
         report = None
-        if self._has_keeper and not (view.group_of(key) or recognise(key)):
+        is_numbered = view.group_of(key) or recognise(key)
+        if self._has_keeper and not (is_numbered and os.path.lexists(shown)):
             request = BringBackRequest(os.fsencode(path), self._is_dry_run)
             report = ask_worker(self._run, request).report
         if report is None:

@@ -196,6 +196,7 @@ class ClusterNode:
             try:
                 if self.publishing is not None:
                     await self.publishing.stop()
+                await self.replicas.marks.leave()
                 await self.names.membership.leave()
                 await self.restorer.renew_witness()
             except EtcdError as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from fs.cache.open_files import OpenFiles
+from fs.fuse.exits import Writer
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys
 from fs.policy.keeping.local_site import OwnFiles
@@ -22,8 +23,11 @@ class Core:
         self.index = index = resources.index
         self.activity = FileStats(index)
         self.open_files = OpenFiles(resources.arena, self.activity)
-        self.kernel = Kernel(resources, self.open_files)
         self.paths = ObjectKeys(index)
         self.objects = ObjectTable(index)
         self.own_files = OwnFiles(index, self.open_files, self.paths, arena_number)
+        self.kernel = Kernel(resources, self.open_files, self._on_exit)
         self.tree = FileTree(index, self.paths, cycles.vfs.stand_in(), self.kernel.forget_name)
+
+    def _on_exit(self, writer: Writer) -> None:
+        self.own_files.note_exit(writer.opened_ns, writer.torn, has_died=writer.has_died)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 import trio
@@ -9,6 +10,7 @@ import trio
 from fs.cache.manager import CacheManager
 from fs.cache.open_files import OpenFiles
 from fs.fuse.backing import BackingFiles
+from fs.fuse.exits import ExitWatcher, Writer
 from fs.fuse.pending_calls import PendingCalls
 from fs.fuse.session import Session
 from fs.fuse.takeover import OpenTable, SuspendedRequests
@@ -25,9 +27,15 @@ class _Mounted(NamedTuple):
 
 
 class Kernel:
-    """The kernel, as the parts see it. Before `connect`, it has no open files and no caches."""
+    """The kernel, as the parts see it. Before `connect`, it has no open files and no caches.
 
-    def __init__(self, resources: Resources, open_files: OpenFiles) -> None:
+    *on_exit* learns how writers have ended, if the mount keeps checkpoints.
+    """
+
+    def __init__(
+        self, resources: Resources, open_files: OpenFiles, on_exit: Callable[[Writer], None]
+    ) -> None:
+        self._on_exit = on_exit
         self.calls = PendingCalls()
         self._resources = resources
         self._open_files = open_files
@@ -51,6 +59,7 @@ class Kernel:
             cache=cache,
             nodes=index.node_ids if is_shared else None,
             charges=None if resources.settings.ignore_job_limits else JobCharges(resources.arena),
+            exits=ExitWatcher(self._on_exit) if is_shared or resources.store is not None else None,
         )
         self._mounted = _Mounted(table, backings, session)
         if not is_new:

@@ -36,35 +36,38 @@ def wait_for_first_ranks(store, step):
 def test_half_a_save_in_the_store_is_set_aside(nodes, make_cluster, start_single, store, successor):
     nodes.options = ("--durable", f"file://{store}")
     ranks = list(map(nodes.add, "ab"))[::-1]
-    save_all(ranks, 1)
-    wait(ranks[0])
-    save_all(ranks, 2, finishes=False)
-    wait_for_first_ranks(store, 2)
+    for step in (1, 2):  # two saves show which fixed names belong together
+        save_all(ranks, step)
+        wait(ranks[0])
+    save_all(ranks, 3, finishes=False)
+    wait_for_first_ranks(store, 3)
     for mount in ranks:
         mount.kill_supervisor()
     cluster = nodes if successor == "same cluster" else make_cluster(nodes.etcd)
     cluster.settings, cluster.options = nodes.settings, nodes.options
     new = start_single() if successor == "single mount" else cluster.add("c", "--take-over")
-    assert resume_all([new, new]) == {1}
+    assert resume_all([new, new]) == {2}
     wait(new)
-    assert {job.resume([store] * 2) for job in JOBS} == {1}, "the store is usable by itself"
+    assert {job.resume([store] * 2) for job in JOBS} == {2}, "the store is usable by itself"
     assert not list(store.glob(".ckptfs-tier/spare/*"))
-    save_all([new, new], 2)
+    save_all([new, new], 3)
     wait(new)
-    assert {job.resume([store] * 2) for job in JOBS} == {2}
+    assert {job.resume([store] * 2) for job in JOBS} == {3}
 
 
 def test_a_cold_mount_protects_the_checkpoint_that_it_finds(start_single, store):
     first = start_single()
     save_all([first, first], 1)
+    wait(first)
+    save_all([first, first], 2)
     first.umount()
     second = start_single()
-    shutil.rmtree(second.path / "numbered/step_1")
-    save_all([second, second], 2, finishes=False)
-    wait_for_first_ranks(store, 2)
+    shutil.rmtree(second.path / "numbered/step_2")
+    save_all([second, second], 3, finishes=False)
+    wait_for_first_ranks(store, 3)
     second.kill_supervisor()
     third = start_single()
-    assert resume_all([third, third]) == {1}
+    assert resume_all([third, third]) == {2}
 
 
 def test_files_that_a_user_has_waited_for_are_not_rolled_back(start_single):

@@ -151,12 +151,11 @@ async def first_saves(trial):
 
 @fault
 async def job_crash(trial):
-    """No node is lost, so no recovery runs. The job repeats the save, and then loses a node."""
+    """The job is killed inside a save, and starts again. Later it loses a node."""
     await trial.warm_up()
     await trial.job.until_inside_save()
     trial.job.kill()
-    await trial.sleep(trial.rng.choice([5, 100]))
-    trial.restart(trial.job)
+    await trial.resume(after_s=trial.rng.choice([2, 100]))
     await trial.job.until_saved(trial.rng.randrange(3))
     await _lose_writer(trial)
 

@@ -7,6 +7,7 @@ from typing import NamedTuple
 import trio
 
 from fs.policy.keeping.book import Signal, directory_of
+from tests.support.virtual.writer import Process
 
 CHECKPOINT_BYTES = 6 * 260 << 10
 RANKS = 3
@@ -92,7 +93,7 @@ class Job:
         self._cluster, self._pace, self._rng, self._on_close = cluster, pace, rng, on_close
         self._how, self._steps = layout.how.split(), {}
         self._serial = self._save_s = 0
-        self._life = trio.CancelScope()
+        self._life, self._ranks = trio.CancelScope(), []
         self._format = rng.choice([PICKLE, b""])  # no check finds the end of the second
 
     def data_files(self, step):
@@ -168,6 +169,7 @@ class Job:
     def start(self, step):
         self._cluster.trace("start", self.root, step)
         self.is_running, self._life = True, trio.CancelScope()
+        self._ranks = list(map(Process, self.nodes))
         self._cluster.nursery.start_soon(self._run, self._life, step)
 
     def kill(self):
@@ -177,6 +179,7 @@ class Job:
         self._life.cancel()
 
     async def _run(self, life, step):
+        ranks = self._ranks
         try:
             with life:
                 async with trio.open_nursery() as nursery:
@@ -196,18 +199,17 @@ class Job:
                 self._cluster.trace("the job fails", errors.exceptions)
                 self.errors.append(errors)
                 self.is_running = False
+        for rank in ranks:
+            self._cluster.nursery.start_soon(rank.kill)
 
     @contextlib.asynccontextmanager
     async def _open(self, rank, key, flags=os.O_TRUNC):
-        node = self.nodes[rank]
-        await node.makedirs(directory_of(key))
+        process = self._ranks[rank]
         with trio.CancelScope(shield=True):
-            fh = await node.open(key, flags)
-        try:
-            yield lambda data: node.append(fh, data)
-        finally:
-            with trio.CancelScope(shield=True):
-                await node.close_file(fh)
+            fh = await process.open(key, flags)
+        yield lambda data: process.node.append(fh, data)
+        with trio.CancelScope(shield=True):
+            await process.close(fh)
 
     async def _write(self, rank, key, data, ticks=0):
         self._cluster.trace("open", key, self.nodes[rank].name)
@@ -236,6 +238,8 @@ class Job:
             await self._sleep(self._pause() / 4)
 
     async def point_to(self, step):
+        if not self.is_running:
+            self._ranks = list(map(Process, self.nodes))
         await self._write(0, self.root + "latest", f"step_{step}".encode())
 
     def _contents(self, start, key, size, serial, step):

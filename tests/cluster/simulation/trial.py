@@ -150,9 +150,9 @@ class Trial:
                 self.has_lost_newcomer |= job.writers.isdisjoint(nodes) and self.is_protected
                 job.kill()
 
-    async def resume(self):
-        """Starts the jobs again, three leases after a loss."""
-        await self.sleep(3 * LEASE_S)
+    async def resume(self, after_s=3 * LEASE_S):
+        """Starts the jobs again."""
+        await self.sleep(after_s)
         for job in self.jobs:
             if not job.is_running:
                 await self._replace_nodes(job)

@@ -8,7 +8,8 @@ import pytest
 import trio
 
 from fs.checkpoints.keeping.records import SavedFile, SeriesRecord
-from fs.checkpoints.keeping.saves import Save, SaveHistory, SaveListing
+from fs.checkpoints.keeping.save import Save, SaveListing
+from fs.checkpoints.keeping.saves import SaveHistory
 from fs.policy.keeping.book import KeptSeries
 from replicator.checkpoints.vacancies import SAME_JOB_NS, Vacancies, part_of
 from replicator.etcd import Etcd, Txn

@@ -5,8 +5,10 @@ import itertools
 import stat
 from collections import defaultdict
 
+from fs.checkpoints.keeping.flaws import FileVerdict
 from fs.checkpoints.keeping.records import OpenWriter, SavedFile
-from fs.checkpoints.keeping.saves import Circumstances, SaveHistory, SaveListing
+from fs.checkpoints.keeping.save import SaveListing
+from fs.checkpoints.keeping.saves import Circumstances, SaveHistory
 
 LARGE, SETTLE_S, SECOND_NS = 1 << 20, 60, 10**9
 
@@ -51,7 +53,7 @@ class Script:
             listing = self._listing(key)
             file = listing.files[key] = saved_file(key, next(self._versions), size, self.now_s)
             listing.writing = [each for each in listing.writing if each.key != key]
-            self._verdicts[file.id] = verdict
+            self._verdicts[file.id] = FileVerdict(verdict)
             self.wait(1)
 
     def save(self, *keys):

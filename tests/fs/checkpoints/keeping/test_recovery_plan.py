@@ -1,15 +1,16 @@
 """Which files a recovery brings back, and which it sets aside."""
 
-from fs.checkpoints.keeping.recovery import Aftermath, plan_recovery
-from tests.fs.checkpoints.keeping.scripted import Script
+from fs.checkpoints.keeping.recovery import Aftermath, Death, plan_recovery
+from tests.fs.checkpoints.keeping.scripted import SECOND_NS, Script
 
 
 def plan(script, lost=(), *, is_interrupted=True):
     """Returns the versions that return by key, and the keys that move aside. *lost*: versions."""
     damage = Aftermath(
-        is_interrupted,
         lambda file: file.version in lost,
         lambda checkpoint: not any(file.version in lost for file in checkpoint.files),
+        lambda checkpoint: tuple(map(int, checkpoint.label.split("_")[1:])),
+        Death(script.now_s * SECOND_NS, lambda save: True) if is_interrupted else None,
     )
     changes = plan_recovery(script.history, script.recorded, script.trackers, damage)
     return changes and (

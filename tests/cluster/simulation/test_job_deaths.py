@@ -1,0 +1,175 @@
+"""What follows the end of a writer, on the virtual clock: a recovery only on proof, and only of the broken save."""
+
+import pytest
+
+from tests.cluster.simulation.ledger import tree_of
+from tests.support.virtual.cluster import LEASE_S, run
+from tests.support.virtual.writer import Process
+
+pytestmark = pytest.mark.slow
+
+NUMBERED, FIXED = ("run/step_{}/a.pt", "run/step_{}/b.pt"), ("run/a.pt", "run/b.pt")
+BOTH = pytest.mark.parametrize("names", [NUMBERED, FIXED], ids=["numbered", "fixed"])
+
+
+def contents(step):
+    return bytes([step]) * 70_000
+
+
+async def save(cluster, process, names, *steps):
+    for step in steps:
+        for name in names:
+            await process.write(name.format(step), contents(step))
+        await cluster.sleep(5)
+
+
+async def start(cluster, names):
+    """Returns a job that has saved three times, on a node that is not elected, and the files that it has left."""
+    await cluster.add()
+    await cluster.elected()
+    job = Process(await cluster.add())
+    await save(cluster, job, names, 1, 2, 3)
+    return job, await tree_of(job.node)
+
+
+async def tree_soon(cluster):
+    await cluster.sleep(1)
+    return await tree_of(cluster.nodes[0])
+
+
+@BOTH
+@pytest.mark.parametrize("is_open", [False, True], ids=["between files", "in a file"])
+def test_a_save_is_undone_when_its_job_is_killed(names, is_open):
+    async def story(cluster):
+        job, before = await start(cluster, names)
+        await job.write(names[0].format(4), contents(4))
+        if is_open:  # as large as the whole file: only the open descriptor tells
+            await job.begin(names[1].format(4), contents(4))
+        await job.kill()
+        assert await tree_soon(cluster) == before
+        (folder,) = await job.node.listdir(".ckptfs-aside")
+        assert await job.node.read(f".ckptfs-aside/{folder}{names[0].format(4)}") == contents(4)
+
+    run(story, has_store=is_open)
+
+
+@BOTH
+def test_a_single_mount_undoes_the_save_of_a_killed_job(names):
+    async def story(cluster):
+        job = Process(await cluster.add())
+        await save(cluster, job, names, 1, 2, 3)
+        before = await tree_of(job.node)
+        await job.write(names[0].format(4), contents(4))
+        await job.kill()
+        assert await tree_soon(cluster) == before
+
+    run(story, cluster="", has_store=True)
+
+
+@pytest.mark.parametrize("end", ["status 0", "a late death", "umount", "another process", "rule"])
+def test_a_part_of_a_save_stays_without_proof(end):
+    async def story(cluster):
+        job, _ = await start(cluster, FIXED)
+        await job.write(FIXED[0], contents(4))
+        wanted = await tree_of(job.node)
+        if end == "umount":
+            await job.node.umount()
+        elif end == "another process":
+            other = Process(job.node)
+            await other.begin("run/notes.txt", b"")
+            await other.kill()
+            wanted["run/notes.txt"] = b""
+        else:
+            await cluster.sleep(70 if end == "a late death" else 0)
+            await job.exit(has_died=end != "status 0")
+        await cluster.sleep(3 * LEASE_S)
+        assert await tree_soon(cluster) == wanted
+
+    run(story, rules=[{"path": "run", "on_loss": "fail"}] if end == "rule" else [])
+
+
+def test_a_recovery_waits_for_the_last_rank():
+    async def story(cluster):
+        await cluster.add()
+        ranks = [Process(await cluster.add()) for _ in range(3)]
+        for step in (1, 2, 3):
+            for number, rank in enumerate(ranks[: 2 if step == 3 else 3]):
+                await rank.write(f"run/step_{step}/rank_{number}.pt", contents(step))
+            await cluster.sleep(5)
+        await ranks[2].kill()
+        await ranks[0].kill()
+        await cluster.sleep(200)
+        assert "step_3/" in await ranks[0].node.listdir("run")
+        await ranks[1].kill()
+        await cluster.sleep(1)
+        assert await ranks[0].node.listdir("run") == ["step_1/", "step_2/"]
+
+    run(story)
+
+
+@pytest.mark.parametrize("is_habit", [True, False])
+def test_a_deleted_checkpoint_returns_if_the_job_always_deletes_first(is_habit):
+    async def story(cluster):
+        job, _ = await start(cluster, NUMBERED)
+        for step in (1, 2):
+            await job.node.remove(f"run/step_{step}")
+        for step in (4, 5):
+            if is_habit:
+                await job.node.remove(f"run/step_{step - 1}")
+                await cluster.sleep(1)
+            await save(cluster, job, NUMBERED, step)
+            await job.node.remove(f"run/step_{step - 1}")
+        before = await tree_of(job.node)
+        await job.node.remove("run/step_5")
+        await job.kill()
+        assert await tree_soon(cluster) == (before if is_habit else {})
+
+    run(story)
+
+
+def test_the_step_file_returns_with_the_weights_and_the_code_stays():
+    async def story(cluster):
+        await cluster.add()
+        job = Process(await cluster.add())
+        await job.write("run/train.py", b"rate = 1")
+        for step in (1, 2, 3):
+            await job.write("run/last.pt", contents(step))
+            await job.write("run/step.txt", b"%d" % step)
+            await cluster.sleep(5)
+        await job.write("run/train.py", b"rate = 2")
+        await cluster.sleep(5)
+        before = await tree_of(job.node)
+        await job.write("run/last.pt", contents(4))
+        await cluster.sleep(3)
+        job.node.power_off()
+        await cluster.sleep(2 * LEASE_S)
+        assert await tree_soon(cluster) == before
+
+    run(story)
+
+
+def test_a_run_that_starts_again_does_not_resume_from_the_removed_one():
+    async def story(cluster):
+        job, _ = await start(cluster, FIXED)
+        await job.node.remove("run")
+        await job.begin(FIXED[0], b"new")
+        await job.kill()
+        assert await tree_soon(cluster) == {FIXED[0]: b"new"}
+
+    run(story)
+
+
+def test_a_pointer_that_its_writer_has_only_truncated_returns():
+    async def story(cluster):
+        await cluster.add()
+        job = Process(await cluster.add())
+        for step in (1, 2, 3):
+            await save(cluster, job, NUMBERED, step)
+            await job.begin("run/latest", b"") if step == 3 else await job.write(
+                "run/latest", b"step_%d" % step
+            )
+            await cluster.sleep(1)
+        await job.kill()
+        assert (await tree_soon(cluster))["run/latest"] == b"step_2"
+
+    run(story)
