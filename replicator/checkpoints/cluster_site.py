@@ -149,17 +149,19 @@ class ClusterSite:
                 self._marks[arena] = writers
 
     async def _on_endings(self, kvs: list[Kv], snapshot_revision: int) -> None:
-        if kvs:
-            await self._metadata.catch_up()  # with the files that these processes have closed
         since_ns = self._metadata.now_ns() - RECENT_DEATH_NS if snapshot_revision else 0
-        for kv in kvs:
-            arena = keys.parse_arena_key(kv.key)[0]
-            known, endings = {*self._endings.pop(arena, ())}, value_of(list[Ending], kv)
-            if endings:
-                self._endings[arena] = endings
-            for ending in endings or ():
-                if ending not in known and ending.at_ns > since_ns:
-                    self._on_ending(ending)
+        found = {keys.parse_arena_key(kv.key)[0]: value_of(list[Ending], kv) or [] for kv in kvs}
+        news = [
+            each
+            for arena, endings in found.items()
+            for each in endings
+            if each.at_ns > since_ns and each not in self._endings.get(arena, ())
+        ]
+        if any(each.has_died for each in news):
+            await self._metadata.catch_up()  # with the files that these processes have closed
+        self._endings = {arena: each for arena, each in (self._endings | found).items() if each}
+        for ending in news:
+            self._on_ending(ending)
 
     def _on_answers(self, ids: set[str]) -> None:
         self._answered.send()
@@ -169,27 +171,23 @@ class ClusterSite:
 
     async def _on_loss(self, recover: Recover, dead: set[int], cause: str) -> None:
         await self._metadata.catch_up()
-        # the watches may be late
-        marks, _ = await self._etcd.get_range(*below(WRITING))
-        await self._on_endings(*await self._etcd.get_range(*below(ENDED)))
-        open_keys = {
-            keys.parse_arena_key(kv.key)[0]: tuple(
-                each.key for each in value_of(list[OpenWriter], kv) or ()
-            )
-            for kv in marks
-        }
+        losses = [await self._read_loss(arena) for arena in sorted(dead)]
         for arena in dead:
             self._marks.pop(arena, None)
-        now_ns = self._metadata.now_ns()
-        await recover(
-            [Ending(each, now_ns, True, None, open_keys.get(each, ())) for each in dead], cause
-        )
+        await recover(losses, cause)
         for arena in dead:
             txn = Txn().delete(keys.arena_key(WRITING, arena))
             await self._commit(txn.delete(keys.arena_key(ENDED, arena)))
         names = {arena: self.losses.known[arena][0] for arena in dead}
         with contextlib.suppress(EtcdError):  # a hint is no reason to repeat the recovery
             await Vacancies(self._etcd).announce(names, list(self._book.series.values()))
+
+    async def _read_loss(self, arena: int) -> Ending:
+        """Reads the last words of a lost arena, because the watches may be late."""
+        await self._on_endings(*await self._etcd.get_range(*below(keys.arena_key(ENDED, arena))))
+        marks, _ = await self._etcd.get(keys.arena_key(WRITING, arena))
+        open_keys = tuple(each.key for each in value_of(list[OpenWriter], marks) or ())
+        return Ending(arena, self._metadata.now_ns(), has_died=True, open_keys=open_keys)
 
     # writers
 

@@ -14,16 +14,15 @@ def small_names(save: Save, before: Save | None) -> list[str]:
     A file that also changes between saves, such as a status file, is not among them.
     """
     margin_ns = max(SAME_WRITE_NS, save.last_ns - save.first_ns)
-    since_ns, rewrites = save.first_ns - margin_ns, save.rewrites
+    since_ns, until_ns = save.first_ns - margin_ns, save.last_ns + margin_ns
+    rewrites = save.rewrites
     if before is not None:
         since_ns = max(since_ns, (before.last_ns + save.first_ns) // 2)
         rewrites = rewrites | before.rewrites
     return [
         key
         for key, file in save.listing.files.items()
-        if not file.is_data
-        and rewrites[key] < 2
-        and since_ns <= file.mtime_ns <= save.last_ns + margin_ns
+        if not file.is_data and rewrites[key] < 2 and since_ns <= file.mtime_ns <= until_ns
     ]
 
 

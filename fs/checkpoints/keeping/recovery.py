@@ -129,14 +129,9 @@ class _Planner:
 
     def _was_open(self, save: Save) -> bool:
         """Returns whether a dead writer had a file of a save open, under a name that the job's saves have."""
-        keys = (
-            [key for key in self._facts.death.open_keys if save.contains(key)]
-            if self._facts.death
-            else []
-        )
-        return bool(keys) and not self._usual_names(save).keys().isdisjoint(
-            map(self._history.name_of, keys)
-        )
+        keys = filter(save.contains, self._facts.death.open_keys if self._facts.death else ())
+        names = set(map(self._history.name_of, keys))
+        return bool(names) and not names.isdisjoint(self._usual_names(save))
 
     def _usual_names(self, save: Save) -> Counter[str]:
         """Returns the names of the job's habit; without one, the data files of the only whole save."""
@@ -164,12 +159,12 @@ class _Planner:
         is_same = save.checkpoint is not None and save.checkpoint.continues(back)
         is_other_save = not is_same or self._was_open(save) or facts.is_requested
         usual, before = self._usual_names(save), history.predecessor_of(save)
-        writing = {writer.key for writer in listing.writing}
+        writing, first_ns = {writer.key for writer in listing.writing}, save.first_ns
 
         def is_of_save(now: SavedFile) -> bool:
             name = history.name_of(now.key)
             is_repeated = before is not None and name in before.names
-            is_written = now.key in save.written or (is_repeated and now.mtime_ns >= save.first_ns)
+            is_written = now.key in save.written or (is_repeated and now.mtime_ns >= first_ns)
             is_recent = facts.is_requested or now.mtime_ns > facts.outlived_ns
             return is_other_save and (name in usual or (is_written and is_recent))
 

@@ -210,7 +210,8 @@ class SaveHistory:
                 self._accept_deletions(save, facts)
             if not save.is_complete:
                 obstacle = self._obstacle(save, facts, is_current=is_current)
-                save.flaw = flaw_of(save, self.predecessor_of(save), facts.verdicts)
+                is_open, before = is_current and save.listing.writing, self.predecessor_of(save)
+                save.flaw = "" if is_open else flaw_of(save, before, facts.verdicts)
                 save.problem = obstacle or save.flaw
                 save.is_complete = not save.problem and self._has_evidence(
                     save, previous, predecessor, facts

@@ -78,6 +78,7 @@ class KeptSeries:
     deaths: dict[Ending, str] = field(
         default_factory=dict
     )  # still to be handled, with their causes
+    failed_recoveries: int = 0
     kept: set[VersionId] = field(default_factory=set)
     # inodes whose objects wait for their deletion
     spared: set[InodeNumber] = field(default_factory=set)

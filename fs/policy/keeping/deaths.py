@@ -8,7 +8,8 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import functools
+from collections.abc import Callable, Collection, Iterable
 
 from fs.checkpoints.keeping.records import EVERY_ARENA, Ending, SavedFile, replace
 from fs.checkpoints.keeping.recovery import Death
@@ -30,66 +31,82 @@ class Deaths:
         self._site = site
 
     def note(self, ending: Ending) -> None:
-        """Notes that a process has ended, and wakes the series that it may have written."""
-        found = {series for series in self._book.series.values() if series.deaths}
-        if ending.has_died and ending.inos is not None:
-            keys = self._keys_of(ending)
-            found |= set(filter(None, map(self._book.series_of, keys)))
-            places = filter(None, map(self._book.locate, set(map(directory_of, keys))))
-            names = {place.series for place in places}
-            for name, series in self._book.series.items():
-                inos = series.inos | {ino for ino, _ in series.kept}
-                if name in names or not inos.isdisjoint(ending.inos):
-                    found.add(series)
-            for series in found:
-                if len(series.deaths) < MAX_WAITING:
-                    series.deaths[ending] = JOB_DIED
-        for series in found:
-            series.wake(has_changed=True)
+        """Notes that a process has ended, and wakes the series that it may have written, or that wait for it."""
+        for series in self._written_by(ending) if ending.has_died else ():
+            if len(series.deaths) < MAX_WAITING:
+                series.deaths[ending] = JOB_DIED
+        for series in self._book.series.values():
+            if series.deaths:
+                series.wake(has_changed=True)
+
+    def _written_by(self, ending: Ending) -> set[KeptSeries]:
+        keys, inos = self._keys_of(ending), ending.inos or frozenset()
+        found = set(filter(None, map(self._book.series_of, keys)))
+        # a file with a temporary name belongs to no series, but its directory may
+        places = filter(None, map(self._book.locate, set(map(directory_of, keys))))
+        names = {place.series for place in places}
+        return found | {
+            series
+            for name, series in self._book.series.items()
+            if name in names
+            or not inos.isdisjoint(series.inos)
+            or (series.history.doubted() and any(ino in inos for ino, _ in series.kept))
+        }
 
     def _keys_of(self, ending: Ending) -> set[str]:
         files = (file for ino in ending.inos or () for file in self._names.names_of(ino))
         return {*ending.open_keys, *(file.key for file in files)}
 
-    def _ending_of(self, series: KeptSeries, file: SavedFile) -> Ending | None:
-        arena = self._site.writer_of(file)
-        endings = *self._site.endings(arena), *series.deaths
-        own = (each for each in endings if each.arena == arena and each.has_written(file))
-        return min(own, key=lambda each: each.at_ns, default=None)
+    def _finder(self, series: KeptSeries) -> Callable[[SavedFile], Ending | None]:
+        """Returns a function that finds the ending of a file's writer."""
+
+        @functools.cache
+        def endings(arena: int) -> list[Ending]:
+            waiting = (each for each in series.deaths if each.arena == arena)
+            return sorted((*self._site.endings(arena), *waiting), key=lambda each: each.at_ns)
+
+        return lambda file: next(
+            (each for each in endings(self._site.writer_of(file)) if each.has_written(file)), None
+        )
 
     def _have_ended(self, series: KeptSeries, saves: Iterable[Save]) -> bool:
-        files = (file for save in saves for file in save.written.values() if file.is_data)
-        return all(self._ending_of(series, file) for file in files)
+        return all(map(self._finder(series), (file for save in saves for file in save.data())))
 
-    def select(self, series: KeptSeries) -> Death | None:
-        """Forgets the deaths of processes that have not written the newest saves. Returns the others."""
+    def forget_unrelated(self, series: KeptSeries, deaths: Collection[Ending]) -> None:
+        """Forgets those of *deaths* whose processes have not written the newest saves."""
         saves = series.history.since_complete()
-        files = [
-            each for save in saves for each in (*save.written.values(), *save.pointers.values())
-        ]
-        writers = {self._ending_of(series, file) for file in files}
+        files = (each for one in saves for each in (*one.written.values(), *one.pointers.values()))
+        writers = set(map(self._finder(series), files))
         unfinished = [save for save in saves if not save.is_complete and save.label]
-
-        def is_writer(ending: Ending) -> bool:
+        for ending in deaths:
             places = filter(None, map(self._book.locate, ending.open_keys))
-            return (
+            if not (
                 ending in writers
                 or ending.arena == EVERY_ARENA
                 or any(place.series == series.record.name for place in places)
                 or not series.trackers.keys().isdisjoint(ending.open_keys)
                 or any(any(map(save.contains, self._keys_of(ending))) for save in unfinished)
-            )
+            ):
+                series.deaths.pop(ending, None)
 
-        deaths = series.deaths = {
-            ending: cause for ending, cause in series.deaths.items() if is_writer(ending)
-        }
-        if not deaths:
-            return None
+    def is_over(self, series: KeptSeries) -> bool:
+        """Returns whether a writer has died, and nobody can finish the newest saves any more."""
+        history = series.history
+        if not series.deaths or any(save.listing.writing for save in history.current.values()):
+            return False
+        if any(each.inos is None for each in series.deaths):
+            return True  # without their node, the other ranks may hang for long
+        unfinished = (each for each in history.since_complete() if not each.is_complete)
+        return self._have_ended(series, unfinished)
+
+    def describe(self, series: KeptSeries) -> Death:
+        """Returns the deaths of a series as one. It must have some."""
+        deaths, ending_of = list(series.deaths), self._finder(series)
 
         def has_written(save: Save) -> bool:
-            endings = (self._ending_of(series, file) for file in save.written.values())
+            endings = filter(None, map(ending_of, save.written.values()))
             is_everyone = any(each.arena == EVERY_ARENA for each in deaths)
-            return is_everyone or any(each is not None and each.has_died for each in endings)
+            return is_everyone or any(each.has_died for each in endings)
 
         closed = (
             (ending, self._names.find(key))
@@ -105,16 +122,6 @@ class Deaths:
             {file.id for ending, file in closed if file and ending.has_written(file)},
         )
 
-    def is_over(self, series: KeptSeries) -> bool:
-        """Returns whether nobody can finish the newest saves any more. The other ranks of a lost node may hang."""
-        saves = series.history.since_complete()
-        if any(save.listing.writing for save in series.history.current.values()):
-            return False
-        is_of_node = any(each.inos is None for each in series.deaths)
-        return is_of_node or self._have_ended(
-            series, (each for each in saves if not each.is_complete)
-        )
-
     async def note_outlived(
         self, series: KeptSeries, arenas_of: Callable[[list[Save]], set[int]]
     ) -> None:
@@ -125,7 +132,7 @@ class Deaths:
         if until_ns <= series.record.outlived_ns or any(save.listing.writing for save in doubted):
             return
         models = doubted if any(save.data() for save in doubted) else history.since_complete()
-        if not self._have_ended(series, models):
+        if not (any(save.data() for save in models) and self._have_ended(series, models)):
             length_ns = max(OUTLIVED_NS, OUTLIVED_SAVES * history.habit.length_ns)
             if self._names.now_ns() - history.changed_ns < length_ns:
                 return

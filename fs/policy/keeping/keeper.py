@@ -158,8 +158,8 @@ class Keeper:
             try:
                 if series.record.restoration is not None:
                     await self._recoverer.finish(series, series.record.restoration)
-                if series.deaths and await self._is_job_over(series):
-                    await self._recover(series, "")
+                if series.deaths:
+                    await self._recover_after_deaths(series)
                 await self._reviewer.review(series)
                 await self._save_notes()
                 if self._is_forgettable(series):
@@ -226,24 +226,33 @@ class Keeper:
         is_saving = any(save.listing.writing or save.last_ns > since_ns for save in saves)
         return is_saving or any(map(self.site.is_readable, files))
 
-    async def _is_job_over(self, series: KeptSeries) -> bool:
-        """Returns whether a writer of a series has died, and no other can finish its save."""
-        deaths = self._reviewer.deaths
+    async def _recover_after_deaths(self, series: KeptSeries) -> None:
+        """Recovers a series once no writer can finish its save. Needs its lock."""
         await self._reviewer.judge(series)
-        return deaths.select(series) is not None and deaths.is_over(series)
+        if not self._reviewer.deaths.is_over(series):
+            return
+        try:
+            await self._recover(series, next(iter(series.deaths.values())))
+            series.failed_recoveries = 0
+        except Exception:  # it must not prevent reviews for ever
+            series.failed_recoveries += 1
+            if series.failed_recoveries >= RECOVERY_ATTEMPTS:
+                log.error("giving up the recovery of %s", series.record.name)
+                series.deaths, series.failed_recoveries = {}, 0
+            raise
 
-    async def _recover(self, series: KeptSeries, loss: str) -> bool:
-        """Recovers a series after its deaths, or after a *loss*. Returns False if that must wait. Needs its lock."""
+    async def _recover(self, series: KeptSeries, cause: str) -> bool:
+        """Recovers a series after its deaths and losses. Returns False if that must wait. Needs its lock."""
+        deaths = list(series.deaths)
         plan = await self._recoverer.plan(series)
-        handled = dict(series.deaths) if self._reviewer.deaths.is_over(series) else {}
+        is_over = self._reviewer.deaths.is_over(series)
         if plan and trio.current_time() < series.grace_until_s:
             return False  # the first save of a job that has resumed looks like an interrupted one
         rule_for = self.book.grouping.policy.rule_for
         if plan and all(rule_for(each.key).rule.on_loss != "fail" for each in plan.back.files):
-            await self._recoverer.begin(
-                series, plan, loss or next(iter(handled.values()), "a loss")
-            )
-        series.deaths = {key: each for key, each in series.deaths.items() if key not in handled}
+            await self._recoverer.begin(series, plan, cause)
+        for ending in deaths if is_over else ():
+            series.deaths.pop(ending, None)
         return True
 
     async def _recover_all(

@@ -25,7 +25,7 @@ from fs.types import NO_INODE, Attr, Op
 
 NOTE = "keeper:"
 POLL_S = 0.1
-MAX_ENDINGS, MAX_ENDED_FILES, MAX_OPEN_KEYS = 64, 8192, 16
+MAX_ENDINGS, MAX_ENDINGS_BYTES, MAX_OPEN_KEYS = 64, 128 << 10, 16
 CLOCK_ERROR_NS = 20 * 10**6  # the clock of files ticks coarsely
 
 
@@ -88,7 +88,7 @@ class OwnFiles:
 
     def _add(self, ending: Ending) -> None:
         endings = [*self.endings, ending][-MAX_ENDINGS:]
-        while sum(len(each.inos or ()) for each in endings) > MAX_ENDED_FILES:
+        while sum(map(_size_bytes, endings)) > MAX_ENDINGS_BYTES:
             del endings[0]
         self.endings = tuple(endings)
 
@@ -113,6 +113,10 @@ class OwnFiles:
         except OSError:
             return None
         return None if fd is None else _Descriptor(fd).read
+
+
+def _size_bytes(ending: Ending) -> int:
+    return 9 * len(ending.inos or ()) + sum(map(len, ending.open_keys))
 
 
 class _Descriptor:

@@ -61,12 +61,11 @@ class Recoverer:
         """Returns the changes that a series needs after its deaths and losses. *is_requested*: by a user."""
         reviewer, history = self._reviewer, series.history
         await reviewer.judge(series, is_recovery=True)
-        death = reviewer.deaths.select(series)
         damage = Aftermath(
             self._is_lost,
             lambda checkpoint: self._can_return(series, checkpoint, is_requested=is_requested),
             self._numbers_of,
-            death if reviewer.deaths.is_over(series) else None,
+            reviewer.deaths.describe(series) if reviewer.deaths.is_over(series) else None,
             is_requested,
             series.record.accepted_ns,
             series.record.outlived_ns,
@@ -222,7 +221,7 @@ class Recoverer:
         record, back = series.record, updated(plan.back)
         ram = TierRecord(updated(record.ram.safe), back if self._site.has_replicas else None)
         store = TierRecord(updated(record.store.safe), updated(record.store.target))
-        series.record = replace(record, ram=ram, store=store, outlived_ns=0, restoration=None)
+        series.record = replace(record, ram=ram, store=store, restoration=None)
         series.history.adopt(filter(None, [back]), self._names.now_ns())
 
     def describe(

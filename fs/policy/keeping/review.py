@@ -52,6 +52,7 @@ class Reviewer:
     async def judge(self, series: KeptSeries, *, is_recovery: bool = False) -> None:
         """Reads a series if it has changed, and decides which saves are complete."""
         history, now_ns = series.history, self._names.now_ns()
+        deaths = list(series.deaths)  # the listing may be older than those that follow
         has_unread = any(tracker.text is None for tracker in series.trackers.values())
         if series.needs_listing or has_unread or is_recovery:
             if series.needs_listing:
@@ -73,6 +74,8 @@ class Reviewer:
         unexamined = await self._reader.examine(series, is_recovery=is_recovery)
         is_silent = is_recovery or bool(await self._site.find_silent(self._awaited(series, now_ns)))
         history.judge(Circumstances(now_ns, series.verdicts, unexamined, is_silent, accepted_ns))
+        if deaths:
+            self.deaths.forget_unrelated(series, deaths)
 
     def writers(self, saves: list[Save]) -> set[int]:
         """Returns the arenas that have written saves, or are writing them."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 
 import trio
@@ -196,7 +197,8 @@ class ClusterNode:
             try:
                 if self.publishing is not None:
                     await self.publishing.stop()
-                await self.replicas.marks.leave()
+                with contextlib.suppress(EtcdError):  # a full etcd still revokes leases
+                    await self.replicas.marks.leave()
                 await self.names.membership.leave()
                 await self.restorer.renew_witness()
             except EtcdError as error:
