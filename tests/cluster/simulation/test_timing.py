@@ -89,23 +89,23 @@ def test_a_drain_does_not_count_the_copy_of_a_dead_node(fault):
     run(story)
 
 
-def test_a_holder_that_never_got_its_copy_blocks_no_upload():
-    """The job deletes the target of the store, and its node dies before any other has copied that."""
+@pytest.mark.parametrize("writer_number", [1, 2])
+def test_a_holder_that_never_got_its_copy_blocks_no_upload(writer_number):
+    """One of the two writers has its replicas on a node that does not publish."""
 
     async def story(cluster):
-        await cluster.add()
-        await cluster.elected()
-        writer = await cluster.add()
-        for step in (1, 2):
-            await writer.write(f"run/step_{step}.pt", DATA)
-            await writer.ask("wait") if step == 1 else await cluster.sleep(2)
+        nodes = [await cluster.add() for _ in range(3)]
+        writer, other = nodes[writer_number], nodes[3 - writer_number]
+        await writer.write("run/step_1/a.pt", DATA)
+        await writer.ask("wait")
+        await writer.write("run/step_2/a.pt", DATA)
+        await cluster.sleep(2)
         writer.power_off()
         await cluster.sleep(3 * LEASE_S)
-        node = await cluster.add()
-        await node.write("run/step_3.pt", DATA)
-        assert not (await node.ask("wait", "run", timeout_s=300.0)).timed_out
+        await other.write("run/step_3/a.pt", DATA)
+        assert not (await other.ask("wait", "run", timeout_s=200.0)).timed_out
 
-    run(story, has_store=True, bytes_per_s=len(DATA) / 10)
+    run(story, has_store=True, bytes_per_s=len(DATA) / 20)
 
 
 def test_a_dead_node_is_a_member_until_its_lease_ends():
