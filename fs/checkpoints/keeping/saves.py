@@ -11,7 +11,7 @@ Invariants:
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from typing import NamedTuple
 
 from fs.checkpoints.completeness import covers, objection, role_of
@@ -51,7 +51,7 @@ class SaveHistory:
         self.current: dict[str, Save] = {}
         self.changed_ns = 0
         self._settle_ns = settle_ns
-        self._deleted_ns = 0  # since when the last complete save lacks a file; 0: it has all
+        self._is_last_deleted = False  # the last complete save lacks a file
         self._seen: dict[str, tuple[SavedFile, int]] = {}  # each closed file, and when it appeared
         self._opened_ns: dict[str, int] = {}
 
@@ -85,8 +85,16 @@ class SaveHistory:
 
     # observing
 
-    def observe(self, listings: Mapping[str, SaveListing], now_ns: int) -> None:
-        """Compares the names that the series has now with those seen before."""
+    def observe(
+        self,
+        listings: Mapping[str, SaveListing],
+        now_ns: int,
+        has_gone_before: Callable[[SavedFile, SavedFile], bool] = lambda old, new: False,
+    ) -> None:
+        """Compares the names that the series has now with those seen before.
+
+        *has_gone_before*: whether a file lost its name before another appeared. Listings are too rare to show that.
+        """
         for label in self.current.keys() - listings.keys():
             del self.current[label]
             self.changed_ns = now_ns
@@ -103,12 +111,26 @@ class SaveHistory:
         forgotten = {*past[:-REMEMBERED]} - {*complete[-1:]}
         self.saves = [save for save in self.saves if save not in forgotten]
         last = self.since_complete()[:1]
-        is_deleted = any(not save.written.keys() <= live | writing for save in last)
-        self._deleted_ns = (self._deleted_ns or now_ns) if is_deleted else 0
+        self._is_last_deleted = any(not save.written.keys() <= live | writing for save in last)
+        self._note_deletions(listings, has_gone_before)
         changes = (
             now_ns if each.listing.writing else each.changed_ns for each in self.current.values()
         )
         self.changed_ns = max([self.changed_ns, *changes])
+
+    def _note_deletions(
+        self,
+        listings: Mapping[str, SaveListing],
+        has_gone_before: Callable[[SavedFile, SavedFile], bool],
+    ) -> None:
+        """Finds the new saves before which the job has deleted its last checkpoint."""
+        saves = self.since_complete()
+        if len(saves) < 2:
+            return
+        inos = {file.ino for listing in listings.values() for file in listing.files.values()}
+        for gone in [file for file in saves[0].data() if file.ino not in inos][:1]:
+            for save in saves[1:]:
+                save.follows_deletion |= any(has_gone_before(gone, file) for file in save.data())
 
     def _begin(self, label: str, now_ns: int) -> Save:
         save = self.current[label] = Save(label, now_ns)
@@ -161,7 +183,6 @@ class SaveHistory:
                 save = self._begin_next(save, began_ns, now_ns)
         save.written[file.key], save.began_ns[file.key] = file, began_ns
         save.changed_ns, save.is_complete, save.is_learned = now_ns, False, False
-        save.follows_deletion |= file.is_data and 0 < self._deleted_ns < file.mtime_ns
         return save
 
     def _begin_next(self, save: Save, began_ns: int, now_ns: int) -> Save:
@@ -383,7 +404,7 @@ class SaveHistory:
         if not saves or not saves[0].is_complete:
             return []
         unfinished = [save for save in saves[1:] if self.current.get(save.label) is save]
-        return unfinished or (saves[:1] if self._deleted_ns else [])
+        return unfinished or (saves[:1] if self._is_last_deleted else [])
 
 
 def _repeats(save: Save, previous: Save) -> bool:

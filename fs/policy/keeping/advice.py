@@ -76,13 +76,21 @@ class Advice:
         history = series.history
         save = next(reversed(history.doubted()), None)
         quiet_ns = self._names.now_ns() - history.changed_ns
-        if save is None or save.is_complete or quiet_ns < max(QUIET_NS, history.habit.length_ns):
+        if (
+            save is None
+            or save.is_complete
+            or save.checkpoint
+            or quiet_ns < max(QUIET_NS, history.habit.length_ns)
+        ):
             return ""
         if save.last_ns <= series.record.accepted_ns and not save.flaw:
             return ""
         missing, before = history.missing_names(save), history.predecessor_of(save)
         why = save.flaw or (f"it lacks {missing[0]}" if missing else "")
         if not why or before is None or before.checkpoint is None:
+            return ""
+        is_new_run = save.listing.has_replaced(before.checkpoint.directories)
+        if is_new_run and not history.habit.deletes_first:
             return ""
         key = max(before.checkpoint.files, key=lambda file: file.size).key
         place = self._book.locate(key)

@@ -8,6 +8,7 @@ Invariants:
 
 from __future__ import annotations
 
+import itertools
 import math
 import posixpath
 from collections import Counter
@@ -31,6 +32,8 @@ from fs.checkpoints.names import ASIDE, Group, has_temporary, has_weights_suffix
 from fs.policy.grouping import Grouping
 from fs.storage.base import HIDDEN
 from fs.types import InodeNumber
+
+MAX_ORDERED = 100_000
 
 
 class SeriesPlace(NamedTuple):
@@ -127,6 +130,9 @@ class SeriesBook:
         self.progress = Signal()
         self.is_open = False  # the keeper runs, and has read its records
         self.restoring = 0
+        self._changes = itertools.count(1)
+        self._first_change: dict[InodeNumber, int] = {}
+        self._last_move: dict[InodeNumber, int] = {}
         self._kept: Counter[VersionId] = Counter()
         self._watching: dict[InodeNumber, set[KeptSeries]] = {}
 
@@ -189,6 +195,11 @@ class SeriesBook:
         if not self.is_open:
             return
         self.noted[ino] = moved or self.noted.get(ino, False)
+        if len(self._first_change) > MAX_ORDERED:
+            self._first_change, self._last_move = {}, {}
+        self._first_change.setdefault(ino, change := next(self._changes))
+        if moved:
+            self._last_move[ino] = change
         for series in self._watching.get(ino, ()) if moved else ():
             series.wake(has_changed=True)
         self.wakeup.send()
@@ -218,6 +229,10 @@ class SeriesBook:
         series.kept = versions
 
     # answers
+
+    def has_gone_before(self, old: SavedFile, new: SavedFile) -> bool:
+        """Returns whether a file is known to have lost its name before another one appeared."""
+        return 0 < self._last_move.get(old.ino, 0) < self._first_change.get(new.ino, 0)
 
     def is_kept(self, version: VersionId) -> bool:
         """Returns whether a version is part of a safe checkpoint or a target."""

@@ -60,7 +60,7 @@ class Reviewer:
             if _is_used(series) or not series.used_ns:
                 series.used_ns = now_ns
             listings = await self._reader.listings(series, is_recovery=is_recovery)
-            history.observe(listings, now_ns)
+            history.observe(listings, now_ns, self._book.has_gone_before)
             await self.habits.learn_from_series(series)
             _withdraw_acceptance(series)
         accepted_ns = series.record.accepted_ns

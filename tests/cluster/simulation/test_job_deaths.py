@@ -116,7 +116,6 @@ def test_a_deleted_checkpoint_returns_if_the_job_always_deletes_first(is_habit):
         for step in (4, 5):
             if is_habit:
                 await job.node.remove(f"run/step_{step - 1}")
-                await cluster.sleep(1)
             await save(cluster, job, NUMBERED, step)
             await job.node.remove(f"run/step_{step - 1}")
         before = await tree_of(job.node)
@@ -171,5 +170,27 @@ def test_a_pointer_that_its_writer_has_only_truncated_returns():
             await cluster.sleep(1)
         await job.kill()
         assert (await tree_soon(cluster))["run/latest"] == b"step_2"
+
+    run(story)
+
+
+@pytest.mark.parametrize("change", ["half a save", "a torn copy", "a new run"])
+def test_status_suggests_a_rollback_only_for_an_unfinished_save(change):
+    async def story(cluster):
+        job, before = await start(cluster, FIXED)
+        if change == "a new run":
+            await job.node.remove("run")
+        await job.write(
+            *(("run/copy.pt", b"") if change == "a torn copy" else (FIXED[0], contents(4)))
+        )
+        await job.exit()
+        await cluster.sleep(15)
+        warnings = job.node.parts.kind.keeping.warnings()
+        assert ["`ckptfs rollback run/a.pt`" in each for each in warnings] == [True] * (
+            change == "half a save"
+        )
+        if warnings:
+            await job.node.ask("bring_back", FIXED[0])
+            assert await tree_soon(cluster) == before
 
     run(story)
