@@ -88,7 +88,6 @@ class Job:
     def __init__(self, cluster, nodes, layout, pace, root, rng, on_close):
         self.layout, self.root, self.nodes, self.is_running = layout, root, nodes, False
         self.finished, self.began, self.ended, self.errors = {}, Signal(), Signal(), []
-        self.writers = set()  # the nodes on which it has opened a file
         self.open_bytes = 0  # the final size of the files that it has open
         self._cluster, self._pace, self._rng, self._on_close = cluster, pace, rng, on_close
         self._how, self._steps = layout.how.split(), {}
@@ -214,7 +213,6 @@ class Job:
     async def _write(self, rank, key, data, ticks=0):
         self._cluster.trace("open", key, self.nodes[rank].name)
         async with self._open(rank, key) as append:
-            self.writers.add(self.nodes[rank])
             half = int(self._rng.uniform(0, 0.95) * len(data))
             append(data[:half] if ticks else data)
             if ticks:

@@ -54,7 +54,6 @@ class Result(NamedTuple):
     wrong: set
     unprotected: set
     peak: float
-    has_lost_newcomer: bool  # a job lost a node that had not opened a file yet
 
 
 class Trial:
@@ -63,7 +62,7 @@ class Trial:
     def __init__(self, case, cluster):
         self.case, self.cluster, self.sleep = case, cluster, cluster.sleep
         self.wrong, self.unprotected, self.peak = set(), set(), 0
-        self.is_protected = self.checks_bucket = self.has_lost_newcomer = False
+        self.is_protected = self.checks_bucket = False
         self.rng, self.restoring = random.Random(str(case)), Signal()
         self.lag = SPEEDS[case.speed].lag
         self.lag *= 2 if LAYOUTS[case.layout].how in ("overlap", "best") else 1
@@ -147,7 +146,6 @@ class Trial:
             node.cut() if keeps_memory else node.power_off()
         for job in self.jobs:
             if {*job.nodes} & {*nodes}:
-                self.has_lost_newcomer |= job.writers.isdisjoint(nodes) and self.is_protected
                 job.kill()
 
     async def resume(self, after_s=3 * LEASE_S):
@@ -211,7 +209,7 @@ def run_trial(case, *, is_traced=False):
         await trial.run()
         wrong = trial.wrong | ({ERROR} if cluster.errors else set())
         cluster.errors.clear()
-        return Result(wrong, trial.unprotected, trial.peak, trial.has_lost_newcomer)
+        return Result(wrong, trial.unprotected, trial.peak)
 
     copy_s = speed.ticks * PACES[case.pace].tick_s
     with mock.patch.object(FileTree, "restore", watched):
