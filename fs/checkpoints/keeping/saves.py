@@ -129,8 +129,8 @@ class SaveHistory:
             return
         inos = {file.ino for listing in listings.values() for file in listing.files.values()}
         for gone in [file for file in saves[0].data() if file.ino not in inos][:1]:
-            for save in saves[1:]:
-                save.follows_deletion |= any(has_gone_before(gone, file) for file in save.data())
+            for save in filter(Save.data, saves[1:]):
+                save.follows_deletion |= all(has_gone_before(gone, file) for file in save.data())
 
     def _begin(self, label: str, now_ns: int) -> Save:
         save = self.current[label] = Save(label, now_ns)

@@ -126,6 +126,22 @@ def test_a_deleted_checkpoint_returns_if_the_job_always_deletes_first(is_habit):
     run(story)
 
 
+def test_renaming_files_over_their_predecessors_is_no_habit_of_deleting():
+    async def story(cluster):
+        job, _ = await start(cluster, FIXED)
+        for step in (4, 5, 6):
+            for name in FIXED:
+                await job.write(name + ".tmp", contents(step))
+                await job.node.rename(name + ".tmp", name)
+            await cluster.sleep(5)
+        for name in FIXED:
+            await job.node.remove(name)
+        await job.kill()
+        assert await tree_soon(cluster) == {}
+
+    run(story)
+
+
 def test_the_step_file_returns_with_the_weights_and_the_code_stays():
     async def story(cluster):
         await cluster.add()
