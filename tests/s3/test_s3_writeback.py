@@ -160,7 +160,7 @@ def test_local_writes_do_not_wait_for_s3(
         await node.mkdir("d")
         async with node.running():
             await node.write("d/first", b"first")
-            await trio.to_thread.run_sync(wait_until, lambda: rule.hits, 30, "a request")
+            await trio.to_thread.run_sync(wait_until, lambda: rule.hits, "a request")
             for number in range(40):
                 await node.write(f"d/{number}", bytes([number]) * 100_000)
                 await node.rename(f"d/{number}", f"d/renamed-{number}")
