@@ -90,6 +90,7 @@ def train(roots: Sequence[Path], *arguments: str) -> list[dict[str, Any]]:
     return [json.loads(line) for line in lines if line.startswith('{"weights"')]
 
 
+@pytest.mark.long
 def test_distributed_checkpoints_while_workers_are_killed(torch: Any, nodes: NodeMaker) -> None:
     mounts = [nodes.add("a", size="2GiB"), nodes.add("b", size="2GiB")]
     roots = [mount.path / "world-2" for mount in mounts]

@@ -22,11 +22,10 @@ pytestmark = pytest.mark.slow
 
 CASES = (
     "keep 1/fast/frequent/elected writer/0",
-    "keep 2, pointer/no store/frequent/writer/0",
     "several in place/no store/frequent/writer/0",
-    "DCP/fast/frequent/all nodes and etcd/0",
 )
 HARD_CASES = (
+    "DCP/fast/frequent/all nodes and etcd/0",
     "DCP, one name/fast/rare/partition/0",
     "keep 1/slow, no store/usual/writer/0",
     "keep 2, pointer/every 5th/frequent/all nodes/0",

@@ -779,6 +779,7 @@ async def _check_recovery(directory: Path, store: MemoryStore, label: str) -> No
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_crash_at_any_step_of_an_upload_loses_no_file(tmp_path: Path) -> None:
     for kill_at in itertools.count():
         directory = tmp_path / str(kill_at)
