@@ -223,7 +223,7 @@ class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     on_loss: Annotated[
         Literal["recover", "fail"],
         _doc(
-            "after the loss of a node: `recover` sets damaged checkpoints aside and brings back the last safe one; "
+            "after a job or a node dies: `recover` sets broken saves aside and brings back the last safe one; "
             "with `fail` nothing is set aside or brought back, and lost files give EIO"
         ),
     ] = "recover"
