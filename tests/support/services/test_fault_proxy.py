@@ -256,11 +256,13 @@ def test_store_clock_is_ahead(
     rgw: Rgw, proxy: FaultProxy, client: Any, bucket: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     proxy.inject(s3_faults.clock_skew(20 * 60, rgw.access_key, rgw.secret_key), times=None)
+    began = datetime.datetime.now(datetime.UTC).replace(microsecond=0)
     with pytest.raises(ClientError, match="RequestTimeTooSkewed") as caught:
         client.put_object(Bucket=bucket, Key="a b", Body=DATA)
     ahead = datetime.timedelta(minutes=20)
     date = caught.value.response["ResponseMetadata"]["HTTPHeaders"]["date"]
-    assert f"{datetime.datetime.now(datetime.UTC) + ahead:%H:%M}" in date
+    answered = datetime.datetime.strptime(date.replace("GMT", "+0000"), "%a, %d %b %Y %H:%M:%S %z")
+    assert began <= answered - ahead <= datetime.datetime.now(datetime.UTC)
     monkeypatch.setattr(
         botocore.auth, "get_current_datetime", lambda: datetime.datetime.now(datetime.UTC) + ahead
     )
