@@ -148,6 +148,10 @@ class Txn:
     def require_value(self, key: bytes, value: bytes) -> Txn:
         return self._require("VALUE", key, value=value)
 
+    def require_lease(self, key: bytes, lease: int) -> Txn:
+        """Requires that the key exists, and ends with this lease."""
+        return self.require_present(key)._require("LEASE", key, lease=str(lease))
+
     def require_revision(self, key: bytes, revision: int) -> Txn:
         """Requires that the key was last changed at this revision (0: it does not exist)."""
         return self._require("MOD", key, mod_revision=str(revision))

@@ -1,8 +1,8 @@
 """Heartbeats, and the list of live nodes.
 
 Invariants:
-- Each live node has a record in etcd that is bound to a lease. When the lease expires, all other nodes consider it
-  dead. It returns with a new lease.
+- Each live node has a record in etcd that is bound to a lease. When the lease expires, or a probe ends it
+  (replicator.probes), all other nodes consider it dead. It returns with a new lease.
 - All nodes watch the records. So the larger the cluster, the less often a node publishes changes of mere statistics.
 """
 
@@ -23,6 +23,7 @@ from replicator.schema import NODES, BadRecord, NodeRecord, decode, encode, node
 log = logging.getLogger("ckptfs.cluster")
 
 RENEWALS_PER_LEASE = 4
+FOUND_DEAD_S = 2.0  # how long the result of another node's probe counts
 STATISTICS_PER_S = 20  # updates by all nodes together
 VALID_SHARE = 0.75  # a node relies on its lease for this share of its duration after a renewal
 
@@ -75,11 +76,14 @@ class Membership:
         self._node = node
         self._local = local
         self._lease_s = lease_s
+        self._margin_s = lease_s * (1 - VALID_SHARE)
         self._has_left = False
         self._valid_until_s = 0.0
         self._published: NodeRecord | None = None
         self._published_s = 0.0
         self.lease = 0
+        self.granted_ns = 0
+        self._lapsed_s = -math.inf  # when this node last found that its lease had ended
         self.is_reachable = False
         self._read_s = math.inf  # when this node began to follow the records
         self._read_revision = 0  # at which all records were read last
@@ -87,6 +91,8 @@ class Membership:
         self.members: dict[str, NodeRecord] = state.members()
         self.joined = trio.Event()
         self._renewing = trio.Lock()
+        self._was_removed = trio.Event()
+        self._found_dead_s: dict[str, float] = {}
 
     async def run(self) -> None:
         """Renews the lease and follows the other nodes until cancelled. The lease then expires; `leave` revokes it."""
@@ -102,7 +108,9 @@ class Membership:
                 await self.refresh()
                 self.is_reachable = True
                 self.joined.set()
-                await trio.sleep_until(next_s)
+                with trio.move_on_at(next_s):
+                    await self._was_removed.wait()
+                self._was_removed = trio.Event()
             except EtcdError as error:
                 if self.is_reachable:
                     log.warning("%s", error)
@@ -119,7 +127,10 @@ class Membership:
             return
         began_s = boot_time_s()
         if not self.lease or not await self._etcd.keep_alive(self.lease):
+            if self.lease:
+                self._lapsed_s = time.monotonic()
             self.lease = await self._etcd.grant(math.ceil(self._lease_s))
+            self.granted_ns = time.time_ns()
             self._published = None
         self._valid_until_s = began_s + self._lease_s * VALID_SHARE
         record = self._local.describe()
@@ -132,6 +143,11 @@ class Membership:
     def has_valid_lease(self) -> bool:
         """Whether the other nodes still consider this node alive, with a margin."""
         return boot_time_s() < self._valid_until_s
+
+    def has_lapsed(self, within_s: float) -> bool:
+        """Returns whether the other nodes may have taken this one for dead in the last seconds."""
+        is_overdue = bool(self.lease) and boot_time_s() > self._valid_until_s + self._margin_s
+        return is_overdue or time.monotonic() - within_s < self._lapsed_s
 
     async def _on_records(self, kvs: list[Kv], all_at: int) -> None:
         """Updates `members`. *all_at*: *kvs* are the records of all nodes at this revision; 0: only changed ones."""
@@ -155,10 +171,14 @@ class Membership:
                 continue
             try:
                 members[name] = decode(NodeRecord, kv.key, kv.value)
+                if members[name].is_dead:
+                    self._found_dead_s[name] = trio.current_time()
             except BadRecord as error:
                 log.error("ignoring a node: %s", error)
         for name in self.members.keys() - members.keys():
             log.warning("node %s left the cluster or died", name)
+        if self._node in self.members.keys() - members.keys():
+            self._was_removed.set()
         for name in members.keys() - self.members.keys():
             log.info("node %s joined the cluster", name)
         if members == self.members:
@@ -167,6 +187,12 @@ class Membership:
         with self._state.index.transaction():
             self._state.set_members(members)
         self._local.members_changed()
+
+    def was_found_dead(self, name: str) -> bool:
+        """Returns whether a probe has ended the lease of a node a moment ago."""
+        since_s = trio.current_time() - FOUND_DEAD_S
+        self._found_dead_s = {key: s for key, s in self._found_dead_s.items() if s > since_s}
+        return name in self._found_dead_s and name not in self.members
 
     @property
     def is_known(self) -> bool:

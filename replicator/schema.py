@@ -142,6 +142,12 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=False):
     arena: int = 0  # number of its arena
     rules: str = ""  # fingerprint of the rules in its settings; empty: it ignores the cluster's
     release: str = ""  # its version of ckptfs; 0.1.0 does not report one
+    # 0.2.0 and earlier do not report the following
+    mounted_ns: int = 0
+    settled_ns: int = 0  # since when it has had this lease and no changes for etcd; 0: it has some
+    lease: int = 0
+    is_dead: bool = False  # set by a probe, which then ends the lease
+    keeps_port: bool = False  # it refuses connections only if its mount has ended
 
 
 def encode(value: object) -> bytes:

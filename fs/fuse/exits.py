@@ -79,10 +79,7 @@ class ExitWatcher:
                 self._on_exit(writer)
 
     def _pid_of(self, thread: int) -> int:
-        if not thread or thread in self._writers:
-            return thread
-        _, found, rest = _read(f"/proc/{thread}/status").partition(b"\nTgid:")
-        return int(rest.split(None, 1)[0]) if found else 0
+        return thread if not thread or thread in self._writers else process_of(thread)
 
     def _watch(self, pid: int) -> Writer:
         if len(self._writers) >= MAX_PROCESSES:
@@ -99,6 +96,12 @@ class ExitWatcher:
         pidfd = self._writers.pop(pid).pidfd
         self._epoll.unregister(pidfd)
         os.close(pidfd)
+
+
+def process_of(thread: int) -> int:
+    """Returns the process that a thread belongs to; 0 if it has ended."""
+    _, found, rest = _read(f"/proc/{thread}/status").partition(b"\nTgid:")
+    return int(rest.split(None, 1)[0]) if found else 0
 
 
 def _read(path: str) -> bytes:

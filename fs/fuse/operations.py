@@ -21,6 +21,7 @@ import pyfuse3
 from pyfuse3 import EntryAttributes, FileInfo, FUSEError, RequestContext
 
 from fs.errors import FsError
+from fs.fuse.first_looks import FirstLooks
 from fs.fuse.protocol import NAME_ONLY, RESENT_PID
 from fs.fuse.request_stats import RequestStats
 from fs.posix.vfs import Vfs
@@ -77,9 +78,10 @@ class FuseOps(pyfuse3.Operations):
     enable_writeback_cache = False
     enable_acl = False
 
-    def __init__(self, vfs: Vfs, stats: RequestStats) -> None:
+    def __init__(self, vfs: Vfs, stats: RequestStats, looks: FirstLooks | None = None) -> None:
         super().__init__()
         self._vfs = vfs
+        self._looks = looks
         self.stats = stats
         self._timeout_s = vfs.catalog.cache_timeout_s
         self._listing_timeout_s = self._timeout_s
@@ -107,6 +109,8 @@ class FuseOps(pyfuse3.Operations):
 
     @maps_errors
     async def lookup(self, parent_inode: int, name: bytes, ctx: RequestContext) -> EntryAttributes:
+        if self._looks is not None:
+            await self._looks.note(parent_inode, _op(ctx).op_id)
         attr = await self._vfs.lookup(parent_inode, name, _op(ctx).op_id)
         if attr is None:
             entry = EntryAttributes()  # inode 0: no such name, and the kernel may cache that
@@ -215,6 +219,8 @@ class FuseOps(pyfuse3.Operations):
 
     @maps_errors
     async def opendir(self, inode: int, ctx: RequestContext) -> int:
+        if self._looks is not None:
+            await self._looks.note(inode, _op(ctx).op_id)
         if self._vfs.shared is not None:
             await self._vfs.shared.open_directory(inode, _op(ctx).op_id)
         return inode  # as the handle, which stays valid when the worker is replaced

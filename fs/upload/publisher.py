@@ -289,7 +289,7 @@ class Publisher:
 
     async def _start_rounds(self) -> None:
         assert self.nursery is not None
-        if self.schedule.book.restoring:
+        if self.schedule.book.restoring or not self.transfer.may_commit():
             return
         self.transfer.caller.forget_refusals(
             lambda key: self.differences.is_changing(key) or key.startswith(SPARE)

@@ -90,6 +90,8 @@ _ROWS = (
             ToPublisher(lambda on: on.publish_restore, RESTORE_S)),
     Command(requests.BringBackRequest, _WRITERS, lambda on: on.keeping.do_bring_back,
             ToKeeper(lambda on: on.bring_back, BRING_BACK_S)),
+    Command(requests.UndoRequest, _WRITERS, lambda on: on.keeping.do_bring_back,
+            ToKeeper(lambda on: on.undo, BRING_BACK_S)),
     Command(requests.AsideRequest, _WRITERS, lambda on: on.aside.do_aside),
 
     Command(requests.AccessRequest, _MANAGERS, lambda on: on.access_log.do_access),
@@ -104,6 +106,7 @@ _ROWS = (
     Command(requests.FsyncRequest, _NOBODY, None, ToPublisher(lambda on: on.publish_fsync)),
     Command(requests.AcceptRequest, _NOBODY, None, ToKeeper(lambda on: on.accept)),
     Command(requests.RecoveredRequest, _NOBODY, None, ToKeeper(lambda on: on.recovered)),
+    Command(requests.LookRequest, _NOBODY, None, ToKeeper(lambda on: on.look)),
 )  # fmt: skip
 
 COMMANDS: dict[type[Request[Answer]], Command[Any]] = {row.request: row for row in _ROWS}

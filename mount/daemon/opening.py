@@ -5,6 +5,7 @@ Invariant: an arena that belongs to an object store or a cluster is never mounte
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -44,7 +45,12 @@ def settings_in(arguments: dict[str, Any]) -> Settings:
 
 
 def open_resources(
-    arguments: dict[str, Any], fault: Fault, *, fresh: bool, on_progress: Callable[[], None]
+    arguments: dict[str, Any],
+    fault: Fault,
+    *,
+    fresh: bool,
+    on_progress: Callable[[], None],
+    port: socket.socket | None = None,
 ) -> tuple[Resources, ClusterAccess | None]:
     """Returns the input of `build_worker`. *arguments*: from mount.lifecycle. Raises CkptfsError."""
     settings, run_dir = settings_in(arguments), Path(arguments["run_dir"])
@@ -65,6 +71,8 @@ def open_resources(
         store=store,
         fault=fault,
         on_progress=on_progress,
+        keeps_port=arguments.get("keeps_port", False),
+        port=port,
     )
     if settings.cluster:
         from mount.daemon.cluster.joining import join_cluster  # see builder.import_stages

@@ -10,6 +10,7 @@ Invariants:
 - A worker whose event loop hangs is killed. If no worker starts for some time, requests fail with EIO instead of
   hanging forever.
 - With `ckptfs csi`, the mount survives the supervisor too (mount.daemon.supervision.store_link).
+- The port for other nodes stays open between two workers, so a refused connection shows that the mount has ended.
 - Two workers never serve at the same time: a worker opens the database only after the previous one has exited.
 - On a restart, the worker stops only after its successor has checked that it can take over. The old standby stays
   until the successor serves, and takes over if the successor fails.
@@ -82,6 +83,7 @@ class Supervisor:
         self.shutdown = Shutdown(self.name, self.target, self.systemd, self.store)
         self.signals = SignalPipe()
         self.device_fd = -1
+        self.port_fd: int | None = None
         self.refusal: RequestRefusal | None = None  # while there has been no worker for a long time
         self.lane = ""
         self.mounted = False  # and answering requests
@@ -115,7 +117,7 @@ class Supervisor:
             standby = worker.fork_standby()
             if self.is_kept:
                 self.device_fd = self.store.take()
-            worker.send({"type": "open", "fresh": not self.is_kept})
+            self._open(worker, fresh=not self.is_kept)
             self._wait_opened(worker)
             if not self.is_kept:
                 self.device_fd = fuse_device.open_and_mount(
@@ -133,6 +135,15 @@ class Supervisor:
         worker.send({"type": "serve"}, self.device_fd)
         self.start_deadline_s = time.monotonic() + TAKEOVER_TIMEOUT_S
         return self._loop()
+
+    def _open(self, worker: Worker, *, fresh: bool) -> None:
+        message = {"type": "open", "fresh": fresh, "keeps_port": not self.store.exists()}
+        worker.send(message, *([] if self.port_fd is None else [self.port_fd]))
+
+    def _keep_port(self, opened: dict[str, Any]) -> None:
+        if self.port_fd is not None:
+            os.close(self.port_fd)
+        self.port_fd = opened.get("fd")
 
     def _start_agent(self) -> None:
         """On a node that runs its own etcd, waits until workers can use it. Raises StartRefused, OSError."""
@@ -162,6 +173,7 @@ class Supervisor:
                     if message["type"] == "failed":
                         raise StartRefused(message["error"], message.get("code", ""))
                     if message["type"] == "opened":
+                        self._keep_port(message)
                         return
                     if message["type"] == "opening":
                         deadline_s = time.monotonic() + START_TIMEOUT_S
@@ -253,6 +265,8 @@ class Supervisor:
         kind = message["type"]
         if kind == "pong":
             self.last_pong_s = time.monotonic()
+        elif kind == "opened":
+            self._keep_port(message)
         elif kind == "standby":
             worker.set_ready(message["pid"])
             if worker is self.pool.standby:
@@ -334,7 +348,7 @@ class Supervisor:
             self.refusal.end()
             self.refusal = None
         self.start_deadline_s = now_s + TAKEOVER_TIMEOUT_S
-        worker.send({"type": "open", "fresh": False})
+        self._open(worker, fresh=False)
         worker.send({"type": "serve"}, self.device_fd)
 
     def _tick(self, now_s: float) -> None:

@@ -31,6 +31,7 @@ import pyfuse3
 import trio
 
 from fs.errors import CkptfsError, CodedError, FsError, IndexDamaged
+from fs.fuse.first_looks import FirstLooks
 from fs.fuse.operations import FuseOps
 from fs.fuse.session import Session, trio_for_pyfuse3
 from fs.fuse.takeover import OpenTable
@@ -75,8 +76,8 @@ class SupervisorLink:
         self._socket = socket.socket(fileno=fd)
         self._supervisor_pid = supervisor_pid
 
-    def send(self, **message: Any) -> None:
-        self._socket.send(json.dumps(message).encode())
+    def send(self, *fds: int, **message: Any) -> None:
+        socket.send_fds(self._socket, [json.dumps(message).encode()], fds)
 
     def wait_for(self, kind: str) -> tuple[dict[str, Any], list[int]]:
         """Waits for a message of type *kind*. Returns it and its file descriptors. Forked workers return too."""
@@ -266,7 +267,9 @@ def main() -> None:
         _exit_unless_compatible(arguments, link)
     gc.freeze()
     link.report_standby()
-    message, _ = link.wait_for("open")
+    message, fds = link.wait_for("open")
+    port = socket.socket(fileno=fds[0]) if fds else None
+    arguments["keeps_port"] = message.get("keeps_port", False)
     fault = no_fault  # replaced by crash tests
     fault("start")
     try:
@@ -275,7 +278,7 @@ def main() -> None:
         if message["fresh"]:
             _prepare_formats(arguments, on_progress)
         resources, access = open_resources(
-            arguments, fault, fresh=message["fresh"], on_progress=on_progress
+            arguments, fault, fresh=message["fresh"], on_progress=on_progress, port=port
         )
         parts = build_worker(resources, access)
         parts.kind.recover(parts.vfs, table.opens())
@@ -287,12 +290,15 @@ def main() -> None:
         code = error.code if isinstance(error, CodedError) else ""
         link.send(type="failed", error=str(error), code=code)
         sys.exit(1)
-    link.send(type="opened")
+    link.send(*([] if access is None else [access.listening.fileno()]), type="opened")
     _, (device_fd,) = link.wait_for("serve")
     cache = None if parts.cache is None else parts.cache.manager
     session = parts.core.kernel.connect(device_fd, table, cache, is_shared=access is not None)
     pyfuse3.trio = trio_for_pyfuse3(session)  # type: ignore[attr-defined]
-    ops = FuseOps(parts.vfs, session.stats)
+    looks = None
+    if access is not None:
+        looks = FirstLooks(parts.core.kernel.calls, parts.core.paths, parts.kind.keeping.look)
+    ops = FuseOps(parts.vfs, session.stats, looks)
     pyfuse3.init(ops, f"/dev/fd/{session.theirs.fileno()}", {"default_permissions"})
     try:
         trio.run(_serve, parts, session, arguments, link, control)

@@ -2,7 +2,7 @@
 
 Invariants:
 - A version that has a name is held by the nodes that store its file. Any other gets holders by the same placement.
-- Only the elected node writes records, and only while it has its lease.
+- Only the elected node writes records, and only with the lease under which it has read them.
 - Nodes of a release without held versions get no orders.
 """
 
@@ -16,6 +16,7 @@ from functools import partial
 import trio
 
 from fs.checkpoints.keeping.records import (
+    NO_TIME,
     Ending,
     OpenWriter,
     SavedFile,
@@ -25,7 +26,7 @@ from fs.checkpoints.keeping.records import (
 )
 from fs.policy.keeping.book import SeriesBook, Signal
 from fs.policy.keeping.local_site import OwnFiles
-from fs.policy.keeping.site import OnEnding, Recover
+from fs.policy.keeping.site import Comeback, OnEnding, Recover
 from fs.storage.base import StoreError
 from replicator.checkpoints import keys
 from replicator.checkpoints.keys import ENDED, KEEPER, MEMBERS, WRITING, Hold, value_of
@@ -36,7 +37,7 @@ from replicator.etcd import RETRY_S, EtcdError, Kv, Txn, Unavailable, below, fol
 from replicator.membership import Membership
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.metadata.records import Record
-from replicator.metadata.versions import arena_of
+from replicator.metadata.versions import arena_of, closed_ns
 from replicator.replication.locations import ReplicaCounts, ReplicaLocations
 from replicator.replication.placement import ReplicaSet, relevant_fields
 from replicator.schema import node_key
@@ -65,6 +66,7 @@ class ClusterSite:
     ) -> None:
         self.losses = losses
         self.find_silent = losses.find_silent
+        self.suspect = losses.probes.suspect
         self._book = book
         self._etcd = metadata.etcd
         self._metadata = metadata
@@ -74,6 +76,7 @@ class ClusterSite:
         self._own = own
         self._counts = counts
         self._is_elected = is_elected
+        self._lease = 0
         self._orders = HoldOrders(self._etcd, self._commit)
         self._marks: dict[int, list[OpenWriter]] = {}
         self._endings: dict[int, list[Ending]] = {}
@@ -90,11 +93,12 @@ class ClusterSite:
     # records
 
     async def _commit(self, txn: Txn) -> None:
-        txn.require_present(node_key(self._metadata.me.name))
+        txn.require_lease(node_key(self._metadata.me.name), self._lease)
         if not self._is_elected() or not (await self._etcd.txn(txn)).succeeded:
             raise Unavailable("another node keeps the checkpoints now")
 
     async def load(self) -> dict[str, bytes]:
+        self._lease = self._membership.lease
         await self._membership.read()
         self._place_on_members()
         kvs, _ = await self._etcd.get_range(*below(KEEPER))
@@ -125,6 +129,9 @@ class ClusterSite:
     def members_changed(self) -> None:
         if self._book.is_open:
             self._place_on_members()
+            for series in self._book.series.values():
+                if any(each.loss.arena in self._live for each in series.record.absences):
+                    series.wake()
 
     def _place_on_members(self) -> None:
         members = {name: each for name, each in self._membership.members.items() if each.release}
@@ -184,10 +191,13 @@ class ClusterSite:
 
     async def _read_loss(self, arena: int) -> Ending:
         """Reads the last words of a lost arena, because the watches may be late."""
-        await self._on_endings(*await self._etcd.get_range(*below(keys.arena_key(ENDED, arena))))
+        await self._read_endings(arena)
         marks, _ = await self._etcd.get(keys.arena_key(WRITING, arena))
         open_keys = tuple(each.key for each in value_of(list[OpenWriter], marks) or ())
         return Ending(arena, self._metadata.now_ns(), has_died=True, open_keys=open_keys)
+
+    async def _read_endings(self, arena: int) -> None:
+        await self._on_endings(*await self._etcd.get_range(*below(keys.arena_key(ENDED, arena))))
 
     # writers
 
@@ -197,11 +207,25 @@ class ClusterSite:
 
     def endings(self, arena: int) -> list[Ending]:
         if arena not in self.losses.known and arena not in self._live:
-            return [Ending(arena, 2**63, has_died=False)]  # its loss was handled
+            return [Ending(arena, NO_TIME, has_died=False)]
         return self._endings.get(arena, [])
 
     def writer_of(self, file: SavedFile) -> int:
         return arena_of(file.version)
+
+    def closed_ns(self, file: SavedFile) -> int:
+        return closed_ns(file.version)
+
+    async def find_returned(self, arenas: Collection[int]) -> dict[int, Comeback]:
+        members = (
+            self._membership.members[self._live[each]] for each in self._live.keys() & arenas
+        )
+        returned = {each.arena: Comeback(each.mounted_ns, each.settled_ns) for each in members}
+        for arena in returned:
+            await self._read_endings(arena)
+        if returned:
+            await self._metadata.catch_up()
+        return returned
 
     # copies
 

@@ -16,6 +16,7 @@ from fs.checkpoints.keeping.records import pack
 from fs.threads import for_each, run_in_thread
 from replicator.etcd import RETRY_S, EtcdError
 from replicator.membership import Membership
+from replicator.probes import Probes
 
 log = logging.getLogger("ckptfs.keeper")
 
@@ -28,9 +29,14 @@ class Losses:
     """Watches *membership*. *answers* connects to (name, address) in a thread; it gets *probe_s*."""
 
     def __init__(
-        self, membership: Membership, answers: Callable[[str, str], bool], probe_s: float
+        self,
+        membership: Membership,
+        probes: Probes,
+        answers: Callable[[str, str], bool],
+        probe_s: float,
     ) -> None:
         self.known: KnownMembers = {}
+        self.probes = probes
         self._membership = membership
         self._answers = answers
         self._probe_s = probe_s
@@ -52,6 +58,8 @@ class Losses:
             name, address = known[arena]
             if name in members and members[name].arena != arena:
                 return  # it has come back with an empty arena
+            if self._membership.was_found_dead(name):
+                return
             async with self._limiter:
                 with trio.move_on_after(self._probe_s):
                     if await run_in_thread(self._answers, name, address, abandon_on_cancel=True):

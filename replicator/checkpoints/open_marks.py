@@ -46,6 +46,10 @@ class OpenMarks:
     async def leave(self) -> None:
         """Tells the keeper that the end of this node's lease is no death of its writers. Raises EtcdError."""
         self._own.note_leaving()
+        await self.publish()
+
+    async def publish(self) -> None:
+        """Publishes the marks and endings now. Raises EtcdError."""
         await self._publish(self._own.writers()[:MAX_MARKS])
 
     async def _publish(self, marks: list[OpenWriter]) -> None:

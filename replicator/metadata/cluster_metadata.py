@@ -5,8 +5,10 @@ Invariant: `run` settles all changes that were made while etcd was unreachable b
 
 from __future__ import annotations
 
+import itertools
 import logging
-from collections.abc import Awaitable, Callable
+import time
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Protocol
 
 import trio
@@ -46,6 +48,13 @@ class LossCheck(Protocol):
     async def check(self) -> None: ...
 
 
+def _deletions_apart(events: list[Found]) -> Iterator[list[Found]]:
+    """Divides events where deletions begin or end. The keeper learns from their order whether a job deletes first."""
+    deleting = {each.as_of for each in events if each.value is None}
+    for _, part in itertools.groupby(events, lambda each: each.as_of in deleting):
+        yield list(part)
+
+
 class ClusterMetadata:
     """A node's access to the cluster's namespace. `run` must be running."""
 
@@ -61,6 +70,7 @@ class ClusterMetadata:
         read_timeout_s: float = 60.0,
         cache_s: float = CACHE_S,
         peers: PeerListings | None = None,
+        has_lapsed: Callable[[float], bool] = lambda within_s: False,
     ) -> None:
         self.etcd = etcd
         self.me = me = inodes.me
@@ -76,8 +86,9 @@ class ClusterMetadata:
         self.catalog = ClusterCatalog(
             self.transactions, self.namespace, inodes, local, holders,
             calls or PendingCalls(), read_timeout_s=read_timeout_s, cache_s=cache_s,
-            peers=peers,
+            peers=peers, has_lapsed=has_lapsed,
         )  # fmt: skip
+        self.settled_ns = 0  # when etcd last got all changes of this node; 0: it is getting them
         self.knows_names = False  # whether `follow_names` has read all names
         self._followed_revision = 0
         self._has_followed = trio.Event()
@@ -154,7 +165,8 @@ class ClusterMetadata:
             if revision:
                 self.inodes.learn_all(found, revision)
             else:
-                self.inodes.learn(found)
+                for part in _deletions_apart(found):
+                    self.inodes.learn(part)
             self._followed_revision = max([revision, *(kv.revision for kv in kvs)])
             self._has_followed.set()
             self._has_followed = trio.Event()
@@ -200,6 +212,7 @@ class ClusterMetadata:
 
     async def _reconnect(self, restorer: LossCheck, rejoin: Callable[[], Awaitable[None]]) -> None:
         """Tries once to reach etcd and to settle the offline changes."""
+        self.settled_ns = 0
         try:
             await restorer.check()
             await rejoin()
@@ -209,6 +222,8 @@ class ClusterMetadata:
                 self.catalog.go_online()
                 log.warning("etcd is back; %d changes were settled", count)
             await self._publish_leftovers()
+            self.settled_ns = time.time_ns()
+            await rejoin()
         except (EtcdError, FsError) as error:
             if not isinstance(error, Unavailable):
                 log.error("cannot settle offline changes, will retry: %s", error)

@@ -374,9 +374,8 @@ class Inodes(ChangeRecorder):
             self.index.insert_dentry(*place, node)
         else:
             self.index.point_dentry(*place, node)
-            self.note_name(old)
-        attr = self.index.attr(node)
-        if attr is not None:
+        # the new one first: a file that was replaced was not deleted before its successor appeared
+        for attr in filter(None, (self.index.attr(node), old)):
             self.note_name(attr)
         return [] if old is None else [old.ino]
 

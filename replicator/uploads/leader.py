@@ -2,7 +2,8 @@
 
 Invariants:
 - At most one node publishes: the one whose name is under `writer` in etcd, with its lease. It begins no request when
-  its lease may have expired. A node that takes over from a dead one first waits for as long as a lease lasts.
+  its lease may have expired. A node that takes over from a dead one keeps the checkpoints at once, but changes no
+  object for as long as a lease lasts.
 - Only the publishing node follows all names. It publishes nothing before it knows them.
 - Before a round of uploads, the publishing node writes to etcd which objects it will change. Its successor asks the
   object store for their state. All other objects are known from the records that follow each change.
@@ -15,6 +16,7 @@ Invariants:
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Iterator
 from typing import Protocol
 
@@ -91,7 +93,7 @@ class Leader:
         self._lease_s = lease_s
         self._writer: bytes | None = None  # the publishing node, as far as known
         self._lease = 0  # the lease with which this node was last elected
-        self._predecessor_died = False
+        self._waits_until_s = -math.inf  # until then, a predecessor may change objects
         self._running = trio.CancelScope()
         self._has_ended = trio.Event()
         self._has_ended.set()
@@ -121,7 +123,8 @@ class Leader:
 
     def may_commit(self) -> bool:
         """Returns whether this node may change objects."""
-        return self._records.is_publisher and self._membership.has_valid_lease
+        is_alone = trio.current_time() >= self._waits_until_s
+        return self._records.is_publisher and self._membership.has_valid_lease and is_alone
 
     # terms
 
@@ -178,7 +181,10 @@ class Leader:
         else:
             txn.require_value(WRITER_KEY, writer)
         if (await self._etcd.txn(txn)).succeeded:
-            self._lease, self._predecessor_died = lease, writer is None
+            self._lease = lease
+            if writer is None:
+                log.warning("the node that published to the object store has died; taking over")
+                self._waits_until_s = trio.current_time() + self._lease_s
 
     async def _resolve_unsure(self) -> None:
         """Accepts the new publishing node's records of objects that this node was changing when its term ended."""
@@ -230,10 +236,6 @@ class Leader:
         """Publishes as the elected node until the term ends. Raises EtcdError."""
         self.needs_names = True
         self.changed.send()
-        if self._predecessor_died:
-            log.warning("the node that published to the object store has died; taking over")
-            await trio.sleep(self._lease_s)
-            self._predecessor_died = False
         revision = await self._catch_up()
         if not self._is_elected():
             return

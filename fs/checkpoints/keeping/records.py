@@ -25,6 +25,7 @@ MAX_RECORD_BYTES = 64 << 20
 _REPORTS = tuple(".json .txt .yaml .yml .csv .html .png .jpg .jpeg .svg .pdf .db .sqlite".split())
 VersionId = tuple[InodeNumber, int]  # inode number, version
 EVERY_ARENA = -1
+NO_TIME = 2**63  # of the ending of an arena whose loss was handled earlier
 replace = msgspec.structs.replace
 
 
@@ -127,7 +128,8 @@ class TierRecord(msgspec.Struct, frozen=True, array_like=True):
 class Restoration(msgspec.Struct, frozen=True, array_like=True):
     """The intent of a recovery: *back* returns, and the entries *aside* move to the directory *folder*.
 
-    *restored*: each file to create, and the number of its new inode.
+    *restored*: each file to create, and the number of its new inode. *created*: the keys that do not exist before.
+    *arenas*: those whose loss is its proof. *is_only_lost*: with its lost files, no save would be broken.
     """
 
     back: WholeSave
@@ -135,6 +137,32 @@ class Restoration(msgspec.Struct, frozen=True, array_like=True):
     aside: tuple[SavedFile, ...]
     folder: str = ""
     cause: str = ""
+    created: tuple[str, ...] = ()
+    arenas: tuple[int, ...] = ()
+    is_only_lost: bool = False
+
+
+class Reversal(msgspec.Struct, frozen=True, array_like=True):
+    """A finished recovery, with all that is needed to undo it. See Restoration.
+
+    *back*: a file of the checkpoint that the job was to resume from. *restored*: the version that each key got.
+    """
+
+    folder: str
+    at_ns: int
+    back: SavedFile
+    restored: dict[str, VersionId]
+    aside: tuple[str, ...]
+    created: tuple[str, ...] = ()
+    arenas: tuple[int, ...] = ()
+    is_only_lost: bool = False
+
+
+class Absence(msgspec.Struct, frozen=True, array_like=True):
+    """A lost arena that has written a series, and may return. *seen_ns*: its last change before, by its own clock."""
+
+    loss: Ending
+    seen_ns: int
 
 
 class SeriesRecord(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -142,6 +170,7 @@ class SeriesRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
     *pause_ns*: between its last two saves. *accepted_ns*: a user has waited for all files that are not newer.
     *outlived_ns*: the writers of saves that are not newer have ended well or lived on, although these look unfinished.
+    *reversals*: the recoveries since the last save, the oldest first.
     """
 
     name: str
@@ -153,6 +182,8 @@ class SeriesRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     accepted_ns: int = 0
     outlived_ns: int = 0
     restoration: Restoration | None = None
+    reversals: tuple[Reversal, ...] = ()
+    absences: tuple[Absence, ...] = ()
 
     def checkpoints(self) -> list[WholeSave]:
         """Returns the checkpoints whose files must not be freed."""

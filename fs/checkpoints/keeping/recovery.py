@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple
 
-from fs.checkpoints.keeping.records import Restoration, SavedFile, VersionId, WholeSave
+from fs.checkpoints.keeping.records import Restoration, SavedFile, VersionId, WholeSave, replace
 from fs.checkpoints.keeping.save import SAME_WRITE_NS, Save, SaveListing
 from fs.checkpoints.keeping.saves import SaveHistory
 from fs.types import NO_INODE
@@ -60,7 +60,13 @@ def plan_recovery(
 
     *complete*: all known checkpoints. *trackers*: the pointers that exist now. New inodes have number 0.
     """
-    return _Planner(history, facts).plan(complete, trackers)
+    planner = _Planner(history, facts)
+    plan = planner.plan(complete, trackers)
+    if plan is None or not planner.broken:
+        return plan
+    if _Planner(history, facts._replace(is_lost=lambda file: False)).broken:
+        return plan
+    return replace(plan, is_only_lost=True)
 
 
 class _Planner:
@@ -69,12 +75,12 @@ class _Planner:
         self._facts = facts
         self._is_interrupted = facts.is_requested or facts.death is not None
         self._saves = [save for save in history.saves if history.current.get(save.label) is save]
-        self._broken = [save for save in self._saves if self._is_broken(save)]
+        self.broken = [save for save in self._saves if self._is_broken(save)]
 
     def plan(
         self, complete: Iterable[WholeSave], trackers: Mapping[str, SavedFile]
     ) -> Restoration | None:
-        facts, broken = self._facts, self._broken
+        facts, broken = self._facts, self.broken
         if not (broken or self._is_interrupted or any(map(facts.is_lost, trackers.values()))):
             return None
         known = sorted(complete, key=lambda checkpoint: checkpoint.saved_ns, reverse=True)
@@ -145,7 +151,7 @@ class _Planner:
 
     def _can_return(self, checkpoint: WholeSave) -> bool:
         own, death = self._history.current.get(checkpoint.label), self._facts.death
-        if death is not None and own in self._broken:
+        if death is not None and own in self.broken:
             carried = set(checkpoint.carried)
             if any(each.id in death.torn and each.key not in carried for each in checkpoint.files):
                 return False  # it only looked complete
@@ -199,7 +205,7 @@ class _Planner:
         return [file for file in missing if file.key in usual]
 
     def _job_has_deleted(self, back: WholeSave, own: Save | None, later: list[Save]) -> bool:
-        broken = [save for save in (*later, own) if save is not None and save in self._broken]
+        broken = [save for save in (*later, own) if save is not None and save in self.broken]
         if any(save not in broken and len(save.pointers) >= len(back.pointers) for save in later):
             return False  # the job resumes from that one
         deletes_first = self._history.habit.deletes_first
@@ -218,13 +224,13 @@ class _Planner:
     ) -> bool:
         """Returns whether a tracker must get the text *pointer* again. *has_returned*: files of its checkpoint have."""
         if now is None:
-            is_hit = self._is_interrupted or any(save in self._broken for save in later)
+            is_hit = self._is_interrupted or any(save in self.broken for save in later)
             is_recent = any(save.touched_ns > self._facts.outlived_ns for save in later)
             return has_returned or self._facts.is_requested or (is_hit and is_recent)
         if self._facts.is_lost(now):
             return True
         named = [save for save in self._saves if now in save.listing.pointers]
-        if now.id == pointer.id or any(save not in self._broken for save in named):
+        if now.id == pointer.id or any(save not in self.broken for save in named):
             return False
         is_torn = self._is_interrupted and (not now.size or self._is_damaged(now))
         return bool(named) or has_returned or is_torn or self._facts.is_requested

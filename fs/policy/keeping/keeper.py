@@ -30,10 +30,11 @@ from fs.checkpoints.keeping.records import (
     unpack,
 )
 from fs.errors import CkptfsError, FsError
+from fs.policy.keeping.absences import Absences
 from fs.policy.keeping.advice import Advice
 from fs.policy.keeping.book import KeptSeries, SeriesBook, directory_of
 from fs.policy.keeping.listing import is_pointer
-from fs.policy.keeping.recovering import Recoverer
+from fs.policy.keeping.recovering import MAX_LISTED, Recoverer
 from fs.policy.keeping.review import Reviewer
 from fs.policy.keeping.site import Names, Site, StoreSide
 from fs.threads import for_each, in_slices
@@ -61,6 +62,7 @@ class Keeper:
         self._store = store
         self._reviewer = Reviewer(book, names, site, store)
         self._recoverer = Recoverer(book, self._reviewer, names, site, store)
+        self._absences = Absences(book, self._reviewer, self._recoverer, names, site)
         self._advice = Advice(book, names)
         self._notes = pack(KeeperNotes())  # as they were saved
         self._saving_notes = trio.Lock()  # two writes at once could arrive in the wrong order
@@ -158,7 +160,7 @@ class Keeper:
             try:
                 if series.record.restoration is not None:
                     await self._recoverer.finish(series, series.record.restoration)
-                if series.deaths:
+                if await self._absences.follow(series) and series.deaths:
                     await self._recover_after_deaths(series)
                 await self._reviewer.review(series)
                 await self._save_notes()
@@ -234,10 +236,13 @@ class Keeper:
         try:
             await self._recover(series, next(iter(series.deaths.values())))
             series.failed_recoveries = 0
-        except Exception:  # it must not prevent reviews for ever
+        except Exception as error:  # it must not prevent reviews for ever
             series.failed_recoveries += 1
             if series.failed_recoveries >= RECOVERY_ATTEMPTS:
-                log.error("giving up the recovery of %s", series.record.name)
+                text = (
+                    "giving up the recovery of %s: %s; when that is mended, run `ckptfs rollback`"
+                )
+                log.error(text, series.record.name, error)
                 series.deaths, series.failed_recoveries = {}, 0
             raise
 
@@ -248,9 +253,9 @@ class Keeper:
         is_over = self._reviewer.deaths.is_over(series)
         if plan and trio.current_time() < series.grace_until_s:
             return False  # the first save of a job that has resumed looks like an interrupted one
-        rule_for = self.book.grouping.policy.rule_for
-        if plan and all(rule_for(each.key).rule.on_loss != "fail" for each in plan.back.files):
-            await self._recoverer.begin(series, plan, cause)
+        if plan and self._recoverer.is_allowed(plan):
+            arenas = self._absences.note(series, series.deaths)
+            await self._recoverer.begin(series, replace(plan, arenas=arenas), cause)
         for ending in deaths if is_over else ():
             series.deaths.pop(ending, None)
         return True
@@ -284,6 +289,7 @@ class Keeper:
 
         for series in found:
             series.deaths |= dict.fromkeys(dead, cause)
+            self._absences.note(series, dead)
         found.sort(key=lambda series: -series.changed_ns)
         await for_each(found, until_recovered, RECOVERIES_AT_ONCE)
 
@@ -315,6 +321,35 @@ class Keeper:
                 )
             return await self._recoverer.begin(series, plan, "`ckptfs rollback`")
 
+    async def undo(
+        self, key: str, *, is_dry_run: bool, check: Callable[[Restoration], Awaitable[None]]
+    ) -> RecoveryReport | None:
+        """Undoes the last recovery of the series of a key, or in a directory. Raises CkptfsError, FsError."""
+        names = {place.series for place in filter(None, map(self.book.locate, (key + "/", key)))}
+        found = [
+            series
+            for name, series in self.book.series.items()
+            if series.record.reversals
+            and (name in names or f"{key}/".lstrip("/") in series.record.homes)
+        ]
+        series = max(found, key=lambda each: each.record.reversals[-1].at_ns, default=None)
+        if series is None:
+            return None
+        await self._assign_noted()
+        async with series.lock:
+            await self._reviewer.judge(series)
+            for done in series.record.reversals[-1:]:
+                await check(await self._absences.plan_undo(series, done))
+                if not is_dry_run:
+                    await self._recoverer.undo(series, done, "`ckptfs rollback --undo`")
+                    series.record = replace(series.record, outlived_ns=self.names.now_ns())
+                    await self._reviewer.commit(series)
+                    await self._save_notes()
+                paths = (*done.aside, *(key for key in done.restored if key not in done.created))
+                name, back = series.record.name, done.back.key
+                return RecoveryReport(done.at_ns, name, "", back, paths[:MAX_LISTED], done.folder)
+        return None
+
     # requests of users
 
     async def until_reviewed(self, path: str) -> None:
@@ -324,10 +359,22 @@ class Keeper:
             each for each in self.book.series.values() if each.needs_review or each.lock.locked()
         ]:
             if series.overlaps(path):
-                async with series.lock:  # a running review may have begun too early
-                    reviewed = series.reviewed.next if series.needs_review else None
-                if reviewed is not None:
-                    await reviewed.wait()
+                await _until_reviewed(series)
+
+    async def seen_in(self, directory: str) -> set[KeptSeries]:
+        """Returns the series that a job finds, or misses, by the names in a directory. Waits for their reviews."""
+        await self._assign_noted()
+        found = {
+            series
+            for series in self.book.series.values()
+            for home in series.record.homes
+            if directory == home
+            or directory in map(directory_of, series.trackers)
+            or (directory == directory_of(home) and self.names.find(home) is None)
+        }
+        for series in found:
+            await _until_reviewed(series)
+        return found
 
     async def accept(self, path: str, uid: int | None = None) -> bool:
         """Notes that a user has finished saving and deleting at or below a path. Returns whether that is news.
@@ -382,6 +429,13 @@ class Keeper:
             for each in found
             for arena in self._reviewer.writers(each.history.since_complete())
         }
+
+
+async def _until_reviewed(series: KeptSeries) -> None:
+    async with series.lock:  # a running review may have begun too early
+        reviewed = series.reviewed.next if series.needs_review else None
+    if reviewed is not None:
+        await reviewed.wait()
 
 
 def _files_to_resume(series: KeptSeries) -> list[SavedFile]:

@@ -20,7 +20,7 @@ from fs.metadata.catalog import Catalog
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
 from fs.policy.keeping.book import SeriesBook
-from fs.policy.keeping.site import OnEnding, Recover
+from fs.policy.keeping.site import Comeback, OnEnding, Recover
 from fs.types import NO_INODE, Attr, Op
 
 NOTE = "keeper:"
@@ -192,8 +192,17 @@ class LocalSite:
     def writer_of(self, file: SavedFile) -> int:
         return 0
 
+    def closed_ns(self, file: SavedFile) -> int:
+        return file.mtime_ns
+
+    async def find_returned(self, arenas: Collection[int]) -> dict[int, Comeback]:
+        return {}
+
     async def find_silent(self, arenas: Collection[int]) -> set[int]:
         return set()
+
+    def suspect(self, arenas: Collection[int]) -> None:
+        """Does nothing: there are no other arenas."""
 
     async def look_up(self, files: Collection[SavedFile]) -> None:
         """Does nothing: the index knows all copies."""

@@ -9,10 +9,12 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import os
 import time
+from collections.abc import Iterator
 
 import trio
 
@@ -20,6 +22,7 @@ from fs.checkpoints.keeping.aside import RECOVERY, ROLLBACK, folder_name, folder
 from fs.checkpoints.keeping.records import (
     RecoveryReport,
     Restoration,
+    Reversal,
     SavedFile,
     TierRecord,
     WholeSave,
@@ -38,6 +41,7 @@ log = logging.getLogger("ckptfs.keeper")
 ASIDE_NS = 86_400 * 10**9
 HOLD_S, POLL_S = 10.0, 0.02
 MAX_REPORTS = MAX_LISTED = 20
+MAX_REVERSALS = 4
 
 
 class Recoverer:
@@ -145,6 +149,11 @@ class Recoverer:
                 restored[key] = replace(tracker, text=new.encode(errors="surrogateescape"))
         return replace(plan, restored=tuple((file, 0) for file in restored.values()))
 
+    def is_allowed(self, plan: Restoration) -> bool:
+        """Returns whether the rules let a plan be executed without a request."""
+        rule_for = self._book.grouping.policy.rule_for
+        return all(rule_for(each.key).rule.on_loss != "fail" for each in plan.back.files)
+
     async def begin(self, series: KeptSeries, plan: Restoration, cause: str) -> RecoveryReport:
         """Records a plan, and executes it."""
         inos = self._names.new_inos(len(plan.restored))
@@ -153,7 +162,9 @@ class Recoverer:
             for (file, _), ino in zip(plan.restored, inos, strict=True)
         )
         folder = folder_name(self._names.now_ns(), RECOVERY)
-        plan = replace(plan, restored=restored, folder=folder, cause=cause)
+        keys = (each.key for each in (*plan.back.directories, *(file for file, _ in restored)))
+        created = tuple(key for key in keys if self._names.find(key) is None)
+        plan = replace(plan, restored=restored, folder=folder, cause=cause, created=created)
         series.record = replace(series.record, restoration=plan)
         return await self.finish(series, plan)
 
@@ -163,9 +174,7 @@ class Recoverer:
 
     async def finish(self, series: KeptSeries, plan: Restoration) -> RecoveryReport:
         """Executes a recorded plan."""
-        self._book.restoring += 1
-        series.recovered_s = math.inf
-        try:
+        with self._changing(series):
             await self._reviewer.commit(series)
             await self._prepare_copies(series, plan)
             replaced = [
@@ -177,11 +186,30 @@ class Recoverer:
             await self._names.restore(plan, self._site.create)
             self._start_from(series, plan)
             await self._reviewer.commit(series)
+        return self._report(series, plan, replaced)
+
+    async def undo(self, series: KeptSeries, done: Reversal, cause: str) -> None:
+        """Undoes a recovery. A name that has changed since stays as it is."""
+        reversals, notes = series.record.reversals, self._book.notes
+        restored = {version for each in reversals for version in each.restored.values()}
+        with self._changing(series):
+            await self._names.reverse(done, restored)
+            others = tuple(each for each in reversals if each is not done)
+            series.record = replace(series.record, reversals=others)
+        notes.reports = [each for each in notes.reports if each.folder != done.folder]
+        log.warning("after %s, the files in %s are back in their run", cause, done.folder)
+
+    @contextlib.contextmanager
+    def _changing(self, series: KeptSeries) -> Iterator[None]:
+        """Keeps uploads from starting while the names of a series are neither old nor new."""
+        self._book.restoring += 1
+        series.recovered_s = math.inf
+        try:
+            yield
         finally:
             self._book.restoring -= 1
             series.recovered_s = trio.current_time()
             series.wake(has_changed=True)
-        return self._report(series, plan, replaced)
 
     async def _prepare_copies(self, series: KeptSeries, plan: Restoration) -> None:
         """Waits until each file that returns has a copy under its new inode number."""
@@ -221,8 +249,21 @@ class Recoverer:
         record, back = series.record, updated(plan.back)
         ram = TierRecord(updated(record.ram.safe), back if self._site.has_replicas else None)
         store = TierRecord(updated(record.store.safe), updated(record.store.target))
-        series.record = replace(record, ram=ram, store=store, restoration=None)
+        reversals = (*record.reversals, self._reversal_of(plan))[-MAX_REVERSALS:]
+        series.record = replace(record, ram=ram, store=store, restoration=None, reversals=reversals)
         series.history.adopt(filter(None, [back]), self._names.now_ns())
+
+    def _reversal_of(self, plan: Restoration) -> Reversal:
+        find, largest = self._names.find, max(plan.back.files, key=lambda file: file.size)
+        restored = {
+            file.key: now.id
+            for file, ino in plan.restored
+            if (now := find(file.key)) and (now.ino == ino or not file.has_bytes)
+        }
+        return Reversal(
+            plan.folder, self._names.now_ns(), find(largest.key) or largest, restored,
+            tuple(entry.key for entry in plan.aside), plan.created, plan.arenas, plan.is_only_lost,
+        )  # fmt: skip
 
     def describe(
         self, series: KeptSeries, plan: Restoration, replaced: list[str]

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterable
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Awaitable, Callable, Collection, Container, Iterable
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from fs.checkpoints.keeping.records import (
     Ending,
     OpenWriter,
     Restoration,
+    Reversal,
     SavedFile,
     SeriesRecord,
+    VersionId,
     WholeSave,
 )
 from fs.types import InodeNumber
@@ -20,6 +22,16 @@ if TYPE_CHECKING:
 
 Recover = Callable[[Collection[Ending], str], Awaitable[None]]  # the lost arenas, and the cause
 OnEnding = Callable[[Ending], None]
+
+
+class Comeback(NamedTuple):
+    """A lost arena that is a member again. Times are by its own clock; 0: its release does not report them.
+
+    *settled_ns*: since when it has had a lease, and has sent all its changes; 0: not yet.
+    """
+
+    mounted_ns: int
+    settled_ns: int
 
 
 class Names(Protocol):
@@ -49,6 +61,9 @@ class Names(Protocol):
     async def restore(self, plan: Restoration, create: Callable[..., Awaitable[None]]) -> None:
         """Executes a recovery; it can be repeated. *create*: `Site.create`."""
 
+    async def reverse(self, done: Reversal, restored: Container[VersionId]) -> None:
+        """Undoes a recovery; it can be repeated. Replaces and removes only the versions *restored*."""
+
     async def remove_tree(self, directory: str) -> None: ...
 
 
@@ -73,8 +88,17 @@ class Site(Protocol):
     def writer_of(self, file: SavedFile) -> int:
         """Returns the arena in which a version was written."""
 
+    def closed_ns(self, file: SavedFile) -> int:
+        """Returns when a version was closed, by the clock of its writer."""
+
+    async def find_returned(self, arenas: Collection[int]) -> dict[int, Comeback]:
+        """Returns those of some lost arenas that are members again. The names then show all that these have sent."""
+
     async def find_silent(self, arenas: Collection[int]) -> set[int]:
         """Returns those arenas that do not answer, and whose loss is still to be handled."""
+
+    def suspect(self, arenas: Collection[int]) -> None:
+        """Begins to find out whether arenas are lost, without waiting for their leases."""
 
     async def look_up(self, files: Collection[SavedFile]) -> None:
         """Finds out which nodes have files."""

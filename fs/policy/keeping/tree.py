@@ -7,17 +7,20 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import stat
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Container, Mapping
 
-from fs.checkpoints.keeping.records import Restoration, SavedFile, replace
+import trio
+
+from fs.checkpoints.keeping.records import Restoration, Reversal, SavedFile, VersionId, replace
 from fs.checkpoints.names import ASIDE
 from fs.errors import FsError
 from fs.metadata.database import Index
-from fs.metadata.paths import ObjectKeys
+from fs.metadata.paths import ObjectKeys, paths_above
 from fs.policy.keeping.book import directory_of
 from fs.posix.vfs import Vfs
 from fs.storage.object_metadata import key_part, name_of_part
@@ -26,6 +29,7 @@ from fs.types import PROVISIONAL, ROOT_INO, Attr, Change, InodeNumber, Op
 
 PAGE_ENTRIES = 250
 AT_ONCE = 8
+ANNOUNCE_S = 0.1
 _OP = Op(os.getuid(), os.getgid())
 _KINDS = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK)
 Create = Callable[[int, bytes, SavedFile], Awaitable[None]]
@@ -145,6 +149,35 @@ class FileTree:
             if now is not None and now.ino == entry.ino:
                 await self._rename(entry.key, plan.folder + entry.key)
 
+    async def reverse(self, done: Reversal, restored: Container[VersionId]) -> None:
+        folder = done.folder
+        for key in done.aside:
+            if await self._walk(key) is None and await self._can_move_back(folder, key):
+                await self._rename(folder + key, key)
+        for key in done.restored:
+            if (now := self.find(key)) is None or now.id not in restored:
+                continue
+            if await self._can_move_back(folder, key):
+                await self._rename(folder + key, key)
+            elif key in done.created:
+                await self._vfs.unlink(*(place := await self._place(key)), _OP)
+                await self._announce(place)
+        emptied = {key.rstrip("/") for key in done.created if key.endswith("/")}
+        for key in (*done.aside, *done.restored):
+            emptied.update(paths_above(folder + directory_of(key)))
+        for key in sorted(emptied - {"", ASIDE}, reverse=True):
+            with contextlib.suppress(FsError):  # it has other files
+                await self._vfs.rmdir(*(place := await self._place(key)), _OP)
+                await self._announce(place)
+
+    async def _can_move_back(self, folder: str, key: str) -> bool:
+        """Returns whether a key is aside, and its directory still exists, with the same owner."""
+        above = directory_of(key)
+        now, then = await self._walk(above), await self._walk(folder + above)
+        if now is None or then is None or (above and now.uid != then.uid):
+            return False
+        return await self._walk(folder + key) is not None
+
     async def _reserve_aside(self) -> None:
         """Renames whatever another user has created under the reserved name."""
         top = await self._walk(ASIDE)
@@ -162,9 +195,18 @@ class FileTree:
         await self._vfs.rename(*places, 0, _OP)
         for place in places:
             await self._announce(place)
+        if self._vfs.shared is not None and old.endswith("/"):
+            await self._announce_move(places[0])
 
     async def _announce(self, place: tuple[int, bytes]) -> None:
-        await run_in_thread(self._forget_name, *place, abandon_on_cancel=True)
+        """Makes the kernel drop a name. In a cluster it caches none, and lookups that wait for us would block that."""
+        if self._vfs.shared is None:
+            await run_in_thread(self._forget_name, *place, abandon_on_cancel=True)
+
+    async def _announce_move(self, place: tuple[int, bytes]) -> None:
+        """Makes the kernel drop the old name of a directory, as soon as no lookup waits beside it."""
+        with trio.move_on_after(ANNOUNCE_S):
+            await run_in_thread(self._forget_name, *place, abandon_on_cancel=True)
 
     async def _make_directory(self, key: str, models: Mapping[str, SavedFile]) -> None:
         """Creates a directory and those above it, with the modes and owners of *models*."""

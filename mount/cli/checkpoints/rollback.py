@@ -29,6 +29,7 @@ from mount.control.protocol.requests import (
     PolicyRequest,
     RestoreRequest,
     StatusRequest,
+    UndoRequest,
     UnsavedRequest,
     WaitRequest,
 )
@@ -42,7 +43,9 @@ POLL_S = 0.2
 @click.argument("checkpoint", type=click.Path())
 @click.option("--dry-run", is_flag=True, help="List the changes, and make none.")
 @click.option(
-    "--undo", is_flag=True, help="Undo the last rollback to CHECKPOINT, or in this directory."
+    "--undo",
+    is_flag=True,
+    help="Undo the last rollback or recovery to CHECKPOINT, or in this directory.",
 )
 @click.option(
     "--timeout",
@@ -112,6 +115,7 @@ class _RollbackCommand:
             )
         status = ask_worker(run, StatusRequest()).status
         self._has_store = bool(status["durable"])
+        self._recoveries = (status.get("checkpoints") or {}).get("last_recoveries", [])
         self._has_keeper = self._has_store or bool(status["cluster"])
         self.tree = MountTree(run.mountpoint())
         self._planner = RollbackPlanner(run, self.tree, has_store=self._has_store)
@@ -175,15 +179,29 @@ class _RollbackCommand:
 
     def undo(self, path: str) -> tuple[RollbackPlan, str]:
         journal = self._rollbacks.newest(path)
+        if self._has_keeper and (journal is None or self._has_recovered(path, journal.folder)):
+            request = UndoRequest(os.fsencode(path), self._is_dry_run)
+            if (report := ask_worker(self._run, request).report) is not None:
+                moved = [path_of(key.rstrip("/")) for key in report.paths]
+                chosen = path_of(report.path)
+                return RollbackPlan(os.path.dirname(chosen), [chosen], moved), report.folder
         if journal is None:
             raise CkptfsError(
                 f"{self.tree.absolute(path)}: no rollback to this checkpoint or in this directory is recorded "
-                "for this user"
+                "for this user, and no recovery since its last save"
             )
         self._rollbacks.check_undo(journal, self._planner.saved_since(journal.plan))
         if not self._is_dry_run:
             self._rollbacks.undo(journal)
         return journal.plan, journal.folder
+
+    def _has_recovered(self, path: str, folder: str) -> bool:
+        """Returns whether a recovery at or below a path has followed the rollback into *folder*."""
+        below = f"{key_of(path)}/".lstrip("/")
+        return any(
+            each["folder"] > folder and f"{each['path']}/".startswith(below)
+            for each in self._recoveries
+        )
 
     def wait_for_store(
         self, plan: RollbackPlan, folder: str, timeout_s: float, *, is_undo: bool

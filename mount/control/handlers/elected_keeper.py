@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import logging
+import math
 
 import trio
 
+from fs.checkpoints.keeping.aside import is_aside
 from fs.checkpoints.keeping.records import KeeperNotes, OpenWriter
+from fs.metadata.bucket_entries import path_of_key
 from fs.policy.keeping.keeper import FOLLOWED, NOTES, Keeper
 from fs.policy.keeping.local_site import OwnFiles
 from fs.policy.rules import Policy
@@ -15,14 +19,19 @@ from mount.control.forwarding import Forwarder
 from mount.control.handlers.cluster_parts import ClusterParts
 from mount.control.handlers.keeper import KeeperCommands
 from mount.control.permissions import caller
-from mount.control.protocol.requests import AnswerT, Request
+from mount.control.protocol.errors import CommandError
+from mount.control.protocol.requests import AnswerT, LookRequest, RecoveredRequest, Request
 from replicator.checkpoints.keys import KEEPER, record_key, value_of
 from replicator.checkpoints.losses import Losses
 from replicator.etcd import EtcdError, Kv, Txn, below, follow
 
+log = logging.getLogger("ckptfs.keeper")
+
 RECOVERY_LEASES, RECOVERY_MARGIN_S = 3, 10.0
 GRACE_LEASES = 1.5  # the lease of a dead node ends within one
 MARKS_S = 2.0
+LOOK_S, LOOK_PAUSE_S = 10.0, 30.0  # after a look without an answer, none waits during the pause
+LATE_S = 0.2  # then the elected node is probed
 
 
 class ElectedKeeperCommands(KeeperCommands):
@@ -45,6 +54,7 @@ class ElectedKeeperCommands(KeeperCommands):
         self._book = keeper.book
         self._losses = losses
         self._notes = KeeperNotes()
+        self._looks_from_s = -math.inf
         self._forwarder = Forwarder(cluster.peers)
 
     async def run(self) -> None:
@@ -76,6 +86,20 @@ class ElectedKeeperCommands(KeeperCommands):
     def _suspects(self) -> set[int]:
         return self._losses.without_lease()
 
+    async def look(self, directory: str) -> None:
+        membership = self._cluster.membership
+        elected = membership.members.get(self._cluster.election.elected_name())
+        is_older = elected is not None and not elected.mounted_ns
+        if is_older or not membership.is_reachable or trio.current_time() < self._looks_from_s:
+            return
+        if is_aside(directory) or self._book.grouping.place(directory)[1] is not None:
+            return  # the process has passed the directory of its series
+        request = LookRequest(b"/".join(path_of_key(directory.rstrip("/")) or ()))
+        with contextlib.suppress(CommandError):
+            if await self._ask_until(request, LOOK_S) is None and self._has_keeper():
+                log.warning("/%s: a recovery may be pending, but a process must go on", directory)
+                self._looks_from_s = trio.current_time() + LOOK_PAUSE_S
+
     async def may_be_recovering(self) -> bool:
         """Returns whether the cluster has any series, or has not yet followed the manifests of its store."""
         # the ids of series are hexadecimal, so they sort before the other records
@@ -92,11 +116,32 @@ class ElectedKeeperCommands(KeeperCommands):
         name, user = self._cluster.election.elected_name(), caller.get()
         if name in ("", self._cluster.node):
             return await self.run_if_elected(request)
-        return await self._forwarder.ask(name, request, user)
+        if type(request) not in (LookRequest, RecoveredRequest):
+            return await self._forwarder.ask(name, request, user)
+        return await self._ask_or_probe(name, request)
+
+    async def _ask_or_probe(self, name: str, request: Request[AnswerT]) -> AnswerT | None:
+        """Asks the elected node, and probes it if it is late or has no answer."""
+        answer, elected = None, self._cluster.membership.members.get(name)
+        arenas = [] if elected is None else [elected.arena]
+
+        async def probe_later() -> None:
+            await trio.sleep(LATE_S)
+            self._losses.probes.suspect(arenas)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(probe_later)
+            with contextlib.suppress(CommandError):
+                answer = await self._forwarder.ask(name, request, caller.get())
+            nursery.cancel_scope.cancel()
+        if answer is None:
+            self._losses.probes.suspect(arenas)
+        return answer
 
     async def run_if_elected(self, request: Request[AnswerT]) -> AnswerT | None:
         with trio.move_on_after(FORWARDED[type(request)].limit_s), contextlib.suppress(EtcdError):
             if self._book.is_open:
-                await self._cluster.metadata.catch_up()
+                if not isinstance(request, LookRequest):  # most concern no series
+                    await self._cluster.metadata.catch_up()
                 return await super()._ask(request)
         return None

@@ -19,6 +19,7 @@ import trio
 from fs.checkpoints.keeping.records import KeeperNotes, OpenWriter
 from fs.checkpoints.names import has_weights_suffix, is_log, recognise
 from fs.metadata.database import Index
+from fs.policy.keeping.book import KeptSeries
 from fs.policy.keeping.keeper import Keeper
 from fs.policy.keeping.local_site import OwnFiles
 from fs.policy.rules import Policy
@@ -45,8 +46,10 @@ from mount.control.protocol.requests import (
     BringBackRequest,
     CheckpointsRequest,
     DrainRequest,
+    LookRequest,
     RecoveredRequest,
     Request,
+    UndoRequest,
     WaitRequest,
 )
 
@@ -77,12 +80,34 @@ class RunningKeeper:
         await keeper.until_reviewed(key)
         found = {series for series in keeper.book.series.values() if series.overlaps(key)}
         whole = await keeper.find_whole(found) if request.grace_s else set()
-        silent = await keeper.site.find_silent(keeper.writers_of(found - whole) | self._suspects())
-        if silent or not keeper.has_followed:
+        if await self._is_pending(found, whole, self._suspects()):
             return None
         for series in whole:
             series.grace_until_s = trio.current_time() + request.grace_s
         return Answer()
+
+    async def look(self, request: LookRequest) -> Answer | None:
+        found = await self._keeper.seen_in(f"{key_of(request.path)}/".lstrip("/"))
+        if found and await self._is_pending(found, await self._keeper.find_whole(found), set()):
+            return None
+        return Answer()
+
+    async def _is_pending(
+        self, found: set[KeptSeries], whole: set[KeptSeries], suspects: set[int]
+    ) -> bool:
+        """Returns whether a series that is not *whole* may need a recovery. Hastens the loss of all dead writers."""
+        keeper = self._keeper
+        keeper.site.suspect(keeper.writers_of(found))
+        if await keeper.site.find_silent(keeper.writers_of(found - whole) | suspects):
+            return True
+        return not keeper.has_followed
+
+    async def undo(self, request: UndoRequest) -> BringBackAnswer:
+        key = key_of(request.path)
+        require_reachable(self._index, key)
+        check = partial(require_own_recovery, self._index, self._keeper.names)
+        report = await self._keeper.undo(key, is_dry_run=request.is_dry_run, check=check)
+        return BringBackAnswer(report)
 
     async def bring_back(self, request: BringBackRequest) -> BringBackAnswer:
         key = key_of(request.path)
@@ -155,6 +180,9 @@ class KeeperCommands:
             with contextlib.suppress(CommandError):
                 await self._ask_until(RecoveredRequest(path, grace_s), timeout_s)
 
+    async def look(self, directory: str) -> None:
+        """Waits until a job finds a whole save in a directory, for a limited time. Only a cluster needs this."""
+
     async def do_checkpoints(self, request: CheckpointsRequest, job: Job) -> CheckpointsAnswer:
         """Waits for a pending recovery. Returns the facts about checkpoints that their names do not show."""
         await self.until_recovered(request.path, request.timeout_s)
@@ -175,8 +203,10 @@ class KeeperCommands:
         rules = [(each.rule.path, each.rule.group) for each in self._policy.rules]
         return CheckpointsAnswer(**found, rules=rules if any(group for _, group in rules) else [])
 
-    async def do_bring_back(self, request: BringBackRequest, job: Job) -> BringBackAnswer:
-        """Brings back the last whole save of the series of a path."""
+    async def do_bring_back(
+        self, request: BringBackRequest | UndoRequest, job: Job
+    ) -> BringBackAnswer:
+        """Brings back the last whole save of the series of a path, or undoes that."""
         if self._keeper is None:
             raise Unsupported(
                 "this mount keeps no earlier saves; mount with --durable or --cluster"

@@ -137,6 +137,12 @@ class BringBackRequest(PathRequest[answers.BringBackAnswer], tag="bring_back"):
     is_dry_run: bool = False
 
 
+class UndoRequest(PathRequest[answers.BringBackAnswer], tag="undo"):
+    """Undoes the last recovery of the series of a path, or in a directory."""
+
+    is_dry_run: bool = False
+
+
 class AsideRequest(PathRequest[answers.AsideAnswer], tag="aside"):
     """Creates a directory of the caller for a rollback to this checkpoint."""
 
@@ -178,6 +184,10 @@ class FsyncRequest(Request[answers.FsyncAnswer], tag="fsync"):
 
 class AcceptRequest(PathRequest[answers.AcceptAnswer], tag="accept"):
     """Reports to the keeper that a user has finished saving."""
+
+
+class LookRequest(PathRequest[answers.Answer], tag="look"):
+    """Asks the keeper to confirm that a job finds a whole save in a directory."""
 
 
 class RecoveredRequest(PathRequest[answers.Answer], tag="recovered"):

@@ -68,9 +68,10 @@ class Election:
         while True:
             await trio.sleep(FOLLOW_CHECK_S)
             if self.is_keeper():
+                lease = self._membership.lease
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(keep, nursery.cancel_scope)
-                    while self.is_keeper():  # noqa: ASYNC110
+                    while self.is_keeper() and self._membership.lease == lease:  # noqa: ASYNC110
                         await trio.sleep(FOLLOW_CHECK_S)
                     nursery.cancel_scope.cancel()
 

@@ -11,6 +11,7 @@ import contextlib
 import ipaddress
 import logging
 import socket
+import time
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -45,7 +46,8 @@ log = logging.getLogger("ckptfs.cluster")
 
 NAME_POLL_S, LEASE_MARGIN_S = 0.25, 3.0  # etcd ends a lease late, more so after an election
 JOIN_TIMEOUT_S = 10.0  # many nodes may start at once, and etcd may elect a leader
-BACKLOG = 128
+BACKLOG = 4096  # beyond it, a busy node would look dead to a probe
+MOUNTED_NOTE = "mounted_ns"
 
 
 class CannotListen(CkptfsError):
@@ -58,6 +60,7 @@ class ClusterAccess:
 
     identity: Identity
     has_new_arena: bool
+    mounted_ns: int = 0
     etcd: Etcd
     rules: ClusterRules
     credentials: Credentials
@@ -79,7 +82,7 @@ def join_cluster(resources: Resources, *, takes_over: bool) -> tuple[Resources, 
         is_reachable = resources.fresh and check_for_uploads(store)
         index.index_names()
         adopt(index, store.describe())
-    listening = _listen(settings.listen, endpoints, loopback=not settings.tls)
+    listening = _listen(settings.listen, endpoints, resources.port, loopback=not settings.tls)
     address = advertised_address(listening, endpoints)
     rules = ClusterRules(index, settings.node, settings.rules)
     identity = ClusterState(index).identity()
@@ -97,6 +100,7 @@ def join_cluster(resources: Resources, *, takes_over: bool) -> tuple[Resources, 
     access = ClusterAccess(
         identity=identity,
         has_new_arena=has_new_arena,
+        mounted_ns=_mounted_ns(index, is_new=resources.fresh),
         etcd=_connect(settings, is_checked=True),
         rules=rules,
         credentials=credentials,
@@ -104,6 +108,14 @@ def join_cluster(resources: Resources, *, takes_over: bool) -> tuple[Resources, 
         address=address,
     )
     return replace(resources, policy=rules.policy, claim=claim), access
+
+
+def _mounted_ns(index: Index, *, is_new: bool) -> int:
+    """Returns when the mount began, which outlives its workers; 1 if an earlier release has made it."""
+    if is_new:
+        with index.transaction():
+            index.set_note(MOUNTED_NOTE, b"%d" % time.time_ns())
+    return int(index.note(MOUNTED_NOTE) or 1)
 
 
 async def _join(resources: Resources, request: JoinRequest, rules: ClusterRules) -> Identity:
@@ -174,8 +186,10 @@ def _credentials(settings: Settings) -> Credentials:
     return LoopbackSecret.from_file(loopback_secret())
 
 
-def _listen(text: str, endpoints: list[tuple[str, int]], *, loopback: bool) -> socket.socket:
-    """Opens the socket for other nodes. Raises CannotListen."""
+def _listen(
+    text: str, endpoints: list[tuple[str, int]], kept: socket.socket | None, *, loopback: bool
+) -> socket.socket:
+    """Opens the socket for other nodes, unless an earlier worker's, which was *kept*, fits. Raises CannotListen."""
     host, port = (
         parse_address("listen", text, 0, "write HOST[:PORT]")
         if text
@@ -188,6 +202,11 @@ def _listen(text: str, endpoints: list[tuple[str, int]], *, loopback: bool) -> s
             raise CannotListen(
                 f"cannot listen on {host} without TLS, except on loopback: pass --tls DIRECTORY, or --listen 127.0.0.1"
             )
+        if kept is not None:
+            if kept.getsockname()[0] == address and port in (0, kept.getsockname()[1]):
+                return kept
+            kept.shutdown(socket.SHUT_RDWR)  # frees the port, also in the supervisor
+            kept.close()
         listening = socket.socket(found[0], socket.SOCK_STREAM)
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listening.bind(found[4])

@@ -94,6 +94,7 @@ class ClusterNames:
             read_timeout_s=settings.read_timeout_s,
             cache_s=settings.directory_cache_s,
             peers=cycles.peer_listings.stand_in(),
+            has_lapsed=self.membership.has_lapsed,
         )
 
         self.leader: Leader | None = None

@@ -153,7 +153,7 @@ class ClusterNode:
         nursery.start_soon(names.membership.run)
         on_progress()
         with trio.move_on_after(FIRST_READ_TIMEOUT_S) as first_read:
-            await nursery.start(names.metadata.run, self.restorer, names.membership.refresh)
+            await nursery.start(names.metadata.run, self.restorer, self._rejoin)
         if first_read.cancelled_caught:
             raise CkptfsError(
                 f"cannot read the namespace from etcd ({access.etcd.names}) within {FIRST_READ_TIMEOUT_S:.0f} s; "
@@ -173,6 +173,7 @@ class ClusterNode:
         command = self._core.settings.preemption_command
         nursery.start_soon(preemption.watch, command, self._handover.on_preemption)
         nursery.start_soon(replicas.marks.run)
+        nursery.start_soon(replicas.probes.run)
         nursery.start_soon(replicas.holder.run)
         nursery.start_soon(self.keeping.run)
         if publishing is None:
@@ -204,6 +205,12 @@ class ClusterNode:
             except EtcdError as error:
                 log.warning("%s", error)
         self._has_left.set()
+
+    async def _rejoin(self) -> None:
+        """Makes this node a member again. Once it has settled, the keeper must know how its writers have ended."""
+        if self.names.metadata.settled_ns:
+            await self.replicas.marks.publish()
+        await self.names.membership.refresh()
 
     def _on_rules_changed(self) -> None:
         # the next scan of the holders adjusts the replicas

@@ -32,12 +32,18 @@ class Presence:
         access, leader = self._access, self._names.leader
         space = self._core.resources.arena.space()
         step = max(1, space.size_bytes // 100)  # publish only changes of 1 %
+        metadata, granted_ns = self._names.metadata, self._names.membership.granted_ns
+        is_settled = metadata.settled_ns and not metadata.catalog.is_offline
         return NodeRecord(
             address=access.address,
             incarnation=access.identity.incarnation,
             arena=access.identity.number,
             domain=self._core.settings.domain,
             release=mount.VERSION,
+            mounted_ns=access.mounted_ns,
+            settled_ns=max(metadata.settled_ns, granted_ns) if is_settled else 0,
+            lease=self._names.membership.lease,
+            keeps_port=self._core.resources.keeps_port,
             rules=access.rules.own_fingerprint,
             arena_bytes=space.size_bytes,
             used_bytes=space.used_bytes // step * step,

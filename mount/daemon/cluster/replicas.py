@@ -22,6 +22,7 @@ from replicator.checkpoints.replacement import Replacement
 from replicator.logs.copying import LogCopier
 from replicator.logs.fallback import LogFallback
 from replicator.metadata.records import Record
+from replicator.probes import Probes
 from replicator.replication.broker import Broker
 from replicator.replication.copier import ReplicaCopier
 from replicator.replication.holders.manager import HolderManager
@@ -124,6 +125,8 @@ class ClusterReplicas:
 
         # the last safe checkpoint
         self.marks = OpenMarks(access.etcd, core.own_files, membership)
+        self.probes = Probes(access.etcd, membership, access.identity.number)
+        probe_s = min(PROBE_S, settings.lease_s / 2)
         self.site = ClusterSite(
             names.book,
             metadata,
@@ -131,7 +134,7 @@ class ClusterReplicas:
             locations,
             peers,
             core.own_files,
-            Losses(membership, partial(_answers, peers, node), min(PROBE_S, settings.lease_s / 2)),
+            Losses(membership, self.probes, partial(_answers, peers, node), probe_s),
             self.rules,
             names.election.is_keeper,
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -33,7 +34,8 @@ class Resources:
     """An arena, and the object store that belongs to it.
 
     *fresh*: a new mount, not only a new worker. *claim*: None without a store, and if the mount only reads it.
-    *on_progress*: called from time to time if the start takes long.
+    *on_progress*: called from time to time if the start takes long. *keeps_port*: the port for other nodes is open
+    for as long as the mount exists. *port*: its socket, if an earlier worker has opened it.
     """
 
     settings: Settings
@@ -45,3 +47,5 @@ class Resources:
     claim: StoreClaim | None = None
     fault: Fault = no_fault
     on_progress: Callable[[], None] = lambda: None
+    keeps_port: bool = False
+    port: socket.socket | None = None

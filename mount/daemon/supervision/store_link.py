@@ -47,6 +47,10 @@ class StoreLink:
         self._socket: socket.socket | None = None
         self._has_given = False
 
+    def exists(self) -> bool:
+        """Returns whether a store may keep the mount without a supervisor."""
+        return os.path.exists(self._path)
+
     def has_device(self) -> bool:
         """Returns whether a store keeps the device of this mount. Raises OSError if a store does not answer."""
         try:
@@ -92,7 +96,7 @@ class StoreLink:
         """Returns False if no store listens. Raises OSError."""
         if self._socket is not None:
             return True
-        if not os.path.exists(self._path):
+        if not self.exists():
             return False
         link = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         link.settimeout(ANSWER_TIMEOUT_S)

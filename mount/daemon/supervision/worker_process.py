@@ -2,8 +2,8 @@
 
 Invariants:
 - *link* is a socket for short JSON messages. It closes when the process exits. From the worker: standby, opening,
-  opened, failed, serving, pong, drained. To the worker: fork (with the link of the new process), open, serve (with the
-  descriptor of /dev/fuse), ping, drain, leave.
+  opened (with its port for other nodes), failed, serving, pong, drained. To the worker: fork (with the link of the new
+  process), open (with the port of the last one), serve (with the descriptor of /dev/fuse), ping, drain, leave.
 - A worker exits with its supervisor: the link closes, and the kernel sends SIGKILL.
 - All workers are children of the supervisor, also forked ones: it is a subreaper, and their parent has exited.
 """
@@ -105,18 +105,18 @@ class Worker:
             socket.send_fds(self.link, [json.dumps(message).encode()], list(fds))
 
     def receive(self) -> list[dict[str, Any]] | None:
-        """Returns the messages that have arrived; None if the process has exited."""
+        """Returns the messages that have arrived; None if the process has exited. A descriptor is under "fd"."""
         messages: list[dict[str, Any]] = []
         while True:
             try:
-                data = self.link.recv(MESSAGE_BYTES)
+                data, fds, _, _ = socket.recv_fds(self.link, MESSAGE_BYTES, 1)
             except BlockingIOError:
                 return messages
             except ConnectionResetError:
                 continue  # it left messages unread: reported once, before those that it sent
             if not data:
                 return messages or None
-            messages.append(json.loads(data))
+            messages.append(json.loads(data) | ({"fd": fds[0]} if fds else {}))
 
     def leave(self, timeout_s: float) -> None:
         """Asks it to leave its cluster and release the object store. Waits at most *timeout_s* for its exit."""

@@ -70,6 +70,7 @@ class ClusterCatalog:
         *,
         read_timeout_s: float,
         cache_s: float,
+        has_lapsed: Callable[[float], bool],
         peers: PeerListings | None = None,
     ) -> None:
         self._transactions = transactions
@@ -97,7 +98,7 @@ class ClusterCatalog:
         self.refresh_listed = listed.refresh_listed
 
         self._writer = writer = InodeWriter(
-            access, reader, transactions, namespace, inodes, local, holders
+            access, reader, transactions, namespace, inodes, local, holders, has_lapsed
         )
         self.next_version, self.save_version = writer.next_version, writer.save_version
         self.is_published = writer.is_published

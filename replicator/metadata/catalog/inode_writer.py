@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import logging
 import stat
+from collections.abc import Callable
 from typing import Protocol
 
 from fs.errors import FsError, exists
@@ -27,6 +29,8 @@ from replicator.metadata.records import (
 from replicator.metadata.transactions import NO_OP, Transactions
 from replicator.metadata.versions import next_version
 
+log = logging.getLogger("ckptfs.cluster")
+
 MAX_XATTR_BYTES = 16 << 10  # of one file: they are part of its record
 CAPABILITY_XATTR = b"security.capability"
 
@@ -39,7 +43,10 @@ class HolderChooser(Protocol):
 
 
 class InodeWriter:
-    """Changes the records of inodes. *local* changes files that etcd does not have."""
+    """Changes the records of inodes. *local* changes files that etcd does not have.
+
+    *has_lapsed* returns whether this node's lease has ended in the last seconds.
+    """
 
     def __init__(
         self,
@@ -50,6 +57,7 @@ class InodeWriter:
         inodes: Inodes,
         local: LocalCatalog,
         holders: HolderChooser,
+        has_lapsed: Callable[[float], bool],
     ) -> None:
         self._access = access
         self._reader = reader
@@ -62,6 +70,7 @@ class InodeWriter:
         self._arena_number = inodes.me.arena
         self._local = local
         self._holders = holders
+        self._has_lapsed = has_lapsed
 
     def next_version(self, version: int) -> int:
         return next_version(self._arena_number, version)
@@ -114,6 +123,13 @@ class InodeWriter:
         # after an outage, another node may have created a file again that was deleted here
         return known is not None and known.value is None and not self._cache.places(ino)
 
+    def _is_fenced(self, node: int, found: Record | None) -> bool:
+        """Returns whether a file, which was opened under a lease that has ended, must not replace another node's."""
+        open_s = self._open_files.writing_for_s(node)
+        if found is None or found.writer == self._arena_number or open_s is None:
+            return False
+        return node not in self._open_files.logs and self._has_lapsed(open_s)
+
     async def publish(self, attr: Attr, place: Place | None = None, op: Op = NO_OP) -> None:
         """Publishes a file that only this node knows. *place*: its first name, which must be free."""
         node, now_ns = attr.ino, self._open_files.arena.now_ns()
@@ -137,6 +153,10 @@ class InodeWriter:
                 is_conflict = other is not None and other.size and other.ino != record.ino
                 mark = CONFLICT_MARK if is_conflict else LOG_MARK
             new = replace(record, size=now.size, mtime_ns=now.mtime_ns, target=mark)
+            if self._is_fenced(node, view.name(at)):
+                log.warning("conflict: keeping the newer %r from another node", at[1])
+                free = self._namespace.free_place(view, at, record.ino)
+                return self._namespace.publish(view, free, new, now_ns)
             return self._namespace.publish(view, at, new, now_ns)
 
         if (await self._access.change(decide, op)).target == CONFLICT_MARK:
@@ -181,6 +201,9 @@ class InodeWriter:
                 )
                 if is_dropped or (is_unchanged and is_newer):
                     return old  # others have rewritten the file, and no contents from here are left
+                if is_newer and self._is_fenced(node, old):
+                    log.warning("conflict: keeping the newer %r from another node", place[1])
+                    return old
                 contents = self._inodes.observe(attr) or attr
                 changed.update(size=contents.size, mtime_ns=contents.mtime_ns)
                 changed["target"] = self._log_mark(before, old)

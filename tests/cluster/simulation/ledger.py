@@ -218,14 +218,16 @@ def run_ledger(seed, *, is_traced=False):
                 await user.restart()
             elif user.has_saved_a_part:
                 await cluster.sleep(OUTLIVED_S)
-        if fault not in (drain, partition_or_freeze):
+        if fault is partition_or_freeze:  # the job outlives these, so its part of a save must stay
+            await job.write("run/step_3/model.pt")
+        elif fault is not drain:
             await job.process.write("job/run/step_3/model.pt", bytes(LARGE))
         await cluster.sleep(rng.choice([3, 20]))  # all files get their copies
         cluster.trace("fault", fault.__name__, node.name)
         await fault(cluster, node)
         for user in (*users, job) if fault is crash else ():
             await user.process.kill()
-        await cluster.sleep(4 * LEASE_S)
+        await cluster.sleep(5 * LEASE_S)
         found = await tree_of(rng.choice([each for each in nodes if each is not node]))
         return sorted(key for key in files | found if files.get(key) != found.get(key, b""))
 

@@ -126,16 +126,22 @@ def test_a_deleted_checkpoint_returns_if_the_job_always_deletes_first(is_habit):
     run(story)
 
 
-def test_renaming_files_over_their_predecessors_is_no_habit_of_deleting():
+@BOTH
+def test_a_keeper_that_hears_of_a_save_late_learns_no_habit_of_deleting(names):
     async def story(cluster):
-        job, _ = await start(cluster, FIXED)
+        job, _ = await start(cluster, names)
+        for step in (1, 2):
+            await job.node.remove(f"run/step_{step}")
         for step in (4, 5, 6):
-            for name in FIXED:
+            cluster.nodes[0].freeze()
+            for name in (each.format(step) for each in names):
                 await job.write(name + ".tmp", contents(step))
                 await job.node.rename(name + ".tmp", name)
+            await job.node.remove(f"run/step_{step - 1}")
+            cluster.nodes[0].heal()
             await cluster.sleep(5)
-        for name in FIXED:
-            await job.node.remove(name)
+        for name in await job.node.listdir("run"):
+            await job.node.remove(f"run/{name}")
         await job.kill()
         assert await tree_soon(cluster) == {}
 

@@ -101,6 +101,8 @@ class EtcdModel:
         value, created, modified = self.keys.get(compare["key"], (b"", 0, 0))
         if compare["target"] == "VALUE":
             return created > 0 and value == compare["value"]
+        if compare["target"] == "LEASE":
+            return self._leased.get(compare["key"], 0) == int(compare["lease"])
         if compare["target"] == "MOD":
             return modified == int(compare["mod_revision"])
         wanted = int(compare["create_revision"])

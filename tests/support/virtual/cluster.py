@@ -45,7 +45,14 @@ from tests.support.nodes.memory_store import MemoryStore
 from tests.support.nodes.simulation import SimulatedArena
 from tests.support.virtual import processes
 from tests.support.virtual.clock import MAX_SLACK_S, VirtualClock
-from tests.support.virtual.network import ClientEnd, Listener, Network, RemoteStore, VirtualEtcd
+from tests.support.virtual.network import (
+    ClientEnd,
+    Listener,
+    Network,
+    RemoteStore,
+    VirtualEtcd,
+    knock,
+)
 from tests.support.virtual.node import Node
 
 LEASE_S = Settings().lease_s
@@ -180,6 +187,7 @@ def _replacing(cluster: Cluster) -> Iterator[None]:
         f"{joining}._credentials": lambda settings: LoopbackSecret(b""),
         f"{joining}.advertised_address": lambda listener, _: "{}:{}".format(*listener.address),
         "replicator.transport.peer_client.PeerConnection": ClientEnd,
+        "replicator.probes.knock": knock,
         "replicator.replication.peer_server.PeerServer._authenticate": (
             lambda server, link: link.authenticate()
         ),

@@ -19,6 +19,7 @@ import trio
 from fs.storage.base import ObjectStore, StoreError
 from replicator import etcd
 from replicator.etcd import Kv
+from replicator.probes import SILENCE_S, Knock
 from replicator.transport import messages
 from replicator.transport.peer_client import CONNECT_S, TCP_CONNECT_S
 from tests.support.nodes.etcd_model import EtcdModel
@@ -236,6 +237,23 @@ class Listener(trio.abc.Listener):
 
     async def aclose(self) -> None:
         self._accepted.close()
+
+
+def knock(address: str) -> Knock:
+    """Replaces replicator.probes.knock. The kernel of a frozen worker answers."""
+    worker = current.get()
+    network = worker.host.network
+    other = network.listeners[ADDRESS, int(address.rpartition(":")[2])].worker
+
+    async def connect() -> Knock:
+        with trio.move_on_after(SILENCE_S):
+            while _is_cut(worker, PEERS) or PEERS in other.host.cut:
+                await network.clock.sleep(1)
+            await network.travel()
+            return Knock.ANSWERED if other.is_alive else Knock.REFUSED
+        return Knock.SILENT
+
+    return block_on(connect)
 
 
 class ServerEnd:

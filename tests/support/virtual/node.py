@@ -71,6 +71,7 @@ class Node:
             "settings": msgspec.to_builtins(self._settings),
             "run_dir": str(self.run_dir),
             "take_over": True,
+            "keeps_port": True,
             "bound_bytes": None,
             "supervisor_pid": os.getpid(),
         }

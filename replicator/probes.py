@@ -1,0 +1,106 @@
+"""Ends the lease of a dead node early, when a process waits for its checkpoint.
+
+Invariants:
+- Only the kernel of a node answers a probe, so a busy or restarting worker never looks dead. A node is dead if it
+  does not answer for `SILENCE_S`, or if it refuses the connection although its supervisor keeps the port open.
+- A mistake loses nothing: the node gets a new lease, as after a partition. It is not repeated before the node has
+  answered, so a firewall between two nodes does not end lease after lease.
+"""
+
+from __future__ import annotations
+
+import enum
+import errno
+import logging
+import socket
+from collections.abc import Collection
+
+import msgspec
+import trio
+
+from fs.threads import run_in_thread
+from replicator.etcd import Etcd, EtcdError, Txn
+from replicator.membership import Membership
+from replicator.schema import NodeRecord, encode, node_key
+
+log = logging.getLogger("ckptfs.cluster")
+
+SILENCE_S = 3.0
+AT_ONCE = 32
+MAX_WAITING = 10_000
+
+
+class Knock(enum.Enum):
+    """The result of a connection attempt. UNKNOWN: it has failed on this node."""
+
+    ANSWERED = enum.auto()
+    REFUSED = enum.auto()
+    SILENT = enum.auto()
+    UNKNOWN = enum.auto()
+
+
+def knock(address: str) -> Knock:
+    """Connects to HOST:PORT, and sends nothing. Blocks."""
+    host, _, port = address.rpartition(":")
+    try:
+        socket.create_connection((host.strip("[]"), int(port)), timeout=SILENCE_S).close()
+    except ConnectionRefusedError:
+        return Knock.REFUSED
+    except OSError as error:
+        is_silent = isinstance(error, TimeoutError) or error.errno == errno.EHOSTUNREACH
+        return Knock.SILENT if is_silent else Knock.UNKNOWN
+    except (ValueError, OverflowError):
+        return Knock.UNKNOWN
+    return Knock.ANSWERED
+
+
+class Probes:
+    """Probes the members of *membership* for the node with the arena *own*. `run` must be running."""
+
+    def __init__(self, etcd: Etcd, membership: Membership, own: int) -> None:
+        self._etcd = etcd
+        self._membership = membership
+        self._own = own
+        self._suspects: set[int] = set()
+        self._to_probe, self._waiting = trio.open_memory_channel[tuple[str, NodeRecord]](
+            MAX_WAITING
+        )
+        self._ended: dict[str, int] = {}  # the `mounted_ns` of each node
+        self._limiter = trio.CapacityLimiter(AT_ONCE)
+
+    def suspect(self, arenas: Collection[int]) -> None:
+        """Starts to probe the nodes of some arenas."""
+        new = {*arenas} - self._suspects - {self._own}
+        for name, record in self._membership.members.items() if new else ():
+            if record.arena in new and record.lease and len(self._suspects) < MAX_WAITING:
+                self._suspects.add(record.arena)
+                self._to_probe.send_nowait((name, record))
+
+    async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            async for name, record in self._waiting:
+                nursery.start_soon(self._probe, name, record)
+
+    async def _probe(self, name: str, record: NodeRecord) -> None:
+        try:
+            found = await run_in_thread(
+                knock, record.address, limiter=self._limiter, abandon_on_cancel=True
+            )
+            if found is Knock.ANSWERED:
+                self._ended.pop(name, None)
+            elif found is Knock.SILENT or (found is Knock.REFUSED and record.keeps_port):
+                await self._end_lease(name, record)
+        except EtcdError as error:  # it may have ended already
+            log.debug("cannot end the lease of node %s: %s", name, error)
+        finally:
+            self._suspects.discard(record.arena)
+
+    async def _end_lease(self, name: str, record: NodeRecord) -> None:
+        if self._ended.get(name) == record.mounted_ns:
+            return
+        key, dead = node_key(name), encode(msgspec.structs.replace(record, is_dead=True))
+        txn = Txn().require_lease(key, record.lease).put(key, dead, record.lease)
+        if (await self._etcd.txn(txn)).succeeded:
+            log.warning("node %s does not answer at %s; ending its lease", name, record.address)
+            self._ended[name] = record.mounted_ns
+            await self._etcd.revoke(record.lease)

@@ -1,0 +1,117 @@
+"""A job that restarts at once waits for the recovery, and that waits for no lease. On the virtual clock."""
+
+import pytest
+import trio
+
+from tests.cluster.simulation.ledger import tree_of
+from tests.cluster.simulation.test_job_deaths import FIXED, NUMBERED, contents, save
+from tests.support.nodes.durable_node import contents as objects_in
+from tests.support.virtual.cluster import run
+from tests.support.virtual.network import PEERS
+from tests.support.virtual.writer import Process
+
+pytestmark = pytest.mark.slow
+
+LEASE_S = 120.0
+
+
+async def start(cluster, names, *, is_elected=False):
+    """Returns a job between the files of its fourth save, the files before that, and another node."""
+    nodes = [await cluster.add() for _ in range(3)]
+    nodes.remove(elected := await cluster.elected())
+    job = Process(elected if is_elected else nodes[0])
+    await save(cluster, job, names, 1, 2, 3)
+    before = await tree_of(nodes[1])
+    await job.write(names[0].format(4), contents(4))
+    await cluster.sleep(1)
+    return job, before, nodes[1]
+
+
+async def look(cluster, node, directory="run/"):
+    """Returns for how many seconds a new process waits when it looks into a directory."""
+    async with trio.open_nursery() as nursery:
+
+        async def keep_timers_exact():
+            while True:
+                cluster.clock.touch()
+                await cluster.sleep(0.02)
+
+        nursery.start_soon(keep_timers_exact)
+        began_s = trio.current_time()
+        await node.worker.call(node.parts.kind.keeping.look, directory)
+        nursery.cancel_scope.cancel()
+    return trio.current_time() - began_s
+
+
+def leases_ended(cluster):
+    return sum("ending its lease" in line for line in cluster.log)
+
+
+@pytest.mark.parametrize("is_elected", [False, True], ids=["writer", "elected"])
+@pytest.mark.parametrize(
+    ("fault", "names", "limit_s"), [("kill", FIXED, 1), ("power_off", NUMBERED, 5)]
+)
+def test_a_job_that_restarts_at_once_finds_a_whole_save(is_elected, fault, names, limit_s):
+    async def story(cluster):
+        job, before, other = await start(cluster, names, is_elected=is_elected)
+        getattr(job.node, fault)()
+        assert await look(cluster, other) < limit_s
+        assert await tree_of(other) == before
+
+    run(story, lease_s=LEASE_S, has_store=True)
+
+
+def test_a_new_publisher_changes_no_object_while_the_old_one_may():
+    async def story(cluster):
+        job, _, other = await start(cluster, NUMBERED, is_elected=True)
+        job.node.cut()
+        await look(cluster, other)
+        await other.write("new", b"1")
+        await cluster.sleep(LEASE_S * 0.8)
+        assert "new" not in objects_in(cluster.store)
+        await cluster.until(lambda: "new" in objects_in(cluster.store))
+
+    run(story, lease_s=LEASE_S, has_store=True)
+
+
+@pytest.mark.parametrize("state", ["saving", "frozen", "dead, in another run"])
+def test_a_look_ends_no_lease_without_evidence(state):
+    async def story(cluster):
+        job, _, other = await start(cluster, NUMBERED)
+        wanted = await tree_of(other)
+        await other.makedirs("another")
+        {"saving": lambda: None, "frozen": job.node.freeze}.get(state, job.node.kill)()
+        waited_s = await look(cluster, other, "another/" if "another" in state else "run/")
+        assert waited_s < (11 if state == "frozen" else 0.2)
+        await cluster.sleep(5)
+        assert not leases_ended(cluster)
+        assert await tree_of(other) == wanted
+
+    run(story, lease_s=LEASE_S)
+
+
+def test_a_refused_connection_is_no_evidence_if_the_mount_can_outlive_its_port():
+    async def story(cluster):
+        job, _, other = await start(cluster, NUMBERED)
+        object.__setattr__(job.node.parts.core.resources, "keeps_port", False)
+        await job.node.worker.call(job.node.parts.kind.names.membership.refresh)
+        await cluster.sleep(1)
+        job.node.kill()
+        await look(cluster, other)
+        assert not leases_ended(cluster)
+
+    run(story, lease_s=LEASE_S)
+
+
+def test_a_node_behind_a_firewall_loses_one_lease_and_no_save():
+    async def story(cluster):
+        job, _, other = await start(cluster, NUMBERED)
+        job.node.cut(PEERS)
+        for _ in range(2):
+            await look(cluster, other)
+            await cluster.sleep(40)
+        assert leases_ended(cluster) == 1
+        job.node.heal()
+        assert NUMBERED[0].format(4) in await tree_of(other)
+
+    run(story, lease_s=LEASE_S)
