@@ -40,6 +40,7 @@ SCAN_SHARE = 0.1  # share of the time that may be spent on scans for candidates
 RATE_DECAY = 0.7  # per check, while the write rate falls
 AHEAD_S = 3.0  # space is kept free for the writes of the next seconds
 ROOM_WAIT_S = 30.0
+READ_ROOM_WAIT_S = 5.0  # for the confirmation of files that are evicted for a read
 BATCH_FILES = 1000  # confirmed in one request
 LOOKUP_FILES = 600  # whose copies are looked up at once, if no file is known to be durable
 _NOT_DURABLE = "it is not durable yet"
@@ -175,6 +176,24 @@ class Evictor:
                 finally:
                     self.room_requests.remove(need_bytes)
         return True
+
+    async def try_make_room(
+        self, need_bytes: int, prefer_eviction: bool, may_replace: bool
+    ) -> bool:
+        """Frees *need_bytes* if that costs no replica and no held version. Returns whether they are free.
+
+        *prefer_eviction*: as for `make_room`. *may_replace*: blocks of files that are being read may be dropped.
+        """
+        with trio.move_on_after(READ_ROOM_WAIT_S):
+            while (short_bytes := need_bytes - self._arena.space().free_bytes) > 0:
+                if not await self.free(
+                    short_bytes,
+                    prefer_eviction=prefer_eviction,
+                    for_local_use=may_replace,
+                    keeps_replicas=True,
+                ):
+                    break
+        return need_bytes <= self._arena.space().free_bytes
 
     async def wait_short(self) -> None:
         """Returns the next time that `free` cannot free enough for reads and writes on this node."""

@@ -3,21 +3,23 @@
 Invariants:
 - Only verified blocks are returned, except by `peek`.
 - A file that is deleted while it is open stays readable.
+- A read needs no room in the arena, and takes none from replicas or held versions.
 """
 
 from __future__ import annotations
 
 import errno
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import NamedTuple
 
 import trio
 
-from fs.cache.blocks.block_download import BlockDownloader
+from fs.cache.blocks.block_download import ArenaRoom, BlockDownloader
 from fs.cache.blocks.download_queue import DownloadQueue
 from fs.cache.blocks.partial_file import PartialFile, PartialFiles
 from fs.cache.blocks.piece_finder import PieceFinder
+from fs.cache.blocks.read_buffer import BUFFER_BYTES, ReadBuffer
 from fs.cache.hedged_request import CopyRequest, RequestSlots
 from fs.cache.open_files import OpenFiles
 from fs.cache.options import CacheOptions, CacheOwner
@@ -52,11 +54,7 @@ class CachedRange(NamedTuple):
 
 
 class Fetcher:
-    """Downloads files from the object store or from other nodes. `run` must be running.
-
-    *make_room*: waits until that many bytes are free, and returns False if that takes too long. Its second argument is
-    False for files so large that they should replace their own blocks first.
-    """
+    """Downloads files from the object store or from other nodes. `run` must be running."""
 
     def __init__(
         self,
@@ -66,7 +64,7 @@ class Fetcher:
         store: RangeReader,
         owner: CacheOwner,
         options: CacheOptions,
-        make_room: Callable[[int, bool], Awaitable[bool]],
+        room: ArenaRoom,
     ) -> None:
         self._index = index
         self._arena = open_files.arena
@@ -75,9 +73,10 @@ class Fetcher:
         self._store = store
         self._owner = owner
         self._options = options
-        downloader = BlockDownloader(self._arena, store, options, make_room)
+        downloader = BlockDownloader(self._arena, store, options, room)
         self._files = PartialFiles(index, open_files, downloader.concurrency)
-        self._downloads = DownloadQueue(self._files, downloader)
+        self._buffer = ReadBuffer(self._arena)
+        self._downloads = DownloadQueue(self._files, downloader, self._buffer)
         self.drop_blocks, self.lend = self._files.drop_blocks, self._files.lend
         self.await_block, self.drop = self._files.await_block, self._files.drop
         self._slots = RequestSlots(downloader.concurrency)
@@ -108,7 +107,9 @@ class Fetcher:
         count = max(0, min(size, file.size - offset))
         if count:
             blocks = file.blocks(offset, count)
-            if not file.has(blocks):
+            if file.overflow is not None and file.overflow.has(blocks):
+                file = file.overflow
+            elif not file.has(blocks):
                 return None
             self._downloads.note_read(file, offset, count, blocks)
         return CachedRange(file.fd, count)
@@ -121,17 +122,37 @@ class Fetcher:
             if found is not None:
                 return found
             count = min(size, file.size - offset)
-            blocks = file.blocks(offset, count)
-            file.pins.update(blocks)
+            if file.full_requests and self._arena.space().free_bytes < file.extent(0)[1]:
+                self._overflow(file)  # the downloads of the whole file wait for room
+            target = file.overflow or file
             try:
-                for block in blocks:
-                    self._downloads.start_download(file, block)
-                self._downloads.note_read(file, offset, count, blocks)
-                for block in blocks:
-                    await self._downloads.fetch_block(file, block, deadline_s)
-            finally:
-                file.pins.subtract(blocks)
+                await self._fetch_blocks(target, offset, count, deadline_s)
+            except Unreadable as error:
+                if error.errno != errno.ENOSPC or target.is_buffered or not self._overflow(file):
+                    raise
         return None
+
+    def _overflow(self, file: PartialFile) -> bool:
+        """Reads a file without caching until its last close. Returns False if its blocks are too large for that."""
+        if is_suited := self._buffer.suits(file):
+            file.open_overflow(BUFFER_BYTES)
+        return is_suited
+
+    async def _fetch_blocks(
+        self, file: PartialFile, offset: int, count: int, deadline_s: float
+    ) -> None:
+        blocks = file.blocks(offset, count)
+        if file.is_buffered:
+            await self._buffer.reserve(file, blocks, deadline_s)
+        file.pins.update(blocks)
+        try:
+            for block in blocks:
+                self._downloads.start_download(file, block)
+            self._downloads.note_read(file, offset, count, blocks)
+            for block in blocks:
+                await self._downloads.fetch_block(file, block, deadline_s)
+        finally:
+            file.pins.subtract(blocks)
 
     async def peek(self, ino: int, offset: int, size: int) -> bytes:
         """Reads a few bytes of a file that is not cached, without downloading whole blocks. Raises FsError.
@@ -176,6 +197,8 @@ class Fetcher:
         """Stops readahead for a file that is no longer open. Its blocks stay cached while there is space."""
         self._unlinked.discard(ino)
         file = self._files.get(ino)
+        if file is not None:
+            file.close_overflow()
         if file is not None and not file.full_requests:
             self._downloads.stop_readahead(file)
             if 1 not in file.valid and not file.downloads:

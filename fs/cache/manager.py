@@ -7,6 +7,7 @@ from collections.abc import Awaitable
 import trio
 
 from fs.cache.admission import Admission
+from fs.cache.blocks.block_download import ArenaRoom
 from fs.cache.eviction import Evictor
 from fs.cache.fetcher import Fetcher
 from fs.cache.open_files import OpenFiles
@@ -33,7 +34,13 @@ class CacheManager:
         def make_room(need_bytes: int, prefer_eviction: bool) -> Awaitable[bool]:
             return self.evictor.make_room(need_bytes, prefer_eviction)
 
-        self.fetcher = Fetcher(index, open_files, objects, store, owner, options, make_room)
+        def try_make_room(
+            need_bytes: int, prefer_eviction: bool, may_replace: bool
+        ) -> Awaitable[bool]:
+            return self.evictor.try_make_room(need_bytes, prefer_eviction, may_replace)
+
+        room = ArenaRoom(make_room, try_make_room)
+        self.fetcher = Fetcher(index, open_files, objects, store, owner, options, room)
         self.evictor = Evictor(index, open_files, objects, self.fetcher, owner, options)
         self.admission = Admission(open_files, paths, self.evictor, owner, options.full_wait_s)
 

@@ -7,6 +7,8 @@ Invariants:
 - The memory for downloads is limited, whatever the size of the file: one buffer of `RANGE_BYTES` per running
   request. The backing file is written with pwrite, never through a mapping, so a full arena causes an error, not a
   signal.
+- Only a download of a whole file waits for room in the arena. For a read it raises NoRoom, and the read continues in
+  the read buffer.
 - The buffer of a request that has failed is not used again: a mover may still write into it.
 """
 
@@ -18,12 +20,14 @@ import logging
 import os
 from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import NamedTuple
 
 import trio
 
 from fs.cache.arena import Arena
 from fs.cache.blocks.block_checksums import BlockChecksum
 from fs.cache.blocks.partial_file import RANGE_BYTES, PartialFile
+from fs.cache.blocks.read_buffer import ReadBuffer
 from fs.cache.hedged_request import CopyRequest, RequestSlots
 from fs.cache.options import CacheOptions
 from fs.cache.replica_reader import (
@@ -43,20 +47,34 @@ CORRUPT_WAIT_S = 0.2  # the writer may be about to publish a new version
 SHARED_REQUESTS = 1
 
 
+class ArenaRoom(NamedTuple):
+    """Frees room in the arena: the methods `make_room` and `try_make_room` of fs.cache.eviction.Evictor."""
+
+    make: Callable[[int, bool], Awaitable[bool]]
+    try_make: Callable[[int, bool, bool], Awaitable[bool]]
+
+
+class NoRoom(Unreadable):
+    """The arena has no room for a block now. The download has not waited for it."""
+
+    def __init__(self) -> None:
+        super().__init__("the arena is full", final=True, code=errno.ENOSPC)
+
+
 class BlockDownloader:
-    """Downloads blocks from *store*. *make_room*: see Fetcher."""
+    """Downloads blocks from *store*."""
 
     def __init__(
         self,
         arena: Arena,
         store: RangeReader,
         options: CacheOptions,
-        make_room: Callable[[int, bool], Awaitable[bool]],
+        room: ArenaRoom,
     ) -> None:
         self._arena = arena
         self._store = store
         self._options = options
-        self._make_room = make_room
+        self._room = room
         self.concurrency = options.fetch_concurrency
         self._shared_slots = RequestSlots(SHARED_REQUESTS)
         self._buffers: list[Buffer] = []
@@ -82,17 +100,15 @@ class BlockDownloader:
             first = await finder.find(file.ino, file.version, file.size, offset)
         source = file.source.for_block(first, self._shared_slots)
         for attempt in itertools.count(1):
-            if not await self._make_room(length, file.is_small or file.full_requests > 0):
-                message = f"no space in the arena for {length} bytes of inode {file.ino}"
-                log.error("%s: the other files cannot be evicted", message)
-                code = errno.ENOSPC if file.full_requests else errno.EIO
-                raise Unreadable(message, final=True, code=code)
+            arena_bytes = 0 if file.is_buffered else length
+            if arena_bytes:
+                await self._require_room(file, arena_bytes)
             # reserved without a wait since the check, so that concurrent downloads do not count on the same space
-            self._arena.reserved_bytes += length
+            self._arena.reserved_bytes += arena_bytes
             try:
                 checksum = await self._download_ranges(file, source, offset, length)
             finally:
-                self._arena.reserved_bytes -= length
+                self._arena.reserved_bytes -= arena_bytes
             if file.is_closed or expected is None or checksum.digest() == expected:
                 return
             url = await source.report_corrupt()
@@ -104,6 +120,21 @@ class BlockDownloader:
                 log.error("%s; reads fail with EIO", message)
                 raise Unreadable(message, final=True)
             await trio.sleep(attempt * CORRUPT_WAIT_S)
+
+    async def _require_room(self, file: PartialFile, length: int) -> None:
+        """Returns when the arena has room for a block. Raises NoRoom or Unreadable."""
+        if not file.full_requests and ReadBuffer.suits(file):
+            may_replace = file.has_spare_blocks
+            prefer_eviction = file.is_small or not may_replace
+            if file.is_displaced or not await self._room.try_make(
+                length, prefer_eviction, may_replace
+            ):
+                raise NoRoom
+        elif not await self._room.make(length, file.is_small or file.full_requests > 0):
+            message = f"no space in the arena for {length} bytes of inode {file.ino}"
+            log.error("%s: the other files cannot be evicted", message)
+            code = errno.ENOSPC if file.full_requests else errno.EIO
+            raise Unreadable(message, final=True, code=code)
 
     async def _download_ranges(
         self, file: PartialFile, source: ReplicaReader, offset: int, length: int

@@ -15,8 +15,9 @@ from collections.abc import Iterable
 
 import trio
 
-from fs.cache.blocks.block_download import BlockDownloader
+from fs.cache.blocks.block_download import BlockDownloader, NoRoom
 from fs.cache.blocks.partial_file import RANGE_BYTES, PartialFile, PartialFiles
+from fs.cache.blocks.read_buffer import ReadBuffer
 from fs.cache.replica_reader import (
     Unreadable,
 )
@@ -30,7 +31,10 @@ FAILED_KEPT_S = 2.0  # the kernel repeats reads that failed in its readahead
 class DownloadQueue:
     """Starts the blocks that readers wait for at once, and readahead while requests are free."""
 
-    def __init__(self, files: PartialFiles, downloader: BlockDownloader) -> None:
+    def __init__(
+        self, files: PartialFiles, downloader: BlockDownloader, buffer: ReadBuffer
+    ) -> None:
+        self._buffer = buffer
         self._files = files
         self._downloader = downloader
         self._concurrency = downloader.concurrency
@@ -55,6 +59,8 @@ class DownloadQueue:
         now_s = trio.current_time()
         for block in blocks:
             file.used_s[block] = now_s
+        if file.is_buffered:
+            self._buffer.note_read(file, blocks, offset + size)
         end = min(file.size, offset + size + file.streams.note(offset, size, file.ahead_bytes))
         if end > offset + size:
             self.fetch_ahead(file, file.blocks(offset + size, end - offset - size))
@@ -79,8 +85,12 @@ class DownloadQueue:
         if file.is_closed or file.valid[block] or block in file.downloads:
             return
         failed_s, failure = file.failed.get(block, (0.0, None))
+        if isinstance(failure, NoRoom) and file.full_requests:
+            failure = None  # this download may wait for room
         if failure is not None and trio.current_time() < failed_s + FAILED_KEPT_S:
             raise failure
+        if file.is_buffered and not self._buffer.try_reserve(file, block):
+            return  # only readahead: a reader has reserved its blocks
         if self.nursery is None:
             raise FsError(errno.EIO, "cannot download before the worker has started")
         file.downloads[block] = trio.Event()
@@ -109,7 +119,9 @@ class DownloadQueue:
                 file.used_s[block] = trio.current_time()
                 file.valid[block] = 1
                 self.fetched_bytes += file.extent(block)[1]
-                if 0 not in file.valid:
+                if file.is_buffered:
+                    self._buffer.note_arrival(file, block)
+                elif 0 not in file.valid:
                     self._files.complete(file)
         except Unreadable as error:
             file.failed[block] = trio.current_time(), error

@@ -5,6 +5,8 @@ Invariants:
   blocks are lost when the worker dies, and the least recently used ones are dropped when the arena needs space.
 - The backing file of a dropped file is removed, never reused. A thread that still writes to it does no harm.
 - Other nodes can read blocks that are cached here, also of files that are partly cached.
+- If the arena has no room for a read, the file gets an *overflow*: a second PartialFile, whose blocks are in the read
+  buffer (fs.cache.blocks.read_buffer). It never counts as cached, and ends with the last close or with its file.
 """
 
 from __future__ import annotations
@@ -25,6 +27,7 @@ from fs.cache.replica_reader import (
 )
 from fs.metadata.database import Index
 from fs.storage.files.checksums import MIN_BLOCK_BYTES, Digests
+from fs.storage.files.syscalls import memfd_create
 from fs.types import Attr
 
 RANGE_BYTES = MIN_BLOCK_BYTES
@@ -33,7 +36,7 @@ IDLE_FILES_KEPT = 256  # partly cached files that are not open
 
 
 class PartialFile:
-    """One version of a file that is partly cached."""
+    """One version of a file that is partly cached. *is_buffered*: it is the overflow of another one."""
 
     def __init__(
         self,
@@ -43,7 +46,13 @@ class PartialFile:
         fd: int,
         arena_bytes: int,
         ahead_bytes: int,
+        *,
+        is_buffered: bool = False,
     ) -> None:
+        self._attr = attr
+        self.is_buffered = is_buffered
+        self.overflow: PartialFile | None = None
+        self.is_displaced = False  # the arena has taken back blocks that readers still need
         self.ino = attr.ino
         self.version = attr.version
         self.size = attr.size
@@ -68,11 +77,33 @@ class PartialFile:
 
     def close(self) -> None:
         """Closes the backing file. Threads use their own descriptors."""
+        self.close_overflow()
         with self._lock:
             self.is_closed = True
             for event in self.downloads.values():
                 event.set()  # wakes the readers, which then look at the file again
             os.close(self.fd)
+
+    def open_overflow(self, buffer_bytes: int) -> None:
+        """Sends further reads to a buffer of this size. Raises OSError."""
+        if self.overflow is None and not self.is_closed:
+            fd = memfd_create("ckptfs-read-buffer")
+            self.overflow = PartialFile(
+                self._attr, self.source, self.digests, fd, buffer_bytes, self.ahead_bytes,
+                is_buffered=True,
+            )  # fmt: skip
+
+    def close_overflow(self) -> None:
+        """Sends further reads to the arena again."""
+        overflow, self.overflow, self.is_displaced = self.overflow, None, False
+        if overflow is not None:
+            overflow.close()
+
+    @property
+    def has_spare_blocks(self) -> bool:
+        """Whether so many blocks are cached that a sequential reader no longer needs the least recently used one."""
+        held_bytes = (self.valid.count(1) + len(self.downloads)) * self.block_bytes
+        return held_bytes >= 2 * (self.ahead_bytes + self.block_bytes)
 
     def descriptor(self) -> int | None:
         """Returns a new descriptor for a thread, which closes it. None if the file is closed."""
@@ -195,6 +226,8 @@ class PartialFiles:
             if freed_bytes >= need_bytes:
                 break
             file = self._files[ino]  # exists as long as it has blocks
+            if self._open_files.is_open(ino) and not file.has_spare_blocks:
+                file.is_displaced = True
             offset, length = file.extent(block)
             self._arena.punch(file.fd, offset, length)
             file.valid[block] = 0
