@@ -313,7 +313,21 @@ class ReplicaLocations:
 
     def is_durable(self, ino: int, version: int) -> bool:
         """Returns whether this node may drop its copy."""
-        return self.is_uploaded(ino, version) or self.is_elsewhere(ino, version)
+        if self.is_uploaded(ino, version):
+            return True
+        record = self.record(ino)
+        if record is None or not self.is_elsewhere(ino, version):
+            return False
+        return len({*self.live_copies(record)} - {self._me.name}) >= self.copies_to_leave(record)
+
+    def copies_to_leave(self, record: Record) -> int:
+        """Returns how many other nodes must have a file before this node drops its copy.
+
+        A held version (fs.cache.pins) must still survive the loss of a node, unless the rules want no replica.
+        """
+        if (record.ino, record.version) not in self._metadata.open_files.pins.held:
+            return 1
+        return min(2, 1 + self.replicas_of(self._metadata.inodes.node(record.ino)))
 
     def is_elsewhere(self, ino: int, version: int) -> bool:
         """Returns whether there is a complete copy on another node, and this node is not one of the holders."""

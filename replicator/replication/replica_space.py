@@ -3,12 +3,13 @@
 Invariants:
 - A node accepts a replica only if some free space remains. Otherwise it publishes the size that did not fit, and the
   other nodes choose another one for such files (replicator.replication.placement). It still accepts smaller ones.
-- Files that are written or read here take precedence over replicas. If no uploaded file can be evicted, replicas are
-  dropped, the oldest first.
+- Files that are written or prefetched here take precedence over replicas. If no uploaded file can be evicted, replicas
+  are dropped, the oldest first.
 - The last copy is never dropped, even if several nodes drop theirs at the same time: the transaction that removes this
   node from the holders requires that another one has a complete copy and is alive, and that one has just confirmed its
   copy. Without etcd nothing is dropped.
-- A replica of a safe checkpoint or a target is dropped only for a write or a read that waits, never for a forecast.
+- A replica of a safe checkpoint or a target is dropped only if two other copies remain, and only for a call that waits.
+  Otherwise it can only move (replicator.replication.holders.relocation).
 - Replicas that an fsync has waited for are never dropped (*is_promised*).
 """
 
@@ -174,36 +175,40 @@ class ReplicaSpace:
         self._oldest = deque(sorted(each for each in found if each.size_bytes))
         self._scan_again_s = trio.current_time() + RESCAN_S
 
-    async def _find_other_holder(self, record: Record) -> int | None:
-        """Returns the arena of another holder that confirms its copy; the writer, if that does."""
+    async def _find_other_holders(self, record: Record) -> set[int]:
+        """Returns as many other holders as must remain, if they confirm their copies; else none. Prefers the writer."""
         others = (self._locations.copies(record) & {*record.holders}) - {self._me.arena}
-        for arena in sorted(others, key=lambda each: (each != record.writer, each)):
-            if await self._locations.confirms(arena, record):
-                return arena
-        return None
+        needed, confirmed = self._locations.copies_to_leave(record), set[int]()
+        if len(others) >= needed:
+            for arena in sorted(others, key=lambda each: (each != record.writer, each)):
+                if await self._locations.confirms(arena, record):
+                    confirmed.add(arena)
+                    if len(confirmed) == needed:
+                        return confirmed
+        return set()
 
     async def _drop(self, ino: int) -> bool:
-        """Stops being a holder of a file if another one remains. Returns whether this node did. Raises EtcdError."""
+        """Stops being a holder of a file if enough others remain. Returns whether this node did. Raises EtcdError."""
         if self._open_files.is_open(ino) or self._is_promised(ino):
             return False
         number = self._metadata.inodes.ino(ino)
         await self._locations.refresh([number])
         known = self._metadata.cache.published(number)
-        stays = None if known is None else await self._find_other_holder(known)
-        if known is None or stays is None:
+        if known is None or not (staying := await self._find_other_holders(known)):
             return False
         namespace, now_ns = self._metadata.namespace, self._metadata.now_ns()
 
         def decide(view: View) -> bool:
             record = namespace.locate(view, [number]).get(number)
-            name = self._locations.arenas().get(stays)
-            if record is None or record.version != known.version or name is None:
+            names = self._locations.arenas()
+            if record is None or record.version != known.version or not staying <= names.keys():
                 return False
-            if not {self._me.arena, stays} <= {*record.holders}:
+            if not {self._me.arena, *staying} <= {*record.holders}:
                 return False
-            view.present.add(node_key(name))
-            if stays != record.writer:
-                view.present.add(copy_key(number, stays))
+            if len(staying) < self._locations.copies_to_leave(record):
+                return False  # it has become part of a target meanwhile
+            view.present.update(node_key(names[arena]) for arena in staying)
+            view.present.update(copy_key(number, arena) for arena in staying - {record.writer})
             namespace.resign(view, record, now_ns)
             return True
 

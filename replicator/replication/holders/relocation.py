@@ -4,7 +4,8 @@ A move has two steps. The node adds holders, which copy the file like any replic
 
 Invariants:
 - The transaction in which the node resigns requires as many other live holders as the rules want, each with a published
-  copy and no open note in its inbox. A held version must first be held by them too. Without etcd nothing moves.
+  copy and no open note in its inbox. Each has just confirmed its copy, because a dead node keeps its lease for a while.
+  A held version must first be held by them too. Without etcd nothing moves.
 - The node makes itself the first holder, so that no other node removes the added ones as surplus. After a crash it
   removes them itself (replicator.replication.holders.manager).
 - A node that drops a replica names another holder in its place.
@@ -265,6 +266,9 @@ class Relocator:
             holding and await self._safe.is_held_by(version, holding)
         ):
             return False
+        for arena in arenas:
+            if not await self._locations.confirms(arena, file):
+                return False
         namespace, now_ns = self._metadata.namespace, self._metadata.now_ns()
 
         def decide(view: View) -> bool:
