@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import logging
 import time
+from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Any
 
@@ -40,6 +41,7 @@ log = logging.getLogger("ckptfs.cluster")
 _KEPT = (b"name/", b"where/")
 _DESCRIBED_BYTES = 21  # the kind and the directory
 _MAX_DESCRIBED = 10_000
+_MAX_REMOVED = 10_000
 # A file has a row for each name, and one from the inbox. They arrive in any order, and the latest one counts.
 _LATEST_LAST = "key IN (SELECT key FROM before),revision,updated"
 
@@ -60,6 +62,7 @@ class RecordCache:
         self._arena = arena
         self._count_waiting()
         self._described: dict[bytes, int] = {}
+        self._removed_ns: OrderedDict[bytes, int] = OrderedDict()
         query = "SELECT ifnull(max(updated),0) FROM record WHERE ino IS NOT NULL"
         self._updates = int(self._one(query))
 
@@ -161,6 +164,15 @@ class RecordCache:
         found: int | None = self._one("SELECT revision FROM listed WHERE directory=?", directory)
         return found
 
+    def listed_ns(self, directory: InodeNumber) -> int | None:
+        """Returns when all names of a directory were read, or None."""
+        found: int | None = self._one("SELECT at_ns FROM listed WHERE directory=?", directory)
+        return found
+
+    def removed_ns(self, place: Place) -> int | None:
+        """Returns when this worker saw a name disappear; None: it did not, or many others have since."""
+        return self._removed_ns.get(name_key(place))
+
     def set_listed(self, directory: InodeNumber, revision: int) -> None:
         """Notes that all names of a directory are known as they were at a revision."""
         row = directory, revision, time.time_ns()
@@ -202,6 +214,8 @@ class RecordCache:
     ) -> None:
         ino = _ino_of(decoded)
         self._keep_stored(key, ino)
+        if value is None:
+            self._note_removal(key)
         if ino and self._arena not in decoded.holders:
             # a node that resigns as a holder gets no note in its inbox, which would replace the old one
             query = "DELETE FROM record WHERE key=? AND revision<?"
@@ -219,6 +233,13 @@ class RecordCache:
                 self._updates,
             ),
         )
+
+    def _note_removal(self, key: bytes) -> None:
+        if key.startswith(b"name/") and self._one("SELECT ino FROM record WHERE key=?", key):
+            self._removed_ns[key] = time.time_ns()
+            self._removed_ns.move_to_end(key)
+            if len(self._removed_ns) > _MAX_REMOVED:
+                self._removed_ns.popitem(last=False)
 
     def _keep_stored(self, key: bytes, ino: InodeNumber | None) -> None:
         """Keeps the record of a file that this node stores although others have given its name to *ino*."""

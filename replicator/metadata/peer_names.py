@@ -8,7 +8,8 @@ Invariants:
   replaces no newer one.
 - Each directory is asked for once in an outage. A node that does not answer is left out for `SILENT_S`, so that
   saving goes on.
-- If the node that follows all names does not answer, the names that some other nodes know are added.
+- If the node that follows all names does not answer, the names that some other nodes know are added. The object
+  store then shows whether names are still missing (replicator.metadata.store_names).
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from fs.threads import run_in_thread
 from fs.types import InodeNumber
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.metadata.records import Found, encode, is_head, names_head, where_key
+from replicator.metadata.store_names import StoreNames
 from replicator.transport.messages import MAX_CHUNK_BYTES
 from replicator.transport.peer_client import PeerClient
 
@@ -54,8 +56,13 @@ class PeerNames:
     """Asks and answers. *nodes* returns the other nodes, first the one that probably follows all names."""
 
     def __init__(
-        self, metadata: ClusterMetadata, peers: PeerClient, nodes: Callable[[], list[str]]
+        self,
+        metadata: ClusterMetadata,
+        peers: PeerClient,
+        nodes: Callable[[], list[str]],
+        store: StoreNames | None,
     ) -> None:
+        self._store = store
         self._metadata = metadata
         self._cache = metadata.cache
         self._peers = peers
@@ -74,20 +81,25 @@ class PeerNames:
             names, revision = names[: len(names) // 2], 0
         return encode(_NamesAnswer(self._cache.history(), revision, names))
 
-    async def read(self, directory: InodeNumber) -> None:
-        """Learns the names that a directory had when the outage began, as far as other nodes know them."""
+    async def read(self, directory: InodeNumber) -> set[bytes]:
+        """Learns the names that a directory had when the outage began, as far as other nodes know them.
+
+        Returns further names that it may have.
+        """
         where = where_key(directory)
         if self._cache.has_changed(where) and self._cache.before(where) is None:
-            return  # created here during the outage
+            return set()  # created here during the outage
         if revision := self._metadata.followed_revision:
             with self._metadata.index.transaction():
                 self._cache.set_listed(directory, revision)
-            return
+            return set()
         nodes = self._nodes()[:MAX_ASKED]
-        if nodes and not await self._ask(nodes[0], directory):
-            async with trio.open_nursery() as nursery:
-                for node in nodes[1:]:
-                    nursery.start_soon(self._ask, node, directory)
+        if nodes and await self._ask(nodes[0], directory):
+            return set()
+        async with trio.open_nursery() as nursery:
+            for node in nodes[1:]:
+                nursery.start_soon(self._ask, node, directory)
+        return set() if self._store is None else await self._store.find_unknown(directory)
 
     async def _ask(self, node: str, directory: InodeNumber) -> bool:
         """Learns the names that one node knows. Returns whether it knows all."""

@@ -26,6 +26,7 @@ from replicator.membership import Membership
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.metadata.inodes import Inodes
 from replicator.metadata.peer_names import PeerNames
+from replicator.metadata.store_names import StoreNames
 from replicator.metadata.superseded.kept_versions import KeptVersions
 from replicator.replication.locations import ReplicaLocations
 from replicator.replication.store_records import StoreRecords
@@ -111,7 +112,10 @@ class ClusterNames:
             )
             cycles.commits.bind(self.leader)
         self.election = Election(self.membership, self.metadata, self.leader)
-        self.peer_names = PeerNames(self.metadata, self.peers, self.election.other_nodes)
+        store_names = None if uploads is None else StoreNames(inodes, uploads.transfer.store)
+        self.peer_names = PeerNames(
+            self.metadata, self.peers, self.election.other_nodes, store_names
+        )
         cycles.peer_listings.bind(self.peer_names)
 
 

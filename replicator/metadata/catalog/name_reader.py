@@ -20,7 +20,7 @@ from fs.fuse.pending_calls import PendingCalls
 from fs.metadata.database import FIRST_COOKIE
 from fs.types import ROOT_NUMBER, Attr, DirEntry, InodeNumber
 from replicator.metadata.inodes import Inodes
-from replicator.metadata.offline.etcd_access import MAX_REMEMBERED, EtcdAccess
+from replicator.metadata.offline.etcd_access import DOUBT_WAIT_S, MAX_REMEMBERED, EtcdAccess
 from replicator.metadata.records import (
     ROOT_PLACE,
     Place,
@@ -97,8 +97,9 @@ class NameReader:
         if not self._access.is_offline:
             with self._access.noticing_outage():
                 return await self._look_up_in_etcd(parent, (directory, name), request)
-        await self._access.read_from_peers(directory)
-        if self._cache.get(name_key((directory, name))) is None:
+        if name in await self._access.read_from_peers(directory):
+            await self._access.wait_for([name_key((directory, name))], DOUBT_WAIT_S)
+        elif self._cache.get(name_key((directory, name))) is None:
             await self._access.wait_for([name_key((directory, name))])
         return self._index.lookup(directory, name)
 
@@ -269,9 +270,11 @@ class NameReader:
         if after_cookie < FIRST_COOKIE:
             await self.open_directory(ino)
         directory = self._inodes.ino(ino)
-        await self._access.read_from_peers(directory)
+        doubted = await self._access.read_from_peers(directory)
         if self._access.is_offline and not self._cache.is_listed(directory):
             await self._access.wait_for([names_head(directory)])
+        elif doubted:
+            await self._access.wait_for([names_head(directory)], DOUBT_WAIT_S)
 
     async def entries(self, parent: int, after_cookie: int, limit: int) -> list[DirEntry]:
         if self._access.is_offline or not self._is_recent(self._listed_s, self._inodes.ino(parent)):

@@ -3,7 +3,7 @@
 Invariants:
 - While etcd is unreachable, changes are made on this node only, and settled afterwards (settling.py).
 - A name of which nothing is known is an error, never a missing file. Before a directory is first used, other nodes
-  are asked for its names (replicator.metadata.peer_names).
+  are asked for its names (replicator.metadata.peer_names). A name that only the object store shows is an error too.
 """
 
 from __future__ import annotations
@@ -11,7 +11,9 @@ from __future__ import annotations
 import contextlib
 import errno
 import logging
+import math
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
 from typing import Protocol, TypeVar
 
 import trio
@@ -32,13 +34,24 @@ log = logging.getLogger("ckptfs.cluster")
 RETRY_S = 0.2
 MAX_LISTING_AGE_S = 150.0  # a missing name may exist if the listing is older
 MAX_REMEMBERED = 100_000
+DOUBT_WAIT_S = (
+    10.0  # for etcd, if the elected node is unreachable too: such an outage is rarely short
+)
 
 
 class PeerListings(Protocol):
     """Other nodes, which know names while etcd is unreachable."""
 
-    async def read(self, directory: InodeNumber) -> None:
-        """Learns the names in a directory from them."""
+    async def read(self, directory: InodeNumber) -> set[bytes]:
+        """Learns the names in a directory from them. Returns further names that it may have."""
+
+
+@dataclass(slots=True)
+class _Inquiry:
+    """The question for the names of one directory. *doubted*: names that may exist, but that no node knows."""
+
+    done: trio.Event = field(default_factory=trio.Event)
+    doubted: set[bytes] = field(default_factory=set)
 
 
 class EtcdAccess:
@@ -57,7 +70,7 @@ class EtcdAccess:
         self._index = inodes.index
         self._read_timeout_s = read_timeout_s
         self._peers = peers
-        self._asked: dict[InodeNumber, trio.Event] = {}  # directories, during this outage
+        self._asked: dict[InodeNumber, _Inquiry] = {}  # directories, during this outage
         self._pause: trio.Event | None = None  # set when changes may be made here again
         self.is_offline = len(self._cache) > 0
         self.went_offline = trio.Event()
@@ -95,24 +108,25 @@ class EtcdAccess:
             while self.is_offline:  # noqa: ASYNC110
                 await trio.sleep(RETRY_S)
 
-    async def read_from_peers(self, directory: InodeNumber) -> None:
-        """Brings the names of a directory up to the beginning of the outage."""
-        if self._peers is None or not self.is_offline:
-            return
-        done = self._asked.get(directory)
-        if done is None:
-            if len(self._asked) >= MAX_REMEMBERED:
-                self._asked.clear()
-            done = self._asked[directory] = trio.Event()
-            try:
-                await self._peers.read(directory)
-            except BaseException:
-                self._asked.pop(directory, None)
-                raise
-            finally:
-                done.set()
-        elif not done.is_set():
-            await done.wait()
+    async def read_from_peers(self, directory: InodeNumber) -> set[bytes]:
+        """Brings the names of a directory up to the beginning of the outage. Returns further names that it may have."""
+        while self._peers is not None and self.is_offline:
+            inquiry = self._asked.get(directory)
+            if inquiry is None:
+                if len(self._asked) >= MAX_REMEMBERED:
+                    self._asked.clear()
+                inquiry = self._asked[directory] = _Inquiry()
+                try:
+                    inquiry.doubted = await self._peers.read(directory)
+                except BaseException:
+                    self._asked.pop(directory, None)
+                    raise
+                finally:
+                    inquiry.done.set()
+            if inquiry.done.is_set():
+                return inquiry.doubted
+            await inquiry.done.wait()  # if its caller is cancelled, this one asks
+        return set()
 
     @contextlib.contextmanager
     def noticing_outage(self) -> Iterator[None]:
@@ -122,10 +136,10 @@ class EtcdAccess:
         except Unavailable as error:
             self.go_offline(error)
 
-    async def wait_for(self, keys: Iterable[bytes]) -> None:
-        """Reads keys that are not cached. Raises FsError EIO if an outage lasts too long."""
+    async def wait_for(self, keys: Iterable[bytes], timeout_s: float = math.inf) -> None:
+        """Reads keys that are not cached. Raises FsError EIO after *timeout_s*, or the timeout of reads."""
         wanted = list(keys)
-        deadline_s = trio.current_time() + self._read_timeout_s
+        deadline_s = trio.current_time() + min(timeout_s, self._read_timeout_s)
         while True:
             try:
                 self._inodes.learn(await self._transactions.read(wanted, lists=True))
