@@ -6,4 +6,5 @@ EXIT_NO_MOUNT = 3
 EXIT_BUSY = 4
 EXIT_TIMED_OUT = 5
 EXIT_NOT_DURABLE = 6
+EXIT_CANNOT_TELL = 7  # the answer depends on something that cannot be read
 EXIT_INTERRUPTED = 130  # as in shells: 128 + SIGINT

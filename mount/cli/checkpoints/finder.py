@@ -4,6 +4,7 @@ Invariants:
 - fs.checkpoints decides which files form a checkpoint, which is the newest, and which evidence speaks against it.
   This module collects the facts.
 - A checkpoint with a file that is lost, or open for writing on any node, is not complete.
+- A file that cannot be read proves nothing: without other evidence, the state of its checkpoint is unknown.
 - A checkpoint is as safe as its least safe file.
 """
 
@@ -91,12 +92,18 @@ class Checkpoint(NamedTuple):
 
     paths: its directory, its file, or the files in one directory that it consists of
     problem: why it is not complete, or ""
+    is_unknown: the problem is only that it cannot be read, so it may be complete
     """
 
     paths: tuple[str, ...]
     safety: Safety
     problem: str
     numbers: tuple[int, ...] = ()
+    is_unknown: bool = False
+
+
+class _CannotRead(Exception):
+    """A file cannot be examined. The message says why."""
 
 
 class CheckpointEntries(NamedTuple):
@@ -210,21 +217,23 @@ class Directory:
         try:
             files = self._files_of(candidate)
         except Denied as error:
-            return Checkpoint(paths, safety_of([]), str(error))
-        problem = (
-            self._tracker_problem(candidate, files)
-            or self._problem_of(self._top_of(candidate), files)
-            or self.missing_part(candidate)
-        )
+            return Checkpoint(paths, safety_of([]), str(error), is_unknown=True)
+        problem, doubt = self._tracker_problem(candidate, files), ""
+        try:
+            problem = problem or self._problem_of(self._top_of(candidate), files)
+        except _CannotRead as error:
+            doubt = str(error)
+        problem = problem or self.missing_part(candidate)
         safety = safety_of(self._all_files(candidate).values())
-        return Checkpoint(paths, safety, problem, candidate.group.numbers)
+        is_unknown = bool(doubt) and not problem
+        return Checkpoint(paths, safety, problem or doubt, candidate.group.numbers, is_unknown)
 
     def problem_of_file(self, path: str) -> str:
         """Returns why a file is not complete; "" if it is, or if its format is unknown."""
         problem = self._problem_of_state(path, self._entries[path])
         if problem or not has_format(path):
             return problem
-        return self._problem_of_contents(path, self._entries)
+        return str(self._problem_of_contents(path, self._entries))
 
     def missing_part(self, candidate: CheckpointEntries) -> str:
         """Names a file that is still open, or that the two previous checkpoints have and this one lacks."""
@@ -294,7 +303,10 @@ class Directory:
     # contents
 
     def _problem_of(self, top: str, files: Files) -> str:
-        """Returns why *files* are not a complete checkpoint, or "". The text names files relative to *top*."""
+        """Returns why *files* are not a complete checkpoint, or "". The text names files relative to *top*.
+
+        Raises _CannotRead if a file cannot be read, and no other one has a problem.
+        """
         if not files:
             return "it is empty, or was just removed"
 
@@ -310,14 +322,24 @@ class Directory:
             return "it is empty" if top in files else "all its files are empty"
         examined = [path for path in sorted(files) if path == top or has_format(path)]
         found = self._pool.map(lambda path: self._problem_of_contents(path, files), examined)
-        return next((with_name(*each) for each in zip(examined, found, strict=True) if each[1]), "")
+        doubt = ""
+        for path, result in zip(examined, found, strict=True):
+            if isinstance(result, _CannotRead):
+                doubt = doubt or with_name(path, str(result))
+            elif result:
+                return with_name(path, result)
+        if doubt:
+            raise _CannotRead(doubt)
+        return ""
 
-    def _problem_of_contents(self, path: str, files: Files) -> str:
+    def _problem_of_contents(self, path: str, files: Files) -> str | _CannotRead:
         entry = files[path]
         try:
             file_format = self._format_of(path, entry)
+        except FileNotFoundError:
+            return "it was just removed"
         except OSError as error:
-            return f"it cannot be read: {error.strerror}"
+            return _CannotRead(f"it cannot be read: {error.strerror}")
         if file_format is None:
             return ""
         if file_format.problem:

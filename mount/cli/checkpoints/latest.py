@@ -6,11 +6,12 @@ import contextlib
 import errno
 import os
 import secrets
+import stat
 
 import click
 
 from fs.errors import CkptfsError
-from mount.cli.checkpoints.finder import TIERS, Directory
+from mount.cli.checkpoints.finder import TIERS, Checkpoint, Directory
 from mount.cli.output import (
     count_text,
     json_option,
@@ -20,8 +21,13 @@ from mount.cli.output import (
     say_error,
     size_text,
 )
+from mount.control.protocol.errors import NoSuchFile
 from mount.system import run_dir
-from mount.system.exit_status import EXIT_FAILED
+from mount.system.exit_status import EXIT_CANNOT_TELL, EXIT_FAILED
+
+
+class _NoDirectory(CkptfsError):
+    """The path is known to be no directory, so it has no checkpoint."""
 
 
 @click.command(short_help="Print the newest complete checkpoint.")
@@ -50,26 +56,24 @@ def latest(
     How safe: durable (in the object store), replicated (on as many nodes as configured), remote (only on other nodes)
     or memory (only on this node). With -q only the path is printed.
 
-    Exit status: 1 if there is no complete checkpoint; --link then does not change the symlink.
+    Exit status: 1 if there is no complete checkpoint, or no such directory. 7 if ckptfs cannot tell, because the
+    directory or a checkpoint that may be the newest cannot be read: try again, and do not start the job from the
+    beginning. In both cases --link does not change the symlink.
 
     Example: ckptfs latest /ckpt/run-7 --link
     """
-    run, relative = run_dir.find_by_path(os.path.realpath(directory))
-    if not os.path.isdir(directory):
-        problem = "not a directory" if os.path.lexists(directory) else "no such directory"
-        raise CkptfsError(f"{directory}: {problem}")
-    checkpoints = Directory(run, relative, after_recovery=True)
-    found, skipped = None, False
-    for each in map(checkpoints.examine, checkpoints.newest_first()):
-        why = each.problem
-        if not why and tier is not None and TIERS.index(each.safety.tier) < TIERS.index(tier):
-            why = f"not {tier} yet, only {each.safety.tier}"
-        if not why:
-            found = each
-            break
-        skipped = True
-        if not quiet:
-            say_error(f"{each.paths[0]}: skipped: {why}")
+    try:
+        found, skipped = _find_newest(directory, tier, quiet=quiet)
+    except (_NoDirectory, NoSuchFile, run_dir.NoSuchMount):
+        raise
+    except (CkptfsError, OSError) as error:
+        reason = getattr(error, "strerror", None) or error
+        text = f"{directory}: cannot tell which checkpoint is the newest: {reason}"
+        say_error(text)
+        if as_json:
+            failure = {"error": text, "exit_status": EXIT_CANNOT_TELL}
+            print_json({"directory": directory, "path": None, **failure})
+        return EXIT_CANNOT_TELL
     if found is None:
         why = f"no complete{f' and {tier}' if tier else ''} checkpoint in this directory"
         if not skipped:
@@ -92,6 +96,40 @@ def latest(
         files, size = count_text(found.safety.files, "file"), size_text(found.safety.size_bytes)
         say(f"{found.paths[0]}{more} ({found.safety.tier}, {files}, {size})")
     return 0
+
+
+def _find_newest(
+    directory: str, tier: str | None, *, quiet: bool
+) -> tuple[Checkpoint | None, bool]:
+    """Returns the newest complete checkpoint, and whether others were skipped. Raises CkptfsError, OSError."""
+    run, relative = run_dir.find_by_path(os.path.realpath(directory))
+    _require_directory(directory)
+    checkpoints = Directory(run, relative, after_recovery=True)
+    skipped = False
+    for checkpoint in map(checkpoints.examine, checkpoints.newest_first()):
+        why, safety = "" if checkpoint.is_unknown else checkpoint.problem, checkpoint.safety
+        if not why and tier and safety.files and TIERS.index(safety.tier) < TIERS.index(tier):
+            why = f"not {tier} yet, only {safety.tier}"
+        if not why and checkpoint.is_unknown:
+            raise CkptfsError(f"{checkpoint.paths[0]}: {checkpoint.problem}")
+        if not why:
+            return checkpoint, skipped
+        skipped = True
+        if not quiet:
+            say_error(f"{checkpoint.paths[0]}: skipped: {why}")
+    return None, skipped
+
+
+def _require_directory(path: str) -> None:
+    """Raises _NoDirectory, or OSError if it is unknown whether the path is a directory."""
+    try:
+        if stat.S_ISDIR(os.stat(path).st_mode):
+            return
+    except OSError as error:
+        if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG):
+            raise
+    problem = "not a directory" if os.path.lexists(path) else "no such directory"
+    raise _NoDirectory(f"{path}: {problem}")
 
 
 def _update_link(directory: str, name: str, paths: tuple[str, ...]) -> bool:
