@@ -30,6 +30,7 @@ mounted. For shell completion: `ckptfs completion bash > /etc/bash_completion.d/
 | 4 | busy: the mountpoint or the name is in use, or files are open |
 | 5 | timed out |
 | 6 | some data is not in the object store or on another node |
+| 7 | `latest` cannot tell: the directory or a checkpoint cannot be read |
 | 130 | interrupted |
 """
 

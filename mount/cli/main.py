@@ -90,7 +90,7 @@ def cli() -> None:
     Start with `ckptfs mount /ckpt`. `ckptfs COMMAND --help` has an example.
 
     Exit status: 0 success, 1 failed, 2 wrong usage or configuration, 3 no such mount, 4 busy, 5 timed out, 6 some files
-    are not durable, 130 interrupted.
+    are not durable, 7 cannot tell, 130 interrupted.
     """
 
 
