@@ -25,6 +25,7 @@ import contextlib
 import logging
 import math
 import os
+import socket
 import stat
 from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable, Iterator
@@ -166,7 +167,8 @@ class PeerServer:
             self._unauthenticated[scope] = address
             try:
                 # allocate no TLS buffers for silent clients
-                await trio.lowlevel.wait_readable(stream.socket)
+                if not await stream.socket.recv(1, socket.MSG_PEEK):
+                    return None  # a probe
                 return await self._accept(stream)
             except BROKEN as error:
                 reason = str(error.__cause__ or error)

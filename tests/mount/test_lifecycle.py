@@ -227,16 +227,22 @@ def test_interrupted_mount_leaves_nothing(
     private = prepared.run_dir / prepared.name
     command = [sys.executable, "-m", "mount.cli.main", "mount", str(prepared.path)]
     command += ["--size", "64MiB", "--name", prepared.name]
-    process = subprocess.Popen(command, env=prepared.env, stderr=subprocess.PIPE, text=True)
-    is_mounted = moment == "mounted"
-    wait_until(
-        lambda: os.path.ismount(prepared.path) if is_mounted else (private / moment).exists(),
-        moment,
-        interval_s=0.001,
-    )
+    sign = private / ("control.sock" if moment == "mounted" else moment)
+    while True:  # until the command is stopped before it can confirm the mount
+        process = subprocess.Popen(command, env=prepared.env, stderr=subprocess.PIPE, text=True)
+        wait_until(sign.exists, moment, interval_s=0.001)
+        process.send_signal(signal.SIGSTOP)
+        if not os.path.ismount(prepared.path):
+            break
+        process.send_signal(signal.SIGCONT)
+        process.communicate(timeout=DEADLINE_S)
+        prepared.cli("umount", str(prepared.path), "--discard")
+    if moment == "mounted":
+        wait_until(lambda: str(prepared.path) in Path("/proc/mounts").read_text(), moment, 0.001)
     process.send_signal(number)
+    process.send_signal(signal.SIGCONT)
     message = process.communicate(timeout=DEADLINE_S)[1]
-    if process.returncode == 0:  # the signal came too late
+    if process.returncode == 0:  # the answer of the supervisor has come before the signal
         assert prepared.answers()
         return
     if number == signal.SIGKILL:
