@@ -14,7 +14,7 @@ Invariants:
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -36,6 +36,11 @@ _EPOCH_AND_STEP = re.compile(r"checkpoint_(\d+)_([1-9]\d\d+)(?=\.pt$|-)")  # fai
 _VERSION = re.compile(r"-v(\d+)(?=\.|$)")  # Lightning adds it if the name exists
 _RANK_DIRECTORY = re.compile(r"(?:[a-z]+_)?rank[-_=]?\d+", re.IGNORECASE)
 _RANK_SUFFIX = re.compile(r"[-_.](?:rank|shard|part)[-_=]?\d+", re.IGNORECASE)
+_RANKS = re.compile(rf"{_RANK_SUFFIX.pattern}|^rank[-_=]?\d+[-_.]|-\d+-of-\d+", re.IGNORECASE)
+_SUFFIXES = re.compile(r"(?:\.[a-z][a-z0-9]*)*$", re.IGNORECASE)
+_METRIC = re.compile(r"\d+\.\d+(?:e-?\d+)?")
+_NUMBER = re.compile(rf"{_METRIC.pattern}|\d+")
+_STEP_AND_RANK = re.compile(r"\D*(\d{3,})[-_](\d+)\D*")
 _RANK_NUMBER = re.compile(
     r"(?:rank|shard|part|-of|gpu|node|worker|process|(?<![a-z])[dmpt]p)[-_=]?\d|/[-_.]\d",
     re.IGNORECASE,
@@ -119,13 +124,13 @@ class Lessons:
     """Facts about names that one key alone does not show. Callers add to the sets.
 
     runs: entries that are named like a checkpoint, but hold another step number
-    rotated: series of unknown names in which the job deletes old entries ("run/snap#")
+    learned: the series of each stem of unknown names ("run/G_#"); see `series_by_stem`
     rewritten: series of files that the job overwrites, so that their numbers are no steps ("run/checkpoint_#")
     dcp: numbered directories that DCP or Orbax wrote
     """
 
     runs: set[str] = field(default_factory=set)
-    rotated: set[str] = field(default_factory=set)
+    learned: dict[str, str] = field(default_factory=dict)
     rewritten: set[str] = field(default_factory=set)
     dcp: set[str] = field(default_factory=set)
 
@@ -141,6 +146,26 @@ class Lessons:
 
 
 NO_LESSONS = Lessons()  # never filled
+
+
+def series_of_stems(stems: Iterable[str]) -> str:
+    """Returns the name of the series that stems of one directory form: "run/{D_#,G_#}"."""
+    parts = [stem.rpartition("/") for stem in sorted(set(stems))]
+    return "".join(parts[0][:2]) + "{" + ",".join(name for _, _, name in parts) + "}"
+
+
+def stems_of(series: str) -> list[str]:
+    """Reverses `series_of_stems`. A series without braces is its only stem."""
+    directory, slash, name = series.rpartition("/")
+    if not (name.startswith("{") and name.endswith("}")):
+        return [series]
+    return [directory + slash + each for each in name[1:-1].split(",")]
+
+
+def series_by_stem(learned: Iterable[str]) -> dict[str, str]:
+    """Returns the series of each stem. The series with the most stems wins, in whatever order they were learned."""
+    ordered = sorted(learned, key=lambda name: (len(stems_of(name)), name.endswith("}"), name))
+    return {stem: series for series in ordered for stem in stems_of(series)}
 
 
 def recognise(
@@ -160,7 +185,7 @@ def recognise(
 
 
 def guesses(key: str) -> list[Group]:
-    """Returns the groups that the unknown numbered names in a key would have if rotated, outermost first."""
+    """Returns the groups that the unknown numbered names in a key would have by their last numbers, outermost first."""
     if _is_excluded(key):
         return []
     return [group for part in _parts(key) if not _by_words(part) and (group := _by_number(part))]
@@ -171,6 +196,20 @@ def guess(key: str) -> Group | None:
     groups = guesses(key)
     likely = [group for group in groups if group.entry != key] or groups
     return likely[-1] if likely else None
+
+
+def readings(key: str, lessons: Lessons) -> Iterator[list[Group]]:
+    """Yields the ways to read each unknown numbered name above any known one in a key, the most literal last.
+
+    The series of each group is a stem: the name up to its step, with "#" for the numbers that count the saves.
+    """
+    for part in () if _is_excluded(key) else _parts(key):
+        if part.path in lessons.runs:
+            continue
+        if _by_words(part):
+            return
+        if groups := _readings(part):
+            yield groups
 
 
 def newest_first(times: Mapping[Group, int]) -> list[Group]:
@@ -279,10 +318,9 @@ def _candidates(key: str, lessons: Lessons) -> list[Group]:
         if part.path in lessons.runs:
             continue
         group = _by_words(part)
-        if group is None and not groups and (unknown := _by_number(part)):
+        if group is None and not groups:
             is_signed = part.path in lessons.dcp or _has_sign(part, key)
-            if unknown.series in lessons.rotated or is_signed:
-                group = unknown
+            group = _by_number(part) if is_signed else _by_lesson(part, lessons.learned)
         if group and (part.is_directory or group.series not in lessons.rewritten):
             groups.append(group)
     return groups
@@ -351,6 +389,52 @@ def _by_number(part: _Part) -> Group | None:
         return None
     group = _group(part, match[1] + match[2], [match[2]])
     return group._replace(series=group.name.removesuffix(match[2]) + "#")
+
+
+def _readings(part: _Part) -> list[Group]:
+    """Returns the groups that an unknown name has if its step is the number before a rank, all numbers, or the last."""
+    name = _RANKS.sub("", part.name)
+    stem = _SUFFIXES.sub("", name)
+    numbers = list(_NUMBER.finditer(stem))
+    if not numbers:  # model.e5
+        return list(filter(None, [_by_number(part)]))
+    whole = [number for number in numbers if number[0].isdecimal()]
+    steps = [number for number in whole if not _NOT_A_STEP.search(stem[: number.start()])]
+    best = "best_" if is_best(name) and whole and not is_best(stem[: whole[-1].end()]) else ""
+
+    def read(counted: list[re.Match[str]], *, is_literal: bool = True) -> Group:
+        label, last = best + stem[: counted[-1].end()], counted[-1][0]
+        label = label if is_literal else _METRIC.sub("*", label)
+        group = _group(part, label, [number[0] for number in counted])
+        return group._replace(series=group.name.removesuffix(last) + "#") if is_literal else group
+
+    if not steps:
+        return []
+    if steps[-1] is not whole[-1]:  # model_100_gpu0.pt
+        return [read(steps[-1:])] if len(whole) == 2 and "-of-" not in stem else []
+    if (both := _STEP_AND_RANK.fullmatch(stem)) and int(both[1]) > int(both[2]):
+        return [read(whole[:1]), read(whole[1:])]
+    if steps == whole and whole[-1] is not numbers[0]:  # e3_s1500.pt, or a time
+        return [read(whole, is_literal=False), read(whole[-1:])]
+    return [read(whole[-1:])]
+
+
+def _by_lesson(part: _Part, learned: Mapping[str, str]) -> Group | None:
+    """Returns the group of an unknown name in a learned series. Its first stem gives the label to all."""
+    if not learned:
+        return None
+    groups = _readings(part)
+    if _METRIC.search(part.name) and (plain := _by_number(part)):
+        groups.append(plain)  # earlier releases took the decimals of a metric for a step
+    group = next((each for each in groups if each.series in learned), None)
+    if group is None:
+        return None
+    series, label = learned[group.series], group.label
+    directory, slash, first = stems_of(series)[0].rpartition("/")
+    if directory + slash + first != group.series:
+        numbers = iter(_DIGITS.findall(label)[-len(group.numbers) :])
+        label = re.sub("#", lambda _: next(numbers, "#"), first)
+    return group._replace(series=series, name=directory + slash + label, label=label)
 
 
 def _group(part: _Part, label: str, numbers: list[str]) -> Group:

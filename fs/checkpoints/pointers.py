@@ -13,7 +13,15 @@ import re
 from collections.abc import Callable
 
 from fs.checkpoints.frameworks import INDEXES, ITERATION_TRACKER, TRACKERS
-from fs.checkpoints.names import ASIDE, Group, has_temporary, is_log, recognise
+from fs.checkpoints.names import (
+    ASIDE,
+    Group,
+    Lessons,
+    has_temporary,
+    is_log,
+    recognise,
+    series_by_stem,
+)
 
 MAX_POINTER_BYTES = 1024
 MAX_TRACKER_BYTES = 64 << 10
@@ -123,7 +131,21 @@ def _renamed(path: str, old: Group, new: Group) -> str:
     # Other parts of the name change too if they hold metrics, but a rank must stay.
     if before not in path or not re.search(r"\d\.\d|-last|best", before + after):
         before, after = old.label, new.label
+    if before not in path:  # in a learned series, the label may be that of another file of the save
+        return _renumbered(path, old, new)
     return after.join(re.split(rf"(?<!\d){re.escape(before)}(?!\d)", path))
+
+
+def _renumbered(path: str, old: Group, new: Group) -> str:
+    """Replaces the last occurrence of the numbers of *old* in a path by those of *new*."""
+    before, after = (re.findall(r"\d+", each.label)[-len(old.numbers) :] for each in (old, new))
+    pieces = re.split(r"(\d+)", path)
+    for start in reversed(range(1, len(pieces), 2)):
+        numbers = slice(start, start + 2 * len(before), 2)
+        if pieces[numbers] == before and len(before) == len(after):
+            pieces[numbers] = after
+            break
+    return "".join(pieces)
 
 
 def _names(key: str, path: str, group: Group) -> bool:
@@ -150,5 +172,7 @@ def _names(key: str, path: str, group: Group) -> bool:
 def _lies_in(path: str, group: Group) -> bool:
     if path in (group.name, group.entry) or path.startswith(group.entry + "/"):
         return True
-    named = recognise(path) if group.last in path else None
+    if group.last not in path:
+        return False
+    named = recognise(path, None, Lessons(learned=series_by_stem([group.series])))
     return named is not None and named.name == group.name

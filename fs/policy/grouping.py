@@ -1,6 +1,8 @@
 """Assigns files to upload rules and checkpoints.
 
-Invariant: the answer depends on the path alone, and on the lessons from other paths.
+Invariants:
+- The answer depends on the path alone, and on the lessons from other paths.
+- `persist` skips checkpoints of a learned series only if the job itself deletes the old files of each of its stems.
 """
 
 from __future__ import annotations
@@ -8,12 +10,13 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from fs.checkpoints.keeping.aside import original_key
-from fs.checkpoints.names import Group, Lessons, guesses, recognise
+from fs.checkpoints.names import Group, Lessons, guesses, recognise, series_by_stem, stems_of
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys
-from fs.policy.rules import NumberedRule, Policy
+from fs.policy.rules import NumberedRule, Persist, PersistMode, Policy
 
 MAX_CACHED = 1 << 16
+EVERY_CHECKPOINT = Persist(PersistMode.NTH, nth=1)
 
 
 class Grouping:
@@ -26,11 +29,14 @@ class Grouping:
         self._groups: dict[str, Group | None] = {}
         self._generation = policy.generation
         self.lessons = Lessons()
+        self._learned: set[str] = set()
+        self._unrotated: set[str] = set()
 
     def learn_rotated(self, series: Collection[str]) -> None:
-        """Treats unknown numbered names as series from now on."""
-        if not self.lessons.rotated.issuperset(series):
-            self.lessons.rotated.update(series)
+        """Sets all series of unknown names. A stem that is listed by itself is one that its job rotates."""
+        if (learned := set(series)) != self._learned:
+            self._learned, self.lessons.learned = learned, series_by_stem(learned)
+            self._unrotated = {name for name in learned if not learned.issuperset(stems_of(name))}
             self._groups.clear()
 
     def place(self, key: str) -> tuple[NumberedRule, Group | None]:
@@ -41,7 +47,10 @@ class Grouping:
         if key not in self._groups:
             self._learn(key)
             self._groups[key] = recognise(key, rule.pattern, self.lessons)
-        return rule, self._groups[key]
+        group = self._groups[key]
+        if group is not None and rule.by_group and group.series in self._unrotated:
+            rule = rule._replace(persist=EVERY_CHECKPOINT)
+        return rule, group
 
     def _learn(self, key: str) -> None:
         keys = [key]

@@ -153,7 +153,7 @@ class Series(msgspec.Struct):
     def decide(self, rule: NumberedRule, name: str, now_ns: int) -> UploadDecision:
         """Decides whether the files of a checkpoint are uploaded now."""
         seen = self.find(name)
-        if seen is not None and seen.chosen:
+        if rule.persist.nth == 1 or (seen is not None and seen.chosen):
             return UPLOAD
         if rule.persist.mode is PersistMode.ALWAYS:
             return UploadDecision(UploadAction.HOLD, "other checkpoints are uploaded first")

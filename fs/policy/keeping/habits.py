@@ -1,7 +1,8 @@
 """Learns from the behaviour of jobs which names are series.
 
 Invariants:
-- Unknown numbered names (`snap7`) are a series after the job has twice deleted one and saved a higher one.
+- Unknown numbered names (`G_3000.pth`) are a series once the job has shown it (fs.checkpoints.keeping.learning).
+- At most MAX_LESSONS such series are remembered. The oldest that no job uses is forgotten first.
 - Numbered files from 0 on that are overwritten together (`checkpoint_0.pt`, one for each rank) are fixed names.
 - A directory without known weights is a series of fixed names once a large file in it is overwritten.
 - Series that one pointer names are one series.
@@ -9,16 +10,17 @@ Invariants:
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+import re
 
+from fs.checkpoints.keeping.learning import SeriesLearner
 from fs.checkpoints.keeping.records import SavedFile, replace
-from fs.checkpoints.names import Group, guesses, is_best
+from fs.checkpoints.names import is_best, stems_of
 from fs.policy.keeping.book import KeptSeries, SeriesBook, directory_of
 from fs.policy.keeping.site import Names
 
-ROTATIONS = 2
 LARGE_BYTES = 1 << 20
 MAX_REMEMBERED = 10_000
+MAX_LESSONS = 1000
 
 
 class Habits:
@@ -27,44 +29,39 @@ class Habits:
     def __init__(self, book: SeriesBook, names: Names) -> None:
         self._book = book
         self._names = names
-        self._entries: defaultdict[str, dict[str, tuple[int, ...]]] = defaultdict(dict)
-        self._rotations: Counter[str] = Counter()
+        self._learner = SeriesLearner(names.find)
         self._large: dict[str, SavedFile] = {}
 
     def learn_from_file(self, file: SavedFile) -> bool:
         """Learns from a file that has changed. Returns whether it has overwritten a large one."""
+        grouping = self._book.grouping
+        rule, _ = grouping.place(file.key)
+        if rule.pattern is None:
+            self._remember(self._learner.observe(file, grouping.lessons))
         place = self._book.locate(file.key)
-        if place is None or place.group is not None or not file.is_data:
+        if place is None or place.group is not None or not file.is_data or file.size < LARGE_BYTES:
             return False
-        if len(self._large) + len(self._entries) > MAX_REMEMBERED:
-            for table in (self._large, self._entries, self._rotations):
-                table.clear()
-        for group in guesses(file.key):
-            self._learn_rotation(group)
-        if file.size < LARGE_BYTES:
-            return False
+        if len(self._large) > MAX_REMEMBERED:
+            self._large.clear()
         before, self._large[file.key] = self._large.get(file.key, file), file
         is_as_large = abs(file.size - before.size) < before.size // 10
         return is_as_large and before.id != file.id and before.mtime_ns != file.mtime_ns
 
-    def _learn_rotation(self, group: Group) -> None:
-        if group.entry in self._entries[group.series]:
+    def _remember(self, lessons: list[str]) -> None:
+        """Adds lessons to the notes, and lists the series again whose files may belong to another one now."""
+        book = self._book
+        new = [lesson for lesson in lessons if lesson not in book.notes.rotated]
+        if not new:
             return
-        entries = self._entries[group.series]
-        oldest = next(iter(entries), None)
-        if oldest is not None and self._names.find(oldest) is None:
-            self._rotations[group.series] += entries.pop(oldest) < group.numbers
-        if len(entries) < MAX_REMEMBERED // 100:
-            entries[group.entry] = group.numbers
-        if (
-            self._rotations[group.series] >= ROTATIONS
-            and group.series not in self._book.notes.rotated
-        ):
-            self._book.notes.rotated.append(group.series)
-            self._book.grouping.learn_rotated([group.series])
-            for series in self._book.series.values():
-                if series.overlaps(group.directory):
-                    series.wake(has_changed=True)
+        used = {each for name in book.series for each in (name, *stems_of(name))}
+        known = sorted(book.notes.rotated, key=used.__contains__)
+        book.notes.rotated = [*known, *new][-MAX_LESSONS:]
+        book.grouping.learn_rotated(book.notes.rotated)
+        # the rest of a lesson's path may stand for many directories
+        directory = directory_of(re.split("[#*]", new[0])[0] + "#")
+        for series in book.series.values():
+            if any(home.startswith(directory) for home in series.record.homes):
+                series.wake(has_changed=True)
 
     async def learn_from_series(self, series: KeptSeries) -> None:
         """Learns from a numbered series that was just listed."""

@@ -6,7 +6,7 @@ import os
 import posixpath
 from collections.abc import Iterable
 
-from fs.checkpoints.names import Group, Lessons, guess, recognise
+from fs.checkpoints.names import Group, Lessons, guess, recognise, series_by_stem
 from fs.errors import CkptfsError
 from fs.policy.rules import Policy, Rule
 from fs.storage.object_metadata import key_part
@@ -28,7 +28,7 @@ class MountView:
         self._prefix = "" if relative == "." else key_of(relative) + "/"
         self._policy = Policy([Rule(path, group=group) for path, group in facts.rules])
         self._lessons = Lessons(
-            rotated=self._below(facts.rotated),
+            learned=series_by_stem(self._below(facts.rotated)),
             rewritten=self._below(facts.rewritten),
         )
 

@@ -7,7 +7,15 @@ import re
 
 import pytest
 
-from fs.checkpoints.names import Lessons, guess, has_temporary, is_log, newest_first, recognise
+from fs.checkpoints.names import (
+    Lessons,
+    guess,
+    has_temporary,
+    is_log,
+    newest_first,
+    recognise,
+    series_by_stem,
+)
 
 KNOWN = [
     ("step_100/model.pt", "step_#", "step_100"),
@@ -146,7 +154,7 @@ def test_lessons_change_the_grouping():
     assert recognise("from_step900/config.json", None, lessons) is None
     key = "job1/snap7/part0"
     assert recognise(key, None, lessons) is None
-    lessons.rotated.add("job1/snap#")
+    lessons.learned = series_by_stem(["job1/snap#"])
     assert recognise(key, None, lessons) == guess(key) is not None
     assert guess("seed_1/rank_0.pt") is None
     lessons.rewritten.add("run/checkpoint_#")
