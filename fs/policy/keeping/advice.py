@@ -69,7 +69,23 @@ class Advice:
                 found.insert(0, (each.record.homes[0], f"{text}: {refused[-2].problem}"))
             elif text := self._about_unfinished(each):
                 found.insert(0, (each.record.homes[0], text))
+            if text := self._about_unrotated(each):
+                found.append((each.record.homes[0], text))
         return found[:MAX_WARNINGS]
+
+    def _about_unrotated(self, series: KeptSeries) -> str:
+        """Describes a learned series in which `persist` skips nothing."""
+        grouping = self._book.grouping
+        key = next((key for save in series.history.current.values() for key in save.written), "")
+        if series.record.is_fixed or not key:
+            return ""
+        rule = grouping.policy.rule_for(key)
+        if grouping.place(key)[0].persist == rule.persist:
+            return ""
+        return (
+            f"rule {rule.number} has `persist`, but the names of these checkpoints are only learned and their job "
+            "deletes none, so every file is uploaded; name the checkpoints with `group`"
+        )
 
     def _about_unfinished(self, series: KeptSeries) -> str:
         """Describes a save that looks interrupted, without the proof that a recovery needs."""

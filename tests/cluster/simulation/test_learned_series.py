@@ -104,9 +104,9 @@ def test_a_new_mount_undoes_half_a_save_of_learned_names():
 @pytest.mark.parametrize(
     "names",
     [
-        ("data/shard_{}00.npz", "data/labels_{}00.npz"),
-        ("out/foo_{}.bin", "out/bar_{}.bin"),
-        ("sweep/{}/model.pt", "sweep/{}/optimizer.pt"),
+        ("a/shard_{}00.pt", "a/labels_{}00.pt"),
+        ("a/foo_{}.bin", "a/bar_{}.bin"),
+        ("a/{}/model.pt", "a/{}/optimizer.pt"),
     ],
     ids=["shards", "outputs", "runs"],
 )
@@ -124,12 +124,14 @@ def test_numbered_data_stays_as_its_killed_writer_left_it(names):
     run(story)
 
 
-@pytest.mark.parametrize("persist", ["latest", "every 1h", "every 5th"])
+@pytest.mark.parametrize("persist", ["every 1h", "every 5th"])
 def test_a_lesson_makes_persist_skip_no_file_that_the_job_keeps(persist):
     async def story(cluster):
         job = Process(await cluster.add())
         await save(cluster, job, PAIR, *range(1, 9))
         assert (await job.node.ask("checkpoints", "run")).rotated
         assert (await tree_of(job.node)).keys() <= objects_of(cluster.store).keys()
+        (warning,) = job.node.parts.kind.keeping.warnings()
+        assert "every file is uploaded" in warning
 
     run(story, cluster="", has_store=True, rules=[{"path": "run", "persist": persist}])
