@@ -2,6 +2,7 @@
 
     .ckptfs-tier/manifests/series/<id>.json       Manifest: the files of the safe checkpoint
     .ckptfs-tier/manifests/unfinished/<id>.json   Manifest without files: a newer save may be uploaded in part
+    .ckptfs-tier/manifests/lessons.json           Manifest with only `rotated`: all learned series
     .ckptfs-tier/manifests/retention.json         RetentionRecord
 
 Invariant: a manifest is validated before it is used. It can name only keys of its own directories, and spare keys.
@@ -21,6 +22,7 @@ from fs.types import InodeNumber
 
 T = TypeVar("T")
 UNFINISHED, RETENTION_KEY = f"{MANIFESTS}unfinished/", f"{MANIFESTS}retention.json"
+LESSONS_KEY = f"{MANIFESTS}lessons.json"
 _Number = Annotated[int, msgspec.Meta(ge=-(1 << 62), le=(1 << 63) - 1)]
 _Id = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
 

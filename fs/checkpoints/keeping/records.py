@@ -211,6 +211,7 @@ class RecoveryReport(msgspec.Struct, frozen=True):
 class KeeperNotes(msgspec.Struct, omit_defaults=True):
     """Facts about all series: the names that jobs have shown (fs.checkpoints.names.Lessons), and recoveries.
 
+    *rotated*: learned series, and the stems that their jobs rotate (fs.checkpoints.keeping.learning).
     *joined*: series that one pointer names, each with the series that it is a part of. *warnings*: each
     with the path that it is about.
     """

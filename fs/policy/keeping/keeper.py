@@ -211,6 +211,7 @@ class Keeper:
             return
         began_ns = self.names.now_ns()
         found = [self.book.add(record) for record in await self._store.find_unfinished()]
+        await self._save_notes()
         for series in found:
             while not series.is_loaded or series.needs_review:
                 await series.reviewed.next.wait()

@@ -24,10 +24,11 @@ from fs.checkpoints.keeping.saves import PATIENCE_NS
 from fs.metadata.bucket_entries import MAX_VERSION
 from fs.metadata.object_table import StoredObject
 from fs.policy.keeping.book import KeptSeries, directory_of
+from fs.policy.keeping.habits import MAX_LESSONS
 from fs.policy.keeping.site import Names
 from fs.storage import manifests
 from fs.storage.base import ObjectMissing, StoreRefused
-from fs.storage.manifests import ListedFile, Manifest, manifest_key, unfinished_key
+from fs.storage.manifests import LESSONS_KEY, ListedFile, Manifest, manifest_key, unfinished_key
 from fs.storage.object_metadata import parse_metadata
 from fs.threads import run_in_thread
 from fs.types import NO_INODE, InodeNumber
@@ -67,6 +68,8 @@ class SafeStore(StoreTargets):
         self._names = names
         self._replan = replan
         self._written: WeakKeyDictionary[KeptSeries, _Written] = WeakKeyDictionary()
+        self._lessons: set[str] = set()  # as they were written
+        self._writing_lessons = trio.Lock()
 
     def retains(self) -> bool:
         return self._differences.retention.promises.may_exist
@@ -220,6 +223,8 @@ class SafeStore(StoreTargets):
             target = series.record.store.target
             if not series.is_loaded:
                 await self._load(series)
+            elif not self._lessons.issuperset(self._book.notes.rotated):
+                await self._write_lessons()
             elif target is not None and self.is_uploaded(target):
                 await self._write(key, self._manifest(series.record, target))
                 state.has_manifest, now = True, series.record.store.target
@@ -241,6 +246,16 @@ class SafeStore(StoreTargets):
                 self._book.progress.send()
                 await series.reviewed.next.wait()
 
+    async def _write_lessons(self) -> None:
+        """Stores the learned series. A new mount cannot find the manifest of a series before it knows its name."""
+        async with self._writing_lessons:
+            if self._lessons.issuperset(self._book.notes.rotated):
+                return
+            await self._read_lessons()
+            lessons = tuple(self._book.notes.rotated)
+            await self._write(LESSONS_KEY, Manifest(1, "", False, (), rotated=lessons))
+            self._lessons = set(lessons)
+
     def _is_at_rest(self, series: KeptSeries) -> bool:
         """Returns whether the job has stopped, and the store has each of its saves as a whole or not at all."""
         record = series.record
@@ -261,6 +276,7 @@ class SafeStore(StoreTargets):
     async def find_unfinished(self) -> list[SeriesRecord]:
         request = partial(manifests.list_unfinished, self._transfer.store)
         records = []
+        await self._read_lessons()
         for key in await run_in_thread(request, abandon_on_cancel=True):
             mark = await self._read(key)
             found = mark and (await self._read(manifest_key(mark.series)) or mark)
@@ -269,6 +285,15 @@ class SafeStore(StoreTargets):
                 homes = tuple(dict.fromkeys(found.homes + mark.homes))
                 records.append(SeriesRecord(found.series, found.is_fixed, homes))
         return records
+
+    async def _read_lessons(self) -> None:
+        if (stored := await self._read(LESSONS_KEY)) is not None:
+            notes = self._book.notes
+            known = set(notes.rotated)
+            older = [lesson for lesson in stored.rotated if lesson not in known]
+            notes.rotated = [*older, *notes.rotated][-MAX_LESSONS:]
+            self._book.grouping.learn_rotated(notes.rotated)
+            self._lessons = set(stored.rotated)
 
     def _learn(self, manifest: Manifest) -> None:
         notes = self._book.notes

@@ -267,7 +267,7 @@ class CheckpointsAnswer(Answer):
     """Facts about checkpoints that their names do not show.
 
     writing: the keys of files that are open for writing
-    rotated, rewritten: as in fs.checkpoints.names.Lessons
+    rotated, rewritten: as in fs.checkpoints.keeping.records.KeeperNotes
     rules: `path` and `group` of each rule; empty if none has a group
     """
 

@@ -135,3 +135,22 @@ def test_a_lesson_makes_persist_skip_no_file_that_the_job_keeps(persist):
         assert "every file is uploaded" in warning
 
     run(story, cluster="", has_store=True, rules=[{"path": "run", "persist": persist}])
+
+
+def test_a_lesson_outlives_an_unmount():
+    async def story(cluster):
+        job = Process(await cluster.add())
+        await save(cluster, job, PAIR, 1, 2, 3)
+        before = await tree_of(job.node)
+        await job.node.ask("wait", "run")
+        await cluster.sleep(5)
+        await job.node.umount()
+        job = Process(await cluster.add())
+        assert (await job.node.ask("checkpoints", "run")).rotated == ["run/{D_#,G_#}"]
+        await job.write(PAIR[0].format(4), contents(4))
+        await cluster.sleep(1)
+        await job.kill()
+        await cluster.sleep(5)
+        assert await tree_of(job.node) == before
+
+    run(story, cluster="", has_store=True)
