@@ -4,7 +4,9 @@ import contextlib
 import errno
 import os
 import shutil
+import signal
 import stat
+import subprocess
 import time
 
 import pytest
@@ -126,7 +128,7 @@ def test_on_loss_fail_changes_nothing(nodes):
 @pytest.mark.timed
 @pytest.mark.long
 def test_a_whole_checkpoint_needs_no_recovery(nodes):
-    """The new node mounts while the dead one has its lease. The job's next save is running when that ends."""
+    """The new node mounts while a frozen one has its lease. The job's next save is running when that ends."""
     nodes.settings = "lease_s = 12.0\n"
     one, two = map(nodes.add, "ab")
     Numbered().save([one.path, two.path], 1)
@@ -134,7 +136,8 @@ def test_a_whole_checkpoint_needs_no_recovery(nodes):
     first = two.path / "other/step_1.pt"  # nothing shows yet that it is complete
     write(first, weights(1, 0))
     wait_until(lambda: os.getxattr(first, "user.ckptfs.state") == b"replicated", "a replica")
-    two.kill_supervisor()
+    for pid in (two.worker_pid, two.supervisor_pid):
+        os.kill(pid, signal.SIGSTOP)
     ranks = [one.path, nodes.add("c").path]
     assert "b" in one.ask("nodes")["nodes"]
     assert Numbered().resume(ranks) == 1
@@ -145,6 +148,39 @@ def test_a_whole_checkpoint_needs_no_recovery(nodes):
     wait_for_recovery(one)
     assert Numbered().resume(ranks) == 2
     assert sorted(os.listdir(one.path)) == ["numbered", "other"]
+    two.kill_supervisor()
+
+
+@pytest.mark.parametrize("victim", ["a", "b"], ids=["elected", "other"])
+@pytest.mark.timed
+def test_a_process_that_starts_after_a_loss_waits_for_no_lease(nodes, victim):
+    nodes.settings = "lease_s = 600.0\n"
+    mounts = {name: nodes.add(name) for name in "ab"}
+    dying = mounts.pop(victim)
+    (other,) = mounts.values()
+    ranks, run = [dying.path, other.path], other.path / "numbered"
+    Numbered().save(ranks, 1)
+    wait(other, "replicated")
+    write(dying.path / "numbered/step_2/rank_0.pt", weights(2, 0))
+    assert sorted(os.listdir(run)) == ["step_1", "step_2"]
+
+    def list_in_new_process():
+        return subprocess.run(
+            ["ls", run], check=True, capture_output=True, text=True
+        ).stdout.split()
+
+    # a worker that is being replaced is no dead node
+    stopped = wait_until(lambda: dying.state()["standby_pid"], "a standby")
+    os.kill(stopped, signal.SIGSTOP)
+    old = dying.kill_worker()
+    wait_until(lambda: not pid_alive(old), "the end of the worker")
+    assert list_in_new_process() == ["step_1", "step_2"]
+    os.kill(stopped, signal.SIGCONT)
+    dying.wait_new_worker(old)
+    assert "ending its lease" not in other.log()
+
+    dying.kill_supervisor()
+    assert list_in_new_process() == ["step_1"]
 
 
 @pytest.mark.timed
