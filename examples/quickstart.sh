@@ -125,7 +125,7 @@ for _ in {1..300}; do
     if ! grep -q '^ *a ' <<<"$members"; then break; fi
     sleep 0.1
 done
-"$ckptfs" latest "$run" # waits for the recovery
+"$ckptfs" latest "$run" # only to show it: the job would wait for the recovery by itself
 "$ckptfs" status "$mountpoint" || true
 
 say "the same command again, on node d"

@@ -75,7 +75,7 @@ async def until_recovered(keeping: KeeperCommands, on_progress: Callable[[], Non
         await trio.sleep(PROGRESS_S)
         log.info(
             "the mount waits for the recovery of checkpoints, so that jobs find whole ones; "
-            "after the loss of a node this takes up to three times lease_s (docs/recovery.md)"
+            "if a node is frozen, this takes up to three times lease_s (docs/recovery.md)"
         )
         while True:
             on_progress()

@@ -1,1 +1,1 @@
-"""The benchmark of node kills: `python -m tests.benchmarks.kills`."""
+"""The benchmark of kills: `python -m tests.benchmarks.kills`."""

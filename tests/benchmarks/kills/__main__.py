@@ -1,7 +1,8 @@
-"""Kills nodes under running jobs, and counts the jobs that resume by their own logic. Needs root and etcd.
+"""Kills jobs, in turn with and without a node, and counts the jobs that resume by their own logic. Needs root and etcd.
 
 Four clusters of three nodes share the kills: with and without a store (a directory), and with copying between nodes
-faster and slower than saving. The lease is 2 s. Exit status 1 if any job did not resume.
+faster and slower than saving. All other settings are the defaults. A job restarts at once, up to three times.
+Exit status 1 if any job did not resume.
 """
 
 from __future__ import annotations
@@ -37,23 +38,28 @@ def run_cluster(position: int, options: argparse.Namespace) -> list[Kill]:
     with contextlib.ExitStack() as stack:
         stack.callback(harness.close_all)
         etcd = stack.enter_context(contextlib.closing(EtcdCluster(harness.session_base() / "etcd")))
-        maker = stack.enter_context(contextlib.closing(NodeMaker(etcd, is_alone=True)))
+        maker = stack.enter_context(contextlib.closing(NodeMaker(etcd)))
         maker.settings = SLOW_COPIES if "slow" in kind else ""
         store = harness.session_base() / "store"
         store.mkdir()
         site = Site(maker, store if kind.startswith("store") else None)
         layouts = options.layout or list(LAYOUTS)
         for turn, number in enumerate(range(position, options.kills, len(CLUSTERS))):
-            layout = layouts[(options.seed + turn + 2 * position) % len(layouts)]
-            kill = kill_once(site, number, layout, random.Random(f"{options.seed} {number}"))
+            layout = layouts[(options.seed + turn // 2 + 2 * position) % len(layouts)]
+            rng = random.Random(f"{options.seed} {number}")
+            kill = kill_once(site, number, layout, rng, with_node=turn % 2 == 0)
             outcome = (
                 f"FAILED: {kill.failure}"
                 if kill.failure
                 else f"resumed after {kill.resume_s:.1f} s"
             )
-            print(f"kill {number} ({kind}, {layout}): {outcome}", file=sys.stderr, flush=True)
+            print(f"kill {number} of {victim_of(kill)} ({kind}, {layout}): {outcome}", file=sys.stderr, flush=True)
             kills.append(kill)
     return kills
+
+
+def victim_of(kill: Kill) -> str:
+    return "the node" if kill.with_node else "the job"
 
 
 def summary(kills: list[Kill]) -> dict[str, float | None]:
@@ -63,6 +69,7 @@ def summary(kills: list[Kill]) -> dict[str, float | None]:
         "in_save": sum(kill.in_save for kill in kills),
         "elected": sum(kill.was_elected for kill in kills),
         "resumed": len(resumed),
+        "failed_starts": sum(kill.failed_starts for kill in kills),
         "mixtures": sum(MIXTURE in kill.failure for kill in kills),
     }
     for field in ("steps_lost", "resume_s"):
@@ -74,7 +81,7 @@ def summary(kills: list[Kill]) -> dict[str, float | None]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.benchmarks.kills", description=__doc__)
-    parser.add_argument("--kills", type=int, default=100)
+    parser.add_argument("--kills", type=int, default=200)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--layout", action="append", choices=LAYOUTS, help="default: all")
     parser.add_argument("--parallel", type=int, default=2, help="clusters that run at once")
@@ -88,6 +95,8 @@ def main() -> int:
     kills = [kill for group in groups.values() for kill in group]
     for kill in kills:
         groups.setdefault(kill.layout, []).append(kill)
+    for kill in kills:
+        groups.setdefault(victim_of(kill), []).append(kill)
     rows = {name: summary(group) for name, group in (groups | {"all": kills}).items()}
     if options.json:
         print(json.dumps(rows))

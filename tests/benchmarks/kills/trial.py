@@ -1,4 +1,4 @@
-"""One kill: a job gets a safe checkpoint, saves on, loses a node at a random moment, and starts again."""
+"""One kill: a job gets a safe checkpoint, saves on, dies with or without a node, and restarts at once."""
 
 from __future__ import annotations
 
@@ -19,29 +19,33 @@ from tests.support import harness
 from tests.support.waiting import wait_until
 
 SAFE_SAVES = 2
-WINDOW_S = 1.5  # in which the node dies: about five saves
+WINDOW_S = 1.5  # in which the job dies: about five saves
+MAX_RESTARTS = 3
 
 
 class Kill(NamedTuple):
     """The result of one kill. The job saves after each step.
 
     steps_lost: finished saves after the one that was loaded
-    resume_s: from the kill to the end of the load, with the start of the new node
+    resume_s: from the kill to the end of the load
+    failed_starts: restarts that could not load
     failure: the job's output and the nodes' logs, or "" if the job resumed and saved again
     """
 
     number: int
     layout: str
+    with_node: bool
     was_elected: bool
     in_save: bool
     steps_lost: int
     resume_s: float
+    failed_starts: int
     failure: str
 
 
-def kill_once(site: Site, number: int, layout: str, rng: random.Random) -> Kill:
+def kill_once(site: Site, number: int, layout: str, rng: random.Random, *, with_node: bool) -> Kill:
     run, elected = f"run{number}", site.elected()
-    victim, partner = rng.sample(sorted(site.nodes), 2)
+    victim, partner, spare = rng.sample(sorted(site.nodes), 3)
     rank = rng.randrange(len(job.LAYOUTS[layout].files(0)))
     runs = [site.nodes[partner].path / run] * 2
     runs[rank] = site.nodes[victim].path / run
@@ -67,13 +71,21 @@ def kill_once(site: Site, number: int, layout: str, rng: random.Random) -> Kill:
         time.sleep(job.STEP_S + rng.uniform(0, WINDOW_S))
         assert process.poll() is None, output.read_text()
         killed_s = time.monotonic()
-        site.destroy(victim, process)
+        if with_node:
+            site.destroy(victim, process)
     begun, saved = _last(output, "saving"), max(SAFE_SAVES, _last(output, "saved"))
 
-    runs[rank] = site.replace(victim, run).path / run
-    with running(1, "resume") as process:
-        resume_s = time.monotonic() - killed_s
-        status = process.wait(150)
+    if with_node:
+        runs[rank] = site.nodes[spare].path / run
+    failed_starts = 0
+    while True:
+        with running(1, "resume") as process:
+            resume_s = time.monotonic() - killed_s
+            status = process.wait(150)
+        is_final = _last(output, "loaded") or job.MIXTURE in output.read_text()
+        if not status or is_final or failed_starts == MAX_RESTARTS - 1:
+            break
+        failed_starts += 1
     loaded, failure = _last(output, "loaded"), ""
     if status or loaded < SAFE_SAVES:
         names = sorted(str(path.relative_to(runs[0])) for path in runs[0].rglob("*"))
@@ -83,9 +95,12 @@ def kill_once(site: Site, number: int, layout: str, rng: random.Random) -> Kill:
         logs = (f"--- {name}\n{mount.log(3000)}" for name, mount in site.nodes.items())
         failure = "\n".join([story, output.read_text(), *logs])
     shutil.rmtree(runs[0], ignore_errors=True)
+    if with_node:
+        site.refill()
     return Kill(
-        number, layout, victim == elected, begun > saved, max(0, saved - loaded), resume_s, failure
-    )
+        number, layout, with_node, with_node and victim == elected, begun > saved,
+        max(0, saved - loaded), resume_s, failed_starts, failure,
+    )  # fmt: skip
 
 
 def _last(output: Path, event: str) -> int:

@@ -66,6 +66,10 @@ class Site:
         self._maker.mounts.remove(mount)
         mount.close()
 
+    def refill(self) -> None:
+        """Starts a node in place of a destroyed one."""
+        self._add()
+
     def replace(self, name: str, run: str) -> Mount:
         """Starts a new node, and waits for the recovery from the loss of *name*."""
         mount = self._add()
