@@ -1,26 +1,38 @@
 """Checks new names. The vfs does this for all catalogs, before they change anything.
 
-Invariant: with an object store, a name that cannot be an object key is refused. So nothing is acknowledged that could
-never be uploaded.
+Invariants:
+- With an object store, a name that cannot be an object key is refused. So nothing is acknowledged that could never be
+  uploaded.
+- Only root and the user who mounted can create the directory that holds other users' checkpoints.
 """
 
 from __future__ import annotations
 
 import errno
+import os
 import stat
 
+from fs.checkpoints.names import ASIDE
 from fs.errors import FsError
 from fs.metadata.catalog import Place
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
 from fs.storage.base import HIDDEN
 from fs.storage.object_metadata import key_bytes
-from fs.types import NAME_MAX_BYTES, RENAME_EXCHANGE, RENAME_NOREPLACE
+from fs.types import NAME_MAX_BYTES, RENAME_EXCHANGE, RENAME_NOREPLACE, ROOT_INO
+
+ASIDE_PLACE = ROOT_INO, ASIDE.encode()
 
 
 def require_length(name: bytes) -> None:
     if len(name) > NAME_MAX_BYTES:
         raise FsError(errno.ENAMETOOLONG)
+
+
+def require_unreserved(place: Place, uid: int) -> None:
+    """Raises FsError EPERM if a user must not create a name."""
+    if place == ASIDE_PLACE and uid not in (0, os.getuid()):
+        raise FsError(errno.EPERM, f"{ASIDE} is reserved for checkpoints that are set aside")
 
 
 def require_rename_flags(flags: int) -> None:

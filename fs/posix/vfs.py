@@ -26,7 +26,7 @@ from fs.errors import FsError, not_found
 from fs.metadata.catalog import Catalog, SharedCatalog, no_fault
 from fs.metadata.database import Index
 from fs.metadata.logs import SMALL_LOG_BYTES
-from fs.posix.names import KeyChecks, require_length, require_rename_flags
+from fs.posix.names import KeyChecks, require_length, require_rename_flags, require_unreserved
 from fs.posix.orphans import Orphans
 from fs.posix.unclosed import UnclosedFiles
 from fs.posix.xattrs import PREFIX as VIRTUAL_XATTRS
@@ -35,6 +35,7 @@ from fs.types import (
     FH_CACHED,
     FH_INO_MASK,
     FH_WRITABLE,
+    RENAME_EXCHANGE,
     SYMLINK_MAX_BYTES,
     Attr,
     Change,
@@ -340,6 +341,7 @@ class Vfs:
     ) -> None:
         """Prepares the catalog for a new name, and checks it. Create the name next, without suspending in between."""
         require_length(name)
+        require_unreserved((parent, name), op.uid)
         if name.startswith(b"/"):  # O_TMPFILE has no name
             return
         await self.catalog.prepare_name(parent, name, op)
@@ -409,6 +411,9 @@ class Vfs:
         """Moves a name atomically, with everything below it. Supports RENAME_NOREPLACE and RENAME_EXCHANGE."""
         require_length(destination[1])
         require_rename_flags(flags)
+        require_unreserved(destination, op.uid)
+        if flags & RENAME_EXCHANGE:
+            require_unreserved(source, op.uid)
         now_ns = self.arena.now_ns()
         await self.catalog.prepare_rename(source, destination, flags, op)
         if self._key_checks is not None:

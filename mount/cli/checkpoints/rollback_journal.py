@@ -13,12 +13,11 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import time
 from collections.abc import Iterator
 
 import msgspec
 
-from fs.checkpoints.keeping.aside import ROLLBACK, folder_name
+from fs.checkpoints.keeping.aside import ROLLBACK
 from fs.checkpoints.names import ASIDE
 from fs.checkpoints.pointers import MAX_TRACKER_BYTES
 from fs.errors import CkptfsError
@@ -48,10 +47,6 @@ class Rollbacks:
         self._tree = tree
         self._run = run
         self._uid = os.getuid()
-        if tree.exists(ASIDE) and tree.status(ASIDE).st_uid != run.path.stat().st_uid:
-            raise CkptfsError(
-                f"{tree.absolute(ASIDE)}: another user has taken this reserved name: rename it"
-            )
 
     def newest(self, path: str) -> RollbackJournal | None:
         """Returns the last rollback to the checkpoint *path*, or in the directory *path*."""
@@ -61,7 +56,10 @@ class Rollbacks:
         )
 
     def _journals(self) -> Iterator[RollbackJournal]:
-        for folder in reversed(self._tree.entries(ASIDE) if self._tree.exists(ASIDE) else []):
+        tree = self._tree
+        if not tree.exists(ASIDE) or tree.status(ASIDE).st_uid != self._run.path.stat().st_uid:
+            return
+        for folder in reversed(tree.entries(ASIDE)):
             if folder.endswith(ROLLBACK):
                 # a lost or damaged journal of one job must not stop the rollbacks of others
                 with contextlib.suppress(
@@ -92,11 +90,6 @@ class Rollbacks:
                 )
 
     def _make_folder(self, plan: RollbackPlan) -> str:
-        if self._run.is_own():
-            folder = folder_name(time.time_ns(), ROLLBACK)
-            for directory in (ASIDE, folder.rstrip("/")):
-                self._tree.make_directory(directory, self._uid, -1, 0o755)
-            return folder
         folder = ask_worker(self._run, AsideRequest(os.fsencode(plan.chosen[0]))).folder
         for directory in (ASIDE, folder):
             with contextlib.suppress(FileExistsError):

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import os
+import secrets
 import stat
 import time
 
 from fs.checkpoints.keeping.aside import ROLLBACK, folder_name
 from fs.checkpoints.names import ASIDE
-from fs.errors import CkptfsError, FsError
+from fs.errors import FsError
+from fs.posix.names import ASIDE_PLACE
 from fs.posix.vfs import Vfs
-from fs.types import ROOT_INO, Attr, Op
+from fs.types import RENAME_NOREPLACE, ROOT_INO, Attr, Op
 from mount.control.job import Job
 from mount.control.owners import require_own, require_writable_place
 from mount.control.paths import key_of, walk
@@ -32,18 +34,26 @@ class AsideCommands:
         checkpoint, _ = await walk(self._vfs, request.path)
         require_own(checkpoint.uid)
         require_writable_place(self._vfs.index, key_of(request.path))
-        top, folder = await self._reserved(), folder_name(time.time_ns(), ROLLBACK)
+        top, folder = await reserved_directory(self._vfs), folder_name(time.time_ns(), ROLLBACK)
         name = os.fsencode(folder.split("/")[1])
         await self._vfs.mkdir(top.ino, name, MODE, Op(caller.get().uid, checkpoint.gid))
         return AsideAnswer(folder)
 
-    async def _reserved(self) -> Attr:
-        name = ASIDE.encode()
-        try:
-            return await self._vfs.mkdir(ROOT_INO, name, MODE, Op(os.getuid(), os.getgid()))
-        except FsError:
-            if (top := await self._vfs.lookup(ROOT_INO, name)) is None:
-                raise
-        if top.uid != os.getuid() or not stat.S_ISDIR(top.mode):
-            raise CkptfsError(f"{ASIDE}: another user has taken this reserved name: rename it")
+
+async def reserved_directory(vfs: Vfs) -> Attr:
+    """Returns the directory of checkpoints that are set aside, and creates it if necessary.
+
+    Earlier releases let any user take its name. Such an entry is renamed.
+    """
+    op, top = Op(os.getuid(), os.getgid()), await vfs.lookup(*ASIDE_PLACE)
+    if top is not None and top.uid == op.uid and stat.S_ISDIR(top.mode):
+        return top
+    try:
+        if top is not None:
+            other = ROOT_INO, f"{ASIDE}~{secrets.token_hex(4)}".encode()
+            await vfs.rename(ASIDE_PLACE, other, RENAME_NOREPLACE, op)
+        return await vfs.mkdir(*ASIDE_PLACE, MODE, op)
+    except FsError:  # another command may have been faster
+        if (top := await vfs.lookup(*ASIDE_PLACE)) is None or top.uid != op.uid:
+            raise
         return top
