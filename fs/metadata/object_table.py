@@ -115,6 +115,15 @@ class ObjectTable:
         """Returns whether any key begins with *prefix*, which ends in "/"."""
         return next(self.below(prefix), None) is not None
 
+    def has_entries(self, directory: str) -> bool:
+        """Returns whether any object lies below the key of a directory, apart from the directory's own."""
+        return any(found.key != directory for found in self.below(directory))
+
+    def inodes_of_others(self, path: str, uid: int) -> list[int]:
+        """Returns the inodes of the objects at or below a path that do not belong to a user."""
+        query = "SELECT ino FROM object WHERE (key=? OR (key>=? AND key<?)) AND uid!=?"
+        return [ino for (ino,) in self._db.execute(query, (path, path + "/", path + "0", uid))]
+
     def first_files(self, prefix: str) -> Iterator[StoredObject]:
         """Yields the first file at or below each entry of a directory. *prefix*: "" or ending in "/"."""
         condition = "WHERE key>=? AND key<? AND key NOT LIKE '%/' ORDER BY key LIMIT 1"

@@ -5,6 +5,7 @@ Invariants:
   stays until the object store matches the filesystem. So the differences can be computed again after a crash.
 - A renamed directory is one row, until the files below it are examined in the background.
 - An object that stays after its file was deleted is not a difference (fs.upload.retention).
+- An object whose path another user has taken is always a difference, and is listed in `displaced`.
 - After `update`, the differences are those of one moment: nothing was changed between the last comparison and its
   return.
 """
@@ -16,7 +17,7 @@ import posixpath
 import stat
 import time
 from collections import Counter, OrderedDict
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Collection, Iterator
 from typing import NamedTuple
 
 from fs.checkpoints.keeping.aside import is_aside
@@ -29,6 +30,7 @@ from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import SPARE
 from fs.threads import SLICE_S, in_slices, let_others_run
 from fs.types import Attr
+from fs.upload.retained_folders import folder_of
 from fs.upload.retention import Retention
 
 PAGE_ENTRIES = 200
@@ -168,7 +170,8 @@ class Differences:
         self.forced: set[str] = set()  # files that a user wants uploaded
         self.decisions: dict[str, UploadDecision] = {}  # of differences that are not uploaded now
         self.saving: Counter[str] = Counter()  # files with new contents, by checkpoint
-        self._replacing: Counter[str] = Counter()  # the same without directories
+        self._savers: dict[str, Counter[int]] = {}  # the same without directories, by owner
+        self.displaced: dict[str, str] = {}  # key -> its Retention.taken_directory
         self._deleting: Counter[str] = Counter()  # deletions that are not forced, by checkpoint
         self.retention = Retention(index, objects, paths, book, self)
         self.removed_at_ns: dict[str, int] = {}  # when a checkpoint last lost a file
@@ -217,6 +220,15 @@ class Differences:
         for ino in inos:
             self._db.execute("INSERT OR IGNORE INTO changed VALUES(?,?,0,0)", (ino, time.time_ns()))
             self._queue[ino] = None
+
+    def recheck_above(self, key: str) -> None:
+        """Like `recheck`, for the directory that has stayed for a deleted object."""
+        for path in paths_above(key):
+            if path and path != key.rstrip("/"):
+                if self._objects.has_entries(path + "/"):
+                    return
+                if (directory := self._objects.get(path + "/")) is not None:
+                    self.recheck(directory.ino)
 
     # comparison
 
@@ -333,24 +345,31 @@ class Differences:
         before = self.at(key)
         if before is not None:
             since_ns, forced = min(since_ns, before.since_ns), forced or before.forced
-        if attr is None and old is not None and not forced and self.retention.keeps(old):
-            self._remove(key)
-            return False
+        if attr is None and old is not None:
+            is_of_other = before and before.new and before.new.attr.uid != old.uid
+            if is_of_other or folder_of(key):
+                forced = False  # the request was for another user's file, or for the original
+            if self.retention.is_needed_directory(old) if forced else self.retention.keeps(old):
+                self._remove(key)
+                return False
         new = None
         if attr is not None and is_same and old is not None:
             new = Version(attr, old.named_keys)
         elif attr is not None:
             new = Version(attr, self._pointers.names_of(key, attr) or self._moved_names(key, attr))
-        if before is not None and (before.old, before.new, before.forced) == (old, new, forced):
-            return True
-        self._remove(key)
-        _, group = self._grouping.place(key)
-        self._number += 1
-        name = "" if group is None else group.name
-        unit = self.unit_of(key)
-        found = Difference(key, name, unit, old, new, since_ns, self._number, forced)
-        is_known = before is not None and _has_same_contents(before.new, found.new)
-        self._add(found, is_known=is_known)
+        if before is None or (before.old, before.new, before.forced) != (old, new, forced):
+            self._remove(key)
+            _, group = self._grouping.place(key)
+            self._number += 1
+            name = "" if group is None else group.name
+            unit = self.unit_of(key)
+            found = Difference(key, name, unit, old, new, since_ns, self._number, forced)
+            is_known = before is not None and _has_same_contents(before.new, found.new)
+            self._add(found, is_known=is_known)
+        is_obsolete = old is not None and (attr is None or attr.ino != old.ino)
+        self.displaced.pop(key, None)
+        if old and is_obsolete and (taken := self.retention.taken_directory(old)) is not None:
+            self.displaced[key] = taken
         return True
 
     # the differences
@@ -378,11 +397,15 @@ class Differences:
         if found.forced and found.new is not None:
             self.forced.add(found.key)
         self._count(found, 1)
-        name = found.checkpoint
+        name, new = found.checkpoint, found.new
+        if new is not None and (found.old is None or found.old.ino != new.attr.ino):
+            # they may be displaced now
+            for ino in self._objects.inodes_of_others(found.key.rstrip("/"), new.attr.uid):
+                self._queue[ino] = None
         if name and found.has_new_contents and not is_known:
             if self.saving[name] == 1:
                 self.saved.append(found.key)
-            if self._replacing[name] == 1:
+            if self._savers[name].total() == 1:
                 # retained objects of an earlier checkpoint under the same path are now to be deleted
                 for earlier in self.retention.objects_beside(found.key):
                     self._queue[earlier.ino] = None
@@ -393,9 +416,10 @@ class Differences:
         self._counts.add(found.key, change)
         self.bytes += change * found.size
         self._deleting[found.checkpoint] += change * (found.new is None and not found.forced)
-        if found.checkpoint and found.has_new_contents:
+        if found.checkpoint and found.new is not None and found.has_new_contents:
             self.saving[found.checkpoint] += change
-            self._replacing[found.checkpoint] += change * (not found.key.endswith("/"))
+            savers = self._savers.setdefault(found.checkpoint, Counter())
+            savers[found.new.attr.uid] += change * (not found.key.endswith("/"))
 
     def _moved_names(self, key: str, attr: Attr) -> tuple[str, ...]:
         """Returns the keys that a renamed pointer names, from its old object, because its text is not in RAM."""
@@ -425,9 +449,11 @@ class Differences:
             del self.units[found.unit]
         self.forced.discard(key)
         self.pointers.pop(key, None)
+        self.displaced.pop(key, None)
         self._count(found, -1)
         if not self.saving[found.checkpoint]:
-            del self.saving[found.checkpoint], self._replacing[found.checkpoint]
+            del self.saving[found.checkpoint]
+            self._savers.pop(found.checkpoint, None)
 
     def __iter__(self) -> Iterator[Difference]:
         """Returns all differences, sorted by number."""
@@ -456,9 +482,9 @@ class Differences:
             return False
         return any(found.new is not None and found.key.startswith(key + "/") for found in self)
 
-    def is_saving(self, checkpoint: str) -> bool:
-        """Returns whether files of a checkpoint are to be uploaded."""
-        return self._replacing[checkpoint] > 0
+    def savers(self, checkpoint: str) -> Collection[int]:
+        """Returns the owners of a checkpoint's files that are to be uploaded."""
+        return [uid for uid, files in self._savers.get(checkpoint, {}).items() if files]
 
     def is_pending(self, key: str) -> bool:
         """Returns whether a key has a difference."""

@@ -295,6 +295,7 @@ class ObjectWriter:
         with transfer.index.transaction():
             if found is None:
                 transfer.objects.drop(key)
+                self._differences.recheck_above(key)
             else:
                 self._differences.replace_checkpoint(key)
                 transfer.objects.put(found)

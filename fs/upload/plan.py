@@ -3,8 +3,9 @@
 Invariants:
 - Each checkpoint, and each file outside of one, is published as a whole or stays as the object store has it.
 - A pointer stays if it names something that stays. If a pointer stays, everything that it names stays too.
-- New objects appear in this order: files, then pointers; among each, large ones, then small ones from the deepest
-  directory up, then in the order in which they were closed. Objects disappear in the opposite order.
+- New objects appear in this order: private directories from the top, files, then pointers; among each, large ones,
+  then small ones from the deepest directory up, then in the order in which they were closed. Objects disappear in the
+  opposite order. So no file is in the store without the directory that hides it from other users.
   fs.upload.transfer.stages runs steps side by side where their order does not matter.
 - No store replaces several objects at once. So pointers to replaced objects are deleted first, if they change as
   well. An object also disappears before a directory of its name appears, and the reverse.
@@ -13,6 +14,7 @@ Invariants:
 from __future__ import annotations
 
 import heapq
+import stat
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
@@ -21,6 +23,8 @@ from fs.policy.series import UploadAction, UploadDecision
 from fs.upload.differences import Difference
 
 SORTED_AT_ONCE = 1000
+_OPEN_TO_ALL = 0o055
+_Order = tuple[int, bool, int, int, str]
 
 
 class Plan(NamedTuple):
@@ -48,6 +52,11 @@ class PathSet:
         return not key.endswith("/") and self.overlaps(key)
 
 
+def is_private_directory(mode: int) -> bool:
+    """Returns whether a mode is that of a directory which some users cannot list or enter."""
+    return stat.S_ISDIR(mode) and mode & _OPEN_TO_ALL != _OPEN_TO_ALL
+
+
 def make_plan(
     changes: Mapping[str, Difference], held: Mapping[str, UploadDecision], large_bytes: int
 ) -> Plan:
@@ -56,20 +65,21 @@ def make_plan(
     stays = {key: groups[found.group] for key, found in changes.items() if found.group in groups}
     published = [found for key, found in changes.items() if key not in stays]
 
-    def order(
-        size: int, key: str, at_ns: int, names: tuple[str, ...]
-    ) -> tuple[bool, bool, int, int, str]:
+    def order(mode: int, size: int, key: str, at_ns: int, names: tuple[str, ...]) -> _Order:
+        depth = key.rstrip("/").count("/")
+        if is_private_directory(mode):
+            return -1, False, depth, at_ns, key
         # a file that a pointer names can be newer than the pointer
-        return bool(names), size <= large_bytes, -key.rstrip("/").count("/"), at_ns, key
+        return bool(names), size <= large_bytes, -depth, at_ns, key
 
-    def order_new(found: Difference) -> tuple[bool, bool, int, int, str]:
+    def order_new(found: Difference) -> _Order:
         assert found.new is not None
         attr = found.new.attr
-        return order(attr.size, found.key, attr.mtime_ns, found.new_names)
+        return order(attr.mode, attr.size, found.key, attr.mtime_ns, found.new_names)
 
-    def order_old(found: Difference) -> tuple[bool, bool, int, int, str]:
+    def order_old(found: Difference) -> _Order:
         assert found.old is not None
-        return order(found.old.size, found.key, found.old.at_ns, found.old_names)
+        return order(found.old.mode, found.old.size, found.key, found.old.at_ns, found.old_names)
 
     uploads = _sort([found for found in published if found.new is not None], order_new)
     obsolete = _sort([found for found in published if found.old is not None], order_old)[::-1]

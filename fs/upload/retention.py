@@ -6,6 +6,9 @@ Invariants:
 - A checkpoint stays or is deleted as a whole.
 - If a checkpoint is saved again under the same path, nothing of the earlier one stays. A checkpoint that was renamed
   was not deleted. Equal numbers alone (resnet_step_5.pt, vit_step_5.pt) do not show that it was saved again.
+- A directory's object stays while objects lie below it, unless a new mount would show the directory alike without it.
+- The saves of one user never end the retention of another user's checkpoint. If they take its path, it is displaced
+  (fs.upload.displacement).
 """
 
 from __future__ import annotations
@@ -13,20 +16,25 @@ from __future__ import annotations
 import itertools
 import stat
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import NamedTuple, Protocol
 
 import trio
 
 from fs.checkpoints.completeness import objection
+from fs.checkpoints.keeping.aside import original_key
 from fs.checkpoints.names import Group, guess, has_weights_suffix, may_be_of_one_rank, recognise
+from fs.metadata.bucket_entries import DIRECTORY_MODE
 from fs.metadata.database import Index
 from fs.metadata.object_table import UNKNOWN_MTIME_NS, ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys
 from fs.policy.keeping.book import SeriesBook, directory_of
 from fs.policy.rules import NumberedRule, Retain, RetainMode
 from fs.storage.base import SPARE
+from fs.storage.object_metadata import name_of_part
+from fs.types import ROOT_INO
 from fs.upload.promises import Promises
+from fs.upload.retained_folders import folder_of
 
 REVIEW_S = 1.0
 SLICE_S = 0.004  # of each review; the next one continues
@@ -44,6 +52,9 @@ class _StoredCheckpoint(NamedTuple):
     saved_ns: int
 
 
+_StoredCheckpoints = dict[str, dict[int, _StoredCheckpoint]]  # by name, then by owner
+
+
 class RetainedCheckpoint(NamedTuple):
     """A checkpoint that only the object store has. *keys*: of its entries. *at_ns*: time of the last upload."""
 
@@ -57,8 +68,8 @@ class RetainedCheckpoint(NamedTuple):
 class PendingChanges(Protocol):
     """The changes of the object store that have not been made yet."""
 
-    def is_saving(self, checkpoint: str) -> bool:
-        """Returns whether files of a checkpoint are to be uploaded."""
+    def savers(self, checkpoint: str) -> Collection[int]:
+        """Returns the owners of a checkpoint's files that are to be uploaded."""
 
     def is_pending(self, key: str) -> bool:
         """Returns whether an object is to be changed."""
@@ -82,7 +93,8 @@ class Retention:
         self._grouping = book.grouping
         self.promises = Promises(book.grouping)
         self._changes = changes
-        self._cache: dict[str, tuple[float, dict[str, _StoredCheckpoint]]] = {}  # by directory
+        self.arriving: set[str] = set()  # directories to which checkpoints are being copied
+        self._cache: dict[str, tuple[float, _StoredCheckpoints]] = {}  # by directory
         self._position = ""  # of the review
         self._next_s = 0.0
         self._has_reviewed_all = False
@@ -97,22 +109,91 @@ class Retention:
         version = self._index.version_id(found.ino, found.version)
         if found.key.startswith(SPARE):
             return self._book.is_kept(version) and not self._is_back_in_place(found)
-        rule, group = self._place(found.key)
-        is_mirrored = group is None or rule.retain.mode is RetainMode.MIRROR
-        promised = self._promised(found) if is_mirrored else None
-        group = group or promised
+        if self.is_needed_directory(found):
+            return True
+        if folder := folder_of(found.key):
+            return self._stays_aside(found, folder)
+        if self.taken_directory(found) is not None or self._is_path_taken(found.key):
+            return False
+        group = self._group_of(found)
         if group is None:  # an index must not stay while the files that it names are replaced
             may_stay = not found.names and self._book.spares(found.key, version)
-            return may_stay and not (self._is_path_taken(found.key) or self._paths.keys(found.ino))
-        if (
-            self._is_saved_again(group)
-            or self._is_path_taken(found.key)
-            or self._is_moved(found, group)
-        ):
+            return may_stay and not self._paths.keys(found.ino)
+        if self._is_saved_again(group) or self._is_moved(found, group):
             return False
-        if promised is not None or (not is_mirrored and self._is_wanted(rule.retain, group)):
+        return self._has_rule(found, group) or self._book.spares(found.key, version)
+
+    def retained_as(self, found: StoredObject) -> Group | None:
+        """Returns the checkpoint of an object if a rule retains it, whatever has its path now."""
+        group = self._group_of(found)
+        is_retained = group and not self._is_moved(found, group) and self._has_rule(found, group)
+        return group if is_retained else None
+
+    def _has_rule(self, found: StoredObject, group: Group) -> bool:
+        """Returns whether the rule of an object retains it, or an earlier rule has."""
+        rule, placed = self._place(found.key)
+        if placed is None or rule.retain.mode is RetainMode.MIRROR:
+            return self._promised(found) is not None
+        return self._is_wanted(rule.retain, group, found)
+
+    # owners
+
+    def _default_owner(self) -> int:
+        """Returns the owner that a new mount gives to a directory without an object."""
+        root = self._index.attr(ROOT_INO)
+        return 0 if root is None else root.uid
+
+    def is_needed_directory(self, found: StoredObject) -> bool:
+        """Returns whether an object has the owner and mode of a directory in which other objects lie."""
+        if not found.key.endswith("/"):
+            return False
+        if folder_of(found.key) in self.arriving:
             return True
-        return self._book.spares(found.key, version)
+        is_default = (found.mode, found.uid) == (DIRECTORY_MODE, self._default_owner())
+        is_needed = not is_default and self._objects.has_entries(found.key)
+        return is_needed and not self._is_path_taken(found.key)
+
+    def taken_directory(self, found: StoredObject) -> str | None:
+        """Returns the path of another user's new directory that a new mount would show an object in.
+
+        "": the object conflicts with another user's file or save instead. None: it is not displaced.
+        """
+        if not found.ino or found.key.startswith(SPARE) or folder_of(found.key):
+            return None
+        path, parent = "", ROOT_INO
+        for part in found.key.rstrip("/").split("/"):
+            path += part
+            now = self._index.child(parent, name_of_part(part))
+            if now is None:
+                break
+            if now.uid != found.uid:
+                if not stat.S_ISDIR(now.mode) or path == found.key:
+                    return None if self._is_same_inode(now.ino, found.ino) else ""
+                before = self._objects.get(path + "/")
+                is_same = before is not None and self._is_same_inode(now.ino, before.ino)
+                if not is_same and now.uid != (before.uid if before else self._default_owner()):
+                    return path
+            path, parent = path + "/", now.ino
+        _, group = self._grouping.place(found.key)
+        if group is None or found.uid in self._changes.savers(group.name):
+            return None
+        return "" if self._is_saved_again(group) else None
+
+    def _is_same_inode(self, node: int, other: int) -> bool:
+        return self._index.node_ids.ino(node) == self._index.node_ids.ino(other)
+
+    def _stays_aside(self, found: StoredObject, folder: str) -> bool:
+        """Returns whether the copy of a displaced object stays. No newer save follows it; a duration starts again."""
+        group, top = self._group_of(found), self._objects.get(folder)
+        if folder in self.arriving:
+            return True
+        if self._is_moved(found, group) if group else found.key.endswith("/"):
+            return False
+        retain = self._grouping.place(found.key)[0].retain
+        end_ns = (top or found).at_ns + retain.for_ns
+        return retain.mode is not RetainMode.DURATION or time.time_ns() < end_ns
+
+    # checkpoints
 
     def is_spared(self, found: StoredObject) -> bool:
         """Returns whether `keeps` has left it to the keeper to say when an object can be deleted."""
@@ -134,7 +215,7 @@ class Retention:
 
     def _is_saved_again(self, group: Group) -> bool:
         """Returns whether a new save replaces the entry of a group."""
-        if not self._changes.is_saving(group.name):
+        if not self._changes.savers(group.name):
             return False
         return may_be_of_one_rank(group) or self._paths.find(group.entry) is not None
 
@@ -161,7 +242,13 @@ class Retention:
 
     def _guess_deleted(self, key: str) -> Group | None:
         likely = guess(key)
-        return None if likely is None or self._paths.find(likely.entry) else self._guess(key)
+        if likely is None:
+            return None
+        if self._paths.find(likely.entry) is not None:
+            found = self._objects.get(key)
+            if found is None or self.taken_directory(found) is None:
+                return None
+        return self._guess(key)
 
     def _guess(self, key: str) -> Group | None:
         """Returns the group of an unknown numbered name, if the object store has weights under that name."""
@@ -182,25 +269,28 @@ class Retention:
                 return group
         return None
 
-    def _is_wanted(self, retain: Retain, group: Group) -> bool:
-        """Returns whether the setting *retain* keeps a checkpoint."""
+    def _is_wanted(self, retain: Retain, group: Group, found: StoredObject) -> bool:
+        """Returns whether the setting *retain* keeps the checkpoint of an object."""
         stored = self._stored(group)
-        own = stored.get(group.name)
+        owners = stored.get(group.name, {})
+        owner = found.uid if found.uid in owners else next(iter(owners), found.uid)
+        own = owners.get(owner)
         if own is None:
             return False  # it has no files
         if retain.mode is RetainMode.DURATION:
             return time.time_ns() < own.at_ns + retain.for_ns
         newer = (
             name
-            for name, seen in stored.items()
-            if seen.series == own.series
+            for name, by_owner in stored.items()
+            if (seen := by_owner.get(owner)) is not None
+            and seen.series == own.series
             and seen.saved_ns > own.saved_ns
-            and not self._changes.is_saving(name)
+            and not self._changes.savers(name)
         )
         return retain.mode is RetainMode.ALL or sum(1 for _ in newer) < retain.newest
 
-    def _stored(self, group: Group) -> dict[str, _StoredCheckpoint]:
-        """Returns the checkpoints that the object store has in the same directory, by name."""
+    def _stored(self, group: Group) -> _StoredCheckpoints:
+        """Returns the checkpoints that the object store has in the same directory."""
         now_s = time.perf_counter()
         home = directory_of(group.entry)
         until_s, stored = self._cache.get(home, (0.0, {}))
@@ -210,10 +300,10 @@ class Retention:
         for found in self._objects.first_files(home):
             _, each = self._place(found.key)
             if each is not None:
-                before = stored.get(each.name)
+                before = stored.setdefault(each.name, {}).get(found.uid)
                 at_ns = max(found.at_ns, 0 if before is None else before.at_ns)
                 saved_ns = found.at_ns if found.mtime_ns == UNKNOWN_MTIME_NS else found.mtime_ns
-                stored[each.name] = _StoredCheckpoint(each.series, at_ns, saved_ns)
+                stored[each.name][found.uid] = _StoredCheckpoint(each.series, at_ns, saved_ns)
         end_s = time.perf_counter()
         self._cache[home] = end_s + CACHE_FACTOR * (end_s - now_s), stored
         return stored
@@ -264,7 +354,7 @@ class Retention:
             self._position, deleted = self._objects.deleted_page(self._position, PAGE_OBJECTS)
             for found in deleted:
                 _, group = self._grouping.place(found.key)
-                if self._changes.is_pending(found.key):
+                if self._changes.is_pending(found.key) or self.is_needed_directory(found):
                     continue
                 if group is None:
                     if found.ino and not self.keeps(found):
@@ -300,7 +390,11 @@ class Retention:
         return [each for each in checkpoints if not any(map(self._paths.find, each.keys))]
 
     def _group_of(self, found: StoredObject) -> Group | None:
-        return self._place(found.key)[1] or self._promised(found)
+        if not (folder := folder_of(found.key)):
+            return self._place(found.key)[1] or self._promised(found)
+        key = original_key(found.key)
+        group = None if key == folder else self._grouping.place(key)[1] or guess(key)
+        return group and group._replace(name=folder + group.name, entry=folder + group.entry)
 
     def _describe(self, objects: list[StoredObject]) -> RetainedCheckpoint:
         keys = {group.entry for group in map(self._group_of, objects) if group is not None}

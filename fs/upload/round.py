@@ -6,12 +6,14 @@ Invariants:
 - Before each request, the object store must be as the plan expects, and no recovery may have changed the series.
   Otherwise the round ends, and a new one begins.
 - An object that is the only copy of something still needed is copied to a spare key before it is replaced or deleted.
+- Displaced objects leave first (fs.upload.displacement). The files that take their paths wait for that.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import logging
 import os
 import resource
 import stat
@@ -27,6 +29,7 @@ from fs.checkpoints.names import is_log
 from fs.checkpoints.pointers import is_tracker, may_point
 from fs.errors import FsError
 from fs.metadata.object_table import StoredObject
+from fs.metadata.paths import paths_above
 from fs.policy.keeping.book import KeptSeries
 from fs.policy.keeping.keeper import Keeper
 from fs.policy.series import UploadAction, UploadDecision
@@ -35,15 +38,18 @@ from fs.storage.files.checksums import hash_file
 from fs.storage.manifests import spare_key
 from fs.storage.retry import KeyRefused
 from fs.threads import for_each, in_slices, run_in_thread
-from fs.types import Attr, InodeNumber
+from fs.types import SYMLINK_MAX_BYTES, Attr, InodeNumber
 from fs.upload.differences import Difference, Differences, Version
+from fs.upload.displacement import Displacement, Relocation
 from fs.upload.object_writer import Check, ObjectWriter
-from fs.upload.plan import PathSet, Plan, make_plan
+from fs.upload.plan import PathSet, Plan, is_private_directory, make_plan
 from fs.upload.safe.store_side import SafeStore
 from fs.upload.scheduler import Schedule
 from fs.upload.transfer.context import TransferContext
 from fs.upload.transfer.multipart import MultipartUpload
 from fs.upload.transfer.stages import ObjectStep, Stage, in_batches, in_stages, run_stage
+
+log = logging.getLogger("ckptfs.upload")
 
 RETRY_S = 0.1
 LOOK_S = 1.0
@@ -58,7 +64,16 @@ _MOVING = UploadDecision(UploadAction.HOLD, "files are still to be copied to the
 _PATH_TAKEN = UploadDecision(
     UploadAction.HOLD, "an object with a part of this path is deleted first"
 )
+_DISPLACING = UploadDecision(
+    UploadAction.HOLD, "deleted files of another user leave this path in the store first"
+)
 _ONLY_COPY = UploadDecision(UploadAction.HOLD, "it is the only copy of a file that was moved")
+
+
+def _attr_of(found: StoredObject) -> Attr:
+    """Returns the attributes for a copy of an object."""
+    mode, times = found.mode or stat.S_IFREG | 0o600, (found.mtime_ns,) * 3
+    return Attr(found.ino, mode, 1, found.uid, found.gid, 0, found.size, 0, *times, found.version)
 
 
 class SnapshotOutdated(Exception):
@@ -138,11 +153,15 @@ class Round:
         if unsure:
             publisher.safe.review(publisher.safe.series_of(unsure))
             return True
-        publisher.schedule.review(self._transfer.now_ns())
-        changes = dict(publisher.differences.units.get(self._unit, {}))
-        publisher.safe.add_to(changes, self._unit)
-        beside = PathSet([key for key in publisher.claimed if changes.pop(key, None)])
         try:
+            if publisher.differences.displaced and await self._displace():
+                return True
+            await publisher.differences.update()  # a new name may have displaced objects
+            publisher.schedule.review(self._transfer.now_ns())
+            changes = dict(publisher.differences.units.get(self._unit, {}))
+            publisher.safe.add_to(changes, self._unit)
+            left_out = [*publisher.claimed, *self._wait_for_displaced(changes)]
+            beside = PathSet([key for key in left_out if changes.pop(key, None)])
             plan = await self._plan_and_upload_parts(changes, beside)
             if plan.uploads or plan.first or plan.last:
                 async with publisher.safe.changing(self._series):
@@ -161,6 +180,11 @@ class Round:
         self._is_alone = True
         try:
             changes, safe = {found.key: found}, self._publisher.safe
+            await self._publisher.differences.update()
+            if self._wait_for_displaced(changes):
+                await trio.sleep(RETRY_S)
+                return
+            await self._put_private_directories(found.key)
             if await self._read_pointers(changes) or changes[found.key].new_names:
                 return
             if not await self._prepare([found]) and not await self._send_parts([found]):
@@ -173,12 +197,89 @@ class Round:
         finally:
             self._close()
 
+    async def _put_private_directories(self, key: str) -> None:
+        """Uploads the directories that hide a file from other users."""
+        for path in reversed(list(paths_above(key))):
+            found = self._publisher.differences.at(path + "/")
+            is_private = found and found.new and is_private_directory(found.new.attr.mode)
+            if found and is_private and not self._transfer.caller.refusal(found.key):
+                await self._transfer.record_intent(key, [found.key])
+                await self._put(found)
+
     def _close(self) -> None:
         self._publisher.schedule.uploading -= self._checkpoints
         for upload in self._uploads.values():
             self._publisher.end_upload(upload)
         for pin in self._pins.values():
             pin.close()
+
+    # displaced objects
+
+    def _displacement(self) -> Displacement:
+        return Displacement(self._publisher.differences, self._objects)
+
+    def _wait_for_displaced(self, changes: Mapping[str, Difference]) -> list[str]:
+        """Returns the keys that cannot change yet, and records the reason for users."""
+        differences = self._publisher.differences
+        if not differences.displaced:
+            return []
+        waiting = list(filter(self._displacement().must_wait, changes.values()))
+        for found in filter(None, (differences.at(each.key) for each in waiting)):
+            differences.decide(found, _DISPLACING)
+        return [found.key for found in waiting]
+
+    async def _displace(self) -> bool:
+        """Copies the retained ones of the displaced objects, then deletes. Returns whether anything was changed."""
+        differences = self._publisher.differences
+        await differences.update()
+        for relocation in self._displacement().relocations(self._unit):
+            differences.retention.arriving.add(relocation.folder)
+            try:
+                with contextlib.suppress(KeyRefused):  # only the files that take its path wait
+                    await self._relocate(relocation)
+            finally:
+                differences.retention.arriving.discard(relocation.folder)
+        await differences.update()
+        leaving = self._displacement().deletions(self._unit)
+        unused = {key: each for key, each in leaving.items() if not self._transfer.holds(key)}
+        if unused:
+            large_bytes = self._transfer.sizes.single_put_bytes
+            plan = await run_in_thread(make_plan, unused, {}, large_bytes)
+            await self._publish(Plan(plan.last, [], [], {}))
+        return self._has_changed
+
+    async def _relocate(self, relocation: Relocation) -> None:
+        folder, directories, files = relocation
+        inos = self._publisher.keeper.names.new_inos(len(directories))
+        stages: list[Stage] = []
+        for (key, model), ino in zip(directories.items(), inos, strict=True):
+            version = Version(_attr_of(model._replace(ino=int(ino), version=0, size=0)))
+            put = functools.partial(self._writer.put, key, version, b"", lambda: None)
+            stages.append([ObjectStep(key, 0, False, (), put)])
+        steps = []
+        for file in files:
+            copy = functools.partial(self._copy_aside, folder + file.key, file)
+            steps.append(ObjectStep(folder + file.key, file.size, False, (file.ino,), copy))
+        await self._run_stages(stages + in_stages(steps, self._transfer.sizes.single_put_bytes))
+        self._has_changed = True
+        log.warning(
+            "another user has taken the path of %r: it is retained in %s", files[0].key, folder
+        )
+
+    async def _copy_aside(self, key: str, source: StoredObject) -> None:
+        check = functools.partial(self._require_unchanged, source.key, source)
+        version, store = Version(_attr_of(source)), self._transfer.store
+        try:
+            if stat.S_ISLNK(source.mode):
+                read = functools.partial(store.read, source.key, SYMLINK_MAX_BYTES)
+                target, _ = await self._transfer.caller.attempt(key, "reading", read)
+                await self._writer.put(key, version, target, check)
+            else:
+                await self._writer.copy(key, version, source, check)
+        except (ObjectMissing, ObjectChanged) as error:
+            with self._transfer.index.transaction():  # the next round asks the store about it
+                self._objects.mark_unsure(source.key, None)
+            raise SnapshotOutdated from error
 
     # contents
 
@@ -358,7 +459,9 @@ class Round:
     async def _publish(self, plan: Plan) -> None:
         """Creates and deletes the objects in the order of the plan, each stage side by side."""
         self._blocking = {found.key for found in plan.first}
-        stages = await run_in_thread(self._stages_of, plan)
+        await self._run_stages(await run_in_thread(self._stages_of, plan))
+
+    async def _run_stages(self, stages: list[Stage]) -> None:
         for batch in in_batches(stages):
             keys = {step.key for stage in batch for step in stage}
             await self._transfer.record_intent(self._unit, sorted(keys))
@@ -522,6 +625,9 @@ class Round:
         if now is None:
             return
         differences = self._publisher.differences
+        if differences.retention.is_needed_directory(now):
+            differences.recheck(now.ino)
+            return
         must_delete = found.key in self._blocking or differences.is_blocking(found.key)
         self._is_moving |= not must_delete and self._is_still_moving(now)
         if self._is_moving and not must_delete:
@@ -582,14 +688,9 @@ class Round:
     async def _save_copy(self, found: StoredObject, check: Check) -> None:
         """Copies an object to a spare key, which is deleted when nothing needs it any more."""
         key = spare_key(found.size, found.mtime_ns, found.key)
-        times = (found.mtime_ns,) * 3
-        attr = Attr(
-            found.ino, found.mode or stat.S_IFREG | 0o600, 1, found.uid, found.gid, 0,
-            found.size, 0, *times, found.version,
-        )  # fmt: skip
         await self._transfer.record_intent(key, [key])
         try:
-            await self._copy(key, Version(attr), found, check)
+            await self._copy(key, Version(_attr_of(found)), found, check)
             await self._transfer.record_intent(key, [])
         except (ObjectMissing, ObjectChanged) as error:
             raise SnapshotOutdated from error

@@ -352,13 +352,15 @@ class SafeStore(StoreTargets):
                 files.append(found)
             elif file.path not in carried:
                 return None
-        directories = (
-            each.as_file(now.ino if (now := self._names.find(each.path)) else NO_INODE)
-            for each in manifest.directories
-        )
+        directories = map(self._as_directory, manifest.directories)
         pointers = tuple(map(self._as_stored, manifest.pointers))
         parts = tuple(files), pointers, tuple(directories), manifest.carried, manifest.habit
         return WholeSave(manifest.label, manifest.saved_ns, *parts) if files else None
+
+    def _as_directory(self, listed: ListedFile) -> SavedFile:
+        """Returns a directory with its inode, or with 0 if it is missing or belongs to another user now."""
+        now = self._names.find(listed.path)
+        return listed.as_file(now.ino if now is not None and now.uid == listed.uid else NO_INODE)
 
     def _as_stored(self, file: ListedFile) -> SavedFile:
         """Returns a file with the inode of its object, or with 0."""

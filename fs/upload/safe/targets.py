@@ -3,6 +3,7 @@
 Invariants:
 - A target is uploaded as it was saved, whatever has happened to its names since.
 - No object is replaced by an older version of a target.
+- A deleted target is uploaded with its directories, and never to a path of another user.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from fs.policy.keeping.book import directory_of
 from fs.policy.keeping.local_site import attr_of
 from fs.policy.series import UploadAction
 from fs.upload.differences import RECORDED, Difference, Version
+from fs.upload.plan import is_private_directory
 from fs.upload.scheduler import Schedule
 from fs.upload.transfer.context import TransferContext
 
@@ -109,9 +111,22 @@ class StoreTargets:
                     is_moved
                     or (problem and problem.permanent and not self._refuses_all())
                     or self._transfer.is_path_taken(file.key)
+                    or (not self._has_name(file) and self._has_new_owner(file, checkpoint))
                 ):
                     return False
         return True
+
+    def _has_new_owner(self, file: SavedFile, checkpoint: WholeSave) -> bool:
+        """Returns whether another user has the path of a file, or of its directories, here or in the store."""
+        above = (each for each in checkpoint.directories if file.key.startswith(each.key))
+        return any(
+            now is not None
+            and now.ino
+            and now.uid != old.uid
+            and self._node_ids.ino(now.ino) != old.ino
+            for old in (file, *above)
+            for now in (self._transfer.paths.find(old.key), self._objects.get(old.key))
+        )
 
     def _refuses_all(self) -> bool:
         """Returns whether the store refuses more than single keys, so that another target would fail too."""
@@ -174,7 +189,8 @@ class StoreTargets:
                 self._add(changes, file, tuple(names))
             for each in target.directories:
                 is_missing = each.key not in changes and self._objects.get(each.key) is None
-                if is_missing and unit_of(each.key) == unit and place(each.key)[1] is not None:
+                is_wanted = place(each.key)[1] is not None or is_private_directory(each.mode)
+                if is_missing and unit_of(each.key) == unit and is_wanted:
                     self._add(changes, replace(each, mtime_ns=target.saved_ns), ())
             if all(self._is_done(file) for file in target.files if unit_of(file.key) != unit):
                 entries = {group.entry for file in target.files if (group := place(file.key)[1])}

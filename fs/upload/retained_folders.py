@@ -1,0 +1,30 @@
+"""Names of the private directories to which retained checkpoints move if another user takes their path. Pure.
+
+.ckptfs-aside/2026-01-31T12.00.00.123456Z-retained-<uid>/<the path that the checkpoint had>
+"""
+
+from __future__ import annotations
+
+import re
+
+from fs.checkpoints.keeping.aside import folder_name
+from fs.checkpoints.names import ASIDE
+
+_FOLDER = re.compile(rf"{re.escape(ASIDE)}/[^/]+-retained-([0-9]+)/")
+
+
+def folder_for(uploaded_ns: int, uid: int) -> str:
+    """Returns the key of the directory for a user's checkpoint."""
+    return folder_name(uploaded_ns, f"retained-{uid}")
+
+
+def folder_of(key: str) -> str:
+    """Returns the key of the directory that contains a key, or ""."""
+    match = _FOLDER.match(key)
+    return "" if match is None else match[0]
+
+
+def folder_owner(key: str) -> int | None:
+    """Returns the owner of the directory that contains a key, or None."""
+    match = _FOLDER.match(key)
+    return None if match is None else int(match[1])
