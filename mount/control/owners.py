@@ -18,6 +18,7 @@ from fs.metadata.object_table import StoredObject
 from fs.policy.keeping.site import Names
 from fs.storage.object_metadata import name_of_part
 from fs.types import PROVISIONAL, ROOT_INO, Attr
+from fs.upload.retained_folders import folder_owner
 from mount.control.permissions import SEARCH, WRITE, caller
 from mount.control.protocol.errors import Denied
 
@@ -35,7 +36,8 @@ def require_own_objects(index: Index, objects: Iterable[StoredObject]) -> None:
     if not caller.get().is_manager:
         for stored in objects:
             require_own(_owner_of(stored))
-            require_writable_place(index, stored.key)
+            if folder_owner(stored.key) != stored.uid:  # else ckptfs has moved it there
+                require_writable_place(index, stored.key)
 
 
 def has_own_objects(index: Index, objects: Iterable[StoredObject]) -> bool:

@@ -49,7 +49,7 @@ def restore(path: str, new_path: str | None, as_json: bool) -> None:
     # this also lets a mount of an existing bucket look the path up there
     if os.path.lexists(path) and new_path is not None:
         raise CkptfsError(f"{path}: exists already; copy it with `cp -a`")
-    created = _make_directories(os.path.dirname(os.path.abspath(path)))
+    created = _missing_directories(os.path.dirname(os.path.abspath(path)))  # by the worker
     try:
         with ProgressBar("restoring", quiet=as_json) as bar:
             answer = ask_about(
@@ -57,9 +57,10 @@ def restore(path: str, new_path: str | None, as_json: bool) -> None:
                 RestoreRequest(),
                 lambda _: bar.show_step("reading the names in the object store"),
             )
-        with contextlib.suppress(FileExistsError):
-            # fails, and makes the kernel drop its cached answer that the path does not exist
-            os.mkdir(path)
+        for restored in (*created, path):
+            with contextlib.suppress(FileExistsError):
+                # fails, and makes the kernel drop its cached answer that the path does not exist
+                os.mkdir(restored)
         if new_path is not None:
             try:
                 with ProgressBar("copying", quiet=as_json) as bar:
@@ -80,7 +81,7 @@ def restore(path: str, new_path: str | None, as_json: bool) -> None:
 def _copy(source: str, destination: str, whole: RestoreAnswer, bar: ProgressBar) -> None:
     """Copies with owners, modes and times. The destination appears only when it is whole."""
     parent = os.path.dirname(destination)
-    _make_directories(parent)
+    os.makedirs(parent, exist_ok=True)
     temporary = os.path.join(parent, f".restore-{secrets.token_hex(4)}.tmp")
     try:
         with subprocess.Popen(["cp", "-a", source, temporary], stderr=subprocess.PIPE) as process:
@@ -130,13 +131,10 @@ def _remove(path: str) -> None:
             os.unlink(path)
 
 
-def _make_directories(path: str) -> list[str]:
-    """Creates a directory and those above it; returns the new ones, from the top."""
+def _missing_directories(path: str) -> list[str]:
+    """Returns the directories at or above a path that do not exist, from the top."""
     missing = []
     while not os.path.lexists(path):
         missing.append(path)
         path = os.path.dirname(path)
-    missing.reverse()
-    for directory in missing:
-        os.mkdir(directory)
-    return missing
+    return missing[::-1]

@@ -12,6 +12,7 @@ import contextlib
 import logging
 import math
 import posixpath
+import stat
 import time
 from collections.abc import Callable
 from functools import partial
@@ -21,19 +22,22 @@ import msgspec
 import trio
 
 from fs.cache.manager import CacheManager
+from fs.checkpoints.names import ASIDE
 from fs.errors import CkptfsError, FsError
 from fs.integrity.object_check import ObjectCheck
 from fs.integrity.restore_drill import ExpectedFile
 from fs.integrity.scrubber import Scrubber
 from fs.integrity.verifier import Verifier
+from fs.metadata.bucket_entries import DIRECTORY_MODE
 from fs.metadata.object_table import StoredObject
 from fs.posix.vfs import Vfs
 from fs.storage.base import StoreError
 from fs.storage.object_metadata import name_of_part
 from fs.storage.ownership import Ownership
 from fs.threads import in_slices
-from fs.types import ROOT_INO, Attr
+from fs.types import PROVISIONAL, ROOT_INO, Attr, Change, Op
 from fs.upload.durability import DURABLE, SKIPPED, Durable, Unsaved
+from mount.control.handlers.aside import reserved_directory
 from mount.control.handlers.files import FileCommands
 from mount.control.handlers.restore_drill import RestoreDrillJob
 from mount.control.interfaces import NO_CLUSTER
@@ -409,7 +413,7 @@ class UploadCommands(FileCommands):
         return RetainedAnswer([RetainedReport(*each) for each in found])
 
     async def do_restore(self, request: RestoreRequest, job: Job) -> RestoreAnswer:
-        """Restores a deleted path, or its missing files. Its parent directory must exist."""
+        """Restores a deleted path, or its missing files, and the missing directories above it."""
         key, transfer = key_of(request.path), self._durable.transfer
         differences = self._durable.differences
         require_reachable(self._vfs.index, key)
@@ -428,14 +432,47 @@ class UploadCommands(FileCommands):
         if checked.missing or checked.unknown:
             error = next(iter(checked.unknown.values()), "it was deleted or replaced there")
             raise CkptfsError(f"the object store does not have all of it: {error}")
-        directory, name = posixpath.split(key)
-        parent = transfer.paths.find(directory) if directory else self._vfs.getattr(ROOT_INO)
-        if parent is None or (transfer.paths.find(key) is not None) != has_path:
-            raise CkptfsError("its directory was changed in the meantime; try again")
         require_own_objects(self._vfs.index, objects)  # the directories may have changed
+        directory, name = posixpath.split(key)
+        parent = await self._restore_directory(directory)
+        is_displaced = differences.retention.taken_directory(objects[0]) is not None
+        if is_displaced or (transfer.paths.find(key) is not None) != has_path:
+            raise CkptfsError("its directory was changed in the meantime; try again")
+        require_reachable(self._vfs.index, key)
         await self._owner.restore(parent.ino, name_of_part(name))
         files = [found for found in objects if not found.key.endswith("/")]
         return RestoreAnswer(len(files), sum(each.size for each in files))
+
+    async def _restore_directory(self, path: str) -> Attr:
+        """Returns a directory. If it is missing, creates it with the owner and mode that its object has."""
+        vfs = self._vfs
+        if not path:
+            return vfs.getattr(ROOT_INO)
+        if path == ASIDE:
+            return await reserved_directory(vfs)
+        above, name = posixpath.split(path)
+        parent = await self._restore_directory(above)
+        if (attr := await vfs.lookup(parent.ino, name_of_part(name))) is None:
+            op, mode = self._access_of_deleted(path)
+            attr = await vfs.mkdir(parent.ino, name_of_part(name), stat.S_IRWXU, op)
+            attr = await vfs.setattr(attr.ino, Change(mode=mode, gid=op.gid), op)
+        if not stat.S_ISDIR(attr.mode):
+            raise CkptfsError("a part of its path is no directory")
+        return attr
+
+    def _access_of_deleted(self, path: str) -> tuple[Op, int]:
+        """Returns the owner and the mode for a directory that returns."""
+        objects, root, user = (
+            self._durable.transfer.objects,
+            self._vfs.getattr(ROOT_INO),
+            caller.get(),
+        )
+        model = objects.get(path + "/")
+        if model is not None and stat.S_ISDIR(model.mode) and model.version != PROVISIONAL:
+            return Op(model.uid, model.gid), model.mode
+        # earlier releases deleted the objects of users' directories too
+        is_own = not user.is_manager and not objects.inodes_of_others(path, user.uid)
+        return Op(user.uid if is_own else root.uid, root.gid), DIRECTORY_MODE
 
     # verify
 

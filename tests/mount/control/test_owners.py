@@ -188,6 +188,38 @@ def test_users_bring_back_only_own_fixed_names(site, team):
     assert (path.read_bytes(), path.stat().st_uid) == (whole, ALICE)
 
 
+def test_a_restore_brings_back_private_directories(site, team):
+    run = team / "private/kept"
+    site.do(ALICE, lambda: (run.parent.mkdir(0o700), save(run, {"step_#/w.pt": None}, 1, 2)))
+    before = run.parent.stat(), tree(run / "step_1")
+    site.wait(team)
+    shutil.rmtree(run.parent)
+    site.wait(team)
+    site.ok(site.alice, "restore", run / "step_1", "--to", team / "copy")
+    assert os.listdir(team) == ["copy"]
+    site.wait(team)
+    site.ok(site.alice, "restore", run / "step_1")
+    now = run.parent.stat()
+    assert (now.st_uid, now.st_gid, now.st_mode) == (ALICE, TEAM, before[0].st_mode)
+    assert tree(run / "step_1") == tree(team / "copy") == before[1]
+
+
+@pytest.mark.parametrize("create", [Path.touch, Path.mkdir])
+def test_nobody_blocks_a_rollback_with_the_reserved_name(site, team, create):
+    run, aside = team / "run", site.mount.path / ".ckptfs-aside"
+    site.do(ALICE, lambda: save(run, LAYOUT, 10, 20))
+    if aside.exists():
+        aside.rename(team / "earlier")
+    create(aside, 0o700)
+    os.chown(aside, BOB, BOB)  # earlier releases let bob create it
+    taken = aside.stat().st_ino
+    folder = json.loads(site.ok(site.alice, "rollback", run / "step_10", "--json"))["folder"]
+    assert Path(folder, site.key(run), "step_20").exists() and aside.stat().st_uid == 0
+    assert taken in [path.stat().st_ino for path in site.mount.path.glob(".ckptfs-aside~*")]
+    site.ok(site.alice, "rollback", run, "--undo")
+    shutil.rmtree(team)
+
+
 @pytest.mark.mount
 @pytest.mark.services
 def test_users_change_nothing_through_a_read_only_node(etcd):

@@ -1,0 +1,386 @@
+"""Deleted checkpoints that the object store keeps stay private, and only their owner's saves replace them."""
+
+import errno
+import stat
+
+import pytest
+
+from fs.checkpoints.names import ASIDE
+from fs.errors import FsError
+from fs.storage.base import HIDDEN
+from fs.storage.object_metadata import parse_metadata
+from fs.types import RENAME_EXCHANGE, ROOT_INO, Change, Op
+from mount.control.protocol.errors import Denied
+from tests.support.virtual.cluster import run
+from tests.support.virtual.node import ROOT
+
+pytestmark = pytest.mark.slow
+
+ALICE, BOB = Op(1001, 1001), Op(1002, 1002)
+SECRET, OTHER = b"secret" * 12_000, b"other" * 14_000
+MOUNTS = pytest.mark.parametrize("kind", [{"cluster": ""}, {}], ids=["single", "cluster"])
+
+
+def play(story, kind, retain="all"):
+    """Runs a story on a mount in which all users can write."""
+
+    async def main(cluster):
+        node = await cluster.add()
+        if not kind:
+            await cluster.elected()
+            node = await cluster.add()
+        await node.chmod("", 0o1777)
+        await story(cluster, node)
+
+    run(main, has_store=True, rules=[{"path": "**", "retain": retain}], **kind)
+
+
+def stored(cluster):
+    keys = [each.key for each in cluster.store.list("", deep=True).objects]
+    return {key: cluster.store.read(key, 1 << 20) for key in keys if not key.startswith(HIDDEN)}
+
+
+def keys_with(cluster, data):
+    return [key for key, (found, _) in stored(cluster).items() if found == data]
+
+
+def exposed(cluster):
+    """Returns the keys of SECRET that lie in no private directory of alice, or in a directory of bob."""
+    access = {key: parse_metadata(info.meta, 0) for key, (_, info) in stored(cluster).items()}
+    found = []
+    for key in keys_with(cluster, SECRET):
+        above = [meta for each, meta in access.items() if each[-1] == "/" and key.startswith(each)]
+        is_hidden = any((meta.uid, meta.mode) == (ALICE.uid, 0o700) for meta in above)
+        if not is_hidden or any(meta.uid == BOB.uid for meta in above):
+            found.append(key)
+    return found
+
+
+def watch(cluster):
+    """Returns a set that collects `exposed` before each request: all nodes can be lost at any of them."""
+    seen = set()
+    cluster.on_store_request = lambda: seen.update(exposed(cluster))
+    return seen
+
+
+async def save_and_delete(cluster, node, *names):
+    await node.makedirs("top", 0o700, ALICE)
+    for name in names:
+        await node.write(name, SECRET, ALICE)
+        await cluster.sleep(5)
+    await node.remove("top", ALICE)
+    await cluster.sleep(5)
+
+
+async def new_mount(cluster):
+    """Returns a single mount of the store, after the loss of all nodes."""
+    for node in cluster.nodes:
+        node.power_off()
+    node = await cluster.add(cluster="")
+    await cluster.sleep(10)
+    return node
+
+
+async def retained(node, user):
+    answer = await node.ask("retained", uid=user.uid)
+    return [key for each in answer.retained for key in each.keys]
+
+
+async def access_of(node, path):
+    attr = await node.stat(path)
+    return attr.uid, attr.gid, stat.S_IMODE(attr.mode)
+
+
+@MOUNTS
+@pytest.mark.parametrize("way", ["restore", "restore by root", "new mount"])
+def test_retained_files_return_with_their_directories(kind, way):
+    async def story(cluster, node):
+        seen = watch(cluster)
+        await save_and_delete(cluster, node, "top/run/step_1/w.pt", "top/run/step_2/w.pt")
+        assert not (await node.ask("wait")).timed_out
+        if way == "new mount":
+            node = await new_mount(cluster)
+        else:
+            with pytest.raises(Denied):
+                await node.ask("restore", "top/run/step_1", BOB.uid)
+            assert await node.stat("top") is None
+            await node.ask("restore", "top/run/step_1", ALICE.uid if way == "restore" else 0)
+            await cluster.sleep(5)
+            assert await retained(node, ALICE) == ["top/run/step_2"]
+        assert await node.read("top/run/step_1/w.pt") == SECRET
+        assert await access_of(node, "top") == (ALICE.uid, ALICE.gid, 0o700)
+        assert await access_of(node, "top/run") == (ALICE.uid, ALICE.gid, 0o755)
+        assert not seen
+
+    play(story, kind)
+
+
+@MOUNTS
+@pytest.mark.parametrize("retain", ["mirror", "60s"])
+def test_directories_leave_the_store_with_their_last_file(kind, retain):
+    async def story(cluster, node):
+        seen = watch(cluster)
+        await save_and_delete(cluster, node, "top/run/step_1/w.pt", "top/run/step_2/w.pt")
+        assert keys_with(cluster, SECRET)
+        await node.ask("wait")
+        await cluster.sleep(90)
+        assert (list(stored(cluster)), seen) == ([], set())
+
+    play(story, kind, retain)
+
+
+def test_a_restore_gives_no_user_a_shared_directory():
+    async def story(cluster, node):
+        await node.makedirs("homes")
+        for user in (ALICE, BOB):
+            await node.write(f"homes/{user.uid}/step_1/w.pt", OTHER, user)
+        await cluster.sleep(5)
+        await node.remove("homes")
+        await cluster.sleep(5)
+        await node.ask("restore", "homes/1001/step_1", ALICE.uid)
+        await cluster.sleep(5)
+        assert (await node.stat("homes")).uid == (await node.stat("")).uid
+        assert await retained(node, BOB) == ["homes/1002/step_1"]
+
+    play(story, {"cluster": ""})
+
+
+def test_a_renamed_private_directory_hides_what_it_leaves():
+    async def story(cluster, node):
+        seen = watch(cluster)
+        await node.makedirs("top", 0o700, ALICE)
+        for step in (1, 2):
+            await node.write(f"top/step_{step}/w.pt", SECRET, ALICE)
+            await cluster.sleep(5)
+        await node.remove("top/step_1", ALICE)
+        await node.rename("top", "moved", ALICE)
+        await cluster.sleep(5)
+        assert keys_with(cluster, SECRET) == ["moved/step_2/w.pt", "top/step_1/w.pt"]
+        assert not seen
+
+    play(story, {"cluster": ""})
+
+
+@pytest.mark.parametrize("way", ["persist", "deleted at once"])
+def test_no_file_is_uploaded_before_its_private_directory(way):
+    async def story(cluster, node):
+        seen = watch(cluster)
+        if way == "deleted at once":  # the keeper's target is uploaded all the same
+            await node.write("top/step_1/w.pt", OTHER, ALICE)
+            await node.ask("wait")
+            node.cut("store")
+            await node.chmod("top", 0o700)
+            await node.write("top/step_2/w.pt", SECRET, ALICE)
+            await cluster.sleep(70)
+            await node.remove("top", ALICE)
+            node.heal()
+        else:
+            await node.makedirs("top", 0o700, ALICE)
+            await node.write("top/w.pt", SECRET, ALICE)
+            await node.ask("persist", "top/w.pt")
+        await cluster.sleep(40)
+        assert keys_with(cluster, SECRET) and not seen
+
+    play(story, {"cluster": ""})
+
+
+TAKERS = {
+    "an empty directory": lambda node: node.makedirs("top", op=BOB),
+    "the same names": lambda node: node.write("top/run/step_1/w.pt", OTHER, BOB),
+    "a file": lambda node: node.write("top", OTHER, BOB),
+    "root": lambda node: node.makedirs("top"),
+}
+
+
+@MOUNTS
+@pytest.mark.parametrize("taker", TAKERS)
+def test_retained_files_leave_a_path_of_another_user(kind, taker):
+    async def story(cluster, node):
+        seen = watch(cluster)
+        await node.makedirs("top", 0o700, ALICE)
+        await node.makedirs("top/run/step_1/empty", op=ALICE)
+        await node.symlink("w.pt", "top/run/step_1/link", ALICE)
+        await save_and_delete(cluster, node, "top/run/step_1/w.pt", "top/run/step_2/w.pt")
+        await TAKERS[taker](node)
+        assert not (await node.ask("wait", timeout_s=60)).timed_out
+        await cluster.sleep(700)
+        outside = [key for key in stored(cluster) if not key.startswith(ASIDE)]
+        assert outside == sorted(await node.walk())
+        assert await retained(node, BOB) == []
+        first, second = await retained(node, ALICE)
+        assert keys_with(cluster, SECRET) == [f"{first}/w.pt", f"{second}/w.pt"]
+        assert first.startswith(ASIDE) and first.endswith("/top/run/step_1")
+        with pytest.raises(Denied):
+            await node.ask("restore", first, BOB.uid)
+        await node.ask("restore", first, ALICE.uid)
+        assert await node.listdir(first) == ["empty/", "link", "w.pt"]
+        assert await node.read(f"{first}/link") == b"w.pt"
+        await node.chmod(first, 0o700)
+        await node.rename(first, "mine", ALICE)
+        await cluster.sleep(5)
+        assert keys_with(cluster, SECRET) == [f"{second}/w.pt", "mine/w.pt"]
+        assert [key for key in stored(cluster) if key.startswith(first)] == []
+        assert await (await new_mount(cluster)).read(f"{second}/w.pt") == SECRET
+        assert not seen
+
+    play(story, kind)
+
+
+@pytest.mark.parametrize("requests", range(1, 26, 3))
+def test_a_new_elected_node_finishes_the_move(requests):
+    async def story(cluster, node):
+        await save_and_delete(cluster, node, "top/step_1/a.pt", "top/step_1/b.pt")
+        seen, elected, left = set(), await cluster.elected(), [requests]
+
+        def on_request():
+            seen.update(exposed(cluster))
+            left[0] -= 1
+            if not left[0]:
+                elected.power_off()
+
+        cluster.on_store_request = on_request
+        await node.write("top/step_1/a.pt", OTHER, BOB)
+        await cluster.sleep(200)
+        (path,) = await retained(node, ALICE)
+        assert keys_with(cluster, SECRET) == [f"{path}/a.pt", f"{path}/b.pt"]
+        assert (keys_with(cluster, OTHER), seen) == (["top/step_1/a.pt"], set())
+
+    play(story, {})
+
+
+def test_a_refused_move_delays_only_the_taken_path():
+    async def story(cluster, node):
+        await node.makedirs("all", 0o1777)
+        long = "/".join(["d" * 245] * 4)  # too long for a key below ASIDE
+        await node.write(f"all/top/{long}/step_1.pt", SECRET, ALICE)
+        await cluster.sleep(5)
+        await node.remove("all/top", ALICE)
+        for path in ("all/top/w.pt", "all/w.pt"):
+            await node.write(path, OTHER, BOB)
+        await cluster.sleep(20)
+        assert keys_with(cluster, SECRET) == [f"all/top/{long}/step_1.pt"]
+        assert keys_with(cluster, OTHER) == ["all/w.pt"]
+        assert "another user" in (await node.ask("unsaved", "all/top/w.pt")).unsaved[0].reason
+
+    play(story, {"cluster": ""})
+
+
+@pytest.mark.parametrize(
+    ("own", "other"),
+    [
+        ("step_1/w.pt", "step_1/x.pt"),
+        ("step_1.pt", "step_1.pt"),
+        ("step_1-rank7.pt", "step_1-rank0.pt"),
+        ("step_1.pt", "step_2.pt"),
+        ("snap1/w.pt", "snap1/w.pt"),
+    ],
+)
+def test_saves_of_others_end_no_retention(own, other):
+    async def story(cluster, node):
+        await node.makedirs("all", 0o1777)
+        await node.write(f"all/{own}", SECRET, ALICE)
+        await node.ask("wait")
+        await node.remove(f"all/{own.partition('/')[0]}", ALICE)
+        await cluster.sleep(10)
+        await node.write(f"all/{other}", OTHER, BOB)
+        await node.ask("wait")
+        await cluster.sleep(700)
+        (key,) = keys_with(cluster, SECRET)
+        assert key.endswith(own) and key.startswith(ASIDE) == ("2" not in other)
+        assert keys_with(cluster, OTHER) == [f"all/{other}"]
+        assert len(await retained(node, ALICE)) == 1
+
+    play(story, {"cluster": ""}, "last 1")
+
+
+def test_a_duration_ends_also_for_a_moved_checkpoint():
+    async def story(cluster, node):
+        await save_and_delete(cluster, node, "top/step_1/w.pt")
+        await node.makedirs("top", op=BOB)
+        await cluster.sleep(30)
+        assert [key.partition("/")[0] for key in keys_with(cluster, SECRET)] == [ASIDE]
+        await cluster.sleep(60)
+        assert list(stored(cluster)) == ["top/"]
+
+    play(story, {"cluster": ""}, "60s")
+
+
+@pytest.mark.parametrize("change", ["the owner's directory", "chown", "a neighbour"])
+def test_retained_files_stay_if_nobody_takes_their_path(change):
+    async def story(cluster, node):
+        await node.write("top/run/step_1/w.pt", SECRET, ALICE)
+        await cluster.sleep(5)
+        await node.remove("top/run" if change == "chown" else "top", ALICE)
+        await cluster.sleep(5)
+        if change == "chown":
+            ino = (await node.stat("top")).ino
+            await node.parts.vfs.setattr(ino, Change(uid=BOB.uid), ROOT)
+        elif change == "a neighbour":
+            for path in ("top.1/run/step_1/w.pt", "top0", "to"):
+                await node.write(path, OTHER, BOB)
+        else:
+            await node.write("top/run/step_2/w.pt", OTHER, ALICE)
+        await cluster.sleep(20)
+        assert keys_with(cluster, SECRET) == ["top/run/step_1/w.pt"]
+
+    play(story, {"cluster": ""})
+
+
+@MOUNTS
+@pytest.mark.parametrize("name", ["top/w.pt", "top/step_{}/w.pt"])
+def test_a_new_mount_puts_no_file_into_others_directories(kind, name):
+    async def story(cluster, node):
+        seen = watch(cluster)
+        await save_and_delete(cluster, node, *map(name.format, (1, 2, 3)))
+        assert keys_with(cluster, SECRET), "the keeper spares the last safe checkpoint"
+        await node.makedirs("top", op=BOB)
+        await cluster.sleep(4)
+        node = await new_mount(cluster)
+        assert (await node.walk(), seen) == (["top/"], set())
+        assert (await node.stat("top")).uid == BOB.uid
+
+    play(story, kind, "mirror")
+
+
+@MOUNTS
+@pytest.mark.parametrize("user", [ALICE, BOB], ids=["the owner's", "another user's"])
+def test_a_recovery_returns_files_only_to_their_owner(kind, user):
+    """The job removes its directory before each save. So a new directory alone does not end its series."""
+
+    async def story(cluster, node):
+        for _ in range(4):
+            await node.remove("top", ALICE)
+            await cluster.sleep(1)
+            await node.makedirs("top", 0o700, ALICE)
+            await node.write("top/w.pt", SECRET, ALICE)
+            await cluster.sleep(5)
+        await node.remove("top", ALICE)
+        await node.makedirs("top", op=user)
+        await cluster.sleep(5)
+        answer = await node.ask("bring_back", "top/w.pt")
+        assert (answer.report is not None) == (user == ALICE)
+        assert await node.listdir("top") == (["w.pt"] if user == ALICE else [])
+
+    play(story, kind, "mirror")
+
+
+@MOUNTS
+def test_users_cannot_create_the_directory_of_rollbacks(kind):
+    async def story(cluster, node):
+        await node.write("own/file", b"", BOB)
+        await node.makedirs(f"own/{ASIDE}", op=BOB)
+        vfs, places = node.parts.vfs, [(ROOT_INO, name.encode()) for name in (ASIDE, "own")]
+
+        async def is_refused(call):
+            with pytest.raises(FsError) as error:
+                await call
+            return error.value.errno == errno.EPERM
+
+        assert await is_refused(node.makedirs(ASIDE, op=BOB))
+        assert await is_refused(node.write(ASIDE, b"", BOB))
+        assert await is_refused(node.symlink("own", ASIDE, BOB))
+        assert await is_refused(node.rename("own", ASIDE, BOB))
+        await node.makedirs(ASIDE)
+        assert await is_refused(vfs.rename(*places, RENAME_EXCHANGE, BOB))
+
+    play(story, kind)
