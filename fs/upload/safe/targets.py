@@ -3,7 +3,7 @@
 Invariants:
 - A target is uploaded as it was saved, whatever has happened to its names since.
 - No object is replaced by an older version of a target.
-- A deleted target is uploaded with its directories, and never to a path of another user.
+- A deleted target is uploaded with its directories, and never to a place where more users could read it.
 """
 
 from __future__ import annotations
@@ -111,22 +111,24 @@ class StoreTargets:
                     is_moved
                     or (problem and problem.permanent and not self._refuses_all())
                     or self._transfer.is_path_taken(file.key)
-                    or (not self._has_name(file) and self._has_new_owner(file, checkpoint))
+                    or (not self._has_name(file) and self._is_exposed(file, checkpoint))
                 ):
                     return False
         return True
 
-    def _has_new_owner(self, file: SavedFile, checkpoint: WholeSave) -> bool:
-        """Returns whether another user has the path of a file, or of its directories, here or in the store."""
+    def _is_exposed(self, file: SavedFile, checkpoint: WholeSave) -> bool:
+        """Returns whether another user has the path of a deleted file, or the store has missed a chmod above it."""
         above = (each for each in checkpoint.directories if file.key.startswith(each.key))
-        return any(
-            now is not None
-            and now.ino
-            and now.uid != old.uid
-            and self._node_ids.ino(now.ino) != old.ino
-            for old in (file, *above)
-            for now in (self._transfer.paths.find(old.key), self._objects.get(old.key))
-        )
+        for old in (file, *above):
+            named, stored = self._transfer.paths.find(old.key), self._objects.get(old.key)
+            owners = [(named.ino, named.uid)] if named else []
+            owners += [(stored.ino, stored.uid)] if stored and stored.ino else []
+            if any(uid != old.uid and self._node_ids.ino(node) != old.ino for node, uid in owners):
+                return True
+            is_open = stored is not None and not is_private_directory(stored.mode)
+            if named is None and is_open and is_private_directory(old.mode):
+                return True
+        return False
 
     def _refuses_all(self) -> bool:
         """Returns whether the store refuses more than single keys, so that another target would fail too."""

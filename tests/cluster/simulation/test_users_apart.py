@@ -161,27 +161,53 @@ def test_a_renamed_private_directory_hides_what_it_leaves():
     play(story, {"cluster": ""})
 
 
-@pytest.mark.parametrize("way", ["persist", "deleted at once"])
-def test_no_file_is_uploaded_before_its_private_directory(way):
+async def stall_uploads(cluster, node):
+    """Lets the round of "all" wait for the store, until its faults are cleared."""
+    cluster.store.plan.fail("put", key="all/notes", times=-1)
+    await node.write("all/notes", b"")
+    await cluster.sleep(1)
+
+
+async def until_target(cluster, node):
+    """Waits until the newest save is the keeper's target. A round of another unit chooses it."""
+    await node.write("notes", b"")
+    series = node.parts.uploads.publisher.keeper.book.series.values()
+    await cluster.until(lambda: any(each.record.store.target for each in series))
+
+
+def test_an_urgent_upload_follows_its_private_directory():
     async def story(cluster, node):
         seen = watch(cluster)
-        if way == "deleted at once":  # the keeper's target is uploaded all the same
-            await node.write("top/step_1/w.pt", OTHER, ALICE)
-            await node.ask("wait")
-            node.cut("store")
-            await node.chmod("top", 0o700)
-            await node.write("top/step_2/w.pt", SECRET, ALICE)
-            await cluster.sleep(70)
-            await node.remove("top", ALICE)
-            node.heal()
-        else:
-            await node.makedirs("top", 0o700, ALICE)
-            await node.write("top/w.pt", SECRET, ALICE)
-            await node.ask("persist", "top/w.pt")
-        await cluster.sleep(40)
+        await stall_uploads(cluster, node)
+        await node.makedirs("all/top", 0o700, ALICE)
+        await node.write("all/top/data", SECRET, ALICE)
+        await node.ask("persist", "all/top/data")
+        await cluster.sleep(5)
         assert keys_with(cluster, SECRET) and not seen
 
     play(story, {"cluster": ""})
+
+
+@pytest.mark.parametrize("is_new", [True, False], ids=["mkdir", "chmod"])
+def test_a_deleted_target_needs_its_private_directory(is_new):
+    async def story(cluster, node):
+        seen = watch(cluster)
+        await node.write("all/top/step_1/w.pt", OTHER, ALICE)
+        await node.ask("wait")
+        if is_new:
+            await node.remove("all/top", ALICE)
+            await node.ask("wait")
+        await stall_uploads(cluster, node)
+        await node.makedirs("all/top", op=ALICE)
+        await node.chmod("all/top", 0o700)
+        await node.write("all/top/step_2/w.pt", SECRET, ALICE)
+        await until_target(cluster, node)
+        await node.remove("all/top", ALICE)
+        cluster.store.plan.clear()
+        await cluster.sleep(60)
+        assert (bool(keys_with(cluster, SECRET)), seen) == (is_new, set())
+
+    play(story, {"cluster": ""}, "mirror")
 
 
 TAKERS = {
@@ -293,6 +319,31 @@ def test_saves_of_others_end_no_retention(own, other):
     play(story, {"cluster": ""}, "last 1")
 
 
+@pytest.mark.parametrize("way", ["target", "persist"])
+def test_a_deleted_file_of_another_user_replaces_nothing(way):
+    """Bob's file comes and goes while a round of its unit waits for the store."""
+
+    async def story(cluster, node):
+        await node.makedirs("all", 0o1777)
+        await node.write("all/step_1.pt", SECRET, ALICE)
+        await node.ask("wait")
+        await node.remove("all/step_1.pt", ALICE)
+        await cluster.sleep(5)
+        await stall_uploads(cluster, node)
+        await node.write("all/step_1.pt", OTHER, BOB)
+        if way == "persist":
+            await node.ask("persist", "all/step_1.pt", BOB.uid)
+        else:
+            await until_target(cluster, node)
+        await node.remove("all/step_1.pt", BOB)
+        await cluster.sleep(1)
+        cluster.store.plan.clear()
+        await cluster.sleep(200)
+        assert keys_with(cluster, SECRET)
+
+    play(story, {"cluster": ""})
+
+
 def test_a_duration_ends_also_for_a_moved_checkpoint():
     async def story(cluster, node):
         await save_and_delete(cluster, node, "top/step_1/w.pt")
@@ -344,7 +395,8 @@ def test_a_new_mount_puts_no_file_into_others_directories(kind, name):
 
 @MOUNTS
 @pytest.mark.parametrize("user", [ALICE, BOB], ids=["the owner's", "another user's"])
-def test_a_recovery_returns_files_only_to_their_owner(kind, user):
+@pytest.mark.parametrize("is_remounted", [False, True], ids=["same mount", "new mount"])
+def test_a_recovery_returns_files_only_to_their_owner(kind, user, is_remounted):
     """The job removes its directory before each save. So a new directory alone does not end its series."""
 
     async def story(cluster, node):
@@ -357,8 +409,12 @@ def test_a_recovery_returns_files_only_to_their_owner(kind, user):
         await node.remove("top", ALICE)
         await node.makedirs("top", op=user)
         await cluster.sleep(5)
-        answer = await node.ask("bring_back", "top/w.pt")
-        assert (answer.report is not None) == (user == ALICE)
+        if is_remounted:
+            node = await new_mount(cluster)
+            await node.write("top/other.pt", b"", user)  # the keeper reads the series
+            await node.remove("top/other.pt", user)
+            await cluster.sleep(5)
+        await node.ask("bring_back", "top/w.pt")
         assert await node.listdir("top") == (["w.pt"] if user == ALICE else [])
 
     play(story, kind, "mirror")

@@ -204,6 +204,23 @@ def test_a_restore_brings_back_private_directories(site, team):
     assert tree(run / "step_1") == tree(team / "copy") == before[1]
 
 
+def test_a_displaced_checkpoint_is_restored_by_its_owner(site, team):
+    run = team / "kept"
+    site.do(ALICE, lambda: save(run, {"step_#/w.pt": None}, 1))
+    before = tree(run / "step_1")
+    site.wait(team)
+    shutil.rmtree(run)
+    site.do(BOB, lambda: save(run, {"step_#/other.pt": None}, 1))
+    site.wait(team)
+    assert tree(site.store / site.key(run)) == tree(run)
+    listed = json.loads(site.ok(site.alice, "ls", "--store", site.mount.path, "--json"))
+    keys = (key for each in listed["retained"] for key in each["keys"])
+    (path,) = [site.mount.path / key for key in keys if team.name in key]
+    site.denied(site.bob, "restore", path)
+    site.ok(site.alice, "restore", path, "--to", team / "copy")
+    assert tree(team / "copy") == before
+
+
 @pytest.mark.parametrize("create", [Path.touch, Path.mkdir])
 def test_nobody_blocks_a_rollback_with_the_reserved_name(site, team, create):
     run, aside = team / "run", site.mount.path / ".ckptfs-aside"
