@@ -119,12 +119,12 @@ class Recoverer:
             return False  # its names belong to another series now
         if not self._reviewer.can_copy(checkpoint):
             return False
-        missing = [file for file in checkpoint.files if self._names.find(file.key) is None]
-        if not missing:
-            return True
         for old in checkpoint.directories:
             if (new := self._names.find(old.key)) and new.ino != old.ino and new.uid != old.uid:
                 return False  # the path belongs to another user now
+        missing = [file for file in checkpoint.files if self._names.find(file.key) is None]
+        if not missing:
+            return True
         replaces_home = is_requested or series.history.habit.deletes_first
         run = directory_of(place.home) if series.record.is_fixed and replaces_home else place.home
         then = next((each for each in checkpoint.directories if each.key == run), None)

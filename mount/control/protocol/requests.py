@@ -122,7 +122,7 @@ class RetainedRequest(PathRequest[answers.RetainedAnswer], tag="retained"):
 
 
 class RestoreRequest(PathRequest[answers.RestoreAnswer], tag="restore"):
-    """Restores a deleted path, or its missing files. Its parent directory must exist."""
+    """Restores a deleted path, or its missing files, and the missing directories above it."""
 
 
 class CheckpointsRequest(PathRequest[answers.CheckpointsAnswer], tag="checkpoints"):

@@ -53,7 +53,11 @@ def run_cluster(position: int, options: argparse.Namespace) -> list[Kill]:
                 if kill.failure
                 else f"resumed after {kill.resume_s:.1f} s"
             )
-            print(f"kill {number} of {victim_of(kill)} ({kind}, {layout}): {outcome}", file=sys.stderr, flush=True)
+            print(
+                f"kill {number} of {victim_of(kill)} ({kind}, {layout}): {outcome}",
+                file=sys.stderr,
+                flush=True,
+            )
             kills.append(kill)
     return kills
 

@@ -420,6 +420,19 @@ def test_a_recovery_returns_files_only_to_their_owner(kind, user, is_remounted):
     play(story, kind, "mirror")
 
 
+@pytest.mark.parametrize("user", [ALICE, BOB], ids=["the owner's", "another user's"])
+def test_a_broken_save_gets_no_file_of_another_user(user):
+    async def story(cluster, node):
+        await save_and_delete(cluster, node, *["top/w.pt"] * 3)
+        await node.makedirs("top", op=user)
+        await node.write("top/w.pt", b"", user)
+        await cluster.sleep(5)
+        await node.ask("bring_back", "top/w.pt")
+        assert await node.read("top/w.pt") == (SECRET if user == ALICE else b"")
+
+    play(story, {"cluster": ""}, "mirror")
+
+
 @MOUNTS
 def test_users_cannot_create_the_directory_of_rollbacks(kind):
     async def story(cluster, node):

@@ -7,6 +7,8 @@ import json
 import os
 import pickle
 import shutil
+import subprocess
+import sys
 import zipfile
 
 import pytest
@@ -271,6 +273,22 @@ def test_torn_save_under_a_fixed_name_is_replaced(make_mount, tmp_path):
     path.write_bytes(whole[:70_000])
     roll_back(mount, path)
     assert path.read_bytes() == (tmp_path / "store/run/last.ckpt").read_bytes() == whole
+
+
+def test_rollback_undoes_a_recovery(make_mount, tmp_path):
+    mount = with_store(make_mount, tmp_path)
+    run, stored = mount.path / "run", tmp_path / "store/run"
+    for step in (10, 20):
+        save(run, {"step_#.pt": None}, step)
+        mount.cli("wait", str(run))
+    job = "import os, sys; file = open(sys.argv[1], 'wb', 0); file.write(b'torn'); os.kill(os.getpid(), 9)"
+    subprocess.run([sys.executable, "-c", job, run / "step_30.pt"], check=False)
+    wait_until(lambda: mount.status()["checkpoints"]["recoveries"], "the recovery")
+    assert roll_back(mount, run, "--undo", "--dry-run")["moved"] == [f"{run}/step_30.pt"]
+    assert not (run / "step_30.pt").exists()
+    roll_back(mount, run, "--undo")
+    assert (run / "step_30.pt").read_bytes() == (stored / "step_30.pt").read_bytes() == b"torn"
+    assert "no recovery since its last save" in refusal(mount, run, "--undo")
 
 
 def test_commands_and_retention_follow_the_group_of_a_rule(make_mount, tmp_path):
