@@ -17,7 +17,6 @@ from fs.metadata.paths import ObjectKeys
 K = TypeVar("K")
 V = TypeVar("V")
 MAX_REMEMBERED = 16_384
-SHARED_S = 0.1  # an answer also serves the processes that come this soon after it
 
 
 class FirstLooks:
@@ -32,7 +31,6 @@ class FirstLooks:
         self._processes: dict[int, int] = {}  # by thread
         self._seen: dict[tuple[int, int], None] = {}  # process and directory
         self._waiting: dict[int, trio.Event] = {}
-        self._answered_s: dict[int, float] = {}
 
     async def note(self, directory: int, request: int) -> None:
         """Notes that a request looks up a name in a directory (node id), or lists it."""
@@ -49,13 +47,11 @@ class FirstLooks:
         if directory in self._waiting:
             await self._waiting[directory].wait()
             return
-        key, answered_s = self._paths.prefix(directory), self._answered_s.get(directory)
-        if key is None or (answered_s is not None and trio.current_time() < answered_s + SHARED_S):
+        if (key := self._paths.prefix(directory)) is None:
             return
         self._waiting[directory] = trio.Event()
         try:
             await self._wait(key)
-            _remember(self._answered_s, directory, trio.current_time())
         finally:
             self._waiting.pop(directory).set()
 

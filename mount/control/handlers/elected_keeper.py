@@ -17,13 +17,14 @@ from fs.policy.rules import Policy
 from mount.control.commands import FORWARDED
 from mount.control.forwarding import Forwarder
 from mount.control.handlers.cluster_parts import ClusterParts
-from mount.control.handlers.keeper import KeeperCommands
+from mount.control.handlers.keeper import KeeperCommands, poll_s
 from mount.control.permissions import caller
 from mount.control.protocol.errors import CommandError
 from mount.control.protocol.requests import AnswerT, LookRequest, RecoveredRequest, Request
 from replicator.checkpoints.keys import KEEPER, record_key, value_of
 from replicator.checkpoints.losses import Losses
 from replicator.etcd import EtcdError, Kv, Txn, below, follow
+from replicator.schema import NodeRecord
 
 log = logging.getLogger("ckptfs.keeper")
 
@@ -54,7 +55,10 @@ class ElectedKeeperCommands(KeeperCommands):
         self._book = keeper.book
         self._losses = losses
         self._notes = KeeperNotes()
-        self._looks_from_s = -math.inf
+        self._pause = (
+            0,
+            -math.inf,
+        )  # the lease of an elected node that has not answered, and the end
         self._forwarder = Forwarder(cluster.peers)
 
     async def run(self) -> None:
@@ -74,7 +78,7 @@ class ElectedKeeperCommands(KeeperCommands):
         return self._own.writers()
 
     def _has_keeper(self) -> bool:
-        elected = self._cluster.membership.members.get(self._cluster.election.elected_name())
+        elected = self._elected()
         return not self._cluster.metadata.catalog.is_offline and (
             elected is None or bool(elected.release)
         )
@@ -87,18 +91,31 @@ class ElectedKeeperCommands(KeeperCommands):
         return self._losses.without_lease()
 
     async def look(self, directory: str) -> None:
-        membership = self._cluster.membership
-        elected = membership.members.get(self._cluster.election.elected_name())
-        is_older = elected is not None and not elected.mounted_ns
-        if is_older or not membership.is_reachable or trio.current_time() < self._looks_from_s:
-            return
         if is_aside(directory) or self._book.grouping.place(directory)[1] is not None:
             return  # the process has passed the directory of its series
         request = LookRequest(b"/".join(path_of_key(directory.rstrip("/")) or ()))
-        with contextlib.suppress(CommandError):
-            if await self._ask_until(request, LOOK_S) is None and self._has_keeper():
-                log.warning("/%s: a recovery may be pending, but a process must go on", directory)
-                self._looks_from_s = trio.current_time() + LOOK_PAUSE_S
+        answer, began_s = None, trio.current_time()
+        with trio.move_on_after(LOOK_S), contextlib.suppress(CommandError):
+            while self._may_look():
+                answer = await self._ask(request)
+                if answer is not None and not answer.is_pending:
+                    return
+                await trio.sleep(poll_s(began_s))
+            return
+        log.warning("/%s: a recovery may be pending, but a process must go on", directory)
+        if answer is None and (elected := self._elected()) is not None:
+            self._pause = elected.lease, trio.current_time() + LOOK_PAUSE_S
+
+    def _elected(self) -> NodeRecord | None:
+        return self._cluster.membership.members.get(self._cluster.election.elected_name())
+
+    def _may_look(self) -> bool:
+        """Returns whether the elected node may answer a look. One of 0.2.0 does not, and reports no lease."""
+        elected, (lease, until_s) = self._elected(), self._pause
+        if not (self._has_keeper() and self._cluster.membership.is_reachable):
+            return False
+        is_paused = elected is not None and elected.lease == lease and trio.current_time() < until_s
+        return elected is None or (bool(elected.lease) and not is_paused)
 
     async def may_be_recovering(self) -> bool:
         """Returns whether the cluster has any series, or has not yet followed the manifests of its store."""

@@ -36,6 +36,7 @@ from mount.control.protocol.answers import (
     BringBackAnswer,
     CheckpointsAnswer,
     DrainAnswer,
+    LookAnswer,
     UnsavedReport,
     WaitAnswer,
 )
@@ -58,6 +59,11 @@ HELD_S = 2.0
 SHOWN_S = 86_400.0  # a recovery is a warning for as long as its files are kept
 MARK_S = 0.5  # the mark of a closed file disappears within this time
 MAX_WARNINGS, MAX_LISTED = 3, 20
+
+
+def poll_s(began_s: float) -> float:
+    """Returns the pause before the keeper is asked again."""
+    return min(FIRST_POLL_S + (trio.current_time() - began_s) / 10, POLL_S)
 
 
 class RunningKeeper:
@@ -86,11 +92,13 @@ class RunningKeeper:
             series.grace_until_s = trio.current_time() + request.grace_s
         return Answer()
 
-    async def look(self, request: LookRequest) -> Answer | None:
+    async def look(self, request: LookRequest) -> LookAnswer:
         found = await self._keeper.seen_in(f"{key_of(request.path)}/".lstrip("/"))
-        if found and await self._is_pending(found, await self._keeper.find_whole(found), set()):
-            return None
-        return Answer()
+        if not found:
+            return LookAnswer()
+        return LookAnswer(
+            await self._is_pending(found, await self._keeper.find_whole(found), set())
+        )
 
     async def _is_pending(
         self, found: set[KeptSeries], whole: set[KeptSeries], suspects: set[int]
@@ -166,7 +174,7 @@ class KeeperCommands:
             while self._has_keeper():
                 if (answer := await self._ask(request)) is not None:
                     return answer
-                await trio.sleep(min(FIRST_POLL_S + (trio.current_time() - began_s) / 10, POLL_S))
+                await trio.sleep(poll_s(began_s))
         return None
 
     # commands

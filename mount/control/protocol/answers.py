@@ -289,6 +289,12 @@ class AsideAnswer(Answer):
     folder: str
 
 
+class LookAnswer(Answer):
+    """*is_pending*: a recovery may follow, so ask again."""
+
+    is_pending: bool = False
+
+
 class AcceptAnswer(Answer):
     """*series*: 1 if the keeper has changed a series, else 0."""
 

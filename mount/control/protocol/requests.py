@@ -186,8 +186,8 @@ class AcceptRequest(PathRequest[answers.AcceptAnswer], tag="accept"):
     """Reports to the keeper that a user has finished saving."""
 
 
-class LookRequest(PathRequest[answers.Answer], tag="look"):
-    """Asks the keeper to confirm that a job finds a whole save in a directory."""
+class LookRequest(PathRequest[answers.LookAnswer], tag="look"):
+    """Asks the keeper whether a job finds a whole save in a directory."""
 
 
 class RecoveredRequest(PathRequest[answers.Answer], tag="recovered"):

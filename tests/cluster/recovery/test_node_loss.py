@@ -11,6 +11,7 @@ import time
 
 import pytest
 
+from replicator.probes import Knock, knock
 from tests.cluster.recovery.jobs import (
     JOBS,
     SIZE,
@@ -170,13 +171,15 @@ def test_a_process_that_starts_after_a_loss_waits_for_no_lease(nodes, victim):
         ).stdout.split()
 
     # a worker that is being replaced is no dead node
+    address = other.ask("nodes")["nodes"][victim]["address"]
     stopped = wait_until(lambda: dying.state()["standby_pid"], "a standby")
     os.kill(stopped, signal.SIGSTOP)
     old = dying.kill_worker()
     wait_until(lambda: not pid_alive(old), "the end of the worker")
-    assert list_in_new_process() == ["step_1", "step_2"]
+    assert knock(address) is Knock.ANSWERED
     os.kill(stopped, signal.SIGCONT)
     dying.wait_new_worker(old)
+    assert list_in_new_process() == ["step_1", "step_2"]
     assert "ending its lease" not in other.log()
 
     dying.kill_supervisor()

@@ -18,7 +18,7 @@ from mount.cli.checkpoints.rollback_journal import Rollbacks
 from mount.cli.checkpoints.rollback_plan import RollbackPlanner
 from mount.system.run_dir import RunDir
 from tests.support.harness import Mount
-from tests.support.waiting import DEADLINE
+from tests.support.waiting import DEADLINE, wait_until
 
 pytestmark = pytest.mark.mount
 
