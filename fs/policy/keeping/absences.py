@@ -113,14 +113,14 @@ class Absences:
         return all(map(changes.has_settled, returned))
 
     def _forget_old(self, series: KeptSeries) -> None:
-        """Forgets recoveries after which the job has saved, and all of which nothing is aside any more."""
+        """Forgets arenas that are long gone, and recoveries after which the job has saved or its run was removed."""
         record, since_ns = series.record, self._names.now_ns() - ASIDE_NS
         if not (record.absences or record.reversals):
             return
         absent = {each.loss.arena for each in record.absences}
         data = (file for file in record.files() if file.is_data)
         saved_ns = [file.mtime_ns for file in data if self._site.writer_of(file) not in absent]
-        until_ns = max([since_ns, *saved_ns])
+        until_ns = math.inf if series.is_released else max(saved_ns, default=0)
         series.record = replace(
             record,
             absences=tuple(each for each in record.absences if each.loss.at_ns > since_ns),

@@ -180,6 +180,8 @@ class Keeper:
         is_old = self.names.now_ns() - series.changed_ns > FORGET_NS
         if not is_old or series.needs_review or series.is_recording or series.spared:
             return False
+        if series.record.reversals:
+            return False  # they keep what is aside
         safe = series.record.store.safe
         newest = {*series.history.candidates()[:1]}
         return series.is_released or {*series.record.checkpoints()} == newest == {safe}

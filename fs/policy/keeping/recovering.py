@@ -3,8 +3,8 @@
 Invariants:
 - The intent of a recovery is recorded before any name changes. A keeper that finds one executes it again.
 - A recovery relies on no object that a running request may replace. While it runs, no such request begins.
-- Checkpoints that were set aside stay for a day. Only if RAM is short do they go earlier, and only after their job
-  has completed a newer one.
+- Checkpoints that a recovery has set aside stay until their job has completed a newer one, and for at least a day
+  unless RAM is short.
 """
 
 from __future__ import annotations
@@ -303,6 +303,9 @@ class Recoverer:
             and any(each.saved_ns > report.at_ns for each in series.record.checkpoints())
         }
         for entry in await self._names.entries(top.key):
+            records = (each.record for each in self._book.series.values())
+            if any(done.folder == entry.key for each in records for done in each.reversals):
+                continue
             if entry.key.endswith(f"{ROLLBACK}/") and self._store and self._store.retains():
                 continue  # these checkpoints are whole, and a rule may have promised to keep them
             at_ns = folder_time_ns(entry.key)

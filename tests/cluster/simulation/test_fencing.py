@@ -213,6 +213,24 @@ def test_a_user_undoes_a_recovery_until_the_job_saves_again(names, settings):
     run(story, **settings)
 
 
+def test_what_is_aside_stays_until_the_job_has_saved_again(monkeypatch):
+    monkeypatch.setattr("fs.policy.keeping.recovering.ASIDE_NS", 20 * 10**9)
+    monkeypatch.setattr("fs.policy.keeping.keeper.FORGET_NS", 20 * 10**9)
+
+    async def story(cluster):
+        job = Process(node := await cluster.add())
+        await save(cluster, job, NUMBERED, 1, 2, 3)
+        await job.write(NUMBERED[0].format(4), contents(4))
+        await job.kill()
+        await cluster.sleep(100)
+        assert len(await node.listdir(".ckptfs-aside")) == 1
+        await save(cluster, Process(node), NUMBERED, 4)
+        await cluster.sleep(10)
+        assert await node.listdir(".ckptfs-aside") == []
+
+    run(story, cluster="", has_store=True)
+
+
 def test_a_keeper_writes_nothing_under_a_later_lease():
     async def story(cluster):
         await start(cluster, FIXED)
