@@ -66,8 +66,10 @@ def settled(mount: Mount, path: str) -> None:
 def test_every_nth_checkpoint_is_uploaded_completely(mount: Mount, disk: Disk) -> None:
     for step in range(1, 8):
         save(mount.path / "third" / f"step_{step}")
-    settled(mount, "third")
     whole = [f"step_{step}/{name}.pt" for step in (3, 6) for name in ("model", "optimizer")]
+    # a checkpoint also counts as held until the running upload has ended
+    wait_until(lambda: {*stored(disk, "third")} >= {*whole}, "every third checkpoint")
+    settled(mount, "third")
     assert stored(disk, "third") == whole
     # the other checkpoints can still be read
     assert (mount.path / "third" / "step_5" / "model.pt").read_bytes() == b"weights"
