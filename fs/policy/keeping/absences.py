@@ -14,7 +14,6 @@ from collections.abc import Collection, Container, Mapping
 
 from fs.checkpoints.keeping.aside import ROLLBACK, is_aside, original_key
 from fs.checkpoints.keeping.records import (
-    NO_TIME,
     Absence,
     Ending,
     Restoration,
@@ -50,11 +49,7 @@ class Absences:
     def note(self, series: KeptSeries, endings: Collection[Ending]) -> tuple[int, ...]:
         """Records those of *endings* that are the loss of one of its writers. Returns their arenas."""
         site, saves = self._site, series.history.saves
-        losses = {
-            each.arena: each
-            for each in endings
-            if each.inos is None and each.arena > 0 and not self._has_left(each.arena)
-        }
+        losses = {each.arena: each for each in filter(self._reviewer.deaths.is_loss, endings)}
         if not losses:
             return ()
         files = (each for save in saves for each in save.listing.files.values())
@@ -73,12 +68,6 @@ class Absences:
         }
         series.record = replace(series.record, absences=tuple(absences.values()))
         return tuple(losses.keys() & seen_ns.keys())
-
-    def _has_left(self, arena: int) -> bool:
-        """Returns whether an arena has left in order."""
-        return any(
-            each.inos is None and each.at_ns != NO_TIME for each in self._site.endings(arena)
-        )
 
     async def follow(self, series: KeptSeries) -> bool:
         """Acts on the changes of lost writers, before a review takes them for the newest save.

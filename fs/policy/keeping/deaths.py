@@ -11,7 +11,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Collection, Iterable
 
-from fs.checkpoints.keeping.records import EVERY_ARENA, Ending, SavedFile, replace
+from fs.checkpoints.keeping.records import EVERY_ARENA, NO_TIME, Ending, SavedFile, replace
 from fs.checkpoints.keeping.recovery import Death
 from fs.checkpoints.keeping.save import Save
 from fs.policy.keeping.book import KeptSeries, SeriesBook, directory_of
@@ -69,20 +69,31 @@ class Deaths:
             (each for each in endings(self._site.writer_of(file)) if each.has_written(file)), None
         )
 
-    def _have_ended(self, series: KeptSeries, saves: Iterable[Save]) -> bool:
-        return all(map(self._finder(series), (file for save in saves for file in save.data())))
+    def _have_ended(self, series: KeptSeries, saves: Iterable[Save], since_ns: int = 0) -> bool:
+        endings = map(self._finder(series), (file for save in saves for file in save.data()))
+        return all(each is not None and each.at_ns >= since_ns for each in endings)
+
+    def is_loss(self, ending: Ending) -> bool:
+        """Returns whether an ending is that of one arena, which has not left in order."""
+        earlier = self._site.endings(ending.arena)
+        has_left = any(each.inos is None and each.at_ns != NO_TIME for each in earlier)
+        return ending.inos is None and ending.arena > 0 and not has_left
 
     def forget_unrelated(self, series: KeptSeries, deaths: Collection[Ending]) -> None:
         """Forgets those of *deaths* whose processes have not written the newest saves."""
         saves = series.history.since_complete()
-        files = (each for one in saves for each in (*one.written.values(), *one.pointers.values()))
+        files = [each for one in saves for each in (*one.written.values(), *one.pointers.values())]
         writers = set(map(self._finder(series), files))
         unfinished = [save for save in saves if not save.is_complete and save.label]
+        # a directory has no writer, and the job may have been restarted since its last save
+        is_unclaimed = any(not save.written for save in unfinished)
+        arenas = set(map(self._site.writer_of, files if is_unclaimed else ()))
         for ending in deaths:
             places = filter(None, map(self._book.locate, ending.open_keys))
             if not (
                 ending in writers
                 or ending.arena == EVERY_ARENA
+                or (ending.arena in arenas and self.is_loss(ending))
                 or any(place.series == series.record.name for place in places)
                 or not series.trackers.keys().isdisjoint(ending.open_keys)
                 or any(any(map(save.contains, self._keys_of(ending))) for save in unfinished)
@@ -131,8 +142,12 @@ class Deaths:
         until_ns = max((save.touched_ns for save in doubted), default=0)
         if until_ns <= series.record.outlived_ns or any(save.listing.writing for save in doubted):
             return
-        models = doubted if any(save.data() for save in doubted) else history.since_complete()
-        if not (any(save.data() for save in models) and self._have_ended(series, models)):
+        models, since_ns = doubted, 0
+        if not any(
+            save.data() for save in doubted
+        ):  # only a writer that lived then can have begun it
+            models, since_ns = history.since_complete(), until_ns
+        if not (any(save.data() for save in models) and self._have_ended(series, models, since_ns)):
             length_ns = max(OUTLIVED_NS, OUTLIVED_SAVES * history.habit.length_ns)
             if self._names.now_ns() - history.changed_ns < length_ns:
                 return

@@ -88,6 +88,24 @@ def test_a_part_of_a_save_stays_without_proof(end):
     run(story, rules=[{"path": "run", "on_loss": "fail"}] if end == "rule" else [])
 
 
+@pytest.mark.parametrize("begun", ["a directory", "a small file"])
+@pytest.mark.parametrize("end", ["loss", "late loss", "umount"])
+def test_the_first_save_after_a_restart_is_undone_before_it_has_weights(begun, end):
+    async def story(cluster):
+        job, _ = await start(cluster, NUMBERED)
+        await job.exit()
+        await cluster.sleep(5)
+        await job.node.makedirs("run/step_4")
+        if begun == "a small file":
+            await Process(job.node).write("run/step_4/config.json", b"{}")
+        await cluster.sleep(70 if end == "late loss" else 1)
+        await job.node.umount() if end == "umount" else job.node.power_off()
+        await cluster.sleep(3 * LEASE_S)
+        assert ("step_4/" in await cluster.nodes[0].listdir("run")) == (end != "loss")
+
+    run(story)
+
+
 def test_a_recovery_waits_for_the_last_rank():
     async def story(cluster):
         await cluster.add()
