@@ -11,7 +11,7 @@ from fs.checkpoints.keeping.aside import is_aside
 from fs.checkpoints.names import ASIDE
 from fs.posix.orphans import LINGERING_BYTES
 from fs.storage.base import MANIFESTS, OWNER_KEY
-from fs.storage.manifests import Manifest
+from fs.storage.manifests import LESSONS_KEY, Manifest
 from fs.storage.object_metadata import parse_metadata
 from fs.types import ROOT_NUMBER
 from replicator.etcd import below
@@ -101,6 +101,6 @@ def leftovers(cluster):
     left = [key for key in records if not is_aside(key)]
     in_ram = _large_files(cluster).keys() - {record.mtime_ns for record in records.values()}
     left += [f"the version of {at_ns} in RAM" for at_ns in in_ram]
-    left += cluster.store._objects.keys() - records.keys() - {OWNER_KEY, ASIDE + "/"}
+    left += cluster.store._objects.keys() - records.keys() - {OWNER_KEY, LESSONS_KEY, ASIDE + "/"}
     keys = {kv.key.decode() for kv in cluster.etcd.model.between(*below(b"keeper/"))}
     return [*left, *keys - {"keeper/notes", "keeper/followed", "keeper/members"}]
