@@ -195,6 +195,9 @@ class KeeperCommands:
         """Waits for a pending recovery. Returns the facts about checkpoints that their names do not show."""
         await self.until_recovered(request.path, request.timeout_s)
         path, index = key_of(request.path), self._own.index
+        with trio.move_on_after(MARK_S if request.timeout_s != 0 else 0):
+            while await self._open_elsewhere(path):  # noqa: ASYNC110 (it may be closed already)
+                await trio.sleep(POLL_S)
         writers = await self._writers()
         found: dict[str, list[Any]] = {
             "writing": [
@@ -257,13 +260,10 @@ class KeeperCommands:
             await run(msgspec.structs.replace(request, timeout_s=left_s), job)
         return answer
 
-    async def _wait(
-        self, run: Handler[WaitRequest, WaitAnswer], request: WaitRequest, job: Job
-    ) -> WaitAnswer:
-        """Runs `wait` once no other node has a checkpoint's file at or below its path open for writing."""
-        below = f"{key_of(request.path)}/".lstrip("/")
-        began_s, timeout_s = trio.current_time(), request.timeout_s
-        while keys := [
+    async def _open_elsewhere(self, path: str) -> list[str]:
+        """Returns the files of checkpoints at or below a path that other nodes have marked as open for writing."""
+        below = f"{path}/".lstrip("/")
+        return [
             each.key
             for each in await self._writers()
             if each.arena != self._own.arena
@@ -273,7 +273,14 @@ class KeeperCommands:
                 has_weights_suffix(each.key)
                 or recognise(each.key, self._policy.rule_for(each.key).pattern)
             )
-        ]:
+        ]
+
+    async def _wait(
+        self, run: Handler[WaitRequest, WaitAnswer], request: WaitRequest, job: Job
+    ) -> WaitAnswer:
+        """Runs `wait` once no other node has a checkpoint's file at or below its path open for writing."""
+        began_s, timeout_s = trio.current_time(), request.timeout_s
+        while keys := await self._open_elsewhere(key_of(request.path)):
             if timeout_s is not None:
                 waited_s = trio.current_time() - began_s
                 request = msgspec.structs.replace(request, timeout_s=max(0.0, timeout_s - waited_s))

@@ -108,6 +108,18 @@ def test_a_holder_that_never_got_its_copy_blocks_no_upload(writer_number):
     run(story, has_store=True, bytes_per_s=len(DATA) / 20)
 
 
+def test_latest_takes_no_file_for_open_that_another_node_has_just_closed():
+    async def story(cluster):
+        other, writer = await cluster.add(), await cluster.add()
+        fh = await writer.open("step_1.pt")
+        await cluster.sleep(5)
+        assert (await other.ask("checkpoints")).writing == ["step_1.pt"]
+        await writer.close_file(fh)
+        assert (await other.ask("checkpoints")).writing == []
+
+    run(story)
+
+
 def test_a_dead_node_is_a_member_until_its_lease_ends():
     async def story(cluster):
         dead, other = await cluster.add("dead"), await cluster.add("other")

@@ -13,6 +13,7 @@ from tests.cluster.replication.test_copies import wait_replicated
 from tests.fs.checkpoints.test_checkpoint_formats import archive
 from tests.fs.integrity.test_restore_drill import save
 from tests.support.harness import Mount
+from tests.support.waiting import wait_until
 
 
 def drill(mount: Mount, path: Path) -> tuple[int, dict[str, str]]:
@@ -50,6 +51,7 @@ def test_restore_drill_reads_replicas_of_other_nodes(nodes: NodeMaker) -> None:
         done = two.cli("latest", str(two.path / "run"), check=False)
         assert (done.returncode, done.stdout) == (1, "")
         file.write(data[-100:])
+    wait_until(lambda: not two.ask("checkpoints")["writing"], "the end of the mark")
     assert two.cli("latest", "-q", str(two.path / "run")).stdout.endswith("/run/step_1.pt\n")
     wait_replicated(one.path, mount=one)
     entries = json.loads(two.cli("ls", str(two.path), "--json").stdout)["entries"]
