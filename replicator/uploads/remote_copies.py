@@ -6,8 +6,9 @@ otherwise be asked for ever, and the upload would block all later ones.
 
 from __future__ import annotations
 
+import contextlib
 import errno
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Iterator
 from weakref import WeakValueDictionary
 
 import trio
@@ -57,7 +58,7 @@ class RemoteCopies:
             node, trio.CapacityLimiter(self._caller.limiter.total_tokens)
         )
 
-    def holding(self, attrs: list[Attr]) -> AbstractAsyncContextManager[None]:
+    def holding(self, attrs: list[Attr]) -> contextlib.AbstractAsyncContextManager[None]:
         ino = self._index.node_ids.ino
         return self._site.uploading([(ino(attr.ino), attr.version) for attr in attrs])
 
@@ -67,8 +68,9 @@ class RemoteCopies:
 
         def read() -> None:
             found = self._find_from_thread(attr.ino, attr.version)
-            expected = self._peers.describe(PeerKey.parse(found.key))
-            self._peers.read_into(found.key, 0, memoryview(buffer), found.etag)
+            with self._asking(found):
+                expected = self._peers.describe(PeerKey.parse(found.key))
+                self._peers.read_into(found.key, 0, memoryview(buffer), found.etag)
             is_comparable = (expected.size, expected.block_count) == (attr.size, 1)
             if is_comparable and expected.whole != digest(buffer):
                 error = TransferDamaged("a node has sent a damaged copy")
@@ -119,11 +121,8 @@ class RemoteCopies:
 
     def _describe(self, attr: Attr) -> Digests:
         found = self._find_from_thread(attr.ino, attr.version)
-        try:
+        with self._asking(found):
             return self._peers.describe(PeerKey.parse(found.key))
-        except ObjectMissing as error:
-            self._locations.failed(found, error)
-            raise StoreError(str(error)) from None
 
     def put_part(self, part: RemotePart) -> str:
         """Asks a node that has the file to upload a part of it. Returns the ETag. Runs in a thread."""
@@ -131,8 +130,14 @@ class RemoteCopies:
             found = self._find_from_thread(part.ino, part.version)
         except ObjectMissing as error:
             raise ObjectChanged(str(error)) from None
-        try:
+        with self._asking(found):
             return self._peers.send_part(PeerKey.parse(found.key), part)
+
+    @contextlib.contextmanager
+    def _asking(self, found: StoredObject) -> Iterator[None]:
+        """Notes if a node answers that it lacks a version. The request can then be repeated with another one."""
+        try:
+            yield
         except ObjectMissing as error:
             self._locations.failed(found, error)
             raise StoreError(str(error)) from None

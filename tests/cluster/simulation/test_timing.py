@@ -8,6 +8,7 @@ import trio
 from replicator.etcd import GIVE_UP_S, Unavailable
 from tests.support.virtual.cluster import LEASE_S, run
 from tests.support.virtual.network import ETCD
+from tests.support.virtual.node import LARGE_BYTES
 
 DATA = bytes(200_000)
 
@@ -90,22 +91,24 @@ def test_a_drain_does_not_count_the_copy_of_a_dead_node(fault):
 
 
 @pytest.mark.parametrize("writer_number", [1, 2])
-def test_a_holder_that_never_got_its_copy_blocks_no_upload(writer_number):
+@pytest.mark.parametrize("size", [LARGE_BYTES, 2 * LARGE_BYTES], ids=["one request", "parts"])
+def test_a_holder_that_never_got_its_copy_blocks_no_upload(writer_number, size):
     """One of the two writers has its replicas on a node that does not publish."""
+    data = bytes(size)
 
     async def story(cluster):
         nodes = [await cluster.add() for _ in range(3)]
         writer, other = nodes[writer_number], nodes[3 - writer_number]
-        await writer.write("run/step_1/a.pt", DATA)
+        await writer.write("run/step_1/a.pt", data)
         await writer.ask("wait")
-        await writer.write("run/step_2/a.pt", DATA)
+        await writer.write("run/step_2/a.pt", data)
         await cluster.sleep(2)
         writer.power_off()
         await cluster.sleep(3 * LEASE_S)
-        await other.write("run/step_3/a.pt", DATA)
-        assert not (await other.ask("wait", "run", timeout_s=200.0)).timed_out
+        await other.write("run/step_3/a.pt", data)
+        assert not (await other.ask("wait", timeout_s=200.0)).timed_out
 
-    run(story, has_store=True, bytes_per_s=len(DATA) / 20)
+    run(story, has_store=True, bytes_per_s=len(data) / 20)
 
 
 def test_latest_takes_no_file_for_open_that_another_node_has_just_closed():
