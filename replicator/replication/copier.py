@@ -97,6 +97,7 @@ class ReplicaCopier:
         self._queue = CopyQueue()
         self._queued: dict[InodeNumber, None] = {}
         self._has_waited: set[InodeNumber] = set()
+        self._lost: set[InodeNumber] = set()  # queued, but they wait for a node to return: no lag
         self._idle_workers = ParkingLot()
         self._locating = trio.Lock()
         self._backoffs: dict[InodeNumber, Backoff] = {}
@@ -262,10 +263,10 @@ class ReplicaCopier:
 
     @property
     def waiting_files(self) -> int:
-        return len(self._queued)
+        return len(self._queued.keys() - self._lost)
 
     def waiting_bytes(self) -> int:
-        attrs = (self._index.attr_by_number(each) for each in self._queued)
+        attrs = (self._index.attr_by_number(each) for each in self._queued.keys() - self._lost)
         return sum(attr.size for attr in attrs if attr is not None)
 
     async def _work(self, repairs: bool) -> None:
@@ -317,6 +318,7 @@ class ReplicaCopier:
 
     async def _fetch_file(self, number: InodeNumber) -> None:
         """Downloads a file into the cache. Raises FsError, CopyPostponed, EtcdError."""
+        self._lost.discard(number)
         ino = self._metadata.inodes.node(number)
         attr, record = self._index.attr(ino), self._locations.record(ino)
         if attr is None or record is None:
@@ -337,6 +339,7 @@ class ReplicaCopier:
             await self._logs.copy(number)
             return
         if record.size and self._has_no_known_copy(number):
+            self._lost.add(number)
             raise CopyPostponed("no live node has it")
         await self._load_digests(ino, attr.version)
         if not await self._space.reserve(ino, attr.size):
@@ -381,3 +384,4 @@ class ReplicaCopier:
         self.check_file(job.ino, job.urgency)
         if job.ino not in self._queued:
             del self._backoffs[job.ino]
+            self._lost.discard(job.ino)

@@ -334,8 +334,10 @@ class Leader:
                 continue
             if not result.succeeded:
                 log.warning("another node publishes to the object store now")
-                if self._records.is_publisher:
-                    await trio.sleep_forever()  # the term is about to end
+                # The term is about to end, which cancels its tasks. Any other must not block the next term.
+                term = self.term
+                while self._records.is_publisher and self.term == term:  # noqa: ASYNC110
+                    await trio.sleep(POLL_S)
             return
 
 

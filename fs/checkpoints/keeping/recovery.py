@@ -24,7 +24,7 @@ class Death(NamedTuple):
     """The death of writers of a series. *has_written*: whether a dead process has written a file of a save.
 
     *is_of_node*: the job cannot go on, whoever has written its save. *open_keys*: files that the dead had open.
-    *torn*: the versions that they have left of these.
+    *torn*: the versions that they have left of these. *is_of_dead*: whether one of them has written a version.
     """
 
     at_ns: int
@@ -32,6 +32,7 @@ class Death(NamedTuple):
     is_of_node: bool = False
     open_keys: Collection[str] = ()
     torn: Collection[VersionId] = ()
+    is_of_dead: Callable[[SavedFile], bool] = lambda file: True
 
 
 class Aftermath(NamedTuple):
@@ -134,9 +135,17 @@ class _Planner:
         return bool(save.flaw or self._history.missing_names(save))
 
     def _was_open(self, save: Save) -> bool:
-        """Returns whether a dead writer had a file of a save open, under a name that the job's saves have."""
-        keys = filter(save.contains, self._facts.death.open_keys if self._facts.death else ())
-        names = set(map(self._history.name_of, keys))
+        """Returns whether a dead writer had a file of a save open, under a name that the job's saves have.
+
+        That is no proof if another process has written the file.
+        """
+        death, written = self._facts.death, save.written
+        if death is None:
+            return False
+        keys = (
+            key for key in death.open_keys if key not in written or death.is_of_dead(written[key])
+        )
+        names = set(map(self._history.name_of, filter(save.contains, keys)))
         return bool(names) and not names.isdisjoint(self._usual_names(save))
 
     def _usual_names(self, save: Save) -> Counter[str]:
@@ -170,7 +179,8 @@ class _Planner:
         def is_of_save(now: SavedFile) -> bool:
             name = history.name_of(now.key)
             is_repeated = before is not None and name in before.names
-            is_written = now.key in save.written or (is_repeated and now.mtime_ns >= first_ns)
+            is_written = now.key in save.written and not history.is_foreign(save, now)
+            is_written |= is_repeated and now.mtime_ns >= first_ns
             is_recent = facts.is_requested or now.mtime_ns > facts.outlived_ns
             return is_other_save and (name in usual or (is_written and is_recent))
 

@@ -304,9 +304,7 @@ class SaveHistory:
         may_be_two = self.is_fixed and self._is_break(break_ns) and not is_followed
         if may_be_two and not self._has_paused(save, facts, wait_ns):
             return False
-        is_alike = (
-            predecessor and not predecessor.markers() and covers(save.shape, predecessor.shape)
-        )
+        is_alike = predecessor and not predecessor.markers() and self._covers(save, predecessor)
         if is_alike and not (self.is_fixed and self.missing_names(save)):
             return True
         if predecessor is None or (previous is not None and _repeats(save, previous)):
@@ -314,6 +312,17 @@ class SaveHistory:
             if has_ended or self._has_paused(save, facts, self._settle_ns):
                 return True
         return facts.now_ns - save.changed_ns >= PATIENCE_NS and not facts.has_silent_writer
+
+    def _covers(self, save: Save, predecessor: Save) -> bool:
+        """Returns whether a save has as many and as large files. Beside fixed names, exports do not count."""
+        usual = set(predecessor.habit.names) if self.is_fixed else set()
+        if usual.isdisjoint(predecessor.written):
+            return covers(save.shape, predecessor.shape)
+        now, before = (
+            [file.size for key, file in each.written.items() if key in usual]
+            for each in (save, predecessor)
+        )
+        return covers(now, before)
 
     def _is_ready(self, save: Save, predecessor: Save | None, facts: Circumstances) -> bool:
         """Returns whether the names show the whole save now, with the pointers that its predecessor had."""
@@ -385,6 +394,13 @@ class SaveHistory:
         whole = (each for each in reversed(self.saves) if each.is_complete or each.checkpoint)
         return next((each.habit for each in whole), Habit())
 
+    def is_foreign(self, save: Save, file: SavedFile) -> bool:
+        """Returns whether a file lies beside fixed names that the job's habit has without it, as an export does."""
+        before = self.predecessor_of(save) if self.is_fixed else None
+        return (
+            before is not None and bool(before.habit.names) and file.key not in before.habit.names
+        )
+
     def missing_names(self, save: Save) -> list[str]:
         """Returns the names of the job's habit that a save lacks. A save with other data files is no such save.
 
@@ -394,7 +410,10 @@ class SaveHistory:
         if before is None:
             return []
         usual = Counter(before.habit.names) or (Counter() if self.is_fixed else before.names)
-        if any(self.name_of(file.key) not in before.names for file in save.data()):
+        own = [file for file in save.data() if not self.is_foreign(save, file)]
+        if (save.data() and not own) or any(
+            self.name_of(each.key) not in before.names for each in own
+        ):
             return []
         return sorted(usual - self._names_of(save, before))
 

@@ -70,7 +70,9 @@ class Deaths:
         )
 
     def _have_ended(self, series: KeptSeries, saves: Iterable[Save], since_ns: int = 0) -> bool:
-        endings = map(self._finder(series), (file for save in saves for file in save.data()))
+        is_foreign = series.history.is_foreign
+        files = (file for save in saves for file in save.data() if not is_foreign(save, file))
+        endings = map(self._finder(series), files)
         return all(each is not None and each.at_ns >= since_ns for each in endings)
 
     def is_loss(self, ending: Ending) -> bool:
@@ -114,10 +116,13 @@ class Deaths:
         """Returns the deaths of a series as one. It must have some."""
         deaths, ending_of = list(series.deaths), self._finder(series)
 
+        is_everyone = any(each.arena == EVERY_ARENA for each in deaths)
+
+        def is_of_dead(file: SavedFile) -> bool:
+            return is_everyone or ((ending := ending_of(file)) is not None and ending.has_died)
+
         def has_written(save: Save) -> bool:
-            endings = filter(None, map(ending_of, save.written.values()))
-            is_everyone = any(each.arena == EVERY_ARENA for each in deaths)
-            return is_everyone or any(each.has_died for each in endings)
+            return is_everyone or any(map(is_of_dead, save.written.values()))
 
         closed = (
             (ending, self._names.find(key))
@@ -131,6 +136,7 @@ class Deaths:
             any(each.inos is None for each in deaths),
             {key for each in deaths for key in each.open_keys},
             {file.id for ending, file in closed if file and ending.has_written(file)},
+            is_of_dead,
         )
 
     async def note_outlived(

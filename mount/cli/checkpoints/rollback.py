@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 import click
 
-from fs.checkpoints.keeping.aside import is_aside
+from fs.checkpoints.keeping.aside import RECOVERY, ROLLBACK, is_aside
 from fs.checkpoints.names import is_log, recognise
 from fs.errors import CkptfsError
 from mount.cli.checkpoints.mount_tree import MountTree
@@ -94,7 +94,8 @@ def rollback(checkpoint: str, dry_run: bool, undo: bool, timeout_s: float, as_js
         for pointer in plan.rewritten:
             say(f"rewrite: {absolute(pointer)}")
         if dry_run or undo:
-            say("dry run: nothing was changed" if dry_run else "the rollback is undone")
+            kind = RECOVERY if folder.endswith(f"{RECOVERY}/") else ROLLBACK
+            say("dry run: nothing was changed" if dry_run else f"the {kind} is undone")
         else:
             place = f"; newer ones are in {absolute(folder)}" if folder else ""
             say(f"{absolute(plan.chosen[0])} is the newest checkpoint{place}")

@@ -231,6 +231,28 @@ def test_what_is_aside_stays_until_the_job_has_saved_again(monkeypatch):
     run(story, cluster="", has_store=True)
 
 
+def test_a_record_that_an_old_publisher_could_not_write_does_not_block_its_next_term():
+    async def story(cluster):
+        old, new = await cluster.add(), await cluster.add()
+        await old.write("first", b"1")
+        await old.ask("wait")
+        names = old.parts.kind.names
+        old.freeze()
+        await cluster.until(lambda: new.is_elected)
+        found = old.parts.core.objects.get("first")
+        old.heal()
+        await old.worker.call(_start, names.background, names.leader.announce, found, found)
+        await cluster.sleep(2 * LEASE_S)
+        await new.umount()
+        await old.write("second", b"2")
+        assert not (await old.ask("wait", timeout_s=100.0)).timed_out
+
+    async def _start(background, *call):
+        background.start_soon(*call)
+
+    run(story, has_store=True)
+
+
 def test_a_keeper_writes_nothing_under_a_later_lease():
     async def story(cluster):
         await start(cluster, FIXED)

@@ -106,6 +106,45 @@ def test_the_first_save_after_a_restart_is_undone_before_it_has_weights(begun, e
     run(story)
 
 
+@pytest.mark.parametrize("is_open", [False, True], ids=["between files", "in a file"])
+def test_an_export_beside_fixed_names_is_no_part_of_a_save(is_open):
+    async def story(cluster):
+        job, before = await start(cluster, FIXED)
+        user, export = Process(job.node), {"run/export.pt": contents(9)}
+        await job.write(FIXED[0], contents(4))
+        await user.write(*export, contents(9))
+        if is_open:
+            await job.begin(FIXED[1], contents(4))
+        await job.kill()
+        assert await tree_soon(cluster) == before | export
+
+        # the next keeper hears of the death again
+        await save(cluster, job := Process(job.node), FIXED, 4)
+        await job.exit()
+        wanted = await tree_of(job.node)
+        await cluster.add()
+        await cluster.sleep(5)
+        cluster.nodes[0].power_off()
+        await cluster.sleep(3 * LEASE_S)
+        assert await tree_of(job.node) == wanted
+
+    run(story)
+
+
+def test_a_file_that_a_lost_node_had_open_is_no_proof_against_the_save_of_another():
+    async def story(cluster):
+        names = FIXED[:1]
+        old, _ = await start(cluster, names)
+        await old.begin(names[0], contents(4))
+        await cluster.sleep(1)
+        old.node.freeze()
+        await save(cluster, Process(cluster.nodes[0]), names, 5)
+        await cluster.sleep(2 * LEASE_S)
+        assert await tree_soon(cluster) == {names[0]: contents(5)}
+
+    run(story)
+
+
 def test_a_recovery_waits_for_the_last_rank():
     async def story(cluster):
         await cluster.add()

@@ -107,6 +107,11 @@ def test_a_holder_that_never_got_its_copy_blocks_no_upload(writer_number, size):
         await cluster.sleep(3 * LEASE_S)
         await other.write("run/step_3/a.pt", data)
         assert not (await other.ask("wait", timeout_s=200.0)).timed_out
+        await cluster.sleep(100)
+        assert [each.parts.kind.replicas.copier.waiting_files for each in (nodes[0], other)] == [
+            0,
+            0,
+        ]
 
     run(story, has_store=True, bytes_per_s=len(data) / 20)
 
