@@ -19,6 +19,8 @@ from fs.checkpoints.keeping.save import SAME_WRITE_NS, Save, SaveListing
 from fs.checkpoints.keeping.saves import SaveHistory
 from fs.types import NO_INODE
 
+OUTLIVED_NS = 60 * 10**9  # a death that follows a state later is no proof against it
+
 
 class Death(NamedTuple):
     """The death of writers of a series. *has_written*: whether a dead process has written a file of a save.
@@ -96,6 +98,7 @@ class _Planner:
             if save is not own
             and (save.saved_ns >= back.saved_ns or (own and save.listing.numbers > numbers > ()))
         ]
+        broken += self._half_deleted(later)
         aside = [entry for save in later if save in broken for entry in save.listing.entries]
         restored = self._deleted(back, own, later)
         if own is not None and own in broken:
@@ -133,6 +136,23 @@ class _Planner:
         if not (is_hit and is_last) or is_accepted or save.touched_ns <= facts.outlived_ns:
             return False
         return bool(save.flaw or self._history.missing_names(save))
+
+    def _half_deleted(self, later: list[Save]) -> list[Save]:
+        """Returns the saves that the job was deleting when it died, after it had written one that is broken."""
+        death = self._facts.death
+        if death is None or self._history.is_fixed:
+            return []
+        successors_ns = [save.last_ns for save in later if save in self.broken]
+        return [
+            save
+            for save in later
+            if save not in self.broken
+            and not save.written.keys() <= save.listing.files.keys()
+            and death.at_ns - save.changed_ns < OUTLIVED_NS
+            and any(
+                save.last_ns < each <= save.changed_ns + SAME_WRITE_NS for each in successors_ns
+            )
+        ]
 
     def _was_open(self, save: Save) -> bool:
         """Returns whether a dead writer had a file of a save open, under a name that the job's saves have.

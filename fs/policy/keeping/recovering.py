@@ -251,6 +251,12 @@ class Recoverer:
         store = TierRecord(updated(record.store.safe), updated(record.store.target))
         reversals = (*record.reversals, self._reversal_of(plan))[-MAX_REVERSALS:]
         series.record = replace(record, ram=ram, store=store, restoration=None, reversals=reversals)
+        # the history starts again, so no later death must be taken for proof against the whole saves that stay
+        for save in series.history.current.values():
+            is_later = save.label != plan.back.label and save.saved_ns > plan.back.saved_ns
+            if save.checkpoint and is_later and not {*save.listing.entries} & {*plan.aside}:
+                outlived_ns = max(series.record.outlived_ns, save.touched_ns)
+                series.record = replace(series.record, outlived_ns=outlived_ns)
         series.history.adopt(filter(None, [back]), self._names.now_ns())
 
     def _reversal_of(self, plan: Restoration) -> Reversal:

@@ -56,6 +56,7 @@ from mount.control.protocol.requests import (
 
 FIRST_POLL_S, POLL_S = 0.01, 0.1
 HELD_S = 2.0
+ENDING_S = 0.2  # the end of a writer that has just died arrives within this time
 SHOWN_S = 86_400.0  # a recovery is a warning for as long as its files are kept
 MARK_S = 0.5  # the mark of a closed file disappears within this time
 MAX_WARNINGS, MAX_LISTED = 3, 20
@@ -93,12 +94,17 @@ class RunningKeeper:
         return Answer()
 
     async def look(self, request: LookRequest) -> LookAnswer:
-        found = await self._keeper.seen_in(f"{key_of(request.path)}/".lstrip("/"))
+        keeper, directory = self._keeper, f"{key_of(request.path)}/".lstrip("/")
+        found = await keeper.seen_in(directory)
+        if any(series.history.doubted() for series in found):
+            await trio.sleep(ENDING_S)
+            found = await keeper.seen_in(directory)
         if not found:
             return LookAnswer()
-        return LookAnswer(
-            await self._is_pending(found, await self._keeper.find_whole(found), set())
-        )
+        whole = await keeper.find_whole(found)
+        is_pending = await self._is_pending(found, whole, set())
+        # a recovery also waits for the last rank of a job, and may have begun meanwhile
+        return LookAnswer(is_pending or any(series.deaths for series in found - whole))
 
     async def _is_pending(
         self, found: set[KeptSeries], whole: set[KeptSeries], suspects: set[int]

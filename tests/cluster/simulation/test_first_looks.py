@@ -61,6 +61,26 @@ def test_a_job_that_restarts_at_once_finds_a_whole_save(is_elected, fault, names
     run(story, lease_s=LEASE_S, has_store=True)
 
 
+@pytest.mark.parametrize("last_rank_s", [0.05, 3])
+def test_a_look_waits_for_the_last_rank_of_a_dead_job(last_rank_s):
+    async def story(cluster):
+        job, before, other = await start(cluster, NUMBERED)
+        await (rank := Process(other)).begin(NUMBERED[1].format(4), b"")
+        await cluster.sleep(1)
+
+        async def die():
+            await cluster.sleep(0.02)
+            await job.kill()
+            await cluster.sleep(last_rank_s)
+            await rank.kill()
+
+        cluster.nursery.start_soon(die)
+        await look(cluster, other)
+        assert await tree_of(other) == before
+
+    run(story, lease_s=LEASE_S)
+
+
 def test_a_new_publisher_changes_no_object_while_the_old_one_may():
     async def story(cluster):
         job, _, other = await start(cluster, NUMBERED, is_elected=True)
@@ -82,7 +102,7 @@ def test_a_look_ends_no_lease_without_evidence(state):
         await other.makedirs("another")
         {"saving": lambda: None, "frozen": job.node.freeze}.get(state, job.node.kill)()
         waited_s = await look(cluster, other, "another/" if "another" in state else "run/")
-        assert waited_s < (11 if state == "frozen" else 0.2)
+        assert waited_s < (11 if state == "frozen" else 0.5)
         await cluster.sleep(5)
         assert not leases_ended(cluster)
         assert await tree_of(other) == wanted

@@ -145,6 +145,45 @@ def test_a_file_that_a_lost_node_had_open_is_no_proof_against_the_save_of_anothe
     run(story)
 
 
+@pytest.mark.parametrize("state", ["rotating", "saving on", "pruned long ago"])
+def test_an_older_save_returns_if_the_newer_ones_were_never_copied(state):
+    names = "run/step_{}/a.data", "run/step_{}/b.data"  # whole without a look at their contents
+
+    async def story(cluster):
+        other = await cluster.add()
+        await cluster.elected()
+        job, rank = Process(await cluster.add()), Process(other)
+
+        async def save_both(step):
+            await job.write(names[0].format(step), contents(step) * 2)
+            await rank.write(names[1].format(step), contents(step))
+            await cluster.sleep(5)
+
+        for step in (1, 2):
+            await save_both(step)
+        await other.remove("run/step_1")
+        before = await tree_of(other)
+        cluster.network.bytes_per_s = 1
+        await save_both(3)
+        await other.remove("run/step_2")
+        if state == "saving on":
+            await rank.begin(names[1].format(4), b"")
+        else:
+            await save_both(4)
+            await other.remove(names[0].format(3))
+        await cluster.sleep(100 if state == "pruned long ago" else 1)
+        job.node.power_off()
+        await cluster.sleep(2 * LEASE_S)
+        await rank.kill()
+        await cluster.sleep(2)
+        if state == "pruned long ago":
+            assert await other.listdir("run/step_3") == ["b.data"]
+        else:
+            assert await tree_of(other) == before
+
+    run(story)
+
+
 def test_a_recovery_waits_for_the_last_rank():
     async def story(cluster):
         await cluster.add()
