@@ -149,9 +149,7 @@ class Deaths:
         if until_ns <= series.record.outlived_ns or any(save.listing.writing for save in doubted):
             return
         models, since_ns = doubted, 0
-        if not any(
-            save.data() for save in doubted
-        ):  # only a writer that lived then can have begun it
+        if not any(map(Save.data, doubted)):  # only a writer that lived then can have begun it
             models, since_ns = history.since_complete(), until_ns
         if not (any(save.data() for save in models) and self._have_ended(series, models, since_ns)):
             length_ns = max(OUTLIVED_NS, OUTLIVED_SAVES * history.habit.length_ns)

@@ -55,10 +55,8 @@ class ElectedKeeperCommands(KeeperCommands):
         self._book = keeper.book
         self._losses = losses
         self._notes = KeeperNotes()
-        self._pause = (
-            0,
-            -math.inf,
-        )  # the lease of an elected node that has not answered, and the end
+        # the lease of an elected node that has not answered a look, and the end of the pause
+        self._pause = 0, -math.inf
         self._forwarder = Forwarder(cluster.peers)
 
     async def run(self) -> None:

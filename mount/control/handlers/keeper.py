@@ -17,6 +17,7 @@ import msgspec
 import trio
 
 from fs.checkpoints.keeping.records import KeeperNotes, OpenWriter
+from fs.checkpoints.keeping.recovery import OUTLIVED_NS
 from fs.checkpoints.names import has_weights_suffix, is_log, recognise
 from fs.metadata.database import Index
 from fs.policy.keeping.book import KeptSeries
@@ -103,8 +104,10 @@ class RunningKeeper:
             return LookAnswer()
         whole = await keeper.find_whole(found)
         is_pending = await self._is_pending(found, whole, set())
-        # a recovery also waits for the last rank of a job, and may have begun meanwhile
-        return LookAnswer(is_pending or any(series.deaths for series in found - whole))
+        # a recovery also waits for the last rank of a job, which may hang for ever
+        since_ns = keeper.names.now_ns() - OUTLIVED_NS
+        deaths = (each for series in found - whole for each in series.deaths)
+        return LookAnswer(is_pending or any(each.at_ns > since_ns for each in deaths))
 
     async def _is_pending(
         self, found: set[KeptSeries], whole: set[KeptSeries], suspects: set[int]

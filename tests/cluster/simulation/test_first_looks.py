@@ -81,6 +81,18 @@ def test_a_look_waits_for_the_last_rank_of_a_dead_job(last_rank_s):
     run(story, lease_s=LEASE_S)
 
 
+def test_a_rank_that_hangs_does_not_delay_every_look_for_ever():
+    async def story(cluster):
+        job, _, other = await start(cluster, NUMBERED)
+        await Process(other).begin(NUMBERED[1].format(4), b"")
+        await cluster.sleep(1)
+        await job.kill()
+        await cluster.sleep(70)
+        assert await look(cluster, other) < 1
+
+    run(story, lease_s=LEASE_S)
+
+
 def test_a_new_publisher_changes_no_object_while_the_old_one_may():
     async def story(cluster):
         job, _, other = await start(cluster, NUMBERED, is_elected=True)
