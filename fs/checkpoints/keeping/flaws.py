@@ -1,36 +1,30 @@
-"""Finds what the formats of a save's files say against it. Pure."""
+"""Asks the judge about a save, and adds the proof that only its predecessor gives. Pure."""
 
 from __future__ import annotations
 
 import posixpath
 from collections.abc import Mapping
-from typing import NamedTuple
 
-from fs.checkpoints.completeness import objection, role_of
+from fs.checkpoints.completeness import role_of
+from fs.checkpoints.judge import FileVerdict, Objection, is_examined, judge
 from fs.checkpoints.keeping.records import VersionId
 from fs.checkpoints.keeping.save import Save
 
 
-class FileVerdict(NamedTuple):
-    """The contents of a version. *problem*: why it is cut off. *names*: the files beside it that it refers to."""
-
-    problem: str = ""
-    names: tuple[str, ...] = ()
-
-
-def flaw_of(save: Save, before: Save | None, verdicts: Mapping[VersionId, FileVerdict]) -> str:
-    """Returns why no program could load a save, or "". *before*: its predecessor."""
-    files = save.listing.files
-    for key, file in save.written.items():
-        verdict = verdicts.get(file.id, FileVerdict())
-        if verdict.problem:
-            return f"{key}: {verdict.problem}"
-        for name in verdict.names:
-            if posixpath.normpath(posixpath.join(posixpath.dirname(key), name)) not in files:
-                return f"{key}: it refers to {name}, which does not exist"
-    if before is not None and (flaw := _empty_weights(save, before) or _old_metadata(save, before)):
-        return flaw
-    return objection(list(files))
+def examine_save(
+    save: Save, before: Save | None, verdicts: Mapping[VersionId, FileVerdict]
+) -> None:
+    """Sets what the files of a save say against it. *before*: its predecessor."""
+    examined = [file for key, file in save.written.items() if is_examined(key)]
+    known = {file.key: verdicts[file.id] for file in examined if file.id in verdicts}
+    files = (*save.listing.files.values(), *save.listing.temporary)
+    found = judge({file.key: file.size for file in files}, known)
+    if before is not None and not (found and found.is_proof):
+        flaw = _empty_weights(save, before) or _old_metadata(save, before)
+        found = Objection(flaw, is_proof=True) if flaw else found
+    save.flaw = found.describe() if found and found.is_proof else ""
+    save.is_doubted = found is not None
+    save.is_spotless = found is None and len(known) == len(examined)
 
 
 def _empty_weights(save: Save, before: Save) -> str:

@@ -17,12 +17,16 @@ SAME_WRITE_NS = 10**9
 
 @dataclass
 class SaveListing:
-    """The names that one checkpoint has now. *entries*: its files and directories beside the other checkpoints."""
+    """The names that one checkpoint has now. *entries*: its files and directories beside the other checkpoints.
+
+    *temporary*: the files below these that have a temporary name, and are not among *files*.
+    """
 
     numbers: tuple[int, ...] = ()
     entries: list[SavedFile] = field(default_factory=list)
     files: dict[str, SavedFile] = field(default_factory=dict)
     directories: list[SavedFile] = field(default_factory=list)
+    temporary: list[SavedFile] = field(default_factory=list)
     pointers: list[SavedFile] = field(default_factory=list)
     writing: list[OpenWriter] = field(default_factory=list)
 
@@ -53,6 +57,8 @@ class Save:
     checkpoint: WholeSave | None = None
     problem: str = ""
     flaw: str = ""
+    is_doubted: bool = False  # the judge objects
+    is_spotless: bool = False  # the judge has seen all its files, and does not object
     names: Counter[str] = field(default_factory=Counter)
     rewrites: Counter[str] = field(default_factory=Counter)
     follows_deletion: bool = False

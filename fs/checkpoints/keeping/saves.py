@@ -6,6 +6,7 @@ Invariants:
   final marker, or as many and as large files as a predecessor without marker, and the small files of the job's habit.
 - Without evidence, only a first save or a shape seen twice running is complete, once it has ended: after a pause, or
   when the next save begins. Any other takes PATIENCE_NS. No pause counts while a writer is silent.
+- A save to which the judge objects without proof replaces a spotless one only after PATIENCE_NS.
 """
 
 from __future__ import annotations
@@ -15,7 +16,8 @@ from collections.abc import Callable, Container, Iterable, Mapping
 from typing import NamedTuple
 
 from fs.checkpoints.completeness import covers, objection, role_of
-from fs.checkpoints.keeping.flaws import FileVerdict, flaw_of
+from fs.checkpoints.judge import FileVerdict
+from fs.checkpoints.keeping.flaws import examine_save
 from fs.checkpoints.keeping.habit import learn_habit, small_names
 from fs.checkpoints.keeping.records import MAX_FILES, Habit, SavedFile, VersionId, WholeSave
 from fs.checkpoints.keeping.save import SAME_WRITE_NS, Save, SaveListing
@@ -229,10 +231,12 @@ class SaveHistory:
             is_current = self.current.get(save.label) is save
             if is_current:
                 self._accept_deletions(save, facts)
+            if is_current and save.listing.writing:
+                save.flaw = ""
+            elif not save.is_complete or (is_current and save.checkpoint is None):
+                examine_save(save, self.predecessor_of(save), facts.verdicts)
             if not save.is_complete:
                 obstacle = self._obstacle(save, facts, is_current=is_current)
-                is_open, before = is_current and save.listing.writing, self.predecessor_of(save)
-                save.flaw = "" if is_open else flaw_of(save, before, facts.verdicts)
                 save.problem = obstacle or save.flaw
                 save.is_complete = not save.problem and self._has_evidence(
                     save, previous, predecessor, facts
@@ -330,6 +334,9 @@ class SaveHistory:
             return False
         if objection(list(save.listing.files)):
             return False
+        is_worse = save.is_doubted and predecessor is not None and predecessor.is_spotless
+        if is_worse and save.checkpoint is None and facts.now_ns - save.changed_ns < PATIENCE_NS:
+            return False  # `ckptfs latest` refuses it, and accepts the predecessor
         has_pointers = predecessor is None or len(save.pointers) >= len(predecessor.pointers)
         return has_pointers or save.changed_ns <= facts.accepted_ns
 

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import trio
 
-from fs.checkpoints.keeping.flaws import FileVerdict
+from fs.checkpoints.judge import FileVerdict
 from fs.checkpoints.keeping.records import (
     Ending,
     KeeperNotes,

@@ -5,19 +5,19 @@ Invariant: only the newest checkpoints are read, and the contents of each versio
 
 from __future__ import annotations
 
+import posixpath
 import stat
 from collections import defaultdict
 from collections.abc import Callable
+from functools import partial
 from typing import TypeVar
 
 import trio
 
-from fs.checkpoints.formats import Read, examine, is_torn
-from fs.checkpoints.frameworks import INDEXES
-from fs.checkpoints.keeping.flaws import FileVerdict
+from fs.checkpoints.judge import FileVerdict, can_prove, is_examined, judge_file
 from fs.checkpoints.keeping.records import MAX_FILES, SavedFile, VersionId, replace
 from fs.checkpoints.keeping.save import SaveListing
-from fs.checkpoints.names import Group, has_weights_suffix
+from fs.checkpoints.names import Group, has_temporary, has_weights_suffix, is_log
 from fs.checkpoints.pointers import is_tracker, may_point, mentions
 from fs.policy.keeping.book import KeptSeries, SeriesBook, directory_of
 from fs.policy.keeping.site import Names, Site, StoreSide
@@ -27,7 +27,6 @@ from fs.threads import for_each, in_slices, run_in_thread
 T = TypeVar("T")
 NEWEST = 3  # checkpoints that are read, by time and by number
 READS_AT_ONCE = 8
-_INDEXES = (".metadata", ".index.json", "_state.json")  # other JSON files need not be documents
 
 
 class SeriesReader:
@@ -39,6 +38,12 @@ class SeriesReader:
         self._site = site
         self._store = store
         self._limiter = trio.CapacityLimiter(READS_AT_ONCE)
+        self._reads: set[trio.CancelScope] = set()
+
+    def abandon_reads(self) -> None:
+        """Lets the running reads begin again, because their nodes may be lost."""
+        for scope in self._reads:
+            scope.cancel()
 
     async def listings(self, series: KeptSeries, *, is_recovery: bool) -> dict[str, SaveListing]:
         """Returns the newest checkpoints by label. A recovery also reads all that are newer than a safe one."""
@@ -69,7 +74,9 @@ class SeriesReader:
             ]
         self._add_writers(series, listings)
         seen = (
-            each for one in listings.values() for each in (*one.files.values(), *one.directories)
+            each
+            for one in listings.values()
+            for each in (*one.files.values(), *one.directories, *one.temporary)
         )
         self._book.watch(series, {each.ino for each in (*seen, *series.trackers.values())})
         return dict(listings)
@@ -93,11 +100,12 @@ class SeriesReader:
                     listing.files[entry.key] = entry
                 continue
             listing.directories.append(entry)
-            below = [
-                each
-                async for each in in_slices(await self._names.entries(entry.key))
-                if (place := self._book.locate(each.key)) and place.series == series.record.name
-            ]
+            below = []
+            async for each in in_slices(await self._names.entries(entry.key)):
+                if (place := self._book.locate(each.key)) and place.series == series.record.name:
+                    below.append(each)
+                elif has_temporary(posixpath.basename(each.key)) and not is_log(each.key):
+                    listing.temporary.append(each)
             found += await self._names.complete(below[: MAX_FILES + 1])
         listing.directories.sort(key=lambda each: each.key)
         # the time of a directory changes with each of its entries
@@ -143,7 +151,7 @@ class SeriesReader:
         return await self._read(file, lambda read: read(0, file.size)) if file.size else b""
 
     async def examine(self, series: KeptSeries, *, is_recovery: bool) -> set[VersionId]:
-        """Checks the formats of saves that are not complete yet. Returns the versions that cannot be read."""
+        """Checks the formats of saves that are not complete yet. Returns the needed versions that cannot be read."""
         history = series.history
         known = {file.id for save in history.saves for file in save.written.values()}
         series.verdicts = {key: each for key, each in series.verdicts.items() if key in known}
@@ -155,20 +163,21 @@ class SeriesReader:
             if file.id not in series.verdicts
             and key in save.listing.files
             and stat.S_ISREG(file.mode)
-            and (key.endswith(_INDEXES) or (file.size and has_weights_suffix(key)))
+            and is_examined(key)
             and (is_recovery or not self._is_only_stored(file))
         ]
 
         async def check(file: SavedFile) -> None:
-            verdict: FileVerdict | None = FileVerdict("it is empty")
-            if file.size:
-                verdict = await self._read(file, lambda read: _verdict_of(file, read))
+            judge = partial(judge_file, file.key, file.size)
+            verdict: FileVerdict | None = (
+                await self._read(file, judge) if file.size else judge(lambda at, length: b"")
+            )
             if verdict is not None:
                 series.verdicts[file.id] = verdict
 
         if wanted:
             await for_each(wanted, check, READS_AT_ONCE)
-        return {file.id for file in wanted} - series.verdicts.keys()
+        return {file.id for file in wanted if can_prove(file.key)} - series.verdicts.keys()
 
     def _is_only_stored(self, file: SavedFile) -> bool:
         return self._store is not None and self._store.has(file) and not self._site.has_copy(file)
@@ -181,18 +190,17 @@ class SeriesReader:
             read = None if source is None else source.reader(file)
             if read is None:
                 continue
+            self._reads.add(scope := trio.CancelScope())
             try:
-                return await run_in_thread(use, read, limiter=self._limiter, abandon_on_cancel=True)
+                with scope:
+                    limiter = self._limiter
+                    return await run_in_thread(use, read, limiter=limiter, abandon_on_cancel=True)
             except (StoreError, OSError):
                 continue
+            finally:
+                self._reads.remove(scope)
+            return await self._read(file, use)
         return None
-
-
-def _verdict_of(file: SavedFile, read: Read) -> FileVerdict:
-    name = file.key.rpartition("/")[2]
-    problem = is_torn(name, file.size, read)
-    found = examine(name, file.size, read) if not problem and INDEXES.fullmatch(name) else None
-    return FileVerdict(problem, found.names if found else ())
 
 
 def _was_closed(file: SavedFile) -> bool:

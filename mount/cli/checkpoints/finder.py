@@ -17,17 +17,12 @@ import os
 import posixpath
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import NamedTuple
 
-from fs.checkpoints.completeness import has_final_marker, missing_tracker, objection, shortfall
-from fs.checkpoints.formats import Format, examine, has_format
-from fs.checkpoints.names import (
-    Group,
-    has_temporary,
-    has_weights_suffix,
-    is_rank_directory,
-    newest_first,
-)
+from fs.checkpoints.completeness import has_final_marker, missing_tracker, shortfall
+from fs.checkpoints.judge import FileVerdict, Objection, is_examined, judge, judge_file
+from fs.checkpoints.names import Group, has_weights_suffix, is_rank_directory, newest_first
 from fs.checkpoints.pointers import MAX_TRACKER_BYTES, earlier_save, is_tracker, may_point, mentions
 from fs.errors import CkptfsError
 from mount.cli.checkpoints.mount_view import MountView, key_of
@@ -230,10 +225,16 @@ class Directory:
 
     def problem_of_file(self, path: str) -> str:
         """Returns why a file is not complete; "" if it is, or if its format is unknown."""
-        problem = self._problem_of_state(path, self._entries[path])
-        if problem or not has_format(path):
+        entry = self._entries[path]
+        if problem := self._problem_of_state(path, entry):
             return problem
-        return str(self._problem_of_contents(path, self._entries))
+        verdict = self._verdict_of(path, entry) if is_examined(path) else FileVerdict()
+        if isinstance(verdict, _CannotRead):
+            return str(verdict)
+        named = (_join(posixpath.dirname(path), name) for name in verdict.names)
+        sizes = {each: self._entries[each].size_bytes for each in named if each in self._entries}
+        found = judge(sizes | {path: entry.size_bytes}, {path: verdict})
+        return found.text if found and found.key == path else ""
 
     def missing_part(self, candidate: CheckpointEntries) -> str:
         """Names a file that is still open, or that the two previous checkpoints have and this one lacks."""
@@ -296,8 +297,6 @@ class Directory:
             return "it is lost: no live node has it"
         if entry.state == "writing" or key_of(path) in self._view.writing:
             return "it is being written"
-        if has_temporary(posixpath.basename(path)):
-            return "it has a temporary name"
         return ""
 
     # contents
@@ -310,58 +309,37 @@ class Directory:
         if not files:
             return "it is empty, or was just removed"
 
-        def with_name(path: str, text: str) -> str:
-            return text if path == top else f"{posixpath.relpath(path, top)}: {text}"
+        def name_of(path: str) -> str:
+            return "" if path == top else posixpath.relpath(path, top)
 
         for path, entry in sorted(files.items()):
             if problem := self._problem_of_state(path, entry):
-                return with_name(path, problem)
-        if problem := objection(files):
-            return problem
-        if not any(entry.size_bytes for entry in files.values()):
-            return "it is empty" if top in files else "all its files are empty"
-        examined = [path for path in sorted(files) if path == top or has_format(path)]
-        found = self._pool.map(lambda path: self._problem_of_contents(path, files), examined)
-        doubt = ""
-        for path, result in zip(examined, found, strict=True):
-            if isinstance(result, _CannotRead):
-                doubt = doubt or with_name(path, str(result))
-            elif result:
-                return with_name(path, result)
-        if doubt:
-            raise _CannotRead(doubt)
+                return Objection(problem, path).describe(name_of)
+        sizes = {path: entry.size_bytes for path, entry in files.items()}
+        if (found := judge(sizes, {})) is not None:
+            return found.describe(name_of)
+        examined = [path for path in sorted(files) if path == top or is_examined(path)]
+        results = self._pool.map(lambda path: self._verdict_of(path, files[path]), examined)
+        verdicts = dict(zip(examined, results, strict=True))
+        known = {path: each for path, each in verdicts.items() if isinstance(each, FileVerdict)}
+        if (found := judge(sizes, known)) is not None:
+            return found.describe(name_of)
+        for path in sorted(verdicts.keys() - known.keys())[:1]:
+            raise _CannotRead(Objection(str(verdicts[path]), path).describe(name_of))
         return ""
 
-    def _problem_of_contents(self, path: str, files: Files) -> str | _CannotRead:
-        entry = files[path]
+    def _verdict_of(self, path: str, entry: FileReport) -> FileVerdict | _CannotRead:
+        size = entry.size_bytes
         try:
-            file_format = self._format_of(path, entry)
+            if size and not entry.memory_bytes:
+                return judge_file(path, size, _cached_reader(size, partial(self._peek, path)))
+            with open(self._run.local_path(path), "rb", buffering=0) as file:
+                read = _cached_reader(size, lambda at, length: os.pread(file.fileno(), length, at))
+                return judge_file(path, size, read)
         except FileNotFoundError:
-            return "it was just removed"
+            return FileVerdict("it was just removed")
         except OSError as error:
             return _CannotRead(f"it cannot be read: {error.strerror}")
-        if file_format is None:
-            return ""
-        if file_format.problem:
-            return file_format.problem
-        for name in file_format.names:
-            part = files.get(_join(posixpath.dirname(path), name))
-            if part is None:
-                return f"it refers to {name}, which does not exist"
-            if not part.size_bytes:
-                return f"it refers to {name}, which is empty"
-        return ""
-
-    def _format_of(self, path: str, entry: FileReport) -> Format | None:
-        size, name = entry.size_bytes, posixpath.basename(path)
-        if size and not entry.memory_bytes:
-            return examine(name, size, _cached_reader(size, lambda *at: self._peek(path, *at)))
-        with open(self._run.local_path(path), "rb", buffering=0) as file:
-            return examine(
-                name,
-                size,
-                _cached_reader(size, lambda at, length: os.pread(file.fileno(), length, at)),
-            )
 
     def _peek(self, path: str, offset: int, length: int) -> bytes:
         """Reads a few bytes that this node does not have, without downloading whole blocks."""

@@ -51,14 +51,14 @@ def latest(*arguments: object) -> int:
 
 def failing_to_read(ending: str) -> mock._patch:
     """Makes the file whose path has this ending unreadable."""
-    format_of = finder.Directory._format_of
+    judge_file = finder.judge_file
 
-    def fail(directory, path, entry):
+    def fail(path, size, read):
         if path.endswith(ending):
             raise OSError(errno.EIO, os.strerror(errno.EIO))
-        return format_of(directory, path, entry)
+        return judge_file(path, size, read)
 
-    return mock.patch.object(finder.Directory, "_format_of", fail)
+    return mock.patch.object(finder, "judge_file", fail)
 
 
 def test_a_newer_checkpoint_that_cannot_be_read_is_not_skipped(mount, store, run) -> None:

@@ -5,7 +5,7 @@ import itertools
 import stat
 from collections import defaultdict
 
-from fs.checkpoints.keeping.flaws import FileVerdict
+from fs.checkpoints.judge import FileVerdict
 from fs.checkpoints.keeping.records import OpenWriter, SavedFile
 from fs.checkpoints.keeping.save import SaveListing
 from fs.checkpoints.keeping.saves import Circumstances, SaveHistory
@@ -53,7 +53,7 @@ class Script:
             listing = self._listing(key)
             file = listing.files[key] = saved_file(key, next(self._versions), size, self.now_s)
             listing.writing = [each for each in listing.writing if each.key != key]
-            self._verdicts[file.id] = FileVerdict(verdict)
+            self._verdicts[file.id] = FileVerdict(verdict, is_proof=True)
             self.wait(1)
 
     def save(self, *keys):
