@@ -66,7 +66,6 @@ class ClusterSite:
     ) -> None:
         self.losses = losses
         self.find_silent = losses.find_silent
-        self.suspect = losses.probes.suspect
         self._book = book
         self._etcd = metadata.etcd
         self._metadata = metadata
@@ -81,6 +80,7 @@ class ClusterSite:
         self._marks: dict[int, list[OpenWriter]] = {}
         self._endings: dict[int, list[Ending]] = {}
         self._on_ending: OnEnding = lambda ending: None
+        self._reading: list[str] = []  # the nodes that threads are reading from
         self._uploading: Counter[VersionId] = Counter()
         self._uploads_changed = Signal()
         self._answered = Signal()
@@ -216,6 +216,10 @@ class ClusterSite:
     def closed_ns(self, file: SavedFile) -> int:
         return closed_ns(file.version)
 
+    def suspect(self, arenas: Collection[int]) -> None:
+        awaited = (arena for arena, name in self._live.items() if name in self._reading)
+        self.losses.probes.suspect({*arenas, *awaited})
+
     async def find_returned(self, arenas: Collection[int]) -> dict[int, Comeback]:
         members = (
             self._membership.members[self._live[each]] for each in self._live.keys() & arenas
@@ -268,12 +272,15 @@ class ClusterSite:
         def read(offset: int, length: int) -> bytes:
             buffer = bytearray(max(0, min(length, file.size - offset)))
             for source in dict.fromkeys(sources):
+                self._reading.append(source.node)
                 try:
                     if buffer:
                         self._peers.read_into(source.text(), offset, memoryview(buffer), None)
                     return bytes(buffer)
                 except StoreError:
                     continue
+                finally:
+                    self._reading.remove(source.node)
             raise StoreError(f"no node sends {file.key}")
 
         return self._own.reader(file.id) or (read if sources else None)

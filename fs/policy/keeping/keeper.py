@@ -29,6 +29,7 @@ from fs.checkpoints.keeping.records import (
     series_id,
     unpack,
 )
+from fs.checkpoints.keeping.save import SAME_WRITE_NS
 from fs.errors import CkptfsError, FsError
 from fs.policy.keeping.absences import Absences
 from fs.policy.keeping.advice import Advice
@@ -46,6 +47,7 @@ NOTES, FOLLOWED = "notes", "followed"  # ids of records
 GATHER_S = 0.02  # changes that come together are reviewed together
 PAUSE_PER_FILE_S = 0.0005
 REVIEW_S, IDLE_REVIEW_S, RETRY_S, TIDY_S = 0.5, 60.0, 1.0, 2.0
+LATE_S = 0.5
 RECENT_NS = 3600 * 10**9  # a new keeper reads series without a record if they changed since then
 FORGET_NS = 86_400 * 10**9
 RECOVERIES_AT_ONCE, RECOVERY_ATTEMPTS = 8, 10
@@ -204,6 +206,7 @@ class Keeper:
 
     async def recover(self, dead: Collection[Ending], cause: str) -> None:
         """Recovers all series after the loss of arenas."""
+        self._reviewer.abandon_reads()
         await _retried("assign files to series", self._assign_noted)
         await self._recover_all(list(self.book.series.values()), dead, cause)
 
@@ -358,16 +361,15 @@ class Keeper:
     async def until_reviewed(self, path: str) -> None:
         """Returns when the changes so far at or below a path are reviewed."""
         await self._assign_noted()
-        for series in [
+        busy = (
             each for each in self.book.series.values() if each.needs_review or each.lock.locked()
-        ]:
-            if series.overlaps(path):
-                await _until_reviewed(series)
+        )
+        await self.until_current([series for series in busy if series.overlaps(path)])
 
     async def seen_in(self, directory: str) -> set[KeptSeries]:
-        """Returns the series that a job finds, or misses, by the names in a directory. Waits for their reviews."""
+        """Returns the series that a job finds, or misses, by the names in a directory."""
         await self._assign_noted()
-        found = {
+        return {
             series
             for series in self.book.series.values()
             for home in series.record.homes
@@ -375,9 +377,20 @@ class Keeper:
             or directory in map(directory_of, series.trackers)
             or (directory == directory_of(home) and self.names.find(home) is None)
         }
-        for series in found:
-            await _until_reviewed(series)
-        return found
+
+    async def until_current(self, found: Collection[KeptSeries]) -> None:
+        """Returns when the changes so far are reviewed. Hastens the loss of a node that a review waits for."""
+
+        async def suspect() -> None:
+            while True:
+                await trio.sleep(LATE_S)
+                self.site.suspect(())
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(suspect)
+            for series in found:
+                await _until_reviewed(series)
+            nursery.cancel_scope.cancel()
 
     async def accept(self, path: str, uid: int | None = None) -> bool:
         """Notes that a user has finished saving and deleting at or below a path. Returns whether that is news.
@@ -439,6 +452,12 @@ async def _until_reviewed(series: KeptSeries) -> None:
         reviewed = series.reviewed.next if series.needs_review else None
     if reviewed is not None:
         await reviewed.wait()
+
+
+def is_at_rest(series: KeptSeries, now_ns: int) -> bool:
+    """Returns whether the news of a death would change nothing in a series. A file may just have been closed by one."""
+    is_recent = now_ns - series.history.changed_ns < SAME_WRITE_NS
+    return not series.history.saves or (bool(_files_to_resume(series)) and not is_recent)
 
 
 def _files_to_resume(series: KeptSeries) -> list[SavedFile]:

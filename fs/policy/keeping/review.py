@@ -40,6 +40,7 @@ class Reviewer:
         self._site = site
         self._store = store
         self._reader = SeriesReader(book, names, site, store)
+        self.abandon_reads = self._reader.abandon_reads
 
     async def review(self, series: KeptSeries) -> None:
         """Reviews a series. Raises CkptfsError, FsError."""

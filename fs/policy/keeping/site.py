@@ -98,7 +98,7 @@ class Site(Protocol):
         """Returns those arenas that do not answer, and whose loss is still to be handled."""
 
     def suspect(self, arenas: Collection[int]) -> None:
-        """Begins to find out whether arenas are lost, without waiting for their leases."""
+        """Begins to find out whether arenas, or those that a `reader` waits for, are lost before their leases end."""
 
     async def look_up(self, files: Collection[SavedFile]) -> None:
         """Finds out which nodes have files."""

@@ -18,6 +18,7 @@ from mount.control.commands import FORWARDED
 from mount.control.forwarding import Forwarder
 from mount.control.handlers.cluster_parts import ClusterParts
 from mount.control.handlers.keeper import KeeperCommands, poll_s
+from mount.control.paths import key_of
 from mount.control.permissions import caller
 from mount.control.protocol.errors import CommandError
 from mount.control.protocol.requests import AnswerT, LookRequest, RecoveredRequest, Request
@@ -97,6 +98,8 @@ class ElectedKeeperCommands(KeeperCommands):
             while self._may_look():
                 answer = await self._ask(request)
                 if answer is not None and not answer.is_pending:
+                    if answer.has_recovered:  # a cached directory may have moved aside
+                        self._cluster.metadata.catalog.reader.expire()
                     return
                 await trio.sleep(poll_s(began_s))
             return
@@ -153,10 +156,15 @@ class ElectedKeeperCommands(KeeperCommands):
             self._losses.probes.suspect(arenas)
         return answer
 
+    async def _finds_series(self, request: LookRequest) -> bool:
+        """Returns whether a look concerns any series. Most do not."""
+        directory = f"{key_of(request.path)}/".lstrip("/")
+        return self._keeper is not None and bool(await self._keeper.seen_in(directory))
+
     async def run_if_elected(self, request: Request[AnswerT]) -> AnswerT | None:
         with trio.move_on_after(FORWARDED[type(request)].limit_s), contextlib.suppress(EtcdError):
             if self._book.is_open:
-                if not isinstance(request, LookRequest):  # most concern no series
+                if not isinstance(request, LookRequest) or await self._finds_series(request):
                     await self._cluster.metadata.catch_up()
                 return await super()._ask(request)
         return None

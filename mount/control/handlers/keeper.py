@@ -21,7 +21,7 @@ from fs.checkpoints.keeping.recovery import OUTLIVED_NS
 from fs.checkpoints.names import has_weights_suffix, is_log, recognise
 from fs.metadata.database import Index
 from fs.policy.keeping.book import KeptSeries
-from fs.policy.keeping.keeper import Keeper
+from fs.policy.keeping.keeper import Keeper, is_at_rest
 from fs.policy.keeping.local_site import OwnFiles
 from fs.policy.rules import Policy
 from mount.control.commands import ACCEPT_S, BRING_BACK_S, FORWARDED, ToKeeper
@@ -96,10 +96,10 @@ class RunningKeeper:
 
     async def look(self, request: LookRequest) -> LookAnswer:
         keeper, directory = self._keeper, f"{key_of(request.path)}/".lstrip("/")
-        found = await keeper.seen_in(directory)
-        if any(series.history.doubted() for series in found):
+        await keeper.until_current(found := await keeper.seen_in(directory))
+        if not all(is_at_rest(series, keeper.names.now_ns()) for series in found):
             await trio.sleep(ENDING_S)
-            found = await keeper.seen_in(directory)
+            await keeper.until_current(found := await keeper.seen_in(directory))
         if not found:
             return LookAnswer()
         whole = await keeper.find_whole(found)
@@ -107,7 +107,10 @@ class RunningKeeper:
         # a recovery also waits for the last rank of a job, which may hang for ever
         since_ns = keeper.names.now_ns() - OUTLIVED_NS
         deaths = (each for series in found - whole for each in series.deaths)
-        return LookAnswer(is_pending or any(each.at_ns > since_ns for each in deaths))
+        return LookAnswer(
+            is_pending or any(each.at_ns > since_ns for each in deaths),
+            any(trio.current_time() - each.recovered_s < OUTLIVED_NS / 1e9 for each in found),
+        )
 
     async def _is_pending(
         self, found: set[KeptSeries], whole: set[KeptSeries], suspects: set[int]

@@ -290,9 +290,10 @@ class AsideAnswer(Answer):
 
 
 class LookAnswer(Answer):
-    """*is_pending*: a recovery may follow, so ask again."""
+    """*is_pending*: a recovery may follow, so ask again. *has_recovered*: one has just changed names."""
 
     is_pending: bool = False
+    has_recovered: bool = False
 
 
 class AcceptAnswer(Answer):

@@ -234,15 +234,16 @@ def run_ledger(seed, *, is_traced=False):
     return run(story, seed=seed, has_store=rng.random() < 1 / 2, is_traced=is_traced)
 
 
-def main(first, last=None):
+def report(trial, first, last=None):
+    """Runs a trial with each seed, and prints those that find something. Returns whether any does."""
     wrong = 0
     for seed in range(first, (last or first) + 1):
-        if keys := run_ledger(seed, is_traced=last is None):
+        if keys := trial(seed, is_traced=last is None):
             print(f"seed {seed}: {', '.join(keys)}", flush=True)
             wrong += 1
-    print(f"{wrong} of {(last or first) + 1 - first} trials differ")
+    print(f"{wrong} of {(last or first) + 1 - first} trials went wrong")
     return bool(wrong)
 
 
 if __name__ == "__main__":
-    sys.exit(main(*map(int, sys.argv[1:])))
+    sys.exit(report(run_ledger, *map(int, sys.argv[1:])))

@@ -30,13 +30,7 @@ async def start(cluster, names, *, is_elected=False):
 async def look(cluster, node, directory="run/"):
     """Returns for how many seconds a new process waits when it looks into a directory."""
     async with trio.open_nursery() as nursery:
-
-        async def keep_timers_exact():
-            while True:
-                cluster.clock.touch()
-                await cluster.sleep(0.02)
-
-        nursery.start_soon(keep_timers_exact)
+        nursery.start_soon(cluster.keep_timers_exact)
         began_s = trio.current_time()
         await node.worker.call(node.parts.kind.keeping.look, directory)
         nursery.cancel_scope.cancel()
@@ -79,6 +73,23 @@ def test_a_look_waits_for_the_last_rank_of_a_dead_job(last_rank_s):
         assert await tree_of(other) == before
 
     run(story, lease_s=LEASE_S)
+
+
+def test_a_look_waits_for_the_news_of_a_death_that_has_emptied_a_pointer():
+    async def story(cluster):
+        await cluster.add()
+        await cluster.elected()
+        job = Process(await cluster.add())
+        for step in (1, 2, 3):
+            await save(cluster, job, NUMBERED, step)
+            await job.write("run/latest", b"step_%d" % step)
+        await save(cluster, job, NUMBERED, 4)
+        await job.begin("run/latest", b"")
+        await job.kill()
+        await look(cluster, job.node)
+        assert await job.node.read("run/latest") == b"step_3"
+
+    run(story)
 
 
 def test_a_rank_that_hangs_does_not_delay_every_look_for_ever():

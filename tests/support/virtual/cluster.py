@@ -111,6 +111,12 @@ class Cluster:
                 await trio.sleep(0.1)
         return value
 
+    async def keep_timers_exact(self) -> None:
+        """Keeps the clock from merging timers while no node is used, until cancelled."""
+        while True:
+            self.clock.touch()
+            await self.sleep(0.02)
+
     def trace(self, *words: object) -> None:
         line = " ".join(map(str, (f"{self.clock.current_time():9.3f}", *words)))
         self.log.append(line)
