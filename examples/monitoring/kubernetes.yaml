@@ -72,7 +72,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "after a loss, a job resumes from an earlier checkpoint"
-            action: "run `ckptfs status MOUNTPOINT` to see which checkpoint came back and which are set aside; these are deleted after a day"
+            action: "run `ckptfs status MOUNTPOINT` to see which checkpoint came back and which are set aside; these are deleted after a day, once the job has saved again"
         - alert: CkptfsSafeCheckpointFreed
           expr: ckptfs_missing_ram_bytes > 0
           labels: {severity: critical}

@@ -457,7 +457,7 @@ class UploadCommands(FileCommands):
             attr = await vfs.mkdir(parent.ino, name_of_part(name), stat.S_IRWXU, op)
             attr = await vfs.setattr(attr.ino, Change(mode=mode, gid=op.gid), op)
         if not stat.S_ISDIR(attr.mode):
-            raise CkptfsError("a part of its path is no directory")
+            raise CkptfsError(f"{path} is no longer a directory; rename it, and try again")
         return attr
 
     def _access_of_deleted(self, path: str) -> tuple[Op, int]:
