@@ -73,17 +73,22 @@ def covers(sizes: Iterable[int], before: Iterable[int]) -> bool:
 
 
 def shortfall(
-    sizes: Mapping[str, int], before: Mapping[str, Mapping[str, int]], *, is_confirmed: bool
+    sizes: Mapping[str, int],
+    before: Mapping[str, Mapping[str, int]],
+    *,
+    is_confirmed: bool,
+    is_usual: bool = False,
 ) -> str:
     """Returns which files all checkpoints *before* have and this one lacks, or "".
 
     This judges a save that nobody watched. *sizes* are by path within the checkpoint; *before* has them by label.
-    A save that *is_confirmed* by its tracker or final marker may have fewer ranks.
+    A save that *is_confirmed* by its tracker or final marker may have fewer ranks. If it *is_usual* for its job,
+    users have added the kinds of files that it lacks.
     """
     own, earlier = _by_role(sizes), [_by_role(files) for files in before.values()]
     others = f"{' and '.join(before)} {'has' if len(before) == 1 else 'have'}"
     for role, files in sorted(earlier[-1].items()) if earlier else ():
-        if not all(role in roles for roles in earlier):
+        if not all(role in roles for roles in earlier) or (is_usual and role not in own):
             continue
         if role not in own:
             return f"it has no {max(files)}, which {others}"

@@ -94,7 +94,7 @@ class PeerCommands:
 
     async def _run(self, request: Request[Answer]) -> Answer | None:
         if isinstance(FORWARDED[type(request)], ToKeeper):
-            # only the answers to bring_back and undo name files, and only those of the caller
+            # these answers name only files of the caller, or the node that asks hides the others
             return await self._keeper.run_if_elected(request)
         answer = await self._publisher.run_if_elected(request)
         return None if answer is None else hide_names(answer, self._index)

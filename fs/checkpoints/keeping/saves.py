@@ -386,6 +386,12 @@ class SaveHistory:
             )
         ]
 
+    def as_usual(self) -> list[Save]:
+        """Returns the saves of the candidates that lack no name of the job's habit."""
+        candidates = self.candidates()
+        saves = (save for save in self.current.values() if save.checkpoint in candidates)
+        return [save for save in saves if save.written and not self.missing_names(save)]
+
     def since_complete(self) -> list[Save]:
         """Returns the last complete save, and all after it."""
         complete = [at for at, save in enumerate(self.saves) if save.is_complete]

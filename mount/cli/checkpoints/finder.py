@@ -255,7 +255,9 @@ class Directory:
             return ""
         is_named = any(mentions(key, text, group) for key, text in self._trackers.items())
         is_confirmed = is_named or has_final_marker(keys)
-        return shortfall(self._sizes(candidate), before, is_confirmed=is_confirmed)
+        is_usual = not self._view.whole.isdisjoint(map(key_of, candidate.members))
+        sizes = self._sizes(candidate)
+        return shortfall(sizes, before, is_confirmed=is_confirmed, is_usual=is_usual)
 
     def _top_of(self, candidate: CheckpointEntries) -> str:
         return min(candidate.members) if len(candidate.members) == 1 else self.relative

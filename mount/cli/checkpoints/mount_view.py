@@ -1,4 +1,4 @@
-"""Asks the worker for the facts about checkpoints that a listing does not show: rules, lessons and open files."""
+"""Asks the worker for the facts about checkpoints that a listing does not show: rules, lessons, open files and whole saves."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ class MountView:
     def __init__(self, run: RunDir, relative: str, *, after_recovery: bool) -> None:
         facts = _ask_worker(run, relative, after_recovery=after_recovery)
         self.writing: set[str] = set(facts.writing)
+        self.whole: set[str] = set(facts.whole)
         self._prefix = "" if relative == "." else key_of(relative) + "/"
         self._policy = Policy([Rule(path, group=group) for path, group in facts.rules])
         self._lessons = Lessons(

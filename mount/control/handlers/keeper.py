@@ -56,7 +56,7 @@ from mount.control.protocol.requests import (
 )
 
 FIRST_POLL_S, POLL_S = 0.01, 0.1
-HELD_S = 2.0
+HELD_S = JUDGED_S = 2.0
 ENDING_S = 0.2  # the end of a writer that has just died arrives within this time
 SHOWN_S = 86_400.0  # a recovery is a warning for as long as its files are kept
 MARK_S = 0.5  # the mark of a closed file disappears within this time
@@ -121,6 +121,15 @@ class RunningKeeper:
         if await keeper.site.find_silent(keeper.writers_of(found - whole) | suspects):
             return True
         return not keeper.has_followed
+
+    async def whole_saves(self, request: CheckpointsRequest) -> CheckpointsAnswer:
+        key = key_of(request.path)
+        await self._keeper.until_reviewed(key)
+        series = self._keeper.book.series.values()
+        histories = (each.history for each in series if each.overlaps(key))
+        saves = (save for history in histories for save in history.as_usual())
+        entries = (entry for save in saves if save.label for entry in save.listing.entries[:1])
+        return CheckpointsAnswer(whole=[entry.key.rstrip("/") for entry in entries])
 
     async def undo(self, request: UndoRequest) -> BringBackAnswer:
         key = key_of(request.path)
@@ -210,13 +219,16 @@ class KeeperCommands:
         with trio.move_on_after(MARK_S if request.timeout_s != 0 else 0):
             while await self._open_elsewhere(path):  # noqa: ASYNC110 (it may be closed already)
                 await trio.sleep(POLL_S)
-        writers = await self._writers()
+        writers, judged = await self._writers(), None
+        with trio.move_on_after(JUDGED_S), contextlib.suppress(CommandError):
+            judged = await self._ask(request) if self._has_keeper() else None
         found: dict[str, list[Any]] = {
             "writing": [
                 each.key for each in writers if not path or f"{each.key}/".startswith(f"{path}/")
             ],
             "rotated": self.notes.rotated,
             "rewritten": self.notes.rewritten,
+            "whole": judged.whole if judged else [],
         }
         if not caller.get().is_manager:
             found = {

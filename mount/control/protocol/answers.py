@@ -269,12 +269,14 @@ class CheckpointsAnswer(Answer):
     writing: the keys of files that are open for writing
     rotated, rewritten: as in fs.checkpoints.keeping.records.KeeperNotes
     rules: `path` and `group` of each rule; empty if none has a group
+    whole: the key of an entry of each of the newest saves that the keeper has found whole, with all names of the job's habit
     """
 
     writing: list[str] = []
     rotated: list[str] = []
     rewritten: list[str] = []
     rules: list[tuple[str, str]] = []
+    whole: list[str] = []
 
 
 class BringBackAnswer(Answer):

@@ -245,6 +245,23 @@ def put(directory, *names):
         (directory / name).write_bytes(archive())
 
 
+def test_latest_expects_the_habit_of_the_job_and_not_what_users_have_added(mount, run):
+    def save_step(step, *names):
+        put(run, *(f"step_{step}/{name}" for name in names))
+        (run / "latest").write_text(f"step_{step}")
+        mount.cli("wait", str(run), "--timeout", DEADLINE, "-q")
+
+    for step in (1, 2):
+        save_step(step, "model.pt", "optim.pt")
+    shutil.rmtree(run / "step_1")
+    put(run, "step_2/export.bin")
+    save_step(3, "model.pt", "optim.pt")
+    assert latest(mount, run) == ["step_3"]
+    assert table(mount, run)[0]["step_3/"][0] == "yes"
+    save_step(4, "model.pt")
+    assert latest(mount, run) == ["step_3"]
+
+
 def test_latest_ignores_runs_samples_and_best(mount, run):
     put(run, "epoch_5.pth", "best_epoch_1.pth", "grid_epoch_6.png", "from_step900/step_1.pt")
     assert latest(mount, run) == ["epoch_5.pth"]
