@@ -114,6 +114,9 @@ class InodeWriter:
                     self._inodes.note_ahead(node)
                 self._index.set_attr(attr)
         else:
+            if not is_written and attr.atime_ns != now.atime_ns:
+                with self._index.transaction():  # records have no atime, so it stays on this node
+                    self._index.set_attr(now._replace(atime_ns=attr.atime_ns))
             await self._update(before, attr, is_written=is_written, is_unchanged=is_unchanged)
 
     def _is_deleted(self, node: int) -> bool:
