@@ -8,6 +8,7 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections.abc import Callable
 from functools import partial
@@ -57,6 +58,8 @@ from mount.control.protocol.requests import (
 
 FIRST_POLL_S, POLL_S = 0.01, 0.1
 HELD_S = JUDGED_S = 2.0
+# `wait` has this long after its timeout to list what is missing, and in all at least this long to ask the store
+OVERTIME_S, MIN_WAIT_S = 4.0, 15.0
 ENDING_S = 0.2  # the end of a writer that has just died arrives within this time
 SHOWN_S = 86_400.0  # a recovery is a warning for as long as its files are kept
 MARK_S = 0.5  # the mark of a closed file disappears within this time
@@ -273,15 +276,20 @@ class KeeperCommands:
     ) -> WaitAnswer:
         """Runs `wait`. Its success shows that the user has finished."""
         began_s = trio.current_time()
-        answer = await self._wait(run, request, job)
-        if answer.timed_out or answer.unsaved:
-            return answer
-        if await self._accept(request.path) and request.until == "durable":
-            # the files are durable; this waits for the manifests, and for the deletions that they allow
-            left_s = request.timeout_s and max(
-                HELD_S, request.timeout_s + began_s - trio.current_time()
-            )
-            await run(msgspec.structs.replace(request, timeout_s=left_s), job)
+        timeout_s = math.inf if request.timeout_s is None else request.timeout_s
+        reason = "etcd, the object store or the elected node has not answered in time"
+        unknown = UnsavedReport(key_of(request.path) or ".", 0, 0, "unconfirmed", reason)
+        answer = WaitAnswer([unknown], 1, timed_out=True)
+        with trio.move_on_after(max(timeout_s + OVERTIME_S, MIN_WAIT_S)):
+            answer = await self._wait(run, request, job)
+            if answer.timed_out or answer.unsaved:
+                return answer
+            if await self._accept(request.path) and request.until == "durable":
+                # the files are durable; this waits for the manifests, and for the deletions that they allow
+                left_s = request.timeout_s and max(
+                    HELD_S, request.timeout_s + began_s - trio.current_time()
+                )
+                await run(msgspec.structs.replace(request, timeout_s=left_s), job)
         return answer
 
     async def _open_elsewhere(self, path: str) -> list[str]:

@@ -271,7 +271,7 @@ class ClusterUploadCommands(ClusterCommands):
                 answer.unsaved[:0] = writing
                 answer.unsaved_count += len(writing)
                 answer.timed_out = True
-            if not answer.timed_out or not left_s:
+            if not answer.timed_out or trio.current_time() >= deadline_s:
                 return job.pass_on(answer)
             progress = answer.progress or StoreProgress()
             if writing:
