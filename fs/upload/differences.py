@@ -175,7 +175,7 @@ class Differences:
         self._deleting: Counter[str] = Counter()  # deletions that are not forced, by checkpoint
         self.retention = Retention(index, objects, paths, book, self)
         self.removed_at_ns: dict[str, int] = {}  # when a checkpoint last lost a file
-        self._dismissed: set[tuple[int, int]] = set()
+        self._dismissed: dict[int, int] = {}  # inode -> version
         self.saved: list[str] = []  # one key of each checkpoint whose first file was saved
         self.bytes = 0
         self.skipped_files = self.skipped_bytes = 0
@@ -306,6 +306,7 @@ class Differences:
                 self._db.execute("DELETE FROM changed WHERE ino=?", (ino,))
         if not keys and not stored:
             self._db.execute("DELETE FROM digest WHERE ino=?", (ino,))
+            self._dismissed.pop(ino, None)
 
     def _note_removal(self, key: str, at_ns: int) -> None:
         _, group = self._grouping.place(key)
@@ -316,7 +317,7 @@ class Differences:
 
     def dismiss(self, attr: Attr) -> None:
         """Gives up the upload of a lost file that a recovery has set aside."""
-        self._dismissed.add((attr.ino, attr.version))
+        self._dismissed[attr.ino] = attr.version
         self._queue[attr.ino] = None
 
     def _find(self, key: str) -> Attr | None:
@@ -334,7 +335,7 @@ class Differences:
         """Records or removes the difference of a key. Returns whether there is one."""
         if attr is not None and old is None and stat.S_ISREG(attr.mode) and not attr.version:
             attr = None  # its first version is not complete yet
-        if attr is not None and (attr.ino, attr.version) in self._dismissed and is_aside(key):
+        if attr is not None and self._dismissed.get(attr.ino) == attr.version and is_aside(key):
             attr = None
         is_same = attr is not None and old is not None and old.has_contents_of(attr)
         if (attr is None and old is None) or (
@@ -415,11 +416,17 @@ class Differences:
         self.changes[found.unit] += 1
         self._counts.add(found.key, change)
         self.bytes += change * found.size
-        self._deleting[found.checkpoint] += change * (found.new is None and not found.forced)
+        self._count_deletion(found, change)
         if found.checkpoint and found.new is not None and found.has_new_contents:
             self.saving[found.checkpoint] += change
             savers = self._savers.setdefault(found.checkpoint, Counter())
             savers[found.new.attr.uid] += change * (not found.key.endswith("/"))
+
+    def _count_deletion(self, found: Difference, change: int) -> None:
+        if found.new is None and not found.forced:
+            self._deleting[found.checkpoint] += change
+            if not self._deleting[found.checkpoint]:
+                del self._deleting[found.checkpoint]
 
     def _moved_names(self, key: str, attr: Attr) -> tuple[str, ...]:
         """Returns the keys that a renamed pointer names, from its old object, because its text is not in RAM."""
@@ -545,7 +552,7 @@ class Differences:
         return known
 
     def _mark_forced(self, found: Difference) -> None:
-        self._deleting[found.checkpoint] -= found.new is None and not found.forced
+        self._count_deletion(found, -1)
         self.units[found.unit][found.key] = found._replace(forced=True)
         if found.new is not None:
             self.forced.add(found.key)

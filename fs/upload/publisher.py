@@ -168,6 +168,7 @@ class Publisher:
         while True:
             await self._guarded(self.differences.update)
             await self._guarded(self._start_rounds)
+            self._forget_reviews()
             self.report_progress()
             with trio.move_on_after(REVIEW_S):
                 await self._wakeup.wait()
@@ -210,6 +211,15 @@ class Publisher:
         waiting = len(self.differences.units.get(unit, ()))
         self._reviews[unit] = changes, now_s + REVIEW_S + waiting / REVIEWS_PER_S
         return True
+
+    def _forget_reviews(self) -> None:
+        """Forgets the units whose time for a review has come: a unit without an entry is due as well."""
+        now_s, changes = trio.current_time(), self.differences.changes
+        self._reviews = {unit: each for unit, each in self._reviews.items() if now_s < each[1]}
+        for unit in changes.keys() - self._reviews.keys():
+            del changes[unit]
+        for unit in self._oldest_ns.keys() - self.differences.units.keys():
+            del self._oldest_ns[unit]
 
     async def decide(
         self, unit: str, changes: Mapping[str, Difference]

@@ -57,7 +57,7 @@ log = logging.getLogger("ckptfs.worker")
 MESSAGE_BYTES = 1 << 20
 SWEEP_PERIOD_S = 5.0
 GC_THRESHOLDS = 700, 1, 1_000_000  # many short collections, and no full ones except in `_sweep`
-GC_PERIOD_S, GC_LONG_PERIOD_S = 60.0, 3600.0
+GC_PERIOD_S, GC_LONG_PERIOD_S = 10.0, 3600.0
 MANY_CHANGES = 5000  # a full collection then takes more than 10 ms
 SET_ROOT_TIMEOUT_S = 10.0
 MAX_WAITING = 4096  # concurrent requests that wait for other nodes or the store, such as fsync
@@ -226,8 +226,8 @@ async def _sweep(parts: WorkerParts, run_dir: Path) -> None:
         vfs.sweep()
         changes = 0 if parts.uploads is None else parts.uploads.differences.count()
         period_s = GC_PERIOD_S if changes < MANY_CHANGES else GC_LONG_PERIOD_S
-        if time.monotonic() > collected_s + period_s and not vfs.open_files.writing_inodes():
-            gc.collect()  # it delays all requests
+        if time.monotonic() > collected_s + period_s:
+            gc.collect()  # it delays all requests, but each failed read leaves a cycle with its buffer
             collected_s = time.monotonic()
         await run_in_thread(log_format.rotate, run_dir / "log")
 

@@ -62,6 +62,8 @@ class RecordCache:
         self._arena = arena
         self._count_waiting()
         self._described: dict[bytes, int] = {}
+        # while this node follows all names: a name without a row did not exist at this revision
+        self.absent_at = 0
         self._removed_ns: OrderedDict[bytes, int] = OrderedDict()
         query = "SELECT ifnull(max(updated),0) FROM record WHERE ino IS NOT NULL"
         self._updates = int(self._one(query))
@@ -152,6 +154,7 @@ class RecordCache:
             "WITH RECURSIVE above(ino) AS (SELECT parent FROM dentry"
             " UNION SELECT d.parent FROM directory d JOIN above a ON d.ino=a.ino) SELECT ino FROM above)"
         )
+        self._db.execute("DELETE FROM listed WHERE directory NOT IN (SELECT ino FROM directory)")
 
     # listings
 
@@ -197,6 +200,8 @@ class RecordCache:
             query = "SELECT revision,as_of FROM record WHERE key=?"
             row = self._db.execute(query, (key,)).fetchone()
             if row is not None and (row[1] > as_of or row[0] == revision):
+                continue
+            if row is None and as_of < self.absent_at and key.startswith(b"name/"):
                 continue
             if self.has_changed(key):
                 continue  # replicator.metadata.offline.settling decides
@@ -272,6 +277,21 @@ class RecordCache:
         )
         rows = self._db.execute(query, (after, self._updates - kept, limit))
         return [(key, _decode(key, value)) for key, value in rows]
+
+    def trim_followed(self, kept: int, revision: int, after: bytes, limit: int) -> bytes:
+        """Drops old rows except those of existing names, on a node that has followed all names up to *revision*.
+
+        The *kept* rows that were written last stay: after a loss of data in etcd, they repeat their deletions.
+        Returns the last key, or b"" at the end.
+        """
+        query = (
+            "SELECT key,as_of FROM record WHERE key>? AND +ino IS NULL AND updated<=? AND as_of<=?"
+            " AND key NOT IN (SELECT key FROM before) ORDER BY key LIMIT ?"
+        )
+        rows = self._db.execute(query, (after, self._updates - kept, revision, limit)).fetchall()
+        self._db.executemany("DELETE FROM record WHERE key=?", [(key,) for key, _ in rows])
+        self.absent_at = max([self.absent_at, *(as_of for _, as_of in rows)])
+        return bytes(rows[-1][0]) if len(rows) == limit else b""
 
     def drop(self, key: bytes) -> None:
         """Removes a key from the cache."""
@@ -394,6 +414,7 @@ class RecordCache:
     def forget_revisions(self) -> None:
         """Accepts any answer of etcd from now on, although its revisions are lower than before."""
         self._described.clear()
+        self.absent_at = 0
         self._db.execute("UPDATE record SET as_of=0,revision=-1")
 
     def compare(self, in_etcd: dict[bytes, bytes], after: int = -1) -> int:

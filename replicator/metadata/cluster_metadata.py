@@ -23,7 +23,7 @@ from replicator.metadata.catalog.cluster_catalog import ClusterCatalog
 from replicator.metadata.catalog.inode_writer import HolderChooser
 from replicator.metadata.catalog.name_reader import CACHE_S
 from replicator.metadata.changes import Namespace
-from replicator.metadata.inodes import Inodes
+from replicator.metadata.inodes import TRIMMED_AT_ONCE, Inodes
 from replicator.metadata.offline.etcd_access import PeerListings
 from replicator.metadata.offline.settling import Settler
 from replicator.metadata.records import ROOT_PLACE, Found, decode, name_key
@@ -71,7 +71,9 @@ class ClusterMetadata:
         cache_s: float = CACHE_S,
         peers: PeerListings | None = None,
         has_lapsed: Callable[[float], bool] = lambda within_s: False,
+        has_store: bool = False,
     ) -> None:
+        self._has_store = has_store
         self.etcd = etcd
         self.me = me = inodes.me
         self.index = inodes.index
@@ -185,6 +187,7 @@ class ClusterMetadata:
                     nursery.start_soon(follow, self.etcd, kind, listener)
         finally:
             self.knows_names = False
+            self.cache.absent_at = 0
 
     async def catch_up(self) -> None:
         """Returns when this node has every name that etcd has now. Waits for `follow_names`. Raises EtcdError."""
@@ -258,17 +261,25 @@ class ClusterMetadata:
                     log.error("cannot publish inode %d: %s", node, error)
 
     async def _trim(self) -> None:
-        """Bounds the memory for names, except on a node that follows all names."""
+        """Bounds the memory for names. A node that follows all names keeps those that exist."""
         while True:
             await trio.sleep(TRIM_S)
             key = b""
             try:
                 with self.index.transaction():
                     self.cache.forget_removed_directories()
-                while not self.knows_names and (key := self.inodes.trim(MAX_NAMES, key)):
+                    if not self._has_store:  # else the uploads need them, and forget them
+                        self.inodes.forget_checksums()
+                while key := self._trim_after(key):
                     await trio.lowlevel.checkpoint()
             except FsError as error:
                 log.warning("cannot forget names that are not needed: %s", error)
+
+    def _trim_after(self, key: bytes) -> bytes:
+        if not self.knows_names:
+            return self.inodes.trim(MAX_NAMES, key)
+        with self.index.transaction():
+            return self.cache.trim_followed(MAX_NAMES, self.followed_revision, key, TRIMMED_AT_ONCE)
 
     async def _refresh_listings(self) -> None:
         """Keeps the listings of directories in use, from which the catalog answers while etcd is unreachable."""

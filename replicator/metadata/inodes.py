@@ -249,6 +249,13 @@ class Inodes(ChangeRecorder):
                     self.cache.drop(key)
         return found[-1][0] if len(found) == TRIMMED_AT_ONCE else b""
 
+    def forget_checksums(self) -> None:
+        """Forgets the checksums of deleted files that are not held. Only for a node without an object store."""
+        query = "SELECT ino,version FROM digest WHERE ino NOT IN (SELECT ino FROM inode)"
+        for node, version in self._db.execute(query).fetchall():
+            if self.index.version_id(node, version) not in self.open_files.pins.held:
+                self._db.execute("DELETE FROM digest WHERE ino=?", (node,))
+
     def _forget_file(self, place: Place, ino: InodeNumber) -> bool:
         """Forgets a name and its inode, if nothing here uses it. The next lookup reads both again."""
         node, attr = self.node(ino), self.index.attr(self.node(ino))
