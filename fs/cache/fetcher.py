@@ -116,6 +116,13 @@ class Fetcher:
 
     async def fetch_range(self, ino: int, offset: int, size: int) -> CachedRange | None:
         """Downloads the range and returns it. Returns None if the whole file is cached by then. Raises FsError."""
+        try:
+            return await self._fetch_range(ino, offset, size)
+        except Unreadable as error:
+            error.report()
+            raise
+
+    async def _fetch_range(self, ino: int, offset: int, size: int) -> CachedRange | None:
         deadline_s = trio.current_time() + self._options.read_timeout_s
         while (file := await self._file(ino)) is not None:
             found = self.cached_range(ino, offset, size)
@@ -176,6 +183,14 @@ class Fetcher:
 
         Raises FsError ESTALE, EIO, or ENOSPC if the file is larger than the arena or no space can be freed.
         """
+        try:
+            await self._ensure_cached(ino, progress)
+        except Unreadable as error:
+            if self._open_files.is_open(ino):
+                error.report()
+            raise
+
+    async def _ensure_cached(self, ino: int, progress: Progress | None) -> None:
         while (file := await self._file(ino)) is not None:
             if file.size > self._arena.space().size_bytes:
                 raise FsError(errno.ENOSPC, f"inode {ino} is larger than the arena")
@@ -213,8 +228,10 @@ class Fetcher:
 
     async def _cache_unlinked(self, ino: int) -> None:
         try:
-            await self.ensure_cached(ino)
+            await self._ensure_cached(ino, None)
         except FsError as error:
+            if not self._open_files.is_open(ino):
+                return
             # too large, or the store is unreachable: `holds` keeps the object until the last close
             log.warning(
                 "cannot cache inode %d, deleted while open: %s; its object stays in the store until it is closed",
@@ -258,6 +275,8 @@ class Fetcher:
             attr = self.attr(ino)
             if attr.cached:
                 return None
+            if self._is_freed(attr):
+                raise FsError(errno.ESTALE, f"inode {ino} has been deleted")
             if ino in self._opening:
                 await self._opening[ino].wait()
                 continue
@@ -268,6 +287,10 @@ class Fetcher:
                 del self._opening[ino]
                 opening.set()
         return file
+
+    def _is_freed(self, attr: Attr) -> bool:
+        """Returns whether only the row of a deleted file is left. Nothing would drop new blocks of it."""
+        return not attr.nlink and not self._open_files.is_open(attr.ino)
 
     def _source(self, attr: Attr, slots: RequestSlots) -> ReplicaReader:
         return ReplicaReader(
@@ -296,7 +319,7 @@ class Fetcher:
             except Superseded:
                 return
         now = self._index.attr(attr.ino)
-        if now is None or now.cached or now.version != attr.version:
+        if now is None or now.cached or now.version != attr.version or self._is_freed(now):
             return
         if digests is not None and digests.size != attr.size:
             raise Unreadable(

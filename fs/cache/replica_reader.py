@@ -109,6 +109,13 @@ class Unreadable(FsError):
     def __init__(self, message: str, *, final: bool, code: int = errno.EIO) -> None:
         super().__init__(code, message)
         self.final = final
+        self._is_reported = False
+
+    def report(self) -> None:
+        """Logs that a process gets this error. Background copies do not: their file may just have been deleted."""
+        if self.errno == errno.EIO and not self._is_reported:
+            self._is_reported = True
+            log.error("%s; reads fail with EIO", self.strerror)
 
 
 class Superseded(Unreadable):
@@ -219,7 +226,7 @@ class ReplicaReader:
                 raise Superseded
             if is_known or trio.current_time() > deadline_s:
                 message = f"no reachable copy of version {self._version} of inode {self._ino}"
-                raise self._unreadable(message, final=is_known)
+                raise Unreadable(message, final=is_known)
             await trio.sleep(POLL_S)
 
     async def report_corrupt(self) -> str:
@@ -276,20 +283,18 @@ class ReplicaReader:
             if self.better_copy([found], [found]):
                 wait_s = 0.0
             if backoff.attempts == 1:
-                log.warning("%s; retrying", failed)
+                # a node deletes its copy before the others learn that the file was deleted
+                is_usual = isinstance(failure, ObjectMissing) and not self._objects.is_store_only
+                log.log(logging.DEBUG if is_usual else logging.WARNING, "%s; retrying", failed)
             await self.look_up()
             if not self.is_current():
                 raise Superseded
             end_s = trio.current_time() + wait_s
             if is_final or end_s > deadline_s:
-                raise self._unreadable(failed, final=is_final)
+                raise Unreadable(failed, final=is_final)
             # a node with a copy may die during the wait, and no event reports that
             while self._choose_copy() and trio.current_time() < end_s:  # noqa: ASYNC110
                 await trio.sleep_until(min(trio.current_time() + POLL_S, end_s))
-
-    def _unreadable(self, message: str, *, final: bool) -> Unreadable:
-        log.error("%s; reads fail with EIO", message)
-        return Unreadable(message, final=final)
 
     async def digests(self, timeout_s: float) -> Digests | None:
         """Returns the checksums of this version from the index, or else from the object's metadata."""

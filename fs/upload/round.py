@@ -593,7 +593,7 @@ class Round:
                 data = await transfer.remote.read(attr)
             else:
                 raise SnapshotOutdated
-        except (FsError, StoreError) as error:
+        except (FsError, StoreError, FileNotFoundError) as error:  # rows outlive deleted contents
             raise SnapshotOutdated from error
         if len(data) != attr.size or (pin is not None and pin.is_lost):
             raise SnapshotOutdated

@@ -117,7 +117,6 @@ class BlockDownloader:
             if not source.are_all_bad():
                 continue
             if attempt >= BAD_ATTEMPTS:
-                log.error("%s; reads fail with EIO", message)
                 raise Unreadable(message, final=True)
             await trio.sleep(attempt * CORRUPT_WAIT_S)
 

@@ -61,7 +61,7 @@ PATIENCE_S = 3600.0  # of virtual time
 
 
 class Cluster:
-    """Starts nodes. *errors*: the tracebacks that they have logged. *log*: all their lines."""
+    """Starts nodes. *errors*: the tracebacks that they have logged. *alarms*: their errors. *log*: all their lines."""
 
     def __init__(
         self,
@@ -77,6 +77,7 @@ class Cluster:
         self.on_store_request: Callable[[], None] = lambda: None
         self.nodes: list[Node] = []
         self.errors: list[str] = []
+        self.alarms: list[str] = []
         self.log: list[str] = []
         self.nursery: trio.Nursery
         self.sleep = self.clock.sleep
@@ -128,6 +129,8 @@ class Cluster:
         if worker is not None and worker.is_alive:
             text = logging.Formatter().format(record)
             self.trace(f"[{worker.host.name}]", text)
+            if record.levelno >= logging.ERROR:
+                self.alarms.append(text)
             if record.exc_info:
                 self.errors.append(text)
 

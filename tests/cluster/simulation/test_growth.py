@@ -1,0 +1,76 @@
+"""Nothing grows with the number of saves. `python -m tests.cluster.simulation.growth` runs any number of them."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from mount.daemon import worker
+from replicator.metadata.records import Found, name_key
+from tests.cluster.simulation.growth import DATA, LAYOUTS, measure
+from tests.support.virtual.cluster import run
+from tests.support.virtual.writer import Process
+
+
+@pytest.mark.parametrize("has_store", [True, pytest.param(False, marks=pytest.mark.long)])
+def test_nothing_grows_with_the_number_of_saves(has_store):
+    assert measure("top_level", 8, 28, has_store=has_store).grown == {}
+
+
+def test_nothing_grows_if_deletions_overtake_the_copies():
+    assert measure("files", 10, 120, pause_s=0, bytes_per_s=2e6).grown == {}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize("options", [{}, {"has_store": False}, {"cluster": ""}], ids=str)
+def test_nothing_grows_in_any_layout(layout, options):
+    growth = measure(layout, 20, 70, **options)
+    assert (growth.grown, growth.alarms) == ({}, [])
+
+
+def test_garbage_is_collected_while_a_log_is_open(monkeypatch):
+    collections = []
+    monkeypatch.setattr(worker, "gc", SimpleNamespace(collect=lambda: collections.append(None)))
+
+    async def story(cluster):
+        node = await cluster.add()
+        await Process(node).begin("train.log", b"step 1\n")
+        cluster.nursery.start_soon(node.worker.call, worker._sweep, node.parts, node.run_dir)
+        await cluster.sleep(2 * worker.GC_PERIOD_S)
+        assert collections
+
+    run(story)
+
+
+def test_a_held_version_keeps_its_checksums():
+    async def story(cluster):
+        node, _ = await cluster.add(), await cluster.add()
+        await node.write("run/step_1.pt", DATA)
+        await node.ask("wait", until="replicated")
+        await cluster.sleep(10)
+        attr, vfs = await node.stat("run/step_1.pt"), node.parts.vfs
+        await node.remove("run/step_1.pt")
+        await cluster.sleep(130)
+        assert vfs.index.attr(attr.ino) is None
+        assert node.parts.core.objects.digests(attr.ino, attr.version) is not None
+
+    run(story)
+
+
+def test_a_late_answer_revives_no_forgotten_name(monkeypatch):
+    monkeypatch.setattr("replicator.metadata.cluster_metadata.MAX_NAMES", 0)
+
+    async def story(cluster):
+        writer, _ = await cluster.add(), await cluster.add()
+        metadata = (await cluster.elected()).parts.kind.names.metadata
+        for name in ("deleted", "kept"):
+            await writer.write(name, b"contents")
+        key, model = name_key((1, b"deleted")), cluster.etcd.model
+        late = Found(key, model.keys[key][0], model.keys[key][2], model.revision)
+        await writer.remove("deleted")
+        await cluster.sleep(200)
+        assert not metadata.index.db.execute("SELECT 1 FROM record WHERE key=?", (key,)).fetchall()
+        metadata.inodes.learn([late])
+        assert [entry.name for entry in metadata.index.children(1, 0, 10)] == [b"kept"]
+
+    run(story, has_store=True)
