@@ -37,6 +37,7 @@ LIMITS = dict.fromkeys(
         "replicator.metadata.superseded.kept_versions.MAX_KEPT",
         "replicator.replication.locations.MAX_AVOIDED",
         "replicator.replication.peer_server.MAX_COUNTED",
+        "replicator.replication.peer_server.MAX_OLD_DIGESTS",
         "replicator.transport.part_upload.MAX_CACHED",
         "fs.policy.grouping.MAX_CACHED",
         "fs.metadata.paths.MAX_CACHED",
