@@ -7,9 +7,10 @@ Invariants:
 - Delayed writers get space in the order in which they opened their files. A later writer leaves free the space that
   earlier ones are still expected to need. One of them can therefore always finish, so that its file becomes durable
   and is evicted, however many writers fill the arena.
-- The expected size of a file is the size of earlier files with the same path, ignoring numbers. Without such files,
-  a passthrough writer is expected to take a quarter of the arena, and any other writer to write as much again as it
-  has written.
+- The expected size of a file is the size of earlier files with similar paths (fs.cache.file_sizes). Without such
+  files, a passthrough writer is expected to take a quarter of the arena, and any other writer to write as much again
+  as it has written. So at most three such writers get passthrough: the others must be able to wait, because their
+  files together may be larger than the arena.
 - A writer waits for at most `full_wait_s`. Then deleted files that are pinned or held give up their memory.
 - A writer that has been idle for some seconds is expected to write nothing more, unless it waits for space.
 """
@@ -17,23 +18,21 @@ Invariants:
 from __future__ import annotations
 
 import logging
-import re
 import time
-from collections import deque
+from collections import Counter
 from dataclasses import dataclass
 
 import trio
 
 from fs.cache.eviction import Evictor
+from fs.cache.file_sizes import FileSizes, shape_of
+from fs.cache.lanes import PlainReason
 from fs.cache.open_files import OpenFiles
 from fs.cache.options import CacheOwner
 from fs.metadata.paths import ObjectKeys
-from fs.types import FH_INO_MASK, FH_WRITABLE
 
 log = logging.getLogger("ckptfs.admission")
 
-SHAPES_KEPT, SIZES_KEPT = 1 << 14, 3
-MARGIN = 1.05  # a file may exceed the largest similar one by this factor
 UNKNOWN_SHARE = 4  # a passthrough writer without a prediction is expected to take 1/4 of the arena
 ADMISSION_WAIT_S = 1.0
 # how long a measurement of free space is used; the latter if every file has to be checked for it
@@ -48,8 +47,8 @@ RECHECK_S = 0.1
 class _Writer:
     """A file that is open for writing.
 
-    *shape*: its path with "#" in place of numbers, which is the same for similar files. *predicted*: its expected final
-    size; None without similar files. *grew_s*: when its size last changed.
+    *shape*: the same for similar files. *predicted*: its expected final size; None without similar files. *grew_s*:
+    when its size last changed.
     """
 
     shape: str
@@ -67,6 +66,7 @@ class Admission:
         self,
         open_files: OpenFiles,
         paths: ObjectKeys,
+        sizes: FileSizes,
         evictor: Evictor,
         owner: CacheOwner,
         full_wait_s: float,
@@ -77,7 +77,7 @@ class Admission:
         self._open_files = open_files
         self._paths = paths
         self._evictor = evictor
-        self._sizes: dict[str, deque[int]] = {}  # by shape; last: the one that was written last
+        self._sizes = sizes
         self._writers: dict[int, _Writer] = {}  # in the order in which they were opened
         self._expected_write_bytes = 0
         self._reserved_bytes = 0  # the most that one writer must leave free for the others
@@ -114,10 +114,12 @@ class Admission:
             own_bytes *= 2
         return own_bytes + self._expected(except_ino=ino) + self._arena.incoming_bytes()
 
-    def may_use_passthrough(self, fh: int) -> bool:
-        """Returns whether the kernel may write to an open file directly. Such writes cannot be delayed."""
-        writer = self._writers.get(fh & FH_INO_MASK)
-        return not fh & FH_WRITABLE or writer is None or writer.uses_passthrough
+    def why_plain(self, ino: int) -> PlainReason | None:
+        """Returns why the kernel may not write to a file directly, or None if it may. Such writes cannot be delayed."""
+        writer = self._writers.get(ino)
+        if writer is None or writer.uses_passthrough:
+            return None
+        return "unknown_size" if writer.predicted is None else "no_space"
 
     # writes
 
@@ -183,13 +185,15 @@ class Admission:
         writing = self._open_files.writing_inodes()
         for ino in self._writers.keys() - set(writing):
             self._learn_size(ino)
+        self._sizes.store()
+        open_shapes = Counter(writer.shape for writer in self._writers.values())
         for ino in writing:
             writer = self._writers.get(ino)
             if writer is None:
                 keys = self._paths.keys(ino)
-                shape = re.sub(r"\d+", "#", keys[0]) if keys else ""  # equal for later checkpoints
-                sizes = self._sizes.get(shape)
-                predicted = int(max(sizes) * MARGIN) if sizes else None
+                shape = shape_of(keys[0]) if keys else ""
+                predicted = self._sizes.predict(shape, open_shapes[shape])
+                open_shapes[shape] += 1
                 writer = self._writers[ino] = _Writer(shape, predicted, now_s, now_s)
             written = self._arena.allocated_bytes(ino)
             if written != writer.written:
@@ -199,15 +203,7 @@ class Admission:
         self._sum_expected()
 
     def _learn_size(self, ino: int) -> None:
-        shape = self._writers.pop(ino).shape
-        size_bytes = self._arena.allocated_bytes(ino)
-        if not shape or not size_bytes:
-            return
-        sizes = self._sizes.pop(shape, deque(maxlen=SIZES_KEPT))
-        sizes.append(size_bytes)
-        self._sizes[shape] = sizes
-        if len(self._sizes) > SHAPES_KEPT:
-            del self._sizes[next(iter(self._sizes))]
+        self._sizes.learn(self._writers.pop(ino).shape, self._arena.allocated_bytes(ino))
 
     def _sum_expected(self) -> None:
         self._expected_write_bytes = self._reserved_bytes = self._expected()

@@ -10,6 +10,7 @@ from fs.cache.admission import Admission
 from fs.cache.blocks.block_download import ArenaRoom
 from fs.cache.eviction import Evictor
 from fs.cache.fetcher import Fetcher
+from fs.cache.file_sizes import FileSizes
 from fs.cache.open_files import OpenFiles
 from fs.cache.options import CacheOptions, CacheOwner
 from fs.cache.replica_reader import ReplicaIndex
@@ -42,7 +43,9 @@ class CacheManager:
         room = ArenaRoom(make_room, try_make_room)
         self.fetcher = Fetcher(index, open_files, objects, store, owner, options, room)
         self.evictor = Evictor(index, open_files, objects, self.fetcher, owner, options)
-        self.admission = Admission(open_files, paths, self.evictor, owner, options.full_wait_s)
+        self.admission = Admission(
+            open_files, paths, FileSizes(index), self.evictor, owner, options.full_wait_s
+        )
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Downloads and evicts until cancelled."""

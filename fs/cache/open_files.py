@@ -21,6 +21,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from fs.cache.arena import Arena
+from fs.cache.lanes import PlainWriters
 from fs.cache.pins import Pins
 from fs.metadata.logs import GrowingLogs
 from fs.types import FH_INO_MASK, FH_WRITABLE, Attr
@@ -68,6 +69,7 @@ class OpenFiles:
         self.arena = arena
         self.pins = Pins(arena)
         self.logs = GrowingLogs()
+        self.plain_writers = PlainWriters()
         self.outside: set[int] = set()  # open through an earlier mount (fs.posix.unclosed)
         self._listener = listener
         self._used_ns: OrderedDict[int, int] = OrderedDict()
@@ -117,6 +119,7 @@ class OpenFiles:
         is_last = not opens.writers and not opens.readers
         if is_last:
             del self._opens[ino]
+            self.plain_writers.discard(ino)
         if not left:
             open_s = time.monotonic() - since_s if since_s else None
             self._listener.on_last_close(ino, open_s, is_writer=is_writer)

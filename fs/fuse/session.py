@@ -29,6 +29,7 @@ from typing import Protocol
 
 import trio
 
+from fs.cache.lanes import PlainReason, PlainWriters
 from fs.cache.manager import CacheManager
 from fs.fuse import protocol
 from fs.fuse.backing import BackingFiles
@@ -68,6 +69,7 @@ class Session:
     when the file is opened again.
     *charges*: denies passthrough to writers with a tight memory limit.
     *exits*: watches the writers, or None if nobody needs to know how they end.
+    *plain_writers*: records why writers get no passthrough.
     """
 
     def __init__(
@@ -85,11 +87,13 @@ class Session:
         nodes: NodeIds | None,
         charges: ChargePolicy | None = None,
         exits: ExitWatcher | None = None,
+        plain_writers: PlainWriters | None = None,
     ) -> None:
         self.ours, self.theirs = seqpacket_pair()
         self._nodes = nodes
         self._charges = charges
         self._exits = exits
+        self._plain_writers = plain_writers or PlainWriters()
         self.serving = trio.Event()
         self.resends_done = trio.Event()  # all requests that the kernel resent have been read
         self._device_fd = device_fd
@@ -134,6 +138,8 @@ class Session:
             self._mark_answered(answered)
             table.clear_redo()
         self._backings.close_leaked_ids(last_id)
+        for fh, _ in table.opens():
+            self._note_lane(fh, table.backing_id(fh & FH_INO_MASK) or 0, None)
         unfinished = table.find_unfinished()
         self._unfinished = 0 if unfinished == answered else unfinished
         self._replayed_init = protocol.REQUEST_HEADER.unpack_from(init)[2]
@@ -418,8 +424,9 @@ class Session:
         """Sends the reply to an open, and records the open file."""
         parsed = protocol.parse_open_reply(pending.opcode, reply)
         try:
+            why_plain = self._why_plain_open(parsed.fh, pending.pid)
             backing_id = self._backings.backing_id_for(
-                parsed.fh, may_use_passthrough=self._may_use_passthrough(parsed.fh, pending.pid)
+                parsed.fh, may_use_passthrough=why_plain is None
             )
         except OSError as error:
             log.error(
@@ -428,6 +435,7 @@ class Session:
             self._cancel_open(parsed.fh)
             self._backings.send_error(unique, errno.EIO)
             return
+        self._note_lane(parsed.fh, backing_id, why_plain)
         if parsed.fh & FH_WRITABLE and self._exits is not None:
             self._exits.note_open(pending.pid, parsed.fh & FH_INO_MASK)
         # with passthrough, file contents can change without the kernel's cached pages being updated
@@ -442,15 +450,26 @@ class Session:
         self._mark_answered(unique)
         self._table.clear_redo()
 
-    def _may_use_passthrough(self, fh: int, pid: int) -> bool:
-        """Returns whether the arena and the writer's memory limit allow passthrough. Raises OSError."""
+    def _why_plain_open(self, fh: int, pid: int) -> PlainReason | None:
+        """Returns why an open may not use passthrough, or None if it may. Raises OSError."""
+        ino = fh & FH_INO_MASK
         if not self._backings.passthrough:
-            return False
-        if self._cache is not None and not self._cache.admission.may_use_passthrough(fh):
-            return False
-        if self._charges is None or not fh & FH_WRITABLE:
-            return True
-        return self._charges.may_charge(pid, fh & FH_INO_MASK)
+            return "no_passthrough"
+        if not fh & FH_WRITABLE:
+            return None
+        if self._cache is not None and (reason := self._cache.admission.why_plain(ino)):
+            return reason
+        if self._charges is not None and not self._charges.may_charge(pid, ino):
+            return "memory_limit"
+        return None
+
+    def _note_lane(self, fh: int, backing_id: int, reason: PlainReason | None) -> None:
+        """Records a writer in the plain lane. Without a *reason*, an earlier open or worker has chosen the lane."""
+        if fh & FH_WRITABLE and not backing_id:
+            inherited: PlainReason = (
+                "already_open" if self._backings.passthrough else "no_passthrough"
+            )
+            self._plain_writers.add(fh & FH_INO_MASK, reason or inherited)
 
     def _confirm_release(self, fh: int, unique: int, reply: memoryview) -> None:
         last = self._table.drop_open(fh, reply)

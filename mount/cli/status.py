@@ -38,6 +38,12 @@ from mount.system.shared_state import AGENT_FILE
 
 Lines = Iterator[tuple[str, str]]  # text and colour; "" for the default colour
 NODE_COLUMNS = ("node", "address", "domain", "used", "size", "to copy", "version", "")
+PLAIN_REASONS = {
+    "unknown_size": "no similar file was written before, so the size is unknown",
+    "no_space": "the arena has no room for the expected size",
+    "memory_limit": "the job's memory limit is unknown or has no room for the arena",
+    "already_open": "the file was already open in that lane",
+}
 
 
 @click.command(short_help="Show mounts: state, space, uploads, problems.")
@@ -143,6 +149,8 @@ def report_lines(report: dict[str, Any]) -> Lines:
         yield "its supervisor has died; run `ckptfs mount` again to get the files back", "red"
     if "error" in report:
         yield report["error"], "red"
+    if report.get("writers") and report.get("lane") == "passthrough":
+        yield from _writer_lines(report["writers"])
     durable, cluster = report.get("durable"), report.get("cluster")
     if durable is not None:
         yield from _durable_lines(durable)
@@ -155,6 +163,19 @@ def report_lines(report: dict[str, Any]) -> Lines:
         yield f"{text}; to keep them, mount with --durable or --cluster", ""
     for warning in report.get("warnings", ()):
         yield f"warning: {warning}", "yellow"
+
+
+def _writer_lines(writers: dict[str, Any]) -> Lines:
+    """Says how many writers use the plain lane and why, or else how many have used it: a save is soon over."""
+    counts = writers["plain"] or writers["plain_total"]
+    if not counts:
+        return
+    total = sum(counts.values())
+    head = f"files written in the slower plain lane since the worker started: {total}"
+    if writers["plain"]:
+        head = f"writers in the slower plain lane: {total} of {writers['open']}"
+    reasons = (f"{count} because {PLAIN_REASONS.get(key, key)}" for key, count in counts.items())
+    yield f"{head} ({'; '.join(reasons)})", "yellow" if writers["plain"] else ""
 
 
 def _bootstrap_lines(agent: dict[str, Any]) -> Lines:

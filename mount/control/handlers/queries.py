@@ -67,6 +67,7 @@ class QueryCommands:
             }
         warnings = self._space_warnings(space) + self._metadata_warnings(metadata)
         warnings += self._keeping.warnings()
+        open_files = self._vfs.open_files
         status = {
             "arena": {
                 "path": str(self._vfs.arena.root),
@@ -78,6 +79,7 @@ class QueryCommands:
             "files": files,
             "directories": directories,
             "metadata": metadata,
+            "writers": open_files.plain_writers.count(open_files.writing_inodes()),
             "durable": durable,
             "checkpoints": self._keeping.status(),
             "cluster": self._handlers.cluster_status(),

@@ -60,6 +60,7 @@ class Kernel:
             nodes=index.node_ids if is_shared else None,
             charges=None if resources.settings.ignore_job_limits else JobCharges(resources.arena),
             exits=ExitWatcher(self._on_exit) if is_shared or resources.store is not None else None,
+            plain_writers=self._open_files.plain_writers,
         )
         self._mounted = _Mounted(table, backings, session)
         if not is_new:
