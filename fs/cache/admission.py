@@ -153,6 +153,7 @@ class Admission:
                 if left_s <= 0:
                     # better than ENOSPC: deleted files that are still being uploaded
                     is_freed = self._open_files.pins.give_up() > 0
+                    await self._arena.reclaimer.wait()
                     self._update()
                     return is_freed and self.try_reserve(ino, size)
                 await self._evictor.wait_freed(min(left_s, RECHECK_S))

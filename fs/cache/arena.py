@@ -2,7 +2,7 @@
 
 Invariants:
 - The backing file of a cached file exists from the commit of its inode until its last link is deleted and its last
-  open is closed. Removing the backing file frees the memory at once.
+  open is closed. The memory of a large one is then freed in a thread (fs.cache.reclaimer).
 - The size limit is the size of the tmpfs. It therefore also applies to writes that the kernel makes directly
   (passthrough). statfs reports the free space minus the reservations for data that is still arriving. If the arena
   is a directory without its own tmpfs, all writes go through the worker, which asks `admit`.
@@ -18,6 +18,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+from fs.cache.reclaimer import Reclaimer
 from fs.types import BLOCK_BYTES, SpaceUse
 
 DATA = "data"
@@ -34,6 +35,7 @@ class Arena:
 
     def __init__(self, root: Path, *, size_bytes: int | None = None) -> None:
         self.root = root
+        self.reclaimer = Reclaimer()
         self.reserved_bytes = 0
         self.replicas: dict[int, int] = {}  # inode -> size of each replica that is being received
         self._limit_bytes = size_bytes
@@ -70,7 +72,12 @@ class Arena:
     def replace(self, ino: int) -> None:
         """Gives *ino* a new, empty backing file in one step, so that it has one after a crash too."""
         self.create(SPARE_INO)
-        os.rename(str(SPARE_INO), str(ino), src_dir_fd=self._data_fd, dst_dir_fd=self._data_fd)
+        name, data_fd = str(ino), self._data_fd
+        self.reclaimer.drop_name(
+            lambda: os.rename(str(SPARE_INO), name, src_dir_fd=data_fd, dst_dir_fd=data_fd),
+            name,
+            data_fd,
+        )
 
     def open(self, ino: int, flags: int = os.O_RDWR) -> int:
         """Opens the backing file of *ino* and returns a descriptor, which the caller closes."""
@@ -82,7 +89,7 @@ class Arena:
         try:
             yield fd
         finally:
-            os.close(fd)
+            self.reclaimer.close(fd)
 
     def new_unnamed(self) -> int:
         """Creates a file without a name and returns a descriptor. Closing the descriptor frees the memory."""
@@ -122,7 +129,7 @@ class Arena:
     def remove(self, ino: int) -> None:
         """Removes the backing file. Its memory is free when the last descriptor and the last mapping are closed."""
         with contextlib.suppress(FileNotFoundError):
-            os.unlink(str(ino), dir_fd=self._data_fd)
+            self.reclaimer.unlink(str(ino), self._data_fd)
 
     def punch(self, fd: int, offset: int, length: int) -> None:
         """Frees the memory of a range of an open backing file. The range then reads as zeros."""

@@ -43,6 +43,7 @@ ROOM_WAIT_S = 30.0
 READ_ROOM_WAIT_S = 5.0  # for the confirmation of files that are evicted for a read
 BATCH_FILES = 1000  # confirmed in one request
 LOOKUP_FILES = 600  # whose copies are looked up at once, if no file is known to be durable
+DROP_BYTES = 32 << 20  # of cached blocks, in one step of the event loop
 _NOT_DURABLE = "it is not durable yet"
 
 _SQL_CACHED = f"""
@@ -220,20 +221,42 @@ class Evictor:
         *keeps_replicas*: neither drop replicas nor ask for files to be moved.
         """
         async with self._free_lock:
-            freed_bytes = self._fetcher.drop_blocks(need_bytes, opened=False)
+            freed_bytes = await self._wait_reclaimed()  # deleted files go first
+            freed_bytes += await self._drop_blocks(need_bytes - freed_bytes, opened=False)
             if not prefer_eviction:
-                freed_bytes += self._fetcher.drop_blocks(need_bytes - freed_bytes, opened=True)
+                freed_bytes += await self._drop_blocks(need_bytes - freed_bytes, opened=True)
             freed_bytes += await self._evict_some(need_bytes - freed_bytes)
             if freed_bytes < need_bytes and for_local_use:
                 if not keeps_replicas:
                     freed_bytes += await self._owner.drop_replicas(
                         need_bytes - freed_bytes, is_forecast=is_forecast
                     )
-                freed_bytes += self._fetcher.drop_blocks(need_bytes - freed_bytes, opened=True)
+                freed_bytes += await self._drop_blocks(need_bytes - freed_bytes, opened=True)
+            await self._arena.reclaimer.wait()
         if freed_bytes:
             self._report_freed()
         if freed_bytes < need_bytes and for_local_use and not keeps_replicas:
             self._report_short()
+        return freed_bytes
+
+    async def _wait_reclaimed(self) -> int:
+        """Waits until the memory of deleted files is free. Returns how many bytes that freed."""
+        if not self._arena.reclaimer.is_busy:
+            return 0
+        before_bytes = self._unused_bytes()
+        await self._arena.reclaimer.wait()
+        return max(0, self._unused_bytes() - before_bytes)
+
+    async def _drop_blocks(self, need_bytes: int, *, opened: bool) -> int:
+        freed_bytes = 0
+        while freed_bytes < need_bytes:
+            if freed_bytes:
+                await trio.lowlevel.checkpoint()
+            step_bytes = min(need_bytes - freed_bytes, DROP_BYTES)
+            dropped_bytes = self._fetcher.drop_blocks(step_bytes, opened=opened)
+            freed_bytes += dropped_bytes
+            if dropped_bytes < step_bytes:
+                break
         return freed_bytes
 
     def _report_short(self) -> None:
@@ -387,6 +410,7 @@ class Evictor:
         with trio.CancelScope(shield=True):  # the caller may have been cancelled
             # closing the last descriptor frees the memory, which takes a while for a large file
             await run_in_thread(os.close, fd)
+            await self._arena.reclaimer.wait()
         return freed_bytes
 
     async def remove_leftovers(self) -> None:

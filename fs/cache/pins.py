@@ -107,7 +107,7 @@ class HeldVersions:
 
     def _remove(self, version: VersionId) -> None:
         if self._backing.pop(version, None) is not None:
-            os.unlink(self._path(version))
+            self._arena.reclaimer.unlink(self._path(version))
 
     # files that change
 
@@ -136,7 +136,7 @@ class HeldVersions:
                         self.add(version, copy)
         finally:
             if copy is not None:
-                os.close(copy)
+                self._arena.reclaimer.close(copy)
         if self.of_file(node):
             log.warning("inode %d is overwritten in place, and a copy of it does not fit", node)
             self.drop_file(node)
@@ -205,7 +205,7 @@ class Pin:
         self._users -= 1
         if not self._users:
             self._pins.remove(self)
-            os.close(self.fd)
+            self._pins.arena.reclaimer.close(self.fd)
 
 
 class Pins:
@@ -315,7 +315,7 @@ class Pins:
         freed = self.deleted_bytes()
         self.held.give_up()
         for pin in self._deleted():
-            _release_memory(pin)
+            self._release_memory(pin)
         if freed:
             self._given_up = max(freed, self.given_up_bytes), time.monotonic()
             log.error(
@@ -329,18 +329,21 @@ class Pins:
         """Gives up the pins of a file's present contents, which are about to be evicted."""
         for pin in self._by_ino.get(ino, ()):
             if not pin.is_lost and os.fstat(pin.fd).st_ino == self.arena.stat(ino).st_ino:
-                _release_memory(pin)
+                self._release_memory(pin)
 
     def _deleted(self) -> list[Pin]:
         pins = [pin for pins in self._by_ino.values() for pin in pins]
         return [pin for pin in pins if not pin.is_lost and pin.is_deleted]
 
-
-def _release_memory(pin: Pin) -> None:
-    pin.is_lost = True
-    null_fd = os.open(os.devnull, os.O_RDWR)
-    os.dup2(null_fd, pin.fd, inheritable=False)
-    os.close(null_fd)
+    def _release_memory(self, pin: Pin) -> None:
+        pin.is_lost = True
+        last_fd = os.dup(pin.fd)
+        try:
+            null_fd = os.open(os.devnull, os.O_RDWR)
+            os.dup2(null_fd, pin.fd, inheritable=False)
+            os.close(null_fd)
+        finally:
+            self.arena.reclaimer.close(last_fd)
 
 
 def _memory_bytes(pin: Pin) -> int:

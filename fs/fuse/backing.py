@@ -91,6 +91,15 @@ class BackingFiles:
             fd = self._fds[ino] = self.arena.open(ino)
         return fd
 
+    def prepare_release(self, ino: int) -> None:
+        """Opens a descriptor before a release, which may remove the backing file.
+
+        Otherwise the backing id would be the last reference, and closing it would free the memory in the event loop.
+        """
+        if self._table.backing_id(ino):
+            with contextlib.suppress(OSError):
+                self.fd(ino)
+
     def close(self, ino: int) -> None:
         """Closes the backing id and descriptor of an inode after its last release."""
         backing_id = self._table.backing_id(ino)
@@ -98,7 +107,7 @@ class BackingFiles:
             self._close_id(backing_id)
         fd = self._fds.pop(ino, None)
         if fd is not None:
-            os.close(fd)
+            self.arena.reclaimer.close(fd)
         self._table.forget(ino)
 
     def close_leaked_ids(self, last_id: int) -> None:

@@ -255,6 +255,7 @@ class FuseOps(pyfuse3.Operations):
 
     @maps_errors
     async def statfs(self, ctx: RequestContext) -> pyfuse3.StatvfsData:
+        await self._vfs.arena.reclaimer.wait()
         space = self._vfs.space()
         data = pyfuse3.StatvfsData()
         data.f_bsize = data.f_frsize = BLOCK_SIZE_BYTES

@@ -222,6 +222,7 @@ class Session:
         """Runs the tasks of blocked requests, and forwards libfuse's messages while no task waits for a request."""
         async with trio.open_nursery() as nursery:
             await nursery.start(self._data.run)
+            nursery.start_soon(self._backings.arena.reclaimer.run)
             nursery.start_soon(self._answer_dying_callers)
             if self._exits is not None:
                 nursery.start_soon(self._exits.run)
@@ -324,6 +325,7 @@ class Session:
             self._read_features(self._table.init_request)
         elif opcode == protocol.RELEASE:
             fh = protocol.fh_of(request)
+            self._backings.prepare_release(fh & FH_INO_MASK)
         elif opcode == protocol.READDIRPLUS:
             protocol.limit_readdir(request)
         elif opcode in (protocol.OPEN, protocol.CREATE, protocol.TMPFILE):

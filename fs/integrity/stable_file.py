@@ -98,7 +98,7 @@ class StableFile:
                 raise BackingFileMissing(f"{size} of {self.attr.size} bytes are in memory")
             yield fd
         finally:
-            os.close(fd)
+            self._open_files.arena.reclaimer.close(fd)
 
     def was_changed_outside(self) -> bool:
         """Returns whether a process has written, or can write, without going through this mount.

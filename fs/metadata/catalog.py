@@ -158,7 +158,7 @@ class LocalCatalog:
 
     # no other node changes this namespace, so the kernel can cache it
     cache_timeout_s = 86400.0
-    may_wait = False
+    may_wait = True  # the vfs waits while the memory of a large file is freed
     is_shared = False
 
     def __init__(

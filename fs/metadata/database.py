@@ -15,6 +15,7 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import logging
 import math
@@ -580,9 +581,23 @@ class Index:
 
     def recorded_op(self, op_id: int) -> int | None:
         """Returns the inode that a request changed, or None if it was not executed. Negative: it created an xattr."""
-        query = "SELECT ino FROM recent_op WHERE slot=? AND op_id=?"
-        row = self.db.execute(query, (op_id % RECENT_OPS, op_id)).fetchone()
+        query = "SELECT ino FROM recent_op WHERE slot IN (?,?) AND op_id=?"
+        row = self.db.execute(query, (op_id % RECENT_OPS, ~op_id, op_id)).fetchone()
         return None if row is None else int(row[0])
+
+    @contextlib.contextmanager
+    def keeping_op(self, op_id: int) -> Iterator[None]:
+        """Keeps the result of a request while its answer is delayed, however many other requests follow."""
+        with contextlib.suppress(sqlite3.OperationalError):  # the index is full
+            self.db.execute(
+                "INSERT OR REPLACE INTO recent_op SELECT ?,op_id,ino FROM recent_op WHERE slot=? AND op_id=?",
+                (~op_id, op_id % RECENT_OPS, op_id),
+            )
+        try:
+            yield
+        finally:
+            with contextlib.suppress(sqlite3.OperationalError):
+                self.db.execute("DELETE FROM recent_op WHERE slot=?", (~op_id,))
 
     def recent_inodes(self) -> set[int]:
         """Returns the inodes that recent requests created or changed."""

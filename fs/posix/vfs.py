@@ -3,8 +3,11 @@
 Invariants:
 - The kernel does permission checks, locks, the page cache and path lookup. The rest (sgid inheritance, clearing
   suid on chown, times) works as on tmpfs.
-- A method suspends only if the catalog has to ask another node, or if contents must be downloaded. Otherwise two
-  requests never see each other half done. After a suspension, a method checks again what it had read before.
+- A method suspends only if the catalog has to ask another node, if contents must be downloaded, or while the memory
+  of a large file is freed. Otherwise two requests never see each other half done. After a suspension, a method checks
+  again what it had read before.
+- A call that deletes contents returns when their memory is free. An open for writing waits for earlier deletions too:
+  the kernel does not wait for the last release of a deleted file.
 - Each new name is checked here (`admit_name`, `rename`), and not in the catalogs.
 - An inode without links and opens is freed at unlink or at the last release. This can be repeated: recover() finds
   everything that a dead worker left.
@@ -208,7 +211,9 @@ class Vfs:
         self._notice_change(attr)
         if change.size is not None:
             attr = await self._prepare_change(attr, truncates=change.size == 0)
+            queued = self.arena.reclaimer.queued
             self._save_version(attr, truncates=change.size == 0)
+            attr = await self._shrink(attr, change.size)
             attr = self._truncate(attr, change.size)
             if op.uid:
                 attr = self._without_privileges(attr)
@@ -228,6 +233,7 @@ class Vfs:
             await self._set_attr_as_writer(attr)
         if change.size is not None:
             self.open_files.note_new_version(attr)
+            await self._wait_freed(queued, op)
         return attr
 
     def _notice_change(self, current: Attr) -> None:
@@ -280,6 +286,35 @@ class Vfs:
             self.open_files.pins.before_truncate(attr.ino, is_open=is_open)
         else:
             self.open_files.pins.before_write(attr.ino)
+
+    async def _shrink(self, attr: Attr, size: int) -> Attr:
+        """Does the slow part of `_truncate` in a thread, if there is one. Returns the attributes afterwards.
+
+        Meanwhile the file counts as being written, so that its contents are not taken for the recorded version.
+        """
+        ino, reclaimer = attr.ino, self.arena.reclaimer
+        if not stat.S_ISREG(attr.mode) or not attr.cached:
+            return attr
+        if not reclaimer.is_slow_to_truncate(self.arena.stat(ino), size):
+            return attr
+        self.open_files.note_open(ino, os.O_WRONLY)
+        try:
+            self.open_files.note_truncate(ino)
+            with self.arena.opened(ino) as fd:
+                await reclaimer.shrink(fd, size)
+            self.open_files.pins.before_truncate(ino, is_open=True)  # those that began meanwhile
+        finally:
+            if self.open_files.is_left_unfinished(ino):  # no other writer will flush it
+                self.open_files.note_flush(ino)
+            if self.open_files.note_release(ino | FH_WRITABLE):
+                self._handle_last_close(ino)
+        return self._attr_with_contents(ino)
+
+    async def _wait_freed(self, queued: int, op: Op) -> None:
+        """Waits for the memory that an executed request has freed. *queued*: the reclaimer's count before it."""
+        if self.arena.reclaimer.queued != queued:
+            with self.index.keeping_op(op.op_id):
+                await self.arena.reclaimer.wait()
 
     def _truncate(self, attr: Attr, size: int) -> Attr:
         if not stat.S_ISREG(attr.mode):
@@ -398,8 +433,10 @@ class Vfs:
 
     async def unlink(self, parent: int, name: bytes, op: Op) -> None:
         """Removes a name. If it was the last one and the file is not open, the memory is free on return."""
+        queued = self.arena.reclaimer.queued
         attr = await self.catalog.unlink(parent, name, self.arena.now_ns(), op)
         self.on_name_removed(attr)
+        await self._wait_freed(queued, op)
 
     async def rmdir(self, parent: int, name: bytes, op: Op) -> None:
         attr = await self.catalog.rmdir(parent, name, self.arena.now_ns(), op)
@@ -422,8 +459,10 @@ class Vfs:
             except FsError:
                 if not await self._was_executed(op):
                     raise
+        queued = self.arena.reclaimer.queued
         replaced = await self.catalog.rename(source, destination, flags, now_ns, op)
         self.on_name_removed(replaced)
+        await self._wait_freed(queued, op)
 
     def on_name_removed(self, attr: Attr | None) -> None:
         """Frees an inode whose last name was removed, unless it is open."""
@@ -466,6 +505,7 @@ class Vfs:
         self, parent: int, name: bytes, mode: int, flags: int, op: Op
     ) -> tuple[int, Attr]:
         """Creates a regular file and opens it. Returns the file handle and the attributes."""
+        await self.arena.reclaimer.wait()
         new = self._new_attr(parent, stat.S_IFREG | stat.S_IMODE(mode), op)
         writable = flags & os.O_ACCMODE != os.O_RDONLY
         if not writable:  # no writer will close it, so its first version is already complete
@@ -496,13 +536,15 @@ class Vfs:
         A file that is not in the arena is downloaded now if it is opened for writing. For reading, blocks are
         downloaded on demand.
         """
+        writable = flags & os.O_ACCMODE != os.O_RDONLY
+        if writable:
+            await self.arena.reclaimer.wait()
         attr = self._attr_with_contents(ino)
         if self.shared is not None:
             if self._copies is not None and attr.size and not flags & os.O_TRUNC:
                 await self._copies.check_contents(attr, flags)
             await self.shared.open_file(attr, op.op_id)
             attr = self._attr_with_contents(ino)
-        writable = flags & os.O_ACCMODE != os.O_RDONLY
         if not attr.cached:
             if not writable and attr.size:
                 self.open_files.note_open(ino, flags)
@@ -539,9 +581,10 @@ class Vfs:
         return ino | FH_CACHED | FH_WRITABLE
 
     async def _truncate_at_open(self, attr: Attr, op: Op) -> None:
-        attr = self._truncate(attr, 0)
+        attr = self._truncate(await self._shrink(attr, 0), 0)
         self.open_files.note_truncate(attr.ino)
         await self.catalog.set_attr(self._without_privileges(attr) if op.uid else attr)
+        await self.arena.reclaimer.wait()  # a pinned file has got a new backing file
 
     def _has_privileges(self, attr: Attr, op: Op) -> bool:
         if op.uid and attr.mode & (stat.S_ISUID | stat.S_ISGID):

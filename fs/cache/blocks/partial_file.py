@@ -189,7 +189,7 @@ class PartialFiles:
             yield fd
         finally:
             file.pins.subtract(blocks)
-            os.close(fd)
+            self._arena.reclaimer.close(fd)
 
     # space
 
@@ -197,8 +197,8 @@ class PartialFiles:
         """Drops the cached blocks of a file that is only partly cached."""
         file = self._files.pop(ino, None)
         if file is not None:
+            file.close()  # first, so that the removal frees the memory, in a thread
             self._arena.remove(ino)
-            file.close()
 
     def drop_idle(self) -> None:
         """Drops the oldest files that are not in use, if there are too many."""

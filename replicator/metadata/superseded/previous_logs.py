@@ -34,6 +34,7 @@ class PreviousCopies:
 
     def __init__(self, arena: Arena) -> None:
         self._data = arena.root / DATA
+        self._reclaimer = arena.reclaimer
         self._directory = arena.root / "logs"
         self._directory.mkdir(mode=0o700, exist_ok=True)
         self._copies: dict[InodeNumber, PreviousCopy] = {}
@@ -66,7 +67,8 @@ class PreviousCopies:
     def drop(self, number: InodeNumber) -> None:
         copy = self._copies.pop(number, None)
         if copy is not None:
-            self.path(copy).unlink(missing_ok=True)
+            with contextlib.suppress(FileNotFoundError):
+                self._reclaimer.unlink(str(self.path(copy)))
 
     def link_as_backing_file(self, copy: PreviousCopy, ino: int) -> None:
         """Gives the copy to an inode that has no backing file. Raises OSError."""
