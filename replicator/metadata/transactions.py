@@ -23,6 +23,7 @@ import trio
 
 from fs.errors import FsError
 from fs.metadata.catalog import no_fault
+from fs.threads import in_slices
 from fs.types import Fault, InodeNumber, Op
 from replicator.etcd import PAGE_KEYS, Etcd, Txn, TxnResult, Unavailable, below
 from replicator.metadata.records import Found, Known, Unknown, View, encode, is_head
@@ -166,11 +167,12 @@ class Transactions:
             for key in part:
                 self._get(txn, key, PAGE_KEYS if lists else 1)
             result = await self._etcd.txn(txn)
+            found += self._found(part, result)
             for key, kvs in zip(part, result.found, strict=True):
                 if len(kvs) == PAGE_KEYS:
                     after, end = kvs[-1].key + b"\0", below(key)[1]
-                    kvs += (await self._etcd.get_range(after, end, result.revision))[0]
-            found += self._found(part, result)
+                    rest, _ = await self._etcd.get_range(after, end, result.revision)
+                    found += [Found.of(kv, result.revision) async for kv in in_slices(rest)]
         return found
 
     async def count(self, head: bytes) -> int:

@@ -18,8 +18,9 @@ import trio
 from fs.errors import FsError
 from fs.fuse.pending_calls import PendingCalls
 from fs.metadata.database import FIRST_COOKIE
+from fs.threads import let_others_run
 from fs.types import ROOT_NUMBER, Attr, DirEntry, InodeNumber
-from replicator.metadata.inodes import Inodes
+from replicator.metadata.inodes import LEARNED_AT_ONCE, Inodes
 from replicator.metadata.offline.etcd_access import DOUBT_WAIT_S, MAX_REMEMBERED, EtcdAccess
 from replicator.metadata.records import (
     ROOT_PLACE,
@@ -187,7 +188,7 @@ class NameReader:
         for ino in described:
             keys += time_key(ino), sub_key(ino)
         found = await self._transactions.read(keys, lists=lists)
-        self._inodes.learn(found)
+        await self._inodes.learn_listing(found)
         for each, ino in path:
             record = self._cache.name(each)
             if record is None or record.ino != ino:
@@ -197,8 +198,12 @@ class NameReader:
         if lists:
             self._note_time(self._listed_s, [directory], now_s)
         head = names_head(directory)
-        names = [each.key for each in found if each.key.startswith(head) and not is_head(each.key)]
-        await self._read_details(names, described, now_s)
+        for start in range(0, len(found), LEARNED_AT_ONCE):
+            if start:
+                await let_others_run()
+            part = [each.key for each in found[start : start + LEARNED_AT_ONCE]]
+            names = [key for key in part if key.startswith(head) and not is_head(key)]
+            await self._read_details(names, described, now_s)
         return True
 
     async def _read_details(
@@ -282,6 +287,7 @@ class NameReader:
         return self.scan(parent, after_cookie, limit)
 
     def scan(self, parent: int, after_cookie: int, limit: int) -> list[DirEntry]:
+        self._inodes.note_reading(self._inodes.ino(parent))
         return self._index.children(parent, after_cookie, limit)
 
     # attributes of inodes that the kernel already knows

@@ -142,7 +142,7 @@ class EtcdAccess:
         deadline_s = trio.current_time() + min(timeout_s, self._read_timeout_s)
         while True:
             try:
-                self._inodes.learn(await self._transactions.read(wanted, lists=True))
+                await self._inodes.learn_listing(await self._transactions.read(wanted, lists=True))
                 return
             except EtcdError as error:
                 if trio.current_time() > deadline_s:

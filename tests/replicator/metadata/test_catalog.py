@@ -16,6 +16,7 @@ from fs.types import FH_INO_MASK, ROOT_INO, Op
 from replicator.etcd import Txn, TxnResult, Unavailable
 from replicator.metadata.cache import RecordCache
 from replicator.metadata.catalog.name_reader import CACHE_S, MAX_KEPT_NAMES
+from replicator.metadata.inodes import LISTING_KEPT_S
 from replicator.metadata.records import (
     Found,
     Record,
@@ -131,6 +132,7 @@ def test_unused_names_are_dropped_and_read_again(tmp_path: Path) -> None:
         assert len(await two.walk()) == 301
         fh = await two.vfs.open((await two.find("d/7")).ino, os.O_RDONLY, OP)
         await two.read_file("d/8")
+        await trio.sleep(LISTING_KEPT_S + 1)
         key = two.metadata.inodes.trim(10, b"")
         while key:
             key = two.metadata.inodes.trim(10, key)
