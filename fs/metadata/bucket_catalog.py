@@ -67,7 +67,6 @@ class BucketCatalog:
     *timeout_s*: how long one operation retries if the store does not answer.
     """
 
-    may_wait = True
     is_shared = False
 
     def __init__(

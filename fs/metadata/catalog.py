@@ -59,12 +59,11 @@ class Catalog(Protocol):
 
     Raises FsError with the errno of the system call.
 
-    *cache_timeout_s*: how long the kernel may cache names and attributes. *may_wait*: whether a coroutine may suspend.
+    *cache_timeout_s*: how long the kernel may cache names and attributes.
     *is_shared*: whether other nodes change the namespace too. *request*: the kernel's number for a lookup.
     """
 
     cache_timeout_s: float
-    may_wait: bool
     is_shared: bool
 
     async def lookup(self, parent: int, name: bytes, request: int = 0) -> Attr | None: ...
@@ -158,7 +157,6 @@ class LocalCatalog:
 
     # no other node changes this namespace, so the kernel can cache it
     cache_timeout_s = 86400.0
-    may_wait = True  # the vfs waits while the memory of a large file is freed
     is_shared = False
 
     def __init__(

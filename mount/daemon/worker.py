@@ -193,8 +193,7 @@ async def _serve(
         nursery.start_soon(vfs.unclosed.run)
         gc.freeze()  # a full collection would examine the clients of etcd and S3 for 40 ms
         gc.set_threshold(*GC_THRESHOLDS)
-        # a catalog that never waits is faster with a single task
-        await pyfuse3.main(max_tasks=MAX_WAITING if vfs.catalog.may_wait else 1)
+        await pyfuse3.main(max_tasks=MAX_WAITING)
         await mount.leave()
         nursery.cancel_scope.cancel()
 

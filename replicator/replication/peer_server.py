@@ -239,7 +239,7 @@ class PeerServer:
         try:
             yield fd, size
         finally:
-            os.close(fd)
+            self._open_files.arena.reclaimer.close(fd)
 
     def _find(self, ino: int, version: int) -> tuple[int, int]:
         kept = self._held.open(self._index.version_id(ino, version))

@@ -56,7 +56,6 @@ class ClusterCatalog:
     """Implements fs.metadata.catalog.SharedCatalog. The parts that it builds describe the arguments."""
 
     cache_timeout_s = 0.0
-    may_wait = True
     is_shared = True
 
     def __init__(
