@@ -25,7 +25,7 @@ REST_S = 130.0  # two periods of the slowest housekeeping
 # Caches with a limit. They get a small one, so that a short run fills them.
 LIMITS = dict.fromkeys(
     (
-        "fs.cache.admission.SHAPES_KEPT",
+        "fs.cache.file_sizes.SHAPES_KEPT",
         "fs.cache.open_files.USED_KEPT",
         "fs.metadata.logs.MAX_LOGS",
         "fs.metadata.logs.MAX_VERSIONS",
