@@ -86,6 +86,7 @@ class KeptSeries:
     # inodes whose objects wait for their deletion
     spared: set[InodeNumber] = field(default_factory=set)
     is_loaded: bool = False  # its manifest is known
+    awaits_store: bool = False  # its recovery waits for the last requests of a dead publisher
     is_released: bool = False
     is_recording: bool = False  # its manifest is out of date
 

@@ -85,7 +85,11 @@ class Recoverer:
                 return plan and self._with_pointers(series, plan)
             if trio.current_time() > deadline_s:
                 raise CkptfsError(f"the object store has not answered a request for {doubted.key}")
-            await trio.sleep(POLL_S)
+            series.awaits_store = True
+            try:
+                await trio.sleep(POLL_S)
+            finally:
+                series.awaits_store = False
 
     def _numbers_of(self, checkpoint: WholeSave) -> tuple[int, ...]:
         place = self._book.locate(checkpoint.files[0].key)

@@ -1,4 +1,4 @@
-"""Asks the worker for the facts about checkpoints that a listing does not show: rules, lessons, open files and whole saves."""
+"""Asks the worker for the facts about checkpoints that a listing does not show, such as rules and open files."""
 
 from __future__ import annotations
 

@@ -94,9 +94,11 @@ class ElectedKeeperCommands(KeeperCommands):
             return  # the process has passed the directory of its series
         request = LookRequest(b"/".join(path_of_key(directory.rstrip("/")) or ()))
         answer, began_s = None, trio.current_time()
-        with trio.move_on_after(LOOK_S), contextlib.suppress(CommandError):
+        with trio.move_on_after(LOOK_S) as limit, contextlib.suppress(CommandError):
             while self._may_look():
                 answer = await self._ask(request)
+                if answer is not None and answer.is_certain:
+                    limit.deadline = began_s + self._recovery_s
                 if answer is not None and not answer.is_pending:
                     if answer.has_recovered:  # a cached directory may have moved aside
                         self._cluster.metadata.catalog.reader.expire()

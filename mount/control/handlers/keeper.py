@@ -99,7 +99,10 @@ class RunningKeeper:
 
     async def look(self, request: LookRequest) -> LookAnswer:
         keeper, directory = self._keeper, f"{key_of(request.path)}/".lstrip("/")
-        await keeper.until_current(found := await keeper.seen_in(directory))
+        found = await keeper.seen_in(directory)
+        if any(series.awaits_store for series in found):
+            return LookAnswer(is_pending=True, is_certain=True)
+        await keeper.until_current(found)
         if not all(is_at_rest(series, keeper.names.now_ns()) for series in found):
             await trio.sleep(ENDING_S)
             await keeper.until_current(found := await keeper.seen_in(directory))
@@ -111,8 +114,10 @@ class RunningKeeper:
         since_ns = keeper.names.now_ns() - OUTLIVED_NS
         deaths = (each for series in found - whole for each in series.deaths)
         return LookAnswer(
-            is_pending or any(each.at_ns > since_ns for each in deaths),
-            any(trio.current_time() - each.recovered_s < OUTLIVED_NS / 1e9 for each in found),
+            is_pending=is_pending or any(each.at_ns > since_ns for each in deaths),
+            has_recovered=any(
+                trio.current_time() - each.recovered_s < OUTLIVED_NS / 1e9 for each in found
+            ),
         )
 
     async def _is_pending(

@@ -269,7 +269,7 @@ class CheckpointsAnswer(Answer):
     writing: the keys of files that are open for writing
     rotated, rewritten: as in fs.checkpoints.keeping.records.KeeperNotes
     rules: `path` and `group` of each rule; empty if none has a group
-    whole: the key of an entry of each of the newest saves that the keeper has found whole, with all names of the job's habit
+    whole: the key of one entry of each recent save that is complete, and has all names of its job's habit
     """
 
     writing: list[str] = []
@@ -292,9 +292,10 @@ class AsideAnswer(Answer):
 
 
 class LookAnswer(Answer):
-    """*is_pending*: a recovery may follow, so ask again. *has_recovered*: one has just changed names."""
+    """*is_pending*: a recovery may follow, so ask again. *is_certain*: it has begun. *has_recovered*: one has ended."""
 
     is_pending: bool = False
+    is_certain: bool = False
     has_recovered: bool = False
 
 
