@@ -112,6 +112,11 @@ class WholeSave(msgspec.Struct, frozen=True, array_like=True):
     carried: tuple[str, ...] = ()
     habit: Habit = Habit()
 
+    def largest(self) -> SavedFile:
+        """Returns the file by which users know the save. An export beside fixed names is none of its own."""
+        usual = set(self.habit.names)
+        return max(self.files, key=lambda file: (file.key in usual, file.size))
+
     def continues(self, other: WholeSave) -> bool:
         """Returns whether this is the same save as *other*, perhaps with more files."""
         data = {file.id for file in other.files if file.is_data}

@@ -20,6 +20,7 @@ from fs.checkpoints.keeping.saves import SaveHistory
 from fs.types import NO_INODE
 
 OUTLIVED_NS = 60 * 10**9  # a death that follows a state later is no proof against it
+OUTLIVED_SAVES = 3  # if these take longer than OUTLIVED_NS
 
 
 class Death(NamedTuple):
@@ -168,6 +169,14 @@ class _Planner:
         names = set(map(self._history.name_of, filter(save.contains, keys)))
         return bool(names) and not names.isdisjoint(self._usual_names(save))
 
+    def _is_edit(self, file: SavedFile) -> bool:
+        """Returns whether another process had finished a file well before the save in which the job has died."""
+        facts, death = self._facts, self._facts.death
+        if death is None or facts.is_requested or death.is_of_dead(file):
+            return False
+        margin_ns = max(SAME_WRITE_NS, OUTLIVED_SAVES * self._history.habit.length_ns)
+        return file.mtime_ns <= min(facts.outlived_ns, death.at_ns - margin_ns)
+
     def _usual_names(self, save: Save) -> Counter[str]:
         """Returns the names of the job's habit; without one, the data files of the only whole save."""
         before = self._history.predecessor_of(save) or save
@@ -202,7 +211,8 @@ class _Planner:
             is_written = now.key in save.written and not history.is_foreign(save, now)
             is_written |= is_repeated and now.mtime_ns >= first_ns
             is_recent = facts.is_requested or now.mtime_ns > facts.outlived_ns
-            return is_other_save and (name in usual or (is_written and is_recent))
+            is_saved = name in usual or (is_written and is_recent)
+            return is_other_save and is_saved and not self._is_edit(now)
 
         def is_replaced(file: SavedFile, now: SavedFile) -> bool:
             if facts.is_lost(now) or file.key in writing:

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from fs.checkpoints.completeness import has_final_marker
+from fs.checkpoints.completeness import has_final_marker, role_of
 from fs.checkpoints.frameworks import FINAL_MARKERS
 from fs.checkpoints.keeping.records import Habit, OpenWriter, SavedFile, WholeSave
 
@@ -89,6 +89,14 @@ class Save:
 
     def data(self) -> list[SavedFile]:
         return [file for file in self.written.values() if file.is_data]
+
+    def additions(self) -> list[str]:
+        """Returns the files that have appeared since the save was whole, and that are unlike its habit."""
+        if self.checkpoint is None or not self.habit.names:
+            return []
+        known, usual = {file.key for file in self.checkpoint.files}, set(self.habit.names)
+        keys = (file.key for file in (*self.listing.files.values(), *self.listing.temporary))
+        return [key for key in keys if key not in known and role_of(key) not in usual]
 
     def contains(self, key: str) -> bool:
         """Returns whether a key is an entry of the save, or lies below one."""

@@ -102,13 +102,13 @@ class Advice:
         if save.last_ns <= series.record.accepted_ns and not save.flaw:
             return ""
         missing, before = history.missing_names(save), history.predecessor_of(save)
-        why = save.flaw or (f"it lacks {missing[0]}" if missing else "")
+        why = save.flaw or (f"it has not written {missing[0]}" if missing else "")
         if not why or before is None or before.checkpoint is None:
             return ""
         is_new_run = save.listing.has_replaced(before.checkpoint.directories)
         if is_new_run and not history.habit.deletes_first:
             return ""
-        key = max(before.checkpoint.files, key=lambda file: file.size).key
+        key = before.checkpoint.largest().key
         place = self._book.locate(key)
         path = place.group.entry if place is not None and place.group is not None else key
         return (

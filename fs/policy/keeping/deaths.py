@@ -12,12 +12,11 @@ import functools
 from collections.abc import Callable, Collection, Iterable
 
 from fs.checkpoints.keeping.records import EVERY_ARENA, NO_TIME, Ending, SavedFile, replace
-from fs.checkpoints.keeping.recovery import OUTLIVED_NS, Death
+from fs.checkpoints.keeping.recovery import OUTLIVED_NS, OUTLIVED_SAVES, Death
 from fs.checkpoints.keeping.save import Save
 from fs.policy.keeping.book import KeptSeries, SeriesBook, directory_of
 from fs.policy.keeping.site import Names, Site
 
-OUTLIVED_SAVES = 3  # if these take longer than OUTLIVED_NS
 MAX_WAITING = 256
 JOB_DIED = "the death of its job"
 

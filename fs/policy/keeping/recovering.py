@@ -127,9 +127,10 @@ class Recoverer:
             if (new := self._names.find(old.key)) and new.ino != old.ino and new.uid != old.uid:
                 return False  # the path belongs to another user now
         missing = [file for file in checkpoint.files if self._names.find(file.key) is None]
-        if not missing:
+        habit = series.history.habit
+        replaces_home = is_requested or habit.deletes_first
+        if not missing and (replaces_home or not habit.names):
             return True
-        replaces_home = is_requested or series.history.habit.deletes_first
         run = directory_of(place.home) if series.record.is_fixed and replaces_home else place.home
         then = next((each for each in checkpoint.directories if each.key == run), None)
         now = self._names.find(run) if run else None
@@ -278,7 +279,7 @@ class Recoverer:
     def describe(
         self, series: KeptSeries, plan: Restoration, replaced: list[str]
     ) -> RecoveryReport:
-        first = max(plan.back.files, key=lambda file: file.size).key
+        first = plan.back.largest().key
         place = self._book.locate(first)
         path = first if place is None or place.group is None else place.group.entry
         aside = [*(entry.key.rstrip("/") for entry in plan.aside), *replaced][:MAX_LISTED]

@@ -26,6 +26,7 @@ class MountView:
         facts = _ask_worker(run, relative, after_recovery=after_recovery)
         self.writing: set[str] = set(facts.writing)
         self.whole: set[str] = set(facts.whole)
+        self._added = set(facts.added)
         self._prefix = "" if relative == "." else key_of(relative) + "/"
         self._policy = Policy([Rule(path, group=group) for path, group in facts.rules])
         self._lessons = Lessons(
@@ -56,7 +57,7 @@ class MountView:
 
     def belongs(self, key: str, group: Group) -> bool:
         own = self.group_of(key)
-        return own is not None and own.name == group.name
+        return own is not None and own.name == group.name and key not in self._added
 
     def depends_on_contents(self, directory: str) -> bool:
         """Returns whether the files in a directory with an unknown name can make it a checkpoint."""

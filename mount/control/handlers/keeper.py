@@ -135,9 +135,11 @@ class RunningKeeper:
         await self._keeper.until_reviewed(key)
         series = self._keeper.book.series.values()
         histories = (each.history for each in series if each.overlaps(key))
-        saves = (save for history in histories for save in history.as_usual())
-        entries = (entry for save in saves if save.label for entry in save.listing.entries[:1])
-        return CheckpointsAnswer(whole=[entry.key.rstrip("/") for entry in entries])
+        saves = [save for history in histories for save in history.as_usual() if save.label]
+        return CheckpointsAnswer(
+            whole=[entry.key.rstrip("/") for save in saves for entry in save.listing.entries[:1]],
+            added=[key for save in saves for key in save.additions()],
+        )
 
     async def undo(self, request: UndoRequest) -> BringBackAnswer:
         key = key_of(request.path)
@@ -237,6 +239,7 @@ class KeeperCommands:
             "rotated": self.notes.rotated,
             "rewritten": self.notes.rewritten,
             "whole": judged.whole if judged else [],
+            "added": judged.added if judged else [],
         }
         if not caller.get().is_manager:
             found = {

@@ -270,6 +270,7 @@ class CheckpointsAnswer(Answer):
     rotated, rewritten: as in fs.checkpoints.keeping.records.KeeperNotes
     rules: `path` and `group` of each rule; empty if none has a group
     whole: the key of one entry of each recent save that is complete, and has all names of its job's habit
+    added: the files in these that are no part of them, such as an export that was cut off
     """
 
     writing: list[str] = []
@@ -277,6 +278,7 @@ class CheckpointsAnswer(Answer):
     rewritten: list[str] = []
     rules: list[tuple[str, str]] = []
     whole: list[str] = []
+    added: list[str] = []
 
 
 class BringBackAnswer(Answer):

@@ -66,6 +66,51 @@ def test_a_single_mount_undoes_the_save_of_a_killed_job(names):
     run(story, cluster="", has_store=True)
 
 
+@pytest.mark.parametrize("fault", ["job", "node"])
+def test_an_edit_of_a_file_that_the_broken_save_has_not_reached_stays(fault):
+    async def story(cluster):
+        job, _ = await start(cluster, FIXED)
+        await (user := Process(cluster.nodes[0])).write(FIXED[1], contents(33))
+        await user.exit()
+        await cluster.sleep(5)
+        before = await tree_of(job.node)
+        await job.begin(FIXED[0], contents(4))
+        await cluster.sleep(1)
+        await job.kill() if fault == "job" else job.node.power_off()
+        await cluster.sleep(3 * LEASE_S)
+        assert await tree_soon(cluster) == before
+
+    run(story)
+
+
+def test_a_rank_that_has_ended_well_belongs_to_the_broken_save():
+    async def story(cluster):
+        job, before = await start(cluster, FIXED)
+        await (rank := Process(cluster.nodes[0])).write(FIXED[0], contents(4))
+        await rank.exit()
+        await cluster.sleep(0.4)
+        await job.begin(FIXED[1], contents(4))
+        await job.kill()
+        assert await tree_soon(cluster) == before
+
+    run(story)
+
+
+@BOTH
+def test_a_removed_run_does_not_return_into_the_first_save_of_a_new_one(names):
+    async def story(cluster):
+        job, _ = await start(cluster, names)
+        await job.exit()
+        await job.node.remove("run")
+        await cluster.sleep(20)
+        await (job := Process(job.node)).write(names[0].format(3), contents(11))
+        await job.begin(names[1].format(3), contents(11))
+        await job.kill()
+        assert set((await tree_soon(cluster)).values()) == {contents(11)}
+
+    run(story)
+
+
 @pytest.mark.parametrize("end", ["status 0", "a late death", "umount", "another process", "rule"])
 def test_a_part_of_a_save_stays_without_proof(end):
     async def story(cluster):

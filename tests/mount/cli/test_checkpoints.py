@@ -258,6 +258,8 @@ def test_latest_expects_the_habit_of_the_job_and_not_what_users_have_added(mount
     save_step(3, "model.pt", "optim.pt")
     assert latest(mount, run) == ["step_3"]
     assert table(mount, run)[0]["step_3/"][0] == "yes"
+    (run / "step_3/cut-off-export.pt").write_bytes(archive()[:-1])
+    assert latest(mount, run) == ["step_3"]
     save_step(4, "model.pt")
     assert latest(mount, run) == ["step_3"]
 
