@@ -88,8 +88,8 @@ def test_a_rank_that_has_ended_well_belongs_to_the_broken_save():
         job, before = await start(cluster, FIXED)
         await (rank := Process(cluster.nodes[0])).write(FIXED[0], contents(4))
         await rank.exit()
-        await cluster.sleep(0.4)
-        await job.begin(FIXED[1], contents(4))
+        await cluster.sleep(0.8)
+        await job.begin(FIXED[1], b"")
         await job.kill()
         assert await tree_soon(cluster) == before
 
@@ -105,6 +105,7 @@ def test_a_removed_run_does_not_return_into_the_first_save_of_a_new_one(names):
         await cluster.sleep(20)
         await (job := Process(job.node)).write(names[0].format(3), contents(11))
         await job.begin(names[1].format(3), contents(11))
+        await cluster.sleep(1)
         await job.kill()
         assert set((await tree_soon(cluster)).values()) == {contents(11)}
 
