@@ -142,6 +142,7 @@ class Deaths:
         self, series: KeptSeries, arenas_of: Callable[[list[Save]], set[int]]
     ) -> None:
         """Records that the writers of a doubtful state have ended well, or have lived on."""
+        _forget_outlived(series)
         history = series.history
         doubted = history.doubted()
         until_ns = max((save.touched_ns for save in doubted), default=0)
@@ -158,3 +159,14 @@ class Deaths:
                 return
         if not series.deaths:
             series.record = replace(series.record, outlived_ns=until_ns)
+
+
+def _forget_outlived(series: KeptSeries) -> None:
+    """Forgets that a save looked unfinished, once it is whole. Else its later deletion would pass for an old one."""
+    record = series.record
+    for save in series.history.since_complete()[:1]:
+        kept = [each for each in record.checkpoints() if each.label == save.label]
+        is_whole = all(file.key in save.listing.files for each in kept for file in each.files)
+        is_current = series.history.current.get(save.label) is save and save.is_complete
+        if kept and is_whole and is_current and save.saved_ns <= record.outlived_ns <= save.last_ns:
+            series.record = replace(record, outlived_ns=save.saved_ns - 1)

@@ -4,6 +4,7 @@ import pytest
 
 from tests.cluster.simulation.ledger import tree_of
 from tests.support.virtual.cluster import LEASE_S, run
+from tests.support.virtual.network import PEERS
 from tests.support.virtual.writer import Process
 
 pytestmark = pytest.mark.slow
@@ -77,6 +78,25 @@ def test_an_edit_of_a_file_that_the_broken_save_has_not_reached_stays(fault):
         await job.begin(FIXED[0], contents(4))
         await cluster.sleep(1)
         await job.kill() if fault == "job" else job.node.power_off()
+        await cluster.sleep(3 * LEASE_S)
+        assert await tree_soon(cluster) == before
+
+    run(story)
+
+
+def test_a_half_deleted_save_returns_although_a_writer_had_ended_before_it_was_complete():
+    async def story(cluster):
+        job, _ = await start(cluster, NUMBERED)
+        for name in NUMBERED:
+            await save(cluster, rank := Process(job.node), [name], 4)
+            await rank.exit()
+            await cluster.sleep(5)
+        before = await tree_of(job.node)
+        job.node.cut(PEERS)
+        for name in NUMBERED:
+            await job.write(name.format(5), contents(5))
+        await job.node.remove(NUMBERED[0].format(4))
+        job.node.power_off()
         await cluster.sleep(3 * LEASE_S)
         assert await tree_soon(cluster) == before
 
