@@ -147,8 +147,6 @@ def wait_for(
                 skipped.append((path, answer))
             elif answer.timed_out:
                 timed_out.append((path, answer))
-                if any(each.state == "unconfirmed" for each in answer.unsaved):
-                    break  # each further path would wait for the same silent service
     status = EXIT_FAILED if skipped else EXIT_TIMED_OUT if timed_out else 0
     if as_json:
         failed = [answer for _, answer in timed_out + skipped]

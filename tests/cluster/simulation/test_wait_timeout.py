@@ -1,13 +1,10 @@
 """`ckptfs wait --timeout` ends in time, whatever does not answer."""
 
 import contextlib
-from unittest import mock
 
 import pytest
 import trio
 
-from mount.cli import files
-from mount.control.handlers.uploads import Unconfirmed
 from mount.control.protocol.errors import NoElectedNode
 from tests.support.virtual.cluster import run
 from tests.support.virtual.network import ETCD, PEERS, STORE
@@ -42,11 +39,3 @@ def test_wait_keeps_its_timeout(fault):
         assert TIMEOUT_S <= trio.current_time() - began_s < TIMEOUT_S + MARGIN_S
 
     run(story, has_store=True)
-
-
-def test_wait_asks_a_silent_service_for_one_path_only(monkeypatch):
-    ask = mock.Mock(return_value=Unconfirmed({}).answer)
-    monkeypatch.setattr(files, "ask_about", ask)
-    monkeypatch.setattr(files, "_with_link_targets", list)
-    status = files.wait_for(("a", "b"), "durable", TIMEOUT_S, quiet=True, as_json=False)
-    assert (status, ask.call_count) == (files.EXIT_TIMED_OUT, 1)
