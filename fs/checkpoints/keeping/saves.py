@@ -423,6 +423,10 @@ class SaveHistory:
         if before is None:
             return []
         usual = Counter(before.habit.names) or (Counter() if self.is_fixed else before.names)
+        # the save before the predecessor may have had fewer ranks
+        usual |= Counter(
+            name for file in before.data() if (name := self.name_of(file.key)) in usual
+        )
         own = [file for file in save.data() if not self.is_foreign(save, file)]
         if (save.data() and not own) or any(
             self.name_of(each.key) not in before.names for each in own

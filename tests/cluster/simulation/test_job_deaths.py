@@ -103,6 +103,20 @@ def test_a_half_deleted_save_returns_although_a_writer_had_ended_before_it_was_c
     run(story)
 
 
+def test_a_save_needs_all_ranks_of_its_predecessor_also_if_earlier_ones_had_fewer():
+    names = "run/step_{}/rank_0.pt", "run/step_{}/rank_1.pt"
+
+    async def story(cluster):
+        job, _ = await start(cluster, names[:1])
+        await save(cluster, job, names, 4)
+        before = await tree_of(job.node)
+        await job.write(names[0].format(5), contents(5))
+        await job.kill()
+        assert await tree_soon(cluster) == before
+
+    run(story)
+
+
 def test_a_rank_that_has_ended_well_belongs_to_the_broken_save():
     async def story(cluster):
         job, before = await start(cluster, FIXED)
