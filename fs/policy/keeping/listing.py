@@ -199,7 +199,7 @@ class SeriesReader:
                 continue
             finally:
                 self._reads.remove(scope)
-            return await self._read(file, use)
+            return await self._read(file, use)  # it was abandoned
         return None
 
 

@@ -265,7 +265,7 @@ class Recoverer:
         series.history.adopt(filter(None, [back]), self._names.now_ns())
 
     def _reversal_of(self, plan: Restoration) -> Reversal:
-        find, largest = self._names.find, max(plan.back.files, key=lambda file: file.size)
+        find, largest = self._names.find, plan.back.largest()
         restored = {
             file.key: now.id
             for file, ino in plan.restored
