@@ -34,7 +34,7 @@ from fs.storage.options import S3Options, open_store
 from fs.upload.scheduler import Schedule
 from mount.config import active
 from mount.config.settings import ConfigError
-from mount.control.protocol.answers import UnsavedReport
+from mount.protocol.answers import UnsavedReport
 from mount.system.run_dir import RunDir
 from replicator.cluster_state import ClusterState, belongs_to_cluster
 

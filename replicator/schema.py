@@ -91,7 +91,7 @@ class OpRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 class StoredObjectRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """Object in the object store: the uploaded inode, version and attributes, and the time of the upload.
 
-    The digests (fs.storage.files.checksums.Digests) are empty unless it is a regular file.
+    The digests (fs.storage.checksums.Digests) are empty unless it is a regular file.
     """
 
     ino: Annotated[InodeNumber, msgspec.Meta(ge=1, lt=1 << 61)]

@@ -1,4 +1,4 @@
-"""Serves reads of files that are not completely in the arena. Its parts are in fs.cache.blocks.
+"""Serves reads of files that are not completely in the arena. Its parts are in fs.cache.
 
 Invariants:
 - Only verified blocks are returned, except by `peek`.
@@ -15,14 +15,14 @@ from typing import NamedTuple
 
 import trio
 
-from fs.cache.blocks.block_download import ArenaRoom, BlockDownloader
-from fs.cache.blocks.download_queue import DownloadQueue
-from fs.cache.blocks.partial_file import PartialFile, PartialFiles
-from fs.cache.blocks.piece_finder import PieceFinder
-from fs.cache.blocks.read_buffer import BUFFER_BYTES, ReadBuffer
+from fs.cache.block_download import ArenaRoom, BlockDownloader
+from fs.cache.download_queue import DownloadQueue
 from fs.cache.hedged_request import CopyRequest, RequestSlots
 from fs.cache.open_files import OpenFiles
 from fs.cache.options import CacheOptions, CacheOwner
+from fs.cache.partial_file import PartialFile, PartialFiles
+from fs.cache.piece_finder import PieceFinder
+from fs.cache.read_buffer import BUFFER_BYTES, ReadBuffer
 from fs.cache.replica_reader import (
     ReplicaIndex,
     ReplicaReader,

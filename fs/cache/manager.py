@@ -7,7 +7,7 @@ from collections.abc import Awaitable
 import trio
 
 from fs.cache.admission import Admission
-from fs.cache.blocks.block_download import ArenaRoom
+from fs.cache.block_download import ArenaRoom
 from fs.cache.eviction import Evictor
 from fs.cache.fetcher import Fetcher
 from fs.cache.file_sizes import FileSizes

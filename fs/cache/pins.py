@@ -1,6 +1,6 @@
 """Keeps versions of files, even if the files are overwritten or deleted.
 
-A *held* version is part of a safe checkpoint or a target (fs.policy.keeping). A *pin* lasts for one upload.
+A *held* version is part of a safe checkpoint or a target (fs.keeper). A *pin* lasts for one upload.
 
 Invariants:
 - A held version is a hard link to a backing file, `held/<inode number>-<version>`. It takes no memory of its own while
@@ -23,7 +23,7 @@ import time
 from collections.abc import Collection
 
 from fs.cache.arena import DATA, HELD, Arena
-from fs.storage.files.syscalls import copy_file_range
+from fs.syscalls import copy_file_range
 from fs.threads import run_in_thread
 from fs.types import BLOCK_BYTES, Attr, InodeNumber
 

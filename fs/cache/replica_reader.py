@@ -36,7 +36,7 @@ from fs.storage.base import (
     StoreRefused,
     TransferDamaged,
 )
-from fs.storage.files.checksums import Digests
+from fs.storage.checksums import Digests
 from fs.storage.object_metadata import parse_metadata
 from fs.storage.retry import Backoff
 from fs.types import Attr

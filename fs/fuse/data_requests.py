@@ -26,7 +26,7 @@ from fs.cache.arena import FALLOC_FL_PUNCH_HOLE, fallocate
 from fs.cache.manager import CacheManager
 from fs.fuse import protocol
 from fs.fuse.backing import BackingFiles
-from fs.storage.files.syscalls import copy_file_range
+from fs.syscalls import copy_file_range
 from fs.threads import run_in_thread
 from fs.types import BLOCK_BYTES, FH_CACHED, FH_INO_MASK
 

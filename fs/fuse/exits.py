@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 
 import trio
 
-from fs.storage.files.syscalls import pidfd_open
+from fs.syscalls import pidfd_open
 
 MAX_PROCESSES, MAX_FILES = 256, 1024  # the most recent ones are remembered
 _PF_EXITING = 4

@@ -40,7 +40,7 @@ from fs.fuse.loop_share import LoopShare
 from fs.fuse.pending_calls import PendingCalls, PendingRequest
 from fs.fuse.takeover import OpenTable, SuspendedRequests
 from fs.metadata.node_ids import NodeIds
-from fs.storage.files.syscalls import memfd_create, seqpacket_pair
+from fs.syscalls import memfd_create, seqpacket_pair
 from fs.types import FH_INO_MASK, FH_WRITABLE
 
 log = logging.getLogger("ckptfs.session")

@@ -24,7 +24,7 @@ from fs.storage.base import (
     StoreError,
     TransferDamaged,
 )
-from fs.storage.files.checksums import MIN_BLOCK_BYTES, Digests, block_bytes_for
+from fs.storage.checksums import MIN_BLOCK_BYTES, Digests, block_bytes_for
 from fs.storage.object_metadata import ObjectMeta, parse_metadata
 from fs.storage.single_flight import RetryingClient
 from fs.threads import for_each, run_in_thread

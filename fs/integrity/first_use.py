@@ -15,7 +15,7 @@ from fs.cache.open_files import OpenFiles
 from fs.cache.replica_reader import ReplicaIndex
 from fs.errors import FsError
 from fs.integrity.scrubber import DAMAGED, Scrubber
-from fs.storage.files.checksums import Digests, hash_file
+from fs.storage.checksums import Digests, hash_file
 from fs.threads import run_in_thread
 from fs.types import Attr
 

@@ -25,8 +25,8 @@ from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.storage.base import ObjectInfo, ObjectMissing, ObjectStore, StoreError, StoreRefused
 from fs.threads import run_in_thread
 from fs.types import Attr
-from fs.upload.transfer.context import TransferContext
-from fs.upload.transfer.proof import KnownObject
+from fs.upload.context import TransferContext
+from fs.upload.proof import KnownObject
 
 log = logging.getLogger("ckptfs.tier")
 

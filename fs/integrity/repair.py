@@ -29,7 +29,7 @@ from fs.integrity.copy_reader import reason_of
 from fs.integrity.stable_file import StableFile
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import ObjectChanged, ObjectMissing, RangeReader, StoreError, TransferDamaged
-from fs.storage.files.checksums import MIN_BLOCK_BYTES, Digests, digest
+from fs.storage.checksums import MIN_BLOCK_BYTES, Digests, digest
 from fs.storage.single_flight import RetryingClient
 from fs.threads import run_in_thread
 from fs.types import Attr, Fault

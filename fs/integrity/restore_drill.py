@@ -29,7 +29,7 @@ from fs.integrity.copy_reader import (
 )
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import ObjectInfo, ObjectMissing, ObjectStore, RangeReader, StoreError
-from fs.storage.files.checksums import Digests
+from fs.storage.checksums import Digests
 from fs.storage.object_metadata import SYMLINK
 from fs.storage.single_flight import RetryingClient
 from fs.threads import run_in_thread

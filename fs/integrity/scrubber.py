@@ -43,7 +43,7 @@ from fs.integrity.stable_file import (
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
 from fs.storage.base import RangeReader
-from fs.storage.files.checksums import Digests
+from fs.storage.checksums import Digests
 from fs.threads import run_in_thread
 from fs.types import Attr, Fault
 

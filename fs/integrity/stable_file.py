@@ -24,8 +24,8 @@ import xxhash
 from fs.cache.open_files import OpenFiles
 from fs.errors import FsError
 from fs.metadata.database import Index
-from fs.storage.files.checksums import Digests
-from fs.storage.files.syscalls import is_open_for_writing
+from fs.storage.checksums import Digests
+from fs.syscalls import is_open_for_writing
 from fs.threads import run_in_thread
 from fs.types import Attr
 

@@ -39,11 +39,11 @@ from fs.integrity.stable_file import (
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.storage.base import ObjectStore
-from fs.storage.files.checksums import Digests, block_bytes_for, hash_file
+from fs.storage.checksums import Digests, block_bytes_for, hash_file
 from fs.storage.single_flight import RetryingClient
 from fs.threads import run_in_thread
 from fs.types import Attr
-from fs.upload.transfer.context import TransferContext
+from fs.upload.context import TransferContext
 
 CHANGED, REMOTE = "changed", "remote"
 REQUESTS = 8  # at the same time

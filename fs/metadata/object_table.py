@@ -18,7 +18,7 @@ from typing import NamedTuple
 import msgspec
 
 from fs.metadata.database import Index
-from fs.storage.files.checksums import Digests
+from fs.storage.checksums import Digests
 from fs.types import Attr
 
 UNKNOWN_MTIME_NS = -1

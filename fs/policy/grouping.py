@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from fs.checkpoints.keeping.aside import original_key
+from fs.checkpoints.aside import original_key
 from fs.checkpoints.names import Group, Lessons, guesses, recognise, series_by_stem, stems_of
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys

@@ -21,7 +21,7 @@ from fs.cache.open_files import OpenFiles
 from fs.checkpoints.names import is_log
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
-from fs.storage.files.syscalls import is_open_for_writing
+from fs.syscalls import is_open_for_writing
 from fs.types import FH_WRITABLE, Attr
 
 log = logging.getLogger("ckptfs.files")

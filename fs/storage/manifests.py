@@ -15,7 +15,7 @@ from typing import Annotated, Literal, TypeVar
 
 import msgspec
 
-from fs.checkpoints.keeping.records import MAX_RECORD_BYTES, Habit, SavedFile, series_id
+from fs.checkpoints.records import MAX_RECORD_BYTES, Habit, SavedFile, series_id
 from fs.storage.base import MANIFESTS, SPARE, ObjectMissing, ObjectStore, StoreRefused
 from fs.storage.object_metadata import is_usable_part
 from fs.types import InodeNumber
@@ -59,7 +59,7 @@ class ListedFile(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A series and its safe checkpoint (fs.checkpoints.keeping.records)."""
+    """A series and its safe checkpoint (fs.checkpoints.records)."""
 
     format: Literal[1]
     series: str

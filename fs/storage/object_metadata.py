@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 from urllib.parse import quote, unquote_to_bytes
 
-from fs.storage.files.checksums import DIGEST_BYTES, Digests
+from fs.storage.checksums import DIGEST_BYTES, Digests
 from fs.types import Attr
 
 STORE_FORMAT = 1  # of object metadata and of the hidden objects; the owner record has it

@@ -70,8 +70,8 @@ def open_moved_store(url: str, options: S3Options) -> ObjectStore:
     store, parsed = open_store(url, options), parse_url(url)
     if not isinstance(parsed, S3Url):
         return store
-    from fs.storage.files.movers.pool import MoverPool
-    from fs.storage.s3.moved.store import MovedStore, store_movers
+    from fs.storage.movers.pool import MoverPool
+    from fs.storage.s3.mover_store import MovedStore, store_movers
 
     return MovedStore(store, MoverPool(store_movers(parsed.bucket, parsed.prefix, options)))
 

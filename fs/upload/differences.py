@@ -20,11 +20,11 @@ from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Collection, Iterator
 from typing import NamedTuple
 
-from fs.checkpoints.keeping.aside import is_aside
+from fs.checkpoints.aside import is_aside
+from fs.keeper.book import SeriesBook
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys, paths_above
-from fs.policy.keeping.book import SeriesBook
 from fs.policy.pointer_files import PointerFiles
 from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import SPARE
@@ -72,7 +72,7 @@ class Difference(NamedTuple):
 
     @property
     def is_recorded(self) -> bool:
-        """Whether *new* is a target's version (fs.upload.safe.targets) that the filesystem may no longer have."""
+        """Whether *new* is a target's version (fs.upload.targets) that the filesystem may no longer have."""
         return self.number == RECORDED
 
     @property

@@ -13,7 +13,7 @@ import stat
 from collections import defaultdict
 from typing import NamedTuple
 
-from fs.checkpoints.keeping.aside import original_key
+from fs.checkpoints.aside import original_key
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.metadata.paths import paths_above
 from fs.upload.differences import Difference, Differences

@@ -21,10 +21,10 @@ from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.retry import UploadProblem
 from fs.threads import SLICE_S, in_slices
 from fs.types import Attr
+from fs.upload.context import TransferContext
 from fs.upload.differences import Difference
 from fs.upload.publisher import Publisher, UploadProgress
 from fs.upload.round import BEING_WRITTEN
-from fs.upload.transfer.context import TransferContext
 
 # states of a file, as users see them
 WRITING, LOCAL, UPLOADING, HELD, SKIPPED = "writing", "local", "uploading", "held", "skipped"

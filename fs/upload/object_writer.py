@@ -6,7 +6,7 @@ Invariants:
 - Requests for one key never overlap, also if the key moves to another round. A late retry could undo a newer change.
 - *check* is called just before a key is marked. It raises if the change is no longer wanted.
 - Each call may be repeated. If the store refuses it, it raises KeyRefused. A refused copy becomes an upload.
-- Objects of other programs are neither replaced nor deleted (fs.upload.transfer.proof), and never get a row.
+- Objects of other programs are neither replaced nor deleted (fs.upload.proof), and never get a row.
 - Contents that are known to be damaged are not uploaded: the object would get checksums that match the damage.
 """
 
@@ -32,16 +32,16 @@ from fs.storage.base import (
     StoreRefused,
     UploadMissing,
 )
-from fs.storage.files.checksums import MIN_BLOCK_BYTES, Digests, digest
+from fs.storage.checksums import MIN_BLOCK_BYTES, Digests, digest
 from fs.storage.object_metadata import foreign_metadata, metadata_of, parse_metadata
 from fs.storage.retry import KeyRefused
 from fs.types import Attr
+from fs.upload.context import DAMAGED_COPY, TransferContext
 from fs.upload.differences import Differences, Version
-from fs.upload.transfer.context import DAMAGED_COPY, TransferContext
-from fs.upload.transfer.multipart import CompletedParts, begin_upload
-from fs.upload.transfer.proof import GuardedChange, KnownObject, head_or_none, is_from_ckptfs
-from fs.upload.transfer.reupload import Reupload
-from fs.upload.transfer.stored_tables import update_table
+from fs.upload.multipart import CompletedParts, begin_upload
+from fs.upload.proof import GuardedChange, KnownObject, head_or_none, is_from_ckptfs
+from fs.upload.reupload import Reupload
+from fs.upload.stored_tables import update_table
 
 log = logging.getLogger("ckptfs.upload")
 

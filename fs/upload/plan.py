@@ -6,7 +6,7 @@ Invariants:
 - New objects appear in this order: private directories from the top, files, then pointers; among each, large ones,
   then small ones from the deepest directory up, then in the order in which they were closed. Objects disappear in the
   opposite order. So no file is in the store without the directory that hides it from other users.
-  fs.upload.transfer.stages runs steps side by side where their order does not matter.
+  fs.upload.stages runs steps side by side where their order does not matter.
 - No store replaces several objects at once. So pointers to replaced objects are deleted first, if they change as
   well. An object also disappears before a directory of its name appears, and the reverse.
 """

@@ -24,7 +24,7 @@ from fs.storage.manifests import (
     write_record,
 )
 from fs.threads import run_in_thread
-from fs.upload.transfer.context import TransferContext
+from fs.upload.context import TransferContext
 
 POLL_S, RETRY_S = 0.2, 2.0
 _NOT_READ = "the retention rules in the object store are not read yet"

@@ -20,22 +20,22 @@ from typing import NamedTuple, TypeVar
 import trio
 
 from fs.cache.pins import Pin
+from fs.keeper.keeper import Keeper
+from fs.keeper.site import Names, Site
 from fs.metadata.paths import paths_above
-from fs.policy.keeping.keeper import Keeper
-from fs.policy.keeping.site import Names, Site
 from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import SPARE
 from fs.threads import in_slices
 from fs.types import Attr
+from fs.upload.context import TransferContext
 from fs.upload.differences import Difference
+from fs.upload.multipart import AbandonedUploads, MultipartUpload
+from fs.upload.multipart_table import UploadEntry
 from fs.upload.object_writer import ObjectWriter
 from fs.upload.plan import PathSet
 from fs.upload.round import Round
-from fs.upload.safe.store_side import SafeStore
 from fs.upload.scheduler import Schedule
-from fs.upload.transfer.context import TransferContext
-from fs.upload.transfer.multipart import AbandonedUploads, MultipartUpload
-from fs.upload.transfer.multipart_table import UploadEntry
+from fs.upload.store_side import SafeStore
 
 T = TypeVar("T")
 log = logging.getLogger("ckptfs.upload")

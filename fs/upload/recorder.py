@@ -10,11 +10,11 @@ import stat
 from collections.abc import Callable
 
 from fs.cache.open_files import OpenFiles
+from fs.keeper.book import SeriesBook
 from fs.metadata.catalog import ChangeRecorder, Place
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
 from fs.metadata.store_identity import forget_untracked_mount
-from fs.policy.keeping.book import SeriesBook
 from fs.types import ROOT_INO, Attr
 from fs.upload.differences import Differences, is_stored
 from fs.upload.publisher import Publisher

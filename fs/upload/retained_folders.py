@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 
-from fs.checkpoints.keeping.aside import folder_name
+from fs.checkpoints.aside import folder_name
 from fs.checkpoints.names import ASIDE
 
 _FOLDER = re.compile(rf"{re.escape(ASIDE)}/[^/]+-retained-([0-9]+)/")

@@ -1,7 +1,7 @@
 """One round: publishes a snapshot of a unit.
 
 Invariants:
-- The snapshot shows the targets of the keeper as they were saved (fs.upload.safe.targets).
+- The snapshot shows the targets of the keeper as they were saved (fs.upload.targets).
 - Contents on this node are pinned before anything is sent. If some are lost, the rest is planned again without them.
 - Before each request, the object store must be as the plan expects, and no recovery may have changed the series.
   Otherwise the round ends, and a new one begins.
@@ -24,30 +24,30 @@ from typing import Protocol
 import trio
 
 from fs.cache.pins import Pin
-from fs.checkpoints.keeping.aside import is_aside
+from fs.checkpoints.aside import is_aside
 from fs.checkpoints.names import is_log
 from fs.checkpoints.pointers import is_tracker, may_point
 from fs.errors import FsError
+from fs.keeper.book import KeptSeries
+from fs.keeper.keeper import Keeper
 from fs.metadata.object_table import StoredObject
 from fs.metadata.paths import paths_above
-from fs.policy.keeping.book import KeptSeries
-from fs.policy.keeping.keeper import Keeper
 from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import SPARE, ObjectChanged, ObjectMissing, StoreError, UploadMissing
-from fs.storage.files.checksums import hash_file
+from fs.storage.checksums import hash_file
 from fs.storage.manifests import spare_key
 from fs.storage.retry import KeyRefused
 from fs.threads import for_each, in_slices, run_in_thread
 from fs.types import SYMLINK_MAX_BYTES, Attr, InodeNumber
+from fs.upload.context import TransferContext
 from fs.upload.differences import Difference, Differences, Version
 from fs.upload.displacement import Displacement, Relocation
+from fs.upload.multipart import MultipartUpload
 from fs.upload.object_writer import Check, ObjectWriter
 from fs.upload.plan import PathSet, Plan, is_private_directory, make_plan
-from fs.upload.safe.store_side import SafeStore
 from fs.upload.scheduler import Schedule
-from fs.upload.transfer.context import TransferContext
-from fs.upload.transfer.multipart import MultipartUpload
-from fs.upload.transfer.stages import ObjectStep, Stage, in_batches, in_stages, run_stage
+from fs.upload.stages import ObjectStep, Stage, in_batches, in_stages, run_stage
+from fs.upload.store_side import SafeStore
 
 log = logging.getLogger("ckptfs.upload")
 

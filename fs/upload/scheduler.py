@@ -2,7 +2,7 @@
 
 Invariants:
 - A checkpoint is uploaded as a whole or not at all, the newest one first.
-- The next checkpoint waits for the keeper's target (fs.policy.keeping), also if the job has deleted that.
+- The next checkpoint waits for the keeper's target (fs.keeper), also if the job has deleted that.
 - Files that a user asks for are uploaded whatever the rules say.
 """
 
@@ -13,12 +13,12 @@ from collections.abc import Mapping
 from fs.cache.eviction_policy import EvictionClass
 from fs.cache.open_files import OpenFiles
 from fs.checkpoints.names import has_temporary, is_log
+from fs.keeper.book import SeriesBook
 from fs.metadata.database import Index
 from fs.metadata.logs import upload_interval_ns
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys, paths_above
 from fs.policy.grouping import Grouping
-from fs.policy.keeping.book import SeriesBook
 from fs.policy.pointer_files import PointerFiles
 from fs.policy.rules import NumberedRule, PersistMode, Policy
 from fs.policy.series import UPLOAD, UploadAction, UploadDecision

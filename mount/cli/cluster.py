@@ -18,6 +18,7 @@ import msgspec
 
 from fs.errors import CkptfsError
 from mount import lifecycle
+from mount.cli.calls import ask_worker
 from mount.cli.output import (
     Duration,
     count_text,
@@ -32,15 +33,14 @@ from mount.cli.output import (
     size_text,
     timeout_option,
 )
-from mount.cli.remote.calls import ask_worker
-from mount.cli.remote.progress import ProgressBar
-from mount.cli.remote.unsaved import unsaved_line, unsaved_row
+from mount.cli.progress import ProgressBar
 from mount.cli.status import NODE_COLUMNS, agent_report, cluster_lines, node_rows
+from mount.cli.unsaved import unsaved_line, unsaved_row
 from mount.config.settings import check_node
-from mount.control.protocol import client
-from mount.control.protocol.requests import DrainRequest, NodesRequest, StatusRequest, WhatifRequest
 from mount.daemon.bootstrap.state_dir import CA_KEY, StateDir, write_private
 from mount.daemon.bootstrap.tokens import DEFAULT_TTL_S
+from mount.protocol import client
+from mount.protocol.requests import DrainRequest, NodesRequest, StatusRequest, WhatifRequest
 from mount.system import run_dir
 from mount.system.exit_status import EXIT_NOT_DURABLE
 from replicator.transport.tls import CA, CERTIFICATE, KEY

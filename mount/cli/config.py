@@ -20,6 +20,7 @@ from fs.policy.explain import Explanation, explain
 from fs.policy.rules import Policy, Rule
 from fs.storage.object_metadata import key_part
 from mount import lifecycle
+from mount.cli.calls import ask_about, ask_worker
 from mount.cli.output import (
     CommandGroup,
     json_option,
@@ -31,14 +32,13 @@ from mount.cli.output import (
     say_warnings,
     worker_timeout_option,
 )
-from mount.cli.remote.calls import ask_about, ask_worker
 from mount.config import active
 from mount.config.loader import load_with_overrides, variables
 from mount.config.reference import reference
 from mount.config.settings import ConfigError, path_below
-from mount.control.protocol import client, wire
-from mount.control.protocol.errors import UnknownCommand
-from mount.control.protocol.requests import PolicyRequest, RulesRequest
+from mount.protocol import client, wire
+from mount.protocol.errors import UnknownCommand
+from mount.protocol.requests import PolicyRequest, RulesRequest
 from mount.system import run_dir
 
 

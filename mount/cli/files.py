@@ -19,6 +19,7 @@ import msgspec
 from click import Choice
 
 from fs.errors import CkptfsError
+from mount.cli.calls import ask_about
 from mount.cli.checkpoints.finder import unfinished_save
 from mount.cli.output import (
     Duration,
@@ -36,17 +37,16 @@ from mount.cli.output import (
     size_text,
     timeout_option,
 )
-from mount.cli.remote.calls import ask_about
-from mount.cli.remote.progress import ProgressBar
-from mount.cli.remote.unsaved import unsaved_line, unsaved_row
-from mount.control.protocol.answers import (
+from mount.cli.progress import ProgressBar
+from mount.cli.unsaved import unsaved_line, unsaved_row
+from mount.protocol.answers import (
     EvictAnswer,
     FileResult,
     ProcessedFiles,
     UnsavedReport,
     WaitAnswer,
 )
-from mount.control.protocol.requests import (
+from mount.protocol.requests import (
     DrillSource,
     EvictRequest,
     LsRequest,

@@ -30,7 +30,7 @@ MODULES = {
     "mount.cli.config": ("config", "policy"),
     "mount.doctor.command": ("doctor",),
     "mount.gateway.command": ("gateway",),
-    "mount.gateway.csi.command": ("csi",),
+    "mount.csi.command": ("csi",),
     "mount.cli.files": ("wait", "persist", "evict", "prefetch", "verify", "scrub", "unsaved"),
     "mount.cli.checkpoints.latest": ("latest",),
     "mount.cli.mount": ("mount", "restart", "umount", "install-helper"),

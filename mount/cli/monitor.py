@@ -23,6 +23,7 @@ from rich.live import Live
 from rich.text import Text
 
 from fs.errors import CkptfsError
+from mount.cli.calls import ask_worker
 from mount.cli.output import (
     Duration,
     age_text,
@@ -39,11 +40,10 @@ from mount.cli.output import (
     table_lines,
     wrapped,
 )
-from mount.cli.remote.calls import ask_worker
 from mount.cli.status import NODE_COLUMNS, Lines, node_rows, report_lines, report_of
-from mount.control.protocol import client
-from mount.control.protocol.answers import AccessBatch, AccessRecord, Notice, UnsavedReport
-from mount.control.protocol.requests import AccessRequest, NodesRequest, TopRequest, UnsavedRequest
+from mount.protocol import client
+from mount.protocol.answers import AccessBatch, AccessRecord, Notice, UnsavedReport
+from mount.protocol.requests import AccessRequest, NodesRequest, TopRequest, UnsavedRequest
 from mount.system import run_dir
 from mount.system.run_dir import RunDir
 

@@ -19,6 +19,7 @@ import click
 
 from fs.errors import CkptfsError
 from mount import lifecycle
+from mount.cli.calls import ask_worker
 from mount.cli.output import (
     Duration,
     count_text,
@@ -35,14 +36,13 @@ from mount.cli.output import (
     skipped_text,
     worker_timeout_option,
 )
-from mount.cli.remote.calls import ask_worker
-from mount.cli.remote.progress import ProgressBar
-from mount.cli.remote.unsaved import unsaved_line
+from mount.cli.progress import ProgressBar
 from mount.cli.status import agent_report, report_lines, report_of
+from mount.cli.unsaved import unsaved_line
 from mount.config import active, loader, settings
-from mount.control.protocol import client
-from mount.control.protocol.answers import DrainAnswer
-from mount.control.protocol.requests import DrainRequest
+from mount.protocol import client
+from mount.protocol.answers import DrainAnswer
+from mount.protocol.requests import DrainRequest
 from mount.system import mount_helper, run_dir
 from mount.system.exit_status import EXIT_NOT_DURABLE
 from mount.system.mounts import find_users

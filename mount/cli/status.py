@@ -30,8 +30,8 @@ from mount.cli.output import (
     terminal_columns,
     trouble_text,
 )
-from mount.control.protocol import client
-from mount.control.protocol.requests import StatusRequest, TopRequest
+from mount.protocol import client
+from mount.protocol.requests import StatusRequest, TopRequest
 from mount.system import run_dir
 from mount.system.exit_status import EXIT_NO_MOUNT
 from mount.system.shared_state import AGENT_FILE

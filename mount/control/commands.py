@@ -1,6 +1,6 @@
 """The table of commands: the permission, the handler and the forwarding of each.
 
-To add a command, define its request and its answer in mount.control.protocol, its handler in mount.control.handlers,
+To add a command, define its request and its answer in mount.protocol, its handler in mount.control.handlers,
 and a row here.
 
 Invariants:
@@ -18,9 +18,9 @@ from functools import partial
 from typing import Any, Generic
 
 from mount.control.interfaces import AllHandlers, Handler, KeeperSide, PublisherSide, RequestT
-from mount.control.protocol import requests
-from mount.control.protocol.answers import Answer
-from mount.control.protocol.requests import Request
+from mount.protocol import requests
+from mount.protocol.answers import Answer
+from mount.protocol.requests import Request
 
 ANSWER_S = 60.0  # then another node may have been elected
 RESTORE_S = 86_400.0  # creates all names of a checkpoint

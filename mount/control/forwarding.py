@@ -14,11 +14,11 @@ from fs.storage.base import StoreError
 from fs.threads import run_in_thread
 from mount.control.commands import FOR_OWNERS, FORWARDED, ToKeeper
 from mount.control.job import outcome_of
-from mount.control.permissions import Caller, caller, hide_names
-from mount.control.protocol import wire
-from mount.control.protocol.answers import Answer, Notice
-from mount.control.protocol.errors import CommandError
-from mount.control.protocol.requests import AnswerT, Request
+from mount.protocol import wire
+from mount.protocol.answers import Answer, Notice
+from mount.protocol.errors import CommandError
+from mount.protocol.permissions import Caller, caller, hide_names
+from mount.protocol.requests import AnswerT, Request
 from replicator.transport.messages import RunCommand
 from replicator.transport.peer_client import PeerClient
 

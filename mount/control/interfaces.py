@@ -1,4 +1,4 @@
-"""The interfaces of handlers. mount.control.protocol.requests describes each command."""
+"""The interfaces of handlers. mount.protocol.requests describes each command."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 from fs.types import Attr
 from mount.control.job import Job
-from mount.control.protocol.answers import (
+from mount.protocol.answers import (
     AcceptAnswer,
     Answer,
     AsideAnswer,
@@ -33,8 +33,8 @@ from mount.control.protocol.answers import (
     WaitAnswer,
     WhatifAnswer,
 )
-from mount.control.protocol.errors import Unsupported
-from mount.control.protocol.requests import (
+from mount.protocol.errors import Unsupported
+from mount.protocol.requests import (
     AcceptRequest,
     AccessRequest,
     AnswerT,

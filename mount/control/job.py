@@ -10,12 +10,12 @@ import trio
 
 from fs.errors import CkptfsError, FsError
 from fs.metadata.database import Index
-from mount.control.permissions import hide_names
-from mount.control.protocol import wire
-from mount.control.protocol.answers import Answer, FileResult, Notice, PerFileAnswer, ResultBatch
-from mount.control.protocol.client import CLIENT_S
-from mount.control.protocol.errors import CommandError
-from mount.control.protocol.requests import AnswerT
+from mount.protocol import wire
+from mount.protocol.answers import Answer, FileResult, Notice, PerFileAnswer, ResultBatch
+from mount.protocol.client import CLIENT_S
+from mount.protocol.errors import CommandError
+from mount.protocol.permissions import hide_names
+from mount.protocol.requests import AnswerT
 
 log = logging.getLogger("ckptfs.control")
 

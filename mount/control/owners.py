@@ -11,16 +11,16 @@ from __future__ import annotations
 import stat
 from collections.abc import Iterable
 
-from fs.checkpoints.keeping.records import Restoration, SavedFile
+from fs.checkpoints.records import Restoration, SavedFile
+from fs.keeper.site import Names
 from fs.metadata.bucket_entries import NO_ETAG
 from fs.metadata.database import Index
 from fs.metadata.object_table import StoredObject
-from fs.policy.keeping.site import Names
 from fs.storage.object_metadata import name_of_part
 from fs.types import PROVISIONAL, ROOT_INO, Attr
 from fs.upload.retained_folders import folder_owner
-from mount.control.permissions import SEARCH, WRITE, caller
-from mount.control.protocol.errors import Denied
+from mount.protocol.errors import Denied
+from mount.protocol.permissions import SEARCH, WRITE, caller
 
 
 def require_own(uid: int) -> None:

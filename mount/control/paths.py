@@ -8,11 +8,11 @@ from fs.metadata.database import Index
 from fs.posix.vfs import Vfs
 from fs.storage.object_metadata import key_part
 from fs.types import ROOT_INO, Attr
-from mount.control.permissions import (
+from mount.protocol.errors import NoSuchFile
+from mount.protocol.permissions import (
     require_read,
     require_search,
 )
-from mount.control.protocol.errors import NoSuchFile
 
 PAGE_ENTRIES = 1000
 PATH_PARTS = 4096

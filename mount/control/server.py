@@ -27,17 +27,17 @@ from mount.control.handlers.aside import AsideCommands
 from mount.control.handlers.queries import ActivityCounters, QueryCommands
 from mount.control.interfaces import AccessHandlers, AllHandlers, CommandHandlers, KeeperHandlers
 from mount.control.job import DISCONNECTED, ClientJob, Job
-from mount.control.permissions import (
+from mount.protocol import wire
+from mount.protocol.answers import Answer
+from mount.protocol.client import CLIENT_S
+from mount.protocol.errors import Denied, TooManyCommands
+from mount.protocol.permissions import (
     SEARCH,
     Caller,
     caller,
     caller_of,
 )
-from mount.control.protocol import wire
-from mount.control.protocol.answers import Answer
-from mount.control.protocol.client import CLIENT_S
-from mount.control.protocol.errors import Denied, TooManyCommands
-from mount.control.protocol.wire import LINE_BYTES
+from mount.protocol.wire import LINE_BYTES
 from mount.system.run_dir import user_name
 
 CLIENTS = 256

@@ -33,7 +33,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from fs.storage.files.syscalls import libc
+from fs.syscalls import libc
 from mount.daemon.supervision.agent_process import AgentProcess
 from mount.daemon.supervision.refusal import RequestRefusal
 from mount.daemon.supervision.restarts import Restarts

@@ -38,18 +38,18 @@ from fs.fuse.takeover import OpenTable
 from fs.metadata.catalog import no_fault
 from fs.metadata.database import SCHEMA_VERSION, read_version
 from fs.posix.vfs import Vfs
-from fs.storage.files.syscalls import PR_SET_PDEATHSIG
+from fs.syscalls import PR_SET_PDEATHSIG
 from fs.threads import run_in_thread
 from fs.types import ROOT_INO, Change, Op
 from mount.config.settings import Settings
 from mount.control.server import ControlServer
-from mount.daemon.builder import WorkerParts, build_worker, import_stages
-from mount.daemon.opening import open_resources, settings_in
-from mount.daemon.parts.kind import MountKind
 from mount.monitoring import log_format
 from mount.monitoring.access_log import AccessLog
 from mount.monitoring.metrics import Metrics
 from mount.monitoring.metrics_server import MetricsServer
+from mount.node.builder import WorkerParts, build_worker, import_stages
+from mount.node.kind import MountKind
+from mount.node.opening import open_resources, settings_in
 from mount.upgrade.takeover import record_formats, require_same_formats
 
 log = logging.getLogger("ckptfs.worker")

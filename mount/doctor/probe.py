@@ -15,7 +15,7 @@ import tempfile
 from collections.abc import Iterator
 
 from fs.fuse import protocol
-from fs.storage.files.syscalls import memfd_create
+from fs.syscalls import memfd_create
 from mount.system import fuse_device, mounts
 
 _BACKING_OPEN, _BACKING_CLOSE = 0x4010E501, 0x4004E502

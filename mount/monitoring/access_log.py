@@ -22,8 +22,8 @@ from fs.posix.vfs import Vfs
 from fs.types import FH_INO_MASK
 from mount.control.job import Job
 from mount.control.paths import path_of_inode
-from mount.control.protocol.answers import AccessBatch, AccessRecord, Answer
-from mount.control.protocol.requests import AccessRequest
+from mount.protocol.answers import AccessBatch, AccessRecord, Answer
+from mount.protocol.requests import AccessRequest
 
 MAX_BUFFERED_LINES = 10_000
 LINES_PER_MESSAGE = 500

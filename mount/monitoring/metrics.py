@@ -31,7 +31,7 @@ from fs.types import BLOCK_BYTES
 from mount import VERSION
 from mount.control.handlers.keeper import KeeperCommands
 from mount.control.interfaces import CommandHandlers
-from mount.monitoring.file_stats import FileStats
+from mount.node.file_stats import FileStats
 from mount.upgrade import aliases
 
 # Each line of these tables consists of the name of a metric, the field with its value, and the help text.

@@ -10,7 +10,7 @@ import re
 from pathlib import Path
 from typing import NamedTuple
 
-from fs.storage.files.syscalls import libc
+from fs.syscalls import libc
 
 MS_NOSUID, MS_NODEV, MS_NOATIME, MS_REMOUNT = 2, 4, 1024, 32
 MNT_DETACH, UMOUNT_NOFOLLOW = 2, 8

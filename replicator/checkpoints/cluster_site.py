@@ -1,4 +1,4 @@
-"""The RAM of a cluster, as the keeper on its elected node sees it (fs.policy.keeping.site.Site).
+"""The RAM of a cluster, as the keeper on its elected node sees it (fs.keeper.site.Site).
 
 Invariants:
 - A version that has a name is held by the nodes that store its file. Any other gets holders by the same placement.
@@ -15,7 +15,7 @@ from functools import partial
 
 import trio
 
-from fs.checkpoints.keeping.records import (
+from fs.checkpoints.records import (
     NO_TIME,
     Ending,
     OpenWriter,
@@ -24,9 +24,9 @@ from fs.checkpoints.keeping.records import (
     VersionId,
     series_id,
 )
-from fs.policy.keeping.book import SeriesBook, Signal
-from fs.policy.keeping.local_site import OwnFiles
-from fs.policy.keeping.site import Comeback, OnEnding, Recover
+from fs.keeper.book import SeriesBook, Signal
+from fs.keeper.local_site import OwnFiles
+from fs.keeper.site import Comeback, OnEnding, Recover
 from fs.storage.base import StoreError
 from replicator.checkpoints import keys
 from replicator.checkpoints.keys import ENDED, KEEPER, MEMBERS, WRITING, Hold, value_of

@@ -16,11 +16,11 @@ from collections.abc import Collection
 
 import trio
 
-from fs.checkpoints.keeping.records import VersionId, pack
-from fs.policy.keeping.book import Signal
-from fs.policy.keeping.local_site import OwnFiles
+from fs.checkpoints.records import VersionId, pack
+from fs.keeper.book import Signal
+from fs.keeper.local_site import OwnFiles
 from fs.storage.base import StoreError, TransferDamaged
-from fs.storage.files.checksums import hash_file
+from fs.storage.checksums import hash_file
 from fs.threads import run_in_thread
 from replicator.checkpoints.keys import (
     HELD,

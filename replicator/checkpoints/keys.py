@@ -1,4 +1,4 @@
-"""The keys and records in etcd that protect checkpoints. Each value is packed by fs.checkpoints.keeping.records.
+"""The keys and records in etcd that protect checkpoints. Each value is packed by fs.checkpoints.records.
 
     keeper/<series id>         SeriesRecord
     keeper/notes               KeeperNotes
@@ -23,7 +23,7 @@ from typing import TypeVar
 
 import msgspec
 
-from fs.checkpoints.keeping.records import UnreadableRecord, VersionId, unpack
+from fs.checkpoints.records import UnreadableRecord, VersionId, unpack
 from replicator.etcd import Kv
 
 T = TypeVar("T")

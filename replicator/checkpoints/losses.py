@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Collection
 
 import trio
 
-from fs.checkpoints.keeping.records import pack
+from fs.checkpoints.records import pack
 from fs.threads import for_each, run_in_thread
 from replicator.etcd import RETRY_S, EtcdError
 from replicator.membership import Membership

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 
 import trio
 
-from fs.checkpoints.keeping.records import OpenWriter, pack
-from fs.policy.keeping.local_site import OwnFiles
+from fs.checkpoints.records import OpenWriter, pack
+from fs.keeper.local_site import OwnFiles
 from replicator.checkpoints.keys import ENDED, WRITING, arena_key, value_of
 from replicator.etcd import RETRY_S, Etcd, EtcdError, Txn, below
 from replicator.membership import Membership

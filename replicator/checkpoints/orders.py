@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping
 
-from fs.checkpoints.keeping.records import VersionId, pack
+from fs.checkpoints.records import VersionId, pack
 from replicator.checkpoints.keys import (
     HELD,
     HOLD,

@@ -15,9 +15,9 @@ from collections.abc import Collection, Iterable
 import msgspec
 import trio
 
-from fs.checkpoints.keeping.records import MAX_FILES, SavedFile, pack, series_id
-from fs.checkpoints.keeping.save import Save
-from fs.policy.keeping.book import KeptSeries
+from fs.checkpoints.records import MAX_FILES, SavedFile, pack, series_id
+from fs.checkpoints.save import Save
+from fs.keeper.book import KeptSeries
 from replicator.checkpoints.keys import VACANCY_FILES, VACANCY_NEWS, VACANCY_OPEN, value_of
 from replicator.etcd import Etcd, Txn, below
 from replicator.metadata.versions import arena_of, closed_ns

@@ -19,13 +19,13 @@ import trio
 
 from fs.errors import FsError
 from fs.storage.base import ObjectInfo, RangeReader, StoreError, TransferDamaged
-from fs.storage.files.checksums import MIN_BLOCK_BYTES, hash_file
-from fs.storage.files.syscalls import copy_file_range
+from fs.storage.checksums import MIN_BLOCK_BYTES, hash_file
 from fs.storage.object_metadata import parse_metadata
+from fs.syscalls import copy_file_range
 from fs.threads import run_in_thread
 from fs.types import InodeNumber
 from replicator.metadata.inodes import Inodes
-from replicator.metadata.superseded.previous_logs import PreviousCopy
+from replicator.metadata.previous_logs import PreviousCopy
 from replicator.replication.locations import ReplicaLocations
 from replicator.replication.replica_space import ReplicaSpace
 

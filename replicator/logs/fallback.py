@@ -25,10 +25,10 @@ from fs.threads import run_in_thread
 from fs.types import Attr, InodeNumber
 from replicator.etcd import EtcdError
 from replicator.logs.copying import LogCopier
-from replicator.metadata.catalog.inode_writer import HolderChooser
 from replicator.metadata.cluster_metadata import ClusterMetadata
+from replicator.metadata.inode_writer import HolderChooser
+from replicator.metadata.previous_logs import ANY_VERSION, PreviousCopy
 from replicator.metadata.records import Record, View, fallback_mark, replace
-from replicator.metadata.superseded.previous_logs import ANY_VERSION, PreviousCopy
 from replicator.metadata.versions import age_s
 from replicator.replication.locations import ReplicaLocations
 from replicator.transport.peer_client import PeerKey

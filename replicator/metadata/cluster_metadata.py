@@ -19,11 +19,11 @@ from fs.fuse.pending_calls import PendingCalls
 from fs.metadata.catalog import LocalCatalog, no_fault
 from fs.types import ROOT_INO, ROOT_NUMBER, Fault, InodeNumber
 from replicator.etcd import RETRY_S, Etcd, EtcdError, Kv, Txn, Unavailable, WentBack, follow
-from replicator.metadata.catalog.cluster_catalog import ClusterCatalog
-from replicator.metadata.catalog.inode_writer import HolderChooser
-from replicator.metadata.catalog.name_reader import CACHE_S
 from replicator.metadata.changes import Namespace
+from replicator.metadata.cluster_catalog import ClusterCatalog
+from replicator.metadata.inode_writer import HolderChooser
 from replicator.metadata.inodes import TRIMMED_AT_ONCE, Inodes
+from replicator.metadata.name_reader import CACHE_S
 from replicator.metadata.offline.etcd_access import PeerListings
 from replicator.metadata.offline.settling import Settler
 from replicator.metadata.records import ROOT_PLACE, Found, decode, name_key

@@ -31,6 +31,9 @@ from fs.threads import let_others_run
 from fs.types import ROOT_INO, ROOT_NUMBER, Attr, InodeNumber, Op
 from replicator.etcd import below
 from replicator.metadata.cache import RecordCache
+from replicator.metadata.kept_versions import KeptVersions
+from replicator.metadata.lost_lines import LostLines
+from replicator.metadata.previous_logs import PreviousCopies
 from replicator.metadata.records import (
     CONFLICT_MARK,
     DESCRIPTIONS,
@@ -46,9 +49,6 @@ from replicator.metadata.records import (
     name_key,
     place_of,
 )
-from replicator.metadata.superseded.kept_versions import KeptVersions
-from replicator.metadata.superseded.lost_lines import LostLines
-from replicator.metadata.superseded.previous_logs import PreviousCopies
 from replicator.metadata.transactions import NO_OP
 from replicator.schema import NodeId, OpRecord
 

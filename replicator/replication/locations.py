@@ -263,7 +263,7 @@ class ReplicaLocations:
             holders.insert(0, arena_of(attr.version))
         number = self._metadata.inodes.ino(ino)
         names = [arenas[arena] for arena in dict.fromkeys(holders) if arena in arenas]
-        # a descriptor may still read an older version (replicator.metadata.superseded.kept_versions)
+        # a descriptor may still read an older version (replicator.metadata.kept_versions)
         keys = [PeerKey(name, number, attr.version) for name in names if name != self._me.name]
         keys.sort(key=lambda key: (self._is_avoided(key), self._peers.is_late(key.node)))
         return [key.as_copy(ino, attr.size) for key in keys]

@@ -35,12 +35,12 @@ import trio
 
 from fs.cache.fetcher import Fetcher
 from fs.metadata.object_table import ObjectTable
-from fs.storage.files.checksums import Digests, hash_file
+from fs.storage.checksums import Digests, hash_file
 from fs.threads import run_in_thread
 from fs.types import Attr
-from fs.upload.transfer.priority import PeerPriority
+from fs.upload.priority import PeerPriority
 from replicator.metadata.inodes import Inodes
-from replicator.metadata.superseded.previous_logs import ANY_VERSION
+from replicator.metadata.previous_logs import ANY_VERSION
 from replicator.metadata.versions import age_s
 from replicator.replication.broker import BlockKey, Broker
 from replicator.transport import messages
@@ -370,7 +370,7 @@ class PeerServer:
             if offset + count <= size:
                 await self._send_file(link, ino, fd, offset, count)
                 return
-        # the piece table follows the last byte (fs.storage.files.piece_tables)
+        # the piece table follows the last byte (fs.storage.piece_tables)
         digests = self._known_digests(ino, wanted.version)
         table = b"" if digests is None else self._digests.piece_table(digests)
         if (offset, count) != (size, len(table)):

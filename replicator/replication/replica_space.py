@@ -9,7 +9,7 @@ Invariants:
   node from the holders requires that another one has a complete copy and is alive, and that one has just confirmed its
   copy. Without etcd nothing is dropped.
 - A replica of a safe checkpoint or a target is dropped only if two other copies remain, and only for a call that waits.
-  Otherwise it can only move (replicator.replication.holders.relocation).
+  Otherwise it can only move (replicator.replication.relocation).
 - Replicas that an fsync has waited for are never dropped (*is_promised*).
 """
 

@@ -12,11 +12,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from fs.metadata.object_table import StoredObject
-from fs.storage.files.checksums import Digests
+from fs.storage.checksums import Digests
 from fs.types import InodeNumber
+from fs.upload.context import TransferContext
 from fs.upload.publisher import Publisher
 from fs.upload.recorder import ChangeNotices, record_everything
-from fs.upload.transfer.context import TransferContext
 from replicator.etcd import Kv
 from replicator.metadata.records import object_key, object_of
 from replicator.schema import StoredObjectRecord, decode, encode

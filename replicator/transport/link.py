@@ -17,7 +17,7 @@ import socket
 
 import trio
 
-from fs.storage.files.movers.pool import MoverChannel, MoverPool
+from fs.storage.movers.pool import MoverChannel, MoverPool
 from replicator.transport.loopback import LoopbackSecret
 from replicator.transport.messages import (
     RECEIVE_BYTES,
@@ -28,7 +28,7 @@ from replicator.transport.messages import (
     encode,
     take_message,
 )
-from replicator.transport.moved.streams import MovedStream
+from replicator.transport.mover_streams import MovedStream
 from replicator.transport.tls import BULK_NAME, TlsContexts, names_of
 
 BLOCK_BYTES = 256 << 10

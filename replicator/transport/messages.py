@@ -21,7 +21,7 @@ import msgspec
 import xxhash
 
 from fs.errors import CkptfsError
-from fs.storage.files.checksums import DIGEST_BYTES, MAX_BLOCKS, MIN_BLOCK_BYTES
+from fs.storage.checksums import DIGEST_BYTES, MAX_BLOCKS, MIN_BLOCK_BYTES
 from fs.types import InodeNumber
 
 VERSION = 6
@@ -119,7 +119,7 @@ class Describe(FileRequest, frozen=True, tag=4):
 
 
 class Description(Message, frozen=True, tag=5):
-    """Checksums of each block of *block_bytes* of a file (fs.storage.files.checksums)."""
+    """Checksums of each block of *block_bytes* of a file (fs.storage.checksums)."""
 
     size_bytes: _Size
     block_bytes: Annotated[int, msgspec.Meta(ge=MIN_BLOCK_BYTES, le=MAX_FILE_BYTES)]
@@ -200,7 +200,7 @@ class AwaitBlock(FileRequest, frozen=True, tag=14):
 class RunCommand(Message, frozen=True, tag=15):
     """Asks the publishing node to run a command for a user of the sender. Answered by Chunk.
 
-    *command* is a line of the control socket (mount.control.protocol.wire), and so is the answer.
+    *command* is a line of the control socket (mount.protocol.wire), and so is the answer.
     """
 
     command: Annotated[bytes, msgspec.Meta(max_length=MAX_COMMAND_BYTES)]

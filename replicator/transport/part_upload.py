@@ -13,12 +13,12 @@ from collections import OrderedDict
 import trio
 
 from fs.storage.base import ObjectStore, StoreError, StoreRefused, UploadMissing
-from fs.storage.files.body import FileBody
-from fs.storage.files.checksums import hash_file
+from fs.storage.body import FileBody
+from fs.storage.checksums import hash_file
 from fs.threads import run_in_thread
 from fs.types import InodeNumber
-from fs.upload.transfer.multipart import PART_REFUSED
-from fs.upload.transfer.priority import PeerPriority
+from fs.upload.multipart import PART_REFUSED
+from fs.upload.priority import PeerPriority
 from replicator.transport.messages import PartUploaded, Refused, UploadPart
 
 MAX_CACHED = 64  # files whose checksums are cached

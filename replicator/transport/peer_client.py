@@ -29,13 +29,13 @@ from typing import NamedTuple, Protocol, TypeVar
 
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import ObjectInfo, ObjectMissing, RangeReader, StoreError, UploadMissing
-from fs.storage.files.checksums import Digests
-from fs.storage.files.movers.buffers import is_movable
-from fs.storage.files.movers.pool import MoverChannel, MoverPool
-from fs.storage.files.piece_tables import REPLICA_PREFIX
+from fs.storage.checksums import Digests
+from fs.storage.movers.buffers import is_movable
+from fs.storage.movers.pool import MoverChannel, MoverPool
 from fs.storage.object_metadata import digests_as_metadata
+from fs.storage.piece_tables import REPLICA_PREFIX
 from fs.types import InodeNumber
-from fs.upload.transfer.context import RemotePart
+from fs.upload.context import RemotePart
 from replicator.transport import messages
 from replicator.transport.lateness import Lateness
 from replicator.transport.link import Credentials
@@ -47,7 +47,7 @@ from replicator.transport.messages import (
     encode,
     take_message,
 )
-from replicator.transport.moved.streams import MovedSocket
+from replicator.transport.mover_streams import MovedSocket
 from replicator.transport.tls import BULK_NAME, TlsContexts, names_of
 
 CALL_S = 10.0  # time limit for an answer, and for the next bytes of a body

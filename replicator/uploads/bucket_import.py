@@ -41,7 +41,7 @@ from fs.storage.base import (
     StoreRefused,
     TransferDamaged,
 )
-from fs.storage.files.checksums import Digests
+from fs.storage.checksums import Digests
 from fs.storage.object_metadata import (
     PREFIX,
     parse_metadata,

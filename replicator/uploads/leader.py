@@ -24,8 +24,8 @@ import msgspec
 import trio
 
 from fs.errors import CkptfsError
+from fs.keeper.book import Signal
 from fs.metadata.object_table import StoredObject
-from fs.policy.keeping.book import Signal
 from fs.threads import let_others_run
 from fs.upload.publisher import Publisher
 from replicator.etcd import RETRY_S, Etcd, EtcdError, Kv, Txn, Unavailable, below, follow

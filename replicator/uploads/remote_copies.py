@@ -16,18 +16,18 @@ import trio
 from fs.errors import FsError
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import ObjectChanged, ObjectMissing, StoreError, TransferDamaged
-from fs.storage.files.checksums import Digests, digest, table_bytes_for
-from fs.storage.files.piece_tables import read_table
+from fs.storage.checksums import Digests, digest, table_bytes_for
+from fs.storage.piece_tables import read_table
 from fs.threads import run_in_thread
 from fs.types import Attr
-from fs.upload.transfer.context import RemotePart, TransferContext
+from fs.upload.context import RemotePart, TransferContext
 from replicator.checkpoints.cluster_site import ClusterSite
 from replicator.replication.locations import ReplicaLocations
 from replicator.transport.peer_client import PeerClient, PeerKey
 
 
 class RemoteCopies:
-    """Replicas on live nodes (fs.upload.transfer.context.RemoteFiles). *site* knows versions without a name."""
+    """Replicas on live nodes (fs.upload.context.RemoteFiles). *site* knows versions without a name."""
 
     def __init__(
         self,

@@ -3,8 +3,8 @@
 import re
 import statistics
 
+from mount.cli.bench import object_store, two_nodes
 from mount.cli.bench.report import CYCLE, MOUNT, SHM, WRITE_1M
-from mount.cli.bench.site import object_store, two_nodes
 from mount.cli.bench.worker import PAUSE_KILL
 from mount.upgrade import aliases
 from tests.benchmarks.race import measures

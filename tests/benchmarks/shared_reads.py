@@ -11,7 +11,7 @@ from pathlib import Path
 
 import click
 
-from fs.storage.files.checksums import block_bytes_for
+from fs.storage.checksums import block_bytes_for
 from mount.cli.output import json_option
 from tests.benchmarks.rows import print_rows, row
 from tests.cluster.network.net import Net

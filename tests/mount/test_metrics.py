@@ -24,11 +24,11 @@ from fs.posix.vfs import Vfs
 from fs.storage.request_metrics import Histogram
 from mount import VERSION
 from mount.control.job import Job
-from mount.control.protocol.answers import AccessBatch, AccessRecord
-from mount.control.protocol.requests import AccessRequest
 from mount.monitoring import log_format
 from mount.monitoring.access_log import SEND_INTERVAL_S, AccessLog
 from mount.monitoring.log_format import JsonFormatter, TextFormatter
+from mount.protocol.answers import AccessBatch, AccessRecord
+from mount.protocol.requests import AccessRequest
 from tests.fs.integrity.test_scrub_mount import MIB, Scrubbed
 from tests.fs.integrity.test_verifier import flip
 from tests.support.harness import REPO_ROOT, Mount

@@ -21,8 +21,8 @@ import trio
 from fs.storage.base import ObjectStore
 from fs.types import Fault
 from mount.daemon import worker
-from mount.daemon.parts import kernel
-from mount.daemon.parts import store as claiming
+from mount.node import kernel
+from mount.node import store as claiming
 
 _CALLS = frozenset("put start put_part complete abort copy delete head read_into list".split())
 

@@ -27,7 +27,7 @@ import msgspec
 
 from fs.errors import CkptfsError
 from mount.cli.status import report_of
-from mount.control.protocol import client
+from mount.protocol import client
 from mount.system.run_dir import RunDir
 from tests.mount.control.lib import request_of
 from tests.support.forking.warm_python import REPO_ROOT, Script

@@ -12,8 +12,8 @@ from typing import Literal
 import msgspec
 import pytest
 
-from fs.checkpoints.keeping import records
-from fs.checkpoints.keeping.records import SavedFile, TierRecord, replace
+from fs.checkpoints import records
+from fs.checkpoints.records import SavedFile, TierRecord, replace
 from fs.storage import manifests
 from fs.storage.manifests import ListedFile
 from tests.support.nodes.memory_store import MemoryStore

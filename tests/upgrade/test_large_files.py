@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from fs.storage.files.checksums import MAX_BLOCKS, MIN_BLOCK_BYTES
+from fs.storage.checksums import MAX_BLOCKS, MIN_BLOCK_BYTES
 from tests.support.scrape import Scrape
 from tests.support.waiting import wait_until
 from tests.upgrade.test_restart import install, pytest_generate_tests  # noqa: F401

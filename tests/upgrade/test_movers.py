@@ -6,7 +6,7 @@ import random
 import re
 
 from mount.cli.cluster import make_authority, make_node
-from replicator.transport.moved.streams import START_BYTES
+from replicator.transport.mover_streams import START_BYTES
 from tests.cluster.network.test_movers import movers_of
 from tests.support.waiting import wait_until
 from tests.upgrade.test_restart import install, pytest_generate_tests  # noqa: F401

@@ -38,7 +38,6 @@ from fs.storage.base import (
     require_etag,
 )
 from fs.storage.directory.attributes import AttributeTable, ObjectAttributes, object_info
-from fs.storage.files.syscalls import copy_file_range
 from fs.storage.object_metadata import (
     ObjectMeta,
     is_usable_part,
@@ -46,6 +45,7 @@ from fs.storage.object_metadata import (
     name_of_part,
     parse_metadata,
 )
+from fs.syscalls import copy_file_range
 
 PATH_MAX_BYTES = 4095
 STALE_S = 24 * 3600.0

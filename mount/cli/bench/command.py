@@ -87,7 +87,7 @@ def _measure_mount(options: dict[str, Any], progress: Progress) -> BenchReport:
 
 
 def _measure_store(options: dict[str, Any], progress: Progress) -> BenchReport:
-    from mount.cli.bench.site.object_store import (
+    from mount.cli.bench.object_store import (
         StoreBenchOptions,
         run_store_bench,
     )  # slow to import
@@ -113,7 +113,7 @@ def _measure_store(options: dict[str, Any], progress: Progress) -> BenchReport:
 
 
 def _measure_cluster(options: dict[str, Any], progress: Progress) -> BenchReport:
-    from mount.cli.bench.site.two_nodes import (
+    from mount.cli.bench.two_nodes import (
         ClusterBenchOptions,
         run_cluster_bench,
     )  # slow to import

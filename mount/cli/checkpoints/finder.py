@@ -26,10 +26,10 @@ from fs.checkpoints.names import Group, has_weights_suffix, is_rank_directory, n
 from fs.checkpoints.pointers import MAX_TRACKER_BYTES, earlier_save, is_tracker, may_point, mentions
 from fs.errors import CkptfsError
 from mount.cli.checkpoints.mount_view import MountView, key_of
-from mount.control.protocol.answers import FileReport
-from mount.control.protocol.client import ask, entries, files_below
-from mount.control.protocol.errors import Denied, NoSuchFile
-from mount.control.protocol.requests import PeekRequest
+from mount.protocol.answers import FileReport
+from mount.protocol.client import ask, entries, files_below
+from mount.protocol.errors import Denied, NoSuchFile
+from mount.protocol.requests import PeekRequest
 from mount.system.run_dir import RunDir
 
 Files = Mapping[str, FileReport]  # by path relative to the mount

@@ -21,7 +21,7 @@ from mount.cli.output import (
     say_error,
     size_text,
 )
-from mount.control.protocol.errors import NoSuchFile
+from mount.protocol.errors import NoSuchFile
 from mount.system import run_dir
 from mount.system.exit_status import EXIT_CANNOT_TELL, EXIT_FAILED
 

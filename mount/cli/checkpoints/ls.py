@@ -16,13 +16,13 @@ import msgspec
 
 from fs.checkpoints.formats import has_format
 from fs.errors import CkptfsError
+from mount.cli.calls import ask_about
 from mount.cli.checkpoints.finder import Directory, Safety, safety_of
 from mount.cli.output import age_text, json_option, print_json, print_table, say, size_text
-from mount.cli.remote.calls import ask_about
-from mount.control.protocol import client
-from mount.control.protocol.answers import FileReport
-from mount.control.protocol.errors import Denied
-from mount.control.protocol.requests import RetainedRequest
+from mount.protocol import client
+from mount.protocol.answers import FileReport
+from mount.protocol.errors import Denied
+from mount.protocol.requests import RetainedRequest
 from mount.system import run_dir
 from mount.system.run_dir import NoSuchMount, RunDir
 

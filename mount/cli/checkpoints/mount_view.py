@@ -10,9 +10,9 @@ from fs.checkpoints.names import Group, Lessons, guess, recognise, series_by_ste
 from fs.errors import CkptfsError
 from fs.policy.rules import Policy, Rule
 from fs.storage.object_metadata import key_part
-from mount.control.protocol.answers import CheckpointsAnswer
-from mount.control.protocol.client import ConnectionLost, ask
-from mount.control.protocol.requests import CheckpointsRequest
+from mount.protocol.answers import CheckpointsAnswer
+from mount.protocol.client import ConnectionLost, ask
+from mount.protocol.requests import CheckpointsRequest
 from mount.system.run_dir import RunDir
 
 

@@ -14,11 +14,11 @@ from pathlib import Path
 import click
 
 from fs.errors import CkptfsError
+from mount.cli.calls import ask_about
 from mount.cli.output import count_text, json_option, path_argument, print_json, say, size_text
-from mount.cli.remote.calls import ask_about
-from mount.cli.remote.progress import ProgressBar
-from mount.control.protocol.answers import RestoreAnswer
-from mount.control.protocol.requests import RestoreRequest
+from mount.cli.progress import ProgressBar
+from mount.protocol.answers import RestoreAnswer
+from mount.protocol.requests import RestoreRequest
 from mount.system import run_dir
 
 POLL_S = 0.5

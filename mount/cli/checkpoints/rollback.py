@@ -12,18 +12,18 @@ from collections.abc import Iterator
 
 import click
 
-from fs.checkpoints.keeping.aside import RECOVERY, ROLLBACK, is_aside
+from fs.checkpoints.aside import RECOVERY, ROLLBACK, is_aside
 from fs.checkpoints.names import is_log, recognise
 from fs.errors import CkptfsError
+from mount.cli.calls import ask_worker
 from mount.cli.checkpoints.mount_tree import MountTree
 from mount.cli.checkpoints.mount_view import MountView, key_of
 from mount.cli.checkpoints.rollback_journal import JOURNAL, Rollbacks
 from mount.cli.checkpoints.rollback_plan import RollbackPlan, RollbackPlanner, path_of
 from mount.cli.output import Duration, json_option, print_json, say, say_error, say_warnings
-from mount.cli.remote.calls import ask_worker
-from mount.cli.remote.unsaved import unsaved_line
-from mount.control.protocol.answers import UnsavedReport
-from mount.control.protocol.requests import (
+from mount.cli.unsaved import unsaved_line
+from mount.protocol.answers import UnsavedReport
+from mount.protocol.requests import (
     BringBackRequest,
     PersistRequest,
     PolicyRequest,

@@ -17,14 +17,14 @@ from collections.abc import Iterator
 
 import msgspec
 
-from fs.checkpoints.keeping.aside import ROLLBACK
+from fs.checkpoints.aside import ROLLBACK
 from fs.checkpoints.names import ASIDE
 from fs.checkpoints.pointers import MAX_TRACKER_BYTES
 from fs.errors import CkptfsError
+from mount.cli.calls import ask_worker
 from mount.cli.checkpoints.mount_tree import MountTree
 from mount.cli.checkpoints.rollback_plan import RollbackPlan
-from mount.cli.remote.calls import ask_worker
-from mount.control.protocol.requests import AsideRequest
+from mount.protocol.requests import AsideRequest
 from mount.system.run_dir import RunDir
 
 JOURNAL = ".rollback.json"

@@ -28,11 +28,11 @@ from fs.checkpoints.names import (
 from fs.checkpoints.pointers import MAX_TRACKER_BYTES, is_tracker, may_point, mentions, retarget
 from fs.errors import CkptfsError
 from fs.storage.object_metadata import name_of_part
+from mount.cli.calls import ask_worker
 from mount.cli.checkpoints.finder import Directory
 from mount.cli.checkpoints.mount_tree import MountTree
 from mount.cli.checkpoints.mount_view import MountView, key_of
-from mount.cli.remote.calls import ask_worker
-from mount.control.protocol.requests import RetainedRequest
+from mount.protocol.requests import RetainedRequest
 from mount.system.run_dir import RunDir
 
 _LAST = re.compile(r"-last(\.ckpt)?$")  # NeMo resumes only from a checkpoint with this ending

@@ -7,7 +7,7 @@ import secrets
 import stat
 import time
 
-from fs.checkpoints.keeping.aside import ROLLBACK, folder_name
+from fs.checkpoints.aside import ROLLBACK, folder_name
 from fs.checkpoints.names import ASIDE
 from fs.errors import FsError
 from fs.posix.names import ASIDE_PLACE
@@ -16,9 +16,9 @@ from fs.types import RENAME_NOREPLACE, ROOT_INO, Attr, Op
 from mount.control.job import Job
 from mount.control.owners import require_own, require_writable_place
 from mount.control.paths import key_of, walk
-from mount.control.permissions import caller
-from mount.control.protocol.answers import AsideAnswer
-from mount.control.protocol.requests import AsideRequest
+from mount.protocol.answers import AsideAnswer
+from mount.protocol.permissions import caller
+from mount.protocol.requests import AsideRequest
 
 MODE = 0o755
 

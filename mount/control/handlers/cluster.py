@@ -29,8 +29,7 @@ from mount.control.handlers.restore_drill import RestoreDrillJob
 from mount.control.interfaces import NO_STORE
 from mount.control.job import Job
 from mount.control.paths import PAGE_ENTRIES, key_of, walk
-from mount.control.permissions import caller
-from mount.control.protocol.answers import (
+from mount.protocol.answers import (
     DrainAnswer,
     NodesAnswer,
     Notice,
@@ -41,8 +40,9 @@ from mount.control.protocol.answers import (
     WaitAnswer,
     WhatifAnswer,
 )
-from mount.control.protocol.errors import Unsupported
-from mount.control.protocol.requests import (
+from mount.protocol.errors import Unsupported
+from mount.protocol.permissions import caller
+from mount.protocol.requests import (
     AnswerT,
     DrainRequest,
     NodesRequest,

@@ -13,7 +13,7 @@ from replicator.etcd_space import EtcdSpace
 from replicator.membership import Membership
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.replication.copier import ReplicaCopier
-from replicator.replication.holders.manager import HolderManager
+from replicator.replication.holders import HolderManager
 from replicator.replication.locations import ReplicaLocations
 from replicator.replication.peer_server import PeerServer
 from replicator.replication.report import ReplicaReport

@@ -8,20 +8,20 @@ import math
 
 import trio
 
-from fs.checkpoints.keeping.aside import is_aside
-from fs.checkpoints.keeping.records import KeeperNotes, OpenWriter
+from fs.checkpoints.aside import is_aside
+from fs.checkpoints.records import KeeperNotes, OpenWriter
+from fs.keeper.keeper import FOLLOWED, NOTES, Keeper
+from fs.keeper.local_site import OwnFiles
 from fs.metadata.bucket_entries import path_of_key
-from fs.policy.keeping.keeper import FOLLOWED, NOTES, Keeper
-from fs.policy.keeping.local_site import OwnFiles
 from fs.policy.rules import Policy
 from mount.control.commands import FORWARDED
 from mount.control.forwarding import Forwarder
 from mount.control.handlers.cluster_parts import ClusterParts
 from mount.control.handlers.keeper import KeeperCommands, poll_s
 from mount.control.paths import key_of
-from mount.control.permissions import caller
-from mount.control.protocol.errors import CommandError
-from mount.control.protocol.requests import AnswerT, LookRequest, RecoveredRequest, Request
+from mount.protocol.errors import CommandError
+from mount.protocol.permissions import caller
+from mount.protocol.requests import AnswerT, LookRequest, RecoveredRequest, Request
 from replicator.checkpoints.keys import KEEPER, record_key, value_of
 from replicator.checkpoints.losses import Losses
 from replicator.etcd import EtcdError, Kv, Txn, below, follow

@@ -25,15 +25,15 @@ from mount.control.interfaces import CommandHandlers
 from mount.control.job import Job, text_of
 from mount.control.owners import require_own
 from mount.control.paths import PAGE_ENTRIES, walk
-from mount.control.permissions import require_read
-from mount.control.protocol.answers import (
+from mount.protocol.answers import (
     EvictAnswer,
     FileResult,
     FilesProgress,
     PeekAnswer,
     ProcessedFiles,
 )
-from mount.control.protocol.requests import (
+from mount.protocol.permissions import require_read
+from mount.protocol.requests import (
     DrainRequest,
     EvictRequest,
     PeekRequest,

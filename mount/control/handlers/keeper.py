@@ -17,13 +17,13 @@ from typing import Any, cast
 import msgspec
 import trio
 
-from fs.checkpoints.keeping.records import KeeperNotes, OpenWriter
-from fs.checkpoints.keeping.recovery import OUTLIVED_NS
 from fs.checkpoints.names import has_weights_suffix, is_log, recognise
+from fs.checkpoints.records import KeeperNotes, OpenWriter
+from fs.checkpoints.recovery import OUTLIVED_NS
+from fs.keeper.book import KeptSeries
+from fs.keeper.keeper import Keeper, is_at_rest
+from fs.keeper.local_site import OwnFiles
 from fs.metadata.database import Index
-from fs.policy.keeping.book import KeptSeries
-from fs.policy.keeping.keeper import Keeper, is_at_rest
-from fs.policy.keeping.local_site import OwnFiles
 from fs.policy.rules import Policy
 from mount.control.commands import ACCEPT_S, BRING_BACK_S, FORWARDED, ToKeeper
 from mount.control.forwarding import retry_advice
@@ -31,8 +31,7 @@ from mount.control.interfaces import Handler
 from mount.control.job import Job
 from mount.control.owners import require_own_recovery, require_reachable
 from mount.control.paths import key_of
-from mount.control.permissions import HIDDEN, caller, visible
-from mount.control.protocol.answers import (
+from mount.protocol.answers import (
     AcceptAnswer,
     Answer,
     BringBackAnswer,
@@ -42,8 +41,9 @@ from mount.control.protocol.answers import (
     UnsavedReport,
     WaitAnswer,
 )
-from mount.control.protocol.errors import CommandError, NoElectedNode, Unsupported
-from mount.control.protocol.requests import (
+from mount.protocol.errors import CommandError, NoElectedNode, Unsupported
+from mount.protocol.permissions import HIDDEN, caller, visible
+from mount.protocol.requests import (
     AcceptRequest,
     AnswerT,
     BringBackRequest,

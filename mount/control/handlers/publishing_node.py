@@ -31,8 +31,7 @@ from mount.control.handlers.cluster_parts import ClusterParts
 from mount.control.handlers.uploads import CONFIRM_S, UploadCommands
 from mount.control.job import Job, outcome_of
 from mount.control.paths import key_of, walk
-from mount.control.permissions import MOUNT_OWNER, Caller, caller, hide_names
-from mount.control.protocol.answers import (
+from mount.protocol.answers import (
     DrainAnswer,
     FileReport,
     FsyncAnswer,
@@ -47,8 +46,9 @@ from mount.control.protocol.answers import (
     UnsavedReport,
     WaitAnswer,
 )
-from mount.control.protocol.errors import CommandError, NoElectedNode, NoSuchFile
-from mount.control.protocol.requests import (
+from mount.protocol.errors import CommandError, NoElectedNode, NoSuchFile
+from mount.protocol.permissions import MOUNT_OWNER, Caller, caller, hide_names
+from mount.protocol.requests import (
     AnswerT,
     DrainRequest,
     FsyncRequest,

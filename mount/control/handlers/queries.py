@@ -14,8 +14,8 @@ from fs.types import BLOCK_BYTES, Attr, SpaceUse
 from mount.control.interfaces import CommandHandlers, KeeperHandlers
 from mount.control.job import Job
 from mount.control.paths import PAGE_ENTRIES, path_of_inode, walk
-from mount.control.protocol.answers import FileReport, LsAnswer, StatusAnswer
-from mount.control.protocol.requests import LsRequest, StatusRequest, TopRequest
+from mount.protocol.answers import FileReport, LsAnswer, StatusAnswer
+from mount.protocol.requests import LsRequest, StatusRequest, TopRequest
 
 LOW_SPACE = 0.05  # free share of the arena below which the status warns
 LOW_METADATA = 0.3  # the same for the index; below a fifth, the largest user cannot create files

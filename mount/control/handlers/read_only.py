@@ -18,9 +18,9 @@ from mount.control.handlers.restore_drill import RestoreDrillJob
 from mount.control.interfaces import NO_CLUSTER
 from mount.control.job import Job
 from mount.control.paths import key_of, walk
-from mount.control.protocol.answers import DrainAnswer, ProcessedFiles, UnsavedAnswer, WaitAnswer
-from mount.control.protocol.errors import Unsupported
-from mount.control.protocol.requests import (
+from mount.protocol.answers import DrainAnswer, ProcessedFiles, UnsavedAnswer, WaitAnswer
+from mount.protocol.errors import Unsupported
+from mount.protocol.requests import (
     AnswerT,
     DrainRequest,
     Request,

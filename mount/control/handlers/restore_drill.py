@@ -26,7 +26,7 @@ from fs.storage.object_metadata import name_of_part
 from fs.storage.single_flight import RetryingClient
 from mount.control.handlers.files import PARALLEL_FILES, in_parallel
 from mount.control.job import Job
-from mount.control.protocol.answers import FileResult, FilesProgress, ProcessedFiles
+from mount.protocol.answers import FileResult, FilesProgress, ProcessedFiles
 
 STORE_TIMEOUT_S = 60.0
 PEER_TIMEOUT_S = 10.0  # a node that died does not come back during the drill

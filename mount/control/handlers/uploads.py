@@ -49,8 +49,7 @@ from mount.control.owners import (
     require_reachable,
 )
 from mount.control.paths import PAGE_ENTRIES, key_of, walk
-from mount.control.permissions import caller, visible
-from mount.control.protocol.answers import (
+from mount.protocol.answers import (
     DrainAnswer,
     PersistAnswer,
     PolicyAnswer,
@@ -64,8 +63,9 @@ from mount.control.protocol.answers import (
     UnsavedReport,
     WaitAnswer,
 )
-from mount.control.protocol.errors import NoSuchFile, Unsupported
-from mount.control.protocol.requests import (
+from mount.protocol.errors import NoSuchFile, Unsupported
+from mount.protocol.permissions import caller, visible
+from mount.protocol.requests import (
     DrainRequest,
     PersistRequest,
     PolicyRequest,
@@ -376,7 +376,7 @@ class UploadCommands(FileCommands):
         return answer
 
     async def on_preemption(self, is_preempted: bool) -> None:
-        """Uploads without delays from a preemption notice until its withdrawal (mount.daemon.parts.preemption)."""
+        """Uploads without delays from a preemption notice until its withdrawal (mount.node.preemption)."""
         log.warning("preemption notice%s", ": uploading at once" if is_preempted else " withdrawn")
         publisher = self._durable.publisher
         self._drains += 1 if is_preempted else -1

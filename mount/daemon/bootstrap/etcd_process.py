@@ -18,7 +18,7 @@ from collections.abc import Sequence
 import trio
 
 from fs.errors import CkptfsError
-from fs.storage.files.syscalls import PR_SET_PDEATHSIG, libc
+from fs.syscalls import PR_SET_PDEATHSIG, libc
 from mount.daemon.bootstrap.plan import EtcdMember
 from mount.daemon.bootstrap.state_dir import StateDir
 from mount.monitoring import log_format

@@ -15,7 +15,7 @@ import signal
 import subprocess
 from typing import Any
 
-from fs.storage.files.syscalls import seqpacket_pair
+from fs.syscalls import seqpacket_pair
 from mount.daemon.supervision.worker_process import Worker
 
 log = logging.getLogger("ckptfs.supervisor")

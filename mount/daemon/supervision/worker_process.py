@@ -19,7 +19,7 @@ import subprocess
 import time
 from typing import Any
 
-from fs.storage.files.syscalls import seqpacket_pair
+from fs.syscalls import seqpacket_pair
 
 MESSAGE_BYTES = 1 << 20
 

@@ -12,7 +12,7 @@ import click
 
 from fs.errors import CkptfsError
 from mount.cli.output import count_text, say_error, say_some, say_warnings
-from mount.cli.remote.unsaved import unsaved_line
+from mount.cli.unsaved import unsaved_line
 from mount.config import loader
 from mount.config.settings import ConfigError, parse_domains
 from mount.launcher.job import ending, places, processes

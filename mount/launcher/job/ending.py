@@ -14,12 +14,12 @@ from collections.abc import Iterator
 
 from fs.errors import CkptfsError
 from mount import lifecycle
-from mount.cli.remote.calls import ask_worker
+from mount.cli.calls import ask_worker
 from mount.config import active
-from mount.control.protocol.answers import UnsavedReport
-from mount.control.protocol.requests import DrainRequest, UnsavedRequest
 from mount.launcher.job.places import remove_default_mountpoint, state_directory
 from mount.launcher.job.processes import is_interrupted
+from mount.protocol.answers import UnsavedReport
+from mount.protocol.requests import DrainRequest, UnsavedRequest
 from mount.system.run_dir import RunDir
 
 DRAIN_S = 2.0  # of one request; then signals and the other nodes are checked

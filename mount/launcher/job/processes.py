@@ -18,7 +18,7 @@ from functools import partial
 from pathlib import Path
 
 from fs.errors import CkptfsError
-from fs.storage.files.syscalls import PR_SET_PDEATHSIG, libc, memfd_create
+from fs.syscalls import PR_SET_PDEATHSIG, libc, memfd_create
 from mount.system import isolated
 
 STOPPING = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT})

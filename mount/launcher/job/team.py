@@ -13,12 +13,12 @@ import math
 import time
 
 from fs.errors import CkptfsError
-from mount.cli.remote.calls import ask_worker
-from mount.control.protocol.requests import NodesRequest
+from mount.cli.calls import ask_worker
 from mount.launcher.job.ending import EXIT_S, drain_once
 from mount.launcher.job.job_mount import JobMount
 from mount.launcher.job.meeting import Meeting, Stage, pauses
 from mount.launcher.job.processes import is_interrupted, pause_start
+from mount.protocol.requests import NodesRequest
 
 START_S = 3600.0  # the first node may have to import a large bucket
 OUTAGE_LEASES = 6  # without etcd for this long, a node cannot tell whether others are alive

@@ -18,9 +18,9 @@ import msgspec
 import trio
 
 import mount
-from fs.checkpoints.keeping.records import pack
-from fs.policy.keeping.keeper import NOTES
-from fs.storage.files.checksums import hash_file
+from fs.checkpoints.records import pack
+from fs.keeper.keeper import NOTES
+from fs.storage.checksums import hash_file
 from fs.threads import for_each
 from mount.system.run_dir import loopback_secret
 from replicator.checkpoints import keys

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from fs.storage.files.checksums import Digests, digest
+from fs.storage.checksums import Digests, digest
 from tests.cluster.network.net import Net
 from tests.support.nodes.reading_node import FIRST_INO, Result, Spec
 

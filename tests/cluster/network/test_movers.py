@@ -6,7 +6,7 @@ import os
 import random
 from pathlib import Path
 
-from replicator.transport.moved.streams import START_BYTES
+from replicator.transport.mover_streams import START_BYTES
 from tests.cluster.conftest import NodeMaker
 from tests.cluster.replication.test_copies import wait_replicated
 from tests.support.harness import Mount

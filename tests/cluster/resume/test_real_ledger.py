@@ -8,7 +8,7 @@ import subprocess
 import pytest
 import trio
 
-from fs.checkpoints.keeping.aside import is_aside
+from fs.checkpoints.aside import is_aside
 from tests.cluster.resume.site import Site
 from tests.support.tiers import only_long
 from tests.support.waiting import wait_until

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import trio
 
-from fs.policy.keeping.book import Signal, directory_of
+from fs.keeper.book import Signal, directory_of
 from tests.support.virtual.writer import Process
 
 CHECKPOINT_BYTES = 6 * 260 << 10

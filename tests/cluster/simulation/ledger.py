@@ -9,7 +9,7 @@ import sys
 
 import trio
 
-from fs.checkpoints.keeping.aside import is_aside
+from fs.checkpoints.aside import is_aside
 from tests.support.virtual.cluster import LEASE_S, run
 from tests.support.virtual.writer import Process
 from tests.support.workloads.users import LARGE, WORKS, User

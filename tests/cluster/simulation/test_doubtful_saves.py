@@ -2,7 +2,7 @@
 
 import pytest
 
-from fs.checkpoints.keeping.saves import PATIENCE_NS
+from fs.checkpoints.saves import PATIENCE_NS
 from tests.fs.checkpoints.test_checkpoint_formats import archive
 from tests.support.nodes.durable_node import contents as objects_in
 from tests.support.virtual.cluster import run

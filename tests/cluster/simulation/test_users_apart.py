@@ -10,7 +10,7 @@ from fs.errors import FsError
 from fs.storage.base import HIDDEN
 from fs.storage.object_metadata import parse_metadata
 from fs.types import RENAME_EXCHANGE, ROOT_INO, Change, Op
-from mount.control.protocol.errors import Denied
+from mount.protocol.errors import Denied
 from tests.support.virtual.cluster import run
 from tests.support.virtual.node import ROOT
 

@@ -5,7 +5,7 @@ import contextlib
 import pytest
 import trio
 
-from mount.control.protocol.errors import NoElectedNode
+from mount.protocol.errors import NoElectedNode
 from tests.support.virtual.cluster import run
 from tests.support.virtual.network import ETCD, PEERS, STORE
 

@@ -6,9 +6,9 @@ from unittest import mock
 
 import trio
 
-from fs.checkpoints.keeping.saves import PATIENCE_NS
-from fs.policy.keeping.book import Signal
-from fs.policy.keeping.tree import FileTree
+from fs.checkpoints.saves import PATIENCE_NS
+from fs.keeper.book import Signal
+from fs.keeper.tree import FileTree
 from tests.cluster.simulation import views
 from tests.cluster.simulation.faults import FAULTS
 from tests.cluster.simulation.jobs import CHECKPOINT_BYTES, LAYOUTS, PACES, RANKS, Job

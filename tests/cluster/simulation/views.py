@@ -7,7 +7,7 @@ import os
 
 import msgspec
 
-from fs.checkpoints.keeping.aside import is_aside
+from fs.checkpoints.aside import is_aside
 from fs.checkpoints.names import ASIDE
 from fs.posix.orphans import LINGERING_BYTES
 from fs.storage.base import MANIFESTS, OWNER_KEY

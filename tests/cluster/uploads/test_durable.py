@@ -19,9 +19,9 @@ import pytest
 
 from fs.storage.object_metadata import parse_metadata
 from fs.storage.options import S3Options, open_store
-from mount.control.permissions import HIDDEN
-from mount.control.protocol import client
-from mount.control.protocol.requests import UnsavedRequest, WaitRequest
+from mount.protocol import client
+from mount.protocol.permissions import HIDDEN
+from mount.protocol.requests import UnsavedRequest, WaitRequest
 from tests.cluster.conftest import NodeMaker
 from tests.cluster.replication.test_copies import cluster_of, kill_node, state, wait_replicated
 from tests.mount.control.test_permissions import BOB, acting_as

@@ -6,8 +6,8 @@ import os
 import random
 import tempfile
 
-from fs.cache.blocks.block_checksums import BlockChecksum
-from fs.storage.files.checksums import digest
+from fs.cache.block_checksums import BlockChecksum
+from fs.storage.checksums import digest
 
 PIECE = 1000
 

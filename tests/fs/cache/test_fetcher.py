@@ -18,12 +18,12 @@ from typing import Any
 import pytest
 import trio
 
-from fs.cache.blocks.readahead import FIRST_BYTES, ReadaheadStreams
+from fs.cache.readahead import FIRST_BYTES, ReadaheadStreams
 from fs.cache.replica_reader import BAD_ATTEMPTS, FoundBlock
 from fs.errors import FsError
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import ObjectMissing, StoreError
-from fs.storage.files.checksums import Digests, digest
+from fs.storage.checksums import Digests, digest
 from fs.types import FH_CACHED, FH_WRITABLE, ROOT_INO, Change
 from tests.support.nodes.fetch_node import MIB, OP, FetchNode, OddStore
 from tests.support.waiting import DEADLINE_S

@@ -13,11 +13,11 @@ from fs.errors import FsError
 from fs.metadata import object_table
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable
+from fs.storage import checksums
 from fs.storage.base import PIECE_TABLES, StoreError, StoreRefused
-from fs.storage.files import checksums
-from fs.storage.files.checksums import MIN_BLOCK_BYTES as PIECE
-from fs.storage.files.checksums import Digests, digest, hash_file, table_bytes_for
-from fs.storage.files.piece_tables import table_key
+from fs.storage.checksums import MIN_BLOCK_BYTES as PIECE
+from fs.storage.checksums import Digests, digest, hash_file, table_bytes_for
+from fs.storage.piece_tables import table_key
 from tests.support.nodes.durable_node import DurableNode, run
 from tests.support.nodes.fetch_node import FetchNode, OddStore
 

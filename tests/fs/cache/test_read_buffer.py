@@ -14,10 +14,9 @@ from unittest import mock
 import pytest
 import trio
 
-from fs.cache import eviction, fetcher
-from fs.cache.blocks import partial_file, read_buffer
+from fs.cache import eviction, fetcher, partial_file, read_buffer
 from fs.errors import FsError
-from fs.storage.files.syscalls import memfd_create
+from fs.syscalls import memfd_create
 from fs.types import BLOCK_BYTES, ROOT_INO, InodeNumber
 from tests.support.nodes.fetch_node import MIB, OP, FetchNode
 

@@ -16,7 +16,7 @@ from fs.checkpoints.completeness import unfinished
 from fs.checkpoints.formats import DCP, INDEX, SAFETENSORS, TORCH, Format, examine, is_torn
 from fs.integrity.copy_reader import DAMAGED, MISSING, OK
 from fs.integrity.restore_drill import INCOMPLETE, DrillResult, ExpectedFile, find_missing
-from fs.storage.files.checksums import Digests
+from fs.storage.checksums import Digests
 
 
 def examine_bytes(name: str, data: bytes) -> Format | None:

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from fs.errors import CkptfsError
-from mount.control.protocol import client
-from mount.control.protocol.requests import StatusRequest
+from mount.protocol import client
+from mount.protocol.requests import StatusRequest
 from tests.support import harness
 from tests.support.waiting import DEADLINE_S, wait_until
 

@@ -7,7 +7,7 @@ import os
 
 import pytest
 
-from fs.storage.files.syscalls import copy_file_range, memfd_create
+from fs.syscalls import copy_file_range, memfd_create
 
 
 def test_copy_between_memory_files_without_help_from_os(monkeypatch):

@@ -1,4 +1,4 @@
-"""Tests of fs.storage.files.checksums."""
+"""Tests of fs.storage.checksums."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from fs.storage.files.checksums import MIN_BLOCK_BYTES, digest, hash_file
+from fs.storage.checksums import MIN_BLOCK_BYTES, digest, hash_file
 
 MIB = 1 << 20
 

@@ -13,8 +13,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from mount.control.protocol import client
-from mount.control.protocol.answers import Answer
+from mount.protocol import client
+from mount.protocol.answers import Answer
 from tests.fs.integrity.test_verifier import flip
 from tests.mount.control.lib import request_of
 from tests.support.harness import Mount

@@ -17,8 +17,8 @@ from fs.errors import FsError
 from fs.integrity.stable_file import Finding
 from fs.integrity.verifier import Verifier
 from fs.storage.base import ObjectStore, StoreError
+from fs.storage.checksums import hash_file
 from fs.storage.directory.store import DirectoryStore
-from fs.storage.files.checksums import hash_file
 from fs.types import ROOT_INO
 from tests.fs.storage.lib import let_attempts_finish
 from tests.support.nodes.discovery_node import DiscoveryNode, filled

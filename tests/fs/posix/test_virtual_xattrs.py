@@ -12,7 +12,7 @@ import trio
 from fs.errors import FsError
 from fs.posix.overrides import PERSIST, Overrides
 from fs.posix.vfs import Vfs
-from fs.storage.files.checksums import digest
+from fs.storage.checksums import digest
 from fs.types import Op
 from tests.support.nodes.command_node import CommandNode
 from tests.support.nodes.durable_node import OP, DurableNode, run

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from fs.upload import publisher
+from fs.upload import multipart, publisher
 from fs.upload import round as upload_round
-from fs.upload.transfer import multipart
 
 
 @pytest.fixture(autouse=True)

@@ -19,9 +19,9 @@ from typing import Protocol
 import pytest
 
 from fs.errors import CkptfsError
-from mount.control.protocol import client
-from mount.control.protocol.answers import WaitAnswer
-from mount.control.protocol.requests import WaitRequest
+from mount.protocol import client
+from mount.protocol.answers import WaitAnswer
+from mount.protocol.requests import WaitRequest
 from mount.system.run_dir import RunDir
 from tests.s3.bucket import PREFIX, Bucket
 from tests.support import harness

@@ -23,14 +23,14 @@ from fs.metadata.catalog import LocalCatalog
 from fs.metadata.store_identity import adopt, record_untracked_mount
 from fs.posix.vfs import Vfs
 from fs.storage.base import MANIFESTS, StoreError
-from fs.storage.files.checksums import digest
+from fs.storage.checksums import digest
 from fs.storage.object_metadata import parse_metadata
 from fs.storage.retry import UploadProblem
 from fs.types import RENAME_EXCHANGE, Change
 from fs.upload import round as upload_round
+from fs.upload.context import TransferSizes
+from fs.upload.multipart import MultipartUpload
 from fs.upload.recorder import find_unrecorded
-from fs.upload.transfer.context import TransferSizes
-from fs.upload.transfer.multipart import MultipartUpload
 from tests.support.nodes.durable_node import MIB, OP, DurableNode, contents, run
 from tests.support.nodes.memory_store import MemoryStore
 from tests.support.waiting import DEADLINE_S

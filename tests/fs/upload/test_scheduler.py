@@ -12,7 +12,7 @@ import trio
 
 from fs.cache.eviction_policy import EvictionClass
 from fs.policy.rules import Policy, Rule
-from fs.upload.transfer.context import TransferSizes
+from fs.upload.context import TransferSizes
 from tests.support.nodes.durable_node import OP, DurableNode, contents, run
 from tests.support.nodes.memory_store import MemoryStore
 from tests.support.waiting import DEADLINE_S

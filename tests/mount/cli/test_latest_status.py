@@ -13,7 +13,7 @@ import pytest
 
 from mount.cli import main
 from mount.cli.checkpoints import finder
-from mount.control.protocol.errors import CommandError, Denied
+from mount.protocol.errors import CommandError, Denied
 from tests.fs.checkpoints.test_checkpoint_formats import archive
 from tests.support.harness import Mount
 from tests.support.waiting import DEADLINE

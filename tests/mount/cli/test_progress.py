@@ -12,11 +12,11 @@ import pytest
 
 from fs.integrity import scrubber
 from mount import lifecycle
-from mount.cli.remote.progress import ProgressBar
-from mount.control.protocol import client
-from mount.control.protocol.answers import Notice, ReplicaProgress
-from mount.control.protocol.requests import DrainRequest, WaitRequest
+from mount.cli.progress import ProgressBar
 from mount.monitoring.log_format import JsonFormatter, TextFormatter
+from mount.protocol import client
+from mount.protocol.answers import Notice, ReplicaProgress
+from mount.protocol.requests import DrainRequest, WaitRequest
 from mount.system.run_dir import RunDir
 from tests.cluster.conftest import NodeMaker
 

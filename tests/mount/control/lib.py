@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from mount.control.commands import COMMANDS
-from mount.control.protocol.requests import PathRequest, Request
+from mount.protocol.requests import PathRequest, Request
 
 
 def request_of(command: str, path: bytes = b"", **fields: Any) -> Request[Any]:

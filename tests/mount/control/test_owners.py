@@ -13,8 +13,8 @@ import trio
 
 from mount.control.commands import FORWARDED
 from mount.control.forwarding import Forwarder
-from mount.control.permissions import Caller
-from mount.control.protocol import errors, requests, wire
+from mount.protocol import errors, requests, wire
+from mount.protocol.permissions import Caller
 from tests.cluster.conftest import NodeMaker
 from tests.fs.posix.lib import in_child
 from tests.mount.cli.test_rollback import save, tree

@@ -16,10 +16,10 @@ import pytest
 
 from fs.errors import CkptfsError
 from mount.cli import main
-from mount.control import permissions, server
-from mount.control.protocol import client, wire
-from mount.control.protocol.errors import TooManyCommands
-from mount.control.protocol.requests import LsRequest
+from mount.control import server
+from mount.protocol import client, permissions, wire
+from mount.protocol.errors import TooManyCommands
+from mount.protocol.requests import LsRequest
 from mount.system.unix_socket import short_address
 from tests.fs.checkpoints.test_checkpoint_formats import archive
 from tests.fs.posix.lib import in_child

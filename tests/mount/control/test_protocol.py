@@ -11,8 +11,8 @@ import trio
 
 from mount.control.commands import COMMANDS, FOR_USERS, Permission
 from mount.control.forwarding import PeerCommands
-from mount.control.permissions import caller
-from mount.control.protocol import answers, errors, requests, wire
+from mount.protocol import answers, errors, requests, wire
+from mount.protocol.permissions import caller
 from replicator.transport.messages import RunCommand
 
 REQUESTS = [

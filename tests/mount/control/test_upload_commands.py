@@ -16,18 +16,18 @@ import trio.testing
 from fs.errors import CkptfsError
 from fs.posix.overrides import PERSIST
 from fs.storage.base import StoreError, StoreRefused
-from fs.storage.files.checksums import digest
+from fs.storage.checksums import digest
 from fs.types import FH_INO_MASK
 from mount.control import server
 from mount.control.commands import ANSWER_S
 from mount.control.handlers.publishing_node import ClusterUploadCommands
 from mount.control.interfaces import CommandHandlers
 from mount.control.paths import PAGE_ENTRIES
-from mount.control.permissions import MOUNT_OWNER
-from mount.control.protocol import wire
-from mount.control.protocol.answers import Answer, FilesProgress, StatusAnswer
-from mount.control.protocol.errors import NoElectedNode, NoSuchFile
-from mount.control.protocol.requests import PersistRequest, Request, RestoreRequest
+from mount.protocol import wire
+from mount.protocol.answers import Answer, FilesProgress, StatusAnswer
+from mount.protocol.errors import NoElectedNode, NoSuchFile
+from mount.protocol.permissions import MOUNT_OWNER
+from mount.protocol.requests import PersistRequest, Request, RestoreRequest
 from replicator.uploads.leader import Leader
 from tests.support.nodes.command_node import CommandNode
 from tests.support.nodes.durable_node import MIB, OP, run

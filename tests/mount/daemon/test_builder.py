@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from mount.daemon.parts.cycles import Cycles
+from mount.node.cycles import Cycles
 from tests.support.harness import REPO_ROOT
 
 # prints the modules of the daemon that are imported after "standby"

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from fs.storage.files.syscalls import seqpacket_pair
+from fs.syscalls import seqpacket_pair
 from mount.daemon.supervision.worker_process import Worker
 from tests.support.harness import Mount, kill_pid, pid_alive
 from tests.support.waiting import wait_until

@@ -7,10 +7,10 @@ import uuid
 import pytest
 import trio
 
-from fs.checkpoints.keeping.records import SavedFile, SeriesRecord
-from fs.checkpoints.keeping.save import Save, SaveListing
-from fs.checkpoints.keeping.saves import SaveHistory
-from fs.policy.keeping.book import KeptSeries
+from fs.checkpoints.records import SavedFile, SeriesRecord
+from fs.checkpoints.save import Save, SaveListing
+from fs.checkpoints.saves import SaveHistory
+from fs.keeper.book import KeptSeries
 from replicator.checkpoints.vacancies import SAME_JOB_NS, Vacancies, part_of
 from replicator.etcd import Etcd, Txn
 from replicator.metadata.versions import next_version

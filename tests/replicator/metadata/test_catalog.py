@@ -15,8 +15,8 @@ from fs.metadata.database import Index
 from fs.types import FH_INO_MASK, ROOT_INO, Op
 from replicator.etcd import Txn, TxnResult, Unavailable
 from replicator.metadata.cache import RecordCache
-from replicator.metadata.catalog.name_reader import CACHE_S, MAX_KEPT_NAMES
 from replicator.metadata.inodes import LISTING_KEPT_S
+from replicator.metadata.name_reader import CACHE_S, MAX_KEPT_NAMES
 from replicator.metadata.records import (
     Found,
     Record,

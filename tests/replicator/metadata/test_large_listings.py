@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from replicator.metadata import inodes
-from replicator.metadata.catalog import name_reader
+from replicator.metadata import inodes, name_reader
 from tests.replicator.metadata.test_catalog import in_cluster
 from tests.support.nodes.offline_nodes import Node
 

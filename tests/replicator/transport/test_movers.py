@@ -13,16 +13,16 @@ from pathlib import Path
 import pytest
 
 from fs.storage.base import StoreError
-from fs.storage.files.movers import pool as pool_module
-from fs.storage.files.movers.buffers import new_buffer
-from fs.storage.files.movers.pool import MoverPool
+from fs.storage.movers import pool as pool_module
+from fs.storage.movers.buffers import new_buffer
+from fs.storage.movers.pool import MoverPool
 from mount.cli.cluster import make_authority, make_node
 from replicator.transport import peer_client
 from replicator.transport.messages import ProtocolError
-from replicator.transport.moved.streams import tls_movers
+from replicator.transport.mover_streams import tls_movers
 from replicator.transport.peer_client import PeerClient, PeerConnection, PeerKey
 from replicator.transport.tls import TlsContexts
-from tests.fs.movers.lib import pool_of, read_bytes_of, start_mover
+from tests.fs.storage.movers.lib import pool_of, read_bytes_of, start_mover
 from tests.replicator.transport.test_peers import (
     FILE_VERSION,
     INO,

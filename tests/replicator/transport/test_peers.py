@@ -30,12 +30,12 @@ from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys
 from fs.storage.base import StoreError
-from fs.storage.files.checksums import digest
-from fs.storage.files.movers.pool import MoverPool
+from fs.storage.checksums import digest
+from fs.storage.movers.pool import MoverPool
 from fs.types import ROOT_INO, Attr
 from mount.cli.cluster import make_authority, make_node
 from replicator.metadata.inodes import Inodes
-from replicator.metadata.superseded.kept_versions import KeptVersions
+from replicator.metadata.kept_versions import KeptVersions
 from replicator.replication import peer_server as serving_module
 from replicator.replication.broker import Broker
 from replicator.replication.peer_server import PeerServer

@@ -9,8 +9,8 @@ import pytest
 import trio
 import trio.testing
 
-from fs.storage.files.checksums import digest
-from fs.upload.transfer.priority import GAP_S, PAUSE_S, POLL_S, STALL_S, PeerPriority
+from fs.storage.checksums import digest
+from fs.upload.priority import GAP_S, PAUSE_S, POLL_S, STALL_S, PeerPriority
 from replicator.transport.messages import Fetch, UploadPart
 from tests.replicator.transport.test_peers import FILE_VERSION, INO, MIB, Holder
 

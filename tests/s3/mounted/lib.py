@@ -11,9 +11,9 @@ from typing import Any
 
 import msgspec
 
-from mount.control.protocol import client
-from mount.control.protocol.answers import Answer
-from mount.control.protocol.requests import StatusRequest
+from mount.protocol import client
+from mount.protocol.answers import Answer
+from mount.protocol.requests import StatusRequest
 from mount.system.run_dir import RunDir
 from tests.mount.control.lib import request_of
 from tests.s3.bucket import PREFIX, Bucket

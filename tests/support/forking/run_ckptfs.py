@@ -10,8 +10,8 @@ from mount import pending_uploads
 from mount.cli import files, main, mount, status
 from mount.cli.checkpoints import latest, ls
 from mount.daemon import supervisor, worker
-from mount.daemon.cluster import node
-from mount.daemon.parts import durable_mount
+from mount.node import durable_mount
+from mount.node.cluster import node
 from tests.support.forking import forked_daemons, s3_models
 
 # imported before the fork

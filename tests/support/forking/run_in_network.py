@@ -12,8 +12,8 @@ import sys
 
 from mount.cli import mount, status
 from mount.daemon import supervisor, worker
-from mount.daemon.cluster import node
-from mount.daemon.parts import durable_mount
+from mount.node import durable_mount
+from mount.node.cluster import node
 from tests.support.forking import forked_daemons, s3_models
 from tests.support.harness import RUN_CKPTFS
 

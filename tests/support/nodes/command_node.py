@@ -15,10 +15,10 @@ from fs.storage.base import ObjectStore
 from fs.upload.differences import Difference
 from fs.upload.scheduler import Schedule
 from mount.control.interfaces import CommandHandlers
-from mount.control.protocol import client
-from mount.control.protocol.answers import Answer, Notice
 from mount.control.server import ControlServer
 from mount.monitoring.access_log import AccessLog
+from mount.protocol import client
+from mount.protocol.answers import Answer, Notice
 from tests.mount.control.lib import request_of
 from tests.support.nodes.durable_node import DurableNode
 

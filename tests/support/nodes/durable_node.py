@@ -18,12 +18,12 @@ from fs.storage.base import ObjectStore
 from fs.storage.ownership import Owner, Ownership
 from fs.storage.request_metrics import MeteredStore
 from fs.types import FH_INO_MASK, ROOT_INO, Attr, Change, Op
+from fs.upload.context import TransferSizes
 from fs.upload.scheduler import Schedule
-from fs.upload.transfer.context import TransferSizes
 from mount.config.settings import Settings
-from mount.daemon.builder import build_worker
-from mount.daemon.parts import uploads
-from mount.daemon.parts.resources import Resources, StoreClaim
+from mount.node import uploads
+from mount.node.builder import build_worker
+from mount.node.resources import Resources, StoreClaim
 from tests.support.waiting import DEADLINE_S
 
 OP = Op(0, 0)

@@ -17,12 +17,12 @@ from fs.cache.options import CacheOptions
 from fs.cache.replica_reader import BlockFinder
 from fs.metadata.database import Index
 from fs.metadata.object_table import StoredObject
-from fs.storage.files.checksums import hash_file
+from fs.storage.checksums import hash_file
 from fs.storage.object_metadata import metadata_of
 from fs.types import FH_CACHED, FH_INO_MASK, ROOT_INO, Attr, Op
 from mount.config.settings import Settings
-from mount.daemon.builder import build_worker
-from mount.daemon.parts import cache
+from mount.node import cache
+from mount.node.builder import build_worker
 from tests.support.nodes.durable_node import resources_of
 from tests.support.nodes.memory_store import MemoryStore
 from tests.support.waiting import DEADLINE_S

@@ -20,13 +20,13 @@ from unittest import mock
 import trio
 
 import fs.cache.pins
-import fs.storage.files.checksums
-from fs.checkpoints.keeping.saves import PATIENCE_NS
+import fs.storage.checksums
+from fs.checkpoints.saves import PATIENCE_NS
 from fs.policy.rules import Policy, Rule
 from fs.storage.base import HIDDEN, MANIFESTS, ObjectStore, StoreError
 from fs.types import FH_INO_MASK, RENAME_EXCHANGE
+from fs.upload.context import TransferSizes
 from fs.upload.recorder import find_unrecorded
-from fs.upload.transfer.context import TransferSizes
 from tests.support.nodes.durable_node import OP, DurableNode, contents
 from tests.support.nodes.simulation import SimulatedArena, Simulation
 
@@ -180,7 +180,7 @@ class History:
         try:
             with (
                 mock.patch.object(fs.cache.pins, "COPY_BYTES", 2 * PART),
-                mock.patch.object(fs.storage.files.checksums, "_READ_BYTES", PART),
+                mock.patch.object(fs.storage.checksums, "_READ_BYTES", PART),
             ):
                 self.simulation.run(main)
         finally:

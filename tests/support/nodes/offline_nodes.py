@@ -24,13 +24,13 @@ from fs.posix.vfs import Vfs
 from fs.types import FH_INO_MASK, ROOT_INO, Attr, Change, Op
 from mount.config.cluster_rules import ClusterRules
 from mount.config.settings import Settings
-from mount.daemon.builder import build_worker
-from mount.daemon.cluster.joining import ClusterAccess
+from mount.node.builder import build_worker
+from mount.node.cluster.joining import ClusterAccess
 from replicator.cluster_state import ClusterState, Identity
 from replicator.etcd import Etcd
 from replicator.joining import JoinRequest, join
-from replicator.metadata.catalog.name_reader import CACHE_S
-from replicator.metadata.superseded.kept_versions import KeptVersions
+from replicator.metadata.kept_versions import KeptVersions
+from replicator.metadata.name_reader import CACHE_S
 from replicator.transport.loopback import LoopbackSecret
 from tests.support.nodes.durable_node import resources_of
 from tests.support.nodes.etcd_model import EtcdModel, ModelClient

@@ -24,10 +24,10 @@ import xxhash
 from fs.cache.arena import Arena
 from fs.metadata.database import Index
 from fs.metadata.object_table import StoredObject
-from fs.storage.files.checksums import Digests
+from fs.storage.checksums import Digests
 from fs.storage.s3.store import S3Options, S3Store
 from fs.types import ROOT_INO, Attr
-from mount.daemon.builder import build_worker
+from mount.node.builder import build_worker
 from replicator.cluster_state import ClusterState, Identity
 from replicator.etcd import Etcd
 from replicator.metadata.records import Found, Record, encode, name_key

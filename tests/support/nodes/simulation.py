@@ -21,11 +21,11 @@ import trio
 import trio.testing
 
 import fs.cache.pins
-import fs.policy.keeping.tree
+import fs.keeper.tree
 import fs.storage.retry
 import fs.threads
+import fs.upload.context
 import fs.upload.differences
-import fs.upload.transfer.context
 from fs.cache.arena import Arena
 
 START_NS = 2_000_000_000 * 10**9
@@ -94,9 +94,9 @@ class Simulation:
         modules = (
             fs.storage.retry,
             fs.threads,
-            fs.upload.transfer.context,
+            fs.upload.context,
             fs.upload.differences,
-            fs.policy.keeping.tree,
+            fs.keeper.tree,
         )
         with contextlib.ExitStack() as stack:
             for module in modules:

@@ -35,10 +35,10 @@ from unittest import mock
 import msgspec
 import trio
 
-from fs.policy.keeping.book import KeptSeries
+from fs.keeper.book import KeptSeries
 from fs.types import SpaceUse
 from mount.config.settings import Settings
-from mount.daemon.builder import import_stages
+from mount.node.builder import import_stages
 from replicator.transport.lateness import Lateness
 from replicator.transport.loopback import LoopbackSecret
 from tests.support.nodes.memory_store import MemoryStore
@@ -171,7 +171,7 @@ def _modules_with_time() -> list[Any]:
 @contextlib.contextmanager
 def _replacing(cluster: Cluster) -> Iterator[None]:
     clock, rng, numbers = cluster.clock, cluster.rng, itertools.count(1)
-    joining = "mount.daemon.cluster.joining"
+    joining = "mount.node.cluster.joining"
     replacements = {
         # chance
         "trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING": True,
@@ -201,8 +201,8 @@ def _replacing(cluster: Cluster) -> Iterator[None]:
             lambda server, link: link.authenticate()
         ),
         # storage
-        "mount.daemon.opening.Arena": functools.partial(_Arena, clock),
-        "mount.daemon.opening.open_moved_store": lambda *args: RemoteStore(
+        "mount.node.opening.Arena": functools.partial(_Arena, clock),
+        "mount.node.opening.open_moved_store": lambda *args: RemoteStore(
             cluster.store, lambda: cluster.on_store_request()
         ),
     }

@@ -18,16 +18,16 @@ from fs.errors import FsError
 from fs.fuse.request_stats import RequestStats
 from fs.metadata.catalog import no_fault
 from fs.types import FH_INO_MASK, ROOT_INO, Attr, Change, Op
-from fs.upload.transfer.context import TransferSizes
+from fs.upload.context import TransferSizes
 from mount.config.settings import Settings
 from mount.control.job import Job
-from mount.control.permissions import Caller, caller
-from mount.control.protocol import wire
 from mount.control.server import ControlServer
-from mount.daemon.builder import WorkerParts, build_worker
-from mount.daemon.opening import open_resources
 from mount.daemon.worker import SWEEP_PERIOD_S
 from mount.monitoring.access_log import AccessLog
+from mount.node.builder import WorkerParts, build_worker
+from mount.node.opening import open_resources
+from mount.protocol import wire
+from mount.protocol.permissions import Caller, caller
 from tests.mount.control.lib import request_of
 from tests.support.virtual.network import LINKS, Host, Network
 from tests.support.virtual.processes import Killed, Worker, run_sync

@@ -1,0 +1,194 @@
+"""Downloads one block into its backing file and verifies it.
+
+Invariants:
+- No byte is returned before its block is verified, against the checksum of the block if there is one, else against
+  the object's ETag and length. A corrupt block is downloaded again, and after several attempts the read fails. A
+  read never returns corrupt data, or zeros in place of data.
+- The memory for downloads is limited, whatever the size of the file: one buffer of `RANGE_BYTES` per running
+  request. The backing file is written with pwrite, never through a mapping, so a full arena causes an error, not a
+  signal.
+- Only a download of a whole file waits for room in the arena. For a read it raises NoRoom, and the read continues in
+  the read buffer.
+- The buffer of a request that has failed is not used again: a mover may still write into it.
+"""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import logging
+import os
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import NamedTuple
+
+import trio
+
+from fs.cache.arena import Arena
+from fs.cache.block_checksums import BlockChecksum
+from fs.cache.hedged_request import CopyRequest, RequestSlots
+from fs.cache.options import CacheOptions
+from fs.cache.partial_file import RANGE_BYTES, PartialFile
+from fs.cache.read_buffer import ReadBuffer
+from fs.cache.replica_reader import (
+    BAD_ATTEMPTS,
+    ReplicaReader,
+    Unreadable,
+)
+from fs.metadata.object_table import StoredObject
+from fs.storage.base import RangeReader
+from fs.storage.movers.buffers import MIN_MOVED_BYTES, Buffer, new_buffer
+
+log = logging.getLogger("ckptfs.fetch")
+
+CORRUPT_WAIT_S = 0.2  # the writer may be about to publish a new version
+# Blocks from nodes that are still reading the file arrive one after the other. If they all arrived at the same time,
+# the next node in the chain could not start before.
+SHARED_REQUESTS = 1
+
+
+class ArenaRoom(NamedTuple):
+    """Frees room in the arena: the methods `make_room` and `try_make_room` of fs.cache.eviction.Evictor."""
+
+    make: Callable[[int, bool], Awaitable[bool]]
+    try_make: Callable[[int, bool, bool], Awaitable[bool]]
+
+
+class NoRoom(Unreadable):
+    """The arena has no room for a block now. The download has not waited for it."""
+
+    def __init__(self) -> None:
+        super().__init__("the arena is full", final=True, code=errno.ENOSPC)
+
+
+class BlockDownloader:
+    """Downloads blocks from *store*."""
+
+    def __init__(
+        self,
+        arena: Arena,
+        store: RangeReader,
+        options: CacheOptions,
+        room: ArenaRoom,
+    ) -> None:
+        self._arena = arena
+        self._store = store
+        self._options = options
+        self._room = room
+        self.concurrency = options.fetch_concurrency
+        self._shared_slots = RequestSlots(SHARED_REQUESTS)
+        self._buffers: list[Buffer] = []
+
+    def free_buffers(self) -> None:
+        self._buffers.clear()
+
+    def _take_buffer(self, block_bytes: int) -> Buffer:
+        """Returns a buffer for any range of a block. Only a block that a mover may receive gets a shared one."""
+        if block_bytes < min(MIN_MOVED_BYTES, RANGE_BYTES):
+            return bytearray(block_bytes)
+        try:
+            return self._buffers.pop()
+        except IndexError:
+            return new_buffer(RANGE_BYTES)
+
+    async def download(self, file: PartialFile, block: int) -> None:
+        """Downloads a block until its checksum is right. Raises Unreadable."""
+        offset, length = file.extent(block)
+        expected = None if file.digests is None else file.digests.block(block)
+        first, finder = None, self._options.finder
+        if finder is not None and expected is not None:
+            first = await finder.find(file.ino, file.version, file.size, offset)
+        source = file.source.for_block(first, self._shared_slots)
+        for attempt in itertools.count(1):
+            arena_bytes = 0 if file.is_buffered else length
+            if arena_bytes:
+                await self._require_room(file, arena_bytes)
+            # reserved without a wait since the check, so that concurrent downloads do not count on the same space
+            self._arena.reserved_bytes += arena_bytes
+            try:
+                checksum = await self._download_ranges(file, source, offset, length)
+            finally:
+                self._arena.reserved_bytes -= arena_bytes
+            if file.is_closed or expected is None or checksum.digest() == expected:
+                return
+            url = await source.report_corrupt()
+            message = f"{url}: wrong checksum at offset {offset}, length {length}"
+            log.warning("%s (attempt %d)", message, attempt)
+            if not source.are_all_bad():
+                continue
+            if attempt >= BAD_ATTEMPTS:
+                raise Unreadable(message, final=True)
+            await trio.sleep(attempt * CORRUPT_WAIT_S)
+
+    async def _require_room(self, file: PartialFile, length: int) -> None:
+        """Returns when the arena has room for a block. Raises NoRoom or Unreadable."""
+        if not file.full_requests and ReadBuffer.suits(file):
+            may_replace = file.has_spare_blocks
+            prefer_eviction = file.is_small or not may_replace
+            if file.is_displaced or not await self._room.try_make(
+                length, prefer_eviction, may_replace
+            ):
+                raise NoRoom
+        elif not await self._room.make(length, file.is_small or file.full_requests > 0):
+            message = f"no space in the arena for {length} bytes of inode {file.ino}"
+            log.error("%s: the other files cannot be evicted", message)
+            code = errno.ENOSPC if file.full_requests else errno.EIO
+            raise Unreadable(message, final=True, code=code)
+
+    async def _download_ranges(
+        self, file: PartialFile, source: ReplicaReader, offset: int, length: int
+    ) -> BlockChecksum:
+        """Downloads a block into the backing file, in concurrent ranges. Stops if the file is closed meanwhile."""
+        checksum = BlockChecksum(offset)
+        starts = iter(range(offset, offset + length, RANGE_BYTES))
+        errors: list[Unreadable] = []
+
+        def receive(start: int, found: StoredObject) -> Buffer | None:
+            if file.is_closed:
+                return None
+            buffer = self._take_buffer(length)
+            view = memoryview(buffer)[: offset + length - start]
+            self._store.read_into(found.key, start, view, found.etag)
+            return buffer
+
+        def keep(start: int, buffer: Buffer | None) -> None:
+            if buffer is None or (fd := file.descriptor()) is None:
+                return
+            try:
+                view = memoryview(buffer)[: offset + length - start]
+                with file.write_lock:
+                    _pwrite_all(fd, view, start)
+                if file.digests is not None:
+                    checksum.add(fd, start, view)
+            finally:
+                if len(buffer) == RANGE_BYTES:
+                    self._buffers.append(buffer)
+                os.close(fd)
+
+        async def download_some() -> None:
+            for start in starts:
+                if errors or file.is_closed:
+                    return
+                try:
+                    timeout_s = self._options.read_timeout_s
+                    request = CopyRequest(partial(receive, start), partial(keep, start))
+                    await source.call_with_retries(request, timeout_s=timeout_s, what="reading")
+                except Unreadable as error:
+                    errors.append(error)
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(min(self.concurrency, -(-length // RANGE_BYTES))):
+                nursery.start_soon(download_some)
+        if errors:
+            raise errors[0]
+        return checksum
+
+
+def _pwrite_all(fd: int, view: memoryview, offset: int) -> None:
+    try:
+        while len(view):
+            count = os.pwrite(fd, view, offset)
+            view, offset = view[count:], offset + count
+    except OSError as error:  # another writer took the space
+        message = f"cannot write to the arena: {error}"
+        raise Unreadable(message, final=False, code=error.errno or errno.EIO) from None

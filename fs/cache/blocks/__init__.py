@@ -1,1 +1,0 @@
-"""Parts of the fetcher: partly cached files, and the download of their blocks."""

@@ -1,0 +1,48 @@
+"""Asks the judge about a save, and adds the proof that only its predecessor gives. Pure."""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Mapping
+
+from fs.checkpoints.completeness import role_of
+from fs.checkpoints.judge import FileVerdict, Objection, is_examined, judge
+from fs.checkpoints.records import VersionId
+from fs.checkpoints.save import Save
+
+
+def examine_save(
+    save: Save, before: Save | None, verdicts: Mapping[VersionId, FileVerdict]
+) -> None:
+    """Sets what the files of a save say against it. *before*: its predecessor."""
+    examined = [file for key, file in save.written.items() if is_examined(key)]
+    known = {file.key: verdicts[file.id] for file in examined if file.id in verdicts}
+    files = (*save.listing.files.values(), *save.listing.temporary)
+    found = judge({file.key: file.size for file in files}, known)
+    if before is not None and not (found and found.is_proof):
+        flaw = _empty_weights(save, before) or _old_metadata(save, before)
+        found = Objection(flaw, is_proof=True) if flaw else found
+    save.flaw = found.describe() if found and found.is_proof else ""
+    save.is_doubted = found is not None
+    save.is_spotless = found is None and len(known) == len(examined)
+
+
+def _empty_weights(save: Save, before: Save) -> str:
+    """Names an empty file of weights. Some jobs always write one, and DCP does for ranks without tensors."""
+    empty = [file.key for file in save.data() if not file.size]
+    if not empty or save.markers():
+        return ""
+    usual = {role_of(file.key) for file in before.data() if not file.size}
+    return next((f"{key}: it is empty" for key in empty if role_of(key) not in usual), "")
+
+
+def _old_metadata(save: Save, before: Save) -> str:
+    """Names a shard of DCP that has replaced another after the .metadata of its directory was written."""
+    for old in before.checkpoint.files if before.checkpoint and save.is_rewrite else ():
+        directory, name = posixpath.split(old.key)
+        if name == ".metadata" and (now := save.listing.files.get(old.key)) and now.id == old.id:
+            for file in save.data():
+                is_shard = file.key.endswith(".distcp") and posixpath.dirname(file.key) == directory
+                if is_shard and file.mtime_ns > old.mtime_ns:
+                    return f"{file.key}: it is newer than .metadata, which DCP writes last"
+    return ""

@@ -1,0 +1,42 @@
+"""Learns what the last two whole saves of a series have in common. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from fs.checkpoints.records import Habit
+from fs.checkpoints.save import SAME_WRITE_NS, Save
+
+
+def small_names(save: Save, before: Save | None) -> list[str]:
+    """Returns the small files that were written with a save of fixed names, such as one with the step.
+
+    A file that also changes between saves, such as a status file, is not among them.
+    """
+    margin_ns = max(SAME_WRITE_NS, save.last_ns - save.first_ns)
+    since_ns, until_ns = save.first_ns - margin_ns, save.last_ns + margin_ns
+    rewrites = save.rewrites
+    if before is not None:
+        since_ns = max(since_ns, (before.last_ns + save.first_ns) // 2)
+        rewrites = rewrites | before.rewrites
+    return [
+        key
+        for key, file in save.listing.files.items()
+        if not file.is_data and rewrites[key] < 2 and since_ns <= file.mtime_ns <= until_ns
+    ]
+
+
+def learn_habit(save: Save, before: Save | None, names: Counter[str]) -> None:
+    """Sets the habit of a complete save, which has *names* now. *before*: its predecessor."""
+    save.names |= names
+    save.is_learned = True
+    if before is None:
+        save.follows_deletion = True  # the second save alone shows this part of the habit
+        return
+    directories = before.checkpoint.directories if before.checkpoint else ()
+    save.follows_deletion |= save.listing.has_replaced(directories)
+    save.habit = Habit(
+        tuple(sorted((save.names & before.names).elements())),
+        max(each.last_ns - each.first_ns for each in (save, before)),
+        save.follows_deletion and before.follows_deletion,
+    )

@@ -1,0 +1,133 @@
+"""One attempt to write a checkpoint, and the names that it has now. Pure."""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from fs.checkpoints.completeness import has_final_marker, role_of
+from fs.checkpoints.frameworks import FINAL_MARKERS
+from fs.checkpoints.records import Habit, OpenWriter, SavedFile, WholeSave
+
+# the mark of an open file can be this much earlier or later than its versions
+SAME_WRITE_NS = 10**9
+
+
+@dataclass
+class SaveListing:
+    """The names that one checkpoint has now. *entries*: its files and directories beside the other checkpoints.
+
+    *temporary*: the files below these that have a temporary name, and are not among *files*.
+    """
+
+    numbers: tuple[int, ...] = ()
+    entries: list[SavedFile] = field(default_factory=list)
+    files: dict[str, SavedFile] = field(default_factory=dict)
+    directories: list[SavedFile] = field(default_factory=list)
+    temporary: list[SavedFile] = field(default_factory=list)
+    pointers: list[SavedFile] = field(default_factory=list)
+    writing: list[OpenWriter] = field(default_factory=list)
+
+    def has_replaced(self, directories: Iterable[SavedFile]) -> bool:
+        """Returns whether one of these directories was removed, and made again."""
+        inos = {each.key: each.ino for each in self.directories}
+        return any(each.ino and inos.get(each.key, each.ino) != each.ino for each in directories)
+
+
+@dataclass(eq=False)
+class Save:
+    """One attempt to write a checkpoint. *written* also has files that were deleted since.
+
+    *shape*: the sizes of its files. *checkpoint*: the save as it was when it was last complete. *problem*: why it
+    is not complete. *flaw*: the same, if a format says so. *names*: all that it has had, as in a Habit. *rewrites*:
+    how often each small file beside fixed names has changed while this was the newest save.
+    """
+
+    label: str
+    changed_ns: int
+    listing: SaveListing = field(default_factory=SaveListing)
+    written: dict[str, SavedFile] = field(default_factory=dict)
+    began_ns: dict[str, int] = field(default_factory=dict)
+    pointers: dict[str, SavedFile] = field(default_factory=dict)
+    shape: list[int] = field(default_factory=list)
+    is_rewrite: bool = False
+    is_complete: bool = False
+    checkpoint: WholeSave | None = None
+    problem: str = ""
+    flaw: str = ""
+    is_doubted: bool = False  # the judge objects
+    is_spotless: bool = False  # the judge has seen all its files, and does not object
+    names: Counter[str] = field(default_factory=Counter)
+    rewrites: Counter[str] = field(default_factory=Counter)
+    follows_deletion: bool = False
+    habit: Habit = field(default_factory=Habit)
+    is_learned: bool = False  # *names* and *habit* are up to date
+
+    @property
+    def saved_ns(self) -> int:
+        """The time of the save: a median, because jobs add files to old checkpoints."""
+        files = list(self.written.values())
+        files = [file for file in files if file.is_data] or files or self.listing.entries
+        times = sorted(file.mtime_ns for file in files)
+        return times[(len(times) - 1) // 2] if times else self.changed_ns
+
+    @property
+    def last_ns(self) -> int:
+        return max((file.mtime_ns for file in self.written.values()), default=0)
+
+    @property
+    def touched_ns(self) -> int:
+        """The time of its last file; without files, that of its directory."""
+        return self.last_ns or self.saved_ns
+
+    @property
+    def first_ns(self) -> int:
+        times = (self.began_ns.get(key, file.mtime_ns) for key, file in self.written.items())
+        return min(times, default=self.saved_ns)
+
+    def data(self) -> list[SavedFile]:
+        return [file for file in self.written.values() if file.is_data]
+
+    def additions(self) -> list[str]:
+        """Returns the files that have appeared since the save was whole, and that are unlike its habit."""
+        if self.checkpoint is None or not self.habit.names:
+            return []
+        known, usual = {file.key for file in self.checkpoint.files}, set(self.habit.names)
+        keys = (file.key for file in (*self.listing.files.values(), *self.listing.temporary))
+        return [key for key in keys if key not in known and role_of(key) not in usual]
+
+    def contains(self, key: str) -> bool:
+        """Returns whether a key is an entry of the save, or lies below one."""
+        return any(
+            f"{key}/".startswith(each.key.rstrip("/") + "/") for each in self.listing.entries
+        )
+
+    def is_below(self, path: str) -> bool:
+        """Returns whether all that the save has written, or is writing, lies at or below a path."""
+        keys = *self.written, *(writer.key for writer in self.listing.writing)
+        return all(f"{key}/".startswith(f"{path}/".lstrip("/")) for key in keys)
+
+    def markers(self) -> set[str]:
+        """Returns the final markers that this save has written, and not an earlier one under the same names."""
+        first_ns = min((file.mtime_ns for file in self.written.values()), default=0)
+        since_ns = max(first_ns, self.last_ns - SAME_WRITE_NS)  # the clocks of nodes differ
+        keys = [
+            key
+            for key, file in self.listing.files.items()
+            if key in self.written or file.mtime_ns >= since_ns
+        ]
+        markers = {key for key in keys if FINAL_MARKERS.fullmatch(key.rpartition("/")[2])}
+        return markers if markers and has_final_marker(keys) else set()
+
+    def longest_break(self) -> tuple[int, int]:
+        """Returns the length and the start of the longest time in which no file of the save was open."""
+        spans = sorted(
+            (self.began_ns.get(key, file.mtime_ns), file.mtime_ns)
+            for key, file in self.written.items()
+            if file.is_data
+        )
+        ends = itertools.accumulate((end for _, end in spans), max)
+        breaks = ((began - end, end) for end, (began, _) in zip(ends, spans[1:], strict=False))
+        return max(breaks, default=(0, 0))

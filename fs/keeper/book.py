@@ -1,0 +1,284 @@
+"""The series that the keeper looks after, and the answers that uploads need from them.
+
+Invariants:
+- The object of a deleted checkpoint is deleted only on proof: its series has a safe checkpoint in the store, and the
+  version is not part of a safe checkpoint or a target. Or the series was released.
+- A series is read when one of its files changes, so untouched runs cost nothing.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import posixpath
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import trio
+
+from fs.checkpoints.judge import FileVerdict
+from fs.checkpoints.names import ASIDE, Group, has_temporary, has_weights_suffix, is_best, is_log
+from fs.checkpoints.records import (
+    Ending,
+    KeeperNotes,
+    SavedFile,
+    SeriesRecord,
+    VersionId,
+    WholeSave,
+    replace,
+)
+from fs.checkpoints.saves import SaveHistory
+from fs.policy.grouping import Grouping
+from fs.storage.base import HIDDEN
+from fs.types import InodeNumber
+
+MAX_ORDERED = 100_000
+
+
+class SeriesPlace(NamedTuple):
+    """The series of a key, and the directory in which it has its entry. *group*: None for a fixed name."""
+
+    series: str
+    home: str
+    group: Group | None
+
+    @property
+    def label(self) -> str:
+        return "" if self.group is None else self.group.label
+
+
+class Signal:
+    """An event that can happen many times."""
+
+    def __init__(self) -> None:
+        self.next = trio.Event()
+
+    def send(self) -> None:
+        self.next.set()
+        self.next = trio.Event()
+
+
+@dataclass(eq=False)
+class KeptSeries:
+    """The state of one series. *stored*: its record as it was saved last."""
+
+    record: SeriesRecord
+    history: SaveHistory
+    stored: SeriesRecord | None = None
+    wakeup: Signal = field(default_factory=Signal)
+    reviewed: Signal = field(default_factory=Signal)
+    lock: trio.Lock = field(default_factory=trio.Lock)
+    needs_listing: bool = True
+    needs_review: bool = True
+    used_ns: int = 0  # when it last had names or writers
+    changed_ns: int = 0
+    recovered_s: float = -math.inf  # the end of its last recovery; infinite while one runs
+    grace_until_s: float = -math.inf  # until then, a recovery waits for the end of a running save
+    inos: set[InodeNumber] = field(default_factory=set)  # a change of these may change the series
+    trackers: dict[str, SavedFile] = field(default_factory=dict)
+    verdicts: dict[VersionId, FileVerdict] = field(default_factory=dict)
+    deaths: dict[Ending, str] = field(
+        default_factory=dict
+    )  # still to be handled, with their causes
+    failed_recoveries: int = 0
+    kept: set[VersionId] = field(default_factory=set)
+    # inodes whose objects wait for their deletion
+    spared: set[InodeNumber] = field(default_factory=set)
+    is_loaded: bool = False  # its manifest is known
+    awaits_store: bool = False  # its recovery waits for the last requests of a dead publisher
+    is_released: bool = False
+    is_recording: bool = False  # its manifest is out of date
+
+    def wake(self, *, has_changed: bool = False) -> None:
+        """Asks for a review. *has_changed*: names or writers have changed."""
+        self.needs_listing |= has_changed
+        self.needs_review = True
+        self.wakeup.send()
+
+    def overlaps(self, path: str) -> bool:
+        """Returns whether the series may have files at or below a path."""
+        below = path.rstrip("/") + "/" if path else ""
+        return any(
+            home.startswith(below) or (below.startswith(home) and self._may_contain(below))
+            for home in self.record.homes
+        )
+
+    def _may_contain(self, below: str) -> bool:
+        entries = (
+            entry for save in self.history.current.values() for entry in save.listing.entries
+        )
+        is_outdated = self.needs_listing or self.lock.locked()
+        return is_outdated or any(below.startswith(each.key.rstrip("/") + "/") for each in entries)
+
+
+def directory_of(key: str) -> str:
+    """Returns the key of the directory that a file or directory lies in."""
+    parent = posixpath.dirname(key.rstrip("/"))
+    return parent + "/" if parent else ""
+
+
+class SeriesBook:
+    """All series in use, by name. *noted*: changed inodes that the keeper has not seen, and whether they have moved."""
+
+    def __init__(self, grouping: Grouping, settle_s: float = 60.0) -> None:
+        self.grouping = grouping
+        self.settle_ns = int(settle_s * 1e9)
+        self.series: dict[str, KeptSeries] = {}
+        self.notes = KeeperNotes()
+        self.noted: dict[InodeNumber, bool] = {}
+        self.wakeup = Signal()
+        self.progress = Signal()
+        self.is_open = False  # the keeper runs, and has read its records
+        self.restoring = 0
+        self._changes = itertools.count(1)
+        self._first_change: dict[InodeNumber, int] = {}
+        self._last_move: dict[InodeNumber, int] = {}
+        self._kept: Counter[VersionId] = Counter()
+        self._watching: dict[InodeNumber, set[KeptSeries]] = {}
+
+    def close(self) -> None:
+        """Forgets everything: another node keeps the series now."""
+        self.is_open = False
+        for table in (self.series, self.noted, self._kept, self._watching):
+            table.clear()
+
+    # names
+
+    def locate(self, key: str) -> SeriesPlace | None:
+        """Returns the series that a key belongs to, if there is one."""
+        if key.partition("/")[0] in (ASIDE, HIDDEN):
+            return None
+        _, group = self.grouping.place(key)
+        if group is not None and group.series not in self.notes.rewritten:
+            if has_temporary(key.removeprefix(group.entry)):
+                return None  # the job cannot load it under this name
+            name = self.notes.joined.get(group.series, group.series)
+            return SeriesPlace(name, directory_of(group.entry), group)
+        if key.endswith("/") or has_temporary(key) or is_log(key):
+            return None
+        home = directory_of(key)
+        is_best_file = is_best(posixpath.basename(key))
+        return SeriesPlace(home + ("best*" if is_best_file else "*"), home, None)
+
+    def series_of(self, key: str, *, is_evidence: bool = False) -> KeptSeries | None:
+        """Returns the series of a key. A directory is a series of fixed names only if it holds weights."""
+        place = self.locate(key)
+        if place is None:
+            return None
+        series = self.series.get(place.series)
+        if series is None:
+            if place.group is None and not (is_evidence or has_weights_suffix(key)):
+                return None
+            series = self.add(SeriesRecord(place.series, place.group is None))
+        if place.home not in series.record.homes:
+            series.record = replace(series.record, homes=(*series.record.homes, place.home))
+            series.wake(has_changed=True)
+        return series
+
+    def add(self, record: SeriesRecord) -> KeptSeries:
+        """Returns the series with the name of a record, which is new if none exists."""
+        if record.name not in self.series:
+            history = SaveHistory(is_fixed=record.is_fixed, settle_ns=self.settle_ns)
+            self.series[record.name] = KeptSeries(record, history)
+            self.wakeup.send()
+        return self.series[record.name]
+
+    def forget(self, series: KeptSeries) -> None:
+        self.watch(series, set())
+        self.keep(series, set())
+        del self.series[series.record.name]
+
+    # changes
+
+    def note(self, ino: InodeNumber, *, moved: bool = False) -> None:
+        """Notes that an inode (its number in the cluster) has changed. *moved*: it has gained or lost a name."""
+        if not self.is_open:
+            return
+        self.noted[ino] = moved or self.noted.get(ino, False)
+        if len(self._first_change) > MAX_ORDERED:
+            self._first_change, self._last_move = {}, {}
+        self._first_change.setdefault(ino, change := next(self._changes))
+        if moved:
+            self._last_move[ino] = change
+        for series in self._watching.get(ino, ()) if moved else ():
+            series.wake(has_changed=True)
+        self.wakeup.send()
+
+    def note_writer(self, key: str) -> None:
+        """Notes that a file was opened for writing, or closed."""
+        if (series := self.series_of(key)) is not None:
+            series.wake(has_changed=True)
+
+    def watch(self, series: KeptSeries, inos: set[InodeNumber]) -> None:
+        """Lists a series again when one of these inodes loses its name."""
+        for ino in series.inos - inos:
+            self._watching[ino].discard(series)
+            if not self._watching[ino]:
+                del self._watching[ino]
+        for ino in inos - series.inos:
+            self._watching.setdefault(ino, set()).add(series)
+        series.inos = inos
+
+    def keep(self, series: KeptSeries, versions: set[VersionId]) -> None:
+        """Sets the versions that a series needs."""
+        self._kept.update(versions - series.kept)
+        for version in series.kept - versions:
+            self._kept[version] -= 1
+            if not self._kept[version]:
+                del self._kept[version]
+        series.kept = versions
+
+    # answers
+
+    def has_gone_before(self, old: SavedFile, new: SavedFile) -> bool:
+        """Returns whether a file is known to have lost its name before another one appeared."""
+        return 0 < self._last_move.get(old.ino, 0) < self._first_change.get(new.ino, 0)
+
+    def is_kept(self, version: VersionId) -> bool:
+        """Returns whether a version is part of a safe checkpoint or a target."""
+        return version in self._kept
+
+    def is_returning(self, ino: InodeNumber) -> bool:
+        """Returns whether a recovery is about to create an inode."""
+        plans = filter(None, (series.record.restoration for series in self.series.values()))
+        return any(new == ino for plan in plans for _, new in plan.restored)
+
+    def spares(self, key: str, version: VersionId) -> bool:
+        """Returns whether the object of a deleted file stays. The keeper reports when that may have ended."""
+        series = self.series_of(key)
+        if series is None:
+            return False
+        has_no_proof = not series.record.is_fixed and series.record.store.safe is None
+        if series.is_released or not (
+            has_no_proof or not series.is_loaded or version in series.kept
+        ):
+            return False
+        series.spared.add(version[0])
+        return True
+
+    def target_of(self, name: str) -> WholeSave | None:
+        """Returns the checkpoint of a series that is being uploaded."""
+        series = self.series.get(self.notes.joined.get(name, name))
+        return None if series is None else series.record.store.target
+
+    def is_complete(self, name: str, label: str) -> bool:
+        """Returns whether a checkpoint of the series *name* is complete."""
+        series = self.series.get(self.notes.joined.get(name, name))
+        save = None if series is None else series.history.current.get(label)
+        return save is not None and save.is_complete
+
+    def is_settled(self, path: str) -> bool:
+        """Returns whether the keeper has nothing left to do at or below a path."""
+        return (
+            self.is_open
+            and not self.noted
+            and not any(
+                series.overlaps(path)
+                for series in self.series.values()
+                if series.needs_review
+                or series.lock.locked()
+                or series.is_recording
+                or series.record.store.target
+            )
+        )

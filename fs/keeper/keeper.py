@@ -1,0 +1,488 @@
+"""Runs the reviews and recoveries of all series, on a single mount or on the elected node of a cluster.
+
+Invariants:
+- Each series has its own task, so a slow node or store delays only the series that depend on it.
+- A review compares states, so a keeper that takes over needs only the records.
+- Reviews take a bounded share of the time, however fast files change.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Collection
+from functools import partial
+from typing import TypeVar
+
+import trio
+
+from fs.checkpoints.records import (
+    EVERY_ARENA,
+    Ending,
+    KeeperNotes,
+    RecoveryReport,
+    Restoration,
+    SavedFile,
+    SeriesRecord,
+    UnreadableRecord,
+    pack,
+    replace,
+    series_id,
+    unpack,
+)
+from fs.checkpoints.save import SAME_WRITE_NS
+from fs.errors import CkptfsError, FsError
+from fs.keeper.absences import Absences
+from fs.keeper.advice import Advice
+from fs.keeper.book import KeptSeries, SeriesBook, directory_of
+from fs.keeper.listing import is_pointer
+from fs.keeper.recovering import MAX_LISTED, Recoverer
+from fs.keeper.review import Reviewer
+from fs.keeper.site import Names, Site, StoreSide
+from fs.threads import for_each, in_slices
+
+T = TypeVar("T")
+log = logging.getLogger("ckptfs.keeper")
+
+NOTES, FOLLOWED = "notes", "followed"  # ids of records
+GATHER_S = 0.02  # changes that come together are reviewed together
+PAUSE_PER_FILE_S = 0.0005
+REVIEW_S, IDLE_REVIEW_S, RETRY_S, TIDY_S = 0.5, 60.0, 1.0, 2.0
+LATE_S = 0.5
+RECENT_NS = 3600 * 10**9  # a new keeper reads series without a record if they changed since then
+FORGET_NS = 86_400 * 10**9
+RECOVERIES_AT_ONCE, RECOVERY_ATTEMPTS = 8, 10
+
+
+class Keeper:
+    """Keeps the last safe checkpoint of each series in *book*. `run` must be running."""
+
+    def __init__(self, book: SeriesBook, names: Names, site: Site, store: StoreSide | None) -> None:
+        self.book = book
+        self.site = site
+        self.names = names
+        self.has_followed = False  # whether the series that an earlier mount left are recovered
+        self._store = store
+        self._reviewer = Reviewer(book, names, site, store)
+        self._recoverer = Recoverer(book, self._reviewer, names, site, store)
+        self._absences = Absences(book, self._reviewer, self._recoverer, names, site)
+        self._advice = Advice(book, names)
+        self._notes = pack(KeeperNotes())  # as they were saved
+        self._saving_notes = trio.Lock()  # two writes at once could arrive in the wrong order
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Keeps the series until cancelled. Started when the records are read."""
+        book, tended = self.book, set[KeptSeries]()
+        try:
+            self._open(await _retried("read the records of checkpoints", self.site.load))
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self.site.run, self.recover, self._reviewer.deaths.note)
+                nursery.start_soon(_retried, "read the manifests", self._follow_manifests)
+                nursery.start_soon(self._tidy)
+                task_status.started()
+                while True:
+                    wakeup = book.wakeup.next
+                    await _retried("assign files to series", self._assign_noted)
+                    for series in {*book.series.values()} - tended:
+                        nursery.start_soon(self._tend, series)
+                    tended = {*book.series.values()}
+                    book.progress.send()
+                    await wakeup.wait()
+                    await trio.sleep(GATHER_S)
+        finally:
+            book.close()
+            self.has_followed = False
+
+    def _open(self, records: dict[str, bytes]) -> None:
+        book, now_ns = self.book, self.names.now_ns()
+        self.has_followed = records.pop(FOLLOWED, None) is not None or self._store is None
+        for record_id, data in records.items():
+            try:
+                if record_id == NOTES:
+                    book.notes, self._notes = unpack(KeeperNotes, data), data
+                    book.grouping.learn_rotated(book.notes.rotated)
+                    continue
+                record = unpack(SeriesRecord, data)
+            except UnreadableRecord as error:
+                log.error("%s; reading its series again", error)
+                continue
+            series = book.add(record)
+            series.record = record
+            series.is_loaded = record.store.safe is not None
+            series.history.pause_ns = record.pause_ns
+            series.history.adopt(record.checkpoints(), now_ns)
+            book.keep(series, {file.id for file in record.files()})
+        book.is_open = True
+        for ino in self.names.changed_since(now_ns - RECENT_NS):
+            book.note(ino)
+
+    # changes
+
+    async def _assign_noted(self) -> None:
+        """Wakes the series of the inodes that have changed."""
+        noted = self.book.noted
+        async for ino in in_slices(list(noted)):
+            for file in self.names.names_of(ino):
+                self._assign(file)
+                if noted.get(ino) and file.key.endswith("/"):
+                    for below in self.names.known_below(file.ino):
+                        self.book.note(below, moved=True)
+            noted.pop(ino, None)
+
+    def _assign(self, file: SavedFile) -> None:
+        if is_pointer(file):
+            directory = directory_of(file.key)
+            for series in self.book.series.values():
+                if any(directory in (home, directory_of(home)) for home in series.record.homes):
+                    series.wake(has_changed=True)
+            return
+        self._advice.note(file)
+        is_overwritten = self._reviewer.habits.learn_from_file(file)
+        if (own := self.book.series_of(file.key, is_evidence=is_overwritten)) is not None:
+            own.wake(has_changed=True)
+
+    async def _tend(self, series: KeptSeries) -> None:
+        """Reviews a series after each change, until it has not been used for long."""
+        async with trio.open_nursery() as nursery:
+            if self._store is not None:
+                nursery.start_soon(_retried, "write a manifest", partial(self._store.tend, series))
+            while not await _retried(f"review {series.record.name}", partial(self._review, series)):
+                series.reviewed.send()
+                self.book.progress.send()
+                await trio.sleep(GATHER_S + PAUSE_PER_FILE_S * len(series.inos))
+                idle_s = (self.names.now_ns() - series.changed_ns) / 1e9
+                if not series.needs_review:
+                    with trio.move_on_after(min(REVIEW_S + idle_s / 20, IDLE_REVIEW_S)):
+                        await series.wakeup.next.wait()
+            nursery.cancel_scope.cancel()
+
+    async def _review(self, series: KeptSeries) -> bool:
+        """Reviews a series. Returns whether it was forgotten."""
+        async with series.lock:
+            series.needs_review = False
+            try:
+                if series.record.restoration is not None:
+                    await self._recoverer.finish(series, series.record.restoration)
+                if await self._absences.follow(series) and series.deaths:
+                    await self._recover_after_deaths(series)
+                await self._reviewer.review(series)
+                await self._save_notes()
+                if self._is_forgettable(series):
+                    await self.site.save(series_id(series.record.name), None)
+                    series.stored = None
+            except Exception:
+                series.wake(has_changed=True)
+                raise
+            if not self._is_forgettable(series):
+                return False
+            self.book.forget(series)
+            return True
+
+    def _is_forgettable(self, series: KeptSeries) -> bool:
+        """Returns whether the manifest alone describes a series that no job uses."""
+        is_old = self.names.now_ns() - series.changed_ns > FORGET_NS
+        if not is_old or series.needs_review or series.is_recording or series.spared:
+            return False
+        if series.record.reversals:
+            return False  # they keep what is aside
+        safe = series.record.store.safe
+        newest = {*series.history.candidates()[:1]}
+        return series.is_released or {*series.record.checkpoints()} == newest == {safe}
+
+    async def _save_notes(self) -> None:
+        while pack(self.book.notes) != self._notes:
+            async with self._saving_notes:
+                if (notes := pack(self.book.notes)) != self._notes:
+                    await self.site.save(NOTES, notes)
+                    self._notes = notes
+
+    async def _tidy(self) -> None:
+        while True:
+            await trio.sleep(TIDY_S)
+            await _retried("delete checkpoints that were set aside", self._recoverer.remove_old)
+            self.book.notes.warnings = self._advice.warnings()
+            await _retried("save the warnings about checkpoints", self._save_notes)
+
+    # recovery
+
+    async def recover(self, dead: Collection[Ending], cause: str) -> None:
+        """Recovers all series after the loss of arenas."""
+        self._reviewer.abandon_reads()
+        await _retried("assign files to series", self._assign_noted)
+        await self._recover_all(list(self.book.series.values()), dead, cause)
+
+    async def _follow_manifests(self) -> None:
+        """Recovers the series whose uploads an earlier mount on this store did not finish."""
+        if self.has_followed or self._store is None:
+            return
+        began_ns = self.names.now_ns()
+        found = [self.book.add(record) for record in await self._store.find_unfinished()]
+        await self._save_notes()
+        for series in found:
+            while not series.is_loaded or series.needs_review:
+                await series.reviewed.next.wait()
+        unused = [each for each in found if not self._is_in_use(each, began_ns)]
+        everyone = Ending(EVERY_ARENA, self.names.now_ns(), has_died=True)
+        await self._recover_all(unused, [everyone], "the end of the previous mount")
+        await self.site.save(FOLLOWED, b"")
+        self.has_followed = True
+        self.book.progress.send()
+
+    def _is_in_use(self, series: KeptSeries, since_ns: int) -> bool:
+        """Returns whether the job of a series runs here: the store has answered late, or only etcd was lost."""
+        saves = series.history.current.values()
+        files = (file for save in saves for file in save.written.values() if file.has_bytes)
+        is_saving = any(save.listing.writing or save.last_ns > since_ns for save in saves)
+        return is_saving or any(map(self.site.is_readable, files))
+
+    async def _recover_after_deaths(self, series: KeptSeries) -> None:
+        """Recovers a series once no writer can finish its save. Needs its lock."""
+        await self._reviewer.judge(series)
+        if not self._reviewer.deaths.is_over(series):
+            return
+        try:
+            await self._recover(series, next(iter(series.deaths.values())))
+            series.failed_recoveries = 0
+        except Exception as error:  # it must not prevent reviews for ever
+            series.failed_recoveries += 1
+            if series.failed_recoveries >= RECOVERY_ATTEMPTS:
+                text = (
+                    "giving up the recovery of %s: %s; when that is mended, run `ckptfs rollback`"
+                )
+                log.error(text, series.record.name, error)
+                series.deaths, series.failed_recoveries = {}, 0
+            raise
+
+    async def _recover(self, series: KeptSeries, cause: str) -> bool:
+        """Recovers a series after its deaths and losses. Returns False if that must wait. Needs its lock."""
+        deaths = list(series.deaths)
+        plan = await self._recoverer.plan(series)
+        is_over = self._reviewer.deaths.is_over(series)
+        if plan and trio.current_time() < series.grace_until_s:
+            return False  # the first save of a job that has resumed looks like an interrupted one
+        if plan and self._recoverer.is_allowed(plan):
+            arenas = self._absences.note(series, series.deaths)
+            await self._recoverer.begin(series, replace(plan, arenas=arenas), cause)
+        for ending in deaths if is_over else ():
+            series.deaths.pop(ending, None)
+        return True
+
+    async def _recover_all(
+        self, found: list[KeptSeries], dead: Collection[Ending], cause: str
+    ) -> None:
+        async def recover(series: KeptSeries) -> bool:
+            async with series.lock:
+                if series.record.restoration is not None:
+                    await self._recoverer.finish(series, series.record.restoration)
+                if not await self._recover(series, cause):
+                    return False
+                await self._save_notes()
+            series.wake()
+            return True
+
+        async def until_recovered(series: KeptSeries) -> None:
+            for attempt in range(1, RECOVERY_ATTEMPTS + 1):
+                try:
+                    while not await recover(series):  # noqa: ASYNC110 (the grace ends by time)
+                        await trio.sleep(REVIEW_S)
+                    return
+                except Exception as error:  # one series must not delay the next recovery for ever
+                    is_bug = not isinstance(error, CkptfsError | FsError)
+                    text = "cannot recover %s (attempt %d of %d): %s"
+                    log.error(
+                        text, series.record.name, attempt, RECOVERY_ATTEMPTS, error, exc_info=is_bug
+                    )
+                    await trio.sleep(RETRY_S)
+
+        for series in found:
+            series.deaths |= dict.fromkeys(dead, cause)
+            self._absences.note(series, dead)
+        found.sort(key=lambda series: -series.changed_ns)
+        await for_each(found, until_recovered, RECOVERIES_AT_ONCE)
+
+    async def bring_back(
+        self,
+        key: str,
+        *,
+        is_dry_run: bool,
+        check: Callable[[Restoration], Awaitable[None]] | None = None,
+    ) -> RecoveryReport | None:
+        """Recovers the series of a key, whose job was interrupted. Raises CkptfsError, FsError.
+
+        *check*: raises an exception if the plan must not be executed.
+        """
+        places = filter(None, map(self.book.locate, (key + "/", key)))
+        place = next((each for each in places if each.series in self.book.series), None)
+        series = self.book.series_of(key) if place is None else self.book.series[place.series]
+        if series is None:
+            return None
+        async with series.lock:
+            plan = await self._recoverer.plan(series, is_requested=True)
+            if plan is None or plan.back.label != (place.label if place else ""):
+                return None
+            if check is not None:
+                await check(plan)
+            if is_dry_run:
+                return self._recoverer.describe(
+                    series, plan, [file.key for file, _ in plan.restored]
+                )
+            return await self._recoverer.begin(series, plan, "`ckptfs rollback`")
+
+    async def undo(
+        self, key: str, *, is_dry_run: bool, check: Callable[[Restoration], Awaitable[None]]
+    ) -> RecoveryReport | None:
+        """Undoes the last recovery of the series of a key, or in a directory. Raises CkptfsError, FsError."""
+        names = {place.series for place in filter(None, map(self.book.locate, (key + "/", key)))}
+        found = [
+            series
+            for name, series in self.book.series.items()
+            if series.record.reversals
+            and (name in names or f"{key}/".lstrip("/") in series.record.homes)
+        ]
+        series = max(found, key=lambda each: each.record.reversals[-1].at_ns, default=None)
+        if series is None:
+            return None
+        await self._assign_noted()
+        async with series.lock:
+            await self._reviewer.judge(series)
+            for done in series.record.reversals[-1:]:
+                await check(await self._absences.plan_undo(series, done))
+                if not is_dry_run:
+                    await self._recoverer.undo(series, done, "`ckptfs rollback --undo`")
+                    series.record = replace(series.record, outlived_ns=self.names.now_ns())
+                    await self._reviewer.commit(series)
+                    await self._save_notes()
+                paths = (*done.aside, *(key for key in done.restored if key not in done.created))
+                name, back = series.record.name, done.back.key
+                return RecoveryReport(done.at_ns, name, "", back, paths[:MAX_LISTED], done.folder)
+        return None
+
+    # requests of users
+
+    async def until_reviewed(self, path: str) -> None:
+        """Returns when the changes so far at or below a path are reviewed."""
+        await self._assign_noted()
+        busy = (
+            each for each in self.book.series.values() if each.needs_review or each.lock.locked()
+        )
+        await self.until_current([series for series in busy if series.overlaps(path)])
+
+    async def seen_in(self, directory: str) -> set[KeptSeries]:
+        """Returns the series that a job finds, or misses, by the names in a directory."""
+        await self._assign_noted()
+        return {
+            series
+            for series in self.book.series.values()
+            for home in series.record.homes
+            if directory == home
+            or directory in map(directory_of, series.trackers)
+            or (directory == directory_of(home) and self.names.find(home) is None)
+        }
+
+    async def until_current(self, found: Collection[KeptSeries]) -> None:
+        """Returns when the changes so far are reviewed. Hastens the loss of a node that a review waits for."""
+
+        async def suspect() -> None:
+            while True:
+                await trio.sleep(LATE_S)
+                self.site.suspect(())
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(suspect)
+            for series in found:
+                await _until_reviewed(series)
+            nursery.cancel_scope.cancel()
+
+    async def accept(self, path: str, uid: int | None = None) -> bool:
+        """Notes that a user has finished saving and deleting at or below a path. Returns whether that is news.
+
+        *uid*: only this user's series. A save of a silent node is not finished, whatever the user thinks. Nor is one
+        with files beside the path: a user may wait for one checkpoint while the job saves the next.
+        """
+        await self.until_reviewed(path)
+        found = [
+            series
+            for series in self.book.series.values()
+            if series.changed_ns > series.record.accepted_ns
+            and series.overlaps(path)
+            and (uid is None or all(file.uid == uid for file in series.record.files()))
+        ]
+        now_ns = self.names.now_ns()
+        for series in found:
+            saves = series.history.since_complete()
+            unfinished = [save for save in saves if not save.is_complete]
+            if not all(save.is_below(path) for save in unfinished):
+                continue
+            if not unfinished or not await self.site.find_silent(self._reviewer.writers(saves)):
+                series.record = replace(series.record, accepted_ns=now_ns)
+                series.wake()
+        await self.until_reviewed(path)
+        return bool(found)
+
+    async def until_held(self, path: str) -> None:
+        """Returns when no series at or below a path waits for replicas."""
+        series = self.book.series.values()
+        while any(each.record.ram.target and each.overlaps(path) for each in series):
+            await self.book.progress.next.wait()
+
+    async def find_whole(self, found: Collection[KeptSeries]) -> set[KeptSeries]:
+        """Returns the series whose jobs can resume at once, whichever nodes have died within the failure model."""
+        newest = {series: files for series in found if (files := _files_to_resume(series))}
+        await self.site.look_up([file for files in newest.values() for file in files])
+        return {
+            series
+            for series, files in newest.items()
+            if all(map(self._survives, files)) and files == _files_to_resume(series)
+        }
+
+    def _survives(self, file: SavedFile) -> bool:
+        has_bytes = replace(file, text=None).has_bytes
+        return not has_bytes or self._reviewer.is_stored(file) or self.site.has_all_copies(file)
+
+    def writers_of(self, found: Collection[KeptSeries]) -> set[int]:
+        """Returns the arenas that have written the newest saves."""
+        return {
+            arena
+            for each in found
+            for arena in self._reviewer.writers(each.history.since_complete())
+        }
+
+
+async def _until_reviewed(series: KeptSeries) -> None:
+    async with series.lock:  # a running review may have begun too early
+        reviewed = series.reviewed.next if series.needs_review else None
+    if reviewed is not None:
+        await reviewed.wait()
+
+
+def is_at_rest(series: KeptSeries, now_ns: int) -> bool:
+    """Returns whether the news of a death would change nothing in a series. A file may just have been closed by one."""
+    is_recent = now_ns - series.history.changed_ns < SAME_WRITE_NS
+    return not series.history.saves or (bool(_files_to_resume(series)) and not is_recent)
+
+
+def _files_to_resume(series: KeptSeries) -> list[SavedFile]:
+    """Returns the files and trackers that the job reads; none if a recovery may prefer another save to its newest."""
+    history = series.history
+    saves = history.since_complete()
+    if series.needs_listing or series.record.restoration or len(saves) != 1:
+        return []
+    (save,) = saves
+    is_only = history.saves == saves and not series.record.checkpoints()
+    is_ready = save.is_complete and history.candidates()[:1] == [save.checkpoint]
+    if save.listing.writing or not (is_ready or is_only):
+        return []
+    return [*save.listing.files.values(), *series.trackers.values()]
+
+
+async def _retried(action: str, step: Callable[[], Awaitable[T]]) -> T:
+    """Runs a step until it succeeds. An error (an outage, a full database, a bug) must not end the worker."""
+    failures = 0
+    while True:
+        try:
+            return await step()
+        except Exception as error:
+            is_bug = not isinstance(error, CkptfsError | FsError)
+            if not failures % 60:
+                log.warning("cannot %s, will retry: %s", action, error, exc_info=is_bug)
+            failures += 1
+        await trio.sleep(RETRY_S)

@@ -1,0 +1,325 @@
+"""Recovers series after a loss or a death, so that each job finds a whole checkpoint where it looks.
+
+Invariants:
+- The intent of a recovery is recorded before any name changes. A keeper that finds one executes it again.
+- A recovery relies on no object that a running request may replace. While it runs, no such request begins.
+- Checkpoints that a recovery has set aside stay until their job has completed a newer one, and for at least a day
+  unless RAM is short.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import os
+import time
+from collections.abc import Iterator
+
+import trio
+
+from fs.checkpoints.aside import RECOVERY, ROLLBACK, folder_name, folder_time_ns
+from fs.checkpoints.names import ASIDE
+from fs.checkpoints.pointers import mentions, retarget
+from fs.checkpoints.records import (
+    RecoveryReport,
+    Restoration,
+    Reversal,
+    SavedFile,
+    TierRecord,
+    WholeSave,
+    replace,
+)
+from fs.checkpoints.recovery import Aftermath, plan_recovery
+from fs.errors import CkptfsError
+from fs.keeper.book import KeptSeries, SeriesBook, directory_of
+from fs.keeper.review import Reviewer
+from fs.keeper.site import Names, Site, StoreSide
+
+log = logging.getLogger("ckptfs.keeper")
+
+ASIDE_NS = 86_400 * 10**9
+HOLD_S, POLL_S = 10.0, 0.02
+MAX_REPORTS = MAX_LISTED = 20
+MAX_REVERSALS = 4
+
+
+class Recoverer:
+    """Recovers series of *book*. Call its coroutines with the lock of the series. They raise CkptfsError, FsError."""
+
+    def __init__(
+        self,
+        book: SeriesBook,
+        reviewer: Reviewer,
+        names: Names,
+        site: Site,
+        store: StoreSide | None,
+    ) -> None:
+        self._book = book
+        self._reviewer = reviewer
+        self._names = names
+        self._site = site
+        self._store = store
+
+    async def plan(self, series: KeptSeries, *, is_requested: bool = False) -> Restoration | None:
+        """Returns the changes that a series needs after its deaths and losses. *is_requested*: by a user."""
+        reviewer, history = self._reviewer, series.history
+        await reviewer.judge(series, is_recovery=True)
+        damage = Aftermath(
+            self._is_lost,
+            lambda checkpoint: self._can_return(series, checkpoint, is_requested=is_requested),
+            self._numbers_of,
+            reviewer.deaths.describe(series) if reviewer.deaths.is_over(series) else None,
+            is_requested,
+            series.record.accepted_ns,
+            series.record.outlived_ns,
+        )
+        deadline_s = trio.current_time() + HOLD_S
+        while True:
+            known = map(reviewer.available, [*history.candidates(), *series.record.checkpoints()])
+            plan = plan_recovery(history, known, series.trackers, damage)
+            doubted = next(filter(self._is_in_doubt, plan.back.files if plan else ()), None)
+            if plan is None:
+                self._report_losses(series)
+            if doubted is None:
+                return plan and self._with_pointers(series, plan)
+            if trio.current_time() > deadline_s:
+                raise CkptfsError(f"the object store has not answered a request for {doubted.key}")
+            series.awaits_store = True
+            try:
+                await trio.sleep(POLL_S)
+            finally:
+                series.awaits_store = False
+
+    def _numbers_of(self, checkpoint: WholeSave) -> tuple[int, ...]:
+        place = self._book.locate(checkpoint.files[0].key)
+        return place.group.numbers if place is not None and place.group is not None else ()
+
+    def _report_losses(self, series: KeptSeries) -> None:
+        """Says why the job will get EIO, if its newest save has a lost file."""
+        history = series.history
+        newest = (save for save in history.saves[-1:] if history.current.get(save.label) is save)
+        files = (file for save in newest for file in save.listing.files.values())
+        if (lost := next(filter(self._is_lost, files), None)) is not None:
+            log.error(
+                "cannot recover %s: it is lost, and no complete checkpoint of its series has a copy; "
+                "bring back the node that wrote it, or delete it",
+                lost.key,
+            )
+
+    def _is_in_doubt(self, file: SavedFile) -> bool:
+        if self._store is None or not file.has_bytes or self._site.has_copy(file):
+            return False
+        return self._store.is_in_doubt(file)
+
+    def _is_lost(self, file: SavedFile) -> bool:
+        has_bytes = replace(file, text=None).has_bytes
+        return has_bytes and not self._reviewer.is_stored(file) and not self._site.is_readable(file)
+
+    def _can_return(self, series: KeptSeries, checkpoint: WholeSave, *, is_requested: bool) -> bool:
+        """Returns whether a checkpoint has a copy, and a user has neither removed its run nor moved it elsewhere."""
+        place = self._book.locate(checkpoint.files[0].key) if checkpoint.files else None
+        if place is None or place.series != series.record.name:
+            return False  # its names belong to another series now
+        if not self._reviewer.can_copy(checkpoint):
+            return False
+        for old in checkpoint.directories:
+            if (new := self._names.find(old.key)) and new.ino != old.ino and new.uid != old.uid:
+                return False  # the path belongs to another user now
+        missing = [file for file in checkpoint.files if self._names.find(file.key) is None]
+        habit = series.history.habit
+        replaces_home = is_requested or habit.deletes_first
+        if not missing and (replaces_home or not habit.names):
+            return True
+        run = directory_of(place.home) if series.record.is_fixed and replaces_home else place.home
+        then = next((each for each in checkpoint.directories if each.key == run), None)
+        now = self._names.find(run) if run else None
+        if then is not None and (now is None or (then.ino and now.ino != then.ino)):
+            return False
+        moved = [each.key for file in missing for each in self._names.names_of(file.ino)]
+        is_kept_as_backup = series.record.is_fixed and bool(series.history.current)
+        return not moved or (is_kept_as_backup and not moved[0].startswith(ASIDE))
+
+    def _with_pointers(self, series: KeptSeries, plan: Restoration) -> Restoration:
+        """Adds pointers that name a checkpoint which moves aside, and of which no earlier version is known."""
+        place = self._book.grouping.place
+        _, back = place(plan.back.files[0].key)
+        leaving = {group for entry in plan.aside if (group := place(entry.key)[1]) is not None}
+        restored = {file.key: file for file, _ in plan.restored}
+        for key, tracker in series.trackers.items():
+            text = (tracker.text or b"").decode(errors="surrogateescape")
+            named = next((group for group in leaving if mentions(key, text, group)), None)
+            new = named and back and retarget(key, text, named, back)
+            if new and key not in restored:
+                restored[key] = replace(tracker, text=new.encode(errors="surrogateescape"))
+        return replace(plan, restored=tuple((file, 0) for file in restored.values()))
+
+    def is_allowed(self, plan: Restoration) -> bool:
+        """Returns whether the rules let a plan be executed without a request."""
+        rule_for = self._book.grouping.policy.rule_for
+        return all(rule_for(each.key).rule.on_loss != "fail" for each in plan.back.files)
+
+    async def begin(self, series: KeptSeries, plan: Restoration, cause: str) -> RecoveryReport:
+        """Records a plan, and executes it."""
+        inos = self._names.new_inos(len(plan.restored))
+        restored = tuple(
+            (file, file.ino if self._has_other_name(file) else ino)
+            for (file, _), ino in zip(plan.restored, inos, strict=True)
+        )
+        folder = folder_name(self._names.now_ns(), RECOVERY)
+        keys = (each.key for each in (*plan.back.directories, *(file for file, _ in restored)))
+        created = tuple(key for key in keys if self._names.find(key) is None)
+        plan = replace(plan, restored=restored, folder=folder, cause=cause, created=created)
+        series.record = replace(series.record, restoration=plan)
+        return await self.finish(series, plan)
+
+    def _has_other_name(self, file: SavedFile) -> bool:
+        others = (each for each in self._names.names_of(file.ino) if each.key != file.key)
+        return file.has_bytes and any(each.id == file.id for each in others)
+
+    async def finish(self, series: KeptSeries, plan: Restoration) -> RecoveryReport:
+        """Executes a recorded plan."""
+        with self._changing(series):
+            await self._reviewer.commit(series)
+            await self._prepare_copies(series, plan)
+            replaced = [
+                now.key
+                for file, _ in plan.restored
+                if (now := self._names.find(file.key))
+                and (now.version, now.mtime_ns) != (file.version, file.mtime_ns)
+            ]
+            await self._names.restore(plan, self._site.create)
+            self._start_from(series, plan)
+            await self._reviewer.commit(series)
+        return self._report(series, plan, replaced)
+
+    async def undo(self, series: KeptSeries, done: Reversal, cause: str) -> None:
+        """Undoes a recovery. A name that has changed since stays as it is."""
+        reversals, notes = series.record.reversals, self._book.notes
+        restored = {version for each in reversals for version in each.restored.values()}
+        with self._changing(series):
+            await self._names.reverse(done, restored)
+            others = tuple(each for each in reversals if each is not done)
+            series.record = replace(series.record, reversals=others)
+        notes.reports = [each for each in notes.reports if each.folder != done.folder]
+        log.warning("after %s, the files in %s are back in their run", cause, done.folder)
+
+    @contextlib.contextmanager
+    def _changing(self, series: KeptSeries) -> Iterator[None]:
+        """Keeps uploads from starting while the names of a series are neither old nor new."""
+        self._book.restoring += 1
+        series.recovered_s = math.inf
+        try:
+            yield
+        finally:
+            self._book.restoring -= 1
+            series.recovered_s = trio.current_time()
+            series.wake(has_changed=True)
+
+    async def _prepare_copies(self, series: KeptSeries, plan: Restoration) -> None:
+        """Waits until each file that returns has a copy under its new inode number."""
+        twins = []
+        for file, ino in plan.restored:
+            if file.has_bytes and ino != file.ino:
+                twins.append(replace(file, ino=ino))
+                if self._store is not None:
+                    await self._store.reassign(file, ino)
+        deadline_s = trio.current_time() + HOLD_S
+        while twins := [
+            each
+            for each in twins
+            if not (self._reviewer.is_stored(each) or self._site.is_held(each))
+        ]:
+            if trio.current_time() > deadline_s:
+                series.record = replace(series.record, restoration=None)
+                raise CkptfsError(f"no node confirms its copy of {twins[0].key}")
+            await trio.sleep(POLL_S)
+
+    def _start_from(self, series: KeptSeries, plan: Restoration) -> None:
+        """Makes the checkpoint that has returned the newest one in the record."""
+        restored = {file for file, _ in plan.restored}
+
+        def renewed(files: tuple[SavedFile, ...]) -> tuple[SavedFile, ...]:
+            now = {
+                file: self._names.find(file.key) or file for file in restored.intersection(files)
+            }
+            return tuple(replace(now.get(file, file), text=file.text) for file in files)
+
+        def updated(checkpoint: WholeSave | None) -> WholeSave | None:
+            if checkpoint is None or checkpoint.saved_ns > plan.back.saved_ns:
+                return None
+            files, pointers = renewed(checkpoint.files), renewed(checkpoint.pointers)
+            return replace(checkpoint, files=files, pointers=pointers)
+
+        record, back = series.record, updated(plan.back)
+        ram = TierRecord(updated(record.ram.safe), back if self._site.has_replicas else None)
+        store = TierRecord(updated(record.store.safe), updated(record.store.target))
+        reversals = (*record.reversals, self._reversal_of(plan))[-MAX_REVERSALS:]
+        series.record = replace(record, ram=ram, store=store, restoration=None, reversals=reversals)
+        # the history starts again, so no later death must be taken for proof against the whole saves that stay
+        for save in series.history.current.values():
+            is_later = save.label != plan.back.label and save.saved_ns > plan.back.saved_ns
+            if save.checkpoint and is_later and not {*save.listing.entries} & {*plan.aside}:
+                outlived_ns = max(series.record.outlived_ns, save.touched_ns)
+                series.record = replace(series.record, outlived_ns=outlived_ns)
+        series.history.adopt(filter(None, [back]), self._names.now_ns())
+
+    def _reversal_of(self, plan: Restoration) -> Reversal:
+        find, largest = self._names.find, plan.back.largest()
+        restored = {
+            file.key: now.id
+            for file, ino in plan.restored
+            if (now := find(file.key)) and (now.ino == ino or not file.has_bytes)
+        }
+        return Reversal(
+            plan.folder, self._names.now_ns(), find(largest.key) or largest, restored,
+            tuple(entry.key for entry in plan.aside), plan.created, plan.arenas, plan.is_only_lost,
+        )  # fmt: skip
+
+    def describe(
+        self, series: KeptSeries, plan: Restoration, replaced: list[str]
+    ) -> RecoveryReport:
+        first = plan.back.largest().key
+        place = self._book.locate(first)
+        path = first if place is None or place.group is None else place.group.entry
+        aside = [*(entry.key.rstrip("/") for entry in plan.aside), *replaced][:MAX_LISTED]
+        now_ns, name = self._names.now_ns(), series.record.name
+        return RecoveryReport(
+            now_ns, name, plan.cause, path, tuple(aside), plan.folder, plan.back.saved_ns
+        )
+
+    def _report(self, series: KeptSeries, plan: Restoration, replaced: list[str]) -> RecoveryReport:
+        notes, report = self._book.notes, self.describe(series, plan, replaced)
+        notes.recoveries += 1
+        notes.reports = [*notes.reports, report][-MAX_REPORTS:]
+        saved = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(plan.back.saved_ns / 1e9))
+        aside = f"; set aside in {plan.folder}: {', '.join(report.paths)}" if report.paths else ""
+        log.warning(
+            "recovery after %s: the job resumes from %s, saved %s%s",
+            plan.cause, report.path, saved, aside,
+        )  # fmt: skip
+        return report
+
+    async def remove_old(self) -> None:
+        """Deletes the checkpoints that were set aside and are no longer needed."""
+        top = self._names.find(ASIDE)
+        if top is None or top.uid != os.getuid():
+            return
+        is_short = self._store is None and self._site.is_short_of_memory()
+        outdated = {
+            report.folder
+            for report in self._book.notes.reports
+            if is_short
+            and (series := self._book.series.get(report.series)) is not None
+            and any(each.saved_ns > report.at_ns for each in series.record.checkpoints())
+        }
+        for entry in await self._names.entries(top.key):
+            records = (each.record for each in self._book.series.values())
+            if any(done.folder == entry.key for each in records for done in each.reversals):
+                continue
+            if entry.key.endswith(f"{ROLLBACK}/") and self._store and self._store.retains():
+                continue  # these checkpoints are whole, and a rule may have promised to keep them
+            at_ns = folder_time_ns(entry.key)
+            if entry.key in outdated or (at_ns and self._names.now_ns() - at_ns > ASIDE_NS):
+                log.info("deleting %s, which was set aside", entry.key)
+                await self._names.remove_tree(entry.key)

@@ -1,0 +1,204 @@
+"""Brings one series up to date: judges its saves, chooses its targets, records them, and holds their files.
+
+Invariants:
+- One rule frees a version: it is not part of a safe checkpoint or a target. RAM holds no version that the store has.
+- A record is saved before anything that only its predecessor needed is freed.
+- A series without files or writers is released after PATIENCE_NS, or when a user waits for it.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from fs.checkpoints.records import (
+    SavedFile,
+    TierRecord,
+    VersionId,
+    WholeSave,
+    pack,
+    replace,
+    series_id,
+)
+from fs.checkpoints.save import Save
+from fs.checkpoints.saves import PATIENCE_NS, Circumstances
+from fs.checkpoints.tiers import choose_target
+from fs.keeper.book import KeptSeries, SeriesBook
+from fs.keeper.deaths import Deaths
+from fs.keeper.habits import Habits
+from fs.keeper.listing import SeriesReader
+from fs.keeper.site import Names, Site, StoreSide
+
+
+class Reviewer:
+    """Reviews the series of *book*. Call its coroutines with the lock of the series."""
+
+    def __init__(self, book: SeriesBook, names: Names, site: Site, store: StoreSide | None) -> None:
+        self.habits = Habits(book, names)
+        self.deaths = Deaths(book, names, site)
+        self._book = book
+        self._names = names
+        self._site = site
+        self._store = store
+        self._reader = SeriesReader(book, names, site, store)
+        self.abandon_reads = self._reader.abandon_reads
+
+    async def review(self, series: KeptSeries) -> None:
+        """Reviews a series. Raises CkptfsError, FsError."""
+        await self.judge(series)
+        await self.deaths.note_outlived(series, self.writers)
+        self._release_if_unused(series)
+        self._choose_targets(series)
+        await self.commit(series)
+
+    async def judge(self, series: KeptSeries, *, is_recovery: bool = False) -> None:
+        """Reads a series if it has changed, and decides which saves are complete."""
+        history, now_ns = series.history, self._names.now_ns()
+        deaths = list(series.deaths)  # the listing may be older than those that follow
+        has_unread = any(tracker.text is None for tracker in series.trackers.values())
+        if series.needs_listing or has_unread or is_recovery:
+            if series.needs_listing:
+                series.needs_listing, series.changed_ns = False, now_ns
+            if _is_used(series) or not series.used_ns:
+                series.used_ns = now_ns
+            listings = await self._reader.listings(series, is_recovery=is_recovery)
+            history.observe(listings, now_ns, self._book.has_gone_before)
+            await self.habits.learn_from_series(series)
+            _withdraw_acceptance(series)
+        accepted_ns = series.record.accepted_ns
+        if is_recovery:
+            files = [
+                each for save in history.current.values() for each in save.listing.files.values()
+            ]
+            await self._site.look_up([*files, *series.trackers.values()])
+        elif series.changed_ns <= accepted_ns or now_ns - series.changed_ns >= PATIENCE_NS:
+            history.forget_pointers(series.trackers)
+        unexamined = await self._reader.examine(series, is_recovery=is_recovery)
+        is_silent = is_recovery or bool(await self._site.find_silent(self._awaited(series, now_ns)))
+        history.judge(Circumstances(now_ns, series.verdicts, unexamined, is_silent, accepted_ns))
+        if deaths:
+            self.deaths.forget_unrelated(series, deaths)
+
+    def writers(self, saves: list[Save]) -> set[int]:
+        """Returns the arenas that have written saves, or are writing them."""
+        files = (
+            each for save in saves for each in (*save.written.values(), *save.pointers.values())
+        )
+        writing = (writer.arena for save in saves for writer in save.listing.writing)
+        return {*map(self._site.writer_of, files), *writing}
+
+    def _awaited(self, series: KeptSeries, now_ns: int) -> set[int]:
+        """Returns the writers that must be alive before the end of a save counts as evidence."""
+        saves = series.history.since_complete()
+        has_ended = any(
+            not save.is_complete
+            and (save is not saves[-1] or now_ns - save.changed_ns >= self._book.settle_ns)
+            for save in saves
+        )
+        return self.writers(saves) if has_ended else set()
+
+    def _release_if_unused(self, series: KeptSeries) -> None:
+        record, idle_ns = series.record, self._names.now_ns() - series.used_ns
+        is_over = idle_ns >= PATIENCE_NS or series.used_ns <= record.accepted_ns
+        is_released = not _is_used(series) and (is_over or series.is_released)
+        if is_released and not series.is_released:
+            series.record = replace(record, ram=TierRecord(), store=TierRecord())
+            series.history.adopt([], 0)
+        series.is_released = is_released
+
+    # targets
+
+    def is_stored(self, file: SavedFile) -> bool:
+        return self._store is not None and self._store.has(file)
+
+    def has_copy(self, file: SavedFile) -> bool:
+        return not file.has_bytes or self.is_stored(file) or self._site.has_copy(file)
+
+    def can_copy(self, checkpoint: WholeSave) -> bool:
+        return all(map(self.has_copy, checkpoint.files))
+
+    def available(self, checkpoint: WholeSave) -> WholeSave:
+        """Returns fixed names without the lost files that are no part of the save, such as a status file."""
+        if checkpoint.label:
+            return checkpoint
+        carried = set(checkpoint.carried)
+        files = (
+            each for each in checkpoint.files if each.key not in carried or self.has_copy(each)
+        )
+        return replace(checkpoint, files=tuple(files))
+
+    def _choose_targets(self, series: KeptSeries) -> None:
+        history, store, record = series.history, self._store, series.record
+        candidates = list(map(self.available, history.candidates()))
+
+        def prepared(tier: TierRecord, complete: list[WholeSave]) -> partial[TierRecord]:
+            has_newer = tier.safe is not None and any(
+                label == tier.safe.label or save.saved_ns > tier.safe.saved_ns
+                for label, save in history.current.items()
+            )
+            tier = TierRecord(tier.safe, tier.target and self.available(tier.target))
+            return partial(choose_target, tier, complete, has_newer=has_newer)
+
+        if self._site.has_replicas:
+            ram = prepared(record.ram, candidates)(
+                can_copy=self.can_copy, is_due=lambda checkpoint: True
+            )
+            if ram.target is not None and all(
+                not file.has_bytes or self.is_stored(file) or self._site.is_replicated(file)
+                for file in ram.target.files
+            ):
+                ram = TierRecord(ram.target)
+                series.wake()  # a newer one may wait
+            record = replace(record, ram=ram)
+        if store is not None and series.is_loaded:
+            safe = record.store.safe
+            stored = prepared(record.store, list(map(store.select, candidates)))(
+                can_copy=lambda each: (
+                    all(self.has_copy(file) or store.is_in_doubt(file) for file in each.files)
+                    and store.can_upload(each)
+                ),
+                is_due=lambda each: store.is_due(each, safe),
+            )
+            record = replace(record, store=stored)
+        series.record = replace(record, pause_ns=history.pause_ns)
+
+    async def commit(self, series: KeptSeries) -> None:
+        """Saves the record of a series, holds the files that it names, and frees all others."""
+        record, before = series.record, series.kept
+        kept: set[VersionId] = set()
+        for checkpoint in record.checkpoints():
+            kept |= {each.id for each in (*checkpoint.files, *checkpoint.directories)}
+        if record.restoration is not None:
+            kept |= {(ino, file.version) for file, ino in record.restoration.restored}
+        self._book.keep(series, kept | before)
+        has_changed = record != series.stored
+        if has_changed:
+            await self._site.save(
+                series_id(record.name), None if series.is_released else pack(record)
+            )
+            series.stored = record
+        held = {
+            each.id: each for each in record.files() if each.has_bytes and not self.is_stored(each)
+        }
+        await self._site.hold(record, held.values())
+        self._book.keep(series, kept)
+        if self._store is not None and (has_changed or (series.is_released and series.spared)):
+            inos, series.spared = series.spared | {ino for ino, _ in before - kept}, set()
+            self._store.on_change(series, inos)
+
+
+def _withdraw_acceptance(series: KeptSeries) -> None:
+    """Notes that a numbered save goes on although a user has waited for it: the wait fell between two of its files."""
+    for save in () if series.record.is_fixed else series.history.current.values():
+        is_accepted = 0 < save.last_ns <= series.record.accepted_ns
+        if is_accepted and save.listing.writing and not save.is_complete:
+            first_ns = min(file.mtime_ns for file in save.written.values())
+            series.record = replace(series.record, accepted_ns=max(0, first_ns - 1))
+
+
+def _is_used(series: KeptSeries) -> bool:
+    """Returns whether a series has writers or files. Small files alone are no series of fixed names."""
+    return any(
+        save.listing.writing
+        or any(file.is_data or not series.record.is_fixed for file in save.listing.files.values())
+        for save in series.history.current.values()
+    )

@@ -1,1 +1,0 @@
-"""Checksums of local files, and system calls for them."""

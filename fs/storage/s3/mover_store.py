@@ -1,0 +1,85 @@
+"""Wraps a store in S3, and passes the parts of files and large reads to movers.
+
+Invariants:
+- Results and errors are those of the store. If a mover is lost, the worker repeats the request at once.
+- It also repeats a request that the service refuses to a mover: the worker may still have valid credentials.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Any
+
+import msgspec
+
+from fs.storage.base import (
+    Body,
+    ObjectChanged,
+    ObjectMissing,
+    ObjectStore,
+    StoreError,
+    StoreRefused,
+    TransferDamaged,
+    UploadMissing,
+)
+from fs.storage.body import FileBody
+from fs.storage.movers.buffers import MIN_MOVED_BYTES, is_movable, place_of
+from fs.storage.movers.channel import MoverCrash, MoverLost, MoverMessage
+from fs.storage.movers.pool import MoverKind, MoverPool
+from fs.storage.s3.mover_program import PutPart, ReadRange, StoreFailure, StoreResult, StoreSetup
+from fs.storage.s3.options import S3Options
+
+START_BYTES = 512 << 20  # importing boto3 costs as much CPU time as transferring half of that
+_ERRORS = (ObjectChanged, ObjectMissing, TransferDamaged, UploadMissing, StoreError)
+_RESULTS = msgspec.msgpack.Decoder(StoreResult | StoreFailure | MoverCrash)
+
+
+class MovedStore:
+    """Wraps *store*. The movers of *pool* use the same one."""
+
+    def __init__(self, store: ObjectStore, pool: MoverPool) -> None:
+        self._store = store
+        self._pool = pool
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._store, name)
+
+    def read_into(self, key: str, offset: int, buffer: memoryview, etag: str | None) -> None:
+        if is_movable(buffer) and (place := place_of(buffer)):
+            order = ReadRange(key, offset, len(buffer), etag, place.offset)
+            if self._order(order, place.fd, len(buffer)) is not None:
+                return
+        self._store.read_into(key, offset, buffer, etag)
+
+    def put_part(self, key: str, upload_id: str, number: int, body: Body | bytes) -> str:
+        if isinstance(body, FileBody) and len(body) >= MIN_MOVED_BYTES:
+            order = PutPart(key, upload_id, number, body.offset, len(body))
+            if (result := self._order(order, body.fd, len(body))) is not None:
+                body.set_digest(result.digest)
+                return result.etag
+        return self._store.put_part(key, upload_id, number, body)
+
+    def _order(self, order: MoverMessage, fd: int, size_bytes: int) -> StoreResult | None:
+        """Returns the result of a mover; None if the worker has to send the request. Raises StoreError."""
+        self._pool.count(size_bytes)
+        channel = self._pool.open_channel()
+        if channel is None:
+            return None
+        try:
+            # the time limits of boto3 apply in the mover, and the pool kills one that hangs
+            with contextlib.closing(channel), channel.working():
+                channel.send(order, fd)
+                result: StoreResult | StoreFailure = channel.receive(_RESULTS)
+        except MoverLost:
+            return None
+        if isinstance(result, StoreResult):
+            return result
+        if StoreRefused.__name__ in result.kinds:
+            return None
+        raise next(kind for kind in _ERRORS if kind.__name__ in result.kinds)(result.reason)
+
+
+def store_movers(bucket: str, prefix: str, options: S3Options) -> MoverKind:
+    """Describes the movers of a store."""
+    setup = msgspec.msgpack.encode(StoreSetup(bucket, prefix, options))
+    return MoverKind(StoreSetup.__module__, setup, START_BYTES)

@@ -1,0 +1,175 @@
+"""State that all transfers share: store, tables, limits, error reports."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass, field
+from typing import NamedTuple, Protocol
+
+import trio
+
+from fs.cache.arena import Arena
+from fs.cache.open_files import OpenFiles
+from fs.metadata.catalog import no_fault
+from fs.metadata.database import Index
+from fs.metadata.object_table import ObjectTable, StoredObject
+from fs.metadata.paths import ObjectKeys, paths_above
+from fs.storage.base import ObjectStore
+from fs.storage.checksums import Digests
+from fs.storage.retry import StoreCaller
+from fs.types import Attr, Fault
+from fs.upload.multipart_table import MultipartTable
+from fs.upload.priority import PeerPriority
+
+
+class RemoteFiles(Protocol):
+    """The replicas of other nodes, from which files can be uploaded."""
+
+    def has(self, ino: int) -> bool:
+        """Returns whether a live node has the current version of a file."""
+        ...
+
+    def has_version(self, attr: Attr) -> bool:
+        """Returns whether a live node has this version, also if the file was deleted or overwritten."""
+        ...
+
+    def limiter_of(self, attr: Attr) -> trio.CapacityLimiter:
+        """Returns the bound on the parts of the node that would upload this version now."""
+        ...
+
+    def holding(self, attrs: list[Attr]) -> AbstractAsyncContextManager[None]:
+        """Makes other nodes hold these versions until the block ends, even if the files are deleted."""
+        ...
+
+    async def read(self, attr: Attr) -> bytes:
+        """Returns the contents of a small file. Raises FsError."""
+        ...
+
+    async def digests(self, attr: Attr) -> Digests:
+        """Returns the checksums of the current version of a file. Raises FsError."""
+        ...
+
+    def put_part(self, part: RemotePart) -> str:
+        """Asks a node that has the file to upload a part of it. Returns the ETag. Call it in a thread.
+
+        Raises StoreError, UploadMissing, and ObjectChanged if no node has this version any more.
+        """
+        ...
+
+
+class RemotePart(NamedTuple):
+    """Part *number* (from 1) of one version of a file. *whole* is the checksum of the whole file."""
+
+    key: str
+    upload_id: str
+    number: int
+    part_bytes: int
+    ino: int
+    version: int
+    whole: bytes
+
+
+class Commits(Protocol):
+    """Coordinates the changes of objects with the other nodes of a cluster."""
+
+    def may_commit(self) -> bool:
+        """Returns whether this node may change objects."""
+
+    async def announce(self, before: StoredObject | None, now: StoredObject | None) -> None:
+        """Notifies the other nodes of a change: the previous object, and the new one."""
+
+    async def record_intent(self, unit: str, keys: list[str]) -> None:
+        """Records which keys of a unit are about to change, for the node that takes over after a crash."""
+
+
+HASHERS = 2
+DAMAGED_COPY = (
+    "the file is damaged in memory, and no other node has sent an intact copy: "
+    "run `ckptfs verify` on it, or save it again"
+)
+
+
+@dataclass(frozen=True)
+class TransferSizes:
+    """Sizes and limits of uploads. *part_bytes* grows for files that would have too many parts."""
+
+    part_bytes: int = 16 << 20
+    single_put_bytes: int = 8 << 20
+    uploads: int = 4
+
+
+@dataclass
+class TransferContext:
+    """Everything that the uploads of one node share.
+
+    - *stored*: called after each upload.
+    - *is_failing*: whether the last request to the store has failed.
+    - *holds*: whether an open file without a name still needs the object under a key.
+    - *commits*, *remote*: only in a cluster.
+    """
+
+    index: Index
+    open_files: OpenFiles
+    objects: ObjectTable
+    paths: ObjectKeys
+    multipart_table: MultipartTable
+    store: ObjectStore
+    caller: StoreCaller
+    fault: Fault = no_fault
+    sizes: TransferSizes = field(default_factory=TransferSizes)
+    stored: Callable[[], None] = lambda: None
+    is_failing: Callable[[], bool] = lambda: False
+    holds: Callable[[str], bool] = lambda key: False
+    commits: Commits | None = None
+    remote: RemoteFiles | None = None
+    hashing: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(HASHERS))
+    priority: PeerPriority = field(default_factory=PeerPriority)
+
+    @property
+    def arena(self) -> Arena:
+        """The arena of the files."""
+        return self.open_files.arena
+
+    def may_commit(self) -> bool:
+        return self.commits is None or self.commits.may_commit()
+
+    async def announce(self, before: StoredObject | None, now: StoredObject | None) -> None:
+        if self.commits is not None:
+            await self.commits.announce(before, now)
+
+    async def record_intent(self, unit: str, keys: list[str]) -> None:
+        if self.commits is not None:
+            await self.commits.record_intent(unit, keys)
+
+    def sender_of(self, attr: Attr, *, is_here: bool) -> trio.CapacityLimiter:
+        """Returns the bound on the requests of the node that uploads the parts of a file."""
+        return (
+            self.caller.limiter if is_here or self.remote is None else self.remote.limiter_of(attr)
+        )
+
+    def is_path_taken(self, key: str) -> bool:
+        """Returns whether the store has a file where a directory is needed, or the reverse, and cannot have both."""
+        if not self.store.limits.names_are_paths:
+            return False
+        above = (path for path in paths_above(key) if path != key)
+        is_file = not key.endswith("/")
+        return (is_file and self.objects.has_below(key + "/")) or any(map(self.objects.get, above))
+
+    def is_damaged(self, attr: Attr, found: Digests) -> bool:
+        """Returns whether contents with the checksums *found* differ from those that a cluster has replicated.
+
+        A writer that has the file open may change it before it gets a new version. That is no damage.
+        """
+        ino, open_files = attr.ino, self.open_files
+        if self.remote is None or open_files.has_writers(ino) or ino in open_files.outside:
+            return False
+        known = self.objects.digests(ino, attr.version)
+        if known is None or (known.size, known.block_bytes) != (found.size, found.block_bytes):
+            return False
+        return known != found and not open_files.may_be_mapped(ino)
+
+    def now_ns(self) -> int:
+        """Returns the current time, ns since the epoch."""
+        return time.time_ns()

@@ -1,1 +1,0 @@
-"""The last safe checkpoint in the object store: its upload, and its manifest."""

@@ -1,0 +1,398 @@
+"""The object store as the keeper sees it (fs.keeper.site.StoreSide): reads and writes the manifests.
+
+Invariants:
+- A series is marked as unfinished before an object of it changes, and until the store has only whole saves of it. A
+  new mount reads only these series.
+- A target becomes safe when its manifest is written. Only then can the objects of its predecessor be deleted.
+- A store that refuses manifests stops no upload. `problem` says so.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TypeVar
+from weakref import WeakKeyDictionary
+
+import trio
+
+from fs.checkpoints.records import SavedFile, SeriesRecord, TierRecord, WholeSave, replace
+from fs.checkpoints.saves import PATIENCE_NS
+from fs.keeper.book import KeptSeries, directory_of
+from fs.keeper.habits import MAX_LESSONS
+from fs.keeper.site import Names
+from fs.metadata.bucket_entries import MAX_VERSION
+from fs.metadata.object_table import StoredObject
+from fs.storage import manifests
+from fs.storage.base import ObjectMissing, StoreRefused
+from fs.storage.manifests import LESSONS_KEY, ListedFile, Manifest, manifest_key, unfinished_key
+from fs.storage.object_metadata import parse_metadata
+from fs.threads import run_in_thread
+from fs.types import NO_INODE, InodeNumber
+from fs.upload.context import TransferContext
+from fs.upload.scheduler import Schedule
+from fs.upload.targets import StoreTargets
+
+T = TypeVar("T")
+log = logging.getLogger("ckptfs.keeper")
+
+PERMISSION_POLL_S = 0.1
+
+
+@dataclass
+class _Written:
+    """The records of a series in the store. None: unknown."""
+
+    has_manifest: bool | None = None
+    is_marked: bool | None = None
+    facts: object = None  # those in the mark
+    rounds: int = 0
+    lock: trio.Lock = field(default_factory=trio.Lock)
+
+
+class SafeStore(StoreTargets):
+    """The safe checkpoints in the store of *transfer*. *replan* plans all waiting differences again."""
+
+    def __init__(
+        self,
+        transfer: TransferContext,
+        schedule: Schedule,
+        names: Names,
+        replan: Callable[[], None],
+    ) -> None:
+        super().__init__(transfer, schedule)
+        self._book = schedule.book
+        self._names = names
+        self._replan = replan
+        self._written: WeakKeyDictionary[KeptSeries, _Written] = WeakKeyDictionary()
+        self._lessons: set[str] = set()  # as they were written
+        self._writing_lessons = trio.Lock()
+
+    def retains(self) -> bool:
+        return self._differences.retention.promises.may_exist
+
+    def has(self, file: SavedFile) -> bool:
+        return bool(self.objects_of(file))
+
+    def reader(self, file: SavedFile) -> Callable[[int, int], bytes] | None:
+        found = self.objects_of(file)
+
+        def read(offset: int, length: int) -> bytes:
+            buffer = bytearray(max(0, min(length, file.size - offset)))
+            if buffer:
+                self._transfer.store.read_into(
+                    found[0].key, offset, memoryview(buffer), found[0].etag
+                )
+            return bytes(buffer)
+
+        return read if found else None
+
+    def _sure_objects_of(self, file: SavedFile) -> list[StoredObject]:
+        return [each for each in self.objects_of(file) if not self._objects.is_unsure(each.key)]
+
+    def is_in_doubt(self, file: SavedFile) -> bool:
+        may_have = self.has(file) or self._objects.is_unsure(file.key)
+        return may_have and not self._sure_objects_of(file)
+
+    async def reassign(self, file: SavedFile, ino: InodeNumber) -> None:
+        found, node = self._sure_objects_of(file), self._node_ids.node(ino)
+        with self._transfer.index.transaction():
+            for before in found:
+                digests = self._objects.digests(before.ino, before.version)
+                self._objects.put(before._replace(ino=node))
+                if digests is not None:
+                    self._objects.set_digests(node, before.version, digests)
+                self._differences.recheck(before.ino, node)
+        for before in found:
+            await self._transfer.announce(before, self._objects.get(before.key))
+
+    def on_change(self, series: KeptSeries, inos: Collection[InodeNumber]) -> None:
+        series.is_recording = True
+        nodes = (
+            each for ino in inos for each in (self._node_ids.node(ino), *self._node_ids.older(ino))
+        )
+        with self._transfer.index.transaction():
+            self._differences.recheck(*filter(self._objects.of, nodes))
+        self._replan()
+
+    # requests
+
+    async def _call(self, key: str, action: str, request: Callable[[], T]) -> T | None:
+        """Retries a request until the store answers. None: it has refused."""
+
+        def once() -> T | None:
+            try:
+                return request()
+            except StoreRefused as error:
+                if not self.problem:
+                    log.warning("%s %s: %s", action, key, error)
+                self.problem = f"a new mount may not find the last safe checkpoint: {error}"
+                return None
+
+        return await self._transfer.caller.call(key, action, once)
+
+    async def _read(self, key: str) -> Manifest | None:
+        read = partial(manifests.read_record, self._transfer.store, key, Manifest)
+        return await self._call(key, "reading", read)
+
+    async def _write(self, key: str, manifest: Manifest | None) -> bool:
+        def write() -> bool:
+            manifests.write_record(self._transfer.store, key, manifest)
+            self.problem = ""
+            return True
+
+        while not self._transfer.may_commit():  # noqa: ASYNC110 (no event to wait for)
+            await trio.sleep(PERMISSION_POLL_S)
+        return bool(await self._call(key, "writing", write))
+
+    # writing
+
+    def _manifest(self, record: SeriesRecord, checkpoint: WholeSave | None = None) -> Manifest:
+        notes = self._book.notes
+        manifest = Manifest(
+            1, record.name, record.is_fixed, record.homes, accepted_ns=record.accepted_ns,
+            rotated=tuple({record.name}.intersection(notes.rotated)),
+            rewritten=tuple(each for each in notes.rewritten if directory_of(each) in record.homes),
+            joined=tuple(each for each, whole in notes.joined.items() if whole == record.name),
+        )  # fmt: skip
+        if checkpoint is None:
+            return manifest
+        return replace(
+            manifest,
+            label=checkpoint.label,
+            saved_ns=checkpoint.saved_ns,
+            pause_ns=record.pause_ns,
+            files=tuple(map(ListedFile.of, checkpoint.files)),
+            pointers=tuple(map(ListedFile.of, checkpoint.pointers)),
+            directories=tuple(map(ListedFile.of, checkpoint.directories)),
+            carried=checkpoint.carried,
+            habit=checkpoint.habit,
+        )
+
+    def _state(self, series: KeptSeries) -> _Written:
+        return self._written.setdefault(series, _Written())
+
+    def series_of(self, keys: Iterable[str]) -> set[KeptSeries]:
+        return set(filter(None, map(self._book.series_of, keys)))
+
+    @contextlib.asynccontextmanager
+    async def changing(self, found: set[KeptSeries]) -> AsyncIterator[None]:
+        """Prepares series for new objects, and reviews them afterwards."""
+        for series in found:
+            self._state(series).rounds += 1
+        try:
+            for series in found:
+                while not series.is_loaded:
+                    await series.reviewed.next.wait()
+                await self._mark(series, is_unfinished=True)
+            yield
+        finally:
+            for series in found:
+                self._state(series).rounds -= 1
+            self.review(found)
+
+    def review(self, found: Iterable[KeptSeries] = ()) -> None:
+        """Asks the keeper to look at series, and at all that have a target, because objects have changed."""
+        waiting = (each for each in self._book.series.values() if each.record.store.target)
+        for series in (*found, *waiting):
+            series.is_recording = True
+            series.wake()
+
+    async def _mark(self, series: KeptSeries, *, is_unfinished: bool) -> None:
+        state = self._state(series)
+        async with state.lock:
+            is_outdated = state.is_marked is not is_unfinished or self._has_old_mark(series)
+            if is_outdated and (is_unfinished or not state.rounds):
+                state.is_marked, state.facts = None, _facts_of_mark(series)
+                manifest = replace(self._manifest(series.record), habit=series.history.habit)
+                mark = manifest if is_unfinished else None
+                if await self._write(unfinished_key(series.record.name), mark) or not mark:
+                    state.is_marked = is_unfinished
+
+    def _has_old_mark(self, series: KeptSeries) -> bool:
+        state = self._state(series)
+        return bool(state.is_marked) and state.facts != _facts_of_mark(series)
+
+    async def tend(self, series: KeptSeries) -> None:
+        state, key = self._state(series), manifest_key(series.record.name)
+        while True:
+            series.is_recording = True
+            target = series.record.store.target
+            if not series.is_loaded:
+                await self._load(series)
+            elif not self._lessons.issuperset(self._book.notes.rotated):
+                await self._write_lessons()
+            elif target is not None and self.is_uploaded(target):
+                await self._write(key, self._manifest(series.record, target))
+                state.has_manifest, now = True, series.record.store.target
+                if (
+                    now is not None
+                ):  # else it was given up meanwhile, and its objects may be deleted
+                    tier = TierRecord(target, None if now == target else now)
+                    series.record = replace(series.record, store=tier)
+                series.wake()
+            elif series.is_released and state.has_manifest is not False:
+                await self._write(key, None)
+                state.has_manifest = False
+            elif state.is_marked is not False and self._is_at_rest(series):
+                await self._mark(series, is_unfinished=False)
+            elif self._has_old_mark(series):
+                await self._mark(series, is_unfinished=True)
+            else:
+                series.is_recording = False
+                self._book.progress.send()
+                await series.reviewed.next.wait()
+
+    async def _write_lessons(self) -> None:
+        """Stores the learned series. A new mount cannot find the manifest of a series before it knows its name."""
+        async with self._writing_lessons:
+            if self._lessons.issuperset(self._book.notes.rotated):
+                return
+            await self._read_lessons()
+            lessons = tuple(self._book.notes.rotated)
+            await self._write(LESSONS_KEY, Manifest(1, "", False, (), rotated=lessons))
+            self._lessons = set(lessons)
+
+    def _is_at_rest(self, series: KeptSeries) -> bool:
+        """Returns whether the job has stopped, and the store has each of its saves as a whole or not at all."""
+        record = series.record
+        is_idle = self._names.now_ns() - series.changed_ns >= PATIENCE_NS
+        is_busy = series.needs_listing or record.store.target or self._state(series).rounds
+        doubted = series.history.doubted()
+        is_outlived = doubted and all(each.touched_ns <= record.outlived_ns for each in doubted)
+        if is_busy or not (is_idle or is_outlived or 0 < series.changed_ns <= record.accepted_ns):
+            return False
+        for save in series.history.current.values():
+            stored = set(map(self._is_in_place, save.written.values()))
+            if True in stored and (False in stored or save.problem):
+                return False
+        return True
+
+    # reading
+
+    async def find_unfinished(self) -> list[SeriesRecord]:
+        request = partial(manifests.list_unfinished, self._transfer.store)
+        records = []
+        await self._read_lessons()
+        for key in await run_in_thread(request, abandon_on_cancel=True):
+            mark = await self._read(key)
+            found = mark and (await self._read(manifest_key(mark.series)) or mark)
+            if mark is not None and found is not None:
+                self._learn(found)
+                homes = tuple(dict.fromkeys(found.homes + mark.homes))
+                records.append(SeriesRecord(found.series, found.is_fixed, homes))
+        return records
+
+    async def _read_lessons(self) -> None:
+        if (stored := await self._read(LESSONS_KEY)) is not None:
+            notes = self._book.notes
+            known = set(notes.rotated)
+            older = [lesson for lesson in stored.rotated if lesson not in known]
+            notes.rotated = [*older, *notes.rotated][-MAX_LESSONS:]
+            self._book.grouping.learn_rotated(notes.rotated)
+            self._lessons = set(stored.rotated)
+
+    def _learn(self, manifest: Manifest) -> None:
+        notes = self._book.notes
+        notes.rotated += {*manifest.rotated} - {*notes.rotated}
+        notes.rewritten += {*manifest.rewritten} - {*notes.rewritten}
+        notes.joined |= dict.fromkeys(manifest.joined, manifest.series)
+        self._book.grouping.learn_rotated(notes.rotated)
+
+    async def _load(self, series: KeptSeries) -> None:
+        """Takes over the safe checkpoint of an earlier mount."""
+        manifest = await self._read(manifest_key(series.record.name))
+        self._state(series).has_manifest = manifest is not None
+        mark = manifest and await self._read(unfinished_key(series.record.name))
+        if not series.changed_ns:
+            await series.reviewed.next.wait()
+        async with series.lock:
+            safe = None if manifest is None else await self._find_objects(series, manifest)
+            if manifest is not None and safe is not None:
+                self._learn(manifest)
+                if mark is not None and not safe.habit.names:
+                    safe = replace(
+                        safe, habit=mark.habit
+                    )  # the save that was being uploaded has shown it
+                accepted_ns = self._newest_stored_ns(series) if mark is None else mark.accepted_ns
+                homes = tuple(dict.fromkeys(series.record.homes + manifest.homes))
+                series.record = replace(
+                    series.record,
+                    homes=homes,
+                    store=TierRecord(safe),
+                    accepted_ns=max(accepted_ns, series.record.accepted_ns),
+                )
+                series.history.pause_ns = manifest.pause_ns
+                series.history.adopt(series.record.checkpoints(), self._names.now_ns())
+                self._book.keep(series, series.kept | {file.id for file in safe.files})
+                series.wake(has_changed=True)
+            series.is_loaded, series.stored = True, None
+            series.wake()
+
+    def _newest_stored_ns(self, series: KeptSeries) -> int:
+        files = (each for save in series.history.current.values() for each in save.written.values())
+        return max((file.mtime_ns for file in files if self._is_in_place(file)), default=0)
+
+    async def _find_objects(self, series: KeptSeries, manifest: Manifest) -> WholeSave | None:
+        """Returns the checkpoint of a manifest with the inodes of this mount; None: the store lacks a part of it."""
+        listed = *manifest.files, *manifest.pointers
+        paths, carried = {file.path for file in listed}, set(manifest.carried)
+        for directory in sorted(set(map(directory_of, paths))):
+            entries = await self._names.entries(directory)
+            await self._names.complete([each for each in entries if each.key in paths])
+        files = []
+        for file in manifest.files:
+            found = self._as_stored(file)
+            if found.has_bytes and not found.ino:
+                found = await self._find_spare(series, file)
+            if found.ino or not found.has_bytes:
+                files.append(found)
+            elif file.path not in carried:
+                return None
+        directories = map(self._as_directory, manifest.directories)
+        pointers = tuple(map(self._as_stored, manifest.pointers))
+        parts = tuple(files), pointers, tuple(directories), manifest.carried, manifest.habit
+        return WholeSave(manifest.label, manifest.saved_ns, *parts) if files else None
+
+    def _as_directory(self, listed: ListedFile) -> SavedFile:
+        """Returns a directory with its inode, or with 0 if it is missing or belongs to another user now."""
+        now = self._names.find(listed.path)
+        return listed.as_file(now.ino if now is not None and now.uid == listed.uid else NO_INODE)
+
+    def _as_stored(self, file: ListedFile) -> SavedFile:
+        """Returns a file with the inode of its object, or with 0."""
+        for found in filter(None, map(self._objects.get, (file.path, file.spare))):
+            # a new mount does not take over the version numbers of a cluster
+            is_other = file.generation < MAX_VERSION and found.version != file.generation
+            if found.mtime_ns == file.mtime_ns and found.size in (0, file.size) and not is_other:
+                return replace(file.as_file(self._node_ids.ino(found.ino)), version=found.version)
+        return file.as_file(NO_INODE)
+
+    async def _find_spare(self, series: KeptSeries, file: ListedFile) -> SavedFile:
+        info = None
+        with contextlib.suppress(ObjectMissing):
+            head = partial(self._transfer.store.head, file.spare)
+            info = await self._call(file.spare, "asking for", head) if file.spare else None
+        if info is None or info.size != file.size:
+            return file.as_file(NO_INODE)
+        saved = file.as_file(*self._names.new_inos(1))
+        saved = saved if saved.version < MAX_VERSION else replace(saved, version=1)
+        found = StoredObject(
+            file.spare, int(saved.ino), saved.version, saved.size, info.etag, info.modified_ns,
+            saved.mode, saved.uid, saved.gid, saved.mtime_ns,
+        )  # fmt: skip
+        self._book.keep(series, series.kept | {saved.id})
+        with self._transfer.index.transaction():
+            self._objects.put(found)
+            if (digests := parse_metadata(info.meta, info.size).digests) is not None:
+                self._objects.set_digests(found.ino, saved.version, digests)
+        await self._transfer.announce(None, found)
+        return saved
+
+
+def _facts_of_mark(series: KeptSeries) -> object:
+    """Returns the facts whose change makes the mark of a series outdated."""
+    return series.record.accepted_ns, series.record.is_fixed and series.history.habit.names

@@ -1,0 +1,228 @@
+"""Adds the targets of the object store to the snapshots of rounds, and says when they are uploaded.
+
+Invariants:
+- A target is uploaded as it was saved, whatever has happened to its names since.
+- No object is replaced by an older version of a target.
+- A deleted target is uploaded with its directories, and never to a place where more users could read it.
+"""
+
+from __future__ import annotations
+
+from fs.checkpoints.pointers import is_index
+from fs.checkpoints.records import SavedFile, WholeSave, replace
+from fs.keeper.book import directory_of
+from fs.keeper.local_site import attr_of
+from fs.metadata.object_table import StoredObject
+from fs.policy.series import UploadAction
+from fs.upload.context import TransferContext
+from fs.upload.differences import RECORDED, Difference, Version
+from fs.upload.plan import is_private_directory
+from fs.upload.scheduler import Schedule
+
+
+class StoreTargets:
+    """Compares the checkpoints of the book of *schedule* with the objects of *transfer*."""
+
+    def __init__(self, transfer: TransferContext, schedule: Schedule) -> None:
+        self.problem = ""  # why the store refuses manifests
+        self._transfer = transfer
+        self._objects = transfer.objects
+        self._node_ids = transfer.index.node_ids
+        self._schedule = schedule
+        self._differences = schedule.differences
+
+    # single files
+
+    def objects_of(self, file: SavedFile) -> list[StoredObject]:
+        """Returns the objects that have a version."""
+        nodes = {self._node_ids.node(file.ino), *self._node_ids.older(file.ino)}
+        return [
+            each
+            for node in nodes
+            for each in self._objects.of(node)
+            if each.version == file.version
+        ]
+
+    def _is_version(self, node: int, version: int, file: SavedFile) -> bool:
+        return (self._node_ids.ino(node), version) == file.id
+
+    def _has_name(self, file: SavedFile) -> bool:
+        attr = self._transfer.paths.find(file.key)
+        return attr is not None and self._is_version(attr.ino, attr.version, file)
+
+    def _is_in_place(self, file: SavedFile) -> bool:
+        found = self._objects.get(file.key)
+        return found is not None and self._is_version(found.ino, found.version, file)
+
+    def _is_overtaken(self, file: SavedFile) -> bool:
+        """Returns whether the store has a later version under the key of a file."""
+        found = self._objects.get(file.key)
+        if found is None or self._is_in_place(file) or self._has_name(file):
+            return False
+        return found.mtime_ns >= file.mtime_ns
+
+    def _is_done(self, file: SavedFile) -> bool:
+        return self._is_in_place(file) or self._is_overtaken(file)
+
+    # checkpoints
+
+    def select(self, checkpoint: WholeSave) -> WholeSave:
+        def wanted(files: tuple[SavedFile, ...]) -> tuple[SavedFile, ...]:
+            is_excluded, node = self._schedule.is_excluded, self._node_ids.node
+            return tuple(
+                each
+                for each in files
+                if not is_excluded(each.key, node(each.ino)) or self._is_in_place(each)
+            )
+
+        return replace(
+            checkpoint, files=wanted(checkpoint.files), pointers=wanted(checkpoint.pointers)
+        )
+
+    def is_due(self, checkpoint: WholeSave, safe: WholeSave | None) -> bool:
+        now_ns = self._transfer.now_ns()
+
+        def is_sent(file: SavedFile) -> bool:
+            found = self._differences.at(file.key)
+            if found is None or self._is_in_place(file):
+                return self._is_in_place(file)
+            return self._schedule.decide(found, now_ns).action is UploadAction.UPLOAD
+
+        old = set() if safe is None else {file.id for file in safe.files}
+        new = [file for file in checkpoint.files if file.is_data and file.id not in old]
+        if (
+            new and not checkpoint.label
+        ):  # the rules decide about each fixed name, but they go together
+            return any(map(is_sent, new))
+        return bool(checkpoint.files) and all(map(is_sent, checkpoint.files))
+
+    def can_upload(self, checkpoint: WholeSave) -> bool:
+        carried, paths = set(checkpoint.carried), self._transfer.paths
+        for file in (*checkpoint.files, *checkpoint.pointers):
+            if self._is_overtaken(file):
+                if file.has_bytes and file.key not in carried and not self.objects_of(file):
+                    return False
+            elif not self._is_in_place(file):
+                problem = self._transfer.caller.troubles.get(file.key)
+                is_moved = paths.find(file.key) is None and paths.keys(
+                    self._node_ids.node(file.ino)
+                )
+                if (
+                    is_moved
+                    or (problem and problem.permanent and not self._refuses_all())
+                    or self._transfer.is_path_taken(file.key)
+                    or (not self._has_name(file) and self._is_exposed(file, checkpoint))
+                ):
+                    return False
+        return True
+
+    def _is_exposed(self, file: SavedFile, checkpoint: WholeSave) -> bool:
+        """Returns whether another user has the path of a deleted file, or the store has missed a chmod above it."""
+        above = (each for each in checkpoint.directories if file.key.startswith(each.key))
+        for old in (file, *above):
+            named, stored = self._transfer.paths.find(old.key), self._objects.get(old.key)
+            owners = [(named.ino, named.uid)] if named else []
+            owners += [(stored.ino, stored.uid)] if stored and stored.ino else []
+            if any(uid != old.uid and self._node_ids.ino(node) != old.ino for node, uid in owners):
+                return True
+            is_open = stored is not None and not is_private_directory(stored.mode)
+            if named is None and is_open and is_private_directory(old.mode):
+                return True
+        return False
+
+    def _refuses_all(self) -> bool:
+        """Returns whether the store refuses more than single keys, so that another target would fail too."""
+        return bool(self.problem) and self._transfer.is_failing()
+
+    def is_uploaded(self, checkpoint: WholeSave) -> bool:
+        files = *checkpoint.files, *checkpoint.pointers
+        return all(map(self._is_done, files)) and self.can_upload(checkpoint)
+
+    def replaces_safe(self, found: Difference) -> bool:
+        """Returns whether one request replaces all data of the safe checkpoint by those of the target."""
+        series = self._schedule.book.series_of(found.key)
+        if series is None or found.new is None or series.record.store.target is None:
+            return False
+        keys = {
+            file.key for file in series.record.files() if file.is_data or not series.record.is_fixed
+        }
+        attr, files = found.new.attr, series.record.store.target.files
+        return keys == {found.key} and any(
+            self._is_version(attr.ino, attr.version, each) for each in files
+        )
+
+    # rounds
+
+    def _targets(self) -> list[WholeSave]:
+        found = (series.record.store.target for series in self._schedule.book.series.values())
+        return list(filter(None, found))
+
+    def target_object(self, key: str) -> StoredObject | None:
+        """Returns the object that a target needs under a key: the previous publishing node may have created it."""
+        series = self._schedule.book.series_of(key)
+        target = None if series is None else series.record.store.target
+        for file in () if target is None else target.files:
+            if file.key == key and file.is_data and not is_index(key):
+                return StoredObject.of_version(
+                    key, attr_of(file, self._node_ids.node(file.ino)), ()
+                )
+        return None
+
+    def units(self) -> set[str]:
+        """Returns the units in which targets have files."""
+        files = (each for target in self._targets() for each in (*target.files, *target.pointers))
+        return set(map(self._differences.unit_of, {file.key for file in files}))
+
+    def add_to(self, changes: dict[str, Difference], unit: str) -> None:
+        """Makes the snapshot of a unit show its targets as they were saved."""
+        unit_of, place = self._differences.unit_of, self._schedule.place
+        for target in self._targets():
+            files = [file for file in target.files if unit_of(file.key) == unit]
+            pointers = [file for file in target.pointers if unit_of(file.key) == unit]
+            if not (files or pointers) or not self.can_upload(target):
+                continue
+            if target.label and not all(map(self._has_name, files)):
+                self._leave_out_next_save(changes, target)
+            for file in files:
+                beside = (
+                    each.key for each in files if directory_of(each.key) == directory_of(file.key)
+                )
+                names = sorted({*beside} - {file.key}) if is_index(file.key) else ()
+                self._add(changes, file, tuple(names))
+            for each in target.directories:
+                is_missing = each.key not in changes and self._objects.get(each.key) is None
+                is_wanted = place(each.key)[1] is not None or is_private_directory(each.mode)
+                if is_missing and unit_of(each.key) == unit and is_wanted:
+                    self._add(changes, replace(each, mtime_ns=target.saved_ns), ())
+            if all(self._is_done(file) for file in target.files if unit_of(file.key) != unit):
+                entries = {group.entry for file in target.files if (group := place(file.key)[1])}
+                for pointer in pointers:
+                    self._add(changes, pointer, tuple(sorted(entries)))
+
+    def _leave_out_next_save(self, changes: dict[str, Difference], target: WholeSave) -> None:
+        """Removes the files of another save under the names of a target."""
+        keys = {file.key for file in target.files}
+        names = {group.name for key in keys if (group := self._schedule.place(key)[1])}
+        for key, found in list(changes.items()):
+            if found.checkpoint in names and found.new is not None and key not in keys:
+                del changes[key]
+
+    def _add(self, changes: dict[str, Difference], file: SavedFile, names: tuple[str, ...]) -> None:
+        found = changes.pop(file.key, None)
+        new = None if found is None else found.new
+        if found is not None and new and self._is_version(new.attr.ino, new.attr.version, file):
+            changes[file.key] = found._replace(
+                forced=True, new=Version(new.attr, new.names or names, file.text)
+            )
+        elif not self._is_done(file):
+            _, group = self._schedule.place(file.key)
+            changes[file.key] = Difference(
+                file.key,
+                "" if group is None else group.name,
+                self._differences.unit_of(file.key),
+                self._objects.get(file.key),
+                Version(attr_of(file, self._node_ids.node(file.ino)), names, file.text),
+                since_ns=file.mtime_ns,
+                number=RECORDED,
+                forced=True,
+            )

@@ -1,1 +1,0 @@
-"""Multipart uploads of large files."""

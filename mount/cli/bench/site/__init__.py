@@ -1,1 +1,0 @@
-"""Benchmarks with temporary mounts on the object store or the etcd of a site."""

@@ -1,0 +1,56 @@
+"""Sends requests to the worker of a mount, also while it is being replaced."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+
+import msgspec
+
+from fs.errors import CkptfsError
+from mount.protocol import client
+from mount.protocol.answers import Notice
+from mount.protocol.requests import AnswerT, PathRequest, Request
+from mount.system import run_dir
+
+ANSWER_TIMEOUT_S = 30.0  # the supervisor replaces a worker that hangs sooner
+RETRY_DELAY_S = 0.2
+MAX_ATTEMPTS = 150  # 30 s; the supervisor replaces a worker that died much sooner
+
+
+def ask_worker(
+    run: run_dir.RunDir,
+    request: Request[AnswerT],
+    on_notice: Callable[[Notice], None] | None = None,
+) -> AnswerT:
+    """Sends a request and returns the answer. If the worker dies, its successor starts again, with the time left."""
+    began_s = time.monotonic()
+    timeout_s = getattr(request, "timeout_s", None)
+    for _ in range(MAX_ATTEMPTS):
+        if timeout_s is not None:
+            left_s = max(0.0, timeout_s - (time.monotonic() - began_s))
+            request = msgspec.structs.replace(request, timeout_s=left_s)
+        try:
+            return client.ask(run.control, request, ANSWER_TIMEOUT_S, on_notice)
+        except client.ConnectionLost:
+            if not run.is_live():
+                raise
+        time.sleep(RETRY_DELAY_S)
+    raise CkptfsError(f"{run.mountpoint()}: the daemon does not answer; see {run.log}")
+
+
+def ask_about(
+    path: str, request: PathRequest[AnswerT], on_notice: Callable[[Notice], None] | None = None
+) -> AnswerT:
+    """Sends a request about a path, which need not exist, to its mount.
+
+    Raises CkptfsError with the path as the user wrote it.
+    """
+    run, relative = run_dir.find_by_path(path)
+    try:
+        return ask_worker(
+            run, msgspec.structs.replace(request, path=os.fsencode(relative)), on_notice
+        )
+    except CkptfsError as error:
+        raise client.with_user_path(path, error) from error

@@ -1,1 +1,0 @@
-"""Runs commands in the worker of a mount, and shows their progress."""

@@ -1,1 +1,0 @@
-"""The stages of mount.daemon.builder that need no cluster."""

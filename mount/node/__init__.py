@@ -1,0 +1,1 @@
+"""One node: the parts of a worker, and how they are built."""

@@ -1,0 +1,1 @@
+"""The cluster stage of mount.node.builder, and the objects that coordinate its parts."""

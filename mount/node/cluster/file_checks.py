@@ -1,0 +1,84 @@
+"""Delays open(2) and fsync(2) on a cluster node until the replicas of the file allow them."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import logging
+import os
+
+import trio
+
+from fs.errors import FsError
+from fs.integrity.first_use import FirstUseCheck
+from fs.posix.vfs import Vfs
+from fs.types import Attr
+from mount.node.cache import Cache
+from mount.node.cluster.replicas import ClusterReplicas
+from mount.node.core import Core
+from replicator.etcd import EtcdError
+
+log = logging.getLogger("ckptfs.cluster")
+
+FSYNC_POLL_S, MAX_FSYNC_POLL_S = 0.005, 0.2
+
+
+class FileChecks:
+    """The checks of one node."""
+
+    def __init__(self, core: Core, cache: Cache, replicas: ClusterReplicas, vfs: Vfs) -> None:
+        self._index = core.index
+        self._paths = core.paths
+        self._timeout_s = core.settings.read_timeout_s
+        self._rules = replicas.rules
+        self._locations = replicas.locations
+        self._holders = replicas.holders
+        self._log_fallback = replicas.log_fallback
+        self._peer_server = replicas.peer_server
+        self._first_use = FirstUseCheck(core.open_files, replicas.locations, cache.scrubber)
+        self._vfs = vfs
+
+    async def check_contents(self, attr: Attr, flags: int) -> None:
+        """Verifies a replica before its first use, and finds a copy of a log. Raises FsError."""
+        if attr.cached:
+            if self._locations.is_replica(attr):
+                await self._first_use.require_intact(attr)
+        elif self._vfs.unclosed.is_log(attr.ino):
+            writes = flags & os.O_ACCMODE != os.O_RDONLY
+            if await self._log_fallback.before_open(attr, writes=writes):
+                # the kernel looks up the path again, and learns the size
+                raise FsError(errno.ESTALE)
+
+    async def wait_fsync(self, ino: int) -> None:
+        """Waits for the replicas of a file in fsync(2). Raises FsError EIO if there is no progress."""
+        if not self._rules.fsync_waits(ino):
+            return
+        timeout_s = self._timeout_s
+        before, since_s = None, trio.current_time()
+        poll_s = FSYNC_POLL_S
+        while not self._has_replicas(ino):
+            with contextlib.suppress(EtcdError):
+                await self._locations.refresh([self._index.node_ids.ino(ino)])
+            is_possible = self._holders.possible_replicas(ino) > 1
+            sent_bytes = self._peer_server.sent_bytes_of(ino) if is_possible else 0
+            progress = is_possible, len(self._locations.live(ino)), sent_bytes
+            if progress != before:
+                before, since_s = progress, trio.current_time()
+            elif trio.current_time() - since_s > timeout_s:
+                keys = self._paths.keys(ino)
+                why = "no other node copies the file" if is_possible else "no other node has space"
+                path = keys[0] if keys else f"inode {ino}"
+                log.error("fsync of %s failed with EIO: %s within %.0f s", path, why, timeout_s)
+                raise FsError(errno.EIO, f"fsync: {why}")
+            await trio.sleep(poll_s)
+            poll_s = min(1.5 * poll_s, MAX_FSYNC_POLL_S)
+
+    def _has_replicas(self, ino: int) -> bool:
+        """Returns whether a file has as many live replicas as wanted, or at least two and as many as possible now."""
+        attr = self._index.attr(ino)
+        if attr is None or not attr.nlink or not attr.size:
+            return True
+        replication = self._locations.state(ino)
+        if replication.is_replicated:
+            return True
+        return len(replication.live) >= max(2, self._holders.possible_replicas(ino))

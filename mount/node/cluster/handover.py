@@ -1,0 +1,180 @@
+"""Copies this node's files to other nodes before it leaves the cluster.
+
+Invariants:
+- A file counts as safe only if a node that stays, and that answers, has its current version. A dead node keeps its
+  lease for a while.
+- Changes made while etcd was unreachable exist only on this node, even if other nodes have an older version.
+- A file that is open for writing is never safe. A drain reports it, but does not wait for its close.
+- As soon as no node stays, rules delay no upload. Other nodes may begin to leave at any time during a drain.
+"""
+
+from __future__ import annotations
+
+import logging
+
+import trio
+
+from mount.node.cluster.names import ClusterNames
+from mount.node.cluster.publishing import ClusterPublishing
+from replicator.checkpoints.losses import Losses
+from replicator.etcd import EtcdError
+from replicator.replication.locations import ReplicaLocations
+
+log = logging.getLogger("ckptfs.cluster")
+
+POLL_S = 0.1
+LAST_UPLOADS_S = 5.0  # limited, because the upload of a lost file never ends
+CANCEL_S = 60.0  # after a drain, a node that is still mounted no longer counts as leaving
+
+
+class Handover:
+    """Prepares this node for its exit. *publishing*: None without an object store."""
+
+    def __init__(
+        self,
+        names: ClusterNames,
+        locations: ReplicaLocations,
+        losses: Losses,
+        publishing: ClusterPublishing | None,
+    ) -> None:
+        self._me = names.metadata.me
+        self._membership = names.membership
+        self._metadata = names.metadata
+        self._leader = names.leader
+        self._background = names.background
+        self._locations = locations
+        self._losses = losses
+        self._publishing = publishing
+        self._silent: set[str] = set()
+        self._draining = False
+        self._drains = 0
+        self._preempted = False
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether other nodes should copy the files of this node."""
+        return self._draining or self._preempted
+
+    async def on_preemption(self, is_preempted: bool) -> None:
+        """Handles a preemption notice, or its withdrawal (mount.node.preemption)."""
+        self._preempted = is_preempted
+        if is_preempted:
+            log.warning("preemption notice: other nodes copy the files of this node")
+        else:
+            log.warning("preemption notice withdrawn")
+        if self._leader is not None:
+            self._leader.is_draining = is_preempted
+        try:
+            await self._membership.refresh()
+        except EtcdError as error:
+            log.warning("%s", error)
+
+    def stored_only_on(self, nodes: set[str]) -> list[int]:
+        """Returns the files (node ids) of this node that only *nodes* have, as far as this node knows."""
+        metadata, arenas = self._metadata, self._membership.arenas
+        excluded = {arena for arena, name in arenas.items() if name in nodes} | {self._me.arena}
+        found = [
+            metadata.inodes.node(record.ino)
+            for record in metadata.cache.stored()
+            if record.size
+            and not (self._locations.copies(record) & arenas.keys()) - excluded
+            and not self._locations.is_uploaded(metadata.inodes.node(record.ino), record.version)
+        ]
+        for ino in {*metadata.inodes.unpublished()} - {*metadata.open_files.writing_inodes()}:
+            attr = metadata.index.attr(ino)
+            if attr is not None and attr.nlink and attr.size:
+                found.append(ino)
+        return found
+
+    def open_for_writing(self) -> list[int]:
+        """Returns the files (node ids) that are open for writing here, and neither empty nor deleted."""
+        inodes, index = self._metadata.inodes, self._metadata.index
+        return [
+            attr.ino
+            for attr in filter(None, map(index.attr, inodes.open_files.writing_inodes()))
+            if (inodes.observe(attr) or attr).size and index.names(index.node_ids.current(attr.ino))
+        ]
+
+    async def find_unsafe(self) -> list[int]:
+        """Returns the files (node ids) of this node that no staying node has."""
+        members = self._membership.members
+        leaving = {name for name, record in members.items() if record.leaving} | {self._me.name}
+        unsafe = self.stored_only_on(leaving)
+        inodes = self._metadata.inodes
+        await self._locations.refresh([inodes.ino(ino) for ino in unsafe])
+        return self.stored_only_on(leaving)
+
+    async def _probe_holders(self) -> None:
+        """Finds the nodes that should have copies of this node's files, and do not answer."""
+        holders = {arena for record in self._metadata.cache.stored() for arena in record.holders}
+        silent = await self._losses.find_silent(holders - {self._me.arena})
+        self._silent = {name for arena, name in self._membership.arenas.items() if arena in silent}
+
+    def _left(self) -> list[int]:
+        leaving = {name for name, record in self._membership.members.items() if record.leaving}
+        return self.stored_only_on(leaving | self._silent)
+
+    async def _has_last_copies(self) -> bool:
+        if await self.find_unsafe():
+            return True
+        await self._probe_holders()
+        return bool(self._left())
+
+    async def drain(self, timeout_s: float) -> list[int]:
+        """Waits until other nodes have copied this node's files. Returns those that are left (node ids)."""
+        self._draining = True
+        self._drains += 1
+        try:
+            await self._probe_holders()
+            with trio.move_on_after(timeout_s):
+                await self._membership.refresh()
+                # no single event reports the progress of other nodes
+                while await self._has_last_copies() and await self._can_progress():  # noqa: ASYNC110
+                    await trio.sleep(POLL_S)
+                await self._finish_uploads()
+        except EtcdError as error:
+            log.warning("%s", error)
+        finally:
+            self._background.start_soon(self._cancel_later, self._drains)
+        return list(dict.fromkeys([*self._left(), *self.open_for_writing()]))
+
+    async def _can_progress(self) -> bool:
+        """Returns whether waiting can help: there are nodes that stay, or uploads."""
+        return self._has_staying_nodes() or await self._hurry_uploads()
+
+    async def _hurry_uploads(self) -> bool:
+        """Ends the delays that rules ask for, because no node stays. Returns whether uploads may be left."""
+        if self._leader is None or self._publishing is None:
+            return False
+        if not self._leader.is_draining:
+            self._leader.is_draining = True
+            await self._membership.refresh()
+            if self._leader.is_here:
+                await self._metadata.catch_up()
+        return self._publishing.is_uploading()
+
+    async def _finish_uploads(self) -> None:
+        """Lets the last node upload changes without contents, such as symlinks, empty files and renames."""
+        with trio.move_on_after(LAST_UPLOADS_S):
+            while self._is_last_publisher() and await self._hurry_uploads():  # noqa: ASYNC110
+                await trio.sleep(POLL_S)
+
+    def _is_last_publisher(self) -> bool:
+        if self._leader is None or self._has_staying_nodes():
+            return False
+        return self._leader.is_here or len(self._membership.members) == 1
+
+    def _has_staying_nodes(self) -> bool:
+        others = (
+            record for name, record in self._membership.members.items() if name != self._me.name
+        )
+        return any(not record.leaving for record in others)
+
+    async def _cancel_later(self, drain: int) -> None:
+        # normally the caller unmounts now; if not, the node stays
+        await trio.sleep(CANCEL_S)
+        if drain != self._drains:
+            return  # another drain has begun
+        self._draining = False
+        if self._leader is not None:
+            self._leader.is_draining = self._preempted

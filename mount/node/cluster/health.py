@@ -1,0 +1,72 @@
+"""Describes the problems of a cluster node for the status and the log."""
+
+from __future__ import annotations
+
+import math
+import time
+from pathlib import Path
+
+from mount.config.settings import Settings, wants_tls
+from mount.node.cluster.joining import ClusterAccess
+from mount.node.cluster.names import ClusterNames
+from mount.protocol.permissions import caller
+from replicator.etcd import ENDPOINTS
+from replicator.etcd_space import REMEDY, EtcdSpace
+from replicator.transport.link import Credentials
+from replicator.transport.tls import InvalidCertificates, TlsContexts
+
+EXPIRY_WARNING_S = 14 * 86400.0
+
+
+class NodeHealth:
+    """The state of etcd, of the rules and of this node's certificate."""
+
+    def __init__(
+        self, settings: Settings, access: ClusterAccess, names: ClusterNames, etcd_space: EtcdSpace
+    ) -> None:
+        self._settings = settings
+        self._rules = access.rules
+        self._membership = names.membership
+        self._catalog = names.metadata.catalog
+        self._etcd_space = etcd_space
+        self._runs_etcd = bool(settings.tls) and Path(settings.tls, ENDPOINTS).exists()
+        self._certificate = _check_certificate(access.credentials, access.identity.node)
+
+    def etcd_state(self) -> str:
+        """Returns the state of etcd: "reachable", "unreachable" or "full" (it refuses changes)."""
+        if self._etcd_space.status is not None and self._etcd_space.status.is_full:
+            return "full"
+        return "unreachable" if self._catalog.is_offline else "reachable"
+
+    def warnings(self) -> list[str]:
+        """Returns problems that the operator should fix, each with its cause and remedy."""
+        found = self._rules.warnings(
+            self._membership.members, with_paths=caller.get().is_manager, inherits=self._runs_etcd
+        )
+        if self.etcd_state() == "full":
+            found.append(f"etcd is out of space, so changes stay on this node: {REMEDY}")
+        if not wants_tls(self._settings.cluster):
+            found.append(
+                "etcd is used without TLS: everybody who can reach its port can change all files; use etcds:// "
+                "(docs/security.md)"
+            )
+        expires_s, problem = self._certificate
+        if problem:
+            found.append(problem)
+        elif expires_s - time.time() < EXPIRY_WARNING_S:
+            when = time.strftime("%Y-%m-%d %H:%M", time.localtime(expires_s))
+            found.append(
+                f"{self._settings.tls}: this certificate expires on {when}, and other nodes will reject it: "
+                "replace it, then run `ckptfs restart`"
+            )
+        return found
+
+
+def _check_certificate(credentials: Credentials, node: str) -> tuple[float, str]:
+    """Returns when the certificate expires, and why it is invalid ("" if it is valid)."""
+    if isinstance(credentials, TlsContexts):
+        try:
+            return credentials.check(node), ""
+        except InvalidCertificates as error:  # it expired after the mount: keep serving files
+            return math.inf, str(error)
+    return math.inf, ""

@@ -1,0 +1,217 @@
+"""Joins the cluster, before a worker is built.
+
+Invariants:
+- A node that cannot join the cluster fails before it serves anything.
+- All nodes of a cluster use the same object store, which the cluster owns. The first node imports its objects.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import logging
+import socket
+import time
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from fs.errors import CkptfsError
+from fs.metadata.database import Index
+from fs.metadata.store_identity import adopt, require_recorded_store
+from fs.storage.base import ObjectStore
+from fs.storage.ownership import Owner, Ownership
+from fs.types import ROOT_INO
+from mount.config.cluster_rules import ClusterRules
+from mount.config.settings import Settings, parse_address, parse_cluster, wants_tls
+from mount.node.resources import Resources
+from mount.node.store import check_for_uploads, claim_store
+from mount.system.addresses import advertised_address, own_address
+from mount.system.run_dir import loopback_secret
+from mount.upgrade.cluster import convert_cluster
+from replicator.cluster_state import ClusterState, Identity
+from replicator.etcd import GIVE_UP_S, Etcd, Unavailable
+from replicator.joining import JoinRequest, NameTaken, OutdatedCluster, join
+from replicator.schema import prefix_of
+from replicator.transport.link import Credentials
+from replicator.transport.loopback import LoopbackSecret
+from replicator.transport.tls import TlsContexts
+from replicator.uploads.bucket_import import Importer
+from replicator.uploads.leader import agree_on_store
+
+log = logging.getLogger("ckptfs.cluster")
+
+NAME_POLL_S, LEASE_MARGIN_S = 0.25, 3.0  # etcd ends a lease late, more so after an election
+JOIN_TIMEOUT_S = 10.0  # many nodes may start at once, and etcd may elect a leader
+BACKLOG = 4096  # beyond it, a busy node would look dead to a probe
+MOUNTED_NOTE = "mounted_ns"
+
+
+class CannotListen(CkptfsError):
+    """This node cannot listen on an address that other nodes can reach."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ClusterAccess:
+    """The place of this node in its cluster. Other nodes reach the socket *listening* at *address*."""
+
+    identity: Identity
+    has_new_arena: bool
+    mounted_ns: int = 0
+    etcd: Etcd
+    rules: ClusterRules
+    credentials: Credentials
+    listening: socket.socket
+    address: str
+
+
+def join_cluster(resources: Resources, *, takes_over: bool) -> tuple[Resources, ClusterAccess]:
+    """Joins, and adds the cluster's rules and its claim of the store to *resources*.
+
+    *takes_over*: replace another owner of the store. Raises CkptfsError, also if a new node cannot reach etcd.
+    """
+    settings, index, store = resources.settings, resources.index, resources.store
+    endpoints, cluster = parse_cluster(settings.cluster)
+    is_reachable = False
+    if store is None:
+        require_recorded_store(index, None)
+    else:
+        is_reachable = resources.fresh and check_for_uploads(store)
+        index.index_names()
+        adopt(index, store.describe())
+    listening = _listen(settings.listen, endpoints, resources.port, loopback=not settings.tls)
+    address = advertised_address(listening, endpoints)
+    rules = ClusterRules(index, settings.node, settings.rules)
+    identity = ClusterState(index).identity()
+    has_new_arena = identity is None
+    if resources.fresh or identity is None:
+        identity = trio.run(_join, resources, JoinRequest(cluster, settings.node), rules)
+    credentials = _credentials(settings)
+    claim = None
+    if store is not None:
+        owner = Owner(identity.cluster_id, f"cluster {cluster}")
+        ownership = Ownership(store, owner, takes_over=takes_over)
+        claim = claim_store(store, ownership, is_reachable=is_reachable)
+        if resources.fresh or has_new_arena:
+            trio.run(_import_objects, resources, claim.store)
+    access = ClusterAccess(
+        identity=identity,
+        has_new_arena=has_new_arena,
+        mounted_ns=_mounted_ns(index, is_new=resources.fresh),
+        etcd=_connect(settings, is_checked=True),
+        rules=rules,
+        credentials=credentials,
+        listening=listening,
+        address=address,
+    )
+    return replace(resources, policy=rules.policy, claim=claim), access
+
+
+def _mounted_ns(index: Index, *, is_new: bool) -> int:
+    """Returns when the mount began, which outlives its workers; 1 if an earlier release has made it."""
+    if is_new:
+        with index.transaction():
+            index.set_note(MOUNTED_NOTE, b"%d" % time.time_ns())
+    return int(index.note(MOUNTED_NOTE) or 1)
+
+
+async def _join(resources: Resources, request: JoinRequest, rules: ClusterRules) -> Identity:
+    index, state = resources.index, ClusterState(resources.index)
+    is_member = state.identity() is not None  # then it can continue alone
+    etcd = _connect(resources.settings, give_up_s=GIVE_UP_S if is_member else JOIN_TIMEOUT_S)
+    try:
+        identity = await _join_when_free(etcd, resources, request)
+    except OutdatedCluster:
+        await convert_cluster(etcd, resources.on_progress)
+        identity = await join(etcd, index, state, request)
+    await require_same_store(etcd, resources.store)
+    try:
+        await rules.join(etcd)
+    except Unavailable:
+        if not is_member:
+            raise
+    return identity
+
+
+async def _join_when_free(etcd: Etcd, resources: Resources, request: JoinRequest) -> Identity:
+    """Joins. If the name is taken, waits for one lease: this node may replace one that has just died."""
+    state, wait_s = ClusterState(resources.index), resources.settings.lease_s + LEASE_MARGIN_S
+    for attempt in range(int(wait_s / NAME_POLL_S)):
+        with contextlib.suppress(NameTaken):
+            return await join(etcd, resources.index, state, request)
+        if not attempt:
+            log.info(
+                "waiting up to %.0f s for the lease of the previous node %s", wait_s, request.node
+            )
+        resources.on_progress()
+        await trio.sleep(NAME_POLL_S)
+    return await join(etcd, resources.index, state, request)
+
+
+async def require_same_store(etcd: Etcd, store: ObjectStore | None) -> None:
+    """Records the object store of a new cluster. Raises CkptfsError if the cluster has another one."""
+    with contextlib.suppress(Unavailable):  # a previous member: its arena already has a store
+        await agree_on_store(etcd, "" if store is None else store.describe())
+
+
+async def _import_objects(resources: Resources, store: ObjectStore) -> None:
+    etcd, index = _connect(resources.settings), resources.index
+    try:
+        await Importer(etcd, store, partial(next_inos, index), resources.on_progress).run()
+    except Unavailable:
+        if index.is_empty(ROOT_INO):
+            raise  # a previous member has already done this
+
+
+def next_inos(index: Index, count: int) -> list[int]:
+    """Returns unused inode numbers for imported objects."""
+    index.reserve(count)
+    with index.transaction():
+        return [index.next_ino() for _ in range(count)]
+
+
+def _connect(settings: Settings, **options: Any) -> Etcd:
+    """Creates a client of etcd, with *options* of its constructor. Each event loop needs its own."""
+    endpoints, cluster = parse_cluster(settings.cluster)
+    certificates = Path(settings.tls) if wants_tls(settings.cluster) else None
+    return Etcd(endpoints, prefix_of(cluster), certificates=certificates, **options)
+
+
+def _credentials(settings: Settings) -> Credentials:
+    if settings.tls:
+        return TlsContexts(Path(settings.tls))
+    return LoopbackSecret.from_file(loopback_secret())
+
+
+def _listen(
+    text: str, endpoints: list[tuple[str, int]], kept: socket.socket | None, *, loopback: bool
+) -> socket.socket:
+    """Opens the socket for other nodes, unless an earlier worker's, which was *kept*, fits. Raises CannotListen."""
+    host, port = (
+        parse_address("listen", text, 0, "write HOST[:PORT]")
+        if text
+        else (own_address(endpoints, one_machine=loopback), 0)
+    )
+    try:
+        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+        address = found[4][0]
+        if loopback and not ipaddress.ip_address(address).is_loopback:
+            raise CannotListen(
+                f"cannot listen on {host} without TLS, except on loopback: pass --tls DIRECTORY, or --listen 127.0.0.1"
+            )
+        if kept is not None:
+            if kept.getsockname()[0] == address and port in (0, kept.getsockname()[1]):
+                return kept
+            kept.shutdown(socket.SHUT_RDWR)  # frees the port, also in the supervisor
+            kept.close()
+        listening = socket.socket(found[0], socket.SOCK_STREAM)
+        listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listening.bind(found[4])
+        listening.listen(BACKLOG)
+        listening.setblocking(False)
+    except OSError as error:
+        raise CannotListen(f"cannot listen on {host}:{port}: {error.strerror or error}") from None
+    return listening

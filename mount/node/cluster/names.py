@@ -1,0 +1,175 @@
+"""The first parts of a cluster node: members, connections to them, the namespace and the election."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import trio
+
+from fs.keeper.book import SeriesBook
+from fs.metadata.object_table import StoredObject
+from fs.policy.grouping import Grouping
+from fs.posix.vfs import Vfs
+from fs.storage.movers.pool import MoverPool
+from fs.upload.recorder import ChangeNotices
+from mount.config.cluster_rules import ClusterRules
+from mount.config.settings import parse_address
+from mount.node.cache import Cache
+from mount.node.cluster.background import BackgroundTasks
+from mount.node.cluster.election import Election
+from mount.node.cluster.joining import ClusterAccess
+from mount.node.core import Core
+from mount.node.cycles import Cycles
+from mount.node.uploads import Uploads
+from replicator.cluster_state import ClusterState
+from replicator.membership import Membership
+from replicator.metadata.cluster_metadata import ClusterMetadata
+from replicator.metadata.inodes import Inodes
+from replicator.metadata.kept_versions import KeptVersions
+from replicator.metadata.peer_names import PeerNames
+from replicator.metadata.store_names import StoreNames
+from replicator.replication.locations import ReplicaLocations
+from replicator.replication.store_records import StoreRecords
+from replicator.schema import NodeId, owner_name
+from replicator.transport.messages import VERSION, Hello
+from replicator.transport.mover_streams import tls_movers
+from replicator.transport.peer_client import PeerClient, PeerKey
+from replicator.transport.tls import TlsContexts
+from replicator.uploads.leader import Leader
+
+
+class ClusterNames:
+    """The names of nodes and files. `records` and `leader` are None without an object store."""
+
+    def __init__(
+        self,
+        core: Core,
+        cache: Cache,
+        uploads: Uploads | None,
+        access: ClusterAccess,
+        cycles: Cycles,
+    ) -> None:
+        resources, settings, index = core.resources, core.settings, core.index
+        etcd, identity = access.etcd, access.identity
+        self.background = BackgroundTasks()
+        self.membership = Membership(
+            etcd, identity.node, ClusterState(index), cycles.local_node.stand_in(), settings.lease_s
+        )
+        self.hello = Hello(VERSION, identity.cluster, identity.node)
+        self.movers: MoverPool | None = None
+        if isinstance(access.credentials, TlsContexts):
+            self.movers = MoverPool(tls_movers(access.credentials))
+        self.peers = PeerClient(
+            self.hello,
+            access.credentials,
+            LivePeers(self.membership, cycles.locations.stand_in()),
+            None if uploads is None else uploads.transfer.store,
+            self.movers,
+        )
+        cycles.peers.bind(self.peers)
+
+        self.records: StoreRecords | None = None
+        if uploads is None:
+            grouping = Grouping(core.objects, core.paths, resources.policy)
+            self.book = SeriesBook(grouping, settings.settle_s)
+            notices = ChangeNotices(index, core.paths, self.book, resources.arena.now_ns)
+        else:
+            self.book, notices = uploads.schedule.book, uploads.notices
+            on_missing = partial(self.background.start_soon, _check_reported, uploads)
+            self.records = StoreRecords(uploads.transfer, uploads.publisher, notices, on_missing)
+        inodes = Inodes(
+            NodeId(identity.node, identity.number),
+            index,
+            core.open_files,
+            KeptVersions(resources.arena, index.node_ids),
+            CachedContents(core, cache, cycles.vfs.stand_in()),
+            notices,
+        )
+        self.metadata = ClusterMetadata(
+            etcd,
+            inodes,
+            cycles.holders.stand_in(),
+            resources.fault,
+            calls=core.kernel.calls,
+            fresh=resources.fresh,
+            read_timeout_s=settings.read_timeout_s,
+            cache_s=settings.directory_cache_s,
+            peers=cycles.peer_listings.stand_in(),
+            has_lapsed=self.membership.has_lapsed,
+            has_store=uploads is not None,
+        )
+
+        self.leader: Leader | None = None
+        if uploads is not None and self.records is not None:
+            self.leader = Leader(
+                etcd,
+                owner_name(identity.node, identity.incarnation),
+                identity.number,
+                self.membership,
+                self.records,
+                uploads.publisher,
+                NamesAndRules(self.metadata, access.rules),
+                settings.lease_s,
+            )
+            cycles.commits.bind(self.leader)
+        self.election = Election(self.membership, self.metadata, self.leader)
+        store_names = None if uploads is None else StoreNames(inodes, uploads.transfer.store)
+        self.peer_names = PeerNames(
+            self.metadata, self.peers, self.election.other_nodes, store_names
+        )
+        cycles.peer_listings.bind(self.peer_names)
+
+
+async def _check_reported(uploads: Uploads, stored: StoredObject) -> None:
+    """Checks an object that another node has reported as missing. Runs on the publishing node."""
+    if stored.key not in (await uploads.object_check.check([stored])).missing:
+        await uploads.transfer.announce(None, uploads.transfer.objects.get(stored.key))
+
+
+class LivePeers:
+    """Implements replicator.transport.peer_client.PeerDirectory."""
+
+    def __init__(self, membership: Membership, locations: ReplicaLocations) -> None:
+        self._membership = membership
+        self._locations = locations
+
+    def address_of(self, node: str) -> tuple[str, int] | None:
+        record = self._membership.members.get(node)
+        if record is None:
+            return None
+        return parse_address("address", record.address, 0, "HOST:PORT")
+
+    def has_other(self, key: PeerKey) -> bool:
+        return trio.from_thread.run_sync(self._locations.has_other, key)
+
+
+class CachedContents:
+    """Implements replicator.metadata.inodes.LocalContents."""
+
+    def __init__(self, core: Core, cache: Cache, vfs: Vfs) -> None:
+        self._index = core.index
+        self._arena = core.resources.arena
+        self._fetcher = cache.manager.fetcher
+        self._vfs = vfs
+
+    def drop(self, ino: int) -> None:
+        self._fetcher.drop(ino)
+        self._arena.remove(ino)
+
+    def free(self, ino: int) -> None:
+        self._vfs.on_name_removed(self._index.attr(ino))
+
+
+class NamesAndRules:
+    """Implements replicator.uploads.leader.ClusterView."""
+
+    def __init__(self, metadata: ClusterMetadata, rules: ClusterRules) -> None:
+        self._metadata = metadata
+        self._rules = rules
+
+    def is_offline(self) -> bool:
+        return self._metadata.catalog.is_offline
+
+    async def catch_up(self) -> None:
+        await self._metadata.catch_up()
+        await self._rules.refresh(self._metadata.etcd)  # outdated rules could delete objects

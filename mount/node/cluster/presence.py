@@ -1,0 +1,66 @@
+"""Describes this node to the other members, and passes their changes to its parts."""
+
+from __future__ import annotations
+
+import mount
+from mount.node.cluster.handover import Handover
+from mount.node.cluster.joining import ClusterAccess
+from mount.node.cluster.names import ClusterNames
+from mount.node.cluster.replicas import ClusterReplicas
+from mount.node.core import Core
+from replicator.schema import NodeRecord
+
+
+class Presence:
+    """Implements replicator.membership.LocalNode."""
+
+    def __init__(
+        self,
+        core: Core,
+        access: ClusterAccess,
+        names: ClusterNames,
+        replicas: ClusterReplicas,
+        handover: Handover,
+    ) -> None:
+        self._core = core
+        self._access = access
+        self._names = names
+        self._replicas = replicas
+        self._handover = handover
+
+    def describe(self) -> NodeRecord:
+        access, leader = self._access, self._names.leader
+        space = self._core.resources.arena.space()
+        step = max(1, space.size_bytes // 100)  # publish only changes of 1 %
+        metadata, granted_ns = self._names.metadata, self._names.membership.granted_ns
+        is_settled = metadata.settled_ns and not metadata.catalog.is_offline
+        return NodeRecord(
+            address=access.address,
+            incarnation=access.identity.incarnation,
+            arena=access.identity.number,
+            domain=self._core.settings.domain,
+            release=mount.VERSION,
+            mounted_ns=access.mounted_ns,
+            settled_ns=max(metadata.settled_ns, granted_ns) if is_settled else 0,
+            lease=self._names.membership.lease,
+            keeps_port=self._core.resources.keeps_port,
+            rules=access.rules.own_fingerprint,
+            arena_bytes=space.size_bytes,
+            used_bytes=space.used_bytes // step * step,
+            lag_bytes=self._replicas.copier.waiting_bytes(),
+            leaving=self._handover.is_leaving,
+            refuses_bytes=self._replicas.space.refuses_bytes,
+            has_memory_pressure=leader is not None and leader.has_memory_pressure,
+            draining=leader is not None and leader.is_draining,
+            unreachable={
+                name: reason
+                for name, reason in self._names.peers.failures().items()
+                if name in self._names.membership.members
+            },
+        )
+
+    def members_changed(self) -> None:
+        self._replicas.holders.members_changed()
+        self._replicas.copier.members_changed()
+        self._names.peers.members_changed()
+        self._replicas.site.members_changed()

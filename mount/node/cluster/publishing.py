@@ -1,0 +1,134 @@
+"""Connects the uploads of a node to its cluster.
+
+Invariants:
+- Every node reads from the object store. Only the publishing node changes objects (replicator.uploads.leader).
+- The publishing node decides about objects that are missing from the store, because all nodes rely on its records.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from functools import partial
+
+import trio
+
+from fs.metadata.object_table import StoredObject
+from mount.node.cluster.joining import next_inos
+from mount.node.cluster.names import ClusterNames
+from mount.node.core import Core
+from mount.node.uploads import Uploads
+from replicator.etcd import EtcdError, Kv
+from replicator.replication.locations import ReplicaLocations
+from replicator.uploads.bucket_import import Importer
+from replicator.uploads.leader import report_missing
+
+log = logging.getLogger("ckptfs.tier")
+
+RESIGN_TIMEOUT_S = 0.8
+
+
+class ClusterPublishing:
+    """The uploads of a node, whether or not it publishes.
+
+    Implements fs.integrity.object_check.ObjectRecords and fs.integrity.verifier.CopyStates.
+    """
+
+    def __init__(
+        self, core: Core, uploads: Uploads, names: ClusterNames, locations: ReplicaLocations
+    ) -> None:
+        assert names.leader is not None
+        assert names.records is not None
+        self.leader = names.leader
+        self.uploads = uploads
+        self._records = names.records
+        self._etcd = names.metadata.etcd
+        self._membership = names.membership
+        self._background = names.background
+        self._index = core.index
+        self._objects = core.objects
+        self._paths = core.paths
+        self._kernel = core.kernel
+        self._locations = locations
+
+    def is_clean(self, ino: int) -> bool:
+        # only the publishing node knows changes that wait for their upload
+        return not self._records.compares or self.uploads.differences.is_clean(ino)
+
+    def is_remote(self, ino: int) -> bool:
+        return bool(self._locations.live(ino))
+
+    def is_uploading(self) -> bool:
+        """Returns whether files that rules upload may not be in the object store yet."""
+        return not self._records.is_publisher or not self.uploads.publisher.is_idle()
+
+    def on_rules_changed(self) -> None:
+        """Applies changed rules to existing files."""
+        if self._records.compares:
+            self._records.begin()
+            self.uploads.publisher.reconsider()
+
+    async def restore(self, parent: int, name: bytes) -> None:
+        """Recreates the names of deleted files whose objects the store still has."""
+        key = self._paths.key(parent, name)
+        if key is None:
+            return
+
+        def learn(records: Iterable[Kv]) -> None:
+            # otherwise the publisher takes the files for new ones, which replace the objects
+            with self._index.transaction():
+                self._records.learn(records)
+
+        old = {each.key: self._records.key_of(each) for each in self._objects.at_or_below(key)}
+        store, inos = self.uploads.transfer.store, partial(next_inos, self._index)
+        importer = Importer(self._etcd, store, inos, on_objects=learn, old_records=old)
+        await importer.restore(key)
+
+    # objects that are missing from the store
+
+    def is_publisher(self) -> bool:
+        return self._records.is_publisher
+
+    def is_elsewhere(self, ino: int, version: int) -> bool:
+        return self._locations.is_elsewhere(ino, version)
+
+    def renew(self, stored: StoredObject) -> None:
+        if self._records.is_publisher:
+            self.uploads.own_records.renew(stored)
+        self._announce_or_report(stored)
+
+    def upload_again(self, stored: StoredObject) -> None:
+        if self._records.is_publisher:
+            self.uploads.own_records.upload_again(stored)
+        self._announce_or_report(stored)
+
+    def _announce_or_report(self, stored: StoredObject) -> None:
+        if self._records.is_publisher:
+            self._background.start_soon(self.leader.announce, stored, self._objects.get(stored.key))
+        else:
+            self._background.start_soon(self._report_missing, stored)
+
+    async def _report_missing(self, stored: StoredObject) -> None:
+        try:
+            await report_missing(self._etcd, self._records.key_of(stored), stored)
+            with self._index.transaction():
+                self._records.replace([stored], [])
+        except EtcdError as error:
+            log.warning(
+                "cannot report to the cluster that object %s is missing: %s", stored.key, error
+            )
+
+    # running
+
+    async def lead(self) -> None:
+        """Takes part in the election, and publishes whenever this node is elected."""
+        await self._kernel.settle()
+        self._background.start_soon(self.leader.follow)
+        await self.leader.run()
+
+    async def stop(self) -> None:
+        """Lets another node publish to the object store. Raises EtcdError."""
+        with trio.move_on_after(RESIGN_TIMEOUT_S):  # a request to the store may take longer
+            await self.leader.resign()
+        if len(self._membership.members) <= 1:
+            await self.uploads.claim.ownership.release()

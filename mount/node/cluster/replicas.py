@@ -1,0 +1,154 @@
+"""The parts of a cluster node that keep copies of files and of the last safe checkpoint."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import trio
+
+from mount.config.settings import parse_address
+from mount.node.cache import Cache
+from mount.node.cluster.joining import ClusterAccess
+from mount.node.cluster.names import ClusterNames
+from mount.node.cluster.replica_rules import ReplicaRules
+from mount.node.core import Core
+from mount.node.cycles import Cycles
+from mount.node.uploads import Uploads
+from replicator.checkpoints.cluster_site import ClusterSite
+from replicator.checkpoints.holder import Holder
+from replicator.checkpoints.losses import Losses
+from replicator.checkpoints.open_marks import OpenMarks
+from replicator.checkpoints.replacement import Replacement
+from replicator.logs.copying import LogCopier
+from replicator.logs.fallback import LogFallback
+from replicator.metadata.records import Record
+from replicator.probes import Probes
+from replicator.replication.broker import Broker
+from replicator.replication.copier import ReplicaCopier
+from replicator.replication.holders import HolderManager
+from replicator.replication.locations import ReplicaLocations
+from replicator.replication.peer_server import PeerServer
+from replicator.replication.read_repair import ReadRepair
+from replicator.replication.relocation import Relocator
+from replicator.replication.replica_space import ReplicaSpace
+from replicator.replication.report import ReplicaReport
+from replicator.replication.shared_reads import SharedReads
+from replicator.transport.link import Link
+from replicator.transport.part_upload import PartSender
+from replicator.transport.peer_client import PeerClient
+
+PROBE_S = 2.0  # for a node without a lease to answer
+
+
+class ClusterReplicas:
+    """Finds, copies and serves replicas."""
+
+    def __init__(
+        self,
+        core: Core,
+        cache: Cache,
+        uploads: Uploads | None,
+        access: ClusterAccess,
+        names: ClusterNames,
+        cycles: Cycles,
+    ) -> None:
+        settings, node, fetcher = core.settings, access.identity.node, cache.manager.fetcher
+        metadata, membership, peers = names.metadata, names.membership, names.peers
+        self.rules = ReplicaRules(core.resources.policy, core.paths, settings.replicas)
+
+        # reading from other nodes, and serving them
+        self.read_repair = ReadRepair(peers, cache.scrubber.scrub)
+        self.locations = locations = ReplicaLocations(
+            metadata,
+            membership,
+            self.rules,
+            peers,
+            on_damage=self.read_repair.report,
+            uploads=names.records,
+        )
+        cycles.locations.bind(locations)
+        broker = Broker()
+        cycles.block_finder.bind(
+            SharedReads(node, broker, peers, membership, locations, core.index.node_ids)
+        )
+        part_sender = None
+        if uploads is not None:
+            transfer = uploads.transfer
+            part_sender = PartSender(transfer.store, transfer.caller.limiter, transfer.priority)
+        self.peer_server = PeerServer(
+            metadata.inodes,
+            partial(Link.accept, access.credentials, names.hello, movers=names.movers),
+            broker,
+            fetcher,
+            part_sender,
+            rate_bytes_s=settings.peer_mib_s * (1 << 20),
+            on_damage=self.read_repair.on_report,
+            on_command=cycles.run_for_peer.stand_in(),
+        )
+
+        # copying
+        self.space = ReplicaSpace(
+            metadata,
+            locations,
+            cache.manager,
+            share=settings.reserve_share(),
+            is_promised=self.rules.fsync_waits,
+        )
+        self.holder = Holder(
+            metadata, core.own_files, locations, peers, self.space, settings.full_wait_s
+        )
+        log_copier = LogCopier(metadata.inodes, locations, peers, self.space, fetcher.drop)
+        self.copier = ReplicaCopier(
+            metadata, locations, fetcher, peers, self.space, log_copier, self._turn_of
+        )
+        self.holders = HolderManager(metadata, locations, membership, self.copier.check_file)
+        cycles.holders.bind(self.holders)
+        self.relocator = Relocator(
+            metadata,
+            locations,
+            membership,
+            self.holders,
+            self.space,
+            cache.manager.evictor,
+            self.holder,
+        )
+        self.log_fallback = LogFallback(
+            metadata,
+            locations,
+            log_copier,
+            peers,
+            self.holders,
+            has_store=uploads is not None,
+            timeout_s=2 * settings.lease_s + settings.read_timeout_s,
+        )
+        self.report = ReplicaReport(access.etcd, membership, self.rules)
+
+        # the last safe checkpoint
+        self.marks = OpenMarks(access.etcd, core.own_files, membership)
+        self.probes = Probes(access.etcd, membership, access.identity.number)
+        probe_s = min(PROBE_S, settings.lease_s / 2)
+        self.site = ClusterSite(
+            names.book,
+            metadata,
+            membership,
+            locations,
+            peers,
+            core.own_files,
+            Losses(membership, self.probes, partial(_answers, peers, node), probe_s),
+            self.rules,
+            names.election.is_keeper,
+        )
+        cycles.site.bind(self.site)
+        self.replacement = Replacement(
+            metadata, cache.manager, share=settings.reserve_share(), lease_s=settings.lease_s
+        )
+
+    def _turn_of(self, record: Record) -> trio.Event | None:
+        is_delayed = self.holder.delays(record) and not self.rules.any_fsync_waits()
+        return self.holder.progress.next if is_delayed else None
+
+
+def _answers(peers: PeerClient, own_name: str, name: str, address: str) -> bool:
+    if name == own_name:
+        return True  # a node refuses connections from itself
+    return peers.is_reachable(name, parse_address("address", address, 0, "HOST:PORT"))

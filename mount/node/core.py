@@ -1,0 +1,33 @@
+"""The first stage of a worker: the parts that every mount has."""
+
+from __future__ import annotations
+
+from fs.cache.open_files import OpenFiles
+from fs.fuse.exits import Writer
+from fs.keeper.local_site import OwnFiles
+from fs.keeper.tree import FileTree
+from fs.metadata.object_table import ObjectTable
+from fs.metadata.paths import ObjectKeys
+from mount.node.cycles import Cycles
+from mount.node.file_stats import FileStats
+from mount.node.kernel import Kernel
+from mount.node.resources import Resources
+
+
+class Core:
+    """The files of this node. *arena_number*: the number of the arena in its cluster; 0 without one."""
+
+    def __init__(self, resources: Resources, cycles: Cycles, arena_number: int) -> None:
+        self.resources = resources
+        self.settings = resources.settings
+        self.index = index = resources.index
+        self.activity = FileStats(index)
+        self.open_files = OpenFiles(resources.arena, self.activity)
+        self.paths = ObjectKeys(index)
+        self.objects = ObjectTable(index)
+        self.own_files = OwnFiles(index, self.open_files, self.paths, arena_number)
+        self.kernel = Kernel(resources, self.open_files, self._on_exit)
+        self.tree = FileTree(index, self.paths, cycles.vfs.stand_in(), self.kernel.forget_name)
+
+    def _on_exit(self, writer: Writer) -> None:
+        self.own_files.note_exit(writer.opened_ns, writer.torn, has_died=writer.has_died)

@@ -1,0 +1,105 @@
+"""Lists every reference from a part of a worker to a part that is built after it.
+
+Invariants:
+- A part gets either finished parts, or a stand-in from `Cycles`. There is no other way to reach a later part.
+- A constructor may store a stand-in, but not use it. All stand-ins work when `build_worker` returns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+
+if TYPE_CHECKING:
+    from fs.cache.options import CacheOwner
+    from fs.cache.replica_reader import BlockFinder
+    from fs.integrity.object_check import ObjectRecords
+    from fs.integrity.scrubber import ScrubOwner
+    from fs.keeper.site import Site
+    from fs.posix.vfs import Vfs
+    from fs.storage.base import RangeReader
+    from fs.types import Attr
+    from fs.upload.context import Commits, RemoteFiles
+    from replicator.membership import LocalNode
+    from replicator.metadata.inode_writer import HolderChooser
+    from replicator.metadata.offline.etcd_access import PeerListings
+    from replicator.replication.locations import ReplicaLocations
+    from replicator.transport.messages import RunCommand
+
+T = TypeVar("T")
+
+
+class Cycles:
+    """The cycles between the parts of one worker. Each comment gives both directions."""
+
+    def __init__(self) -> None:
+        # The vfs uses all parts. Commands and the keeper change files through it, and catalogs report deletions.
+        self.vfs: Forward[Vfs] = Forward()
+        self.on_name_removed: Forward[Callable[[Attr | None], None]] = Forward()
+        # Uploads and replicas use the cache. It asks them which files it may evict or repair.
+        self.cache_owner: Forward[CacheOwner] = Forward()
+        self.scrub_owner: Forward[ScrubOwner] = Forward()
+        # The catalog wakes the publisher. The publisher's keeper restores files through the catalog.
+        self.site: Forward[Site] = Forward()
+
+        # A cluster keeps its replicas in the cache. The cache finds and reads those of other nodes.
+        self.locations: Forward[ReplicaLocations] = Forward()
+        self.peers: Forward[RangeReader] = Forward()
+        self.block_finder: Forward[BlockFinder] = Forward()
+        # The leader runs the uploads. They ask it before they commit, and read files from other nodes.
+        self.commits: Forward[Commits] = Forward()
+        self.object_records: Forward[ObjectRecords] = Forward()
+        self.remote_files: Forward[RemoteFiles] = Forward()
+        # Most parts use the membership. It publishes their state, and notifies them of new members.
+        self.local_node: Forward[LocalNode] = Forward()
+        # Replication uses the namespace. That needs holders for new files, and names from peers without etcd.
+        self.holders: Forward[HolderChooser] = Forward()
+        self.peer_listings: Forward[PeerListings] = Forward()
+        # Commands report the traffic of the peer server. It passes them the commands of other nodes.
+        self.run_for_peer: Forward[Callable[[RunCommand], Awaitable[bytes | None]]] = Forward()
+
+    def require_closed(self) -> None:
+        """Raises RuntimeError if a part has a stand-in for one that was never built."""
+        if names := [name for name, forward in vars(self).items() if forward.is_open]:
+            raise RuntimeError(f"parts are needed, but were not built: {', '.join(names)}")
+
+
+class Forward(Generic[T]):
+    """The forward declaration of one part or function."""
+
+    def __init__(self) -> None:
+        self._part: T | None = None
+        self._is_needed = False
+
+    def stand_in(self) -> T:
+        """Returns an object that passes calls and reads of attributes to the part."""
+        self._is_needed = True
+        return cast("T", _Proxy(self))
+
+    def bind(self, part: T) -> None:
+        """Closes the cycle."""
+        assert self._part is None
+        self._part = part
+
+    @property
+    def is_open(self) -> bool:
+        return self._is_needed and self._part is None
+
+    def require(self, use: str) -> T:
+        """Returns the part. Raises RuntimeError, which names the *use*, before `bind`."""
+        if self._part is None:
+            raise RuntimeError(f"{use} of a part is used before the part is built")
+        return self._part
+
+
+class _Proxy:
+    __slots__ = ("_forward",)  # so that an assignment fails, instead of missing the part
+
+    def __init__(self, forward: Forward[Any]) -> None:
+        self._forward = forward
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._forward.require(name), name)
+
+    def __call__(self, *args: Any) -> Any:
+        return self._forward.require("__call__")(*args)

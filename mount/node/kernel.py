@@ -1,0 +1,98 @@
+"""The connection to the kernel. It begins after the worker is built, because nothing is mounted before that."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+import trio
+
+from fs.cache.manager import CacheManager
+from fs.cache.open_files import OpenFiles
+from fs.fuse.backing import BackingFiles
+from fs.fuse.exits import ExitWatcher, Writer
+from fs.fuse.pending_calls import PendingCalls
+from fs.fuse.session import Session
+from fs.fuse.takeover import OpenTable, SuspendedRequests
+from mount.node.charges import JobCharges
+from mount.node.resources import Resources
+
+SETTLE_S, MAX_SETTLE_S = 0.1, 5.0
+
+
+class _Mounted(NamedTuple):
+    table: OpenTable
+    backings: BackingFiles
+    session: Session
+
+
+class Kernel:
+    """The kernel, as the parts see it. Before `connect`, it has no open files and no caches.
+
+    *on_exit* learns how writers have ended, if the mount keeps checkpoints.
+    """
+
+    def __init__(
+        self, resources: Resources, open_files: OpenFiles, on_exit: Callable[[Writer], None]
+    ) -> None:
+        self._on_exit = on_exit
+        self.calls = PendingCalls()
+        self._resources = resources
+        self._open_files = open_files
+        self._mounted: _Mounted | None = None
+
+    def connect(
+        self, device_fd: int, table: OpenTable, cache: CacheManager | None, *, is_shared: bool
+    ) -> Session:
+        """Opens the session, and takes over from the previous worker. *is_shared*: other nodes change files too."""
+        resources, index = self._resources, self._resources.index
+        backings = BackingFiles(device_fd, resources.arena, table)
+        is_new = not table.init_request
+        session = Session(
+            device_fd,
+            table,
+            backings,
+            self.calls,
+            passthrough=not resources.settings.force_plain,
+            cancel_open=self._open_files.note_release,
+            suspended=SuspendedRequests(index.path.parent, fresh=is_new),
+            cache=cache,
+            nodes=index.node_ids if is_shared else None,
+            charges=None if resources.settings.ignore_job_limits else JobCharges(resources.arena),
+            exits=ExitWatcher(self._on_exit) if is_shared or resources.store is not None else None,
+            plain_writers=self._open_files.plain_writers,
+        )
+        self._mounted = _Mounted(table, backings, session)
+        if not is_new:
+            session.take_over()
+            resources.fault("taken_over")
+        return session
+
+    def forget_name(self, parent: int, name: bytes) -> None:
+        """Drops a cached directory entry. Call it in a thread."""
+        # before INIT, the kernel has not asked for any name
+        if self._mounted is not None and self._mounted.table.init_request:
+            self._mounted.session.forget_name(parent, name)
+
+    def forget_pages(self, ino: int) -> None:
+        """Drops the cached pages of a file. Call it in a thread."""
+        if self._mounted is not None:
+            self._mounted.session.forget_pages(ino)
+
+    def uses_passthrough(self, ino: int) -> bool | None:
+        """Returns whether the kernel writes to a file directly. None: the file is not open."""
+        return None if self._mounted is None else self._mounted.backings.uses_passthrough(ino)
+
+    def has_passthrough(self) -> bool:
+        return self._mounted is not None and self._mounted.backings.passthrough
+
+    async def settle(self) -> None:
+        """Waits until the requests that a previous worker left are executed.
+
+        It may have created or truncated a file for an open() that it did not answer. Until the kernel sends that
+        request again, the file looks closed, and would be uploaded empty.
+        """
+        if self._mounted is not None and not self._resources.fresh:
+            with trio.move_on_after(MAX_SETTLE_S):
+                await self._mounted.session.resends_done.wait()
+            await trio.sleep(SETTLE_S)

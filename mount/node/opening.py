@@ -1,0 +1,100 @@
+"""Opens the arena and the object store, and joins the cluster, before a worker is built.
+
+Invariant: an arena that belongs to an object store or a cluster is never mounted without it.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from fs.cache.arena import Arena
+from fs.metadata.database import Index
+from fs.metadata.object_table import ObjectTable
+from fs.metadata.store_identity import (
+    adopt,
+    adopt_read_only,
+    arena_id,
+    record_untracked_mount,
+    recorded_store,
+)
+from fs.policy.rules import Policy
+from fs.storage.options import S3Options, open_moved_store
+from fs.storage.ownership import Owner, Ownership
+from fs.storage.request_metrics import MeteredStore
+from fs.types import Fault
+from mount.config.settings import Settings
+from mount.node.resources import Resources
+from mount.node.store import check_for_reading, check_for_uploads, claim_store
+from replicator.cluster_state import require_no_cluster
+
+if TYPE_CHECKING:
+    from mount.node.cluster.joining import ClusterAccess
+
+
+def settings_in(arguments: dict[str, Any]) -> Settings:
+    """Returns the settings among a worker's arguments. Raises msgspec.ValidationError."""
+    # a supervisor of another version may pass keys that do not exist in this one
+    keys = arguments["settings"].keys() & Settings.__struct_fields__
+    return msgspec.convert({key: arguments["settings"][key] for key in keys}, Settings)
+
+
+def open_resources(
+    arguments: dict[str, Any],
+    fault: Fault,
+    *,
+    fresh: bool,
+    on_progress: Callable[[], None],
+    port: socket.socket | None = None,
+) -> tuple[Resources, ClusterAccess | None]:
+    """Returns the input of `build_worker`. *arguments*: from mount.lifecycle. Raises CkptfsError."""
+    settings, run_dir = settings_in(arguments), Path(arguments["run_dir"])
+    takes_over = fresh and arguments["take_over"]
+    index = Index(run_dir / "index/index.sqlite", check=fresh)
+    arena = Arena(run_dir / "arena", size_bytes=arguments["bound_bytes"])
+    if not settings.cluster:
+        require_no_cluster(index)
+    store = None
+    if settings.durable:
+        store = MeteredStore(open_moved_store(settings.durable, S3Options(**settings.s3)))
+    resources = Resources(
+        settings=settings,
+        index=index,
+        arena=arena,
+        policy=Policy(settings.rules),
+        fresh=fresh,
+        store=store,
+        fault=fault,
+        on_progress=on_progress,
+        keeps_port=arguments.get("keeps_port", False),
+        port=port,
+    )
+    if settings.cluster:
+        from mount.node.cluster.joining import join_cluster  # see builder.import_stages
+
+        return join_cluster(resources, takes_over=takes_over)
+    if store is None:
+        record_untracked_mount(index)
+        return resources, None
+    if settings.read_only:
+        if fresh:
+            check_for_reading(store)
+        index.index_names()
+        adopt_read_only(index, store.describe())
+        return resources, None
+    is_reachable = fresh and check_for_uploads(store)
+    ownership = Ownership(
+        store,
+        Owner.of_mount(arena_id(index), str(run_dir), arguments["supervisor_pid"]),
+        knows=recorded_store(index) == store.describe() and not ObjectTable(index).is_empty(),
+        takes_over=takes_over,
+    )
+    claim = claim_store(store, ownership, is_reachable=is_reachable)
+    index.index_names()
+    adopt(index, store.describe())
+    return replace(resources, claim=claim), None

@@ -1,0 +1,100 @@
+"""The third stage of a worker, if it uploads files to an object store."""
+
+from __future__ import annotations
+
+import trio
+
+from fs.integrity.object_check import ObjectCheck
+from fs.metadata.object_table import StoredObject
+from fs.posix.names import KeyChecks
+from fs.storage.retry import StoreCaller
+from fs.upload.context import TransferContext, TransferSizes
+from fs.upload.durability import Durable
+from fs.upload.multipart_table import MultipartTable
+from fs.upload.publisher import Publisher
+from fs.upload.recorder import ChangeNotices
+from fs.upload.scheduler import Schedule
+from mount.node.cache import Cache
+from mount.node.core import Core
+from mount.node.cycles import Cycles
+
+
+class Uploads:
+    """The parts that upload, on a single mount and in a cluster."""
+
+    def __init__(self, core: Core, cache: Cache, cycles: Cycles, *, in_cluster: bool) -> None:
+        resources, settings = core.resources, core.settings
+        store, claim = resources.store, resources.claim
+        assert store is not None
+        assert claim is not None
+        self.metered_store = store
+        self.claim = claim
+        self.schedule = Schedule(
+            core.index,
+            core.open_files,
+            core.objects,
+            core.paths,
+            resources.policy,
+            settings.settle_s,
+        )
+        self.differences = self.schedule.differences
+        self.transfer = TransferContext(
+            core.index,
+            core.open_files,
+            core.objects,
+            core.paths,
+            MultipartTable(core.index),
+            claim.store,
+            StoreCaller(trio.CapacityLimiter(settings.transfers)),
+            resources.fault,
+            TransferSizes(part_bytes=settings.part_bytes()),
+            stored=cache.manager.evictor.wake,
+            is_failing=lambda: store.failing() is not None,
+            holds=cache.manager.fetcher.holds,
+            commits=cycles.commits.stand_in() if in_cluster else None,
+            remote=cycles.remote_files.stand_in() if in_cluster else None,
+        )
+        self.publisher = Publisher(self.transfer, self.schedule, core.tree, cycles.site.stand_in())
+        self.notices = ChangeNotices(
+            core.index, core.paths, self.schedule.book, resources.arena.now_ns, self.publisher
+        )
+        self.key_checks = KeyChecks(core.index, core.paths, store.limits.max_key_bytes)
+        self.durability = Durable(self.transfer, self.publisher, refused_s=settings.read_timeout_s)
+        self.own_records = OwnObjectRecords(self.publisher)
+        self.object_check = ObjectCheck(
+            self.transfer,
+            cycles.object_records.stand_in() if in_cluster else self.own_records,
+            self,
+        )
+
+    # fs.integrity.object_check.StoreActivity
+
+    def is_changing(self, key: str) -> bool:
+        return self.differences.is_changing(key)
+
+    def refusals(self) -> int:
+        return self.metered_store.refusals
+
+
+class OwnObjectRecords:
+    """Implements fs.integrity.object_check.ObjectRecords with the index of this node alone."""
+
+    def __init__(self, publisher: Publisher) -> None:
+        self._publisher = publisher
+        self._transfer = publisher.transfer
+
+    def is_publisher(self) -> bool:
+        return True
+
+    def is_elsewhere(self, ino: int, version: int) -> bool:
+        return False
+
+    def renew(self, stored: StoredObject) -> None:
+        with self._transfer.index.transaction():
+            self._transfer.objects.put(stored)
+
+    def upload_again(self, stored: StoredObject) -> None:
+        with self._transfer.index.transaction():
+            self._transfer.objects.drop(stored.key)
+            self._publisher.differences.note(stored.ino, self._transfer.now_ns())
+        self._publisher.wake()

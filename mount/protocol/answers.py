@@ -1,0 +1,319 @@
+"""The final answers to commands, the notices that precede them, and their parts.
+
+A field `status` holds a document that a command prints with --json (docs/commands.md). Its keys depend on the release
+of the worker, so it passes through unchanged.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from fs.checkpoints.records import RecoveryReport
+from fs.policy.explain import Explanation
+from fs.types import InodeNumber
+
+
+class FileReport(msgspec.Struct):
+    """The state and the copies of one file.
+
+    generation: the version of its contents, named like the attribute user.ckptfs.generation
+    since_ns: time of its oldest change that is not durable; 0 if there is none
+    durable: whether the object store has the current version
+    store: "durable", or the state of its upload: "local" (waiting), "uploading", "held", "skipped"; "" without an
+        object store
+    replicas: number of other live nodes that have all of it in memory; None without a cluster
+    """
+
+    name: bytes
+    kind: str
+    ino: int
+    size_bytes: int
+    memory_bytes: int
+    generation: int
+    mtime_ns: int
+    links: int
+    state: str
+    since_ns: int = 0
+    digest: str = ""
+    durable: bool = False
+    store: str = ""
+    replicas: int | None = None
+
+
+class UnsavedReport(msgspec.Struct):
+    """A file that is not durable, or on too few nodes, and why. State "skipped": a rule excludes it from the upload."""
+
+    key: str
+    size_bytes: int
+    since_ns: int
+    state: str
+    reason: str
+
+
+class RetainedReport(msgspec.Struct):
+    """A checkpoint that only the object store has. *problem*: why it is not complete, or ""."""
+
+    keys: list[str]
+    files: int
+    size_bytes: int
+    at_ns: int
+    problem: str
+
+
+class FileResult(msgspec.Struct):
+    """The result of a command for one file. *path*: relative to the mount."""
+
+    path: bytes
+    outcome: str
+    text: str = ""
+    size_bytes: int = 0
+
+
+class AccessRecord(msgspec.Struct):
+    """One operation in the access log. *error*: the name of the errno, or ""."""
+
+    at_ns: int
+    operation: str
+    path: bytes
+    took_s: float
+    error: str
+
+
+class RunningUpload(msgspec.Struct):
+    """The upload of one object."""
+
+    key: str
+    sent_bytes: int
+    size_bytes: int
+
+
+# notices
+
+
+class Notice(msgspec.Struct):
+    """A message of a command that is still running. This base class only shows that the worker is alive."""
+
+
+class FilesProgress(Notice):
+    """The progress of a command that processes *files* files with *bytes* bytes."""
+
+    files: int = 0
+    bytes: int = 0
+    done: int = 0
+    done_bytes: int = 0
+    failed: int = 0
+
+
+class StoreProgress(Notice):
+    """The progress of all uploads. *troubles*: as in the status. *writing*: a file that is open for writing, or ""."""
+
+    pending_objects: int = 0
+    pending_bytes: int = 0
+    written_bytes: int = 0
+    uploading: list[RunningUpload] = []
+    troubles: list[dict[str, Any]] = []
+    writing: str = ""
+
+
+class ReplicaProgress(Notice):
+    """The files that other nodes still have to copy. *errors*: of copies between nodes. *left_files*: 0 if unknown."""
+
+    errors: list[str] = []
+    left_files: int = 0
+    left_bytes: int = 0
+
+
+class ResultBatch(Notice):
+    """Some results of a `PerFileAnswer`, sent early to keep lines short."""
+
+    results: list[FileResult] = []
+
+
+class AccessBatch(Notice):
+    """Lines of the access log. *missed*: the number of operations that were left out."""
+
+    accesses: list[AccessRecord] = []
+    missed: int = 0
+
+
+# answers
+
+
+class Answer(msgspec.Struct):
+    """The last message of a command that has not failed. This base class has no result."""
+
+
+class StatusAnswer(Answer):
+    """The status of a mount, or a section of it."""
+
+    status: dict[str, Any] = {}
+
+
+class NodesAnswer(StatusAnswer):
+    """The members of a cluster. *unsaved*: the first files that are on fewer nodes than configured."""
+
+    unsaved: list[UnsavedReport] = []
+
+
+class LsAnswer(Answer):
+    """A page of a directory. *next_cookie*: `after_cookie` of the request for the next page; 0 if there is none."""
+
+    entries: list[FileReport] = []
+    next_cookie: int = 0
+
+
+class UnsavedAnswer(Answer):
+    """A page of the changes that are not durable. *next_cookie*: as in `LsAnswer`."""
+
+    unsaved: list[UnsavedReport] = []
+    next_cookie: int = 0
+
+
+class RemainingFiles(Answer):
+    """Counts the files that are not safe, and those that a rule skips. *unsaved* lists the first of both."""
+
+    unsaved: list[UnsavedReport] = []
+    unsaved_count: int = 0
+    skipped_count: int = 0
+    timed_out: bool = False
+
+
+class WaitAnswer(RemainingFiles):
+    """The end of a wait. *progress*: after a timeout on the publishing node, for the node that has asked."""
+
+    progress: StoreProgress | None = None
+
+
+class DrainAnswer(RemainingFiles):
+    """The end of a drain. Unlike *skipped_count*, *skipped_files* counts no directories."""
+
+    skipped_files: int = 0
+    skipped_bytes: int = 0
+
+
+class PersistAnswer(Answer):
+    """The number of changes that were queued for upload."""
+
+    changes: int = 0
+
+
+class PolicyAnswer(Answer):
+    """The effect of the rules on a path."""
+
+    explanation: Explanation
+
+
+class RulesAnswer(Answer):
+    """The rules of a cluster, and the *node* that has set them. *are_own*: they equal this node's settings."""
+
+    rules: list[dict[str, Any]]
+    node: str
+    changed: bool
+    are_own: bool
+
+
+class PerFileAnswer(Answer):
+    """The results for single files. The client adds those of each `ResultBatch`."""
+
+    results: list[FileResult] = []
+
+
+class EvictAnswer(PerFileAnswer):
+    """Counts the files that were evicted, and those that stay in memory."""
+
+    evicted: int = 0
+    evicted_bytes: int = 0
+    kept: int = 0
+
+
+class ProcessedFiles(PerFileAnswer):
+    """The end of prefetch, scrub or verify. *formats*: the files that a restore drill has read, by format."""
+
+    counts: FilesProgress = msgspec.field(default_factory=FilesProgress)
+    formats: dict[str, int] = {}
+
+
+class PeekAnswer(Answer):
+    """Bytes of a file. *timed_out*: no copy can be read."""
+
+    data: bytes = b""
+    timed_out: bool = False
+
+
+class RetainedAnswer(Answer):
+    """Checkpoints that only the object store has."""
+
+    retained: list[RetainedReport] = []
+
+
+class RestoreAnswer(Answer):
+    """The number and the size of the restored files."""
+
+    files: int
+    bytes: int
+
+
+class WhatifAnswer(Answer):
+    """The number and the size of the files that would be lost, and the first of their paths."""
+
+    files: int
+    bytes: int
+    paths: list[str]
+
+
+class CheckpointsAnswer(Answer):
+    """Facts about checkpoints that their names do not show.
+
+    writing: the keys of files that are open for writing
+    rotated, rewritten: as in fs.checkpoints.records.KeeperNotes
+    rules: `path` and `group` of each rule; empty if none has a group
+    whole: the key of one entry of each recent save that is complete, and has all names of its job's habit
+    added: the files in these that are no part of them, such as an export that was cut off
+    """
+
+    writing: list[str] = []
+    rotated: list[str] = []
+    rewritten: list[str] = []
+    rules: list[tuple[str, str]] = []
+    whole: list[str] = []
+    added: list[str] = []
+
+
+class BringBackAnswer(Answer):
+    """The recovery; None if the series has no interrupted save."""
+
+    report: RecoveryReport | None = None
+
+
+class AsideAnswer(Answer):
+    """The key of a new directory for checkpoints that move aside."""
+
+    folder: str
+
+
+class LookAnswer(Answer):
+    """*is_pending*: a recovery may follow, so ask again. *is_certain*: it has begun. *has_recovered*: one has ended."""
+
+    is_pending: bool = False
+    is_certain: bool = False
+    has_recovered: bool = False
+
+
+class AcceptAnswer(Answer):
+    """*series*: 1 if the keeper has changed a series, else 0."""
+
+    series: int = 0
+
+
+class StatesAnswer(Answer):
+    """`store` and `since_ns` of a `FileReport`, by inode number."""
+
+    states: dict[InodeNumber, tuple[str, int]] = {}
+
+
+class FsyncAnswer(Answer):
+    """*timed_out*: the file is not durable yet; ask again."""
+
+    timed_out: bool = False

@@ -1,0 +1,115 @@
+"""The client of the control socket."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+from collections.abc import Callable, Generator, Iterator
+from pathlib import Path
+
+import msgspec
+
+from fs.errors import CkptfsError
+from mount.protocol import wire
+from mount.protocol.answers import (
+    FileReport,
+    FileResult,
+    Notice,
+    PerFileAnswer,
+    ResultBatch,
+)
+from mount.protocol.errors import NoSuchFile
+from mount.protocol.requests import AnswerT, LsRequest, Request
+from mount.system.run_dir import RunDir
+from mount.system.unix_socket import short_address
+
+CLIENT_S = 10.0
+
+
+class ConnectionLost(CkptfsError):
+    """The worker died; its successor can answer."""
+
+
+def ask(
+    path: Path,
+    request: Request[AnswerT],
+    silence_s: float = CLIENT_S,
+    on_notice: Callable[[Notice], None] | None = None,
+) -> AnswerT:
+    """Sends a request to a control socket, and returns the answer. An exception of *on_notice* cancels the command.
+
+    Raises CommandError, ConnectionLost, or CkptfsError if nothing arrives for *silence_s*.
+    """
+    results: list[FileResult] = []
+    with contextlib.closing(_replies(path, request, silence_s)) as replies:
+        while isinstance(reply := next(replies), Notice):
+            if isinstance(reply, ResultBatch):
+                results += reply.results
+            elif on_notice is not None:
+                on_notice(reply)
+    if isinstance(reply, PerFileAnswer):
+        reply.results[:0] = results
+    return reply
+
+
+def _replies(
+    path: Path, request: Request[AnswerT], silence_s: float
+) -> Generator[AnswerT | Notice]:
+    try:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client:
+            client.settimeout(silence_s)
+            with short_address(path) as address:
+                client.connect(address)
+            # the server can refuse a request before it has read everything: its answer says why
+            with contextlib.suppress(BrokenPipeError):
+                client.sendall(wire.encode_request(request) + b"\n")
+            with client.makefile("rb", buffering=1 << 18) as lines:
+                while True:
+                    line = lines.readline(wire.ANSWER_BYTES)
+                    if not line.endswith(b"\n"):
+                        raise ConnectionLost(f"{path}: the worker process died while answering")
+                    yield wire.decode_reply(line, request)
+    except TimeoutError as error:
+        raise CkptfsError(
+            f"{path}: no answer within {silence_s:.0f} s; the daemon may hang: see the mount's log"
+        ) from error
+    except (OSError, msgspec.DecodeError) as error:
+        raise ConnectionLost(f"{path}: {error}") from error
+
+
+def with_user_path(path: str, error: CkptfsError) -> CkptfsError:
+    """Returns an error of the worker, which knows only the path in the mount, with the path that the user wrote."""
+    return CkptfsError(f"{path}: {'no such file' if isinstance(error, NoSuchFile) else error}")
+
+
+def entries(run: RunDir, relative: str) -> Iterator[FileReport]:
+    """Yields the entries of a directory (path relative to the mount), or the file itself. Raises CkptfsError."""
+    cookie = 0
+    while True:
+        request = LsRequest(os.fsencode(relative), cookie)
+        answer = ask(run.control, request)
+        yield from answer.entries
+        cookie = answer.next_cookie
+        if not cookie:
+            return
+
+
+def files_below(run: RunDir, relative: str) -> Iterator[tuple[str, FileReport]]:
+    """Yields (path relative to the mount, report) of every file at or below a directory. Raises CkptfsError.
+
+    Directories that are removed in the meantime are left out.
+    """
+    waiting = [relative]
+    while waiting:
+        directory = waiting.pop()
+        try:
+            found = list(entries(run, directory))
+        except NoSuchFile:
+            continue
+        for entry in found:
+            path = os.path.normpath(os.path.join(directory, os.fsdecode(entry.name)))
+            if entry.kind == "directory":
+                waiting.append(path)
+            elif entry.kind == "file":
+                yield path, entry

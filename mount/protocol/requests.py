@@ -1,0 +1,199 @@
+"""The request of each command. Its tag is the name of the command, and its type argument the type of its answer.
+
+A *path* is relative to the mount. A worker ignores fields that its release does not know.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Generic, Literal, TypeVar, cast, get_args
+
+import msgspec
+
+from fs.types import InodeNumber
+from mount.protocol import answers
+
+AnswerT = TypeVar("AnswerT", bound=answers.Answer)
+_Answer_co = TypeVar("_Answer_co", bound=answers.Answer, covariant=True)
+Tier = Literal["durable", "replicated"]
+DrillSource = Literal["", "durable", "peers"]
+
+
+class Request(msgspec.Struct, Generic[_Answer_co], tag_field="command", omit_defaults=True):
+    """A command with its arguments."""
+
+    @classmethod
+    def command(cls) -> str:
+        """Returns the name of the command."""
+        return str(cls.__struct_config__.tag)
+
+    @classmethod
+    def answer_type(cls) -> type[_Answer_co]:
+        """Returns the class of the answer."""
+        return cast("type[_Answer_co]", get_args(vars(cls)["__orig_bases__"][0])[0])
+
+
+class PathRequest(Request[_Answer_co]):
+    """A command about the files at or below a path."""
+
+    path: bytes = b""
+
+
+class StatusRequest(Request[answers.StatusAnswer], tag="status"):
+    """Asks for the status of the mount."""
+
+
+class TopRequest(Request[answers.StatusAnswer], tag="top"):
+    """Asks for the status, and the files being saved."""
+
+
+class AccessRequest(Request[answers.Answer], tag="access"):
+    """Follows the access log. *timeout_s*: None for no limit."""
+
+    timeout_s: float | None = None
+
+
+class LsRequest(PathRequest[answers.LsAnswer], tag="ls"):
+    """Lists a page of a directory, or one file."""
+
+    after_cookie: int = 0
+
+
+class UnsavedRequest(PathRequest[answers.UnsavedAnswer], tag="unsaved"):
+    """Lists a page of the changes that are not durable. *name*: only those of this entry, which need not exist."""
+
+    after_cookie: int = 0
+    name: bytes = b""
+
+
+class WaitRequest(PathRequest[answers.WaitAnswer], tag="wait"):
+    """Waits until files are durable or replicated. *timeout_s*: None for no limit."""
+
+    timeout_s: float | None = None
+    until: Tier = "durable"
+
+
+class DrainRequest(Request[answers.DrainAnswer], tag="drain"):
+    """Copies or uploads the files that only this node has.
+
+    *timeout_s*: None for the mount's setting. *confirm*: also ask the object store whether it has its objects.
+    """
+
+    timeout_s: float | None = None
+    confirm: bool = False
+
+
+class PersistRequest(PathRequest[answers.PersistAnswer], tag="persist"):
+    """Uploads files, whatever the rules say."""
+
+
+class PolicyRequest(PathRequest[answers.PolicyAnswer], tag="policy"):
+    """Explains the rules for a path, which need not exist."""
+
+
+class EvictRequest(PathRequest[answers.EvictAnswer], tag="evict"):
+    """Frees the memory of files."""
+
+    recursive: bool = False
+
+
+class PrefetchRequest(PathRequest[answers.ProcessedFiles], tag="prefetch"):
+    """Downloads files into memory."""
+
+
+class ScrubRequest(PathRequest[answers.ProcessedFiles], tag="scrub"):
+    """Checks and repairs files in memory."""
+
+
+class VerifyRequest(PathRequest[answers.ProcessedFiles], tag="verify"):
+    """Checks all copies of files, or runs a restore drill from *source*."""
+
+    source: DrillSource = ""
+
+
+class PeekRequest(PathRequest[answers.PeekAnswer], tag="peek"):
+    """Reads a range, in bytes, of a file that is not in this node's memory."""
+
+    offset: int = 0
+    length: int = 0
+
+
+class RetainedRequest(PathRequest[answers.RetainedAnswer], tag="retained"):
+    """Lists the checkpoints that only the object store has."""
+
+
+class RestoreRequest(PathRequest[answers.RestoreAnswer], tag="restore"):
+    """Restores a deleted path, or its missing files, and the missing directories above it."""
+
+
+class CheckpointsRequest(PathRequest[answers.CheckpointsAnswer], tag="checkpoints"):
+    """Waits for a pending recovery, then asks for facts about checkpoints. *timeout_s*: None for the mount's limit."""
+
+    timeout_s: float | None = None
+
+
+class BringBackRequest(PathRequest[answers.BringBackAnswer], tag="bring_back"):
+    """Brings back the last whole save of the series of a path."""
+
+    is_dry_run: bool = False
+
+
+class UndoRequest(PathRequest[answers.BringBackAnswer], tag="undo"):
+    """Undoes the last recovery of the series of a path, or in a directory."""
+
+    is_dry_run: bool = False
+
+
+class AsideRequest(PathRequest[answers.AsideAnswer], tag="aside"):
+    """Creates a directory of the caller for a rollback to this checkpoint."""
+
+
+class NodesRequest(Request[answers.NodesAnswer], tag="nodes"):
+    """Lists the members of the cluster."""
+
+
+class WhatifRequest(Request[answers.WhatifAnswer], tag="whatif"):
+    """Lists the files that would be lost without some nodes."""
+
+    nodes: list[str]
+
+
+class RulesRequest(Request[answers.RulesAnswer], tag="rules"):
+    """Asks for the rules of the cluster. *rules*: new ones that apply from now on; None changes nothing."""
+
+    rules: list[dict[str, Any]] | None = None
+
+
+# requests of one node to another
+
+
+class UploadsRequest(Request[answers.StatusAnswer], tag="uploads"):
+    """Asks for the uploads of the whole cluster, as in the section "durable" of the status."""
+
+
+class StatesRequest(Request[answers.StatesAnswer], tag="states"):
+    """Asks for the upload states of files."""
+
+    inos: list[InodeNumber]
+
+
+class FsyncRequest(Request[answers.FsyncAnswer], tag="fsync"):
+    """Waits a short time until a file is durable."""
+
+    ino: InodeNumber
+
+
+class AcceptRequest(PathRequest[answers.AcceptAnswer], tag="accept"):
+    """Reports to the keeper that a user has finished saving."""
+
+
+class LookRequest(PathRequest[answers.LookAnswer], tag="look"):
+    """Asks the keeper whether a job finds a whole save in a directory."""
+
+
+class RecoveredRequest(PathRequest[answers.Answer], tag="recovered"):
+    """Asks the keeper to confirm that no recovery is pending.
+
+    *grace_s*, if not 0: series that need none do not count, and their jobs get this long for their next save.
+    """
+
+    grace_s: float = 0.0

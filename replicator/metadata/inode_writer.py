@@ -1,0 +1,295 @@
+"""Publishes new files, new versions and changed attributes in etcd."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import logging
+import stat
+from collections.abc import Callable
+from typing import Protocol
+
+from fs.errors import FsError, exists
+from fs.metadata.catalog import LocalCatalog
+from fs.types import Attr, InodeNumber, Op
+from replicator.metadata.changes import Namespace
+from replicator.metadata.inodes import Inodes
+from replicator.metadata.name_reader import NameReader
+from replicator.metadata.offline.etcd_access import EtcdAccess
+from replicator.metadata.records import (
+    CONFLICT_MARK,
+    LOG_MARK,
+    ROOT_PLACE,
+    Place,
+    Record,
+    View,
+    replace,
+    where_key,
+)
+from replicator.metadata.transactions import NO_OP, Transactions
+from replicator.metadata.versions import next_version
+
+log = logging.getLogger("ckptfs.cluster")
+
+MAX_XATTR_BYTES = 16 << 10  # of one file: they are part of its record
+CAPABILITY_XATTR = b"security.capability"
+
+
+class HolderChooser(Protocol):
+    """Places the replicas of new versions."""
+
+    def choose(self, ino: int, size: int) -> tuple[int, ...]:
+        """Returns the arenas that are to store a file of this node, by node id and size."""
+
+
+class InodeWriter:
+    """Changes the records of inodes. *local* changes files that etcd does not have.
+
+    *has_lapsed* returns whether this node's lease has ended in the last seconds.
+    """
+
+    def __init__(
+        self,
+        access: EtcdAccess,
+        reader: NameReader,
+        transactions: Transactions,
+        namespace: Namespace,
+        inodes: Inodes,
+        local: LocalCatalog,
+        holders: HolderChooser,
+        has_lapsed: Callable[[float], bool],
+    ) -> None:
+        self._access = access
+        self._reader = reader
+        self._transactions = transactions
+        self._namespace = namespace
+        self._inodes = inodes
+        self._cache = inodes.cache
+        self._index = inodes.index
+        self._open_files = inodes.open_files
+        self._arena_number = inodes.me.arena
+        self._local = local
+        self._holders = holders
+        self._has_lapsed = has_lapsed
+
+    def next_version(self, version: int) -> int:
+        return next_version(self._arena_number, version)
+
+    async def set_attr(self, attr: Attr) -> None:
+        """Replaces an inode's attributes. A new version of a file becomes visible to all nodes."""
+        node = attr.ino
+        before = now = self._index.attr(node)
+        if before is None or now is None:
+            return
+        is_written = stat.S_ISREG(attr.mode) and attr.version != before.version
+        if is_written and not self._access.is_offline and not self._transactions.claimed.is_set():
+            with (
+                self._access.noticing_outage()
+            ):  # an earlier worker may have published these contents
+                await self._transactions.require_claim()
+            now = self._index.attr(node) or before
+        is_unchanged = (before.size, before.mtime_ns) == (attr.size, attr.mtime_ns)
+        ino = self._inodes.ino(node)
+        is_sent = now.version == self._inodes.recovered.get(ino) and (
+            (now.size, now.mtime_ns) == (attr.size, attr.mtime_ns)
+        )
+        if is_sent and (known := self._cache.published(ino)) and known.stands_in_for(now.version):
+            is_sent = False  # the other nodes took that version for lost
+        if is_written and (is_sent or (is_unchanged and self._inodes.node(ino) != node)):
+            # an earlier worker has published this, or others have rewritten the file since
+            known = self._cache.published(ino)
+            if not self._access.is_offline and (known is None or known.version < now.version):
+                with (
+                    self._access.noticing_outage()
+                ):  # fsync waits for copies of the version that it knows
+                    await self._reader.read_inode(ino)
+            return
+        is_unfinished = is_written and self._open_files.is_unfinished(node)
+        is_unpublished = self._inodes.is_unpublished(node)
+        if is_unpublished and is_written and not is_unfinished and before.nlink:
+            await self.publish(attr)
+        elif is_unpublished or is_unfinished or self._is_deleted(node):
+            with self._index.transaction():
+                if not is_unpublished:
+                    self._inodes.note_ahead(node)
+                self._index.set_attr(attr)
+        else:
+            if not is_written and attr.atime_ns != now.atime_ns:
+                with self._index.transaction():  # records have no atime, so it stays on this node
+                    self._index.set_attr(now._replace(atime_ns=attr.atime_ns))
+            await self._update(before, attr, is_written=is_written, is_unchanged=is_unchanged)
+
+    def _is_deleted(self, node: int) -> bool:
+        """Returns whether an inode has no name left in etcd."""
+        ino = self._inodes.ino(node)
+        known = self._cache.get(where_key(ino))
+        # after an outage, another node may have created a file again that was deleted here
+        return known is not None and known.value is None and not self._cache.places(ino)
+
+    def _is_fenced(self, node: int, found: Record | None) -> bool:
+        """Returns whether a file, which was opened under a lease that has ended, must not replace another node's."""
+        open_s = self._open_files.writing_for_s(node)
+        if found is None or found.writer == self._arena_number or open_s is None:
+            return False
+        return node not in self._open_files.logs and self._has_lapsed(open_s)
+
+    async def publish(self, attr: Attr, place: Place | None = None, op: Op = NO_OP) -> None:
+        """Publishes a file that only this node knows. *place*: its first name, which must be free."""
+        node, now_ns = attr.ino, self._open_files.arena.now_ns()
+        at = place or self._index.names(node)[0]
+        attr = attr._replace(version=max(attr.version, next_version(self._arena_number, 0)))
+        names = self._index.xattr_names(node)
+        record = replace(
+            record_of(attr, self._arena_number),
+            holders=self._holders.choose(node, attr.size),
+            xattrs={name: self._index.xattr(node, name) or b"" for name in names},
+        )
+
+        def decide(view: View) -> Record:
+            # another process may have changed the contents since
+            view.attr = now = self._inodes.observe(attr) or attr
+            if place is not None and view.name(place) is not None:
+                raise exists()
+            mark = None
+            if node in self._open_files.logs:
+                other = view.name(at)
+                is_conflict = other is not None and other.size and other.ino != record.ino
+                mark = CONFLICT_MARK if is_conflict else LOG_MARK
+            new = replace(record, size=now.size, mtime_ns=now.mtime_ns, target=mark)
+            if self._is_fenced(node, view.name(at)):
+                log.warning("conflict: keeping the newer %r from another node", at[1])
+                free = self._namespace.free_place(view, at, record.ino)
+                return self._namespace.publish(view, free, new, now_ns)
+            return self._namespace.publish(view, at, new, now_ns)
+
+        if (await self._access.change(decide, op)).target == CONFLICT_MARK:
+            self._inodes.lost_lines.report(record.ino)
+
+    async def _update(
+        self, before: Attr, attr: Attr, *, is_written: bool, is_unchanged: bool
+    ) -> None:
+        """Changes attributes in etcd where *attr* differs from *before*; with a new version also the contents."""
+        node, ino = attr.ino, self._inodes.ino(attr.ino)
+        changed = {
+            field: getattr(attr, field)
+            for field in ("mode", "uid", "gid", "mtime_ns", "ctime_ns")
+            if getattr(attr, field) != getattr(before, field)
+        }
+        if is_written:
+            if is_unchanged and node not in self._open_files.logs:
+                self._inodes.kept.note_unchanged(node, before.version)
+            changed |= {
+                "version": attr.version,
+                "writer": self._arena_number,
+                "holders": self._holders.choose(node, attr.size),
+            }
+        keeps_capability = self._index.xattr(node, CAPABILITY_XATTR) is not None
+        now_ns = self._open_files.arena.now_ns()
+        place = next(iter(self._cache.places(ino)), ROOT_PLACE)
+
+        def change(old: Record) -> Record:
+            new = replace(old, **changed)
+            if CAPABILITY_XATTR in old.xattrs and not keeps_capability:
+                xattrs = {k: v for k, v in old.xattrs.items() if k != CAPABILITY_XATTR}
+                new = replace(new, xattrs=xattrs)
+            return new
+
+        def decide(view: View) -> Record | None:
+            if is_written:
+                old, _ = self._namespace.find(view, place, ino)
+                now = self._index.attr(node)
+                is_dropped = before.cached and now is not None and not now.cached
+                is_newer = (
+                    old and old.version > before.version and not old.stands_in_for(before.version)
+                )
+                if is_dropped or (is_unchanged and is_newer):
+                    return old  # others have rewritten the file, and no contents from here are left
+                if is_newer and self._is_fenced(node, old):
+                    log.warning("conflict: keeping the newer %r from another node", place[1])
+                    return old
+                contents = self._inodes.observe(attr) or attr
+                changed.update(size=contents.size, mtime_ns=contents.mtime_ns)
+                changed["target"] = self._log_mark(before, old)
+            new = self._namespace.update(view, place, ino, change, now_ns)
+            if is_written and new is not None:
+                view.attr = contents._replace(version=new.version)
+            return new
+
+        if await self._access.change(decide) is None:
+            with self._index.transaction():
+                self._index.set_attr(attr._replace(nlink=0))
+        elif changed.get("target") == CONFLICT_MARK:
+            self._inodes.lost_lines.report(ino)
+
+    def _log_mark(self, before: Attr, old: Record | None) -> bytes | None:
+        """Returns the mark of a version that continues *before* and replaces *old*; None if the file is no log."""
+        if old is not None and old.stands_in_for(before.version):
+            return LOG_MARK
+        if old is None or before.ino not in self._open_files.logs:
+            return None
+        if old.writer == self._arena_number or not old.size:
+            return LOG_MARK
+        is_truncated_here = old.version == self._inodes.ahead().get(before.ino)
+        is_continued = (old.size, old.mtime_ns) == (before.size, before.mtime_ns)
+        is_known = old.version == before.version or is_continued or is_truncated_here
+        return LOG_MARK if is_known else CONFLICT_MARK
+
+    def is_published(self, attr: Attr) -> bool:
+        """Returns whether other nodes know a file's version."""
+        if self._inodes.is_unpublished(attr.ino):
+            return False
+        known = self._cache.published(self._inodes.ino(attr.ino))
+        return known is None or known.version >= attr.version
+
+    def save_version(self, attr: Attr) -> None:
+        """Saves the contents of a file that is about to be overwritten in place: other nodes may be reading them."""
+        recorded = self._index.attr(attr.ino)
+        if recorded is None or not recorded.cached or self._inodes.is_unpublished(attr.ino):
+            return
+        with contextlib.suppress(FileNotFoundError):
+            now = self._open_files.observe(recorded)
+            if (now.size, now.mtime_ns) == (recorded.size, recorded.mtime_ns):
+                self._inodes.kept.keep(recorded)
+
+    async def set_xattr(
+        self, ino: int, name: bytes, value: bytes | None, now_ns: int, op: Op
+    ) -> None:
+        """Sets an extended attribute, or removes it if *value* is None. Raises FsError ENODATA, ENOSPC."""
+        number = self._inodes.ino(ino)
+        if self._inodes.is_unpublished(ino) or self._is_deleted(ino):
+            await self._local.set_xattr(ino, name, value, now_ns, op)
+            return
+        attr = self._index.attr(ino)
+        if value is not None and attr is not None:
+            self._index.require_space(attr.uid)
+        place = next(iter(self._cache.places(number)), ROOT_PLACE)
+        created = False
+
+        def change(old: Record) -> Record:
+            nonlocal created
+            xattrs = dict(old.xattrs)
+            if value is None and name not in xattrs:
+                raise FsError(errno.ENODATA)
+            created = value is not None and name not in xattrs
+            xattrs.pop(name, None)
+            if value is not None:
+                xattrs[name] = value
+            if sum(len(each) + len(xattrs[each]) for each in xattrs) > MAX_XATTR_BYTES:
+                text = f"the extended attributes of a file take at most {MAX_XATTR_BYTES} bytes"
+                raise FsError(errno.ENOSPC, text)
+            return replace(old, xattrs=xattrs, ctime_ns=now_ns)
+
+        def decide(view: View) -> Record | None:
+            new = self._namespace.update(view, place, number, change, now_ns)
+            view.ino = -number if created else number
+            return new
+
+        await self._access.change(decide, op)
+
+
+def record_of(attr: Attr, writer: int) -> Record:
+    """Returns the record of a new inode."""
+    return Record(
+        InodeNumber(attr.ino), attr.mode, attr.uid, attr.gid, ctime_ns=attr.ctime_ns, mtime_ns=attr.mtime_ns,
+        version=attr.version, size=attr.size, writer=writer, rdev=attr.rdev,
+    )  # fmt: skip

@@ -1,1 +1,0 @@
-"""Versions of files that a newer version has replaced."""

@@ -1,1 +1,0 @@
-"""Chooses and changes the nodes that store each file."""

@@ -1,1 +1,0 @@
-"""TLS connections between nodes whose encryption runs in a mover (fs.storage.files.movers)."""
