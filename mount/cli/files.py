@@ -26,7 +26,7 @@ from mount.cli.output import (
     age_text,
     count_text,
     json_option,
-    path_argument,
+    path_or_only_mount,
     paths_argument,
     print_json,
     print_table,
@@ -345,10 +345,12 @@ def _run(
 
 
 @click.command(short_help="List files that are not durable, and why.")
-@path_argument
+@path_or_only_mount
 @json_option
 def unsaved(path: str, as_json: bool) -> int:
     """List the files at or below PATH that are not durable, since when, and why.
+
+    PATH defaults to the only mount.
 
     Example: ckptfs unsaved /ckpt
     """

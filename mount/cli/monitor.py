@@ -30,7 +30,7 @@ from mount.cli.output import (
     count_text,
     duration_text,
     json_option,
-    mountpoint_argument,
+    mountpoint_or_only,
     plain_text,
     print_json,
     say,
@@ -195,7 +195,7 @@ def _tables(
 
 
 @click.command(short_help="Live view of saves, nodes and unsafe files.")
-@mountpoint_argument
+@mountpoint_or_only
 @click.option(
     "--interval",
     "interval_s",
@@ -208,7 +208,7 @@ def _tables(
 def top(mountpoint: str, interval_s: float, once: bool) -> None:
     """Show nodes, saves in progress and files that are not safe yet, refreshed live. Press q to quit.
 
-    In scripts use `ckptfs status --json`; for monitoring use /metrics.
+    MOUNTPOINT defaults to the only mount. In scripts use `ckptfs status --json`; for monitoring use /metrics.
 
     Example: ckptfs top /ckpt
     """
@@ -266,7 +266,7 @@ def _wait_for_quit(keys: list[int], timeout_s: float) -> bool:
 
 
 @click.command("access-log", short_help="Follow file operations live: path, time, error.")
-@mountpoint_argument
+@mountpoint_or_only
 @click.option(
     "--for", "for_s", type=Duration(), help="Stop after this time (90s, 10m); default: at Ctrl-C."
 )
@@ -281,7 +281,7 @@ def access_log(mountpoint: str, for_s: float | None, slower_s: float | None, as_
     """Print each file operation as it happens: time, duration, operation, path and error.
 
     Reads and writes in the passthrough lane are missing, because the kernel executes them itself. With --json it prints
-    one object per line.
+    one object per line. MOUNTPOINT defaults to the only mount.
 
     Example: ckptfs access-log /ckpt --slower-than 10ms
     """

@@ -271,11 +271,44 @@ def _complete_mountpoint(
     ]
 
 
+def only_mount() -> str:
+    """Returns the mountpoint for a command that was given none: that of the only mount that this user can access.
+
+    Mounts that have ended count only if no other exists. Raises NoSuchMount if there is none, and UsageError if there
+    are several.
+    """
+    runs, others = run_dir.all_mounts()
+    runs = [run for run in runs if run.state() != "unmounted"] or runs
+    mountpoints = sorted({run.mountpoint() for run in runs} - {""})
+    if len(mountpoints) > 1:
+        raise click.UsageError(f"there are several mounts: name one of {', '.join(mountpoints)}")
+    if mountpoints:
+        return mountpoints[0]
+    if others:
+        raise run_dir.NoSuchMount(
+            f"{', '.join(others)}: mounted by another user (try sudo), or with another CKPTFS_RUN_DIR"
+        )
+    raise run_dir.NoSuchMount("no ckptfs mounts; start one with `ckptfs mount DIRECTORY`")
+
+
+def or_only_mount(context: click.Context, parameter: click.Parameter, given: str | None) -> str:
+    """Callback of an optional argument: replaces a missing value by `only_mount()`."""
+    if given is not None or context.resilient_parsing:  # the shell is completing a word
+        return given or ""
+    return only_mount()
+
+
 mountpoint_argument = click.argument("mountpoint", shell_complete=_complete_mountpoint)
 optional_mountpoint = click.argument(
     "mountpoint", required=False, shell_complete=_complete_mountpoint
 )
+mountpoint_or_only = click.argument(
+    "mountpoint", required=False, callback=or_only_mount, shell_complete=_complete_mountpoint
+)
 path_argument = click.argument("path", type=click.Path())
+path_or_only_mount = click.argument(
+    "path", required=False, callback=or_only_mount, type=click.Path()
+)
 paths_argument = click.argument("paths", nargs=-1, required=True, type=click.Path())
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 quiet_option = click.option("--quiet", "-q", is_flag=True, help="Print no progress and no summary.")
