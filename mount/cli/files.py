@@ -33,6 +33,7 @@ from mount.cli.output import (
     quiet_option,
     say,
     say_error,
+    say_remark,
     say_some,
     size_text,
     timeout_option,
@@ -350,7 +351,7 @@ def _run(
 def unsaved(path: str, as_json: bool) -> int:
     """List the files at or below PATH that are not durable, since when, and why.
 
-    PATH defaults to the only mount.
+    PATH defaults to the only mount. If all files are durable, stdout stays empty, and a line on stderr says so.
 
     Example: ckptfs unsaved /ckpt
     """
@@ -369,4 +370,6 @@ def unsaved(path: str, as_json: bool) -> int:
             size, age = size_text(each.size_bytes or None), age_text(each.since_ns)
             rows.append((each.state, size, age, key, each.reason))
         print_table(("state", "size", "age", "path", "reason"), rows, right=(1, 2))
+    else:
+        say_remark(f"{path}: all is safe: every closed file is in the object store")
     return 0

@@ -1,8 +1,8 @@
 """The `ckptfs` command; imports a subcommand only when it is used.
 
 Invariants:
-- A failure is one line on stderr and a documented exit status, never a traceback. With --json it is also
-  {"error", "exit_status"} on stdout.
+- A failure is one line on stderr (wrapped on a terminal) and a documented exit status, never a traceback. With --json
+  it is also {"error", "exit_status"} on stdout.
 - Each command imports only the modules that it needs, because scripts call commands often.
 """
 
@@ -38,6 +38,7 @@ MODULES = {
     "mount.cli.checkpoints.restore": ("restore",),
     "mount.cli.checkpoints.rollback": ("rollback",),
     "mount.launcher.job.command": ("run",),
+    "mount.cli.logs": ("logs",),
     "mount.cli.status": ("status",),
     "mount.cli.monitor": ("top", "access-log"),
 }
@@ -45,7 +46,7 @@ _MODULE_OF = {name: module for module, names in MODULES.items() for name in name
 # the sections of --help and of docs/commands.md
 TASKS = {
     "Mount and unmount": ("mount", "umount", "restart", "run"),
-    "See what is going on": ("status", "top", "ls", "unsaved", "access-log"),
+    "See what is going on": ("status", "top", "ls", "unsaved", "logs", "access-log"),
     "Make checkpoints safe": ("wait", "persist", "policy", "verify", "scrub"),
     "Resume a job": ("latest", "rollback", "restore"),
     "Manage memory": ("prefetch", "evict"),

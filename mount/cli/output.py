@@ -34,6 +34,12 @@ LISTED = 20
 _STEP = re.compile(
     r"(steps?|iter[a-z]*|epoch|checkpoint|ckpt)[-_=]?\d+|(?<![^/])\d+(?![^/])", re.IGNORECASE
 )
+# text in quotes, and a command that follows a colon or a bracket, up to the end of its clause
+_UNBREAKABLE = (
+    r"`[^`]*`|(?<!\w)'[^']*'(?!\w)"
+    r"|(?:(?<=[:>] )|(?<=\())(?<!^ckptfs: )"
+    r"(?:ckptfs|sudo|mkdir|chmod|modprobe|swapoff|echo|pip|docker|setfattr) .*?(?=[;,] | \(|\)|$)"
+)
 
 
 class Duration(_Parameter):
@@ -164,16 +170,29 @@ def short(text: str, characters: int = 48) -> str:
     return head + (rest if len(rest) <= room else "..." + rest[3 - room :])
 
 
-def wrapped(text: str, columns: int) -> list[str]:
-    """Breaks a line between words. Paths and options stay whole."""
+def wrapped(text: str, columns: int, indent: int = 2) -> list[str]:
+    """Breaks a line between words, and indents the following lines. Paths, options and commands stay whole.
+
+    One that is too long gets a line of its own. The terminal folds that line, and copies it as one.
+    """
+    text = plain_text(text)
+    if len(text) <= columns:
+        return [text]
+    # a path with a space can be recognised only if the user has typed it
+    typed = [re.escape(plain_text(word)) for word in sys.argv[1:] if " " in word.strip()]
+    for pattern in (_UNBREAKABLE, *typed):
+        text = re.sub(pattern, lambda match: match[0].replace(" ", "\0"), text)
     lines = textwrap.wrap(
-        plain_text(text),
+        text,
         columns,
-        subsequent_indent="  ",
+        subsequent_indent=" " * min(indent, columns // 2),
         break_long_words=False,
         break_on_hyphens=False,
     )
-    return lines or [""]
+    for number, line in enumerate(lines[1:], 1):
+        if len(line) > columns:
+            lines[number] = line.lstrip().rjust(columns if len(line.lstrip()) <= columns else 0)
+    return [line.replace("\0", " ") for line in lines] or [""]
 
 
 def terminal_columns(*, err: bool = False) -> int:
@@ -205,8 +224,18 @@ def say_warnings(warnings: Iterable[str]) -> None:
 
 
 def say_error(text: str) -> None:
-    """Prints one line on stderr that begins with the name of the program."""
-    say(f"ckptfs: {text}", err=True)
+    """Prints a sentence on stderr that begins with the name of the program."""
+    say_wrapped(f"ckptfs: {text}", err=True)
+
+
+def say_remark(text: str) -> None:
+    """Prints a sentence for people on stderr, unless a program reads it as part of stdout (`2>&1`)."""
+    with contextlib.suppress(OSError, ValueError):  # a stream without a descriptor
+        if not sys.stdout.isatty() and os.path.sameopenfile(
+            sys.stdout.fileno(), sys.stderr.fileno()
+        ):
+            return
+    say_wrapped(text, err=True)
 
 
 def say_some(
@@ -214,7 +243,8 @@ def say_some(
 ) -> None:
     """Prints the first of *lines*, and how many more there are. *count*: the total, if *lines* lacks some."""
     for line in lines[:limit]:
-        say(f"  {line}", err=err)
+        for part in wrapped(f"  {line}", terminal_columns(err=err), indent=4):
+            say(part, err=err)
     if (more := max(count, len(lines)) - len(lines[:limit])) > 0:
         say(f"  ... and {more} more", err=err)
 

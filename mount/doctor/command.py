@@ -18,7 +18,15 @@ import click
 import msgspec
 
 from fs.errors import CkptfsError
-from mount.cli.output import json_option, optional_mountpoint, print_json, size_text
+from mount.cli.output import (
+    json_option,
+    optional_mountpoint,
+    print_json,
+    say,
+    size_text,
+    terminal_columns,
+    wrapped,
+)
 from mount.config import active, loader
 from mount.config.settings import Settings
 from mount.doctor import findings as doctor_rules
@@ -237,6 +245,20 @@ def run_checks(mountpoint: str | None = None) -> list[DoctorFinding]:
 SIGNS = {"ok": ("ok  ", "green"), "warn": ("warn", "yellow"), "fail": ("FAIL", "red")}
 
 
+def print_findings(findings: list[DoctorFinding], columns: int) -> None:
+    """Prints each finding and its advice, in lines of at most *columns*."""
+    width = max(len(finding.check) for finding in findings)
+    for finding in findings:
+        sign, colour = SIGNS[finding.level]
+        head = f"{sign}  {finding.check:{width}}  "
+        first, *lines = wrapped(head + finding.found, columns, len(head))
+        click.echo(click.style(sign, fg=colour) + first[len(sign) :])
+        if finding.advice:
+            lines += wrapped(f"{'':{len(head)}}-> {finding.advice}", columns, len(head) + 3)
+        for line in lines:
+            say(line)
+
+
 @click.command(short_help="Check this machine for problems.")
 @optional_mountpoint
 @click.option(
@@ -280,11 +302,6 @@ def doctor(
     if as_json:
         print_json({"findings": findings})
     else:
-        width = max(len(finding.check) for finding in findings)
-        for finding in findings:
-            sign, colour = SIGNS[finding.level]
-            click.echo(f"{click.style(sign, fg=colour)}  {finding.check:{width}}  {finding.found}")
-            if finding.advice:
-                click.echo(f"      {'':{width}}  -> {finding.advice}")
+        print_findings(findings, terminal_columns())
     if any(finding.level == "fail" for finding in findings):
         raise click.exceptions.Exit(1)

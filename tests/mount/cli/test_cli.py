@@ -28,7 +28,7 @@ from tests.support.waiting import DEADLINE_S
 
 # their output is of no use to scripts
 WITHOUT_JSON = {
-    "certs", "completion", "csi", "gateway export", "gateway hyperpod", "install-helper", "run", "top",
+    "certs", "completion", "csi", "gateway export", "gateway hyperpod", "install-helper", "logs", "run", "top",
 }  # fmt: skip
 
 

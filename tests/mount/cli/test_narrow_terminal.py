@@ -27,7 +27,7 @@ def on_terminal(mount, *arguments, quit_after=None):
     command = [sys.executable, "-m", "mount.cli.main", *arguments, mount.path]
     env = os.environ | mount.env | {"TERM": "xterm", "COLUMNS": "80"}
     with subprocess.Popen(
-        command, stdin=theirs, stdout=theirs, env=env, cwd=harness.REPO_ROOT
+        command, stdin=theirs, stdout=theirs, stderr=theirs, env=env, cwd=harness.REPO_ROOT
     ) as process:
         os.close(theirs)
         try:
