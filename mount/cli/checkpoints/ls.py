@@ -39,6 +39,7 @@ class ListRow(NamedTuple):
     entry: None for a checkpoint that consists of several files in this directory
     safety: None for entries without contents, and for directories that have more than `MAX_FILES` files or cannot be
         read
+    place: for a checkpoint, its paths, the numbers in its name, and how many checkpoints are newer
     """
 
     names: list[str]
@@ -48,6 +49,7 @@ class ListRow(NamedTuple):
     entry: FileReport | None = None
     is_checkpoint: bool = False
     target: str = ""
+    place: dict[str, Any] | None = None
 
     @property
     def name(self) -> str:
@@ -155,11 +157,14 @@ def _rows_of(run: RunDir, directory: Directory, only: str = "") -> Iterator[List
     """Yields a row for each entry of a directory, or for the one named *only*."""
     found = list(directory.newest_first(only))
     with ThreadPoolExecutor(PARALLEL_CHECKPOINTS) as pool:
-        for candidate, checkpoint in zip(found, pool.map(directory.examine, found), strict=True):
+        examined = zip(found, pool.map(directory.examine, found), strict=True)
+        for newer, (candidate, checkpoint) in enumerate(examined):
             first = os.path.normpath(os.path.join(directory.relative, candidate.names[0]))
             entry = candidate.members[first] if len(candidate.names) == 1 else None
             names, problem = candidate.names, checkpoint.problem
-            yield ListRow(names, checkpoint.safety, not problem, problem, entry, is_checkpoint=True)
+            row = ListRow(names, checkpoint.safety, not problem, problem, entry, is_checkpoint=True)
+            place = {"paths": checkpoint.paths, "numbers": candidate.group.numbers}
+            yield row._replace(place=place | {"newer": None if only else newer})
     left = MAX_FILES
     for entry in directory.others(found):
         name = os.fsdecode(entry.name)
@@ -247,6 +252,7 @@ def _json_row(row: ListRow) -> dict[str, Any]:
     return {
         **entry,
         **safety,
+        **(row.place or {}),
         "name": os.fsencode(row.name),
         "checkpoint": row.is_checkpoint,
         "complete": row.complete,
