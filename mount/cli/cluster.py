@@ -254,8 +254,13 @@ def say_join_command(mountpoint: str, address: str, token_file: Path) -> None:
     type=click.Path(path_type=Path),
     help="State directory of a node that is not mounted (default: as for `ckptfs mount`).",
 )
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Also if this node is the only member already, and new members get other data.",
+)
 @json_option
-def recover_quorum(mountpoint: str, state_dir: Path | None, as_json: bool) -> None:
+def recover_quorum(mountpoint: str, state_dir: Path | None, force: bool, as_json: bool) -> None:
     """Make this node the only member of its cluster's etcd. Other nodes then become members by themselves.
 
     Run it on one node only, and only if the other members are off: a member that is merely unreachable would continue
@@ -273,7 +278,7 @@ def recover_quorum(mountpoint: str, state_dir: Path | None, as_json: bool) -> No
         raise run_dir.NoSuchMount(
             f"{mountpoint}: no node has its state in {state.path}; pass --state-dir"
         )
-    administration.recover_quorum(state)
+    administration.recover_quorum(state, force=force)
     node = state.config().node
     if as_json:
         print_json({"members": [node]})

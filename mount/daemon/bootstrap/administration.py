@@ -1,6 +1,6 @@
 """The work of `ckptfs token` and `ckptfs recover-quorum`.
 
-Invariant: a recovery starts only on a voter, and only while this node finds no quorum.
+Invariant: a recovery starts only on a voter, and only while this node finds no quorum or is the only voter.
 """
 
 from __future__ import annotations
@@ -11,9 +11,8 @@ from pathlib import Path
 import trio
 
 from fs.errors import CkptfsError
-from mount.daemon.bootstrap import certificates
+from mount.daemon.bootstrap import certificates, plan, recovery
 from mount.daemon.bootstrap.etcd_process import EtcdProcess
-from mount.daemon.bootstrap.membership import START_S, OwnMembership
 from mount.daemon.bootstrap.roster import Roster, known_members
 from mount.daemon.bootstrap.state_dir import StateDir, StateInUse, write_private
 from mount.daemon.bootstrap.tokens import JoinToken
@@ -36,11 +35,15 @@ def replace_token(state: StateDir, path: Path | None, ttl_s: float) -> None:
     trio.run(Roster(state.tls, state.config().address).set_token, token.record(ttl_s))
 
 
-def recover_quorum(state: StateDir) -> None:
-    """Makes a node, mounted or not, the only member of etcd. Raises CkptfsError."""
+def recover_quorum(state: StateDir, *, force: bool = False) -> None:
+    """Makes a node, mounted or not, the only member of etcd. *force*: also if it is that now. Raises CkptfsError."""
     members, own = known_members(state.tls), state.config().address
-    if trio.run(_has_quorum, state):
+    if (voters := trio.run(_quorum, state)) and not force:
         raise CkptfsError("etcd has a quorum, so there is nothing to recover; see `ckptfs status`")
+    if others := [voter.node for voter in voters if voter.address != own]:
+        raise CkptfsError(
+            f"etcd has a quorum, and would continue as a second cluster on {', '.join(others)}; unmount there first"
+        )
     if not state.has_etcd_data() or own not in members:
         hosts = ", ".join(member.host for member in members)
         raise CkptfsError(
@@ -54,32 +57,32 @@ def recover_quorum(state: StateDir) -> None:
         _ask_agent(state)
 
 
-async def _has_quorum(state: StateDir) -> bool:
+async def _quorum(state: StateDir) -> list[plan.EtcdMember]:
+    """Returns the voters; nothing without a quorum."""
     roster = Roster(state.tls, state.config().address)
     for _ in range(QUORUM_ATTEMPTS):
         try:
-            await roster.read()
+            return plan.voters((await roster.read()).members)
         except Unavailable:
             continue
-        return True
-    return False
+    return []
 
 
 async def _recover_unmounted(state: StateDir) -> None:
-    etcd, roster = EtcdProcess(state), Roster(state.tls, state.config().address)
+    etcd = EtcdProcess(state)
     try:
-        await OwnMembership(state, roster, etcd, lease_s=0).recover()
+        await recovery.recover(state, etcd)
     finally:
         await etcd.stop()
 
 
 def _ask_agent(state: StateDir) -> None:
     state.recovery_request.touch()
-    deadline_s = time.monotonic() + 2 * START_S
+    deadline_s = time.monotonic() + 2 * recovery.RECOVERY_S
     try:
         while state.recovery_request.exists() and time.monotonic() < deadline_s:
             time.sleep(POLL_S)
     finally:
         state.recovery_request.unlink(missing_ok=True)
-    if not trio.run(_has_quorum, state):
+    if not trio.run(_quorum, state):
         raise CkptfsError(f"etcd did not recover; see `ckptfs status` and {state.etcd_log}")

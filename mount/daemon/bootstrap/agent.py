@@ -25,10 +25,10 @@ from typing import Any
 import trio
 
 from fs.errors import CkptfsError
-from mount.daemon.bootstrap import plan
+from mount.daemon.bootstrap import plan, recovery
 from mount.daemon.bootstrap.enrolment import is_renewal_due, listen, renew_certificate
-from mount.daemon.bootstrap.etcd_process import EtcdProcess
-from mount.daemon.bootstrap.membership import EtcdFailed, OwnMembership, quorum_advice
+from mount.daemon.bootstrap.etcd_process import EtcdFailed, EtcdProcess
+from mount.daemon.bootstrap.membership import DatabasesDiffer, OwnMembership, quorum_advice
 from mount.daemon.bootstrap.roster import LIVE, Roster, known_members
 from mount.daemon.bootstrap.server import JoinServer
 from mount.daemon.bootstrap.state_dir import StateDir
@@ -154,6 +154,7 @@ class Agent:
             except (CkptfsError, OSError) as error:
                 if self._is_starting and isinstance(error, (EtcdFailed, OSError)):
                     raise CkptfsError(str(error)) from error
+                is_settled = isinstance(error, DatabasesDiffer)  # the mount works without a member
                 self._note("members", str(error))
                 self._publish()
                 await trio.sleep(ROUND_S)  # another node can take the lock meanwhile
@@ -167,7 +168,7 @@ class Agent:
         self._etcd.limit_log()
         if self._state.recovery_request.exists():
             try:
-                await self._membership.recover()
+                await recovery.recover(self._state, self._etcd)
             finally:
                 self._state.recovery_request.unlink(missing_ok=True)
         if self._etcd.has_failed:

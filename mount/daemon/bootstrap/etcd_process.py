@@ -20,11 +20,13 @@ import trio
 from fs.errors import CkptfsError
 from fs.syscalls import PR_SET_PDEATHSIG, libc
 from mount.daemon.bootstrap.plan import EtcdMember
-from mount.daemon.bootstrap.state_dir import StateDir
+from mount.daemon.bootstrap.state_dir import Address, StateDir
 from mount.monitoring import log_format
+from replicator.etcd import Endpoint
 from replicator.transport.tls import CA, CERTIFICATE, KEY
 
 STOP_S = 1.0  # etcd would wait for the watches of its clients
+SNAPSHOT_ENTRIES = 10000  # they stay in memory; 3.4 and 3.5 keep ten times as many
 _OPTIONS = (
     "--logger=zap",
     "--log-outputs=stderr",
@@ -34,10 +36,13 @@ _OPTIONS = (
     # a machine with several addresses may connect from another one than its certificate names
     "--experimental-peer-skip-client-san-verification",
     "--pre-vote",  # a member that returns does not depose the leader
-    "--snapshot-count=10000",  # entries in memory; 3.4 and 3.5 keep ten times as many
     # it delays each change by 5 s after the last one; mount.daemon.bootstrap.plan protects the quorum
     "--strict-reconfig-check=false",
 )
+
+
+class EtcdFailed(CkptfsError):
+    """The etcd program has exited, or does not answer."""
 
 
 def find_etcd() -> str:
@@ -69,11 +74,29 @@ class EtcdProcess:
         """Whether it has exited by itself."""
         return self._process is not None and self._process.poll() is not None
 
-    def start(self, others: Sequence[EtcdMember] = (), *, alone: bool = False) -> None:
-        """Starts it. Without data, it joins *others*, or creates a cluster. Raises OSError, CkptfsError.
+    def start(self, others: Sequence[EtcdMember] = ()) -> None:
+        """Starts it. Without data, it joins *others*, or creates a cluster. Raises OSError, CkptfsError."""
+        address = self._state.config().address
+        self._start(
+            others,
+            f"--listen-client-urls=https://{address.etcd_clients}",
+            f"--listen-peer-urls=https://{address.etcd_peers}",
+            f"--snapshot-count={SNAPSHOT_ENTRIES}",
+        )
 
-        *alone*: keep the data, and remove all other members.
-        """
+    def start_alone(self) -> Endpoint:
+        """Starts it without the other members, for a recovery. Returns an endpoint that no other client uses."""
+        address = self._state.config().address
+        self._start(
+            (),
+            f"--listen-client-urls=https://{address.etcd_peers}",
+            f"--listen-peer-urls=https://{Address(address.host, 0)}",
+            "--snapshot-count=1",
+            "--force-new-cluster",
+        )
+        return address.host, address.port + 2
+
+    def _start(self, others: Sequence[EtcdMember], *options: str) -> None:
         state, config = self._state, self._state.config()
         clients = f"https://{config.address.etcd_clients}"
         peers = f"https://{config.address.etcd_peers}"
@@ -83,15 +106,13 @@ class EtcdProcess:
         arguments = [
             find_etcd(),
             *_OPTIONS,
+            *options,
             f"--name={config.node}",
             f"--data-dir={state.etcd_data}",
-            f"--listen-client-urls={clients}",
             f"--advertise-client-urls={clients}",
-            f"--listen-peer-urls={peers}",
             f"--initial-advertise-peer-urls={peers}",
             f"--initial-cluster={','.join([*cluster, f'{config.node}={peers}'])}",
             f"--initial-cluster-state={'new' if is_first else 'existing'}",
-            f"--force-new-cluster={str(alone).lower()}",
         ]
         for option, name in (("trusted-ca", CA), ("cert", CERTIFICATE), ("key", KEY)):
             arguments += [f"--{side}{option}-file={state.tls / name}" for side in ("", "peer-")]

@@ -3,8 +3,9 @@
 Invariants:
 - Each node changes only its own membership, and removes dead members on the way. A lock in etcd admits one at a time.
 - A node has the key of the authority before it votes. So every quorum can admit new nodes.
+- A new member votes, and serves clients, only if its database has the hash of each voter that answers.
 - The data of a member is deleted only after a quorum has shown that it is not a voter.
-- etcd starts as a new cluster once, on the first node. It drops the other members only on request (`recover`).
+- etcd starts as a new cluster once, on the first node. It drops the other members only on request (recovery.py).
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ import trio
 
 from fs.errors import CkptfsError
 from mount.daemon.bootstrap import plan, protocol
-from mount.daemon.bootstrap.etcd_process import EtcdProcess
+from mount.daemon.bootstrap.databases import Comparison
+from mount.daemon.bootstrap.etcd_process import EtcdFailed, EtcdProcess
 from mount.daemon.bootstrap.plan import EtcdMember
 from mount.daemon.bootstrap.roster import Roster, RosterView, known_members, remember_members
 from mount.daemon.bootstrap.state_dir import CA_KEY, StateDir, write_private
@@ -28,11 +30,17 @@ log = logging.getLogger("ckptfs.bootstrap")
 POLL_S = 0.1
 CATCH_UP_S = 120.0  # for a learner to copy the database
 MAX_SILENT_ROUNDS = 30  # of about 2 s each
-START_S = 60.0  # for a member that is alone
+DIFFERENT_S = 60.0  # pause before a node whose copy differed copies the database again
 
 
-class EtcdFailed(CkptfsError):
-    """The etcd program has exited, or does not answer."""
+class DatabasesDiffer(CkptfsError):
+    """A new member has got other data from the log than a voter has in its database."""
+
+    def __init__(self, voter: EtcdMember) -> None:
+        super().__init__(
+            f"this node cannot become a member of etcd: its copy of the database differs from that of node "
+            f"{voter.node}; unmount all members but one, and run there: ckptfs recover-quorum MOUNTPOINT --force"
+        )
 
 
 class OwnMembership:
@@ -52,6 +60,7 @@ class OwnMembership:
         self._holder = f"{config.node} {config.address}"  # of the lock
         self._is_voting = False
         self._silent_rounds = 0
+        self._difference: tuple[EtcdMember, float] | None = None  # and the time of the next attempt
 
     def ensure_running(self) -> None:
         """Starts etcd if this node is a member, as far as it knows."""
@@ -97,6 +106,10 @@ class OwnMembership:
         if not plan.has_vacancy(view.members, self._address):
             self._lease = 0
             return True
+        if self._difference is not None:
+            voter, retry_s = self._difference
+            if trio.current_time() < retry_s:
+                raise DatabasesDiffer(voter)
         if not view.changing and await self._roster.lock(self._holder, await self._own_lease()):
             try:
                 return not await self._enter()
@@ -143,21 +156,41 @@ class OwnMembership:
         self._state.update(member_id=member_id)
         self._silent_rounds = 0
         self._etcd.start([member for member in members if member.id != member_id])
-        await self._wait_for_vote(member_id)
+        with trio.move_on_after(CATCH_UP_S) as scope:
+            for voter in kept:
+                if voter.id in answering and not await self._has_data_of(voter):
+                    self._difference = voter, trio.current_time() + DIFFERENT_S
+                    await self._remove([each for each in members if each.id == member_id], kept)
+                    raise DatabasesDiffer(voter)
+            await self._wait_for_vote(member_id)
+        if scope.cancelled_caught:
+            raise self._not_caught_up()
         await self._roster.announce(member_id, self._lease)
         log.info("this node is now a member of etcd")
         return True
 
+    async def _has_data_of(self, voter: EtcdMember) -> bool:
+        comparison = Comparison(self._roster, self._state.tls, self._address, voter.address)
+        while self._etcd.pid is not None:
+            with contextlib.suppress(EtcdError):
+                return await comparison.is_same()
+            if not await self._roster.probe([voter]):
+                raise Unavailable(f"the member of node {voter.node} has stopped answering")
+            await trio.sleep(POLL_S)
+        raise self._not_caught_up()
+
     async def _wait_for_vote(self, member_id: int) -> None:
-        with trio.move_on_after(CATCH_UP_S):
-            while self._etcd.pid is not None:
-                with contextlib.suppress(EtcdError):
-                    await self._roster.promote(member_id)
-                with contextlib.suppress(EtcdError):  # the answer to a promotion can be lost
-                    if self._own(await self._roster.read()) is not None:
-                        return
-                await trio.sleep(POLL_S)
-        raise EtcdFailed(f"this node's etcd did not catch up: {self._etcd.last_words()}")
+        while self._etcd.pid is not None:
+            with contextlib.suppress(EtcdError):
+                await self._roster.promote(member_id)
+            with contextlib.suppress(EtcdError):  # the answer to a promotion can be lost
+                if self._own(await self._roster.read()) is not None:
+                    return
+            await trio.sleep(POLL_S)
+        raise self._not_caught_up()
+
+    def _not_caught_up(self) -> EtcdFailed:
+        return EtcdFailed(f"this node's etcd did not catch up: {self._etcd.last_words()}")
 
     async def _remove(self, members: list[EtcdMember], kept: list[EtcdMember]) -> None:
         for member in members:
@@ -202,19 +235,6 @@ class OwnMembership:
         tls, contact = self._state.tls, self._state.config().contact
         nodes = [*known_members(tls), *filter(None, [contact])]
         remember_members(tls, await protocol.search_members(nodes, TlsContexts(tls).client))
-
-    async def recover(self) -> None:
-        """Restarts etcd with this node as its only member, and waits until it answers."""
-        log.warning("recovering the quorum: this node becomes the only member of etcd")
-        await self._etcd.stop()
-        self._etcd.start(alone=True)
-        with trio.move_on_after(START_S):
-            while self._etcd.pid is not None:
-                with contextlib.suppress(EtcdError):
-                    await self._roster.local.get(b"/")
-                    remember_members(self._state.tls, [self._address])
-                    return
-        raise EtcdFailed(f"etcd did not recover: {self._etcd.last_words()}")
 
 
 def quorum_advice(state: StateDir, mountpoint: str, command: str) -> str:

@@ -29,6 +29,7 @@ from replicator.schema import NODES, decode, encode, prefix_of
 
 _HEAD = prefix_of("_bootstrap")  # not a valid name of a cluster
 LIVE = _HEAD + b"live/"
+RECOVERED = _HEAD + b"recovered"  # never exists
 _TOKEN, _CHANGING = _HEAD + b"token", LIVE + b"changing"
 PROBE_S = 2.0
 
@@ -94,13 +95,17 @@ class Roster:
     def _client_of(self, address: Address) -> Etcd:
         return Etcd([address.endpoint], certificates=self._tls, give_up_s=PROBE_S, is_pinned=True)
 
+    async def status(self, address: Address) -> dict[str, Any]:
+        """Returns the state of one member, which may be a learner."""
+        return await self._client_of(address).manage("/maintenance/status", {})
+
     async def probe(self, members: Sequence[EtcdMember]) -> set[int]:
         """Returns the ids of the members that answer now, and have a leader."""
         answering = set()
 
         async def ask(member: EtcdMember) -> None:
             with contextlib.suppress(EtcdError):
-                status = await self._client_of(member.address).manage("/maintenance/status", {})
+                status = await self.status(member.address)
                 if status.get("leader"):
                     answering.add(int(status["header"]["member_id"]))
 

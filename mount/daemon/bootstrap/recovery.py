@@ -1,0 +1,68 @@
+"""Makes a member of etcd the only one, so that later members get exactly its database.
+
+With --force-new-cluster, etcd before 3.5.22 and 3.6.1 cuts its log at the commit index on disk. After a power loss, the
+database is ahead of that index. The member then ignores as many new entries, and a new member that replays the log
+gets other keys and revisions. So the recovery also takes a snapshot and restarts etcd. Its log then begins at the
+snapshot, and new members get a copy of the database.
+
+Invariants:
+- No other client or member reaches etcd before the snapshot is taken.
+- After an interruption, the recovery can be repeated. Until then, a new member with other data gets no vote.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+
+import trio
+
+from mount.daemon.bootstrap.etcd_process import EtcdFailed, EtcdProcess
+from mount.daemon.bootstrap.roster import RECOVERED, remember_members
+from mount.daemon.bootstrap.state_dir import StateDir
+from replicator.etcd import Etcd, EtcdError, Txn
+
+log = logging.getLogger("ckptfs.bootstrap")
+
+RECOVERY_S = 120.0
+# etcd takes a snapshot after every second write, and later writes record it as committed
+SNAPSHOT_WRITES = 4
+WRITES_AT_ONCE = 16  # an ignored write gets no answer
+
+
+async def recover(state: StateDir, etcd: EtcdProcess) -> None:
+    """Restarts *etcd* as the only member, and waits until it answers. Raises CkptfsError, OSError."""
+    log.warning("recovering the quorum: this node becomes the only member of etcd")
+    address = state.config().address
+    await etcd.stop()
+    try:
+        with trio.fail_after(RECOVERY_S):
+            client = Etcd([etcd.start_alone()], certificates=state.tls, is_pinned=True)
+            for _ in range(SNAPSHOT_WRITES):
+                await _write(etcd, client)
+            await etcd.stop(RECOVERY_S)  # it completes its snapshots
+            etcd.start()
+            await _write(etcd, Etcd([address.endpoint], certificates=state.tls, is_pinned=True))
+    except (trio.TooSlowError, EtcdFailed):
+        await etcd.stop()
+        raise EtcdFailed(f"etcd did not recover: {etcd.last_words()}") from None
+    remember_members(state.tls, [address])
+
+
+async def _write(etcd: EtcdProcess, client: Etcd) -> None:
+    """Returns when etcd has applied a new write. Raises EtcdFailed if it exits."""
+    is_applied = False
+
+    async def attempt() -> None:
+        nonlocal is_applied
+        with contextlib.suppress(EtcdError):
+            await client.txn(Txn().delete(RECOVERED))  # also an entry of the log; needs no space
+            is_applied = True
+
+    await attempt()
+    while not is_applied:
+        if etcd.pid is None:
+            raise EtcdFailed("etcd has exited")
+        async with trio.open_nursery() as nursery:
+            for _ in range(WRITES_AT_ONCE):
+                nursery.start_soon(attempt)
