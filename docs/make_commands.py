@@ -16,10 +16,11 @@ from mount.cli.main import TASKS, cli  # noqa: E402
 
 HEAD = """# Commands
 
-Every command has `--help`. Most have `--json` for scripts. A failure is one line on stderr that says what failed, on
-what, and what to do. With `--json` it is also `{"error": ..., "exit_status": ...}` on stdout. `mount` adds the
-`code` `store_owned` if another mount has claimed the store, or `store_changed` if one has used it since this arena was
-mounted. For shell completion: `ckptfs completion bash > /etc/bash_completion.d/ckptfs`.
+Every command has `--help`. `--json` prints JSON for scripts, and `-q` (`--quiet`) no progress and no summary. A failure
+is one line on stderr that says what failed, on what, and what to do. With `--json` it is also
+`{"error": ..., "exit_status": ...}` on stdout.
+`mount` adds the `code` `store_owned` if another mount has claimed the store, or `store_changed` if one has used it
+since this arena was mounted. For shell completion: `ckptfs completion bash > /etc/bash_completion.d/ckptfs`.
 
 | exit status | meaning |
 | --- | --- |
@@ -33,6 +34,11 @@ mounted. For shell completion: `ckptfs completion bash > /etc/bash_completion.d/
 | 7 | `latest` cannot tell: the directory or a checkpoint cannot be read |
 | 130 | interrupted |
 """
+# HEAD explains these options, so the section of a command names them only in its usage
+COMMON_OPTIONS = {
+    ("--json", "Print JSON."): "[--json]",
+    ("-q, --quiet", "Print no progress and no summary."): "[-q]",
+}
 
 
 def walk(command: click.Command, name: str) -> Iterator[tuple[str, click.Command]]:
@@ -50,7 +56,6 @@ def walk(command: click.Command, name: str) -> Iterator[tuple[str, click.Command
 def format_section(name: str, command: click.Command) -> str:
     """Returns the section about one command: usage, description and options."""
     context = click.Context(command, info_name=name)
-    usage = " ".join([name, *command.collect_usage_pieces(context)])
     text = re.sub(r"\n *(?=\S)", "\n", (command.help or "").replace("\b\n", "").strip())
     text = re.sub(r"^Example: (.+)$", r"Example: `\1`", text, flags=re.MULTILINE)
     options = [
@@ -60,6 +65,12 @@ def format_section(name: str, command: click.Command) -> str:
         and each.name != "help"
         and (record := each.get_help_record(context))
     ]
+    common = [COMMON_OPTIONS[each] for each in options if each in COMMON_OPTIONS]
+    options = [each for each in options if each not in COMMON_OPTIONS]
+    pieces = [
+        each for each in command.collect_usage_pieces(context) if options or each != "[OPTIONS]"
+    ]
+    usage = " ".join([name, *common, *pieces])
     lines = [f"## {name.removeprefix('ckptfs ')}", "", f"`{usage}`", "", text, ""]
     if options:
         lines += ["| option | meaning |", "| --- | --- |"]

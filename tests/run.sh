@@ -5,7 +5,7 @@
 #     ./tests/run.sh --quick                         only tests that need neither root nor /dev/fuse
 #     ./tests/run.sh --long                          also long random series and benchmarks
 #     ./tests/run.sh tests/fs/posix -k rename        any arguments of pytest
-#     ./tests/run.sh --platforms [PART...]           other stores, etcd, Pythons and kernels (docs/platforms.md)
+#     ./tests/run.sh --platforms [PART...]           other stores, etcd, Pythons and kernels (docs/limits.md)
 #     ./tests/run.sh --kubernetes                    the Helm chart on three real kubelets (docs/kubernetes.md)
 #
 # Installs missing system packages, and Python packages into a virtual environment. A second run installs nothing and

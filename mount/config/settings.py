@@ -104,7 +104,6 @@ MAX_ID = (1 << 32) - 2
 METRICS_PORT = 9469
 METRICS_FORM = "write HOST:PORT, such as 127.0.0.1:9469, or leave it empty to disable metrics"
 
-
 # The meaning of each key, for docs/configuration.md and error messages.
 DESCRIPTIONS = {
     "The mount": {
@@ -119,12 +118,12 @@ DESCRIPTIONS = {
             "first, the user who mounts)"
         ),
         "read_only": (
-            "mount [read-only](stores.md#read-only-mounts), for evaluation and inference; without `cluster`, "
+            "mount [read-only](durable.md#read-only-mounts), for evaluation and inference; without `cluster`, "
             "nothing is written to the object store"
         ),
         "noexec": "do not allow programs on the mount to be executed",
         "settle_s": (
-            "a first save without a final marker or pointer counts as complete after this pause; above 0, up to 86400"
+            "a first save without a final marker or pointer counts as whole after this pause; above 0, up to 86400"
         ),
         "require_passthrough": "refuse to mount if the kernel does not support passthrough",
         "force_plain": "never use passthrough",
@@ -166,7 +165,7 @@ DESCRIPTIONS = {
         ),
         "compact_etcd": (
             "whether this node may compact the history of etcd, which affects all its users; see "
-            "[deployment.md](deployment.md#a-shared-etcd)"
+            "[cluster.md](cluster.md#a-shared-etcd)"
         ),
         "peer_mib_s": "bandwidth limit for copies to other nodes, in MiB/s; 0 (unlimited) to 1000000",
         "preemption_command": (
@@ -191,7 +190,6 @@ RELOADABLE = frozenset(
         "log_level settle_s compact_etcd"
     ).split()
 )
-
 
 _FORMS = {
     "name": (

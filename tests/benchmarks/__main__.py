@@ -3,15 +3,15 @@
 Results stay in build/benchmarks. Name parts to repeat only these, and to keep the results of the others.
 """
 
-import shutil
 import sys
 import time
 
 import click
 import msgspec
 
+from docs import make_chart
 from tests.benchmarks import page
-from tests.benchmarks.parts import CHART, CLEAN_UP_S, PARTS, Result, measure
+from tests.benchmarks.parts import CLEAN_UP_S, PARTS, Result, measure
 from tests.support import harness
 
 SERVICES_S = 10  # to stop a server, and to write the documents
@@ -46,8 +46,8 @@ def write_documents(directory, root):
         for name in ("README.md", "docs/benchmarks.md"):
             (root / name).write_text(page.fill((harness.REPO_ROOT / name).read_text(), results))
             click.echo(f"wrote {root / name}")
-    if "stall" in results:
-        shutil.copyfile(directory / CHART, root / "docs" / CHART)
+    if "race" in results:
+        make_chart.draw(root / "docs")
     return [name for name in PARTS if name not in results]
 
 

@@ -3,8 +3,8 @@
 import re
 import statistics
 
-from mount.cli.bench import object_store, two_nodes
-from mount.cli.bench.report import CYCLE, MOUNT, SHM, WRITE_1M
+from mount.cli.bench import two_nodes
+from mount.cli.bench.report import MOUNT, SHM, WRITE_1M
 from mount.cli.bench.worker import PAUSE_KILL
 from mount.upgrade import aliases
 from tests.benchmarks.race import measures
@@ -14,29 +14,22 @@ LABELS = {MOUNT: "ckptfs", two_nodes.TLS: "ckptfs with TLS", two_nodes.COPY: "pl
 # part, row, and a sentence with the medians by target
 HEADLINES = (
     (
-        "stall",
-        "stall",
-        "The save in the chart stops training for {ckptfs}, against {disk} on the local disk.",
-    ),
-    ("passthrough", WRITE_1M, f"Large writes reach {{mount}}, against {{{SHM}}} on /dev/shm."),
-    (
         "passthrough",
-        CYCLE,
-        f"Small files are slow: creating, renaming and deleting one takes {{mount}}, against {{{SHM}}} on /dev/shm.",
+        WRITE_1M,
+        f"On one mount without a cluster or a store, large writes reach {{mount}}, and {{{SHM}}} on /dev/shm.",
     ),
-    ("passthrough", PAUSE_KILL, "A crash of the worker process pauses a job for {mount}."),
-    (
-        "store",
-        object_store.UPLOAD_RATIO,
-        "An upload takes {mount} the time of boto3's `upload_file`.",
-    ),
+    ("passthrough", PAUSE_KILL, "On that mount, a crash of the worker pauses a job for {mount}."),
 )
 RIVAL_HEADLINES = (
     (
         measures.STALL,
-        "On a cluster with an object store, `torch.save` of 256 MiB stops training for",
+        "On three nodes with a replica and S3, `torch.save` of 256 MiB stops training for",
     ),
-    (measures.KILLED, "From the death of its node until a new node has loaded that file, it takes"),
+    (
+        measures.KILLED,
+        "If the node dies when that file is safe, so that no save is broken, a new node has loaded it after",
+    ),
+    (measures.SMALL_STALL, "Small files are slow: on that cluster, saving 500 of them takes"),
 )
 
 
@@ -88,7 +81,7 @@ def beside_rivals(result):
         if rivals := [each for each in measures.RIVALS if row.samples.get(each)]:
             best = min(rivals, key=row.median)
             ours, theirs = (number(row.median(each)) for each in ("ckptfs", best))
-            yield f"- {sentence} {ours} s, against {theirs} s with {best}, the best of {', '.join(rivals)}."
+            yield f"- {sentence} {ours} s. The fastest rival, {best}, takes {theirs} s."
 
 
 def headlines(results):

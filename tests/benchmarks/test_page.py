@@ -2,7 +2,7 @@
 
 import pytest
 
-from mount.cli.bench.report import Row
+from mount.cli.bench.report import MOUNT, SHM, Row
 from tests.benchmarks import page
 from tests.benchmarks.parts import PARTS, Result
 from tests.support.harness import REPO_ROOT
@@ -21,18 +21,20 @@ def test_results_replace_all_old_figures_and_no_prose():
         f"prose\n<!-- results: {name} -->\nold\n<!-- end -->\n"
         for name in ("stall", "headlines", "store")
     )
-    filled = page.fill(text, {"stall": STALL})
+    rows = [Row(name, "s", False, {MOUNT: [2], SHM: [1234.4]}) for _, name, _ in page.HEADLINES]
+    results = {"stall": STALL, "passthrough": Result(rows, machine=MACHINE)}
+    filled = page.fill(text, results)
     assert "| stall | s | **2** (1 to 9) | 1,234 |" in filled
-    assert "for 2 s, against 1,234 s" in filled
+    assert "reach 2 s, and 1,234 s" in filled
     assert [filled.count(word) for word in ("prose", "old", "Not measured")] == [3, 0, 1]
-    assert page.fill(filled, {"stall": STALL}) == filled
+    assert page.fill(filled, results) == filled
 
 
 def test_the_readme_names_the_best_rival():
     samples = {"ckptfs": [3], "plain lane": [1], "JuiceFS": [4], "rclone": [2], "s3fs": []}
     race = Result([Row(name, "s", False, samples) for name, _ in page.RIVAL_HEADLINES])
     text = page.headlines({"race": race})
-    assert text.count("3 s, against 2 s with rclone, the best of JuiceFS, rclone.") == 2
+    assert text.count("3 s. The fastest rival, rclone, takes 2 s.") == 3
 
 
 def test_results_of_two_machines_are_refused():

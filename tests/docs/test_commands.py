@@ -13,7 +13,7 @@ from pathlib import Path
 import click
 import pytest
 
-from docs import make_commands, make_tiers_svg
+from docs import make_chart, make_commands, make_tiers_svg
 from mount.cli.cluster import make_authority, make_node
 from mount.cli.main import cli
 from tests.docs.blocks import Block, blocks_of
@@ -97,6 +97,35 @@ def test_link_targets_exist() -> None:
             assert known, f"{name_of(page)} links to {target}#{anchor}, which does not exist"
 
 
+def test_pages_that_the_source_names_exist() -> None:
+    named = {
+        (path, page, anchor)
+        for folder in ("fs", "replicator", "mount", "examples", "tests")
+        for path in (REPO_ROOT / folder).rglob("*")
+        if path.is_file() and path.suffix in (".py", ".sh", ".yaml", ".toml", ".service", "")
+        for page, anchor in re.findall(
+            r"(?<![\w.]/)(docs/[\w-]+\.md)(?:#([\w-]+))?", path.read_text(errors="replace")
+        )
+    }
+    assert len(named) > 20
+    for path, page, anchor in named:
+        assert (REPO_ROOT / page).exists(), f"{name_of(path)} names {page}"
+        assert not anchor or anchor in anchors_of(REPO_ROOT / page), f"{name_of(path)}: #{anchor}"
+
+
+def test_the_readme_links_to_every_page() -> None:
+    readme, *pages = PAGES
+    assert [page for page in pages if f"({name_of(page)})" not in readme.read_text()] == []
+
+
+def test_the_chart_reads_each_system_from_the_race() -> None:
+    panels = make_chart.read_panels((REPO_ROOT / "docs/benchmarks.md").read_text())
+    assert list(panels) == list(make_chart.PANELS)
+    for row in panels.values():
+        assert tuple(row) == make_chart.SYSTEMS
+        assert all(len(seconds) in (1, 3) for seconds in row.values())
+
+
 def test_all_rows_of_a_table_have_the_same_cells() -> None:
     """A pipe ends a cell even inside backticks."""
     for page in PAGES:
@@ -115,6 +144,8 @@ def test_explained_messages_exist_in_the_code() -> None:
     first = text[text.index("## Mounting") : text.index("## Errors in your program")]
     quoted = re.findall(r"^\| `([^`]+)` \|", first, re.MULTILINE)
     assert len(quoted) > 10
+    joining = text[text.index("## Joining and the quorum") : text.index("## Kubernetes")]
+    quoted += re.findall(r"(?:^\||, or) `([^`]+)`", joining, re.MULTILINE)
     for message in quoted:
         assert message in sources, message
 

@@ -11,14 +11,14 @@ from tests.conftest import ONLY_LONG
 
 TESTS = Path(__file__).resolve().parents[1]
 DOCUMENT = TESTS.parent / "SEMANTICS.md"
+NOT_POSIX = ("test_side_by_side.py", "test_vfs_model.py", "test_virtual_xattrs.py")
 
 
 @functools.cache
-def names_below(directory: Path) -> set[str]:
-    """Returns the names of test functions and classes in the sources below a directory."""
+def names_in(path: Path) -> set[str]:
+    """Returns the names of test functions and classes in a source file."""
     return {
         node.name
-        for path in directory.rglob("test_*.py")
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef)
         and node.name.startswith(("test_", "Test"))
@@ -30,13 +30,14 @@ def documented_names() -> set[str]:
 
 
 def test_every_named_test_exists():
-    missing = documented_names() - names_below(TESTS)
+    missing = documented_names() - set().union(*map(names_in, TESTS.rglob("test_*.py")))
     assert not missing, f"SEMANTICS.md names tests that do not exist: {sorted(missing)}"
 
 
 def test_every_posix_test_is_named():
-    folders = (TESTS / "fs/posix" / name for name in ("attributes", "contents", "names"))
-    missing = set().union(*map(names_below, folders)) - documented_names()
+    files = [path for path in TESTS.glob("fs/posix/test_*.py") if path.name not in NOT_POSIX]
+    assert files
+    missing = set().union(*map(names_in, files)) - documented_names()
     assert not missing, f"SEMANTICS.md does not name these tests: {sorted(missing)}"
 
 

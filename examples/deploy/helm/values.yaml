@@ -39,5 +39,5 @@ monitoring:
   # A PodMonitor and alerts for the Prometheus operator.
   enabled: false
 hyperpod:
-  # The gateway for Amazon's HyperPod checkpointing client (docs/hyperpod.md).
+  # The gateway for Amazon's HyperPod checkpointing client (docs/kubernetes.md).
   enabled: false

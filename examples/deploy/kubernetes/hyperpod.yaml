@@ -1,5 +1,5 @@
-# Generated from examples/deploy/helm by make_manifests.py (39a3db823eaa). Edit only a copy.
-# Runs a gateway for Amazon's HyperPod checkpointing client on each node (docs/hyperpod.md). Needs csi.yaml.
+# Generated from examples/deploy/helm by make_manifests.py (135fa019e63d). Edit only a copy.
+# Runs a gateway for Amazon's HyperPod checkpointing client on each node (docs/kubernetes.md). Needs csi.yaml.
 apiVersion: v1
 kind: Namespace
 metadata:

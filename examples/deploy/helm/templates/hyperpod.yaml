@@ -1,5 +1,5 @@
 {{- if .Values.hyperpod.enabled -}}
-# Runs a gateway for Amazon's HyperPod checkpointing client on each node (docs/hyperpod.md). Needs csi.yaml.
+# Runs a gateway for Amazon's HyperPod checkpointing client on each node (docs/kubernetes.md). Needs csi.yaml.
 apiVersion: v1
 kind: Namespace
 metadata:
