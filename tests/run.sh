@@ -133,7 +133,7 @@ update_venv() {
     # The environment is up to date if this hash has not changed. It includes the path of the repository, because the
     # package is installed in editable mode.
     local stamp
-    stamp=$({ cat requirements-test.lock pyproject.toml setup.py mount/launcher/ckptfs; echo "$repo"; } | sha256sum)
+    stamp=$({ cat requirements-test.lock pyproject.toml setup.py mount/launcher/*ckptfs; echo "$repo"; } | sha256sum)
     if [[ -x $venv/bin/python && $(cat "$venv/ckptfs-stamp" 2>/dev/null) == "$stamp" ]]; then return; fi
     say "installing Python packages into $venv"
     [[ -x $venv/bin/python ]] || make_venv
