@@ -2,7 +2,7 @@
 
     user.ckptfs.state       read only: writing, local, uploading, held, skipped, durable, remote
                             (fs.upload.durability); in a cluster writing, local, replicated, remote,
-                            lost (mount.control.handlers.cluster)
+                            lost (mount.node.copies)
     user.ckptfs.generation  read only: the version number of the contents
     user.ckptfs.digest      read only: XXH3-128 of this version in hex; ENODATA until it is known
     user.ckptfs.persist     "always" or "never": overrides the policy for this file, or for everything

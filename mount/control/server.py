@@ -5,7 +5,7 @@ Invariants:
   sent in pages, and the client asks for the next page with a cookie.
 - A client that sends no request, or does not read its answer, is disconnected after `CLIENT_S`.
 - A command reports its progress, and is cancelled when its client disconnects.
-- Every user can connect; mount.control.commands has the permissions. Only root and the owner of the mount can
+- Every user can connect; mount.protocol.commands has the permissions. Only root and the owner of the mount can
   run more than `USER_CLIENTS` commands at once.
 """
 
@@ -14,22 +14,18 @@ from __future__ import annotations
 import os
 import socket
 from collections import Counter
-from collections.abc import Callable
 
 import trio
 
-from fs.cache.eviction import Evictor
-from fs.posix.vfs import Vfs
-from fs.storage.request_metrics import MeteredStore
 from fs.types import ROOT_INO
-from mount.control.commands import COMMANDS, FOR_USERS, Permission
-from mount.control.handlers.aside import AsideCommands
-from mount.control.handlers.queries import ActivityCounters, QueryCommands
-from mount.control.interfaces import AccessHandlers, AllHandlers, CommandHandlers, KeeperHandlers
-from mount.control.job import DISCONNECTED, ClientJob, Job
+from mount.control.client_job import ClientJob
+from mount.control.handlers.table import HANDLERS
+from mount.node.job import DISCONNECTED, Job
+from mount.node.node import Node
 from mount.protocol import wire
 from mount.protocol.answers import Answer
 from mount.protocol.client import CLIENT_S
+from mount.protocol.commands import COMMANDS, FOR_USERS, Permission
 from mount.protocol.errors import Denied, TooManyCommands
 from mount.protocol.permissions import (
     SEARCH,
@@ -45,40 +41,11 @@ USER_CLIENTS = 32
 
 
 class ControlServer:
-    """Serves the control socket of one mount.
+    """Serves the control socket of one mount."""
 
-    handlers: of the commands that need an object store or a cluster
-    keeping: the handlers of the commands about the last safe checkpoint
-    access_log: the handler of `access`
-    is_read_only: whether the kernel refuses changes
-    others: see QueryCommands
-    """
-
-    def __init__(
-        self,
-        vfs: Vfs,
-        handlers: CommandHandlers,
-        *,
-        metrics_url: Callable[[], str] = str,
-        activity: ActivityCounters | None = None,
-        store: MeteredStore | None = None,
-        evictor: Evictor | None = None,
-        access_log: AccessHandlers,
-        keeping: KeeperHandlers,
-        is_read_only: bool = False,
-    ) -> None:
-        queries = QueryCommands(
-            vfs,
-            handlers,
-            keeping,
-            metrics_url=metrics_url,
-            activity=activity,
-            store=store,
-            evictor=evictor,
-        )
-        self._vfs = vfs
-        self._handlers = AllHandlers(queries, handlers, keeping, access_log, AsideCommands(vfs))
-        self._is_read_only = is_read_only
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._vfs = node.vfs
         self._clients: Counter[int] = Counter()  # by uid
 
     async def serve(self, listener: socket.socket) -> None:
@@ -126,11 +93,9 @@ class ControlServer:
 
     async def _execute(self, line: bytes, job: Job) -> Answer:
         request = wire.decode_request(line, FOR_USERS)
-        command = COMMANDS[type(request)]
-        assert command.handler is not None
-        self._require_permission(command.users)
+        self._require_permission(COMMANDS[type(request)].users)
         await self._vfs.unclosed.catch_up()
-        return await command.handler(self._handlers)(request, job)
+        return await HANDLERS[type(request)](self._node, request, job)
 
     def _require_permission(self, users: Permission) -> None:
         """Raises Denied if the caller may not use a command at all; its handler checks the path."""
@@ -138,7 +103,11 @@ class ControlServer:
         if not user.is_manager and users is Permission.MANAGERS:
             managers = f"{user_name(os.getuid())} and root" if os.getuid() else "root"
             raise Denied(f"permission denied: only {managers} may use this command")
-        if not user.is_manager and users is Permission.WRITERS and self._is_read_only:
+        if (
+            not user.is_manager
+            and users is Permission.WRITERS
+            and self._node.core.settings.read_only
+        ):
             raise Denied("permission denied: this mount is read-only; use one on which jobs save")
         if not user.may(self._vfs.getattr(ROOT_INO), SEARCH):
             raise Denied("permission denied: no search permission on the mount's root directory")

@@ -42,13 +42,12 @@ from fs.syscalls import PR_SET_PDEATHSIG
 from fs.threads import run_in_thread
 from fs.types import ROOT_INO, Change, Op
 from mount.config.settings import Settings
+from mount.control.handlers.drain import drain_before_exit
 from mount.control.server import ControlServer
 from mount.monitoring import log_format
-from mount.monitoring.access_log import AccessLog
-from mount.monitoring.metrics import Metrics
 from mount.monitoring.metrics_server import MetricsServer
-from mount.node.builder import WorkerParts, build_worker, import_stages
-from mount.node.kind import MountKind
+from mount.node.builder import build_worker, import_stages
+from mount.node.node import Node
 from mount.node.opening import open_resources, settings_in
 from mount.upgrade.takeover import record_formats, require_same_formats
 
@@ -75,6 +74,7 @@ class SupervisorLink:
     def __init__(self, fd: int, supervisor_pid: int) -> None:
         self._socket = socket.socket(fileno=fd)
         self._supervisor_pid = supervisor_pid
+        self._has_drained = False
 
     def send(self, *fds: int, **message: Any) -> None:
         socket.send_fds(self._socket, [json.dumps(message).encode()], fds)
@@ -124,7 +124,7 @@ class SupervisorLink:
         _exit_with_supervisor(self._supervisor_pid)
         self.report_standby()
 
-    async def serve(self, mount: MountKind) -> None:
+    async def serve(self, node: Node) -> None:
         """Answers the supervisor: a pong shows that the event loop runs. Exits the process if the link closes."""
         self._socket.setblocking(False)
         link = trio.socket.from_stdlib_socket(self._socket)
@@ -134,67 +134,45 @@ class SupervisorLink:
                 if message["type"] == "ping":
                     await link.send(json.dumps({"type": "pong"}).encode())
                 elif message["type"] == "drain":
-                    nursery.start_soon(self._drain, mount, message["timeout_s"])
+                    nursery.start_soon(self._drain, node, message["timeout_s"])
                 elif message["type"] == "leave":
-                    await mount.leave()
+                    await node.leave()
                     break
             os._exit(0)  # without "leave" the supervisor has died, and SIGKILL is on its way
 
-    async def _drain(self, mount: MountKind, timeout_s: float) -> None:
-        left = await mount.commands.drain_before_exit(timeout_s)
+    async def _drain(self, node: Node, timeout_s: float) -> None:
+        is_first, self._has_drained = not self._has_drained, True
+        left = await drain_before_exit(node, timeout_s, is_first=is_first)
         self.send(type="drained", left=left)
 
 
 async def _serve(
-    parts: WorkerParts,
+    node: Node,
     session: Session,
     arguments: dict[str, Any],
     link: SupervisorLink,
     control: socket.socket,
 ) -> None:
-    vfs, mount, resources = parts.vfs, parts.kind, parts.core.resources
-    commands, settings, errors = mount.commands, resources.settings, session.stats.failures
+    vfs, resources = node.vfs, node.core.resources
     run_dir = Path(arguments["run_dir"])
-    metrics = Metrics(
-        settings.name,
-        run_dir,
-        vfs,
-        commands,
-        parts.core.activity,
-        errors,
-        resources.store,
-        mount.keeping,
-    )
-    server = MetricsServer(settings.metrics, metrics, run_dir)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(link.serve, mount)
+        nursery.start_soon(link.serve, node)
         await nursery.start(session.run)
         try:
-            await mount.start(nursery)
+            await node.start(nursery)
         except CkptfsError as error:
             link.send(type="failed", error=str(error))
             os._exit(1)
         await _set_root(vfs, arguments["root"] if resources.fresh else {})
-        control_server = ControlServer(
-            vfs,
-            commands,
-            metrics_url=server.url,
-            activity=parts.core.activity,
-            store=resources.store,
-            keeping=mount.keeping,
-            evictor=None if parts.cache is None else parts.cache.manager.evictor,
-            access_log=AccessLog(vfs, session.stats),
-            is_read_only=settings.read_only,
-        )
-        nursery.start_soon(control_server.serve, control)
-        nursery.start_soon(server.serve)
+        nursery.start_soon(ControlServer(node).serve, control)
+        nursery.start_soon(MetricsServer(node, run_dir).serve)
         nursery.start_soon(_report_serving, session, link)
-        nursery.start_soon(_sweep, parts, run_dir)
+        nursery.start_soon(_sweep, node, run_dir)
         nursery.start_soon(vfs.unclosed.run)
         gc.freeze()  # a full collection would examine the clients of etcd and S3 for 40 ms
         gc.set_threshold(*GC_THRESHOLDS)
         await pyfuse3.main(max_tasks=MAX_WAITING)
-        await mount.leave()
+        await node.leave()
         nursery.cancel_scope.cancel()
 
 
@@ -216,14 +194,14 @@ async def _report_serving(session: Session, link: SupervisorLink) -> None:
     link.send(type="serving", lane=session.lane, why_plain=session.why_plain())
 
 
-async def _sweep(parts: WorkerParts, run_dir: Path) -> None:
+async def _sweep(node: Node, run_dir: Path) -> None:
     """Frees unused files, collects garbage and rotates the log from time to time, until cancelled."""
-    vfs = parts.vfs
+    vfs = node.vfs
     collected_s = time.monotonic()
     while True:
         await trio.sleep(SWEEP_PERIOD_S)
         vfs.sweep()
-        changes = 0 if parts.uploads is None else parts.uploads.differences.count()
+        changes = 0 if node.uploads is None else node.uploads.differences.count()
         period_s = GC_PERIOD_S if changes < MANY_CHANGES else GC_LONG_PERIOD_S
         if time.monotonic() > collected_s + period_s:
             gc.collect()  # it delays all requests, but each failed read leaves a cycle with its buffer
@@ -279,8 +257,8 @@ def main() -> None:
         resources, access = open_resources(
             arguments, fault, fresh=message["fresh"], on_progress=on_progress, port=port
         )
-        parts = build_worker(resources, access)
-        parts.kind.recover(parts.vfs, table.opens())
+        node = build_worker(resources, access)
+        node.recover(table.opens())
     except IndexDamaged as error:
         advice = "nothing was changed; to start with an empty mount and keep the old files, pass --set-aside"
         link.send(type="failed", error=f"{error}; {advice}")
@@ -291,15 +269,15 @@ def main() -> None:
         sys.exit(1)
     link.send(*([] if access is None else [access.listening.fileno()]), type="opened")
     _, (device_fd,) = link.wait_for("serve")
-    cache = None if parts.cache is None else parts.cache.manager
-    session = parts.core.kernel.connect(device_fd, table, cache, is_shared=access is not None)
+    cache = None if node.cache is None else node.cache.manager
+    session = node.core.kernel.connect(device_fd, table, cache, is_shared=access is not None)
     pyfuse3.trio = trio_for_pyfuse3(session)  # type: ignore[attr-defined]
     looks = None
     if access is not None:
-        looks = FirstLooks(parts.core.kernel.calls, parts.core.paths, parts.kind.keeping.look)
-    ops = FuseOps(parts.vfs, session.stats, looks)
+        looks = FirstLooks(node.core.kernel.calls, node.core.paths, node.keeping.look)
+    ops = FuseOps(node.vfs, session.stats, looks)
     pyfuse3.init(ops, f"/dev/fd/{session.theirs.fileno()}", {"default_permissions"})
     try:
-        trio.run(_serve, parts, session, arguments, link, control)
+        trio.run(_serve, node, session, arguments, link, control)
     finally:
         pyfuse3.close(unmount=False)

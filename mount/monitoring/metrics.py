@@ -12,7 +12,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import json
-from collections import Counter
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -25,13 +24,17 @@ from prometheus_client.core import (
 )
 
 from fs.errors import FAILURES
-from fs.posix.vfs import Vfs
 from fs.storage.request_metrics import Histogram, MeteredStore
 from fs.types import BLOCK_BYTES
 from mount import VERSION
-from mount.control.handlers.keeper import KeeperCommands
-from mount.control.interfaces import CommandHandlers
-from mount.node.file_stats import FileStats
+from mount.node.node import Node
+from mount.node.status import (
+    ClusterStatus,
+    StoreStatus,
+    checkpoints_status,
+    cluster_status,
+    store_status,
+)
 from mount.upgrade import aliases
 
 # Each line of these tables consists of the name of a metric, the field with its value, and the help text.
@@ -134,59 +137,44 @@ def _histograms(
 class Metrics:
     """Collects the metrics of one mount, for a registry of prometheus_client.
 
-    *run_dir* contains the state file of the supervisor. *errors* counts failed operations by errno name. *store* is
-    None without an object store.
+    *run_dir* contains the state file of the supervisor.
     """
 
-    def __init__(
-        self,
-        name: str,
-        run_dir: Path,
-        vfs: Vfs,
-        handlers: CommandHandlers,
-        file_stats: FileStats,
-        errors: Counter[str],
-        store: MeteredStore | None,
-        keeping: KeeperCommands | None = None,
-    ) -> None:
-        self._keeping = keeping
-        self._name = name
+    def __init__(self, node: Node, run_dir: Path) -> None:
+        self._node = node
         self._run_dir = run_dir
-        self._vfs = vfs
-        self._handlers = handlers
-        self._file_stats = file_stats
-        self._errors = errors
-        self._store = store
+        self._vfs = node.vfs
 
     def collect(self) -> Iterator[Metric]:
         """Yields all metrics with their current values."""
-        durable, cluster = self._handlers.status(), self._handlers.cluster_status()
+        node, store = self._node, self._node.core.resources.store
+        durable = store_status(node)
+        cluster = None if node.cluster is None else cluster_status(node, node.cluster)
         yield from self._mount(durable, cluster)
         if durable is not None:
             alarms = sum(trouble["permanent"] for trouble in durable["troubles"])
-            yield from _metrics(_DURABLE, durable | {"alarms": alarms})
-        if self._store is not None:
-            yield from _store_requests(self._store)
+            yield from _metrics(_DURABLE, {**durable, "alarms": alarms})
+        if store is not None:
+            yield from _store_requests(store)
         if cluster is not None:
-            yield from _metrics(_CLUSTER, cluster | {"etcd_up": cluster["etcd"] == "reachable"})
+            yield from _metrics(_CLUSTER, {**cluster, "etcd_up": cluster["etcd"] == "reachable"})
             text = "Size of the etcd database including history, and its quota (0 if unknown)."
             sizes = {"used": cluster["etcd_used_bytes"], "quota": cluster["etcd_quota_bytes"]}
             yield _by_state("etcd_bytes", text, sizes)
         if (status := cluster or durable) is not None:
-            yield from _metrics(_CACHE, status | status["scrub"])
-            if self._keeping is not None:
-                kept = self._keeping.status()
-                last_ns = max((each["at_ns"] for each in kept["last_recoveries"]), default=0)
-                yield from _metrics(_CHECKPOINTS, kept | {"last_recovery_s": last_ns / 1e9})
+            yield from _metrics(_CACHE, {**status, **status["scrub"]})
+            kept = checkpoints_status(node)
+            last_ns = max((each["at_ns"] for each in kept["last_recoveries"]), default=0)
+            yield from _metrics(_CHECKPOINTS, {**kept, "last_recovery_s": last_ns / 1e9})
 
     def _mount(
-        self, durable: dict[str, Any] | None, cluster: dict[str, Any] | None
+        self, durable: StoreStatus | None, cluster: ClusterStatus | None
     ) -> Iterator[Metric]:
         supervisor: dict[str, Any] = {}
         with contextlib.suppress(OSError, ValueError):  # not written yet
             supervisor = json.loads((self._run_dir / "state.json").read_text())
         yield self._info(supervisor, durable or {}, cluster or {})
-        stats, index, space = self._file_stats, self._vfs.index, self._vfs.space()
+        stats, index, space = self._node.core.activity, self._vfs.index, self._vfs.space()
         files, directories = index.counts()
         values = {
             "worker_restarts": supervisor.get("worker_restarts"),
@@ -214,17 +202,18 @@ class Metrics:
         yield _histograms("load_seconds", text, {"": stats.load_seconds})
         text = "Operations that failed unexpectedly (EIO, ENOSPC, ...)."
         errors = CounterMetricFamily("ckptfs_operation_errors", text, labels=["errno"])
+        failures = self._node.core.kernel.stats.failures
         # export every errno from the start: `increase` ignores the first sample of a new series
-        for name in sorted(self._errors.keys() | {errno.errorcode[code] for code in FAILURES}):
-            errors.add_metric([name], float(self._errors[name]))
+        for name in sorted(failures.keys() | {errno.errorcode[code] for code in FAILURES}):
+            errors.add_metric([name], float(failures[name]))
         yield errors
 
     def _info(
-        self, supervisor: dict[str, Any], durable: dict[str, Any], cluster: dict[str, Any]
+        self, supervisor: dict[str, Any], durable: Mapping[str, Any], cluster: Mapping[str, Any]
     ) -> Metric:
         labels = {
             "version": VERSION,
-            "mount": self._name,
+            "mount": self._node.core.settings.name,
             "mountpoint": str(supervisor.get("mountpoint", "")),
             "lane": str(supervisor.get("lane", "")),
             "tier": durable.get("tier", ""),
@@ -236,9 +225,7 @@ class Metrics:
         metric.add_metric(list(labels.values()), 1.0)
         return metric
 
-    def _arena(
-        self, durable: dict[str, Any] | None, cluster: dict[str, Any] | None
-    ) -> dict[str, int]:
+    def _arena(self, durable: StoreStatus | None, cluster: ClusterStatus | None) -> dict[str, int]:
         space, inos = self._vfs.space(), self._vfs.open_files.writing_inodes()
         writing = sum(self._vfs.getattr(ino).blocks * BLOCK_BYTES for ino in inos)
         closed = max(0, space.used_bytes - writing)

@@ -23,6 +23,7 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 from fs.threads import run_in_thread
 from mount.config.settings import METRICS_FORM, METRICS_PORT, parse_address
 from mount.monitoring.metrics import Metrics
+from mount.node.node import Node
 from mount.system.shared_state import PORT_FILE
 
 log = logging.getLogger("ckptfs.metrics")
@@ -40,16 +41,17 @@ MAX_LOOP_SHARE = 0.1  # share of the event loop's time for gathering
 class MetricsServer:
     """Answers HTTP requests for metrics.
 
-    *address* is the setting `metrics`; "" turns the server off. *port* is 0 until the server listens. A file in
+    An empty setting `metrics` turns the server off. *port* is 0 until the server listens. A file in
     *run_dir* passes the port to the next worker, because Prometheus only knows that port.
     """
 
-    def __init__(self, address: str, metrics: Metrics, run_dir: Path) -> None:
-        self._address = address
+    def __init__(self, node: Node, run_dir: Path) -> None:
+        self._node = node
+        self._address = node.core.settings.metrics
         self._port_file = run_dir / PORT_FILE
         self._registry = CollectorRegistry()
         ProcessCollector(registry=self._registry)
-        self._registry.register(metrics)
+        self._registry.register(Metrics(node, run_dir))
         self._connections: dict[trio.CancelScope, None] = {}  # oldest first
         self._text = b""
         self._gathering = trio.Lock()
@@ -64,10 +66,12 @@ class MetricsServer:
         self.host, wanted = parse_address("metrics", self._address, METRICS_PORT, METRICS_FORM)
         listening = await self._listen(wanted)
         self.port = listening.getsockname()[1]
+        host = f"[{self.host}]" if ":" in self.host else self.host
+        self._node.metrics_url = f"http://{host}:{self.port}/metrics"
         with contextlib.suppress(OSError):  # a full run directory must not end the worker
             self._port_file.write_text(f"{self._address} {self.port}")
         if wanted not in (0, self.port):
-            log.info("metrics: port %d is in use; serving at %s", wanted, self.url())
+            log.info("metrics: port %d is in use; serving at %s", wanted, self._node.metrics_url)
         listener = trio.SocketListener(trio.socket.from_stdlib_socket(listening))
         await trio.serve_listeners(self._serve_connection, [listener])
 
@@ -97,11 +101,6 @@ class MetricsServer:
             if address == self._address:
                 found = [int(port)] * PREVIOUS_PORT_ATTEMPTS + found
         return found
-
-    def url(self) -> str:
-        """Returns the URL of the metrics, or "" while the server does not listen."""
-        host = f"[{self.host}]" if ":" in self.host else self.host
-        return f"http://{host}:{self.port}/metrics" if self.port else ""
 
     async def _serve_connection(self, stream: trio.SocketStream) -> None:
         if len(self._connections) >= MAX_CONNECTIONS:

@@ -20,6 +20,8 @@ class Core:
     def __init__(self, resources: Resources, cycles: Cycles, arena_number: int) -> None:
         self.resources = resources
         self.settings = resources.settings
+        # a single mount with --read-only; a read-only node of a cluster still uploads for the others
+        self.only_reads_store = resources.store is not None and resources.claim is None
         self.index = index = resources.index
         self.activity = FileStats(index)
         self.open_files = OpenFiles(resources.arena, self.activity)

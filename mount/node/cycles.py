@@ -20,6 +20,9 @@ if TYPE_CHECKING:
     from fs.storage.base import RangeReader
     from fs.types import Attr
     from fs.upload.context import Commits, RemoteFiles
+    from mount.node.job import Job
+    from mount.protocol.answers import Answer
+    from mount.protocol.requests import Request
     from replicator.membership import LocalNode
     from replicator.metadata.inode_writer import HolderChooser
     from replicator.metadata.offline.etcd_access import PeerListings
@@ -33,12 +36,16 @@ class Cycles:
     """The cycles between the parts of one worker. Each comment gives both directions."""
 
     def __init__(self) -> None:
-        # The vfs uses all parts. Commands and the keeper change files through it, and catalogs report deletions.
+        # The vfs uses all parts. The keeper changes files through it, and catalogs report deletions.
         self.vfs: Forward[Vfs] = Forward()
         self.on_name_removed: Forward[Callable[[Attr | None], None]] = Forward()
         # Uploads and replicas use the cache. It asks them which files it may evict or repair.
         self.cache_owner: Forward[CacheOwner] = Forward()
         self.scrub_owner: Forward[ScrubOwner] = Forward()
+        # All parts may ask the coordinator. It runs the requests that this node answers, which use all parts.
+        self.execute: Forward[Callable[[Request[Answer], Job], Awaitable[Answer | None]]] = (
+            Forward()
+        )
         # The catalog wakes the publisher. The publisher's keeper restores files through the catalog.
         self.site: Forward[Site] = Forward()
 
@@ -55,8 +62,8 @@ class Cycles:
         # Replication uses the namespace. That needs holders for new files, and names from peers without etcd.
         self.holders: Forward[HolderChooser] = Forward()
         self.peer_listings: Forward[PeerListings] = Forward()
-        # Commands report the traffic of the peer server. It passes them the commands of other nodes.
-        self.run_for_peer: Forward[Callable[[RunCommand], Awaitable[bytes | None]]] = Forward()
+        # The coordinator uses the cluster. The peer server passes it the commands of other nodes.
+        self.answer_peer: Forward[Callable[[RunCommand], Awaitable[bytes | None]]] = Forward()
 
     def require_closed(self) -> None:
         """Raises RuntimeError if a part has a stand-in for one that was never built."""

@@ -12,6 +12,7 @@ from fs.cache.open_files import OpenFiles
 from fs.fuse.backing import BackingFiles
 from fs.fuse.exits import ExitWatcher, Writer
 from fs.fuse.pending_calls import PendingCalls
+from fs.fuse.request_stats import RequestStats
 from fs.fuse.session import Session
 from fs.fuse.takeover import OpenTable, SuspendedRequests
 from mount.node.charges import JobCharges
@@ -67,6 +68,11 @@ class Kernel:
             session.take_over()
             resources.fault("taken_over")
         return session
+
+    @property
+    def stats(self) -> RequestStats:
+        """The requests of the kernel."""
+        return RequestStats() if self._mounted is None else self._mounted.session.stats
 
     def forget_name(self, parent: int, name: bytes) -> None:
         """Drops a cached directory entry. Call it in a thread."""

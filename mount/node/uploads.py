@@ -2,21 +2,30 @@
 
 from __future__ import annotations
 
+import logging
+import time
+
 import trio
 
 from fs.integrity.object_check import ObjectCheck
 from fs.metadata.object_table import StoredObject
 from fs.posix.names import KeyChecks
 from fs.storage.retry import StoreCaller
+from fs.types import Attr
 from fs.upload.context import TransferContext, TransferSizes
 from fs.upload.durability import Durable
 from fs.upload.multipart_table import MultipartTable
 from fs.upload.publisher import Publisher
-from fs.upload.recorder import ChangeNotices
+from fs.upload.recorder import ChangeNotices, find_unrecorded
 from fs.upload.scheduler import Schedule
+from mount.node import preemption
 from mount.node.cache import Cache
 from mount.node.core import Core
 from mount.node.cycles import Cycles
+
+log = logging.getLogger("ckptfs.tier")
+
+OUTAGE_S = 1.0  # if all requests fail for this long, the store counts as unreachable
 
 
 class Uploads:
@@ -27,6 +36,8 @@ class Uploads:
         store, claim = resources.store, resources.claim
         assert store is not None
         assert claim is not None
+        self._core = core
+        self._drains = 0
         self.metered_store = store
         self.claim = claim
         self.schedule = Schedule(
@@ -66,6 +77,50 @@ class Uploads:
             cycles.object_records.stand_in() if in_cluster else self.own_records,
             self,
         )
+
+    # a single mount
+
+    def find_unrecorded(self) -> None:
+        find_unrecorded(self._core.index, self.differences, self._core.open_files)
+
+    def start_alone(self, nursery: trio.Nursery) -> None:
+        """Starts the tasks that a cluster leaves to its elected node."""
+
+        async def publish() -> None:
+            await self._core.kernel.settle()
+            if not self._core.resources.fresh:
+                self.find_unrecorded()
+            await self.publisher.run()
+
+        nursery.start_soon(publish)
+        nursery.start_soon(self.object_check.run)
+        nursery.start_soon(self.claim.ownership.run)
+        command = self._core.settings.preemption_command
+        nursery.start_soon(preemption.watch, command, self._on_preemption)
+
+    def note_drain(self, *, has_begun: bool) -> None:
+        """Counts the running drains. While there is one, rules delay no upload."""
+        self._drains += 1 if has_begun else -1
+        self.schedule.draining = self._drains > 0
+        self.publisher.reconsider()
+
+    async def _on_preemption(self, is_preempted: bool) -> None:
+        log.warning("preemption notice%s", ": uploading at once" if is_preempted else " withdrawn")
+        self.note_drain(has_begun=is_preempted)
+        self.publisher.retry_now()
+
+    # fs.metadata.bucket_catalog.BucketOwner
+
+    def note(self, attr: Attr) -> None:
+        self.notices.note(attr)
+
+    def creates(self, request: int, name: bytes) -> bool:
+        return self._core.kernel.calls.creates(request, name)
+
+    def has_outage(self) -> bool:
+        """Returns whether all requests to the store have failed for OUTAGE_S."""
+        outage = self.metered_store.failing()
+        return outage is not None and time.monotonic() - outage.first_s > OUTAGE_S
 
     # fs.integrity.object_check.StoreActivity
 

@@ -14,6 +14,8 @@ from fs.checkpoints.records import RecoveryReport
 from fs.policy.explain import Explanation
 from fs.types import InodeNumber
 
+MAX_LISTED = 20  # files, problems or uploads in an answer
+
 
 class FileReport(msgspec.Struct):
     """The state and the copies of one file.

@@ -20,13 +20,12 @@ import trio
 import trio.testing
 
 from fs.fuse.request_stats import RequestStats
-from fs.posix.vfs import Vfs
 from fs.storage.request_metrics import Histogram
 from mount import VERSION
-from mount.control.job import Job
+from mount.control.handlers.access_log import SEND_INTERVAL_S, do_access
 from mount.monitoring import log_format
-from mount.monitoring.access_log import SEND_INTERVAL_S, AccessLog
 from mount.monitoring.log_format import JsonFormatter, TextFormatter
+from mount.node.job import Job
 from mount.protocol.answers import AccessBatch, AccessRecord
 from mount.protocol.requests import AccessRequest
 from tests.fs.integrity.test_scrub_mount import MIB, Scrubbed
@@ -257,13 +256,15 @@ def test_access_log_has_the_last_operations_before_it_ends() -> None:
     async def send(answer: AccessBatch) -> None:
         sent.extend(answer.accesses)
 
-    log = AccessLog(cast(Vfs, SimpleNamespace(index=SimpleNamespace(index_names=list))), stats)
+    core = SimpleNamespace(
+        index=SimpleNamespace(index_names=list), kernel=SimpleNamespace(stats=stats)
+    )
     job = cast(Job, SimpleNamespace(send=send))
 
     async def main() -> None:
         async with trio.open_nursery() as nursery:
             request = AccessRequest(timeout_s=2.2 * SEND_INTERVAL_S)
-            nursery.start_soon(log.do_access, request, job)
+            nursery.start_soon(do_access, SimpleNamespace(core=core), request, job)
             await trio.sleep(2.1 * SEND_INTERVAL_S)
             stats.report("statfs", (), 0.0, 0)
 

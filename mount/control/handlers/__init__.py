@@ -1,1 +1,1 @@
-"""The parts of the commands that run in the worker."""
+"""One handler for each command: a function that takes the node, the request and the job."""

@@ -1,4 +1,4 @@
-"""Handler of `verify --from`: tests whether files could be restored from one source alone.
+"""`verify --from`: tests whether files could be restored from one source alone.
 
 Invariants: several files are read at once, and each is reported when it is done. A file that exists in the mount but
 not in that source is reported as missing. If PATH is a single file, the files that it refers to are not checked.
@@ -25,7 +25,7 @@ from fs.storage.base import ObjectStore, RangeReader
 from fs.storage.object_metadata import name_of_part
 from fs.storage.single_flight import RetryingClient
 from mount.control.handlers.files import PARALLEL_FILES, in_parallel
-from mount.control.job import Job
+from mount.node.job import Job
 from mount.protocol.answers import FileResult, FilesProgress, ProcessedFiles
 
 STORE_TIMEOUT_S = 60.0

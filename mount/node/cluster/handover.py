@@ -140,7 +140,7 @@ class Handover:
 
     async def _can_progress(self) -> bool:
         """Returns whether waiting can help: there are nodes that stay, or uploads."""
-        return self._has_staying_nodes() or await self._hurry_uploads()
+        return self.has_staying_nodes() or await self._hurry_uploads()
 
     async def _hurry_uploads(self) -> bool:
         """Ends the delays that rules ask for, because no node stays. Returns whether uploads may be left."""
@@ -160,11 +160,11 @@ class Handover:
                 await trio.sleep(POLL_S)
 
     def _is_last_publisher(self) -> bool:
-        if self._leader is None or self._has_staying_nodes():
+        if self._leader is None or self.has_staying_nodes():
             return False
         return self._leader.is_here or len(self._membership.members) == 1
 
-    def _has_staying_nodes(self) -> bool:
+    def has_staying_nodes(self) -> bool:
         others = (
             record for name, record in self._membership.members.items() if name != self._me.name
         )

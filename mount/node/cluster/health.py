@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Container
 from pathlib import Path
 
 from mount.config.settings import Settings, wants_tls
 from mount.node.cluster.joining import ClusterAccess
 from mount.node.cluster.names import ClusterNames
+from mount.protocol.answers import MAX_LISTED
 from mount.protocol.permissions import caller
 from replicator.etcd import ENDPOINTS
 from replicator.etcd_space import REMEDY, EtcdSpace
@@ -37,6 +39,23 @@ class NodeHealth:
         if self._etcd_space.status is not None and self._etcd_space.status.is_full:
             return "full"
         return "unreachable" if self._catalog.is_offline else "reachable"
+
+    def why_waiting(self) -> str:
+        """Says why etcd delays uploads; "" if it does not."""
+        state = self.etcd_state()
+        if state == "reachable":
+            return ""
+        problem = "out of space" if state == "full" else "unreachable"
+        return f"waits for etcd, which is {problem} and keeps the order of uploads"
+
+    def copy_errors(self, holders: Container[str] | None = None) -> list[str]:
+        """Describes failing copies between nodes. *holders*: only copies from these nodes."""
+        return [
+            f"node {name} cannot copy files from node {holder}: {reason}"
+            for name, record in sorted(self._membership.members.items())
+            for holder, reason in sorted(record.unreachable.items())
+            if holders is None or holder in holders
+        ][:MAX_LISTED]
 
     def warnings(self) -> list[str]:
         """Returns problems that the operator should fix, each with its cause and remedy."""

@@ -31,7 +31,7 @@ RESIGN_TIMEOUT_S = 0.8
 class ClusterPublishing:
     """The uploads of a node, whether or not it publishes.
 
-    Implements fs.integrity.object_check.ObjectRecords and fs.integrity.verifier.CopyStates.
+    Implements fs.integrity.object_check.ObjectRecords.
     """
 
     def __init__(
@@ -41,6 +41,7 @@ class ClusterPublishing:
         assert names.records is not None
         self.leader = names.leader
         self.uploads = uploads
+        self.restoring = trio.Lock()  # a user may repeat a command that is still running here
         self._records = names.records
         self._etcd = names.metadata.etcd
         self._membership = names.membership
@@ -54,9 +55,6 @@ class ClusterPublishing:
     def is_clean(self, ino: int) -> bool:
         # only the publishing node knows changes that wait for their upload
         return not self._records.compares or self.uploads.differences.is_clean(ino)
-
-    def is_remote(self, ino: int) -> bool:
-        return bool(self._locations.live(ino))
 
     def is_uploading(self) -> bool:
         """Returns whether files that rules upload may not be in the object store yet."""

@@ -34,6 +34,7 @@ from replicator.replication.replica_space import ReplicaSpace
 from replicator.replication.report import ReplicaReport
 from replicator.replication.shared_reads import SharedReads
 from replicator.transport.link import Link
+from replicator.transport.messages import RunCommand
 from replicator.transport.part_upload import PartSender
 from replicator.transport.peer_client import PeerClient
 
@@ -56,7 +57,6 @@ class ClusterReplicas:
         metadata, membership, peers = names.metadata, names.membership, names.peers
         self.rules = ReplicaRules(core.resources.policy, core.paths, settings.replicas)
 
-        # reading from other nodes, and serving them
         self.read_repair = ReadRepair(peers, cache.scrubber.scrub)
         self.locations = locations = ReplicaLocations(
             metadata,
@@ -75,6 +75,11 @@ class ClusterReplicas:
         if uploads is not None:
             transfer = uploads.transfer
             part_sender = PartSender(transfer.store, transfer.caller.limiter, transfer.priority)
+        answer_peer = cycles.answer_peer.stand_in()
+
+        async def on_command(message: RunCommand) -> bytes | None:
+            return names.peer_names.answer(message.command) or await answer_peer(message)
+
         self.peer_server = PeerServer(
             metadata.inodes,
             partial(Link.accept, access.credentials, names.hello, movers=names.movers),
@@ -83,10 +88,25 @@ class ClusterReplicas:
             part_sender,
             rate_bytes_s=settings.peer_mib_s * (1 << 20),
             on_damage=self.read_repair.on_report,
-            on_command=cycles.run_for_peer.stand_in(),
+            on_command=on_command,
         )
 
-        # copying
+        self._build_copying(core, cache, access, names, has_store=uploads is not None)
+        cycles.holders.bind(self.holders)
+        self._build_keeping(core, cache, access, names)
+        cycles.site.bind(self.site)
+
+    def _build_copying(
+        self,
+        core: Core,
+        cache: Cache,
+        access: ClusterAccess,
+        names: ClusterNames,
+        *,
+        has_store: bool,
+    ) -> None:
+        settings, locations, fetcher = core.settings, self.locations, cache.manager.fetcher
+        metadata, membership, peers = names.metadata, names.membership, names.peers
         self.space = ReplicaSpace(
             metadata,
             locations,
@@ -102,7 +122,6 @@ class ClusterReplicas:
             metadata, locations, fetcher, peers, self.space, log_copier, self._turn_of
         )
         self.holders = HolderManager(metadata, locations, membership, self.copier.check_file)
-        cycles.holders.bind(self.holders)
         self.relocator = Relocator(
             metadata,
             locations,
@@ -118,12 +137,16 @@ class ClusterReplicas:
             log_copier,
             peers,
             self.holders,
-            has_store=uploads is not None,
+            has_store=has_store,
             timeout_s=2 * settings.lease_s + settings.read_timeout_s,
         )
         self.report = ReplicaReport(access.etcd, membership, self.rules)
 
-        # the last safe checkpoint
+    def _build_keeping(
+        self, core: Core, cache: Cache, access: ClusterAccess, names: ClusterNames
+    ) -> None:
+        settings, node, locations = core.settings, access.identity.node, self.locations
+        metadata, membership, peers = names.metadata, names.membership, names.peers
         self.marks = OpenMarks(access.etcd, core.own_files, membership)
         self.probes = Probes(access.etcd, membership, access.identity.number)
         probe_s = min(PROBE_S, settings.lease_s / 2)
@@ -138,7 +161,6 @@ class ClusterReplicas:
             self.rules,
             names.election.is_keeper,
         )
-        cycles.site.bind(self.site)
         self.replacement = Replacement(
             metadata, cache.manager, share=settings.reserve_share(), lease_s=settings.lease_s
         )

@@ -3,6 +3,7 @@
 import pytest
 
 from fs.errors import CkptfsError
+from mount.node.warnings import keeper_warnings
 from tests.cluster.simulation.ledger import tree_of
 from tests.cluster.simulation.test_job_deaths import BOTH, FIXED, NUMBERED, contents, save, start
 from tests.support.nodes.durable_node import contents as objects_in
@@ -74,7 +75,7 @@ def test_a_frozen_job_finishes_its_save(names):
         await cluster.sleep(1)
         assert await tree_of(cluster.nodes[0]) == before | saves(names, 4)
         assert await job.node.listdir(".ckptfs-aside") == []
-        assert not job.node.parts.kind.keeping.warnings()
+        assert not keeper_warnings(job.node.parts)
 
     run(story)
 
@@ -236,7 +237,7 @@ def test_a_record_that_an_old_publisher_could_not_write_does_not_block_its_next_
         old, new = await cluster.add(), await cluster.add()
         await old.write("first", b"1")
         await old.ask("wait")
-        names = old.parts.kind.names
+        names = old.parts.cluster.names
         old.freeze()
         await cluster.until(lambda: new.is_elected)
         found = old.parts.core.objects.get("first")
@@ -257,7 +258,7 @@ def test_a_keeper_writes_nothing_under_a_later_lease():
     async def story(cluster):
         await start(cluster, FIXED)
         keeper = await cluster.elected()
-        site, membership = keeper.parts.kind.replicas.site, keeper.parts.kind.names.membership
+        site, membership = keeper.parts.cluster.replicas.site, keeper.parts.cluster.names.membership
         await keeper.worker.call(site.save, "probe", b"")
         cluster.etcd.answer("/lease/revoke", {"ID": (lease := membership.lease)})
         await cluster.until(lambda: membership.lease != lease and keeper.is_elected)

@@ -32,7 +32,7 @@ async def look(cluster, node, directory="run/"):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(cluster.keep_timers_exact)
         began_s = trio.current_time()
-        await node.worker.call(node.parts.kind.keeping.look, directory)
+        await node.worker.call(node.parts.keeping.look, directory)
         nursery.cancel_scope.cancel()
     return trio.current_time() - began_s
 
@@ -137,7 +137,7 @@ def test_a_refused_connection_is_no_evidence_if_the_mount_can_outlive_its_port()
     async def story(cluster):
         job, _, other = await start(cluster, NUMBERED)
         object.__setattr__(job.node.parts.core.resources, "keeps_port", False)
-        await job.node.worker.call(job.node.parts.kind.names.membership.refresh)
+        await job.node.worker.call(job.node.parts.cluster.names.membership.refresh)
         await cluster.sleep(1)
         job.node.kill()
         await look(cluster, other)

@@ -62,7 +62,7 @@ def test_a_late_answer_revives_no_forgotten_name(monkeypatch):
 
     async def story(cluster):
         writer, _ = await cluster.add(), await cluster.add()
-        metadata = (await cluster.elected()).parts.kind.names.metadata
+        metadata = (await cluster.elected()).parts.cluster.names.metadata
         for name in ("deleted", "kept"):
             await writer.write(name, b"contents")
         key, model = name_key((1, b"deleted")), cluster.etcd.model

@@ -2,6 +2,7 @@
 
 import pytest
 
+from mount.node.warnings import keeper_warnings
 from tests.cluster.simulation.ledger import tree_of
 from tests.support.virtual.cluster import LEASE_S, run
 from tests.support.virtual.network import PEERS
@@ -383,7 +384,7 @@ def test_status_suggests_a_rollback_only_for_an_unfinished_save(change):
         )
         await job.exit()
         await cluster.sleep(15)
-        warnings = job.node.parts.kind.keeping.warnings()
+        warnings = keeper_warnings(job.node.parts)
         assert ["`ckptfs rollback run/a.pt`" in each for each in warnings] == [True] * (
             change == "half a save"
         )

@@ -2,6 +2,7 @@
 
 import pytest
 
+from mount.node.warnings import keeper_warnings
 from tests.cluster.simulation.ledger import tree_of
 from tests.support.nodes.durable_node import contents as objects_of
 from tests.support.virtual.cluster import LEASE_S, run
@@ -131,7 +132,7 @@ def test_a_lesson_makes_persist_skip_no_file_that_the_job_keeps(persist):
         await save(cluster, job, PAIR, *range(1, 9))
         assert (await job.node.ask("checkpoints", "run")).rotated
         assert (await tree_of(job.node)).keys() <= objects_of(cluster.store).keys()
-        (warning,) = job.node.parts.kind.keeping.warnings()
+        (warning,) = keeper_warnings(job.node.parts)
         assert "every file is uploaded" in warning
 
     run(story, cluster="", has_store=True, rules=[{"path": "run", "persist": persist}])

@@ -50,7 +50,7 @@ def test_only_one_of_two_replicas_of_a_checkpoint_is_dropped():
     async def story(cluster):
         _, holders = await start(cluster, 3)
         for holder in holders:
-            holder.parts.kind.replicas.space.reserve = mock.AsyncMock(return_value=False)
+            holder.parts.cluster.replicas.space.reserve = mock.AsyncMock(return_value=False)
             await free_all(holder)
         assert [await has(holder, SAFE) for holder in holders] == [False, True]
 
@@ -73,8 +73,8 @@ def test_a_held_copy_is_no_mere_cache():
         (holder,) = [node for node in others if await has(node, SAFE)]
         (reader,) = {*others} - {holder}
         assert await reader.read(SAFE) == DATA
-        attr, replicas = await reader.stat(SAFE), reader.parts.kind.replicas
-        version = reader.parts.kind.names.metadata.inodes.ino(attr.ino), attr.version
+        attr, replicas = await reader.stat(SAFE), reader.parts.cluster.replicas
+        version = reader.parts.cluster.names.metadata.inodes.ino(attr.ino), attr.version
         await reader.worker.call(lambda: replicas.locations.look_up([attr.ino]))
         reader.parts.core.open_files.pins.held.hold(version, attr.ino)
         evictor, arenas = reader.parts.cache.manager.evictor, replicas.locations.arenas()
@@ -92,7 +92,7 @@ def test_a_file_moves_only_to_a_node_that_confirms_its_copy():
         full, other = await cluster.add(), await cluster.add()
         await full.write(PLAIN, DATA)
         full.parts.vfs.arena.space = lambda: SpaceUse(ARENA_BYTES, ARENA_BYTES, 0)
-        peers = full.parts.kind.names.peers
+        peers = full.parts.cluster.names.peers
         with mock.patch.object(peers, "has_file", side_effect=StoreError("no answer")):
             await cluster.sleep(10)
             assert await has(other, PLAIN)

@@ -33,7 +33,7 @@ def test_a_request_to_a_silent_etcd_ends_in_time():
         cluster.etcd.is_up = False
         began_s = trio.current_time()
         with pytest.raises(Unavailable):
-            await node.worker.call(node.parts.kind.names.metadata.etcd.get, b"key")
+            await node.worker.call(node.parts.cluster.names.metadata.etcd.get, b"key")
         assert trio.current_time() - began_s < 2 * GIVE_UP_S
 
     run(story)
@@ -108,7 +108,7 @@ def test_a_holder_that_never_got_its_copy_blocks_no_upload(writer_number, size):
         await other.write("run/step_3/a.pt", data)
         assert not (await other.ask("wait", timeout_s=200.0)).timed_out
         await cluster.sleep(100)
-        assert [each.parts.kind.replicas.copier.waiting_files for each in (nodes[0], other)] == [
+        assert [each.parts.cluster.replicas.copier.waiting_files for each in (nodes[0], other)] == [
             0,
             0,
         ]

@@ -13,7 +13,7 @@ TIMEOUT_S, MARGIN_S = 30, 6
 
 
 def _lag(cluster, publisher):
-    publisher.parts.kind.names.metadata.catch_up = trio.sleep_forever
+    publisher.parts.cluster.names.metadata.catch_up = trio.sleep_forever
 
 
 FAULTS = {

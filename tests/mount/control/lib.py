@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from mount.control.commands import COMMANDS
+from mount.protocol.commands import COMMANDS
 from mount.protocol.requests import PathRequest, Request
 
 

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from fs.types import Op
-from mount.control.job import ClientJob
+from mount.control.client_job import ClientJob
 from mount.protocol import wire
 from mount.protocol.permissions import Caller, caller
 from tests.mount.control.lib import request_of
@@ -24,7 +24,7 @@ USER = 1000
 KINDS = ("ram", "durable", "read-only", "elected", "member", "publisher", "uploader")
 # their values depend on time, on chance or on the machine
 VOLATILE = re.compile(
-    r".*_(ns|s)|etcd_.*|ino|generation|(used|free|memory|peer_sent|peer_received)_bytes|metadata|version|address"
+    r".*_(ns|s)|etcd_.*|ino|generation|(used|free|memory|peer_sent|peer_received)_bytes|metadata|activity|version|address"
 )
 REQUESTS = [
     ("status", "", {}),

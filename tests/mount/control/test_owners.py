@@ -11,9 +11,9 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from mount.control.commands import FORWARDED
-from mount.control.forwarding import Forwarder
+from mount.node.forwarding import Forwarder
 from mount.protocol import errors, requests, wire
+from mount.protocol.commands import FORWARDED
 from mount.protocol.permissions import Caller
 from tests.cluster.conftest import NodeMaker
 from tests.fs.posix.lib import in_child

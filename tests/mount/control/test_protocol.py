@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import json
 import random
-from types import SimpleNamespace
 
 import pytest
 import trio
 
-from mount.control.commands import COMMANDS, FOR_USERS, Permission
-from mount.control.forwarding import PeerCommands
+from mount.control.handlers.table import HANDLERS
+from mount.node.coordinator import Coordinator
+from mount.node.elected.table import FUNCTIONS
 from mount.protocol import answers, errors, requests, wire
+from mount.protocol.commands import COMMANDS, FOR_USERS, FORWARDED, Permission
 from mount.protocol.permissions import caller
 from replicator.transport.messages import RunCommand
 
@@ -147,16 +148,24 @@ def test_other_users_have_only_the_harmless_commands():
             wire.decode_request(b'{"command":"%s"}' % name, FOR_USERS)
 
 
+def test_each_command_has_its_functions():
+    assert HANDLERS.keys() == set(FOR_USERS)
+    assert FUNCTIONS.keys() == set(FORWARDED)
+
+
 def test_other_nodes_run_only_forwarded_commands():
     ran = []
 
     def role(name):
-        async def run_if_elected(request):
+        async def run(request):
             ran.append((name, request.command(), caller.get().uid))
 
-        return SimpleNamespace(run_if_elected=run_if_elected)
+        return run
 
-    commands = PeerCommands(None, role("publisher"), role("keeper"))
+    coordinator = Coordinator(None, None, None, None)
+    coordinator._run_if_publisher, coordinator._run_if_keeper = role("publisher"), role("keeper")
     for name in (b"evict", b"peek", b"drain", b"rules", b"newer", b"wait", b"accept"):
-        assert trio.run(commands.run, RunCommand(b'{"command":"%s"}' % name, 7, ())) is None
+        assert (
+            trio.run(coordinator.answer_peer, RunCommand(b'{"command":"%s"}' % name, 7, ())) is None
+        )
     assert ran == [("publisher", "wait", 7), ("keeper", "accept", 7)]

@@ -6,8 +6,7 @@ import os
 import random
 import socket
 from pathlib import Path
-from types import SimpleNamespace
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 import pytest
 import trio
@@ -19,16 +18,10 @@ from fs.storage.base import StoreError, StoreRefused
 from fs.storage.checksums import digest
 from fs.types import FH_INO_MASK
 from mount.control import server
-from mount.control.commands import ANSWER_S
-from mount.control.handlers.publishing_node import ClusterUploadCommands
-from mount.control.interfaces import CommandHandlers
-from mount.control.paths import PAGE_ENTRIES
+from mount.node.paths import PAGE_ENTRIES
 from mount.protocol import wire
-from mount.protocol.answers import Answer, FilesProgress, StatusAnswer
-from mount.protocol.errors import NoElectedNode, NoSuchFile
-from mount.protocol.permissions import MOUNT_OWNER
-from mount.protocol.requests import PersistRequest, Request, RestoreRequest
-from replicator.uploads.leader import Leader
+from mount.protocol.answers import FilesProgress
+from mount.protocol.errors import NoSuchFile
 from tests.support.nodes.command_node import CommandNode
 from tests.support.nodes.durable_node import MIB, OP, run
 from tests.support.nodes.memory_store import MemoryStore
@@ -382,20 +375,6 @@ def test_unsaved_comes_in_pages(tmp_path: Path) -> None:
     run(main)
 
 
-def test_commands_without_a_store(tmp_path: Path) -> None:
-    async def main() -> None:
-        node = CommandNode(tmp_path, MemoryStore())
-        node.control = node.server_of(CommandHandlers())
-        async with node.serving():
-            await node.write("a", b"a")
-            assert (await node.ask("status")).status["durable"] is None
-            for command in ("wait", "persist", "evict", "prefetch", "verify", "drain", "unsaved"):
-                with pytest.raises(CkptfsError, match="no object store"):
-                    await node.ask(command, "a")
-
-    run(main)
-
-
 def test_invalid_requests_do_not_stop_the_worker(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -464,54 +443,3 @@ def test_drill_stops_if_the_store_does_not_answer(tmp_path: Path) -> None:
             assert len(asked) < 15, "the drill asked for every file"
 
     run(main)
-
-
-class SlowPublisher(ClusterUploadCommands):
-    """The publishing node, on which every command takes long."""
-
-    def __init__(self) -> None:
-        self._leader = cast(Leader, SimpleNamespace(is_here=True, node="a"))
-        self._vfs = SimpleNamespace(index=None)
-
-    async def run_if_elected(self, request: Request) -> Answer:
-        await trio.sleep(10 * ANSWER_S)
-        return Answer()
-
-
-def test_only_restore_may_take_long_on_the_publishing_node() -> None:
-    async def main() -> None:
-        assert await SlowPublisher()._run(RestoreRequest(), MOUNT_OWNER) == Answer()
-        with pytest.raises(NoElectedNode):
-            await SlowPublisher()._run(PersistRequest(), MOUNT_OWNER)
-
-    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
-
-
-class NewNode(ClusterUploadCommands):
-    """A node whose cluster has a publishing node after *election_s*."""
-
-    def __init__(self, election_s: float) -> None:
-        self._elected_s, self._problem = trio.current_time() + election_s, ""
-        self._leader = SimpleNamespace(is_here=False, node="")
-        self._cluster = SimpleNamespace(
-            metadata=SimpleNamespace(catalog=SimpleNamespace(is_offline=False))
-        )
-        self.uploads = SimpleNamespace(status=dict)
-
-    async def _ask(self, request: Request, user: object) -> Answer | None:
-        return (
-            StatusAnswer({"pending_objects": 7}) if trio.current_time() > self._elected_s else None
-        )
-
-
-def test_status_warns_only_about_a_long_election() -> None:
-    async def main() -> None:
-        quick, stuck = NewNode(1.0), NewNode(600.0)
-        assert (await quick.upload_status())["pending_objects"] == 7
-        assert not quick._problem
-        await stuck.upload_status()
-        with trio.fail_after(0.01):  # on the mock clock: later commands do not wait again
-            await stuck.upload_status()
-        assert "no publishing node is elected" in stuck._problem
-
-    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

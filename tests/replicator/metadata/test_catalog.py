@@ -363,7 +363,7 @@ def test_latest_record_of_a_file_counts_if_it_arrives_first(tmp_path: Path) -> N
 def test_copies_of_deleted_files_are_forgotten(tmp_path: Path) -> None:
     async def scenario(nodes: list[Node], nursery: trio.Nursery) -> None:
         (node,) = nodes
-        locations = node.parts.kind.replicas.locations
+        locations = node.parts.cluster.replicas.locations
         records = []
         for name in ("kept", "deleted"):
             await node.write_file(name, b"contents")
@@ -372,7 +372,7 @@ def test_copies_of_deleted_files_are_forgotten(tmp_path: Path) -> None:
         await node.unlink("deleted")
         for _ in range(2):  # the second one deletes the inode
             node.vfs.sweep()
-        nursery.start_soon(node.parts.kind.replicas.holders.run)
+        nursery.start_soon(node.parts.cluster.replicas.holders.run)
         await trio.sleep(1)
         assert [9 in locations.copies(record) for record in records] == [True, False]
 

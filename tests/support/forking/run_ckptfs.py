@@ -10,8 +10,7 @@ from mount import pending_uploads
 from mount.cli import files, main, mount, status
 from mount.cli.checkpoints import latest, ls
 from mount.daemon import supervisor, worker
-from mount.node import durable_mount
-from mount.node.cluster import node
+from mount.node.cluster import member
 from tests.support.forking import forked_daemons, s3_models
 
 # imported before the fork
@@ -22,9 +21,8 @@ _ = (
     mount,
     pending_uploads,
     status,
-    node,
+    member,
     s3_models,
-    durable_mount,
     supervisor,
     worker,
 )

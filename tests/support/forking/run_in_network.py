@@ -12,13 +12,12 @@ import sys
 
 from mount.cli import mount, status
 from mount.daemon import supervisor, worker
-from mount.node import durable_mount
-from mount.node.cluster import node
+from mount.node.cluster import member
 from tests.support.forking import forked_daemons, s3_models
 from tests.support.harness import RUN_CKPTFS
 
 # imported before the fork
-_ = mount, status, node, durable_mount, supervisor, worker, forked_daemons, s3_models
+_ = mount, status, member, supervisor, worker, forked_daemons, s3_models
 
 CLONE_NEWNET = 0x40000000
 

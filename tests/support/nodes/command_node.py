@@ -9,14 +9,11 @@ from pathlib import Path
 
 import trio
 
-from fs.fuse.request_stats import RequestStats
 from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import ObjectStore
 from fs.upload.differences import Difference
 from fs.upload.scheduler import Schedule
-from mount.control.interfaces import CommandHandlers
 from mount.control.server import ControlServer
-from mount.monitoring.access_log import AccessLog
 from mount.protocol import client
 from mount.protocol.answers import Answer, Notice
 from tests.mount.control.lib import request_of
@@ -44,16 +41,10 @@ class CommandNode(DurableNode):
 
     def __init__(self, directory: Path, store: ObjectStore, *, verifier: object = None) -> None:
         super().__init__(directory, store)
-        self.commands = self.parts.kind.commands
         if verifier is not None:
-            self.commands._verifier = verifier
-        self.control = self.server_of(self.commands)
+            self.parts.verifier = verifier
+        self.control = ControlServer(self.parts)
         self.socket_path = directory / "s"
-
-    def server_of(self, handlers: CommandHandlers) -> ControlServer:
-        keeping = self.parts.kind.keeping
-        access_log = AccessLog(self.vfs, RequestStats())
-        return ControlServer(self.vfs, handlers, keeping=keeping, access_log=access_log)
 
     @asynccontextmanager
     async def serving(self) -> AsyncIterator[None]:

@@ -31,7 +31,7 @@ class DiscoveryNode(DurableNode):
         settings = Settings()
         force_setattr(settings, "read_timeout_s", timeout_s)  # may be less than users can set
         super().__init__(directory, store, settings=settings, **fields)
-        self.catalog = self.parts.kind.catalog
+        self.catalog = self.parts.bucket
         self.begun = self.catalog.begin()
         self.fetcher = self.cache.fetcher
 

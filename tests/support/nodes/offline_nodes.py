@@ -197,11 +197,11 @@ class Node:
             resources_of(index, self.arena, None, settings=settings, fresh=self._is_fresh),
             access_of(index, ClusterState(index).identity(), self.etcd),
         )
-        parts.kind.replicas.holders.choose = self._choose_holders
+        parts.cluster.replicas.holders.choose = self._choose_holders
         self.parts = parts
         self.vfs = vfs = parts.vfs
         self.open_files = parts.core.open_files
-        self.metadata = parts.kind.names.metadata
+        self.metadata = parts.cluster.names.metadata
         self.catalog = self.metadata.catalog
         self._replace_transport()
         held = {handle: 1 for handle in self.handles.values() if handle}
@@ -210,7 +210,7 @@ class Node:
         self._ended = trio.Event()
         with trio.CancelScope() as self._scope:
             async with trio.open_nursery() as nursery:
-                restorer = parts.kind.restorer
+                restorer = parts.cluster.restorer
                 await nursery.start(self.metadata.run, restorer, trio.lowlevel.checkpoint)
                 self._nursery = nursery
                 self._up.set()
@@ -219,7 +219,7 @@ class Node:
 
     def _replace_transport(self) -> None:
         """Copies contents between the arenas, and notes the files that are removed without etcd."""
-        inodes, cluster = self.metadata.inodes, self.parts.kind
+        inodes, cluster = self.metadata.inodes, self.parts.cluster
         inodes.kept = AllVersions(self)
         self.parts.cache.manager.fetcher.ensure_cached = ModelCache(self).ensure_cached
         cluster.checks.check_contents = _check_nothing

@@ -92,8 +92,8 @@ class ReadingNode:
         access = access_of(index, Identity("c", "c", name, "1", numbers[name]), etcd)
         with nullcontext() if spec.shares else with_finder(None):
             parts = build_worker(resources_of(index, self.arena, store), access)
-        metadata, objects = parts.kind.names.metadata, parts.core.objects
-        self.server = parts.kind.replicas.peer_server
+        metadata, objects = parts.cluster.names.metadata, parts.core.objects
+        self.server = parts.cluster.replicas.peer_server
         self.fetcher = parts.cache.manager.fetcher
         has_contents = name == spec.holder
         holder = numbers[spec.holder] if spec.holder else 0

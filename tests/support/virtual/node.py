@@ -15,16 +15,14 @@ import msgspec
 import trio
 
 from fs.errors import FsError
-from fs.fuse.request_stats import RequestStats
 from fs.metadata.catalog import no_fault
 from fs.types import FH_INO_MASK, ROOT_INO, Attr, Change, Op
 from fs.upload.context import TransferSizes
 from mount.config.settings import Settings
-from mount.control.job import Job
 from mount.control.server import ControlServer
 from mount.daemon.worker import SWEEP_PERIOD_S
-from mount.monitoring.access_log import AccessLog
-from mount.node.builder import WorkerParts, build_worker
+from mount.node.builder import build_worker
+from mount.node.job import Job
 from mount.node.opening import open_resources
 from mount.protocol import wire
 from mount.protocol.permissions import Caller, caller
@@ -46,7 +44,7 @@ class Node:
     ) -> None:
         self.name = name
         self.host = Host(name, network)
-        self.parts: WorkerParts
+        self.parts: Any
         self.worker: Worker
         self.run_dir = run_dir
         self._settings = settings
@@ -82,16 +80,11 @@ class Node:
         self._vfs = vfs = parts.vfs
         if parts.uploads is not None:
             parts.uploads.transfer.sizes = TransferSizes(single_put_bytes=LARGE_BYTES)
-        parts.kind.recover(vfs, ())
-        await parts.kind.start(self.worker.nursery)
+        parts.recover(())
+        await parts.start(self.worker.nursery)
         self.worker.nursery.start_soon(vfs.unclosed.run)
         self.worker.nursery.start_soon(self._sweep)
-        self._control = ControlServer(
-            vfs,
-            parts.kind.commands,
-            keeping=parts.kind.keeping,
-            access_log=AccessLog(vfs, RequestStats()),
-        )
+        self._control = ControlServer(parts)
 
     async def _sweep(self) -> None:
         while True:
@@ -108,7 +101,7 @@ class Node:
 
     @property
     def is_elected(self) -> bool:
-        return self.parts.kind.names.election.is_keeper()
+        return self.parts.cluster.names.election.is_keeper()
 
     def kill(self) -> None:
         """Kills the daemons. The machine refuses connections, and keeps the arena."""
@@ -131,7 +124,7 @@ class Node:
     async def umount(self) -> Any:
         """Drains the node and leaves. Returns the answer of the drain."""
         answer = await self.ask("drain")
-        await self._call(self.parts.kind.leave)
+        await self._call(self.parts.leave)
         self.kill()
         await self.worker.ended.wait()
         return answer

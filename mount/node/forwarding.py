@@ -1,25 +1,19 @@
-"""Forwards commands to the elected node of a cluster, and runs those that other nodes forward.
+"""Sends commands to other nodes, for mount.node.coordinator.
 
 Invariant: a node of a release that does not check the owners of files never runs a command that depends on this check.
 """
 
 from __future__ import annotations
 
-from typing import Protocol
-
 import trio
 
-from fs.metadata.database import Index
 from fs.storage.base import StoreError
 from fs.threads import run_in_thread
-from mount.control.commands import FOR_OWNERS, FORWARDED, ToKeeper
-from mount.control.job import outcome_of
 from mount.protocol import wire
 from mount.protocol.answers import Answer, Notice
-from mount.protocol.errors import CommandError
-from mount.protocol.permissions import Caller, caller, hide_names
+from mount.protocol.commands import COMMANDS, FOR_OWNERS
+from mount.protocol.permissions import Caller
 from mount.protocol.requests import AnswerT, Request
-from replicator.transport.messages import RunCommand
 from replicator.transport.peer_client import PeerClient
 
 MAX_FORWARDED = 8  # commands at the same time
@@ -56,7 +50,7 @@ class Forwarder:
                 mark + wire.encode_request(request),
                 user.uid,
                 tuple(user.groups),
-                FORWARDED[type(request)].limit_s + MARGIN_S,
+                COMMANDS[type(request)].limit_s + MARGIN_S,
                 limiter=self._limiter,
                 abandon_on_cancel=True,
             )
@@ -64,37 +58,3 @@ class Forwarder:
             return None
         reply = wire.decode_reply(line, request)
         return None if isinstance(reply, Notice) else reply
-
-
-class ElectedRole(Protocol):
-    """The publisher or the keeper, which only the elected node runs."""
-
-    async def run_if_elected(self, request: Request[AnswerT]) -> AnswerT | None:
-        """Runs a forwarded command. None: this node does not have the role now."""
-
-
-class PeerCommands:
-    """Answers the commands of other nodes."""
-
-    def __init__(self, index: Index, handlers: ElectedRole, keeping: ElectedRole) -> None:
-        self._index = index
-        self._publisher = handlers
-        self._keeper = keeping
-
-    async def run(self, message: RunCommand) -> bytes | None:
-        """Returns the answer to a command that another node forwards; None if this node cannot answer it now."""
-        try:
-            request = wire.decode_request(message.command.removeprefix(CHECK_OWNERS), FORWARDED)
-        except CommandError:
-            return None
-        # each connection of a node has its own task
-        caller.set(Caller(message.uid, frozenset(message.groups)))
-        outcome = await outcome_of(self._run(request))
-        return None if outcome is None else wire.encode_reply(outcome)
-
-    async def _run(self, request: Request[Answer]) -> Answer | None:
-        if isinstance(FORWARDED[type(request)], ToKeeper):
-            # these answers name only files of the caller, or the node that asks hides the others
-            return await self._keeper.run_if_elected(request)
-        answer = await self._publisher.run_if_elected(request)
-        return None if answer is None else hide_names(answer, self._index)

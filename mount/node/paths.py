@@ -1,8 +1,14 @@
-"""Converts between paths relative to the mount, inodes and object keys."""
+"""Converts between paths relative to the mount, inodes and object keys.
+
+Invariant: walking many files does not delay requests of the kernel.
+"""
 
 from __future__ import annotations
 
 import stat
+from collections.abc import AsyncIterator
+
+import trio
 
 from fs.metadata.database import Index
 from fs.posix.vfs import Vfs
@@ -51,6 +57,36 @@ async def walk(vfs: Vfs, path: bytes) -> tuple[Attr, bytes]:
         attr, name = found, part
     require_read(attr, path)
     return attr, name
+
+
+async def files_below(
+    vfs: Vfs, path: bytes, attr: Attr, *, list_store: bool
+) -> AsyncIterator[tuple[bytes, Attr]]:
+    """Yields the regular files at or below a path.
+
+    *list_store*: list directories in the object store first, if necessary. A cluster's names always come from etcd.
+    Raises Denied at the first file that the caller may not read.
+    """
+    if stat.S_ISREG(attr.mode):
+        yield path, attr
+    waiting = [(path, attr.ino)] if stat.S_ISDIR(attr.mode) else []
+    catalog = vfs.catalog
+    while waiting:
+        directory, ino = waiting.pop()
+        require_read(vfs.getattr(ino), directory)
+        if list_store or vfs.shared is not None:
+            await catalog.listed(ino)
+        cookie = 0
+        while rows := catalog.scan(ino, cookie, PAGE_ENTRIES):
+            await trio.lowlevel.checkpoint()
+            for row in rows:
+                name = row.name if directory in (b"", b".") else directory + b"/" + row.name
+                if stat.S_ISDIR(row.attr.mode):
+                    waiting.append((name, row.attr.ino))
+                elif stat.S_ISREG(row.attr.mode):
+                    require_read(row.attr, name)
+                    yield name, row.attr
+            cookie = rows[-1].cookie
 
 
 def key_of(path: bytes) -> str:

@@ -16,9 +16,11 @@ from fs.keeper.site import Names
 from fs.metadata.bucket_entries import NO_ETAG
 from fs.metadata.database import Index
 from fs.metadata.object_table import StoredObject
+from fs.posix.vfs import Vfs
 from fs.storage.object_metadata import name_of_part
 from fs.types import PROVISIONAL, ROOT_INO, Attr
 from fs.upload.retained_folders import folder_owner
+from mount.node.paths import files_below, walk
 from mount.protocol.errors import Denied
 from mount.protocol.permissions import SEARCH, WRITE, caller
 
@@ -29,6 +31,15 @@ def require_own(uid: int) -> None:
         raise Denied(
             "permission denied: this concerns files of another user; name only your own files, or ask root"
         )
+
+
+async def own_files(vfs: Vfs, path: bytes) -> list[tuple[bytes, Attr]]:
+    """Returns the regular files at or below a path. Raises Denied if one of them is another user's."""
+    attr, _ = await walk(vfs, path)
+    files = [file async for file in files_below(vfs, path, attr, list_store=True)]
+    for _, file in files:
+        require_own(file.uid)
+    return files
 
 
 def require_own_objects(index: Index, objects: Iterable[StoredObject]) -> None:

@@ -16,12 +16,11 @@ from typing import Any
 
 import trio
 
-from fs.fuse.request_stats import RequestStats
 from fs.metadata.database import Index
-from fs.posix.vfs import Vfs
 from fs.types import FH_INO_MASK
-from mount.control.job import Job
-from mount.control.paths import path_of_inode
+from mount.node.job import Job
+from mount.node.node import Node
+from mount.node.paths import path_of_inode
 from mount.protocol.answers import AccessBatch, AccessRecord, Answer
 from mount.protocol.requests import AccessRequest
 
@@ -34,41 +33,35 @@ _BY_HANDLE = frozenset(
 _BY_NAME = frozenset("lookup mknod mkdir unlink rmdir symlink create".split())
 
 
-class AccessLog:
-    """Access log of one mount. Operations come from *stats*."""
+async def do_access(node: Node, request: AccessRequest, job: Job) -> Answer:
+    """Sends operations to a client until it disconnects or the request's timeout expires."""
+    index = node.core.index
+    index.index_names()
+    lines: list[AccessRecord] = []
+    missed = 0
 
-    def __init__(self, vfs: Vfs, stats: RequestStats) -> None:
-        self._index = vfs.index
-        self._stats = stats
+    def add(operation: str, arguments: tuple[Any, ...], took_s: float, code: int) -> None:
+        nonlocal missed
+        if len(lines) >= MAX_BUFFERED_LINES:
+            missed += 1
+            return
+        error = errno.errorcode.get(code, str(code)) if code else ""
+        path = path_of(index, operation, arguments)
+        lines.append(AccessRecord(time.time_ns(), operation, path, took_s, error))
 
-    async def do_access(self, request: AccessRequest, job: Job) -> Answer:
-        """Sends operations to a client until it disconnects or the request's timeout expires."""
-        self._index.index_names()
-        lines: list[AccessRecord] = []
-        missed = 0
-
-        def add(operation: str, arguments: tuple[Any, ...], took_s: float, code: int) -> None:
-            nonlocal missed
-            if len(lines) >= MAX_BUFFERED_LINES:
-                missed += 1
-                return
-            error = errno.errorcode.get(code, str(code)) if code else ""
-            path = path_of(self._index, operation, arguments)
-            lines.append(AccessRecord(time.time_ns(), operation, path, took_s, error))
-
-        timeout_s = math.inf if request.timeout_s is None else request.timeout_s
-        deadline_s = trio.current_time() + timeout_s
-        with self._stats.follow(add):
-            while trio.current_time() < deadline_s:
-                await trio.sleep(SEND_INTERVAL_S)
-                found, lines = lines, []
-                for start in range(0, len(found), LINES_PER_MESSAGE):
-                    batch = found[start : start + LINES_PER_MESSAGE]
-                    await job.send(AccessBatch(batch))
-                if missed:
-                    await job.send(AccessBatch(missed=missed))
-                    missed = 0
-        return Answer()
+    timeout_s = math.inf if request.timeout_s is None else request.timeout_s
+    deadline_s = trio.current_time() + timeout_s
+    with node.core.kernel.stats.follow(add):
+        while trio.current_time() < deadline_s:
+            await trio.sleep(SEND_INTERVAL_S)
+            found, lines = lines, []
+            for start in range(0, len(found), LINES_PER_MESSAGE):
+                batch = found[start : start + LINES_PER_MESSAGE]
+                await job.send(AccessBatch(batch))
+            if missed:
+                await job.send(AccessBatch(missed=missed))
+                missed = 0
+    return Answer()
 
 
 def path_of(index: Index, operation: str, arguments: tuple[Any, ...]) -> bytes:

@@ -1,0 +1,81 @@
+"""Handlers of the commands about the last safe checkpoint: its facts, and rollback."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from typing import Any
+
+import trio
+
+from fs.checkpoints.aside import ROLLBACK, folder_name
+from fs.types import Op
+from mount.node.elected.restore import ASIDE_MODE, reserved_directory
+from mount.node.forwarding import retry_advice
+from mount.node.job import Job
+from mount.node.keeping import MARK_S
+from mount.node.node import Node
+from mount.node.owners import require_own, require_writable_place
+from mount.node.paths import key_of, walk
+from mount.protocol.answers import AsideAnswer, BringBackAnswer, CheckpointsAnswer
+from mount.protocol.commands import BRING_BACK_S
+from mount.protocol.errors import CommandError, NoElectedNode, Unsupported
+from mount.protocol.permissions import HIDDEN, caller, visible
+from mount.protocol.requests import AsideRequest, BringBackRequest, CheckpointsRequest, UndoRequest
+
+POLL_S = 0.1
+JUDGED_S = 2.0
+
+
+async def do_checkpoints(node: Node, request: CheckpointsRequest, job: Job) -> CheckpointsAnswer:
+    """Waits for a pending recovery. Returns the facts about checkpoints that their names do not show."""
+    keeping = node.keeping
+    await keeping.until_recovered(request.path, request.timeout_s)
+    path, index = key_of(request.path), node.core.index
+    with trio.move_on_after(MARK_S if request.timeout_s != 0 else 0):
+        while await keeping.open_elsewhere(path):  # noqa: ASYNC110 (it may be closed already)
+            await trio.sleep(POLL_S)
+    writers, judged = await keeping.writers(), None
+    with trio.move_on_after(JUDGED_S), contextlib.suppress(CommandError):
+        judged = await node.coordinator.ask(request)
+    found: dict[str, list[Any]] = {
+        "writing": [
+            each.key for each in writers if not path or f"{each.key}/".startswith(f"{path}/")
+        ],
+        "rotated": keeping.notes.rotated,
+        "rewritten": keeping.notes.rewritten,
+        "whole": judged.whole if judged else [],
+        "added": judged.added if judged else [],
+    }
+    if not caller.get().is_manager:
+        found = {
+            name: [key for key in keys if visible(key, index, "key") != HIDDEN]
+            for name, keys in found.items()
+        }
+    rules = [(each.rule.path, each.rule.group) for each in node.core.resources.policy.rules]
+    return CheckpointsAnswer(**found, rules=rules if any(group for _, group in rules) else [])
+
+
+async def do_bring_back(
+    node: Node, request: BringBackRequest | UndoRequest, job: Job
+) -> BringBackAnswer:
+    """Brings back the last whole save of the series of a path, or undoes that."""
+    if node.keeper is None:
+        raise Unsupported("this mount keeps no earlier saves; mount with --durable or --cluster")
+    answer = await node.keeping.ask(request, BRING_BACK_S)
+    if answer is None:
+        advice = retry_advice(request, caller.get())
+        raise NoElectedNode(f"the node that keeps the checkpoints does not answer; {advice}")
+    return job.pass_on(answer)
+
+
+async def do_aside(node: Node, request: AsideRequest, job: Job) -> AsideAnswer:
+    """Creates a directory for the owner of a checkpoint. Other users must not gain a place to write."""
+    checkpoint, _ = await walk(node.vfs, request.path)
+    require_own(checkpoint.uid)
+    require_writable_place(node.vfs.index, key_of(request.path))
+    top, folder = await reserved_directory(node.vfs), folder_name(time.time_ns(), ROLLBACK)
+    name = os.fsencode(folder.split("/")[1])
+    await node.vfs.mkdir(top.ino, name, ASIDE_MODE, Op(caller.get().uid, checkpoint.gid))
+    return AsideAnswer(folder)

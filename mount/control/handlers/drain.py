@@ -1,0 +1,145 @@
+"""The handler of drain: copies or uploads the files that only this node has.
+
+Invariants:
+- While a drain runs, rules do not delay uploads; they do again when the last drain ends or gives up. Files that a rule
+  excludes are not uploaded by a drain.
+- The drain of the last node tells the keeper that all users have finished. That of a supervisor which stops does not.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+from typing import TYPE_CHECKING
+
+import trio
+
+from fs.metadata.object_table import StoredObject
+from fs.upload.durability import SKIPPED
+from mount.node.job import Job
+from mount.node.node import Node
+from mount.node.unreplicated import first_reports, replica_progress
+from mount.node.unsaved import CONFIRM_S, missing_objects, store_progress, summarize_unsaved
+from mount.node.uploads import Uploads
+from mount.protocol.answers import DrainAnswer, Notice
+from mount.protocol.requests import DrainRequest
+
+if TYPE_CHECKING:
+    from mount.node.cluster.member import ClusterMember
+
+log = logging.getLogger("ckptfs.drain")
+
+RETRY_S = 2.0  # during a drain, failed uploads are retried this often
+POLL_S = 0.1
+
+
+async def do_drain(node: Node, request: DrainRequest, job: Job) -> DrainAnswer:
+    node.require_cache()
+    if (cluster := node.cluster) is None or not cluster.handover.has_staying_nodes():
+        await node.keeping.accept(b"")
+    return await _drain(node, request, job)
+
+
+async def drain_before_exit(node: Node, timeout_s: float, *, is_first: bool) -> int:
+    """Drains before the supervisor stops, logs the changes that are left, and returns their number.
+
+    The supervisor asks again for as long as the mount is in use.
+    """
+    if node.cache is None:
+        return 0
+    level = logging.INFO if is_first else logging.DEBUG
+    drained = "durable" if node.cluster is None else "on other nodes"
+    log.log(level, "draining for at most %.0f s", timeout_s)
+    await node.vfs.unclosed.catch_up()
+    answer = await _drain(node, DrainRequest(timeout_s=timeout_s), Job())
+    left = answer.unsaved_count
+    for each in answer.unsaved:
+        if each.state != SKIPPED:
+            log.warning("not %s: %s (%s)", drained, each.key, each.reason)
+    if left:
+        log.warning("changes that exist only here: %d; the next mount has them", left)
+    else:
+        excluded = answer.skipped_count
+        text = f", except files that rules exclude: {excluded}" if excluded else ""
+        log.log(level, "everything is %s%s", drained, text)
+    return left
+
+
+async def _drain(node: Node, request: DrainRequest, job: Job) -> DrainAnswer:
+    default_s = node.core.settings.umount_drain_s
+    timeout_s = max(0.0, default_s if request.timeout_s is None else request.timeout_s)
+    if node.cluster is not None:
+        if request.confirm and node.uploads is not None:
+            await _confirm_last_copies(node, node.cluster)
+        return await _to_other_nodes(node, node.cluster, timeout_s, job)
+    if node.uploads is not None:
+        return await _to_store(node, timeout_s, job, confirm=request.confirm)
+    return DrainAnswer()
+
+
+async def _to_store(node: Node, timeout_s: float, job: Job, *, confirm: bool) -> DrainAnswer:
+    """Uploads everything that rules allow, without the delays that they ask for."""
+    uploads = node.require_uploads()
+    job.report(partial(store_progress, node))
+    await node.vfs.unclosed.flush_logs()
+    deadline_s = trio.current_time() + timeout_s
+    drained = await _upload_until(uploads, deadline_s)
+    if drained and confirm and await missing_objects(node, node.core.objects.all, deadline_s):
+        drained = await _upload_until(uploads, deadline_s)
+    answer = await summarize_unsaved(node, "", DrainAnswer)
+    answer.skipped_files = uploads.differences.skipped_files
+    answer.skipped_bytes = uploads.differences.skipped_bytes
+    answer.timed_out = not drained
+    return answer
+
+
+async def _upload_until(uploads: Uploads, deadline_s: float) -> bool:
+    """Uploads until everything that rules allow is durable; returns whether it is."""
+    publisher = uploads.publisher
+    uploads.note_drain(has_begun=True)
+    try:
+        with trio.move_on_at(deadline_s):
+            while not publisher.is_idle():
+                publisher.retry_now()
+                with trio.move_on_after(RETRY_S):
+                    await publisher.wait_until(publisher.is_idle)
+    finally:
+        uploads.note_drain(has_begun=False)
+    return publisher.is_idle()
+
+
+async def _to_other_nodes(
+    node: Node, cluster: ClusterMember, timeout_s: float, job: Job
+) -> DrainAnswer:
+    sent_before: dict[int, int] = {}
+
+    def progress() -> Notice:
+        leader, members = cluster.names.leader, cluster.names.membership.members
+        if leader is not None and leader.is_here and leader.is_draining:
+            return store_progress(node)  # no node stays, so the files go to the object store
+        leaving = {name for name, record in members.items() if record.leaving}
+        return replica_progress(node, cluster.handover.stored_only_on(leaving), sent_before)
+
+    await node.vfs.unclosed.flush_logs()
+    job.report(progress)
+    left = await cluster.handover.drain(timeout_s)
+    return DrainAnswer(first_reports(node, left), len(left), timed_out=bool(left))
+
+
+async def _confirm_last_copies(node: Node, cluster: ClusterMember) -> None:
+    """Asks the object store if it has the files that no other node has. Raises Unconfirmed without an answer."""
+    objects, locations = node.core.objects, cluster.replicas.locations
+
+    def is_last(found: StoredObject) -> bool:
+        attr = node.core.index.attr(found.ino)
+        others = set(locations.live(found.ino)) - {cluster.node}
+        return attr is not None and bool(attr.cached) and not others
+
+    deadline_s = trio.current_time() + CONFIRM_S
+    missing = await missing_objects(
+        node, lambda: [found for found in objects.all() if is_last(found)], deadline_s
+    )
+    with trio.move_on_at(deadline_s):
+        # the check reports missing objects to the publishing node, then deletes this node's records of them
+        while any(objects.get(key) for key in missing):  # noqa: ASYNC110
+            await trio.sleep(POLL_S)

@@ -1,0 +1,51 @@
+"""The handler of each command that users can send (mount.protocol.commands)."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from mount.control.handlers import (
+    access_log,
+    checkpoints,
+    cluster,
+    drain,
+    files,
+    queries,
+    uploads,
+    verify,
+    wait,
+)
+from mount.node.job import Job
+from mount.node.node import Node
+from mount.protocol import requests
+from mount.protocol.answers import Answer
+from mount.protocol.requests import (
+    Request,
+)
+
+HANDLERS: dict[type[Request[Answer]], Callable[[Node, Any, Job], Awaitable[Answer]]] = {
+    requests.StatusRequest: queries.do_status,
+    requests.TopRequest: queries.do_top,
+    requests.LsRequest: queries.do_ls,
+    requests.AccessRequest: access_log.do_access,
+    requests.NodesRequest: cluster.do_nodes,
+    requests.WhatifRequest: cluster.do_whatif,
+    requests.RulesRequest: cluster.do_rules,
+    requests.WaitRequest: wait.do_wait,
+    requests.DrainRequest: drain.do_drain,
+    requests.VerifyRequest: verify.do_verify,
+    requests.EvictRequest: files.do_evict,
+    requests.PrefetchRequest: files.do_prefetch,
+    requests.ScrubRequest: files.do_scrub,
+    requests.PeekRequest: files.do_peek,
+    requests.UnsavedRequest: uploads.do_unsaved,
+    requests.PolicyRequest: uploads.ask_publisher,
+    requests.PersistRequest: uploads.ask_publisher,
+    requests.RetainedRequest: uploads.ask_publisher,
+    requests.RestoreRequest: uploads.ask_publisher,
+    requests.CheckpointsRequest: checkpoints.do_checkpoints,
+    requests.BringBackRequest: checkpoints.do_bring_back,
+    requests.UndoRequest: checkpoints.do_bring_back,
+    requests.AsideRequest: checkpoints.do_aside,
+}

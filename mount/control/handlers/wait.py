@@ -1,0 +1,138 @@
+"""The handler of wait.
+
+Invariants:
+- A wait that succeeds tells the keeper that the user has finished.
+- It ends soon after its timeout, whatever does not answer.
+"""
+
+from __future__ import annotations
+
+import math
+import stat
+from collections.abc import Awaitable, Callable
+
+import msgspec
+import trio
+
+from fs.checkpoints.names import ASIDE
+from fs.types import ROOT_INO, Attr
+from mount.node.job import Job
+from mount.node.keeping import MARK_S
+from mount.node.node import Node
+from mount.node.paths import files_below, key_of, walk
+from mount.node.unreplicated import find_unreplicated, first_reports, replica_progress
+from mount.node.unsaved import open_only_here
+from mount.protocol.answers import MAX_LISTED, Notice, StoreProgress, UnsavedReport, WaitAnswer
+from mount.protocol.requests import WaitRequest
+
+POLL_S = 0.1
+FEW_FILES = 16  # up to this many files are checked more often
+ASK_AGAIN_S = 2.0  # another node may publish by then
+# `wait` has this long after its timeout to list what is missing, and in all at least this long to ask the store
+OVERTIME_S, MIN_WAIT_S = 4.0, 15.0
+MANIFEST_S = 2.0
+
+_Wait = Callable[[Node, WaitRequest, Job], Awaitable[WaitAnswer]]
+
+
+async def do_wait(node: Node, request: WaitRequest, job: Job) -> WaitAnswer:
+    """Waits until everything at or below a path is durable, or replicated."""
+    wait: _Wait = _until_durable
+    if request.until == "replicated":
+        node.require_cluster()
+        wait = _until_replicated
+    elif not node.core.only_reads_store:
+        node.require_uploads()
+    began_s = trio.current_time()
+    reason = "etcd, the object store or the elected node has not answered in time"
+    unknown = UnsavedReport(key_of(request.path) or ".", 0, 0, "unconfirmed", reason)
+    answer = WaitAnswer([unknown], 1, timed_out=True)
+    with trio.move_on_after(max(_timeout_s(request) + OVERTIME_S, MIN_WAIT_S)):
+        answer = await _after_other_writers(node, wait, request, job)
+        if answer.timed_out or answer.unsaved:
+            return answer
+        if await node.keeping.accept(request.path) and request.until == "durable":
+            # the files are durable; this waits for the manifests, and for the deletions that they allow
+            left_s = request.timeout_s and max(
+                MANIFEST_S, request.timeout_s + began_s - trio.current_time()
+            )
+            await wait(node, msgspec.structs.replace(request, timeout_s=left_s), job)
+    return answer
+
+
+def _timeout_s(request: WaitRequest) -> float:
+    return math.inf if request.timeout_s is None else max(0.0, request.timeout_s)
+
+
+async def _after_other_writers(
+    node: Node, wait: _Wait, request: WaitRequest, job: Job
+) -> WaitAnswer:
+    """Runs `wait` once no other node has a checkpoint's file at or below its path open for writing."""
+    began_s, timeout_s = trio.current_time(), request.timeout_s
+    while keys := await node.keeping.open_elsewhere(key_of(request.path)):
+        if timeout_s is not None:
+            waited_s = trio.current_time() - began_s
+            request = msgspec.structs.replace(request, timeout_s=max(0.0, timeout_s - waited_s))
+            if waited_s > max(timeout_s, MARK_S):
+                break
+        await trio.sleep(POLL_S)
+    answer = await wait(node, request, job)
+    if not keys or answer.unsaved:
+        return answer
+    reports = [
+        UnsavedReport(key, 0, 0, "writing", "it is open for writing on another node")
+        for key in keys
+    ]
+    return WaitAnswer(reports[:MAX_LISTED], len(keys), timed_out=True)
+
+
+async def _until_durable(node: Node, request: WaitRequest, job: Job) -> WaitAnswer:
+    """Waits until everything at or below a path is durable, whichever nodes publish meanwhile."""
+    await walk(node.vfs, request.path)
+    if node.core.only_reads_store:
+        return WaitAnswer()
+    if node.cluster is None:
+        return job.pass_on(await node.coordinator.require(request, job=job))
+    deadline_s = trio.current_time() + _timeout_s(request)
+    progress = Notice()
+    job.report(lambda: progress)
+    while True:
+        left_s = max(0.0, deadline_s - trio.current_time())
+        part = msgspec.structs.replace(request, timeout_s=min(left_s, ASK_AGAIN_S))
+        answer = await node.coordinator.require(part, left_s)
+        if writing := open_only_here(node, key_of(request.path)):
+            answer.unsaved[:0] = writing
+            answer.unsaved_count += len(writing)
+            answer.timed_out = True
+        if not answer.timed_out or trio.current_time() >= deadline_s:
+            return job.pass_on(answer)
+        progress = answer.progress or StoreProgress()
+        if writing:
+            progress.writing = writing[0].key
+            await trio.sleep(POLL_S)
+
+
+async def _until_replicated(node: Node, request: WaitRequest, job: Job) -> WaitAnswer:
+    """Waits until as many live nodes as configured have each file at or below a path."""
+    attr, _ = await walk(node.vfs, request.path)
+    left: list[int] = []
+    sent_before: dict[int, int] = {}
+    job.report(lambda: replica_progress(node, left, sent_before))
+    with trio.move_on_after(_timeout_s(request)) as scope:
+        left = await _inodes_below(node, attr)
+        # polling, because it depends on members, replicas and files: there is no single event
+        while left := await find_unreplicated(node, left):  # noqa: ASYNC110
+            await trio.sleep(POLL_S if len(left) > FEW_FILES else POLL_S / 20)
+    if not scope.cancelled_caught:
+        return WaitAnswer()
+    left = list(filter(node.copies.needs_replicas, await _inodes_below(node, attr)))
+    return WaitAnswer(first_reports(node, left), len(left), timed_out=bool(left))
+
+
+async def _inodes_below(node: Node, attr: Attr) -> list[int]:
+    """Returns the inodes of the regular files at or below an inode. The root lacks those set aside."""
+    if not stat.S_ISDIR(attr.mode):
+        return [attr.ino] if stat.S_ISREG(attr.mode) else []
+    skipped = (ASIDE.encode() + b"/",) if attr.ino == ROOT_INO else ()
+    files = files_below(node.vfs, b"", attr, list_store=True)
+    return [found.ino async for path, found in files if not path.startswith(skipped)]

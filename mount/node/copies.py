@@ -1,0 +1,247 @@
+"""Knows where the current version of a file is: on this node, on other nodes, and in the object store.
+
+The states of a file, as users see them:
+
+    writing     open for writing on this node
+    durable     in the object store, and in the memory of a node
+    remote      only in the object store; in a cluster also: only on other nodes, and on too few
+    replicated  on as many nodes as configured, and not in the object store
+    local       only on this node, or on fewer nodes than configured
+    lost        on no live node, and not in the object store
+
+A single mount with an object store also says why a file is local: uploading, held or skipped (fs.upload.durability).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import stat
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+import trio
+
+from fs.cache.eviction_policy import EvictionClass
+from fs.cache.options import CacheOwner
+from fs.errors import FsError
+from fs.storage.object_metadata import name_of_part
+from fs.types import Attr
+from fs.upload.durability import DURABLE, LOCAL, REMOTE, WRITING
+from mount.node.cache import Cache
+from mount.node.coordinator import Coordinator
+from mount.node.core import Core
+from mount.node.uploads import Uploads
+from mount.protocol.answers import FileReport
+from mount.protocol.errors import CommandError, NoSuchFile
+from mount.protocol.permissions import MOUNT_OWNER
+from mount.protocol.requests import FsyncRequest, PersistRequest, StatesRequest
+
+if TYPE_CHECKING:
+    from mount.node.cluster.member import ClusterMember
+
+REPLICATED, LOST = "replicated", "lost"
+STATES_S = 2.0  # `ckptfs ls` waits at most this long for the publishing node
+STATES_AT_ONCE = 200  # files in one message, which has at most 6 KiB
+
+
+class Copies(CacheOwner):
+    """Answers the questions of users, cache, scrubber, verifier and vfs about copies, on each kind of mount."""
+
+    def __init__(
+        self,
+        core: Core,
+        cache: Cache | None,
+        uploads: Uploads | None,
+        cluster: ClusterMember | None,
+        coordinator: Coordinator,
+    ) -> None:
+        self._core = core
+        self._kernel = core.kernel
+        self._cache = cache
+        self._uploads = uploads
+        self._cluster = cluster
+        self._publishing = None if cluster is None else cluster.publishing
+        self._coordinator = coordinator
+
+    # for users
+
+    def state_of(self, attr: Attr) -> str:
+        """Returns the state of a file as one word; "" for anything but regular files."""
+        if not stat.S_ISREG(attr.mode):
+            return ""
+        if self._cluster is None and self._uploads is not None:
+            return self._uploads.durability.state_of(attr)
+        if self._core.only_reads_store:
+            return DURABLE if attr.cached else REMOTE
+        if self._core.open_files.has_writers(attr.ino):
+            return WRITING
+        if self._cluster is None:
+            return LOCAL
+        replication = self._cluster.replicas.locations.state(attr.ino)
+        is_in_memory = attr.cached or replication.live
+        if self._is_stored(attr) and not is_in_memory:
+            return REMOTE
+        if self._is_stored(attr) and self.is_clean(attr.ino):
+            return DURABLE
+        if attr.size and not is_in_memory:
+            return LOST
+        if not attr.size or replication.is_replicated:
+            return REPLICATED
+        return LOCAL if attr.cached else REMOTE
+
+    def _is_stored(self, attr: Attr) -> bool:
+        return self._uploads is not None and self._core.objects.is_durable(attr.ino, attr.version)
+
+    def needs_replicas(self, ino: int) -> bool:
+        """Returns whether a file is neither on as many nodes as configured nor in the object store."""
+        attr = self._core.index.attr(ino)
+        if attr is None or not attr.nlink:
+            return False
+        state = self.state_of(attr)
+        return state == WRITING or not (state == REPLICATED or self._is_stored(attr))
+
+    def digest_of(self, attr: Attr) -> str | None:
+        """Returns the XXH3-128 checksum of the current version in hex, if it is known."""
+        known = self._core.objects if self._cluster is None else self._cluster.replicas.locations
+        digests = None if self._cache is None else known.digests(attr.ino, attr.version)
+        return None if digests is None else digests.whole.hex()
+
+    def upload_state(self, attr: Attr) -> tuple[str, int]:
+        """Returns `store` and `since_ns` of a `FileReport`, as far as this node knows."""
+        is_file = stat.S_ISREG(attr.mode)
+        if self._uploads is None:
+            return DURABLE if is_file and self._core.only_reads_store else "", 0
+        durability = self._uploads.durability
+        return durability.upload_state(attr) if is_file else "", durability.since_ns(attr) or 0
+
+    def replicas_of(self, attr: Attr) -> int | None:
+        """Returns how many other live nodes have all of a file in memory; 0 while it is being written."""
+        if self._cluster is None or not stat.S_ISREG(attr.mode):
+            return None
+        if self._core.open_files.has_writers(attr.ino):
+            return 0
+        live = self._cluster.replicas.locations.state(attr.ino).live
+        return len(set(live) - {self._cluster.node})
+
+    async def look_up(self, inos: Sequence[int]) -> None:
+        """Asks etcd where the copies of files are."""
+        if self._cluster is not None:
+            await self._cluster.replicas.locations.look_up(inos)
+
+    async def add_upload_states(self, reports: list[FileReport]) -> None:
+        """Asks the publishing node about files that are not durable. Without an answer, their state stays "local"."""
+        if self._cluster is None or self._coordinator.is_publisher:
+            return
+        inodes = self._cluster.names.metadata.inodes
+        waiting = {inodes.ino(each.ino): each for each in reports if each.store == LOCAL}
+        numbers = list(waiting)
+        with trio.move_on_after(STATES_S), contextlib.suppress(CommandError):
+            for start in range(0, len(numbers), STATES_AT_ONCE):
+                request = StatesRequest(numbers[start : start + STATES_AT_ONCE])
+                if (answer := await self._coordinator.ask(request, user=MOUNT_OWNER)) is None:
+                    return
+                for number, (store, since_ns) in answer.states.items():
+                    waiting[number].store, waiting[number].since_ns = store, since_ns
+
+    # for the cache
+
+    def is_clean(self, ino: int) -> bool:
+        if self._publishing is not None:
+            return self._publishing.is_clean(ino)
+        return self._uploads is None or self._uploads.differences.is_clean(ino)
+
+    async def confirm(self, files: Sequence[Attr]) -> set[int]:
+        if self._uploads is None:
+            return {attr.ino for attr in files}
+        return await self._uploads.object_check.confirmed(files)
+
+    def eviction_class(self, ino: int) -> EvictionClass:
+        if self._uploads is None:
+            return EvictionClass.PLAIN
+        return self._uploads.schedule.eviction_class(ino)
+
+    async def drop_replicas(self, need_bytes: int, *, is_forecast: bool) -> int:
+        if self._cluster is None:
+            return 0
+        replicas = self._cluster.replicas
+        freed_bytes = replicas.log_fallback.free(need_bytes)
+        return freed_bytes + await replicas.space.drop_replicas(
+            need_bytes - freed_bytes, is_forecast=is_forecast
+        )
+
+    def on_evicted(self, ino: int) -> None:
+        # without an object store, a node stops being a holder before it evicts a file
+        if self._cluster is not None and self._uploads is not None:
+            self._cluster.replicas.holders.resign(ino)
+
+    def on_pressure(self, has_memory_pressure: bool) -> None:
+        """Uploads delayed files too when memory is short, so that they can be evicted."""
+        if self._uploads is None:
+            return
+        if self._publishing is None:
+            self._uploads.schedule.has_memory_pressure = has_memory_pressure
+        else:
+            self._publishing.leader.has_memory_pressure = has_memory_pressure
+        self._uploads.publisher.reconsider()
+
+    def uses_passthrough(self, ino: int) -> bool | None:
+        return self._kernel.uses_passthrough(ino)
+
+    def has_passthrough(self) -> bool:
+        return self._kernel.has_passthrough()
+
+    # for the scrubber
+
+    def is_busy(self) -> bool:
+        if self._cache is not None and self._cache.manager.fetcher.is_busy:
+            return True
+        return (
+            self._uploads is not None and self._uploads.transfer.caller.limiter.borrowed_tokens > 0
+        )
+
+    def on_repaired(self, ino: int) -> None:
+        self._kernel.forget_pages(ino)
+
+    # for the verifier
+
+    def is_remote(self, ino: int) -> bool:
+        return self._cluster is not None and bool(self._cluster.replicas.locations.live(ino))
+
+    # for the vfs
+
+    async def persist(self, key: str) -> None:
+        """Uploads everything at or below a key, whatever the rules say. Raises FsError."""
+        if self._publishing is not None:
+            try:
+                path = b"/".join(map(name_of_part, key.split("/")))
+                await self._coordinator.require(PersistRequest(path))
+            except NoSuchFile:
+                pass  # a new file that is still open has no version to upload, and other nodes do not know it
+            except CommandError as error:
+                raise FsError(errno.EIO, str(error)) from None
+        elif self._uploads is not None:
+            await self._uploads.durability.persist(key)
+
+    async def wait_fsync(self, ino: int) -> None:
+        if self._uploads is not None and self._uploads.schedule.waits_for_durable(ino):
+            await self._until_durable(self._uploads, ino)
+        if self._cluster is not None:
+            await self._cluster.checks.wait_fsync(ino)
+
+    async def _until_durable(self, uploads: Uploads, ino: int) -> None:
+        if self._cluster is None:
+            await uploads.durability.until_durable(ino)
+            return
+        request = FsyncRequest(self._cluster.names.metadata.inodes.ino(ino))
+        try:
+            while (
+                await self._coordinator.require(request, uploads.durability.refused_s)
+            ).timed_out:
+                pass  # another node may publish by now
+        except CommandError as error:
+            raise FsError(errno.EIO, str(error)) from None
+
+    async def check_contents(self, attr: Attr, flags: int) -> None:
+        if self._cluster is not None:
+            await self._cluster.checks.check_contents(attr, flags)

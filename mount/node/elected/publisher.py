@@ -1,0 +1,196 @@
+"""The publisher's answers about uploads. Only it knows all files."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+
+import trio
+
+from fs.errors import FsError
+from fs.storage.base import StoreError
+from fs.upload.durability import Durable
+from mount.node.job import Job
+from mount.node.node import Node
+from mount.node.owners import own_files, require_own
+from mount.node.paths import PAGE_ENTRIES, key_of, walk
+from mount.node.status import upload_status
+from mount.node.unsaved import (
+    Unconfirmed,
+    missing_objects,
+    open_file_reports,
+    report_change,
+    store_progress,
+    summarize_unsaved,
+)
+from mount.protocol.answers import (
+    FsyncAnswer,
+    PersistAnswer,
+    PolicyAnswer,
+    StatesAnswer,
+    StatusAnswer,
+    UnsavedAnswer,
+    WaitAnswer,
+)
+from mount.protocol.errors import NoSuchFile
+from mount.protocol.permissions import caller, visible
+from mount.protocol.requests import (
+    FsyncRequest,
+    PersistRequest,
+    PolicyRequest,
+    StatesRequest,
+    UnsavedRequest,
+    UploadsRequest,
+    WaitRequest,
+)
+
+FSYNC_S = 2.0  # then the node that waits asks again, because another one may publish
+POLL_S = 1.0
+WRITERS_POLL_S = 0.1
+MANIFEST_S = 3.0  # `wait` gives manifests, and the deletions that they allow, this long
+
+
+async def all_uploads(node: Node, request: UploadsRequest, job: Job) -> StatusAnswer:
+    """Returns the uploads of the whole cluster, for the status of another node."""
+    return StatusAnswer(dict(upload_status(node)))
+
+
+async def upload_states(node: Node, request: StatesRequest, job: Job) -> StatesAnswer:
+    """Returns the upload states of files, and since when they wait."""
+    attrs = {number: node.core.index.attr_by_number(number) for number in request.inos}
+    return StatesAnswer(
+        {number: node.copies.upload_state(attr) for number, attr in attrs.items() if attr}
+    )
+
+
+async def until_durable(node: Node, request: FsyncRequest, job: Job) -> FsyncAnswer:
+    """Waits at most FSYNC_S until a file is durable."""
+    ino = node.require_cluster().names.metadata.inodes.node(request.ino)
+    with trio.move_on_after(FSYNC_S) as scope:
+        await node.require_uploads().durability.until_durable(ino)
+    return FsyncAnswer(timed_out=scope.cancelled_caught)
+
+
+async def unsaved_page(node: Node, request: UnsavedRequest, job: Job) -> UnsavedAnswer:
+    """Returns a page of the changes that are not durable, in order. The first page includes files being written."""
+    durability = node.require_uploads().durability
+    await walk(node.vfs, request.path)
+    key = key_of(request.path + b"/" + request.name.partition(b"/")[0])
+    await durability.differences.update()
+    after = max(0, request.after_cookie)
+    writing = [] if after else open_file_reports(node, key)
+    page = await durability.unsaved_page(key, after, PAGE_ENTRIES)
+    return UnsavedAnswer(
+        unsaved=writing + [report_change(node, unsaved) for _, unsaved in page],
+        next_cookie=page[-1][0] if len(page) == PAGE_ENTRIES else 0,
+    )
+
+
+async def explain_policy(node: Node, request: PolicyRequest, job: Job) -> PolicyAnswer:
+    """Explains the policy for a path, which need not exist yet."""
+    durability = node.require_uploads().durability
+    attr = None
+    with contextlib.suppress(NoSuchFile, FsError):
+        attr, _ = await walk(node.vfs, request.path)
+    explanation = durability.explain_policy(key_of(request.path), attr)
+    if attr is not None:
+        explanation.override = durability.publisher.schedule.overrides.of(attr.ino) or ""
+    return PolicyAnswer(explanation)
+
+
+async def wait_for_uploads(node: Node, request: WaitRequest, job: Job) -> WaitAnswer:
+    """Waits until everything at or below a path is durable."""
+    uploads = node.require_uploads()
+    durability = uploads.durability
+    await walk(node.vfs, request.path)
+    key = key_of(request.path)
+    job.report(lambda: store_progress(node, _first_open_file(durability, key)))
+    durability.publisher.retry_now()
+    timeout_s = math.inf if request.timeout_s is None else max(0.0, request.timeout_s)
+    deadline_s = trio.current_time() + timeout_s
+    objects = durability.transfer.objects
+    while True:
+        is_saved = False
+        awaited = durability.publisher.schedule.awaited
+        awaited.append(key)
+        try:
+            with trio.move_on_at(deadline_s):
+                is_saved = await _wait_durable(durability, key)
+        finally:
+            awaited.remove(key)
+        if not is_saved:
+            answer = await summarize_unsaved(node, key, WaitAnswer)
+            answer.timed_out = not answer.skipped_count
+            return _with_progress(node, answer, key)
+        with trio.move_on_after(MANIFEST_S):
+            await durability.publisher.wait_until(lambda: durability.is_settled(key))
+        try:
+            missing = await missing_objects(node, lambda: objects.at_or_below(key), deadline_s)
+        except Unconfirmed as error:
+            return _with_progress(node, error.answer, key)
+        if lost := uploads.object_check.lost(missing):
+            text = "lost: neither the object store nor a live node has it"
+            raise StoreError(f"{visible(lost[0], node.vfs.index, 'key')}: {text}")
+        if not missing:
+            return WaitAnswer()
+        await trio.sleep(WRITERS_POLL_S)  # in a cluster, the publishing node queues them again
+
+
+def _with_progress(node: Node, answer: WaitAnswer, key: str) -> WaitAnswer:
+    """Adds the progress to the answer after a timeout, because a cluster forwards no notices."""
+    if answer.timed_out and node.cluster is not None:
+        writing = _first_open_file(node.require_uploads().durability, key)
+        answer.progress = store_progress(node, writing)
+    return answer
+
+
+async def _wait_durable(durability: Durable, key: str) -> bool:
+    """Waits until everything at or below a key is durable; returns False if a rule excludes a part of it."""
+    while not await durability.has_skipped(key):
+        with trio.move_on_after(POLL_S):
+            await durability.publisher.wait_until(lambda: durability.is_saved(key))
+            if not _first_open_file(durability, key):
+                return True
+            await trio.sleep(WRITERS_POLL_S)
+    return False
+
+
+def _first_open_file(durability: Durable, key: str) -> str:
+    """Returns a file at or below *key* that is open for writing, or ""."""
+    return next((each.key for each in durability.unsaved_written(key)), "")
+
+
+async def persist(node: Node, request: PersistRequest, job: Job) -> PersistAnswer:
+    """Uploads everything at or below a path, whatever the rules say. If this node dies first, its successor does."""
+    durability, key = node.require_uploads().durability, key_of(request.path)
+    await walk(node.vfs, request.path)
+    durability.publisher.retry_now()
+    if caller.get().is_manager:
+        changes = await durability.persist(key)
+    else:
+        await own_files(node.vfs, request.path)
+        keys = await _own_changes(durability, key)
+        await durability.publisher.force(keys)
+        changes = len(keys)
+    if node.cluster is not None and node.cluster.publishing is not None:
+        await node.cluster.publishing.leader.requests.record()
+    return PersistAnswer(changes)
+
+
+async def _own_changes(durability: Durable, key: str) -> list[str]:
+    """Returns the caller's keys to upload at or below a key.
+
+    Raises Denied if one is of a checkpoint with a file of another user: checkpoints are uploaded as a whole.
+    """
+    differences, uid = durability.differences, caller.get().uid
+    await differences.update()
+    own = [
+        change
+        async for change in differences.below(key)
+        if change.new is not None and change.new.attr.uid == uid
+    ]
+    checkpoints = {change.checkpoint for change in own} - {""}
+    async for change in differences.below(""):
+        if change.checkpoint in checkpoints and change.new and not change.key.endswith("/"):
+            require_own(change.new.attr.uid)
+    return [change.key for change in own]

@@ -1,0 +1,39 @@
+"""The function for each request that has a role in mount.protocol.commands."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from mount.node.elected import keeper, publisher, restore
+from mount.node.job import Job
+from mount.node.node import Node
+from mount.protocol import requests
+from mount.protocol.answers import Answer
+from mount.protocol.requests import (
+    Request,
+)
+
+# None: ask again
+FUNCTIONS: dict[type[Request[Answer]], Callable[[Node, Any, Job], Awaitable[Answer | None]]] = {
+    requests.UploadsRequest: publisher.all_uploads,
+    requests.StatesRequest: publisher.upload_states,
+    requests.FsyncRequest: publisher.until_durable,
+    requests.UnsavedRequest: publisher.unsaved_page,
+    requests.PolicyRequest: publisher.explain_policy,
+    requests.WaitRequest: publisher.wait_for_uploads,
+    requests.PersistRequest: publisher.persist,
+    requests.RetainedRequest: restore.list_retained,
+    requests.RestoreRequest: restore.restore,
+    requests.AcceptRequest: keeper.accept,
+    requests.RecoveredRequest: keeper.recovered,
+    requests.LookRequest: keeper.look,
+    requests.CheckpointsRequest: keeper.whole_saves,
+    requests.BringBackRequest: keeper.bring_back,
+    requests.UndoRequest: keeper.bring_back,
+}
+
+
+async def execute(node: Node, request: Request[Answer], job: Job) -> Answer | None:
+    """Runs a request on this node, which is elected."""
+    return await FUNCTIONS[type(request)](node, request, job)

@@ -1,0 +1,167 @@
+"""The keeper, as each node sees it: its notes, the open writers, and the waits for its recoveries.
+
+Invariant: nothing waits for a keeper that cannot be reached for longer than its own time limit.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+from typing import TYPE_CHECKING
+
+import trio
+
+from fs.checkpoints.aside import is_aside
+from fs.checkpoints.names import has_weights_suffix, is_log, recognise
+from fs.checkpoints.records import KeeperNotes, OpenWriter
+from fs.keeper.keeper import Keeper
+from fs.metadata.bucket_entries import path_of_key
+from mount.node.coordinator import Coordinator, poll_s
+from mount.node.core import Core
+from mount.protocol.commands import ACCEPT_S
+from mount.protocol.errors import CommandError
+from mount.protocol.requests import AcceptRequest, AnswerT, LookRequest, RecoveredRequest, Request
+from replicator.etcd import EtcdError
+
+if TYPE_CHECKING:
+    from mount.node.cluster.member import ClusterMember
+
+log = logging.getLogger("ckptfs.keeper")
+
+FOLLOW_S = 30.0  # a new single mount waits this long for the recovery of unfinished uploads
+RECOVERY_LEASES, RECOVERY_MARGIN_S = 3, 10.0
+GRACE_LEASES = 1.5  # the lease of a dead node ends within one
+MARKS_S = PROGRESS_S = 2.0
+MARK_S = 0.5  # the mark of a closed file disappears within this time
+LOOK_S, LOOK_PAUSE_S = 10.0, 30.0  # after a look without an answer, none waits during the pause
+
+
+class Keeping:
+    """Asks the keeper, wherever it runs. *keeper*: that of this node; None if the mount keeps no checkpoints."""
+
+    def __init__(
+        self,
+        core: Core,
+        keeper: Keeper | None,
+        cluster: ClusterMember | None,
+        coordinator: Coordinator,
+    ) -> None:
+        self._core = core
+        self._keeper = keeper
+        self._cluster = cluster
+        self._coordinator = coordinator
+        self._recovery_s = FOLLOW_S  # the longest wait for one
+        if cluster is not None:
+            self._recovery_s = RECOVERY_LEASES * core.settings.lease_s + RECOVERY_MARGIN_S
+        # the lease of an elected node that has not answered a look, and the end of the pause
+        self._pause = 0, -math.inf
+
+    @property
+    def notes(self) -> KeeperNotes:
+        if self._cluster is not None:
+            return self._cluster.keeper_records.notes
+        return KeeperNotes() if self._keeper is None else self._keeper.book.notes
+
+    async def writers(self) -> list[OpenWriter]:
+        """Returns the files that are open for writing: on all nodes if etcd answers."""
+        own = self._core.own_files
+        if self._cluster is not None and not self._cluster.catalog.is_offline:
+            with trio.move_on_after(MARKS_S), contextlib.suppress(EtcdError):
+                return await self._cluster.replicas.marks.read()
+        if self._keeper is None and own.open_files.writing_inodes():
+            own.index.index_names()
+            own.paths.invalidate()  # such a mount does not follow renames
+        return own.writers()
+
+    async def open_elsewhere(self, path: str) -> list[str]:
+        """Returns the files of checkpoints at or below a path that other nodes have marked as open for writing."""
+        below, policy = f"{path}/".lstrip("/"), self._core.resources.policy
+        return [
+            each.key
+            for each in await self.writers()
+            if each.arena != self._core.own_files.arena
+            and f"{each.key}/".startswith(below)
+            and not is_log(each.key)
+            and (
+                has_weights_suffix(each.key)
+                or recognise(each.key, policy.rule_for(each.key).pattern)
+            )
+        ]
+
+    async def ask(self, request: Request[AnswerT], timeout_s: float) -> AnswerT | None:
+        """Returns the keeper's answer, or None if there is none within *timeout_s*. Raises CommandError."""
+        with trio.move_on_after(timeout_s):
+            return await self._coordinator.ask(request, math.inf)
+        return None
+
+    async def accept(self, path: bytes) -> bool:
+        """Tells the keeper that a user has finished saving. Returns whether this has changed a series."""
+        try:
+            answer = await self.ask(AcceptRequest(path), ACCEPT_S)
+        except CommandError:
+            return False
+        return answer is not None and bool(answer.series)
+
+    # recoveries
+
+    async def until_recovered(
+        self, path: bytes = b"", timeout_s: float | None = None, *, grace_s: float = 0.0
+    ) -> None:
+        """Waits until no recovery is pending at or below a path, for a limited time."""
+        timeout_s = self._recovery_s if timeout_s is None else min(timeout_s, self._recovery_s)
+        if timeout_s > 0:
+            with contextlib.suppress(CommandError):
+                await self.ask(RecoveredRequest(path, grace_s), timeout_s)
+
+    async def delay_mount(self) -> None:
+        """Delays a new mount while a recovery is pending, so that a job that starts next finds a whole checkpoint."""
+        on_progress = self._core.resources.on_progress
+        grace_s = 0.0 if self._cluster is None else GRACE_LEASES * self._core.settings.lease_s
+
+        async def report_progress() -> None:
+            on_progress()
+            await trio.sleep(PROGRESS_S)
+            log.info(
+                "the mount waits for the recovery of checkpoints, so that jobs find whole ones; "
+                "if a node is frozen, this takes up to three times lease_s (docs/recovery.md)"
+            )
+            while True:
+                on_progress()
+                await trio.sleep(PROGRESS_S)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(report_progress)
+            await self.until_recovered(grace_s=grace_s)
+            nursery.cancel_scope.cancel()
+
+    async def look(self, directory: str) -> None:
+        """Waits until a job finds a whole save in a directory, for a limited time. Only a cluster needs this."""
+        if (cluster := self._cluster) is None:
+            return
+        if is_aside(directory) or cluster.names.book.grouping.place(directory)[1] is not None:
+            return  # the process has passed the directory of its series
+        request = LookRequest(b"/".join(path_of_key(directory.rstrip("/")) or ()))
+        answer, began_s = None, trio.current_time()
+        with trio.move_on_after(LOOK_S) as limit, contextlib.suppress(CommandError):
+            while cluster.names.membership.is_reachable and self._may_look():
+                answer = await self._coordinator.ask(request)
+                if answer is not None and answer.is_certain:
+                    limit.deadline = began_s + self._recovery_s
+                if answer is not None and not answer.is_pending:
+                    if answer.has_recovered:  # a cached directory may have moved aside
+                        cluster.catalog.reader.expire()
+                    return
+                await trio.sleep(poll_s(began_s))
+            return
+        log.warning("/%s: a recovery may be pending, but a process must go on", directory)
+        if answer is None and (elected := self._coordinator.elected()) is not None:
+            self._pause = elected.lease, trio.current_time() + LOOK_PAUSE_S
+
+    def _may_look(self) -> bool:
+        """Returns whether the elected node may answer a look. One of 0.2.0 does not, and reports no lease."""
+        elected, (lease, until_s) = self._coordinator.elected(), self._pause
+        if not self._coordinator.has_keeper():
+            return False
+        is_paused = elected is not None and elected.lease == lease and trio.current_time() < until_s
+        return elected is None or (bool(elected.lease) and not is_paused)

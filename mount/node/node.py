@@ -1,0 +1,174 @@
+"""One node: the files of a mount, with an optional object store and an optional cluster.
+
+Invariants:
+- Each stage creates all of its parts in its constructor, from the stages before it. References in the other direction
+  are listed in mount.node.cycles.
+- Building starts no task and sends no request.
+- A read-only mount never claims the store and changes nothing in it. The kernel refuses all changes with EROFS.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+import trio
+
+from fs.integrity.verifier import StoredFiles, Verifier
+from fs.keeper.keeper import Keeper
+from fs.keeper.local_site import LocalSite
+from fs.metadata.bucket_catalog import BucketCatalog
+from fs.metadata.catalog import Catalog, LocalCatalog
+from fs.metadata.following_catalog import FollowingCatalog
+from fs.posix.vfs import Vfs
+from fs.posix.xattrs import VirtualXattrs
+from fs.threads import run_in_thread
+from mount.node.cache import Cache
+from mount.node.coordinator import Coordinator
+from mount.node.copies import Copies
+from mount.node.core import Core
+from mount.node.cycles import Cycles
+from mount.node.keeping import Keeping
+from mount.node.resources import Resources
+from mount.node.store import read_owner
+from mount.node.uploads import Uploads
+from mount.protocol.errors import Unsupported
+
+if TYPE_CHECKING:
+    from mount.node.cluster.joining import ClusterAccess
+    from mount.node.cluster.member import ClusterMember
+
+NO_STORE = "this mount has no object store; remount with --durable URL"
+NO_CLUSTER = "this mount is not part of a cluster; remount with --cluster to join one"
+READ_ONLY = "this mount is read-only; use the mount that writes to the object store"
+
+Opens = Iterable[tuple[int, int]]  # file handles that the kernel still has, and how often
+
+
+class Node:
+    """The parts of a worker. Call `recover`, then `core.kernel.connect`, then `start`.
+
+    - `cache`: None if files have no copies elsewhere.
+    - `store`: the object store, or None. `uploads`: None without one, and on a read-only mount.
+    - `bucket`: the catalog of a single mount with an object store.
+    - `keeper`: None if the mount keeps no checkpoints. In a cluster, it runs only on the elected node.
+    - `metrics_url`: set by the server of the metrics as soon as it listens.
+    """
+
+    def __init__(self, resources: Resources, access: ClusterAccess | None, cycles: Cycles) -> None:
+        self.core = core = Core(resources, cycles, 0 if access is None else access.identity.number)
+        self.store = resources.store if resources.claim is None else resources.claim.store
+        self.metrics_url = ""
+        self.cache: Cache | None = None
+        self.uploads: Uploads | None = None
+        self.cluster: ClusterMember | None = None
+        self.keeper: Keeper | None = None
+        if self.store is not None or access is not None:
+            self.cache = cache = Cache(core, cycles, in_cluster=access is not None)
+            if resources.claim is not None:
+                self.uploads = Uploads(core, cache, cycles, in_cluster=access is not None)
+                self.keeper = self.uploads.publisher.keeper
+            if access is not None:
+                from mount.node.cluster.member import ClusterMember  # see builder.import_stages
+
+                self.cluster = ClusterMember(core, cache, self.uploads, access, cycles)
+                self.keeper = self.cluster.keeper
+        self.bucket = self._build_bucket(cycles) if self.cluster is None else None
+
+        self.coordinator = Coordinator(
+            core.index, self.keeper, self.cluster, cycles.execute.stand_in()
+        )
+        self.keeping = Keeping(core, self.keeper, self.cluster, self.coordinator)
+        self.copies = Copies(core, self.cache, self.uploads, self.cluster, self.coordinator)
+        self.verifier: Verifier | None = None
+        if self.store is not None:
+            files = StoredFiles(core.index, core.open_files, core.objects, self.store)
+            self.verifier = Verifier(files, self.copies)
+        self.vfs = self._build_vfs()
+
+    def _build_bucket(self, cycles: Cycles) -> BucketCatalog | FollowingCatalog | None:
+        core, uploads, fault = self.core, self.uploads, self.core.resources.fault
+        if self.store is None:
+            return None
+        stored = core.objects, core.paths, self.store
+        timeout_s = core.settings.read_timeout_s
+        if uploads is None:
+            on_removed = cycles.on_name_removed.stand_in()
+            names = LocalCatalog(core.index, fault)
+            return FollowingCatalog(names, *stored, on_removed, timeout_s=timeout_s)
+        names = LocalCatalog(core.index, fault, uploads.notices)
+        bucket = BucketCatalog(names, *stored, uploads, timeout_s=timeout_s)
+        cycles.site.bind(LocalSite(uploads.schedule.book, core.own_files, bucket))
+        return bucket
+
+    def _build_vfs(self) -> Vfs:
+        core, uploads, fault = self.core, self.uploads, self.core.resources.fault
+        catalog: Catalog | None = self.bucket if self.cluster is None else self.cluster.catalog
+        durability = None if uploads is None else uploads.durability
+        return Vfs(
+            core.index,
+            LocalCatalog(core.index, fault) if catalog is None else catalog,
+            core.open_files,
+            fault,
+            None if self.cache is None else self.cache.manager,
+            VirtualXattrs(
+                core.index, core.open_files, durability, self.copies, self.copies.persist
+            ),
+            None if self.cache is None else self.copies,
+            None if uploads is None else uploads.key_checks,
+        )
+
+    # the parts that a command needs
+
+    def require_cache(self) -> Cache:
+        """Returns the cache. Raises Unsupported."""
+        if self.cache is None:
+            raise Unsupported(NO_STORE)
+        return self.cache
+
+    def require_uploads(self) -> Uploads:
+        """Returns the uploads. Raises Unsupported."""
+        if self.uploads is None:
+            raise Unsupported(READ_ONLY if self.core.only_reads_store else NO_STORE)
+        return self.uploads
+
+    def require_cluster(self) -> ClusterMember:
+        """Returns the cluster. Raises Unsupported."""
+        if self.cluster is None:
+            raise Unsupported(NO_CLUSTER)
+        return self.cluster
+
+    # life
+
+    def recover(self, opens: Opens) -> None:
+        """Takes over the open files of a dead worker. After a new mount, checks all backing files."""
+        fresh = self.core.resources.fresh
+        if self.bucket is not None:
+            self.bucket.begin(remounted=fresh)
+        self.vfs.recover(opens, fresh_mount=fresh)
+        if fresh and self.cluster is not None:
+            self.cluster.names.metadata.recover()
+        elif fresh and self.uploads is not None:
+            self.uploads.find_unrecorded()
+
+    async def start(self, nursery: trio.Nursery) -> None:
+        """Starts background tasks. Raises CkptfsError if the mount cannot serve."""
+        if self.cluster is not None:
+            await self.cluster.start(nursery, self.keeping.delay_mount)
+        elif self.cache is not None and self.bucket is not None:
+            await nursery.start(self.cache.manager.run)
+            nursery.start_soon(self.bucket.run)
+            nursery.start_soon(self.cache.scrubber.run)
+            if self.uploads is not None:
+                self.uploads.start_alone(nursery)
+                if self.uploads.claim.was_reachable:
+                    await self.keeping.delay_mount()
+            elif (store := self.store) is not None and not self.core.resources.fresh:
+                nursery.start_soon(lambda: run_in_thread(read_owner, store, abandon_on_cancel=True))
+
+    async def leave(self) -> None:
+        """Leaves the cluster and releases the object store."""
+        if self.cluster is not None:
+            await self.cluster.leave()
+        elif self.uploads is not None:
+            await self.uploads.claim.ownership.release()

@@ -1,0 +1,121 @@
+"""Reports the changes that the object store lacks, as far as this node knows them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeVar
+
+import msgspec
+import trio
+
+from fs.metadata.object_table import StoredObject
+from fs.storage.base import StoreError
+from fs.upload.durability import SKIPPED, Unsaved
+from mount.node.node import Node
+from mount.node.status import upload_status
+from mount.protocol.answers import (
+    MAX_LISTED,
+    RemainingFiles,
+    StoreProgress,
+    UnsavedAnswer,
+    UnsavedReport,
+    WaitAnswer,
+)
+from mount.protocol.permissions import caller, hide_names
+
+PAGE_ROWS = 256
+POLL_S = 1.0
+CONFIRM_S = 10.0  # the store gets this long to answer, even if the client's timeout is shorter
+
+_Remaining = TypeVar("_Remaining", bound=RemainingFiles)
+
+
+class Unconfirmed(StoreError):
+    """The object store does not confirm that it still has files; *answer* lists them.
+
+    *unknown*: the errors by object key; {} without an answer.
+    """
+
+    def __init__(self, unknown: dict[str, StoreError]) -> None:
+        text = "the object store does not confirm that it has the file"
+        found = {key: str(error) for key, error in unknown.items()} or {"": "no answer"}
+        unsaved = [
+            UnsavedReport(key, 0, 0, "unconfirmed", f"{text}: {error}")
+            for key, error in found.items()
+        ]
+        self.answer = WaitAnswer(unsaved[:MAX_LISTED], len(unsaved), timed_out=True)
+        super().__init__(unsaved[0].reason)
+
+
+def store_progress(node: Node, writing: str = "") -> StoreProgress:
+    """Returns the progress of all uploads. *writing*: an open file that the command waits for."""
+    return msgspec.convert({**upload_status(node), "writing": writing}, StoreProgress)
+
+
+def report_change(node: Node, unsaved: Unsaved) -> UnsavedReport:
+    """Describes a change, and says why it waits."""
+    reason = unsaved.reason
+    if not reason and (troubles := node.require_uploads().durability.troubles()):
+        reason = "queued behind another upload, which fails"
+        if caller.get().is_manager:  # others may not see the name of that file
+            reason = f"queued behind {troubles[0].key}: {troubles[0].reason}"
+    if not reason and node.cluster is not None:
+        reason = node.cluster.health.why_waiting()
+    return UnsavedReport(*unsaved[:4], reason or "queued behind other uploads")
+
+
+def open_file_reports(node: Node, key: str) -> list[UnsavedReport]:
+    """Returns the files at or below a key that are open for writing on this node."""
+    durability = node.require_uploads().durability
+    return [report_change(node, unsaved) for unsaved in durability.unsaved_written(key)]
+
+
+def open_only_here(node: Node, key: str) -> list[UnsavedReport]:
+    """Like `open_file_reports`, unless the publishing node knows these files. Hides names."""
+    reports = [] if node.coordinator.is_publisher else open_file_reports(node, key)
+    return hide_names(UnsavedAnswer(reports), node.core.index).unsaved
+
+
+async def summarize_unsaved(node: Node, key: str, kind_of_answer: type[_Remaining]) -> _Remaining:
+    """Counts the unsaved and the skipped files at or below a key, and lists the first of each."""
+    durability = node.require_uploads().durability
+    listed: list[UnsavedReport] = []
+    counts = {"unsaved": 0, "skipped": 0}
+    seen: set[tuple[str, bool]] = set()  # a file can have several changes
+    await durability.differences.update()
+    found = list(durability.unsaved_written(key))
+    after_seq = 0
+    while True:
+        for unsaved in found:
+            is_skipped = unsaved.state == SKIPPED
+            if (unsaved.key, is_skipped) in seen:
+                continue
+            seen.add((unsaved.key, is_skipped))
+            kind = "skipped" if is_skipped else "unsaved"
+            counts[kind] += 1
+            if counts[kind] <= MAX_LISTED:
+                listed.append(report_change(node, unsaved))
+        await trio.lowlevel.checkpoint()
+        page = await durability.unsaved_page(key, after_seq, PAGE_ROWS)
+        if not page:
+            return kind_of_answer(listed, counts["unsaved"], counts["skipped"])
+        found = [unsaved for _, unsaved in page]
+        after_seq = page[-1][0]
+
+
+async def missing_objects(
+    node: Node, objects: Callable[[], list[StoredObject]], deadline_s: float
+) -> set[str]:
+    """Returns the keys of those *objects* that the store lacks. They are uploaded again if a node has the contents.
+
+    Raises Unconfirmed if the store does not answer.
+    """
+    while True:
+        checked = None
+        with trio.move_on_at(max(deadline_s, trio.current_time() + CONFIRM_S)):
+            checked = await node.require_uploads().object_check.check(objects())
+        if checked is not None and not checked.unknown:
+            return checked.missing
+        if trio.current_time() >= deadline_s:
+            raise Unconfirmed({} if checked is None else checked.unknown)
+        await trio.sleep(POLL_S)

@@ -1,0 +1,92 @@
+"""Describes the problems that the operator should solve: one line each, with cause and remedy."""
+
+from __future__ import annotations
+
+import time
+
+from mount.node.node import Node
+from mount.protocol.permissions import HIDDEN, caller, visible
+
+LOW_SPACE = 0.05  # free share of the arena below which the status warns
+LOW_METADATA = 0.3  # the same for the index; below a fifth, the largest user cannot create files
+SHOWN_S = 86_400.0  # a recovery is a warning for as long as its files are kept
+MAX_WARNINGS = 3
+
+
+def all_warnings(node: Node) -> list[str]:
+    """Returns the warnings that the caller may see."""
+    found = _space_warnings(node) + _metadata_warnings(node) + keeper_warnings(node)
+    return found + copy_warnings(node)
+
+
+def copy_warnings(node: Node) -> list[str]:
+    """Returns the problems of the object store and of the cluster."""
+    found, is_manager = [node.coordinator.problem], caller.get().is_manager
+    if (uploads := node.uploads) is not None:
+        found += uploads.claim.ownership.warnings()
+        found += uploads.object_check.warnings(with_name=is_manager)
+        found.append(uploads.publisher.safe.problem)
+    if (cluster := node.cluster) is not None:
+        found += cluster.health.warnings() + cluster.health.copy_errors()
+        found += cluster.names.metadata.inodes.lost_lines.warnings(with_names=is_manager)
+    return [text for text in found if text]
+
+
+def _space_warnings(node: Node) -> list[str]:
+    space = node.vfs.space()
+    if space.free_bytes >= space.size_bytes * LOW_SPACE:
+        return []
+    percent = 100 - 100 * space.free_bytes // space.size_bytes
+    if node.cache is None:
+        return [f"the arena is {percent} % full: delete files, or remount with a larger --size"]
+    if not node.cache.manager.evictor.has_memory_pressure:
+        return []  # normal: the rest are files that can be evicted at any time
+    text = f"the arena is {percent} % full of files that cannot be evicted (not copied yet, open or pinned)"
+    return [f"{text}, so writers wait: delete files, or remount with a larger --size"]
+
+
+def _metadata_warnings(node: Node) -> list[str]:
+    index = node.core.index
+    used_bytes, free_bytes = index.used_bytes(), max(0, index.free_bytes())
+    if free_bytes >= (used_bytes + free_bytes) * LOW_METADATA:
+        return []
+    percent, first = 100 * used_bytes // (used_bytes + free_bytes), index.use()[0]
+    text = f"the space for names and extended attributes is {percent} % full; user {first.uid} uses most of it"
+    remedy = "delete files or attributes, or remount with a larger --size"
+    if node.cluster is not None:
+        remedy += " (etcd's --quota-backend-bytes is a limit as well)"
+    return [f"{text}, with {first.files} files; {remedy}"]
+
+
+def keeper_warnings(node: Node) -> list[str]:
+    """Returns the keeper's advice, and the recent recoveries."""
+    notes = node.keeping.notes
+
+    def may_see(key: str) -> bool:
+        return caller.get().is_manager or visible(key, node.core.index, "key") != HIDDEN
+
+    found = [f"{path or './'}: {text}" for path, text in notes.warnings if may_see(path)]
+    for report in notes.reports[-MAX_WARNINGS:]:
+        if time.time() - report.at_ns / 1e9 < SHOWN_S and all(
+            map(may_see, (report.path, *report.paths))
+        ):
+            when = time.strftime("%H:%M:%S", time.localtime(report.at_ns / 1e9))
+            saved = time.strftime("%H:%M:%S", time.localtime(report.saved_ns / 1e9))
+            aside = (
+                f"; set aside in {report.folder}: {', '.join(report.paths)}" if report.paths else ""
+            )
+            found.append(
+                f"recovery at {when} after {report.cause}: the job resumes from {report.path}, "
+                f"saved at {saved}{aside}"
+            )
+    earlier = notes.reports[:-MAX_WARNINGS]
+    if more := sum(time.time() - report.at_ns / 1e9 < SHOWN_S for report in earlier):
+        found.append(
+            f"earlier recoveries in the last day: {more}; `ckptfs status --json` lists them"
+        )
+    if missing_bytes := node.core.open_files.pins.given_up_bytes:
+        found.append(
+            f"checkpoints were deleted before they were uploaded or replicated, because {missing_bytes >> 20} MiB "
+            "of RAM were missing: mount with a larger --size, or save less often"
+        )
+    return found
