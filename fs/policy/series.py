@@ -4,6 +4,7 @@ Invariants:
 - A chosen checkpoint stays chosen, so no checkpoint is uploaded in part.
 - The newest checkpoint is held until it is chosen or a newer one arrives. Then it is skipped, or, with `always`,
   uploaded as soon as nothing newer waits. So the newest durable checkpoint advances, however slow the uploads are.
+- With `always`, a long backlog behind a chosen checkpoint is chosen in batches, because each round plans all of it.
 - While the newest checkpoint may be half written and another one waits, that one is chosen.
 - The newest checkpoint is the one that was saved last, whatever its step number, because a run may restart from an
   earlier step.
@@ -20,6 +21,7 @@ import msgspec
 from fs.policy.rules import NumberedRule, PersistMode
 
 MAX_REMEMBERED = 256  # checkpoints per series
+BACKLOG_SHARE = 8  # a batch is this part of a backlog
 
 
 class UploadAction(enum.Enum):
@@ -145,7 +147,10 @@ class Series(msgspec.Struct):
             due = due or now_ns - self.waiting_ns >= rule.max_age_ns
         if due:
             is_behind = len(waiting) > 1 and not is_whole(waiting[-1].name)
-            self._choose(waiting[-2 if is_behind else -1], now_ns)
+            is_backlog = mode is PersistMode.ALWAYS and self.groups[-1].chosen
+            count = max(1, len(waiting) // BACKLOG_SHARE) if is_backlog else 1
+            for seen in (waiting[:-1] if is_behind else waiting)[-count:]:
+                self._choose(seen, now_ns)
         return due
 
     # decisions
