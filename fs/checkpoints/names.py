@@ -13,6 +13,7 @@ Invariants:
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -21,6 +22,7 @@ from typing import NamedTuple
 from fs.checkpoints.frameworks import SIGNS, TRACKERS, WORDS
 
 ASIDE = ".ckptfs-aside"
+NAMES_CACHED = 1024  # the names of directories occur in the keys of all their files
 
 
 def _words(words: str) -> re.Pattern[str]:
@@ -222,6 +224,7 @@ def newest_first(times: Mapping[Group, int]) -> list[Group]:
     return sorted(ranks, key=ranks.__getitem__)
 
 
+@functools.lru_cache(NAMES_CACHED)
 def is_temporary(name: str) -> bool:
     """Returns whether a file name is temporary, such as `model.pt.tmp`."""
     if _TEMPORARY.fullmatch(name) is None:
@@ -347,6 +350,7 @@ def _is_run(outer: Group, groups: list[Group], key: str) -> bool:
     return int(inner.last) not in outer.numbers
 
 
+@functools.lru_cache(NAMES_CACHED)
 def _by_words(part: _Part) -> Group | None:
     if (both := _EPOCH_AND_STEP.match(part.name)) and int(both[1]) < int(both[2]):
         return _group(part, both[0], list(both.groups()))

@@ -35,7 +35,7 @@ def key_part(name: bytes) -> str:
         text = name.decode()
     except UnicodeDecodeError:
         text = name.decode(errors="surrogateescape")
-    return "".join(_escaped(character) for character in text)
+    return text if text.isascii() else "".join(_escaped(character) for character in text)
 
 
 def _escaped(character: str) -> str:
