@@ -5,6 +5,8 @@ All names are regular expressions that match a whole file name.
 
 from __future__ import annotations
 
+import json
+import posixpath
 import re
 from collections.abc import Iterable
 from typing import NamedTuple
@@ -128,3 +130,34 @@ SIGNS = _any_of(framework.signs for framework in FRAMEWORKS)
 TRACKERS = _any_of(framework.trackers for framework in FRAMEWORKS)
 INDEXES = _any_of(framework.indexes for framework in FRAMEWORKS)
 FINAL_MARKERS = _any_of(framework.final for framework in FRAMEWORKS)
+_LAST = re.compile(r"-last(\.ckpt)?$")
+
+
+def name_to_resume(path: str, newer: Iterable[str]) -> str:
+    """Returns the path that a checkpoint needs once the paths *newer* are gone; "" if its own will do.
+
+    NeMo resumes only from a checkpoint whose name ends in "-last".
+    """
+    ending = next(filter(None, map(_LAST.search, newer)), None)
+    return path.removesuffix(".ckpt") + ending[0] if ending and not _LAST.search(path) else ""
+
+
+def without_newer(text: str, chosen: str, newer: Iterable[str]) -> str | None:
+    """Returns the list of checkpoints that Ray Train keeps, up to the entry *chosen*. None: *text* is no such list."""
+    leaving = set(map(posixpath.basename, newer))
+    try:
+        state = json.loads(text)
+        results = {result["checkpoint_dir_name"]: result for result in state["checkpoint_results"]}
+        state["latest_checkpoint_result"] = results[posixpath.basename(chosen)]
+    except (ValueError, KeyError, TypeError, RecursionError):
+        return None
+    if any(
+        isinstance(value, list) and value
+        for key, value in state.items()
+        if key != "checkpoint_results"
+    ):
+        return None  # other lists may depend on this one
+    state["checkpoint_results"] = [
+        result for name, result in results.items() if name not in leaving
+    ]
+    return json.dumps(state)

@@ -8,15 +8,14 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
-import json
 import os
-import re
 import stat
 from collections.abc import Iterator
 from typing import NamedTuple
 
 import msgspec
 
+from fs.checkpoints.frameworks import name_to_resume, without_newer
 from fs.checkpoints.names import (
     ASIDE,
     Group,
@@ -34,8 +33,6 @@ from mount.cli.checkpoints.mount_tree import MountTree
 from mount.cli.checkpoints.mount_view import MountView, key_of
 from mount.protocol.requests import RetainedRequest
 from mount.system.run_dir import RunDir
-
-_LAST = re.compile(r"-last(\.ckpt)?$")  # NeMo resumes only from a checkpoint with this ending
 
 
 class RollbackPlan(msgspec.Struct):
@@ -224,9 +221,9 @@ class RollbackPlanner:
         plan.retained += [
             path for save in (chosen, *newer) if not save.listing for path in save.paths
         ]
-        endings = [last for save in newer for path in save.paths if (last := _LAST.search(path))]
-        if endings and len(chosen.paths) == 1 and not _LAST.search(source := chosen.paths[0]):
-            plan.added[source.removesuffix(".ckpt") + endings[0][0]] = source
+        leaving = [path for save in newer for path in save.paths]
+        if len(chosen.paths) == 1 and (copy := name_to_resume(chosen.paths[0], leaving)):
+            plan.added[copy] = chosen.paths[0]
         for pointer, original in pointers.items():
             _, text = plan.pointers.get(pointer, (original, original))
             key = key_of(pointer)
@@ -238,7 +235,9 @@ class RollbackPlanner:
                 plan.warnings.append(f"{pointer} names {old.label}, which moves aside")
             elif old is not None:
                 new = _seen_from(pointer, chosen)
-                changed = retarget(key, text, old, new) or _retarget_ray(text, new, newer)
+                changed = retarget(key, text, old, new) or without_newer(
+                    text, new.entry, [save.group.entry for save in newer]
+                )
                 if changed is None:
                     raise CkptfsError(
                         f"{self._tree.absolute(pointer)}: cannot make it name {group.label}: edit it, and try again"
@@ -314,27 +313,6 @@ def _named_series(pointer: str, text: str, saves: list[_NumberedSave]) -> set[st
         save.group for save in saves if mentions(key_of(pointer), text, _seen_from(pointer, save))
     )
     return {group.series for group in named if not is_best(group.label)}
-
-
-def _retarget_ray(text: str, chosen: Group, newer: list[_NumberedSave]) -> str | None:
-    """Removes newer checkpoints from the list that Ray Train keeps. None if *text* is no such list."""
-    leaving = {os.path.basename(save.group.entry) for save in newer}
-    try:
-        state = json.loads(text)
-        results = {result["checkpoint_dir_name"]: result for result in state["checkpoint_results"]}
-        state["latest_checkpoint_result"] = results[os.path.basename(chosen.entry)]
-    except (ValueError, KeyError, TypeError, RecursionError):
-        return None
-    if any(
-        isinstance(value, list) and value
-        for key, value in state.items()
-        if key != "checkpoint_results"
-    ):
-        return None  # other lists may depend on this one
-    state["checkpoint_results"] = [
-        result for name, result in results.items() if name not in leaving
-    ]
-    return json.dumps(state)
 
 
 def _series_directory(path: str) -> str:
