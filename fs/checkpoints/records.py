@@ -233,6 +233,14 @@ class UnreadableRecord(CkptfsError):
     """A record is damaged, or has a newer format."""
 
 
+def too_many_files() -> str:
+    """Returns the warning about a checkpoint with more than MAX_FILES files."""
+    return (
+        f"a checkpoint of more than {MAX_FILES:,} files is copied, but not protected from rotation, and not "
+        "brought back after a failure; save fewer, larger files"
+    )
+
+
 def series_id(name: str) -> str:
     """Returns a short name of a series for keys."""
     return xxhash.xxh3_128_hexdigest(name.encode(errors="surrogatepass"))

@@ -5,37 +5,36 @@ Invariants:
   This module collects the facts.
 - A checkpoint with a file that is lost, or open for writing on any node, is not complete.
 - A file that cannot be read proves nothing: without other evidence, the state of its checkpoint is unknown.
+- Each directory is listed once, and only for the checkpoints that are asked for and their two predecessors.
 - A checkpoint is as safe as its least safe file.
 """
 
 from __future__ import annotations
 
 import contextlib
-import errno
 import itertools
 import os
 import posixpath
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from typing import NamedTuple
 
 from fs.checkpoints.completeness import has_final_marker, missing_tracker, shortfall
-from fs.checkpoints.judge import FileVerdict, Objection, is_examined, judge, judge_file
-from fs.checkpoints.names import Group, has_weights_suffix, is_rank_directory, newest_first
+from fs.checkpoints.judge import FileVerdict, Objection, is_examined, judge
+from fs.checkpoints.names import ASIDE, Group, has_weights_suffix, is_rank_directory, newest_first
 from fs.checkpoints.pointers import MAX_TRACKER_BYTES, earlier_save, is_tracker, may_point, mentions
 from fs.errors import CkptfsError
+from mount.cli.checkpoints.contents import CannotRead, Contents
 from mount.cli.checkpoints.mount_view import MountView, key_of
 from mount.protocol.answers import FileReport
-from mount.protocol.client import ask, entries, files_below
+from mount.protocol.client import entries
 from mount.protocol.errors import Denied, NoSuchFile
-from mount.protocol.requests import PeekRequest
 from mount.system.run_dir import RunDir
 
 Files = Mapping[str, FileReport]  # by path relative to the mount
 
-PIECE_BYTES, WHOLE_BYTES = 64 << 10, 256 << 10
-READERS = 16  # files examined at once: reads from the object store take several round trips
+LISTERS = 8  # directories listed at once
+RUN_DIRECTORIES = 16  # listed at most to find the newest checkpoint of a run
 # least safe first
 TIERS = ("memory", "remote", "replicated", "durable")
 STORE_STATES = ("", "skipped", "held", "local", "uploading", "durable")
@@ -97,10 +96,6 @@ class Checkpoint(NamedTuple):
     is_unknown: bool = False
 
 
-class _CannotRead(Exception):
-    """A file cannot be examined. The message says why."""
-
-
 class CheckpointEntries(NamedTuple):
     """Entries that form one checkpoint. *members*: by path relative to the mount.
 
@@ -127,20 +122,34 @@ class CheckpointEntries(NamedTuple):
 class Directory:
     """The checkpoints in a directory, *relative* to the mount, and in its rank directories. Raises CkptfsError.
 
-    *after_recovery*: first wait until a pending recovery has ended.
+    *after_recovery*: first wait until a pending recovery has ended. *reads_all*, *on_progress*: see Contents.
     """
 
-    def __init__(self, run: RunDir, relative: str, *, after_recovery: bool = False) -> None:
+    def __init__(
+        self,
+        run: RunDir,
+        relative: str,
+        *,
+        after_recovery: bool = False,
+        reads_all: bool = False,
+        on_progress: Callable[[str], None] = lambda text: None,
+    ) -> None:
         self._run = run
+        self._on_progress = on_progress
+        self._contents = Contents(run, reads_all=reads_all, on_progress=on_progress)
         self.relative = relative = os.path.normpath(relative)
         # the files of one rank are complete only together with those of the others
         parent, name = os.path.split(relative)
         top = (parent or ".") if is_rank_directory(name) else relative
         self._view = MountView(run, top, after_recovery=after_recovery)
-        self._files: dict[str, dict[str, FileReport]] = {}  # by the name of a checkpoint
-        self._pool = ThreadPoolExecutor(READERS)
-        self._unreachable = False  # neither the object store nor other nodes answer
+        self._listings: dict[str, Files] = {}
+        self._listed = 0  # entries
+        # by the name of a checkpoint
+        self._files: dict[str, Files] = {}
+        self._own_files: dict[str, Files] = {}
+        self._own_sizes: dict[str, dict[str, int]] = {}
         self._entries = self._list(relative)
+        self._names = set(map(posixpath.basename, self._entries))
         self._trackers = {
             key_of(path): _read_tracker(run.local_path(path))
             for path, entry in self._entries.items()
@@ -152,12 +161,44 @@ class Directory:
             if entry.kind == "directory" and is_rank_directory(os.path.basename(path)):
                 listed |= self._try_list(path)
         self._candidates = self._assemble(listed)
+        self._earlier = _predecessors(self._candidates)
 
-    def _list(self, directory: str) -> dict[str, FileReport]:
-        listed = entries(self._run, directory)
-        return {_join(directory, os.fsdecode(entry.name)): entry for entry in listed}
+    # names
 
-    def _try_list(self, directory: str) -> dict[str, FileReport]:
+    def _list(self, directory: str) -> Files:
+        if directory not in self._listings:
+            prefix, listing = _prefix(directory), {}
+            for entry in entries(self._run, directory):
+                listing[prefix + os.fsdecode(entry.name)] = entry
+                self._listed += 1
+                self._on_progress(f"{self._listed} names listed")
+            self._listings[directory] = listing
+        return self._listings[directory]
+
+    def files_below(self, directory: str) -> Iterator[tuple[str, FileReport]]:
+        """Yields the files below a directory, unless it was just removed. Raises Denied."""
+        waiting = [directory]
+        while waiting:
+            with contextlib.suppress(NoSuchFile):
+                for path, entry in self._list(waiting.pop()).items():
+                    if entry.kind == "directory":
+                        waiting.append(path)
+                    elif entry.kind == "file":
+                        yield path, entry
+
+    def list_all(self) -> None:
+        """Lists the directories of all checkpoints. That is faster than one by one, when each is needed."""
+        members = (each for one in self._candidates if one.names for each in one.members.items())
+        waiting = [path for path, entry in members if entry.kind == "directory"]
+        pool = ThreadPoolExecutor(LISTERS)
+        try:
+            while waiting:
+                below = (each for one in pool.map(self._try_list, waiting) for each in one.items())
+                waiting = [path for path, entry in below if entry.kind == "directory"]
+        finally:
+            pool.shutdown(cancel_futures=True)
+
+    def _try_list(self, directory: str) -> Files:
         """Lists a directory, unless it is private or was just removed."""
         try:
             return self._list(directory)
@@ -167,12 +208,13 @@ class Directory:
     def _assemble(self, listed: Files) -> list[CheckpointEntries]:
         """Returns the checkpoints that entries form, newest first."""
         by_name: dict[str, CheckpointEntries] = {}
+        prefix = _prefix(self.relative)
         for path, entry in sorted(listed.items()):
             if group := self._group_of(path, entry):
                 candidate = by_name.setdefault(group.name, CheckpointEntries(group, {}, []))
                 candidate.members[path] = entry
-                if not (name := os.path.relpath(path, self.relative)).startswith("../"):
-                    candidate.names.append(name)
+                if path.startswith(prefix):
+                    candidate.names.append(path.removeprefix(prefix))
         times = {candidate.group: candidate.mtime_ns for candidate in by_name.values()}
         return [by_name[group.name] for group in newest_first(times)]
 
@@ -194,6 +236,26 @@ class Directory:
             if is_wanted and self._is_checkpoint(candidate):
                 yield candidate
 
+    def newest_below(self, directory: str) -> str:
+        """Returns the newest checkpoint in or near the top of a directory, by names and times; "" without one."""
+        waiting: list[str] = [] if directory == ASIDE else [directory]
+        found: dict[str, FileReport] = {}
+        for listed in itertools.islice(waiting, RUN_DIRECTORIES):
+            listing = self._try_list(listed)
+            for path in sorted(listing, key=lambda path: -listing[path].mtime_ns):
+                is_directory = listing[path].kind == "directory"
+                self._view.learn([key := key_of(path) + "/" * is_directory])
+                if self._view.group_of(key):
+                    found[path] = listing[path]
+                elif is_directory:
+                    waiting.append(path)
+        # the contents of a directory with an unknown name can make it a checkpoint
+        found |= {
+            path: self._listings[posixpath.dirname(path)][path]
+            for path in waiting[1:RUN_DIRECTORIES]
+        }
+        return next((min(each.members) for each in self._assemble(found)), "")
+
     def others(self, checkpoints: Iterable[CheckpointEntries]) -> list[FileReport]:
         """Returns the entries of the directory that belong to none of the *checkpoints*."""
         members = {path for checkpoint in checkpoints for path in checkpoint.members}
@@ -204,6 +266,21 @@ class Directory:
         with contextlib.suppress(Denied):
             return not self._all_files(candidate) or bool(self._files_of(candidate))
         return True
+
+    # judging
+
+    def examine_all(self, candidates: Sequence[CheckpointEntries]) -> list[Checkpoint]:
+        """Examines checkpoints, and reads files of several at once."""
+        wanted: dict[str, FileReport] = {}
+        for candidate in candidates:
+            with contextlib.suppress(Denied):
+                wanted |= self._to_read(self._files_of(candidate), self._top_of(candidate))
+        self._contents.examine(wanted)
+        checkpoints: list[Checkpoint] = []
+        for candidate in candidates:
+            self._on_progress(f"{len(checkpoints)} of {len(candidates)} checkpoints")
+            checkpoints.append(self.examine(candidate))
+        return checkpoints
 
     def examine(self, candidate: CheckpointEntries) -> Checkpoint:
         """Finds out whether a checkpoint is complete, and how safe it is."""
@@ -216,24 +293,29 @@ class Directory:
         problem, doubt = self._tracker_problem(candidate, files), ""
         try:
             problem = problem or self._problem_of(self._top_of(candidate), files)
-        except _CannotRead as error:
+        except CannotRead as error:
             doubt = str(error)
         problem = problem or self.missing_part(candidate)
         safety = safety_of(self._all_files(candidate).values())
         is_unknown = bool(doubt) and not problem
         return Checkpoint(paths, safety, problem or doubt, candidate.group.numbers, is_unknown)
 
-    def problem_of_file(self, path: str) -> str:
-        """Returns why a file is not complete; "" if it is, or if its format is unknown."""
-        entry = self._entries[path]
-        if problem := self._problem_of_state(path, entry):
-            return problem
-        verdict = self._verdict_of(path, entry) if is_examined(path) else FileVerdict()
-        if isinstance(verdict, _CannotRead):
+    def problems_of_files(self, paths: Iterable[str]) -> dict[str, str]:
+        """Returns why files in the directory are not complete; "" if one is, or if its format is unknown."""
+        files = {path: self._entries[path] for path in paths}
+        verdicts = self._contents.examine(self._to_read(files))
+        return {
+            path: self._problem_of_state(path, entry)
+            or self._problem_of_file(path, verdicts.get(path, FileVerdict()))
+            for path, entry in files.items()
+        }
+
+    def _problem_of_file(self, path: str, verdict: FileVerdict | CannotRead) -> str:
+        if isinstance(verdict, CannotRead):
             return str(verdict)
         named = (_join(posixpath.dirname(path), name) for name in verdict.names)
-        sizes = {each: self._entries[each].size_bytes for each in named if each in self._entries}
-        found = judge(sizes | {path: entry.size_bytes}, {path: verdict})
+        known = (each for each in (*named, path) if each in self._entries)
+        found = judge({each: self._entries[each].size_bytes for each in known}, {path: verdict})
         return found.text if found and found.key == path else ""
 
     def missing_part(self, candidate: CheckpointEntries) -> str:
@@ -242,13 +324,8 @@ class Directory:
         for key in sorted(self._view.writing):
             if self._view.belongs(key, group):
                 return f"{posixpath.basename(key)}: it is being written"
-        earlier = (
-            other
-            for other in self._candidates[self._candidates.index(candidate) + 1 :]
-            if (other.group.series, other.is_directory) == (group.series, candidate.is_directory)
-        )
         try:
-            previous = reversed(list(itertools.islice(earlier, 2)))
+            previous = self._earlier[group.name]
             before = {other.group.label: self._sizes(other) for other in previous}
             keys = [key_of(path) for path in self._files_of(candidate)]
         except Denied:
@@ -263,24 +340,32 @@ class Directory:
         return min(candidate.members) if len(candidate.members) == 1 else self.relative
 
     def _sizes(self, candidate: CheckpointEntries) -> dict[str, int]:
-        top = self._top_of(candidate) if candidate.is_directory else candidate.group.directory
-        files = self._files_of(candidate).items()
-        return {posixpath.relpath(path, top or "."): entry.size_bytes for path, entry in files}
+        if (name := candidate.group.name) not in self._own_sizes:
+            top = self._top_of(candidate) if candidate.is_directory else candidate.group.directory
+            files, prefix = self._files_of(candidate).items(), _prefix(top)
+            self._own_sizes[name] = {
+                path.removeprefix(prefix): entry.size_bytes for path, entry in files
+            }
+        return self._own_sizes[name]
 
     def _all_files(self, candidate: CheckpointEntries) -> Files:
         if candidate.group.name not in self._files:
             files: dict[str, FileReport] = {}
             for path, entry in candidate.members.items():
                 is_directory = entry.kind == "directory"
-                files.update(files_below(self._run, path) if is_directory else [(path, entry)])
+                files.update(self.files_below(path) if is_directory else [(path, entry)])
             self._view.learn(map(key_of, files))
             self._files[candidate.group.name] = files
         return self._files[candidate.group.name]
 
     def _files_of(self, candidate: CheckpointEntries) -> Files:
         """Returns the files of the save, without logs that lie among them."""
-        files, group = self._all_files(candidate).items(), candidate.group
-        return {path: entry for path, entry in files if self._view.belongs(key_of(path), group)}
+        if (group := candidate.group).name not in self._own_files:
+            files, belongs = self._all_files(candidate).items(), self._view.belongs
+            self._own_files[group.name] = {
+                path: entry for path, entry in files if belongs(key_of(path), group)
+            }
+        return self._own_files[group.name]
 
     def _tracker_problem(self, candidate: CheckpointEntries, files: Files) -> str:
         """Returns why the checkpoint is not finished according to the framework's tracker file.
@@ -290,8 +375,7 @@ class Directory:
         for key, text in self._trackers.items():
             if named := earlier_save(key, text, candidate.group, self._view.group_of):
                 return f"{posixpath.basename(key)}, which is written last, names {named}"
-        beside = [posixpath.basename(path) for path in self._entries]
-        tracker = missing_tracker(candidate.group, map(key_of, files), beside)
+        tracker = missing_tracker(candidate.group, map(key_of, files), self._names)
         return f"there is no {tracker}, which is written last" if tracker else ""
 
     def _problem_of_state(self, path: str, entry: FileReport) -> str:
@@ -303,10 +387,18 @@ class Directory:
 
     # contents
 
+    def _to_read(self, files: Files, top: str = "") -> Files:
+        """Returns the files whose contents matter. A file *top* is a checkpoint, whatever its name."""
+        return {
+            path: entry
+            for path, entry in sorted(files.items())
+            if (path == top or is_examined(path)) and not self._problem_of_state(path, entry)
+        }
+
     def _problem_of(self, top: str, files: Files) -> str:
         """Returns why *files* are not a complete checkpoint, or "". The text names files relative to *top*.
 
-        Raises _CannotRead if a file cannot be read, and no other one has a problem.
+        Raises CannotRead if a file cannot be read, and no other one has a problem.
         """
         if not files:
             return "it is empty, or was just removed"
@@ -320,45 +412,24 @@ class Directory:
         sizes = {path: entry.size_bytes for path, entry in files.items()}
         if (found := judge(sizes, {})) is not None:
             return found.describe(name_of)
-        examined = [path for path in sorted(files) if path == top or is_examined(path)]
-        results = self._pool.map(lambda path: self._verdict_of(path, files[path]), examined)
-        verdicts = dict(zip(examined, results, strict=True))
+        verdicts = self._contents.examine(self._to_read(files, top))
         known = {path: each for path, each in verdicts.items() if isinstance(each, FileVerdict)}
         if (found := judge(sizes, known)) is not None:
             return found.describe(name_of)
         for path in sorted(verdicts.keys() - known.keys())[:1]:
-            raise _CannotRead(Objection(str(verdicts[path]), path).describe(name_of))
+            raise CannotRead(Objection(str(verdicts[path]), path).describe(name_of))
         return ""
 
-    def _verdict_of(self, path: str, entry: FileReport) -> FileVerdict | _CannotRead:
-        size = entry.size_bytes
-        try:
-            if size and not entry.memory_bytes:
-                return judge_file(path, size, _cached_reader(size, partial(self._peek, path)))
-            with open(self._run.local_path(path), "rb", buffering=0) as file:
-                read = _cached_reader(size, lambda at, length: os.pread(file.fileno(), length, at))
-                return judge_file(path, size, read)
-        except FileNotFoundError:
-            return FileVerdict("it was just removed")
-        except OSError as error:
-            return _CannotRead(f"it cannot be read: {error.strerror}")
 
-    def _peek(self, path: str, offset: int, length: int) -> bytes:
-        """Reads a few bytes that this node does not have, without downloading whole blocks."""
-        pieces = b""
-        while len(pieces) < length and not self._unreachable:
-            at, left = offset + len(pieces), length - len(pieces)
-            request = PeekRequest(os.fsencode(path), offset=at, length=left)
-            try:
-                answer = ask(self._run.control, request)
-            except CkptfsError:  # downloaded in the meantime, or the user does not own the mount
-                with open(self._run.local_path(path), "rb", buffering=0) as file:
-                    return os.pread(file.fileno(), length, offset)
-            self._unreachable |= answer.timed_out  # do not wait again for the next files
-            pieces += answer.data
-        if self._unreachable:
-            raise OSError(errno.EIO, "neither other nodes nor the object store answer")
-        return pieces
+def _predecessors(candidates: list[CheckpointEntries]) -> dict[str, list[CheckpointEntries]]:
+    """Returns, by the name of each checkpoint, the two before it in its series, the older first."""
+    last: dict[tuple[str, bool], list[CheckpointEntries]] = {}
+    earlier = {}
+    for candidate in reversed(candidates):
+        series = candidate.group.series, candidate.is_directory
+        earlier[candidate.group.name] = before = last.get(series, [])
+        last[series] = [*before[-1:], candidate]
+    return earlier
 
 
 def unfinished_save(run: RunDir, relative: str) -> str:
@@ -368,6 +439,10 @@ def unfinished_save(run: RunDir, relative: str) -> str:
         directory = Directory(run, parent or ".")
         return next(map(directory.missing_part, directory.newest_first(only=name)), "")
     return ""
+
+
+def _prefix(directory: str) -> str:
+    return "" if directory in ("", ".") else directory + "/"
 
 
 def _join(directory: str, name: str) -> str:
@@ -384,23 +459,3 @@ def _read_tracker(path: str) -> str:
     except OSError as error:
         text = f"{path}: cannot read the name of the last complete checkpoint: {error.strerror}"
         raise CkptfsError(text) from error
-
-
-def _cached_reader(size: int, read: Callable[[int, int], bytes]) -> Callable[[int, int], bytes]:
-    """Wraps *read* in a cache that reads at least `PIECE_BYTES`: most files then need one read at each end."""
-    pieces: dict[int, bytes] = {}
-
-    def cached(offset: int, length: int) -> bytes:
-        length = min(length, size - offset)
-        if length <= 0:
-            return b""
-        for start, piece in pieces.items():
-            if start <= offset and offset + length <= start + len(piece):
-                return piece[offset - start : offset - start + length]
-        start, count = offset, max(length, min(PIECE_BYTES, size - offset))
-        if size <= WHOLE_BYTES:
-            start, count = 0, size
-        pieces[start] = piece = read(start, count)
-        return piece[offset - start : offset - start + length]
-
-    return cached

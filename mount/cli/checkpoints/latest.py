@@ -7,11 +7,14 @@ import errno
 import os
 import secrets
 import stat
+from collections.abc import Callable
 
 import click
 
 from fs.errors import CkptfsError
+from mount.cli.checkpoints.default_path import or_default_path
 from mount.cli.checkpoints.finder import TIERS, Checkpoint, Directory
+from mount.cli.checkpoints.late_progress import late_progress
 from mount.cli.output import (
     count_text,
     json_option,
@@ -31,7 +34,7 @@ class _NoDirectory(CkptfsError):
 
 
 @click.command(short_help="Print the newest complete checkpoint.")
-@click.argument("directory", type=click.Path())
+@click.argument("directory", required=False, callback=or_default_path, type=click.Path())
 @click.option("--link", "as_link", is_flag=True, help="Make DIRECTORY/latest a symlink to it.")
 @click.option("--link-name", default="latest", show_default=True, help="Name of the symlink.")
 @click.option(
@@ -45,6 +48,8 @@ def latest(
     directory: str, as_link: bool, link_name: str, tier: str | None, quiet: bool, as_json: bool
 ) -> int:
     """Print the newest complete checkpoint in DIRECTORY, and how safe it is.
+
+    Without DIRECTORY: the working directory if it is on a mount, or else the only mount.
 
     Newest: the highest number in names such as step_100, checkpoint-500 or epoch=1-step=40.ckpt, or in those that a
     rule's `group` matches. After the loss of a node, the command first waits for the recovery.
@@ -63,7 +68,8 @@ def latest(
     Example: ckptfs latest /ckpt/run-7 --link
     """
     try:
-        found, skipped = _find_newest(directory, tier, quiet=quiet)
+        with late_progress("checking", quiet=quiet or as_json) as on_progress:
+            found, skipped = _find_newest(directory, tier, on_progress, quiet=quiet)
     except (_NoDirectory, NoSuchFile, run_dir.NoSuchMount):
         raise
     except (CkptfsError, OSError) as error:
@@ -99,12 +105,12 @@ def latest(
 
 
 def _find_newest(
-    directory: str, tier: str | None, *, quiet: bool
+    directory: str, tier: str | None, on_progress: Callable[[str], None], *, quiet: bool
 ) -> tuple[Checkpoint | None, bool]:
     """Returns the newest complete checkpoint, and whether others were skipped. Raises CkptfsError, OSError."""
     run, relative = run_dir.find_by_path(os.path.realpath(directory))
     _require_directory(directory)
-    checkpoints = Directory(run, relative, after_recovery=True)
+    checkpoints = Directory(run, relative, after_recovery=True, on_progress=on_progress)
     skipped = False
     for checkpoint in map(checkpoints.examine, checkpoints.newest_first()):
         why, safety = "" if checkpoint.is_unknown else checkpoint.problem, checkpoint.safety

@@ -7,18 +7,31 @@ import datetime
 import itertools
 import os
 import re
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import click
 import msgspec
 
 from fs.checkpoints.formats import has_format
+from fs.checkpoints.records import MAX_FILES, too_many_files
 from fs.errors import CkptfsError
 from mount.cli.calls import ask_about
+from mount.cli.checkpoints.default_path import or_default_path
 from mount.cli.checkpoints.finder import Directory, Safety, safety_of
-from mount.cli.output import age_text, json_option, print_json, print_table, say, size_text
+from mount.cli.checkpoints.late_progress import late_progress
+from mount.cli.output import (
+    age_text,
+    json_option,
+    print_json,
+    print_table,
+    say,
+    say_warnings,
+    say_wrapped,
+    size_text,
+    table_lines,
+    terminal_columns,
+)
 from mount.protocol import client
 from mount.protocol.answers import FileReport
 from mount.protocol.errors import Denied
@@ -26,10 +39,22 @@ from mount.protocol.requests import RetainedRequest
 from mount.system import run_dir
 from mount.system.run_dir import NoSuchMount, RunDir
 
-PARALLEL_CHECKPOINTS = 8  # examined at once
-MAX_FILES = 5000  # read at most, in directories that are not checkpoints, to add up their sizes
+MAX_ADDED = (
+    5000  # files listed at most, in directories that are not checkpoints, to add up their sizes
+)
+MAX_RUNS = 100  # the directories that have changed last, whose newest checkpoints are shown
 PROBLEMS_LISTED = 5
 STORE_WORDS = {"": "no", "durable": "yes", "local": "waiting"}
+UPLOAD_WORDS = {
+    "local": "upload next",
+    "uploading": "uploading",
+    "held": "upload later",
+    "skipped": "no upload",
+}
+DETAILS = (
+    *("size", "age", "complete", "RAM", "replicas", "store", "files", "in memory", "modified"),
+    *("state", "waiting for", "version", "backing"),
+)
 
 
 class ListRow(NamedTuple):
@@ -37,9 +62,10 @@ class ListRow(NamedTuple):
 
     complete: None if the format is unknown
     entry: None for a checkpoint that consists of several files in this directory
-    safety: None for entries without contents, and for directories that have more than `MAX_FILES` files or cannot be
+    safety: None for entries without contents, and for directories that have more than `MAX_ADDED` files or cannot be
         read
     place: for a checkpoint, its paths, the numbers in its name, and how many checkpoints are newer
+    newest: the newest checkpoint below a directory that is none itself, relative to that
     """
 
     names: list[str]
@@ -50,6 +76,7 @@ class ListRow(NamedTuple):
     is_checkpoint: bool = False
     target: str = ""
     place: dict[str, Any] | None = None
+    newest: str = ""
 
     @property
     def name(self) -> str:
@@ -57,8 +84,10 @@ class ListRow(NamedTuple):
 
 
 @click.command(short_help="List checkpoints: whether complete, and how safe.")
-@click.argument("path", default=".", type=click.Path())
-@click.option("-v", "--verbose", is_flag=True, help="Also show state, version and backing file.")
+@click.argument("path", required=False, callback=or_default_path, type=click.Path())
+@click.option(
+    "-v", "--verbose", is_flag=True, help="Also show copies, state, version and backing file."
+)
 @click.option(
     "--store", "in_store", is_flag=True, help="List the checkpoints that only the object store has."
 )
@@ -66,10 +95,15 @@ class ListRow(NamedTuple):
 def ls(path: str, verbose: bool, in_store: bool, as_json: bool) -> None:
     """List PATH, one line for each checkpoint, other directory or file, and show how safe each is.
 
-    COMPLETE: as for `ckptfs latest`; - means that the format is unknown. RAM: whether this node has all files in
-    memory. REPLICAS: number of other nodes that have all files in memory. STORE: yes (all files are in the object
-    store), waiting, uploading, held (a rule delays the upload), skipped (a rule excludes them) or no (the mount has no
-    object store). A checkpoint is as safe as its least safe file.
+    Without PATH: the working directory if it is on a mount, or else the only mount. The directory of a run shows the
+    name of its newest checkpoint, complete or not.
+
+    COMPLETE: as for `ckptfs latest`; - means that the format is unknown. KEPT IN: the object store, or else the memory
+    of nodes, and what becomes of the upload. A checkpoint is as safe as its least safe file.
+
+    With -v, RAM: whether this node has all files in memory. REPLICAS: number of other nodes that have all files in
+    memory. STORE: yes (all files are in the object store), waiting, uploading, held (a rule delays the upload),
+    skipped (a rule excludes them) or no (the mount has no object store).
 
     --store lists checkpoints at or below PATH that were deleted here and that a rule retains in the object store.
     `ckptfs restore` restores them. COMPLETE: no if the names of their files show an unfinished save.
@@ -81,9 +115,12 @@ def ls(path: str, verbose: bool, in_store: bool, as_json: bool) -> None:
         return
     run, relative = _find(path)
     try:
-        own, rows = _rows(run, relative)
+        with late_progress("listing", quiet=as_json) as on_progress:
+            own, rows = _rows(run, relative, on_progress)
     except CkptfsError as error:
         raise client.with_user_path(path, error) from error
+    too_large = [row for row in (own, *rows) if row is not None and _is_too_large(row)]
+    say_warnings(f"{row.name}: {too_many_files()}" for row in too_large[-PROBLEMS_LISTED:])
     if as_json:
         arena = str(run.arena / "data")
         found = {
@@ -93,17 +130,24 @@ def ls(path: str, verbose: bool, in_store: bool, as_json: bool) -> None:
         }
         print_json(found | {"entries": [_json_row(row) for row in rows]})
         return
-    _print_rows(rows, verbose=verbose)
+    (_print_details if verbose else _print_rows)(rows)
     problems = [f"{row.name} is not complete: {row.problem}" for row in rows if row.problem]
     for text in problems[:PROBLEMS_LISTED]:
-        say(text)
+        say_wrapped(text)
     if len(problems) > PROBLEMS_LISTED:
         say(f"... and {len(problems) - PROBLEMS_LISTED} more are not complete")
     if own is not None and own.safety is not None:
         state = f"not complete: {own.problem}" if own.problem else "complete"
-        say(f"{own.name}: {state}; {safety_text(own.safety)}")
+        say_wrapped(f"{own.name}: {state}; {safety_text(own.safety)}")
     if verbose:
-        say(f"backing files are in {run.arena}")
+        say_wrapped(f"backing files are in {run.arena}")
+
+
+def _is_too_large(row: ListRow) -> bool:
+    """Returns whether a checkpoint has too many files for the keeper, which needs a store or a cluster."""
+    if not row.is_checkpoint or row.safety is None or row.safety.files <= MAX_FILES:
+        return False
+    return bool(row.safety.store) or row.safety.replicas is not None
 
 
 def _list_retained(path: str, *, as_json: bool) -> None:
@@ -138,52 +182,60 @@ def _find(path: str) -> tuple[RunDir, str]:
     return found
 
 
-def _rows(run: RunDir, relative: str) -> tuple[ListRow | None, list[ListRow]]:
+def _rows(
+    run: RunDir, relative: str, on_progress: Callable[[str], None]
+) -> tuple[ListRow | None, list[ListRow]]:
     """Returns the path's own row if it is a checkpoint, and a row for each entry in it. Raises CkptfsError."""
     checkpoint = None
     if relative != run.top:
         parent, name = os.path.split(relative)
-        own = next(_rows_of(run, Directory(run, parent or "."), only=name), None)
+        above = Directory(run, parent or ".", on_progress=on_progress)
+        own = next(_rows_of(run, above, only=name), None)
         if own is None:
             raise CkptfsError(f"no such file: {relative}")
         checkpoint = own if own.is_checkpoint else None
         if own.entry is None or own.entry.kind != "directory":
             return checkpoint, [own]
-    rows = _rows_of(run, Directory(run, relative))
+    rows = _rows_of(run, Directory(run, relative, on_progress=on_progress))
     return checkpoint, sorted(rows, key=lambda row: _natural_sort_key(row.names[0]))
 
 
 def _rows_of(run: RunDir, directory: Directory, only: str = "") -> Iterator[ListRow]:
     """Yields a row for each entry of a directory, or for the one named *only*."""
+    if not only:
+        directory.list_all()
     found = list(directory.newest_first(only))
-    with ThreadPoolExecutor(PARALLEL_CHECKPOINTS) as pool:
-        examined = zip(found, pool.map(directory.examine, found), strict=True)
-        for newer, (candidate, checkpoint) in enumerate(examined):
-            first = os.path.normpath(os.path.join(directory.relative, candidate.names[0]))
-            entry = candidate.members[first] if len(candidate.names) == 1 else None
-            names, problem = candidate.names, checkpoint.problem
-            row = ListRow(names, checkpoint.safety, not problem, problem, entry, is_checkpoint=True)
-            place = {"paths": checkpoint.paths, "numbers": candidate.group.numbers}
-            yield row._replace(place=place | {"newer": None if only else newer})
-    left = MAX_FILES
-    for entry in directory.others(found):
+    examined = zip(found, directory.examine_all(found), strict=True)
+    for newer, (candidate, checkpoint) in enumerate(examined):
+        first = os.path.normpath(os.path.join(directory.relative, candidate.names[0]))
+        member = candidate.members[first] if len(candidate.names) == 1 else None
+        names, problem = candidate.names, checkpoint.problem
+        row = ListRow(names, checkpoint.safety, not problem, problem, member, is_checkpoint=True)
+        place = {"paths": checkpoint.paths, "numbers": candidate.group.numbers}
+        yield row._replace(place=place | {"newer": None if only else newer})
+    others = {
+        os.path.normpath(os.path.join(directory.relative, name)): entry
+        for entry in sorted(directory.others(found), key=lambda entry: -entry.mtime_ns)
+        if (name := os.fsdecode(entry.name)) == only or not only
+    }
+    problems = directory.problems_of_files(path for path in others if others[path].kind == "file")
+    left, runs = MAX_ADDED, 0
+    for path, entry in others.items():
         name = os.fsdecode(entry.name)
-        if only and name != only:
-            continue
-        path = os.path.normpath(os.path.join(directory.relative, name))
         if entry.kind == "file":
-            problem = directory.problem_of_file(path)
+            problem = problems[path]
             is_known = bool(problem) or has_format(name)
             complete = not problem if is_known else None
             yield ListRow([name], safety_of([entry]), complete, problem, entry)
         elif entry.kind == "directory" and not only:
             safety: Safety | None = None
             with contextlib.suppress(Denied):
-                below = itertools.islice(client.files_below(run, path), left + 1)
-                files = [each for _, each in below]
-                left = max(0, left - len(files))
+                files = [each for _, each in itertools.islice(directory.files_below(path), left)]
+                left -= len(files)
                 safety = safety_of(files) if left else None
-            yield ListRow([name], safety, entry=entry)
+            runs += 1
+            newest = directory.newest_below(path) if runs <= MAX_RUNS else ""
+            yield ListRow([name], safety, entry=entry, newest=newest.removeprefix(path + "/"))
         else:
             target = ""
             with contextlib.suppress(OSError):  # no symlink, or just removed
@@ -209,17 +261,56 @@ def safety_text(safety: Safety) -> str:
     return "parts of it are only in the memory of one node: incomplete if that node reboots"
 
 
-def _print_rows(rows: list[ListRow], *, verbose: bool) -> None:
-    columns = ["size", "age", "complete", "RAM", "replicas", "store"]
-    if verbose:
-        columns += ["files", "in memory", "modified", "state", "waiting for", "version", "backing"]
+def _kept_in(safety: Safety) -> str:
+    """Says in a few words where the least safe file of a row is."""
+    if safety.store == "durable":
+        return "object store"
+    is_here = safety.here_files == safety.files
+    nodes = is_here + (safety.replicas or 0)
+    place = f"{nodes} nodes" if nodes > 1 else "this node only" if is_here else "one node only"
+    return ", ".join(filter(None, (place, UPLOAD_WORDS.get(safety.store))))
+
+
+def _shown_name(row: ListRow) -> str:
+    if row.target:
+        return f"{row.name} -> {row.target}"
+    slash = "/" if row.entry is not None and row.entry.kind == "directory" else ""
+    return row.name + slash + (f" (newest: {row.newest})" if row.newest else "")
+
+
+def _print_rows(rows: list[ListRow]) -> None:
+    cells = [
+        [*_cells(row, row.safety)[:3], _kept_in(row.safety), _shown_name(row)]
+        if row.safety is not None
+        else ["", "", "", "", _shown_name(row)]
+        for row in rows
+    ]
+    print_table(("size", "age", "complete", "kept in", "name"), cells, right=(0, 1))
+
+
+def _print_details(rows: list[ListRow]) -> None:
+    """Prints a table; if the terminal is too narrow for it, a few lines for each row."""
     cells = []
     for row in rows:
-        shown = [] if row.safety is None else _cells(row, row.safety)[: len(columns)]
-        suffix = "/" if row.entry is not None and row.entry.kind == "directory" else ""
-        suffix = f" -> {row.target}" if row.target else suffix
-        cells.append([*shown, *[""] * (len(columns) - len(shown)), row.name + suffix])
-    print_table((*columns, "name"), cells, right=(0, 1))
+        shown = [] if row.safety is None else _cells(row, row.safety)
+        cells.append([*shown, *[""] * (len(DETAILS) - len(shown)), _shown_name(row)])
+    lines, width = table_lines((*DETAILS, "name"), cells, right=(0, 1)), terminal_columns()
+    if max(map(len, lines)) > width:
+        lines = [line for each in cells for line in _paragraph(each, width)]
+    for line in lines:
+        say(line)
+
+
+def _paragraph(cells: list[str], width: int) -> list[str]:
+    """Returns the name of a row, and its other cells with their titles. No cell is divided."""
+    lines = [cells[-1]]
+    for title, cell in zip(DETAILS, cells, strict=False):
+        if cell:
+            text = f"  {title}: {cell}"
+            if len(lines) == 1 or len(lines[-1] + text) > width:
+                lines.append("")
+            lines[-1] += text
+    return lines
 
 
 def _cells(row: ListRow, safety: Safety) -> list[str]:
@@ -230,10 +321,10 @@ def _cells(row: ListRow, safety: Safety) -> list[str]:
         size_text(safety.size_bytes),
         _short_age(safety.mtime_ns),
         {True: "yes", False: "no", None: "-"}[row.complete],
+        # with --verbose
         in_ram,
         str(safety.replicas or 0),
         STORE_WORDS.get(safety.store, safety.store),
-        # with --verbose
         str(safety.files),
         size_text(safety.memory_bytes),
         str(modified),
@@ -258,4 +349,5 @@ def _json_row(row: ListRow) -> dict[str, Any]:
         "complete": row.complete,
         "problem": row.problem,
         "target": row.target,
+        "newest": row.newest,
     }

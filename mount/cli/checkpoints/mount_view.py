@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import posixpath
 from collections.abc import Iterable
@@ -65,6 +66,7 @@ class MountView:
         return has_patterns or guess(posixpath.basename(directory) + "/") is not None
 
 
+@functools.cache
 def key_of(path: str) -> str:
     """Returns the key of a normalised path, relative to the mount."""
     return "/".join(key_part(name) for name in os.fsencode(path).split(b"/"))

@@ -132,7 +132,9 @@ class RollbackPlanner:
         return sorted(added)
 
     def _saves_in(self, directory: str, *, after_recovery: bool = False) -> list[_NumberedSave]:
-        listing = Directory(self._run, directory or ".", after_recovery=after_recovery)
+        listing = Directory(
+            self._run, directory or ".", after_recovery=after_recovery, reads_all=True
+        )
         saves = [
             _NumberedSave(entries.group, sorted(entries.members), listing)
             for entries in listing.newest_first()

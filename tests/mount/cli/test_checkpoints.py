@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -177,16 +178,14 @@ def test_unfinished_files_are_never_the_latest(mount: Mount, run: Path) -> None:
     assert "checkpoint-1500: skipped: it has no scheduler.pt, which checkpoint-500" in done.stderr
 
 
-def table(mount: Mount, path: Path, *args: str) -> tuple[dict[str, list[str]], list[str]]:
-    """Runs `ckptfs ls`. Returns the columns of each file by its name, and the lines below the table."""
-    lines = mount.cli("ls", str(path), *args).stdout.splitlines()
-    names = lines[0].split()
-    assert names == ["size", "age", "complete", "RAM", "replicas", "store", "name"]
-    start = lines[0].index("name")
+def table(mount: Mount, path: Path) -> tuple[dict[str, list[str]], list[str]]:
+    """Runs `ckptfs ls -v`. Returns complete, RAM, replicas and store by name, and the lines below the table."""
+    *lines, _ = mount.cli("ls", "-v", str(path)).stdout.splitlines()
+    assert lines[0].split()[:6] == ["size", "age", "complete", "RAM", "replicas", "store"]
+    first, end, start = map(lines[0].index, ("complete", "files", "name"))
     rows = [line for line in lines[1:] if line[start - 2 : start] == "  "]
-    return {line[start:].split()[0]: line[:start].split()[-4:] for line in rows}, lines[
-        1 + len(rows) :
-    ]
+    cells = {line[start:].split()[0]: line[first:end].split() for line in rows}
+    return cells, lines[1 + len(rows) :]
 
 
 def test_checkpoints_in_the_store_are_checked_without_download(mount: Mount, run: Path) -> None:
@@ -228,6 +227,13 @@ def test_a_checkpoint_is_as_safe_as_its_least_safe_file(mount: Mount, run: Path)
             "step_2/": ["yes", "part", "0", "yes"],
             "step_10/": ["no", "yes", "0", "waiting"],
         }
+        lines = mount.cli("ls", str(run)).stdout.splitlines()
+        assert [re.split(" {2,}", line.strip())[2:] for line in (lines[0], *lines[4:7])] == [
+            ["complete", "kept in", "name"],
+            ["yes", "this node only, no upload", "step_1/"],
+            ["yes", "object store", "step_2/"],
+            ["no", "this node only, upload next", "step_10/"],
+        ]
         assert below == ["step_10 is not complete: __0_0.distcp: it is being written"]
     rows, below = table(mount, run / "step_1")
     assert rows["__0_0.distcp"] == ["yes", "yes", "0", "skipped"]

@@ -12,7 +12,7 @@ from unittest import mock
 import pytest
 
 from mount.cli import main
-from mount.cli.checkpoints import finder
+from mount.cli.checkpoints import contents, finder
 from mount.protocol.errors import CommandError, Denied
 from tests.fs.checkpoints.test_checkpoint_formats import archive
 from tests.support.harness import Mount
@@ -51,14 +51,14 @@ def latest(*arguments: object) -> int:
 
 def failing_to_read(ending: str) -> mock._patch:
     """Makes the file whose path has this ending unreadable."""
-    judge_file = finder.judge_file
+    judge_file = contents.judge_file
 
     def fail(path, size, read):
         if path.endswith(ending):
             raise OSError(errno.EIO, os.strerror(errno.EIO))
         return judge_file(path, size, read)
 
-    return mock.patch.object(finder, "judge_file", fail)
+    return mock.patch.object(contents, "judge_file", fail)
 
 
 def test_a_newer_checkpoint_that_cannot_be_read_is_not_skipped(mount, store, run) -> None:
@@ -94,7 +94,9 @@ def test_a_directory_that_cannot_be_read_is_not_empty(run) -> None:
         assert latest(run) == 7
     with mock.patch.object(finder, "entries", side_effect=CommandError("etcd is unreachable")):
         assert latest(run) == 7
-    with mock.patch.object(finder, "files_below", side_effect=Denied("permission denied")):
+    with mock.patch.object(
+        finder.Directory, "files_below", side_effect=Denied("permission denied")
+    ):
         assert latest(run) == latest(run, "--tier", "durable") == 7
 
 

@@ -1,0 +1,135 @@
+"""Reads the few bytes of files that show whether they are whole, from this node, other nodes or the object store.
+
+Invariants:
+- A file that cannot be read proves nothing.
+- The first `ALWAYS_READ` files are read. A later one is left out only if it has no holes, and `TWINS_READ` files with a
+  like name and exactly its size were read and say nothing. A file that was cut off has no such twins.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import posixpath
+from collections import Counter
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+from fs.checkpoints.completeness import role_of
+from fs.checkpoints.judge import FileVerdict, judge_file
+from fs.errors import CkptfsError
+from mount.protocol.answers import FileReport
+from mount.protocol.client import ask
+from mount.protocol.requests import PeekRequest
+from mount.system.run_dir import RunDir
+
+PIECE_BYTES, WHOLE_BYTES = 64 << 10, 256 << 10
+READERS = 16  # files examined at once: reads from the object store take several round trips
+ALWAYS_READ, TWINS_READ = 256, 8
+_Kind = tuple[str, int]  # a name without its numbers, and a size
+
+
+class CannotRead(Exception):
+    """A file cannot be examined. The message says why."""
+
+
+class Contents:
+    """The verdicts of files on the mount *run*. *reads_all*: also of those with twins.
+
+    *on_progress*: gets a text that says how far the work is.
+    """
+
+    def __init__(self, run: RunDir, *, reads_all: bool, on_progress: Callable[[str], None]) -> None:
+        self._run = run
+        self._reads_all = reads_all
+        self._on_progress = on_progress
+        self._verdicts: dict[str, FileVerdict | CannotRead] = {}
+        self._read: Counter[_Kind] = Counter()
+        self._suspect: set[_Kind] = set()
+        self._unreachable = False  # neither the object store nor other nodes answer
+
+    def examine(self, files: Mapping[str, FileReport]) -> dict[str, FileVerdict | CannotRead]:
+        """Returns the verdicts of files, which are given by their paths in the mount. The first are read first."""
+        first: dict[str, FileReport] = {}
+        twins: dict[str, _Kind] = {}
+        count = self._read.total()
+        for path, entry in files.items():
+            if path in self._verdicts:
+                continue
+            kind, has_holes = _kind_of(path, entry), 0 < entry.memory_bytes < entry.size_bytes
+            is_twin = count + len(first) >= ALWAYS_READ and self._read[kind] >= TWINS_READ
+            if is_twin and not (has_holes or self._reads_all):
+                twins[path] = kind
+            else:
+                first[path] = entry
+                self._read[kind] += 1
+        self._read_files(first)
+        self._read_files({path: files[path] for path in twins if twins[path] in self._suspect})
+        return {path: self._verdicts.setdefault(path, FileVerdict()) for path in files}
+
+    def _read_files(self, files: Mapping[str, FileReport]) -> None:
+        pool = ThreadPoolExecutor(READERS)
+        try:
+            verdicts = zip(files, pool.map(self._verdict_of, files, files.values()), strict=True)
+            for done, (path, verdict) in enumerate(verdicts, 1):
+                self._on_progress(f"{done} of {len(files)} files checked")
+                self._verdicts[path] = verdict
+                if verdict != FileVerdict():
+                    self._suspect.add(_kind_of(path, files[path]))
+        finally:
+            pool.shutdown(cancel_futures=True)
+
+    def _verdict_of(self, path: str, entry: FileReport) -> FileVerdict | CannotRead:
+        size = entry.size_bytes
+        try:
+            if not (size and entry.memory_bytes):
+                return judge_file(path, size, _cached_reader(size, partial(self._peek, path)))
+            with open(self._run.local_path(path), "rb", buffering=0) as file:
+                read = _cached_reader(size, lambda at, length: os.pread(file.fileno(), length, at))
+                return judge_file(path, size, read)
+        except FileNotFoundError:
+            return FileVerdict("it was just removed")
+        except OSError as error:
+            return CannotRead(f"it cannot be read: {error.strerror}")
+
+    def _peek(self, path: str, offset: int, length: int) -> bytes:
+        """Reads a few bytes that this node does not have, without downloading whole blocks."""
+        pieces = b""
+        while len(pieces) < length and not self._unreachable:
+            at, left = offset + len(pieces), length - len(pieces)
+            request = PeekRequest(os.fsencode(path), offset=at, length=left)
+            try:
+                answer = ask(self._run.control, request)
+            except CkptfsError:  # downloaded in the meantime, or the user does not own the mount
+                with open(self._run.local_path(path), "rb", buffering=0) as file:
+                    return os.pread(file.fileno(), length, offset)
+            self._unreachable |= answer.timed_out  # do not wait again for the next files
+            pieces += answer.data
+        if self._unreachable:
+            raise OSError(errno.EIO, "neither other nodes nor the object store answer")
+        return pieces
+
+
+def _kind_of(path: str, entry: FileReport) -> _Kind:
+    return role_of(posixpath.basename(path)), entry.size_bytes
+
+
+def _cached_reader(size: int, read: Callable[[int, int], bytes]) -> Callable[[int, int], bytes]:
+    """Wraps *read* in a cache that reads at least `PIECE_BYTES`: most files then need one read at each end."""
+    pieces: dict[int, bytes] = {}
+
+    def cached(offset: int, length: int) -> bytes:
+        length = min(length, size - offset)
+        if length <= 0:
+            return b""
+        for start, piece in pieces.items():
+            if start <= offset and offset + length <= start + len(piece):
+                return piece[offset - start : offset - start + length]
+        start, count = offset, max(length, min(PIECE_BYTES, size - offset))
+        if size <= WHOLE_BYTES:
+            start, count = 0, size
+        pieces[start] = piece = read(start, count)
+        return piece[offset - start : offset - start + length]
+
+    return cached

@@ -1,0 +1,22 @@
+"""The path that `ls` and `latest` use if they are given none."""
+
+from __future__ import annotations
+
+import click
+
+from mount.cli.output import only_mount
+from mount.system import run_dir
+
+
+def or_default_path(context: click.Context, parameter: click.Parameter, given: str | None) -> str:
+    """Callback of an optional argument: the working directory if it is on a mount, or else the only mount."""
+    if given is not None or context.resilient_parsing:
+        return given or ""
+    try:
+        run_dir.find_by_path(".")
+    except run_dir.NoSuchMount as error:
+        try:
+            return only_mount()
+        except click.UsageError as several:
+            raise run_dir.NoSuchMount(f"{error}; {several.message}") from None
+    return "."
