@@ -130,8 +130,7 @@ class ObjectWriter:
                 ready.entry_id,
             )
         except (UploadMissing, ObjectMissing):
-            with transfer.index.transaction():
-                transfer.multipart_table.remove(ready.entry_id)
+            transfer.multipart_table.abandon(ready.entry_id)  # the store may still keep its parts
             raise
 
     async def copy(self, key: str, version: Version, source: StoredObject, check: Check) -> None:

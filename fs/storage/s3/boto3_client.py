@@ -237,7 +237,7 @@ class S3Client:
                 self._renew(client)
             if answer.code == SKEWED:
                 self._learn_server_time(error)
-            return kind_of(answer)(explain(action, answer))
+            return kind_of(answer, operation)(explain(action, answer))
         inner = getattr(error, "kwargs", {}).get("error")
         if isinstance(inner, StoreError):  # raised by the body and wrapped by botocore
             return type(inner)(f"{action}: {inner}")

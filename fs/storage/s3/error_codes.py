@@ -82,8 +82,12 @@ class S3Error(NamedTuple):
     message: str
 
 
-def kind_of(answer: S3Error) -> type[StoreError]:
-    """Returns the exception type for an answer."""
+def kind_of(answer: S3Error, operation: str = "") -> type[StoreError]:
+    """Returns the exception type for an answer. *operation*: its name in boto3."""
+    if (operation, answer.code) == ("complete_multipart_upload", "ConditionalRequestConflict"):
+        return (
+            UploadMissing  # the key has changed since the upload began, and AWS never completes it
+        )
     known = _KINDS.get(answer.code)
     if known is not None:
         return known

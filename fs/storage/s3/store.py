@@ -343,7 +343,7 @@ class S3Store(S3Listing):
         with ThreadPoolExecutor(COPY_THREADS, thread_name_prefix="ckptfs-copy") as pool:
             try:
                 return self.complete(key, upload_id, list(pool.map(copy_part, numbers)), expect)
-            except BaseException:
+            except BaseException as failure:
                 pool.shutdown(cancel_futures=True)
                 try:
                     self.abort(key, upload_id)
@@ -351,6 +351,8 @@ class S3Store(S3Listing):
                     log.warning(
                         "%s; the parts stay in the bucket until that upload is aborted", error
                     )
+                if isinstance(failure, UploadMissing):  # a retry begins another upload
+                    raise StoreError(str(failure)) from failure
                 raise
 
     def list(
