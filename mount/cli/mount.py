@@ -43,7 +43,7 @@ from mount.config import active, loader, settings
 from mount.protocol import client
 from mount.protocol.answers import DrainAnswer
 from mount.protocol.requests import DrainRequest
-from mount.system import mount_helper, run_dir
+from mount.system import logind, mount_helper, run_dir
 from mount.system.exit_status import EXIT_NOT_DURABLE
 from mount.system.mounts import find_users
 
@@ -183,6 +183,8 @@ def mount(
         loaded.settings.durable or loaded.settings.cluster
     ):
         say_warnings(["preemption_command has nowhere to copy files: set durable or cluster"])
+    if logind.deletes_at_logout(run_dir.base_dir(), os.getuid()):
+        say_warnings([f"{logind.CAUSE}, also those of this mount; {logind.REMEDY}"])
     if dry_run:
         lifecycle.dry_run(mountpoint, loaded, is_enrolling=enrolment is not None)
         if as_json:

@@ -33,7 +33,7 @@ from typing import Literal
 import msgspec
 
 from fs.errors import CkptfsError
-from mount.system import mounts
+from mount.system import logind, mounts
 from mount.system.exit_status import EXIT_NO_MOUNT
 from mount.system.fuse_device import SOURCE_PREFIX, source_of
 from mount.system.unix_socket import short_address
@@ -240,6 +240,13 @@ class RunDir:
         """Returns whether it contains files of a mount."""
         return (self.index / "index.sqlite").exists()
 
+    def deleted_text(self) -> str:
+        """Returns the message for a running mount whose run directory no longer exists."""
+        text = f"{self.path}: deleted by another program, with all files that were not uploaded or replicated"
+        if logind.may_delete(self.path, os.getuid()):
+            return f"{text}; probably because {logind.CAUSE}: {logind.REMEDY}"
+        return f"{text}; exempt it from clean-ups, or set CKPTFS_RUN_DIR"
+
     def mountpoint(self) -> str:
         """Returns the current or last mountpoint; "" if unknown."""
         try:
@@ -402,6 +409,11 @@ def _find_run_dir(entry: mounts.MountEntry) -> RunDir:
                 infos = [info for info in mounts.mount_infos() if info.target == entry.target]
                 if infos and path.is_socket():
                     return PodVolume(name, base, infos[-1])
+        if logind.may_delete(base_dir(), entry.owner) and not (base_dir() / name).exists():
+            raise CkptfsError(
+                f"{entry.target}: mounted with another CKPTFS_RUN_DIR, or its files are lost: {logind.CAUSE}; if so, "
+                f"unmount with `fusermount3 -u`, and {logind.REMEDY}"
+            )
     raise CkptfsError(
         f"{entry.target}: mounted with another CKPTFS_RUN_DIR, or a bind mount: set the same CKPTFS_RUN_DIR, and use "
         "the original mountpoint; in a pod, add the volume for commands (docs/kubernetes.md)"

@@ -21,6 +21,7 @@ from mount.launcher.job.job_mount import JobMount
 from mount.launcher.job.meeting import Meeting
 from mount.launcher.job.slurm import SlurmStep
 from mount.launcher.job.team import Team
+from mount.system import logind
 from mount.system.exit_status import EXIT_NOT_DURABLE
 from mount.system.run_dir import RunDir
 
@@ -69,7 +70,8 @@ def run(
     nodes of the step form one. Signals go to COMMAND. Files that are not uploaded, because of a rule or without
     --durable, are erased at the end.
 
-    Exit status: that of COMMAND, or 6 if the upload failed. The files then stay in RAM.
+    Exit status: that of COMMAND, or 6 if the upload failed. The files then stay in RAM, unless the message says that
+    another program has deleted them.
 
     Example: ckptfs run --durable s3://my-bucket/run-7 -- sh -c 'python train.py --out "$CKPTFS_DIR"'
     """
@@ -82,6 +84,8 @@ def run(
         say_warnings(_warnings(loaded, step))
     processes.block_signals()
     private = RunDir(places.job_name(settings, step))
+    if is_first and logind.deletes_at_logout(private.path, os.getuid()):
+        say_warnings([f"{logind.CAUSE}, also during a job; {logind.REMEDY}"])
     path = Path(os.path.realpath(mountpoint or places.default_mountpoint(private.name)))
     claims = is_first and settings.durable and not settings.read_only
     claim = JobClaim(step, settings, private.name) if step and claims else None
@@ -150,10 +154,13 @@ def _run_command(arguments: Sequence[str], mount: JobMount, watched: Team | None
     except processes.JobError as error:
         say_error(str(error))
         return error.exit_status
+    was_deleted = False
     while (status := command.wait(WATCH_S)) is None:
+        if not was_deleted and (was_deleted := mount.is_deleted()):
+            say_error(f"{mount.run.path}: deleted, so the job cannot save any more; restart it")
         if watched is not None and (failed := watched.failed_nodes()):
-            say_error(f"the command has failed on node {min(failed)}; stopping it here")
-            command.terminate()
+            if command.terminate():
+                say_error(f"the command has failed on node {min(failed)}; stopping it here")
             watched = None
     return status
 
@@ -162,6 +169,13 @@ def _finish(mount: JobMount, team: Team | None) -> bool:
     """Uploads and unmounts. Returns whether the object store has the files."""
     if team is not None:
         team.await_commands()
+    if mount.is_deleted():
+        say_error(mount.run.deleted_text())
+        try:
+            mount.close_deleted()
+        except (CkptfsError, OSError) as error:
+            say_warnings([f"cannot clean up {mount.path}: {error}"])
+        return False
     problem, left = "", []
     try:
         if mount.uploads and (left := ending.upload_rest(mount.run, mount.settings.umount_drain_s)):

@@ -24,6 +24,7 @@ from mount.launcher.job.meeting import pauses
 from mount.launcher.job.places import state_directory
 from mount.launcher.job.processes import JobError, pause_start, run_ckptfs
 from mount.lifecycle import MountBusy
+from mount.system import fuse_device, mounts
 from mount.system.run_dir import RunDir
 
 CLAIM_S = 130.0  # a little longer than fs.storage.ownership.EXPIRED_S
@@ -141,6 +142,19 @@ class JobMount:
     def is_mounted(self) -> bool:
         """Whether `mount` has succeeded."""
         return self._busy_fd is not None
+
+    def is_deleted(self) -> bool:
+        """Returns whether another program has deleted the files of the running mount."""
+        return not (self.run.has_data() and (self.run.path / "lock").exists())
+
+    def close_deleted(self) -> None:
+        """Unmounts without the run directory. The supervisor then exits. Raises CkptfsError, OSError."""
+        if self._busy_fd is not None:
+            os.close(self._busy_fd)
+        if mounts.mount_at(str(self.path)) is not None:
+            fuse_device.unmount_own(self.run.name, str(self.path), even_if_busy=True)
+        if self._is_new_directory:
+            self.path.rmdir()
 
     def close(self, *, erase: bool) -> None:
         """Unmounts. Raises CkptfsError."""

@@ -108,6 +108,7 @@ class UserCommand:
 
     def __init__(self, arguments: Sequence[str], variables: dict[str, str]) -> None:
         pause_start(0)
+        self._is_stopping = False
         try:
             self._process = subprocess.Popen(
                 arguments,
@@ -127,6 +128,7 @@ class UserCommand:
             received = signal.sigtimedwait({*STOPPING, *WARNING, signal.SIGCHLD}, left_s)
             if received is None:
                 return None
+            self._is_stopping |= received.si_signo == signal.SIGTERM
             # a terminal sends Ctrl-C to the command as well
             is_key = received.si_code == SI_KERNEL and received.si_signo != signal.SIGHUP
             if received.si_signo != signal.SIGCHLD and not is_key:
@@ -134,8 +136,12 @@ class UserCommand:
         is_interrupted(0)  # that Ctrl-C was meant for the command
         return status if status >= 0 else EXIT_SIGNAL - status
 
-    def terminate(self) -> None:
-        self._process.terminate()
+    def terminate(self) -> bool:
+        """Sends SIGTERM, and returns True. Never a second one: it could end the save that the first has started."""
+        was_stopping, self._is_stopping = self._is_stopping, True
+        if not was_stopping:
+            self._process.terminate()
+        return not was_stopping
 
 
 def _callers_path() -> str:

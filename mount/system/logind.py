@@ -1,0 +1,57 @@
+"""Tells whether systemd-logind deletes the files of a mount when their owner logs out (RemoveIPC in logind.conf(5)).
+
+It deletes all files of a user in /dev/shm when the last login on the machine ends. A batch job is no login, but ssh to
+its node is. Root, system users and lingering users are exempt.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import pwd
+import re
+from pathlib import Path
+
+SHARED_MEMORY = Path("/dev/shm")
+MAX_SYSTEM_UID = 999
+CAUSE = "systemd-logind deletes your files in /dev/shm when your last login on this machine ends (RemoveIPC)"
+REMEDY = "run `loginctl enable-linger` on each node, or set CKPTFS_RUN_DIR to a directory on another tmpfs"
+_DIRECTORIES = ("usr/lib", "usr/local/lib", "run", "etc")  # a later one overrides an earlier one
+_FALSE = ("0", "no", "n", "false", "f", "off")
+
+
+def may_delete(path: Path, uid: int) -> bool:
+    """Returns whether RemoveIPC applies to a run directory of this user, on machines where it is on."""
+    return uid > MAX_SYSTEM_UID and path.is_relative_to(SHARED_MEMORY)
+
+
+def deletes_at_logout(path: Path, uid: int, root: Path = Path("/")) -> bool:
+    """Returns whether a logout deletes a run directory of this user. *root*: of the machine's files."""
+    try:
+        if not may_delete(path, uid) or not (root / "run/systemd/system").is_dir():  # sd_booted(3)
+            return False
+        with contextlib.suppress(KeyError):
+            if (root / "var/lib/systemd/linger" / pwd.getpwuid(uid).pw_name).exists():
+                return False
+        return _is_enabled(root)
+    except OSError:
+        return False  # a warning must not prevent a mount
+
+
+def _is_enabled(root: Path) -> bool:
+    folders = [root / directory / "systemd" for directory in _DIRECTORIES]
+    mains = [_read(path) for folder in folders if (path := folder / "logind.conf").exists()]
+    drop_ins = {
+        path.name: path for folder in folders for path in folder.glob("logind.conf.d/*.conf")
+    }
+    texts = [*mains[-1:], *(_read(drop_ins[name]) for name in sorted(drop_ins))]
+    # the main file shows the default of its distribution as a comment
+    values = ["yes", *re.findall(r"(?m)^#RemoveIPC=(\w+)", "\n".join(mains))[:1]]
+    values += re.findall(r"(?m)^[ \t]*RemoveIPC[ \t]*=[ \t]*(\w+)", "\n".join(texts))
+    return values[-1].lower() not in _FALSE
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text(errors="replace")
+    except OSError:
+        return ""

@@ -1,0 +1,68 @@
+"""A job keeps its last save, or says that it has lost it."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from mount.launcher.job import processes
+from tests.support.waiting import PROGRAM_S, wait_until
+
+SCRIPT = Path(__file__).parents[3] / "examples/deploy/slurm/job.sh"
+
+
+@pytest.mark.mount
+def test_job_says_that_its_files_were_deleted(site):
+    task = site.start('echo 1 > "$CKPTFS_DIR/step_1.pt"; echo saved; await logout')
+    task.until_printed("saved")
+    wait_until((site.store / "step_1.pt").exists, "the upload")
+    for path in task.node.run_dir.iterdir():
+        for name in ("arena", "index"):  # those of other users than root are plain directories
+            if os.path.ismount(path / name):
+                subprocess.run(["umount", "--lazy", path / name], check=True)
+        shutil.rmtree(path)
+    task.until_printed("deleted")
+    site.flag("logout")
+    assert task.wait() == 6
+    said = " ".join(task.output.split())
+    assert "deleted by another program" in said and "stay in RAM" not in said
+    wait_until(lambda: not site.leftovers(), "the end of the mount")
+    assert (site.store / "step_1.pt").read_text() == "1\n"
+
+
+def test_a_stopping_command_gets_no_second_sigterm(monkeypatch):
+    """At the time limit, the first node that ends must not stop the saves of the others."""
+    arrived = [signal.struct_siginfo((signal.SIGTERM, 0, 0, 0, 0, 0, 0))]
+    sent = []
+    monkeypatch.setattr(subprocess.Popen, "send_signal", lambda _, number: sent.append(number))
+    command = processes.UserCommand(["sleep", "600"], {})
+    try:
+        monkeypatch.setattr(signal, "sigtimedwait", lambda *_: arrived.pop() if arrived else None)
+        assert command.wait(0) is None
+        assert not command.terminate()
+        assert sent == [signal.SIGTERM]
+    finally:
+        os.kill(command._process.pid, signal.SIGKILL)
+        command._process.wait()
+
+
+@pytest.mark.parametrize("has_timeout", [True, False])
+def test_slurm_example_gives_the_ranks_time_to_save(has_timeout, tmp_path):
+    variable = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
+    programs = {"srun": f"echo ${variable}", "torchrun": f"echo {variable * has_timeout}"}
+    for name, text in programs.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    env = {"PATH": f"{tmp_path}:{os.defpath}", "SLURM_JOB_NUM_NODES": "1", "SLURM_JOB_ID": "7"}
+    done = subprocess.run(
+        [SCRIPT, "store"], env=env, capture_output=True, text=True, check=True, timeout=PROGRAM_S
+    )
+    warning_s = int(re.search(r"--signal=TERM@(\d+)", SCRIPT.read_text())[1])
+    assert int(done.stdout) == warning_s - 60
+    assert ("30 s" in done.stderr) != has_timeout
