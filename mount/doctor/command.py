@@ -33,7 +33,7 @@ from mount.doctor import findings as doctor_rules
 from mount.doctor import probe
 from mount.doctor.etcd import check_etcd
 from mount.doctor.findings import DoctorFinding, fail, ok, warn
-from mount.system import fuse_device, memory, mounts, run_dir
+from mount.system import fuse_device, logind, memory, mounts, run_dir
 
 CAP_SYS_ADMIN_BIT = 21
 HELPERS = ("/sbin/mount.fuse.ckptfs", "/usr/sbin/mount.fuse.ckptfs")
@@ -213,6 +213,13 @@ def check_stores(given: Settings | None, mountpoint: str | None) -> list[DoctorF
     ]
 
 
+def check_logout() -> list[DoctorFinding]:
+    """Warns if a logout deletes the files of this user's mounts."""
+    if not logind.deletes_at_logout(run_dir.base_dir(), os.getuid()):
+        return []
+    return [warn("logout", logind.CAUSE, logind.REMEDY)]
+
+
 CHECKS: tuple[Callable[[], list[DoctorFinding]], ...] = (
     check_kernel,
     check_device,
@@ -220,6 +227,7 @@ CHECKS: tuple[Callable[[], list[DoctorFinding]], ...] = (
     check_passthrough,
     check_huge_tmpfs,
     check_memory,
+    check_logout,
     check_leftovers,
     check_helper,
     check_python,
