@@ -38,6 +38,7 @@ log = logging.getLogger("ckptfs.etcd")
 REQUEST_S = 1.5
 RETRY_S = 0.3  # pause after an error
 GIVE_UP_S = 3.0  # a new leader takes 1 to 2 s
+HASH_S = 60.0  # it reads the whole database
 THREADS = 32
 # An idle watch is restarted after a random time in this range: a broken link may not report an error.
 WATCH_IDLE_S = (15.0, 45.0)
@@ -106,6 +107,13 @@ class DatabaseStatus(NamedTuple):
     revision: int
     used_bytes: int
     is_full: bool
+
+
+class HistoryHash(msgspec.Struct):
+    """The checksum of all keys and values of one member, from its last compaction up to some revision."""
+
+    hash: int = 0
+    compact_revision: int = 0
 
 
 class TxnResult(NamedTuple):
@@ -426,6 +434,26 @@ class Etcd:
             text = await run_in_thread(read, limiter=self._limiter, abandon_on_cancel=True)
         found = re.search(rb"^etcd_server_quota_backend_bytes (\S+)$", text, re.MULTILINE)
         return None if found is None else int(float(found[1]))
+
+    async def history_hash(self, revision: int) -> HistoryHash:
+        """Asks a member as etcd's own check for corruption does. The endpoint must be its port for other members.
+
+        On the port for clients, a learner refuses the request for a hash.
+        """
+        url = self._url(self._failover.preferred) + "/members/hashkv"
+        body = msgspec.json.encode({"revision": revision})
+
+        def read() -> HistoryHash:
+            with _converting_errors():
+                answer = self._http.request("GET", url, body=body, timeout=HASH_S, retries=False)
+                if answer.status != 200:
+                    raise _EndpointFailed(answer.data[:100].decode(errors="replace").strip())
+                return msgspec.json.decode(answer.data, type=HistoryHash)
+
+        try:
+            return await run_in_thread(read, limiter=self._limiter, abandon_on_cancel=True)
+        except _EndpointFailed as error:
+            raise Unavailable(f"{url}: {error}") from None
 
     async def _ask_linearizable(self, path: str, body: dict[str, Any]) -> dict[str, Any]:
         """Sends a linearizable request. Raises WentBack."""

@@ -94,7 +94,7 @@ class EtcdProcess:
             "--snapshot-count=1",
             "--force-new-cluster",
         )
-        return address.host, address.port + 2
+        return address.peer_endpoint
 
     def _start(self, others: Sequence[EtcdMember], *options: str) -> None:
         state, config = self._state, self._state.config()

@@ -60,6 +60,11 @@ class Address(NamedTuple):
         return self.host, self.port + 1
 
     @property
+    def peer_endpoint(self) -> tuple[str, int]:
+        """Host and port for the other members of etcd."""
+        return self.host, self.port + 2
+
+    @property
     def etcd_clients(self) -> str:
         return self._with_port(self.port + 1)
 
