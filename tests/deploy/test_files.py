@@ -14,7 +14,7 @@ import yaml
 
 from examples.deploy import make_manifests
 from mount import VERSION
-from mount.config.loader import load_with_overrides
+from mount.config.loader import load_all, load_with_overrides
 from mount.config.settings import METRICS_FORM, METRICS_PORT
 from mount.monitoring.metrics_server import parse_address
 from tests.frameworks.lib import need_command
@@ -82,8 +82,8 @@ def test_daemon_set_is_consistent(tmp_path: Path) -> None:
     assert set(mounts) | {"api"} == {each["name"] for each in spec["volumes"]}
     for name in ("mnt", "run"):
         assert mounts[name]["mountPropagation"] == "Bidirectional"
-    words = shlex.split(container["command"][-1])
-    mountpoint, path = words[3], words[words.index("--config") + 1]
+    words = shlex.split(container["command"][-1].partition("\nexec ")[2])
+    mountpoint, path = words[2], words[words.index("--config") + 1]
     assert mountpoint.startswith(mounts["mnt"]["mountPath"] + "/")
     # a file mounted with subPath would not follow changes of the ConfigMap
     assert path == mounts["config"]["mountPath"] + "/ckptfs.toml"
@@ -105,6 +105,42 @@ def test_daemon_set_is_consistent(tmp_path: Path) -> None:
     (mount,) = consumer["spec"]["containers"][0]["volumeMounts"]
     assert mount["mountPropagation"] == "HostToContainer"
     assert mountpoint in consumer["spec"]["containers"][0]["command"]
+
+
+@pytest.mark.parametrize(
+    ("address", "any_address"), [("192.0.2.5", "0.0.0.0"), ("2001:db8::5", "::")]
+)
+def test_pods_listen_in_the_family_of_their_node(
+    address: str, any_address: str, tmp_path: Path
+) -> None:
+    (tmp_path / "ckptfs").write_text('#!/bin/sh\nenv; printf "%s\\n" "$@"')
+    (tmp_path / "ckptfs").chmod(0o755)
+
+    def start(manifest: dict[str, Any], **more: str) -> list[str]:
+        (container,) = manifest["spec"]["template"]["spec"]["containers"]
+        env = {
+            each["name"]: address if each["name"].endswith("_IP") else "2048"
+            for each in container["env"]
+        }
+        env |= {"PATH": f"{tmp_path}:{os.defpath}", **more}
+        return subprocess.check_output(container["command"], env=env, text=True).splitlines()
+
+    by_kind = {each["kind"]: each for each in documents(DEPLOY / "kubernetes/ckptfs.yaml")}
+    config = tmp_path / "ckptfs.toml"
+    config.write_text(by_kind["ConfigMap"]["data"]["ckptfs.toml"])
+    lines = start(by_kind["DaemonSet"])
+    settings = load_all(
+        config, {}, environ=dict(line.split("=", 1) for line in lines if "=" in line)
+    ).settings
+    assert parse_address("", settings.listen, 0, "") == (address, 9470)
+    assert parse_address("", settings.metrics, 0, "") == (any_address, 9469)
+    assert "CKPTFS_LISTEN=own" in start(by_kind["DaemonSet"], CKPTFS_LISTEN="own")
+    gateway = documents(DEPLOY / "kubernetes/hyperpod.yaml")[-1]
+    lines = start(gateway)
+    assert parse_address("", lines[lines.index("--listen") + 1], 0, "") == (any_address, 0)
+    daemon, gateway = (each["spec"]["template"]["spec"] for each in (by_kind["DaemonSet"], gateway))
+    for key in ("nodeSelector", "tolerations"):  # the gateway's Service is local to each node
+        assert gateway[key] == daemon[key]
 
 
 def test_systemd_unit_is_valid(tmp_path: Path) -> None:

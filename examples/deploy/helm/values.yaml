@@ -13,7 +13,8 @@ env: []
 
 # The other nodes consider a node dead after this long. Should be longer than the replacement of its pod takes.
 leaseSeconds: 60
-# A daemon that stops has this long to copy files that exist only on its node.
+# A daemon that stops has this long to copy files that exist only on its node. When the machine shuts down, the
+# kubelet's shutdownGracePeriodCriticalPods limits this: on EKS 1.34 to 30 s, unless you raise it (docs/kubernetes.md).
 stopGraceSeconds: 240
 # While a node has no daemon, file operations wait this long, and then fail with EIO.
 giveUpSeconds: 300

@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (b9b99d842e93). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (26cc41c93afd). Edit only a copy.
 # The signer, a pod that issues certificates to the pods of etcd and ckptfs. Only this pod has the private key of the
 # certificate authority (the Secret ckptfs-authority, see docs/kubernetes.md).
 apiVersion: v1

@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (fa3d46f7dfb1). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (0585993863ab). Edit only a copy.
 # An etcd cluster for ckptfs: three members on three nodes, each with its own volume. Clients need a certificate from
 # the signer (certificates.yaml).
 apiVersion: v1

@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (135fa019e63d). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (fb7bda4fe454). Edit only a copy.
 # Runs a gateway for Amazon's HyperPod checkpointing client on each node (docs/kubernetes.md). Needs csi.yaml.
 apiVersion: v1
 kind: Namespace
@@ -55,11 +55,23 @@ spec:
     spec:
       nodeSelector:
         ckptfs.io/node: "true"
+      # As the daemon: a pod on a node without a gateway cannot save.
+      tolerations:
+        - operator: Exists
       automountServiceAccountToken: false
       containers:
         - name: gateway
           image: ckptfs:0.2.0
-          command: [ckptfs, gateway, hyperpod, /hyperpod, --listen, 0.0.0.0, --no-reset]
+          command:
+            - sh
+            - -c
+            - |
+              case $POD_IP in *:*) all='[::]' ;; *) all=0.0.0.0 ;; esac
+              exec ckptfs gateway hyperpod /hyperpod --listen "$all" --no-reset
+          env:
+            - name: POD_IP
+              valueFrom:
+                fieldRef: {fieldPath: status.podIP}
           ports:
             - {name: http, containerPort: 9200}
           readinessProbe:

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from examples.deploy import make_manifests
+from tests.deploy.kubernetes import releases
 from tests.support.harness import REPO_ROOT
 from tests.support.waiting import wait_until
 
@@ -113,7 +114,7 @@ def pod_spec(command: list[str], *, read_only: bool = False) -> dict[str, Any]:
         "containers": [container],
         "volumes": [
             volume("ckpt", directory="run-7", read_only=read_only),
-            volume("commands", commands="true"),
+            volume("commands", commands="true", read_only=not read_only),  # both forms work
         ],
     }
 
@@ -247,6 +248,9 @@ def main() -> None:
     for name in make_manifests.NAMES:
         text = (make_manifests.HERE / "kubernetes" / name).read_text()
         assert text == make_manifests.text_of(name), "run examples/deploy/make_manifests.py"
+    releases.main(
+        Path(cache, "tools/bin"), [Path(cache, f"helm{major}/bin/helm") for major in (3, 4)]
+    )
     try:
         subprocess.run([HERE / "up.sh"], check=True)
         try:

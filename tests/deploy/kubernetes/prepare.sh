@@ -9,6 +9,9 @@ cd "$KUBE_CACHE"
 
 [[ -d tools ]] || command -v micromamba >/dev/null || { echo "install micromamba: Kubernetes comes from conda-forge" >&2; exit 1; }
 [[ -d tools ]] || micromamba create -qy -p "$PWD/tools" -c conda-forge kubernetes-{server,node,client}="${KUBE_VERSION:-1.34}" etcd kubernetes-helm
+for major in 3 4; do
+    [[ -d helm$major ]] || micromamba create -qy -p "$PWD/helm$major" -c conda-forge "kubernetes-helm=$major"
+done
 if [[ ! -f base.tar ]]; then
     # shellcheck disable=SC2016
     mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Release: bookworm' 'Origin: Debian' | sed -n 1p)

@@ -1,8 +1,9 @@
 {{- if ne .Release.Namespace "ckptfs" }}
 {{- fail "the names in certificates contain the namespace: install with --namespace ckptfs" }}
 {{- end }}
-{{- if and .Values.createAuthority (not (lookup "v1" "Secret" "ckptfs" "ckptfs-authority")) }}
-{{- $authority := genCA "ckptfs authority" 3650 }}
+{{- $existing := lookup "v1" "Secret" "ckptfs" "ckptfs-authority" }}
+{{- /* Each revision repeats the Secret: Helm 3 cannot roll back to an object that the current revision lacks. */}}
+{{- if or (include "ckptfs.owns" (list . $existing)) (and .Values.createAuthority (not $existing)) }}
 apiVersion: v1
 kind: Secret
 metadata:
@@ -12,6 +13,11 @@ metadata:
     # Upgrades and an uninstall leave it in place: running pods trust only this authority.
     helm.sh/resource-policy: keep
 data:
+  {{- if $existing }}
+  {{- toYaml $existing.data | nindent 2 }}
+  {{- else }}
+  {{- $authority := genCA "ckptfs authority" 3650 }}
   ca.pem: {{ $authority.Cert | b64enc }}
   ca.key: {{ $authority.Key | b64enc }}
+  {{- end }}
 {{- end }}

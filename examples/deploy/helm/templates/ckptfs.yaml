@@ -91,13 +91,16 @@ spec:
       containers:
         - name: ckptfs
           image: {{ .Values.image }}
-          # Size of the arena: the memory request below minus 1 GiB for ckptfs itself.
           command:
             - sh
             - -c
-            - >-
-              exec ckptfs mount /mnt/ckptfs/ckpt --name ckpt --size "$((REQUESTED_MIB - 1024))MiB"
-              --config /etc/ckptfs/config/ckptfs.toml --foreground
+            - |
+              case $HOST_IP in *:*) HOST_IP="[$HOST_IP]"; export CKPTFS_METRICS="${CKPTFS_METRICS-[::]:9469}" ;; esac
+              # A fixed port for connections between nodes, which the security group must allow.
+              export CKPTFS_LISTEN="${CKPTFS_LISTEN-$HOST_IP:9470}"
+              # Size of the arena: the memory request below minus 1 GiB for ckptfs itself.
+              exec ckptfs mount /mnt/ckptfs/ckpt --name ckpt --size "$((REQUESTED_MIB - 1024))MiB" \
+                --config /etc/ckptfs/config/ckptfs.toml --foreground
           env:
             - name: REQUESTED_MIB
               valueFrom:
@@ -108,8 +111,6 @@ spec:
             - name: HOST_IP
               valueFrom:
                 fieldRef: {fieldPath: status.hostIP}
-            # A fixed port for connections between nodes, which the security group must allow.
-            - {name: CKPTFS_LISTEN, value: "$(HOST_IP):9470"}
             {{- with .Values.env }}
             {{- toYaml . | nindent 12 }}
             {{- end }}

@@ -1,10 +1,18 @@
 {{- if .Values.hyperpod.enabled -}}
 # Runs a gateway for Amazon's HyperPod checkpointing client on each node (docs/kubernetes.md). Needs csi.yaml.
+{{- $service := lookup "v1" "Service" "aws-hyperpod" "ai-toolkit-gossip-headless" }}
+{{- if and $service (ne (dig "spec" "selector" "app" "" $service) "hyperpod-gateway") }}
+{{- fail "hyperpod.enabled: the Service aws-hyperpod/ai-toolkit-gossip-headless exists, and the gateway needs its name: turn off HyperPod's managed tiered checkpointing first" }}
+{{- end }}
+{{- /* On HyperPod the namespace is Amazon's. One that this release has created must stay in it, or Helm deletes it. */}}
+{{- $namespace := lookup "v1" "Namespace" "" "aws-hyperpod" }}
+{{- if or (not $namespace) (include "ckptfs.owns" (list . $namespace)) }}
 apiVersion: v1
 kind: Namespace
 metadata:
   name: aws-hyperpod
 ---
+{{- end }}
 apiVersion: v1
 kind: PersistentVolume
 metadata:
@@ -55,11 +63,23 @@ spec:
     spec:
       nodeSelector:
         ckptfs.io/node: "true"
+      # As the daemon: a pod on a node without a gateway cannot save.
+      tolerations:
+        - operator: Exists
       automountServiceAccountToken: false
       containers:
         - name: gateway
           image: {{ .Values.image }}
-          command: [ckptfs, gateway, hyperpod, /hyperpod, --listen, 0.0.0.0, --no-reset]
+          command:
+            - sh
+            - -c
+            - |
+              case $POD_IP in *:*) all='[::]' ;; *) all=0.0.0.0 ;; esac
+              exec ckptfs gateway hyperpod /hyperpod --listen "$all" --no-reset
+          env:
+            - name: POD_IP
+              valueFrom:
+                fieldRef: {fieldPath: status.podIP}
           ports:
             - {name: http, containerPort: 9200}
           readinessProbe:
