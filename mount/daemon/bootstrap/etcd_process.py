@@ -13,6 +13,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 from collections.abc import Sequence
 
 import trio
@@ -47,7 +48,8 @@ class EtcdFailed(CkptfsError):
 
 def find_etcd() -> str:
     """Returns the path of the program. Raises CkptfsError."""
-    program = shutil.which("etcd")
+    # a conda environment has it beside Python, and need not be active
+    program = shutil.which("etcd") or shutil.which("etcd", path=os.path.dirname(sys.executable))
     if program is None:
         raise CkptfsError(
             "etcd: not found in PATH, but --new-cluster and --join run it: install it with `apt-get install "
