@@ -161,7 +161,7 @@ def check_python() -> list[DoctorFinding]:
         except ImportError as error:
             advice = f"install it for this Python: pip install {name}"
             if name == "pyfuse3":
-                advice += " (to build it: packages libfuse3-dev, pkg-config and a C compiler)"
+                advice += " (to build it: packages libfuse3-dev, pkg-config and a C compiler; conda-forge has it built)"
             return [fail("libraries", f"{name}: {error}", advice)]
         versions.append(f"{name} {getattr(module, '__version__', '')}".strip())
     return [ok("libraries", ", ".join(versions))]

@@ -6,6 +6,7 @@ import os
 import re
 import shlex
 import subprocess
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -141,6 +142,17 @@ def test_pods_listen_in_the_family_of_their_node(
     daemon, gateway = (each["spec"]["template"]["spec"] for each in (by_kind["DaemonSet"], gateway))
     for key in ("nodeSelector", "tolerations"):  # the gateway's Service is local to each node
         assert gateway[key] == daemon[key]
+
+
+def test_conda_environment_fits_the_project() -> None:
+    """`tests/run.sh --platforms installation` installs it."""
+    project = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())["project"]
+    python, pyfuse3, *_, pip = yaml.safe_load((DEPLOY / "environment.yml").read_text())[
+        "dependencies"
+    ]
+    assert python.startswith(f"python{project['requires-python']},")
+    assert pyfuse3 in project["dependencies"]  # otherwise pip may compile another version
+    assert (DEPLOY / pip["pip"][0]).samefile(REPO_ROOT)
 
 
 def test_systemd_unit_is_valid(tmp_path: Path) -> None:

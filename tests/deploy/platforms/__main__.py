@@ -22,6 +22,10 @@ def run_pytest(programs: Path, *arguments: str, python: str | Path = sys.executa
     return subprocess.call([*ONLY_LOOPBACK, python, "-m", "pytest", "-q", *arguments], env=env) == 0
 
 
+def run_module(name: str) -> bool:
+    return subprocess.call([sys.executable, "-m", f"tests.deploy.platforms.{name}"]) == 0
+
+
 def show_versions(environment: Path, *packages: str) -> None:
     for package in packages:
         for record in environment.glob(f"conda-meta/{package}-[0-9]*.json"):
@@ -94,7 +98,8 @@ PARTS: dict[str, Callable[[], bool]] = {
     "minio": partial(on_store, "minio", "minio-server"),
     "seaweedfs": partial(on_store, "seaweedfs", "seaweedfs"),
     "etcd": on_newest_etcd,
-    "slurm": lambda: subprocess.call([sys.executable, "-m", "tests.deploy.platforms.slurm"]) == 0,
+    "slurm": partial(run_module, "slurm"),
+    "installation": partial(run_module, "installation"),
     "python3.13": partial(on_python, "3.13"),
     "python3.14": partial(on_python, "3.14"),
     "linux6.1": partial(

@@ -1,0 +1,17 @@
+# Installs ckptfs and etcd without root and without a compiler. In the repository, run one of:
+#
+#     micromamba create -y -p ~/ckptfs-env -f examples/deploy/environment.yml
+#     conda env create -p ~/ckptfs-env -f examples/deploy/environment.yml
+#
+# The command is then ~/ckptfs-env/bin/ckptfs. To mount, the machine needs /dev/fuse and its own fusermount3.
+name: ckptfs
+channels: [conda-forge, nodefaults]
+dependencies:
+  - python>=3.11,<3.15
+  - pyfuse3>=3.4,<4 # pip would compile it
+  - etcd>=3.4
+  - pip
+  - pip: [../..]
+variables:
+  # Otherwise pip leaves out the libraries that it finds in ~/.local, which ckptfs ignores.
+  PYTHONNOUSERSITE: "1"
