@@ -1,13 +1,18 @@
-"""`ckptfs status`: state, space, uploads and warnings of all mounts. `nodes`, `top` and `mount` show parts of it."""
+"""`ckptfs status`: the safety of a run, or state, space, uploads and warnings of mounts.
+
+`nodes`, `top` and `mount` show parts of it.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import json
+import os
 import shutil
+import threading
 from collections.abc import Iterator
 from itertools import compress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 import msgspec
@@ -19,16 +24,17 @@ from mount.cli.output import (
     count_text,
     duration_text,
     json_option,
-    optional_mountpoint,
     outage_text,
     print_json,
     say,
+    say_warnings,
     say_wrapped,
     size_text,
     skipped_text,
     table_lines,
     terminal_columns,
     trouble_text,
+    wrapped,
 )
 from mount.protocol import client
 from mount.protocol.requests import StatusRequest, TopRequest
@@ -36,6 +42,12 @@ from mount.system import run_dir
 from mount.system.exit_status import EXIT_NO_MOUNT
 from mount.system.shared_state import AGENT_FILE
 
+if TYPE_CHECKING:
+    from mount.cli.checkpoints.run_status import RunStatus
+
+RUN_S = 10.0  # for the examination of a run
+EXAMINER = "examiner"
+TITLE = 17  # columns
 Lines = Iterator[tuple[str, str]]  # text and colour; "" for the default colour
 NODE_COLUMNS = ("node", "address", "domain", "used", "size", "to copy", "version", "")
 PLAIN_REASONS = {
@@ -46,27 +58,44 @@ PLAIN_REASONS = {
 }
 
 
-@click.command(short_help="Show mounts: state, space, uploads, problems.")
-@optional_mountpoint
+@click.command(short_help="Say whether a run is safe, or show mounts and their problems.")
+@click.argument("mountpoint", metavar="[PATH]", required=False, type=click.Path())
+@click.option("-v", "--verbose", is_flag=True, help="Also show the lane and the checks of memory.")
 @json_option
-def status(mountpoint: str | None, as_json: bool) -> int:
-    """Show all mounts, or that of MOUNTPOINT: state, space, uploads, cluster and problems.
+def status(mountpoint: str | None, verbose: bool, as_json: bool) -> int:
+    """Say whether the run in the directory PATH is safe, or show mounts: state, space, uploads and problems.
 
-    MOUNTPOINT may also be a path inside the mount. Exit status 3: not mounted, or its supervisor has died.
+    For a run: its newest complete save, the newest that survives the loss of a node, the newest in the object store,
+    the training between them, how long the last saves took, and what to do. With --json, these are in "run", beside
+    the keys of the mount. If the job saves into the mountpoint itself, write MOUNTPOINT/. for the run.
 
-    Example: ckptfs status /ckpt --json
+    For a mountpoint: that mount. Without PATH: all mounts.
+
+    Exit status 3: not mounted, or its supervisor has died. Otherwise 0, also if a run is at risk; scripts can use
+    `ckptfs wait`.
+
+    Example: ckptfs status /ckpt/run-7
     """
     if mountpoint is not None:
         report = report_of(run_dir.find_containing(mountpoint))
-        print_json(report) if as_json else _print_status([report])
-        return 0 if report["state"] == "mounted" else EXIT_NO_MOUNT
+        is_mounted = report["state"] == "mounted"
+        found = _examine_run(mountpoint) if is_mounted and "error" not in report else None
+        if as_json:
+            print_json(report | ({} if found is None else {"run": msgspec.to_builtins(found)}))
+        elif found is None:
+            _print_status([report], verbose=verbose)
+        else:
+            _print_run(mountpoint, found, report)
+        if any(thread.name == EXAMINER for thread in threading.enumerate()):
+            os._exit(0)  # Python would wait for its reads
+        return 0 if is_mounted else EXIT_NO_MOUNT
     runs, others = run_dir.all_mounts()
     reports = [report_of(run) for run in runs]
     if as_json:
         print_json({"mounts": reports, "of_others": others})
         return 0
     if reports:
-        _print_status(reports)
+        _print_status(reports, verbose=verbose)
     elif not others:
         say("no ckptfs mounts")
     for target in others:
@@ -74,7 +103,49 @@ def status(mountpoint: str | None, as_json: bool) -> int:
     return 0
 
 
-def _print_status(reports: list[dict[str, Any]]) -> None:
+def _examine_run(path: str) -> RunStatus | None:
+    """Returns the status of the run in a directory. None: it is the mountpoint or a file, or cannot be examined."""
+    from mount.cli.checkpoints.run_status import run_status  # `mount` and `top` do not need it
+
+    found: list[RunStatus] = []
+    errors = [f"no answer within {RUN_S:.0f} s"]
+
+    def examine() -> None:
+        try:
+            run, relative = run_dir.find_by_path(path)
+            is_top = relative == run.top and os.path.basename(path) != "."
+            if not is_top and not os.path.isfile(path):
+                found.append(run_status(run, relative))
+            errors.clear()
+        except run_dir.NoSuchMount:  # the name of a mount
+            errors.clear()
+        except (CkptfsError, OSError) as error:
+            errors[0] = str(getattr(error, "strerror", None) or error)
+
+    # in an outage the files may not answer, and then the state of the mount says why
+    thread = threading.Thread(target=examine, name=EXAMINER, daemon=True)
+    thread.start()
+    thread.join(RUN_S)
+    say_warnings(f"{path}: cannot tell how safe this run is: {text}" for text in errors[:])
+    return found[0] if found and not errors else None
+
+
+def _print_run(path: str, found: RunStatus, report: dict[str, Any]) -> None:
+    from mount.cli.checkpoints.run_status import advice, facts, headline
+
+    text, colour = headline(found)
+    say_wrapped(f"{path}: {text}", colour)
+    for title, fact in facts(found):
+        for line in wrapped(f"{title:<{TITLE}}{fact}", terminal_columns(), indent=TITLE):
+            say(line)
+    for text in advice(found, run_dir.find_containing(path)):
+        say_wrapped(text)
+    for text, colour in report_lines(report):
+        if colour:
+            say_wrapped(text, colour)
+
+
+def _print_status(reports: list[dict[str, Any]], *, verbose: bool) -> None:
     rows = []
     for report in reports:
         arena = report.get("arena", {})
@@ -84,6 +155,7 @@ def _print_status(reports: list[dict[str, Any]]) -> None:
         rows.append(words + sizes + counts)
     columns = ("name", "mountpoint", "state", "lane", "used", "size", "files", "restarts")
     shown = [any(values) for values in zip(*rows, strict=True)]
+    shown[columns.index("lane")] &= verbose
     table = table_lines(
         tuple(compress(columns, shown)), [list(compress(row, shown)) for row in rows]
     )
@@ -91,16 +163,16 @@ def _print_status(reports: list[dict[str, Any]]) -> None:
         for line in table:
             say(line)
         for report in reports:
-            for text, colour in report_lines(report):
+            for text, colour in report_lines(report, verbose=verbose):
                 say_wrapped(f"{report['name']}: {text}", colour)
         return
     for report, row in zip(reports, rows, strict=True):
         if report is not reports[0]:
             say("")
-        for column, value in zip(columns, row, strict=True):
+        for column, value in compress(zip(columns, row, strict=True), shown):
             if value:
                 say(f"{column:<12}{value}")
-        for text, colour in report_lines(report):
+        for text, colour in report_lines(report, verbose=verbose):
             say_wrapped(text, colour)
 
 
@@ -136,7 +208,7 @@ def agent_report(run: run_dir.RunDir) -> dict[str, Any] | None:
     return None
 
 
-def report_lines(report: dict[str, Any]) -> Lines:
+def report_lines(report: dict[str, Any], *, verbose: bool = False) -> Lines:
     """Describes how safe the files of a mount are, and its problems."""
     if report.get("in_pod"):
         if report["state"] == "dead":
@@ -153,7 +225,7 @@ def report_lines(report: dict[str, Any]) -> Lines:
         yield from _writer_lines(report["writers"])
     durable, cluster = report.get("durable"), report.get("cluster")
     if durable is not None:
-        yield from _durable_lines(durable)
+        yield from _durable_lines(durable, verbose=verbose)
     if cluster is not None:
         yield from cluster_lines(cluster)
     if "bootstrap" in report:
@@ -189,7 +261,7 @@ def _bootstrap_lines(agent: dict[str, Any]) -> Lines:
         yield problem, "red"
 
 
-def _durable_lines(durable: dict[str, Any]) -> Lines:
+def _durable_lines(durable: dict[str, Any], *, verbose: bool) -> Lines:
     skipped = ""
     if durable["skipped_files"]:
         skipped = skipped_text(durable["skipped_files"], durable["skipped_bytes"])
@@ -215,7 +287,7 @@ def _durable_lines(durable: dict[str, Any]) -> Lines:
         requests = count_text(waiting, "request", "waits")
         text = "for free memory: the arena is full of files that are not durable, open or pinned"
         yield f"{requests} {text}", "yellow"
-    yield from _scrub_lines(durable["scrub"])
+    yield from _scrub_lines(durable["scrub"], verbose=verbose)
     for trouble in durable["troubles"]:
         prefix, colour = ("ALARM:", "red") if trouble["permanent"] else ("retrying", "yellow")
         yield f"{prefix} {trouble['key']}: {trouble_text(trouble)}", colour
@@ -223,13 +295,14 @@ def _durable_lines(durable: dict[str, Any]) -> Lines:
         yield f"... and {more} more", "red"
 
 
-def _scrub_lines(scrub: dict[str, Any]) -> Lines:
+def _scrub_lines(scrub: dict[str, Any], *, verbose: bool) -> Lines:
     summary = "first pass not finished yet" if scrub["rate_mib_s"] else "off (scrub_mib_s = 0)"
     if scrub["last_ended_ns"]:
         read = f"{count_text(scrub['last_files'], 'file')}, {size_text(scrub['last_bytes'])}"
         summary = f"last pass {age_text(scrub['last_ended_ns'])} ago ({read})"
     damaged, repaired = scrub["damaged_files"], scrub["repaired_files"]
-    yield f"scrub: {summary}; {damaged} damaged so far, {repaired} repaired", ""
+    if verbose or damaged:
+        yield f"scrub: {summary}; {damaged} damaged so far, {repaired} repaired", ""
     for damage in scrub["damaged"]:
         retry = "" if damage["lasting"] else "; retrying the repair"
         yield f"damaged in memory: {damage['key']}: {damage['reason']}{retry}", "red"
@@ -259,7 +332,10 @@ def cluster_lines(cluster: dict[str, Any]) -> Lines:
         yield f"  {path}", "red"
     if (more := cluster["lost_files"] - len(cluster["lost"][:LISTED])) > 0:
         yield f"  ... and {more} more (--json lists {len(cluster['lost'])})", "red"
-    if cluster["degraded"]:
+    has_had_peers = cluster["peer_sent_bytes"] or cluster["peer_received_bytes"]
+    if cluster["degraded"] and len(cluster["members"]) == 1 and not has_had_peers:
+        yield "files get copies on other nodes as soon as those join", ""
+    elif cluster["degraded"]:
         copies = count_text(cluster["replicas"], "extra copy")
         text = f"degraded: too few nodes, or too few failure domains, for {copies} of each file"
         yield text, "yellow"

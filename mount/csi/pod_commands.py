@@ -90,8 +90,23 @@ class PodCommands:
         _become(caller_of(cast(Any, connection)), gid)
         answer = self._ask(request, connection)
         if isinstance(answer, CheckpointsAnswer) and root:
-            for keys in (answer.writing, answer.rotated, answer.rewritten):
-                keys[:] = [key for key in keys if f"{key}/".startswith(f"{key_of(root)}/")]
+            below = f"{key_of(root)}/"
+            for keys in (
+                answer.writing,
+                answer.rotated,
+                answer.rewritten,
+                answer.whole,
+                answer.added,
+            ):
+                keys[:] = [key for key in keys if f"{key}/".startswith(below)]
+            answer.kept = [
+                each
+                for each in answer.kept
+                if all(
+                    key.startswith(below)
+                    for key in filter(None, (each.key, each.replicated.key, each.stored.key))
+                )
+            ]
         return answer
 
     def _root_above(self, path: bytes, pid: int) -> bytes:

@@ -83,6 +83,22 @@ class AccessRecord(msgspec.Struct):
     error: str
 
 
+class KeptSave(msgspec.Struct):
+    """A complete save: the *key* of its largest file, and its time. An empty key stands for no save."""
+
+    key: str = ""
+    saved_ns: int = 0
+
+
+class KeptSaves(msgspec.Struct):
+    """The saves of a series that are safe now. *key*: a file of its newest. *save_s*: how long the last ones took."""
+
+    key: str
+    replicated: KeptSave
+    stored: KeptSave
+    save_s: list[float]
+
+
 class RunningUpload(msgspec.Struct):
     """The upload of one object."""
 
@@ -273,6 +289,7 @@ class CheckpointsAnswer(Answer):
     rules: `path` and `group` of each rule; empty if none has a group
     whole: the key of one entry of each recent save that is complete, and has all names of its job's habit
     added: the files in these that are no part of them, such as an export that was cut off
+    kept: one for each series, if the request asks for tiers
     """
 
     writing: list[str] = []
@@ -281,6 +298,7 @@ class CheckpointsAnswer(Answer):
     rules: list[tuple[str, str]] = []
     whole: list[str] = []
     added: list[str] = []
+    kept: list[KeptSaves] = []
 
 
 class BringBackAnswer(Answer):

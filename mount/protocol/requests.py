@@ -126,9 +126,13 @@ class RestoreRequest(PathRequest[answers.RestoreAnswer], tag="restore"):
 
 
 class CheckpointsRequest(PathRequest[answers.CheckpointsAnswer], tag="checkpoints"):
-    """Waits for a pending recovery, then asks for facts about checkpoints. *timeout_s*: None for the mount's limit."""
+    """Waits for a pending recovery, then asks for facts about checkpoints.
+
+    *timeout_s*: None for the mount's limit. *with_tiers*: also ask which saves are replicated and stored.
+    """
 
     timeout_s: float | None = None
+    with_tiers: bool = False
 
 
 class BringBackRequest(PathRequest[answers.BringBackAnswer], tag="bring_back"):

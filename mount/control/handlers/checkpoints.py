@@ -53,6 +53,7 @@ async def do_checkpoints(node: Node, request: CheckpointsRequest, job: Job) -> C
             name: [key for key in keys if visible(key, index, "key") != HIDDEN]
             for name, keys in found.items()
         }
+    found["kept"] = judged.kept if judged else []  # their names are hidden like all fields "key"
     rules = [(each.rule.path, each.rule.group) for each in node.core.resources.policy.rules]
     return CheckpointsAnswer(**found, rules=rules if any(group for _, group in rules) else [])
 

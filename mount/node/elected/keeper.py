@@ -6,9 +6,12 @@ from functools import partial
 
 import trio
 
+from fs.checkpoints.records import SeriesRecord, WholeSave
 from fs.checkpoints.recovery import OUTLIVED_NS
+from fs.checkpoints.save import Save
 from fs.keeper.book import KeptSeries
 from fs.keeper.keeper import Keeper, is_at_rest
+from fs.threads import in_slices
 from mount.node.job import Job
 from mount.node.node import Node
 from mount.node.owners import require_own_recovery, require_reachable
@@ -18,6 +21,8 @@ from mount.protocol.answers import (
     Answer,
     BringBackAnswer,
     CheckpointsAnswer,
+    KeptSave,
+    KeptSaves,
     LookAnswer,
 )
 from mount.protocol.permissions import caller
@@ -31,6 +36,7 @@ from mount.protocol.requests import (
 )
 
 HELD_S = 2.0
+TIMED_SAVES = 3
 ENDING_S = 0.2  # the end of a writer that has just died arrives within this time
 
 
@@ -103,13 +109,42 @@ async def whole_saves(node: Node, request: CheckpointsRequest, job: Job) -> Chec
     keeper = _keeper(node)
     key = key_of(request.path)
     await keeper.until_reviewed(key)
-    series = keeper.book.series.values()
-    histories = (each.history for each in series if each.overlaps(key))
-    saves = [save for history in histories for save in history.as_usual() if save.label]
-    return CheckpointsAnswer(
+    series = [each for each in keeper.book.series.values() if each.overlaps(key)]
+    saves = [save for each in series for save in each.history.as_usual() if save.label]
+    answer = CheckpointsAnswer(
         whole=[entry.key.rstrip("/") for save in saves for entry in save.listing.entries[:1]],
         added=[key for save in saves for key in save.additions()],
     )
+    for each in series if request.with_tiers else ():
+        if complete := [save for save in each.history.saves if save.is_complete and save.written]:
+            answer.kept.append(await _kept_saves(node, each.record, complete))
+    return answer
+
+
+async def _kept_saves(node: Node, record: SeriesRecord, complete: list[Save]) -> KeptSaves:
+    def describe(save: WholeSave | None) -> KeptSave:
+        return KeptSave(save.largest().key, save.saved_ns) if save and save.files else KeptSave()
+
+    replicated = record.ram.safe if await _is_on_two_nodes(node, record.ram.safe) else None
+    # the start of a save that an earlier keeper has seen is unknown
+    observed = [save for save in complete if save.began_ns][-TIMED_SAVES:]
+    lengths_s = [(save.last_ns - save.first_ns) / 1e9 for save in observed]
+    newest = max(complete[-1].written.values(), key=lambda file: file.size)
+    return KeptSaves(newest.key, describe(replicated), describe(record.store.safe), lengths_s)
+
+
+async def _is_on_two_nodes(node: Node, save: WholeSave | None) -> bool:
+    """Returns whether a save that was safe in memory still is. With one node, or no replicas, one copy was enough."""
+    if save is None or (cluster := node.cluster) is None:
+        return False
+    if sum(not each.leaving for each in cluster.names.membership.members.values()) < 2:
+        return False
+    replicas = cluster.replicas
+    async for file in in_slices(save.files):
+        is_wanted = replicas.rules.replicas_of_path(file.key) > 0
+        if file.has_bytes and not (is_wanted and replicas.site.is_replicated(file)):
+            return False
+    return True
 
 
 async def bring_back(

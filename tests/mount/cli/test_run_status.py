@@ -1,0 +1,121 @@
+"""`ckptfs status RUN` says how safe the saves of a run are, and never more."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+
+import pytest
+
+from tests.cluster.conftest import NodeMaker
+from tests.fs.checkpoints.test_checkpoint_formats import archive
+from tests.support.harness import Mount
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.mount
+
+RULES = """
+[[rules]]
+path = "tenth/**"
+persist = "every 10th"
+"""
+
+
+@pytest.fixture(scope="module")
+def mount(tmp_path_factory):
+    top = tmp_path_factory.mktemp("status")
+    (top / "store").mkdir()
+    (top / "rules.toml").write_text(RULES)
+    options = "--durable", f"file://{top}/store", "--config", str(top / "rules.toml")
+    mount = Mount.start(extra_args=options)
+    yield mount
+    mount.close()
+
+
+def save(mount, name, data=None):
+    (mount.path / name).parent.mkdir(parents=True, exist_ok=True)
+    (mount.path / name).write_bytes(archive() if data is None else data)
+
+
+def text_of(mount, name):
+    return " ".join(mount.cli("status", f"{mount.path}/{name}").stdout.split())
+
+
+def run_of(mount, name):
+    report = json.loads(mount.cli("status", "--json", f"{mount.path}/{name}").stdout)
+    assert report["state"] == "mounted"
+    return report["run"]
+
+
+def names_of(run):
+    return [(run[key] or {}).get("name") for key in ("newest", "survives_node", "in_store")]
+
+
+def test_uploaded_run_is_safe_and_shows_the_time_of_saves(mount):
+    save(mount, "safe/logs/checkpoints/step_1/model.pt")
+    (mount.path / "safe/logs/checkpoints/step_2").mkdir()
+    with open(mount.path / "safe/logs/checkpoints/step_2/model.pt", "wb") as file:
+        assert "step_2 is not complete: model.pt: it is being written" in text_of(mount, "safe")
+        time.sleep(0.3)
+        file.write(archive())
+    mount.cli("wait", str(mount.path / "safe"))
+    shown, run = text_of(mount, "safe"), run_of(mount, "safe")
+    assert "safe, the newest save is in the object store" in shown
+    assert "at risk no save" in shown and "saves took" in shown
+    assert names_of(run) == ["step_2"] * 3
+    assert run["save_s"][-1] >= 0.25
+
+
+def test_stored_save_counts_after_the_job_has_deleted_it(mount):
+    save(mount, "tenth/step_10.pt")
+    mount.cli("persist", str(mount.path / "tenth"))
+    mount.cli("wait", str(mount.path / "tenth"))
+    save(mount, "tenth/step_13.pt")
+    (mount.path / "tenth/step_10.pt").unlink()
+    run, shown = run_of(mount, "tenth"), text_of(mount, "tenth")
+    assert names_of(run) == ["step_13", "step_10", "step_10"]
+    assert "at risk, the newest save is in the memory of one node only" in shown
+    assert "at risk 3 steps" in shown
+    assert f"ckptfs persist {mount.path}/tenth/step_13.pt" in shown
+
+
+@pytest.mark.parametrize("name", ["last.pt", "step_1.pt"])
+def test_overwritten_save_is_not_safe_under_its_old_name(mount, name):
+    run = f"over_{name[0]}"
+    save(mount, f"{run}/{name}")
+    mount.cli("wait", str(mount.path / run))
+    assert run_of(mount, run)["risk_all_nodes"]["is_newest_safe"]
+    os.setxattr(mount.path / run, "user.ckptfs.persist", b"never")
+    save(mount, f"{run}/{name}")
+    assert not run_of(mount, run)["risk_all_nodes"]["is_newest_safe"]
+    assert "at risk, the newest save" in text_of(mount, run)
+
+
+def test_only_a_directory_below_the_mountpoint_is_a_run(mount):
+    save(mount, "step_7.pt", archive()[:-9])
+    assert "no complete save yet" in text_of(mount, "missing")
+    assert "step_7 is not complete" in text_of(mount, ".")
+    for path in ("", "step_7.pt"):
+        assert "restarts" in text_of(mount, path)
+    assert "scrub" not in text_of(mount, "") and "lane" not in text_of(mount, "").split()[:8]
+    assert "scrub" in mount.cli("status", "-v").stdout
+
+
+@pytest.mark.services
+def test_save_survives_a_node_only_with_a_second_one(etcd):
+    nodes = NodeMaker(etcd)
+    try:
+        one = nodes.add("a")
+        assert "degraded" not in one.cli("status").stdout
+        save(one, "run/step_1.pt")
+        one.cli("wait", "--until", "replicated", "--timeout", "0", str(one.path), check=False)
+        assert names_of(run_of(one, "run")) == ["step_1", None, None]
+        assert "every save, if its node is lost" in text_of(one, "run")
+        two = nodes.add("b")
+        wait_until(lambda: run_of(two, "run")["survives_node"], "the replica")
+        shown = text_of(one, "run")
+        assert "no save if a node is lost, every save if all are" in shown
+        assert "mount with --durable" in shown
+    finally:
+        nodes.close()
