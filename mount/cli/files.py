@@ -26,6 +26,7 @@ from mount.cli.output import (
     age_text,
     count_text,
     json_option,
+    only_mount,
     path_or_only_mount,
     paths_argument,
     print_json,
@@ -262,7 +263,7 @@ def verify(
 
 
 @click.command(short_help="Check files in memory; repair damaged ones.")
-@paths_argument
+@click.argument("paths", nargs=-1, type=click.Path())
 @click.option("--all", "all_files", is_flag=True, help="Also list intact files.")
 @quiet_option
 @json_option
@@ -271,12 +272,13 @@ def scrub(paths: tuple[str, ...], all_files: bool, quiet: bool, as_json: bool) -
 
     A mount with --durable or --cluster does this slowly in the background (settings scrub_mib_s, scrub_period_s); this
     command runs at full speed. Damaged data is replaced from an intact copy. Files that are not uploaded yet have no
-    checksum and are skipped.
+    checksum and are skipped. PATHS default to the only mount.
 
     Exit status: 1 if a damaged file could not be repaired.
 
     Example: ckptfs scrub /ckpt
     """
+    paths = paths or (only_mount(),)
     return _run(ScrubRequest(), paths, quiet=quiet, as_json=as_json, all_files=all_files)
 
 

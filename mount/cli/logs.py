@@ -67,17 +67,19 @@ def _say(line: bytes) -> None:
 
 def _find(named: str | None) -> RunDir:
     """Finds a mount, or else the log that a failed one has left. Raises CkptfsError, UsageError."""
+    kept = _kept_logs()
+    names = ", ".join(kept)
+    if named is None:
+        if not kept or any(run.is_live() for run in run_dir.all_mounts()[0]):
+            return run_dir.find(only_mount())
+        if len(kept) > 1:
+            raise click.UsageError(f"there are several logs: name one of {names}")
+        return kept[names]
     try:
-        return run_dir.find_containing(only_mount() if named is None else named)
+        return run_dir.find_containing(named)
     except NoSuchMount as error:
-        kept = _kept_logs()
         if not kept:
             raise
-        if named is None and len(kept) == 1:
-            return next(iter(kept.values()))
-        names = ", ".join(kept)
-        if named is None:
-            raise click.UsageError(f"there are several logs: name one of {names}") from error
         run = kept.get(named) or kept.get(run_dir.default_name(os.path.realpath(named)))
         if run is None or run.mountpoint():  # /a/b and /a-b have the same default name
             raise NoSuchMount(

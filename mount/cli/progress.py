@@ -13,10 +13,11 @@ from mount.cli.output import (
     count_text,
     duration_text,
     plain_text,
-    say,
+    say_wrapped,
     short,
     size_text,
     trouble_text,
+    wrapped,
 )
 from mount.protocol.answers import FilesProgress, Notice, ReplicaProgress, StoreProgress
 
@@ -127,6 +128,8 @@ class ProgressBar:
             return
         self._printed.add(problem)
         if self._progress is None:
-            say(text, "red", err=True)
+            say_wrapped(text, "red", err=True)
         else:
-            self._progress.console.print(plain_text(text), style="red", markup=False)
+            console = self._progress.console  # it would break a long path
+            lines = "\n".join(wrapped(text, console.width))
+            console.print(lines, style="red", markup=False, soft_wrap=True)

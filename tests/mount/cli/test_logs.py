@@ -44,7 +44,9 @@ def test_errors_name_the_logs_that_exist(add_log, capsys):
     assert run(cli, ["logs"]) == 3
     assert "no ckptfs mounts" in capsys.readouterr().err
     add_log("a", b"")
-    add_log("b", b"")
+    ended = add_log("b", b"").parent
+    (ended / "lock").touch()
+    (ended / "mountpoint").write_text("/b")
     for arguments, status in ([], 2), (["/c"], 3):
         assert run(cli, ["logs", *arguments]) == status
         (line,) = capsys.readouterr().err.splitlines()

@@ -29,7 +29,7 @@ def add_mount(tmp_path, monkeypatch):
         os.close(lock)
 
 
-@pytest.mark.parametrize("command", ["unsaved", "top", "access-log"])
+@pytest.mark.parametrize("command", ["unsaved", "top", "access-log", "scrub"])
 def test_no_mount_or_several_are_one_line(add_mount, capsys, command):
     assert run(cli, [command]) == 3
     (line,) = capsys.readouterr().err.splitlines()
