@@ -461,6 +461,10 @@ class Index:
     def delete_inodes(self, inos: list[int]) -> None:
         """Deletes inodes that have no names and are not open."""
         rows = [(ino,) for ino in inos]
+        for ino in inos:
+            is_older = self.node_ids.current(ino) != ino
+            if is_older and (attr := self.attr(ino)) and stat.S_ISREG(attr.mode):
+                self.node_ids.forget(ino)
         self.db.executemany("DELETE FROM xattr WHERE ino=?", rows)
         self.db.executemany("DELETE FROM inode WHERE ino=?", rows)
         for ino in inos:

@@ -17,6 +17,8 @@ import sqlite3
 
 from fs.types import InodeNumber
 
+MAX_OLDER = 16  # checksums and objects of held versions can still refer to a deleted row
+
 
 class NodeIds:
     """The node ids in a database. Call the methods that change them inside a transaction, and `load` if it fails."""
@@ -72,16 +74,24 @@ class NodeIds:
 
     def replace(self, ino: InodeNumber, node: int) -> None:
         """Gives an inode a new node id. The old one stays valid."""
-        self._older.setdefault(ino, set()).add(self.node(ino))
         self.set_current(node, ino)
 
     def set_current(self, node: int, ino: InodeNumber) -> None:
         """Lets the names of an inode lead to one of its node ids."""
+        self._older.setdefault(ino, set()).add(self.node(ino))
         self._db.execute("UPDATE node SET is_current=0 WHERE ino=?", (ino,))
         self._node_of.pop(ino, None)
         if node != int(ino):
             self._db.execute("INSERT OR REPLACE INTO node VALUES(?,?,1)", (node, ino))
             self._ino_of[node], self._node_of[ino] = ino, node
+
+    def forget(self, node: int) -> None:
+        """Forgets the node id of an older version of a file, when its row is deleted, if the file has many."""
+        ino = self.ino(node)
+        if len(older := self.older(ino)) > MAX_OLDER and node in older:
+            self._db.execute("DELETE FROM node WHERE node=?", (node,))
+            self._ino_of.pop(node, None)
+            self._older[ino].discard(node)
 
     def merge(self, deleted_ino: InodeNumber, ino: InodeNumber) -> None:
         """Makes the number of a deleted inode refer to the inode *ino*."""
