@@ -177,7 +177,7 @@ class InodeWriter:
         }
         if is_written:
             if is_unchanged and node not in self._open_files.logs:
-                self._inodes.kept.note_unchanged(node, before.version)
+                self._inodes.kept.note_unchanged(before, attr.version)
             changed |= {
                 "version": attr.version,
                 "writer": self._arena_number,

@@ -20,6 +20,7 @@ from fs.types import Attr, InodeNumber
 MAX_KEPT = 256
 MAX_BYTES = 64 << 10
 MAX_UNCHANGED = 4096
+MAX_ALIKE = 8  # closes of one file whose transactions run at the same time
 
 
 class _Kept(NamedTuple):
@@ -38,18 +39,25 @@ class KeptVersions:
         self._arena = arena
         self._number_of = node_ids.ino
         self._kept: deque[_Kept] = deque()
-        self._unchanged_since: OrderedDict[InodeNumber, int] = OrderedDict()
+        # versions with the same bytes: the first, and the last few
+        self._unchanged_since: OrderedDict[InodeNumber, list[int]] = OrderedDict()
 
-    def note_unchanged(self, ino: int, version: int) -> None:
-        """Notes that the next version of a file has the same bytes as *version*, judging by size and mtime."""
-        self._unchanged_since.setdefault(self._number_of(ino), version)
+    def note_unchanged(self, before: Attr, version: int) -> None:
+        """Notes that the next *version* of a file has the same bytes as *before*, judging by size and mtime."""
+        first, *later = self._alike(before)
+        self._unchanged_since[self._number_of(before.ino)] = [first, *later[-MAX_ALIKE:], version]
         if len(self._unchanged_since) > MAX_UNCHANGED:
             self._unchanged_since.popitem(last=False)
+
+    def _alike(self, attr: Attr) -> list[int]:
+        """Returns versions that have the same bytes as *attr*, the oldest first."""
+        versions = self._unchanged_since.get(self._number_of(attr.ino), [])
+        return versions if attr.version in versions else [attr.version]
 
     def keep(self, attr: Attr) -> None:
         """Keeps a version that is about to be overwritten, if it is small."""
         number = self._number_of(attr.ino)
-        first = self._unchanged_since.pop(number, attr.version)
+        first = self._alike(attr)[0]
         if not 0 < attr.size <= MAX_BYTES or self._find(attr.ino, attr.version):
             return
         try:
@@ -69,7 +77,7 @@ class KeptVersions:
 
     def is_unchanged_since(self, version: int, attr: Attr) -> bool:
         """Returns whether the current contents of a file (*attr*) are also those of *version*."""
-        return self._unchanged_since.get(self._number_of(attr.ino), attr.version) <= version
+        return self._alike(attr)[0] <= version
 
     def open(self, ino: int, version: int) -> int | None:
         """Opens a version that was overwritten; returns a descriptor, which the caller closes."""

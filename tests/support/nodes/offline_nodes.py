@@ -108,10 +108,10 @@ class AllVersions(KeptVersions):
         node.kept[node.index.node_ids.ino(attr.ino), attr.version] = os.pread(fd, attr.size, 0)
         os.close(fd)
 
-    def note_unchanged(self, ino: int, version: int) -> None:
-        attr = self._node.index.attr(ino)
+    def note_unchanged(self, before: Attr, version: int) -> None:
+        attr = self._node.index.attr(before.ino)
         if attr is not None:
-            self.keep(attr._replace(version=version))
+            self.keep(attr._replace(version=before.version))
 
 
 class Node:
