@@ -105,7 +105,7 @@ class DataRequests:
         For a known thread, /proc shows whether that is SIGKILL. An unknown one that waits for space soon gets EINTR,
         because it could not be killed otherwise.
         """
-        blocked = self.blocked.get(struct.unpack_from("<Q", request, _BODY)[0])
+        blocked = self.blocked.get(protocol.interrupted_request(request))
         if blocked is not None and not blocked.pid and blocked.opcode == protocol.WRITE:
             blocked.scope.deadline = trio.current_time() + INTERRUPTED_S
 

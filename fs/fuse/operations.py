@@ -24,6 +24,7 @@ from fs.errors import FsError
 from fs.fuse.first_looks import FirstLooks
 from fs.fuse.protocol import NAME_ONLY, RESENT_PID
 from fs.fuse.request_stats import RequestStats
+from fs.posix.locks import FileLocks
 from fs.posix.vfs import Vfs
 from fs.types import NAME_MAX_BYTES, Attr, Change, Op
 
@@ -78,10 +79,17 @@ class FuseOps(pyfuse3.Operations):
     enable_writeback_cache = False
     enable_acl = False
 
-    def __init__(self, vfs: Vfs, stats: RequestStats, looks: FirstLooks | None = None) -> None:
+    def __init__(
+        self,
+        vfs: Vfs,
+        stats: RequestStats,
+        looks: FirstLooks | None = None,
+        locks: FileLocks | None = None,
+    ) -> None:
         super().__init__()
         self._vfs = vfs
         self._looks = looks
+        self._open = vfs.open if locks is None else locks.open
         self.stats = stats
         self._timeout_s = vfs.catalog.cache_timeout_s
         self._listing_timeout_s = self._timeout_s
@@ -123,7 +131,7 @@ class FuseOps(pyfuse3.Operations):
     async def getattr(self, inode: int, ctx: RequestContext) -> EntryAttributes:
         if self._vfs.shared is not None:
             await self._vfs.shared.refresh(inode)
-        return self._entry(self._vfs.getattr(inode))
+        return self._entry(self._vfs.with_links(self._vfs.getattr(inode)))
 
     @maps_errors
     async def setattr(
@@ -196,7 +204,7 @@ class FuseOps(pyfuse3.Operations):
 
     @maps_errors
     async def open(self, inode: int, flags: int, ctx: RequestContext) -> FileInfo:
-        return FileInfo(fh=await self._vfs.open(inode, flags, _op(ctx)))
+        return FileInfo(fh=await self._open(inode, flags, _op(ctx)))
 
     @maps_errors
     async def create(

@@ -1,7 +1,8 @@
 """Parses and builds raw FUSE messages. Pure.
 
 Invariant: messages are forwarded unchanged, except for:
-- the INIT reply: accepts passthrough and request sizes
+- the INIT reply: accepts passthrough, request sizes and, in a cluster, flock
+- the offset of an appending WRITE, after a lock has made the file shorter
 - OPEN and CREATE replies: get the backing id and the open mode
 - the pid field of requests: gets the number of the request, by which a worker recognises a resent one
 - the size of directory reads: limited so that the reply fits into the socket
@@ -26,13 +27,14 @@ Buffer = bytes | bytearray | memoryview
 LOOKUP, FORGET, GETATTR, SETATTR = 1, 2, 3, 4
 SYMLINK, MKNOD, MKDIR, LINK = 6, 8, 9, 13
 OPEN, READ, WRITE, RELEASE, FLUSH = 14, 15, 16, 18, 25
-INIT, CREATE, INTERRUPT = 26, 35, 36
+INIT, SETLK, SETLKW, CREATE, INTERRUPT = 26, 32, 33, 35, 36
 BATCH_FORGET, FALLOCATE, READDIRPLUS, LSEEK, COPY_FILE_RANGE, TMPFILE = 42, 43, 44, 46, 47, 51
 LAST_OPCODE = TMPFILE  # the kernel has a fallback for each later one, such as GETATTR for STATX
 NOT_SAVED = 0  # no opcode of the kernel; see fs.fuse.takeover
 # requests the vfs does not need: it does not count lookups, and a signal does not abort an operation
 IGNORED = frozenset({FORGET, BATCH_FORGET, INTERRUPT})
 LOCAL = frozenset({READ, WRITE, FALLOCATE, LSEEK, COPY_FILE_RANGE})
+LOCKS = frozenset({SETLK, SETLKW})
 
 REQUEST_HEADER = struct.Struct("<IIQQ")  # len opcode unique nodeid
 REPLY_HEADER = struct.Struct("<IiQ")  # len error unique
@@ -40,12 +42,12 @@ REQUEST_HEADER_BYTES, REPLY_HEADER_BYTES = 40, 16
 PID_OFFSET = 32
 RESENT_UNIQUE = 1 << 63
 RESENT_PID = 1 << 31
-NOTIFY_INVAL_INODE, NOTIFY_INVAL_ENTRY, NOTIFY_RESEND = 2, 3, 7
+NOTIFY_INVAL_INODE, NOTIFY_INVAL_ENTRY, NOTIFY_STORE, NOTIFY_RESEND = 2, 3, 4, 7
 
 # INIT flags; those from bit 32 on lie in flags2
 _BIG_WRITES, _AUTO_INVAL_DATA, _MAX_PAGES = 1 << 5, 1 << 12, 1 << 22
 _HANDLE_KILLPRIV_V2, _INIT_EXT = 1 << 28, 1 << 30
-_WRITEBACK_CACHE = 1 << 16
+_FLOCK_LOCKS, _WRITEBACK_CACHE = 1 << 10, 1 << 16
 _PASSTHROUGH2, _HAS_RESEND2 = 1 << 5, 1 << 7
 _INIT_OUT = struct.Struct("<IIIIHHIIHHII")
 
@@ -66,7 +68,8 @@ READ_BUFFER_BYTES = MAX_WRITE_BYTES + 8192
 MAX_READDIR_BYTES = 128 << 10  # fits into the socket buffer of a process without privileges
 NAMELESS = b"/tmp\0"  # marks an O_TMPFILE for the worker; no real name contains a slash
 
-_O_ACCMODE, _O_WRONLY = 3, 1
+_O_ACCMODE, _O_WRONLY, _O_APPEND = 3, 1, 0o2000
+_RELEASE_FLOCK_UNLOCK = 1 << 1
 
 
 class KernelFeatures(NamedTuple):
@@ -83,13 +86,17 @@ def parse_kernel_features(init_request: bytes) -> KernelFeatures:
     return KernelFeatures(bool(flags2 & _PASSTHROUGH2), bool(flags2 & _HAS_RESEND2))
 
 
-def patch_init_reply(reply: Buffer, features: KernelFeatures, *, passthrough: bool) -> None:
-    """Accepts 1 MiB requests and the duty to clear suid bits; accepts passthrough and resend if wanted."""
+def patch_init_reply(
+    reply: Buffer, features: KernelFeatures, *, passthrough: bool, flock: bool = False
+) -> None:
+    """Accepts 1 MiB requests and the duty to clear suid bits; accepts passthrough, resend and flock if wanted."""
     fields = list(_INIT_OUT.unpack_from(reply, REPLY_HEADER_BYTES))
     flags, flags2 = fields[3], fields[10]
     flags |= _BIG_WRITES | _MAX_PAGES | _HANDLE_KILLPRIV_V2
     # file contents do not change without the kernel, so it need not drop its pages when the mtime changes
     flags &= ~(_AUTO_INVAL_DATA | _WRITEBACK_CACHE)
+    if flock:
+        flags |= _FLOCK_LOCKS
     if passthrough or features.resend:
         flags |= _INIT_EXT
         fields[1] = max(fields[1], 40)
@@ -156,6 +163,40 @@ def fh_of(request: Buffer) -> int:
 def pid_of(request: Buffer) -> int:
     """Returns the calling thread (0: unknown). Only valid before `number_request` overwrites the field."""
     return int(struct.unpack_from("<I", request, PID_OFFSET)[0])
+
+
+class LockRequest(NamedTuple):
+    """A SETLK or SETLKW request. *owner* identifies the open file. *kind*: F_RDLCK, F_WRLCK or F_UNLCK."""
+
+    fh: int
+    owner: int
+    kind: int
+    uid: int
+    may_wait: bool
+
+
+def parse_lock(request: Buffer) -> LockRequest:
+    opcode, uid = struct.unpack_from("<4xI16xI", request)
+    fh, owner, kind = struct.unpack_from("<QQ16xI", request, REQUEST_HEADER_BYTES)
+    return LockRequest(fh, owner, kind, uid, opcode == SETLKW)
+
+
+def lock_owner_of_release(request: Buffer) -> int | None:
+    """Returns the owner whose lock a RELEASE request ends, or None if flock was never called on the open file."""
+    flags, owner = struct.unpack_from("<12xIQ", request, REQUEST_HEADER_BYTES)
+    return owner if flags & _RELEASE_FLOCK_UNLOCK else None
+
+
+def interrupted_request(request: Buffer) -> int:
+    """Returns the number of the request that an INTERRUPT is about."""
+    return int(_U64.unpack_from(request, REQUEST_HEADER_BYTES)[0])
+
+
+def limit_append(request: Buffer, size: int) -> None:
+    """Lowers the offset of a WRITE request to *size* if its file was opened with O_APPEND."""
+    offset, flags = struct.unpack_from("<8xQ16xI", request, REQUEST_HEADER_BYTES)
+    if flags & _O_APPEND and offset > size:
+        _U64.pack_into(request, REQUEST_HEADER_BYTES + 8, size)
 
 
 def request_number(unique: int) -> int:
@@ -245,6 +286,12 @@ def resend_notification() -> bytes:
 def drop_pages_notification(ino: int) -> bytes:
     body = struct.pack("<Qqq", ino, 0, 0)
     return REPLY_HEADER.pack(REPLY_HEADER_BYTES + len(body), NOTIFY_INVAL_INODE, 0) + body
+
+
+def store_notification(ino: int, offset: int, data: bytes) -> bytes:
+    """Builds the notification that puts bytes into the page cache. The kernel raises its size of the file to them."""
+    body = struct.pack("<QQII", ino, offset, len(data), 0) + data
+    return REPLY_HEADER.pack(REPLY_HEADER_BYTES + len(body), NOTIFY_STORE, 0) + body
 
 
 def drop_name_notification(parent: int, name: bytes) -> bytes:

@@ -36,10 +36,12 @@ from fs.fuse.backing import BackingFiles
 from fs.fuse.callers import is_dying
 from fs.fuse.data_requests import DataRequests
 from fs.fuse.exits import ExitWatcher
+from fs.fuse.lock_requests import LockRequests
 from fs.fuse.loop_share import LoopShare
 from fs.fuse.pending_calls import PendingCalls, PendingRequest
 from fs.fuse.takeover import OpenTable, SuspendedRequests
 from fs.metadata.node_ids import NodeIds
+from fs.posix.locks import FileLocks
 from fs.syscalls import memfd_create, seqpacket_pair
 from fs.types import FH_INO_MASK, FH_WRITABLE
 
@@ -70,6 +72,7 @@ class Session:
     *charges*: denies passthrough to writers with a tight memory limit.
     *exits*: watches the writers, or None if nobody needs to know how they end.
     *plain_writers*: records why writers get no passthrough.
+    *locks*: executes flock(2), or None to leave it to the kernel. The first worker of a mount decides that in INIT.
     """
 
     def __init__(
@@ -88,6 +91,7 @@ class Session:
         charges: ChargePolicy | None = None,
         exits: ExitWatcher | None = None,
         plain_writers: PlainWriters | None = None,
+        locks: FileLocks | None = None,
     ) -> None:
         self.ours, self.theirs = seqpacket_pair()
         self._nodes = nodes
@@ -121,6 +125,7 @@ class Session:
         # already answered with EINTR; libfuse's reply is discarded
         self._abandoned: dict[int, PendingRequest] = {}
         self._data = DataRequests(backings, cache, self._mark_answered)
+        self._locks = None if locks is None else LockRequests(locks, backings, self._mark_answered)
 
     # start
 
@@ -210,7 +215,7 @@ class Session:
         """
         if not self._may_busy_poll:
             return False
-        while self._poll.poll(0 if self._pending or self._data.blocked else BUSY_POLL_MS):
+        while self._poll.poll(0 if self._needs_loop() else BUSY_POLL_MS):
             if self._read_requests():
                 return True
             if self._loop_share.is_due or time.monotonic() - self._turn_began_s > MAX_TURN_S:
@@ -218,10 +223,16 @@ class Session:
         self._may_busy_poll = False
         return False
 
+    def _needs_loop(self) -> bool:
+        has_locks = self._locks is not None and self._locks.starting
+        return bool(self._pending or self._data.blocked or has_locks)
+
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Runs the tasks of blocked requests, and forwards libfuse's messages while no task waits for a request."""
         async with trio.open_nursery() as nursery:
             await nursery.start(self._data.run)
+            if self._locks is not None:
+                await nursery.start(self._locks.run)
             nursery.start_soon(self._backings.arena.reclaimer.run)
             nursery.start_soon(self._answer_dying_callers)
             if self._exits is not None:
@@ -245,6 +256,8 @@ class Session:
             for unique in old.intersection(self._data.blocked):
                 if is_dying(self._data.blocked[unique].pid):
                     self._data.blocked[unique].scope.cancel()
+            if self._locks is not None:
+                self._locks.interrupt_dying()
             old = {*self._pending, *self._data.blocked}
 
     # requests
@@ -299,6 +312,8 @@ class Session:
         if opcode in protocol.IGNORED:
             if opcode == protocol.INTERRUPT:
                 self._data.interrupt(request)
+                if self._locks is not None:
+                    self._locks.interrupt(protocol.interrupted_request(request))
             self._table.mark_answered(unique)
             return False
         if self._is_poisonous(unique):
@@ -319,6 +334,10 @@ class Session:
         if opcode in protocol.LOCAL:
             self._serve(opcode, unique, request)
             return False
+        if opcode in protocol.LOCKS and self._locks is not None:
+            self._locks.serve(unique, request, is_replayed=resent)
+            self._note_blocked(unique)
+            return False
         access, fh = 0, 0
         if opcode == protocol.INIT:
             self._table.init_request = bytes(request)
@@ -326,6 +345,8 @@ class Session:
         elif opcode == protocol.RELEASE:
             fh = protocol.fh_of(request)
             self._backings.prepare_release(fh & FH_INO_MASK)
+            if self._locks is not None:
+                self._locks.begin_release(unique, request)
         elif opcode == protocol.READDIRPLUS:
             protocol.limit_readdir(request)
         elif opcode in (protocol.OPEN, protocol.CREATE, protocol.TMPFILE):
@@ -347,9 +368,16 @@ class Session:
     def _serve(self, opcode: int, unique: int, request: memoryview) -> None:
         """Answers a request for file contents at once, or later if it waits for a download or for free space."""
         self.stats.started(opcode, unique, request)
+        if opcode == protocol.WRITE and self._locks is not None and self._locks.replaced:
+            self._locks.correct_append(request)
         if self._data.serve(opcode, unique, request):
-            self._suspended.remove(unique)
-        elif not self._features.resend:
+            self._mark_answered(unique)
+        else:
+            self._note_blocked(unique)
+
+    def _note_blocked(self, unique: int) -> None:
+        """Notes that the last request has a task of its own, which answers it."""
+        if not self._features.resend:
             self._suspend_last()
         self._table.mark_answered(unique)
 
@@ -401,12 +429,15 @@ class Session:
             self._grant(pending, unique, reply)
         elif pending.opcode == protocol.RELEASE:
             self._confirm_release(pending.fh, unique, reply)
+            if self._locks is not None:
+                self._locks.end_release(unique)
         elif pending.opcode == protocol.READDIRPLUS and not error:
             protocol.omit_attributes(reply)
             self._backings.send(reply)
         elif pending.opcode == protocol.INIT and not error:
             passthrough = self._passthrough and self._features.passthrough
-            protocol.patch_init_reply(reply, self._features, passthrough=passthrough)
+            flock = self._locks is not None
+            protocol.patch_init_reply(reply, self._features, passthrough=passthrough, flock=flock)
             self._backings.send(reply)
             self._probe()
             self.serving.set()

@@ -1,8 +1,8 @@
 """POSIX operations on inodes, on top of catalog, open files and arena.
 
 Invariants:
-- The kernel does permission checks, locks, the page cache and path lookup. The rest (sgid inheritance, clearing
-  suid on chown, times) works as on tmpfs.
+- The kernel does permission checks, locks (but see fs.posix.locks), the page cache and path lookup. The rest (sgid
+  inheritance, clearing suid on chown, times) works as on tmpfs.
 - A method suspends only if the catalog has to ask another node, if contents must be downloaded, or while the memory
   of a large file is freed. Otherwise two requests never see each other half done. After a suspension, a method checks
   again what it had read before.
@@ -15,13 +15,16 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import logging
 import os
 import stat
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Protocol, cast
+
+import trio
 
 from fs.cache.manager import CacheManager
 from fs.cache.open_files import OpenFiles, with_backing_status
@@ -117,6 +120,10 @@ class Vfs:
         self.unclosed = UnclosedFiles(index, open_files, self, has_copies=cache is not None)
         self._orphans = Orphans(index, open_files, fault)
         self._listings: OrderedDict[tuple[int, int], tuple[int, list[DirEntry]]] = OrderedDict()
+        self._finishing: dict[trio.Event, int] = {}  # files whose new version is being recorded
+        # files that a lock is filling with a newer version, and whether that has failed
+        self.half_copied: dict[int, bool] = {}
+        self.locked_by_writer: set[int] = set()  # the end of the lock publishes them
 
     # recovery
 
@@ -174,6 +181,11 @@ class Vfs:
             raise FsError(errno.ESTALE)  # the kernel then looks up the path again
         return self._current(attr)
 
+    def with_links(self, attr: Attr) -> Attr:
+        """Gives an open file that another node has rewritten the link count of the new version: it was not deleted."""
+        current = None if attr.nlink else self.index.current_attr(attr.ino)
+        return attr if current is None else attr._replace(nlink=current.nlink)
+
     def _attr_with_contents(self, ino: int) -> Attr:
         """Returns the attributes like getattr, but raises ESTALE for a file whose contents were freed.
 
@@ -181,7 +193,7 @@ class Vfs:
         looks up the path again and finds the new file.
         """
         attr = self.getattr(ino)
-        if stat.S_ISREG(attr.mode) and attr.nlink == 0 and not self._orphans.has_bytes(ino):
+        if self.is_freed(attr):
             raise FsError(errno.ESTALE)
         return attr
 
@@ -323,13 +335,17 @@ class Vfs:
             status = self.arena.truncate(attr.ino, size)
         else:
             assert size == 0  # setattr has downloaded the file otherwise
-            if self._cache is not None:
-                self._cache.fetcher.drop(attr.ino)
-            self.arena.remove(attr.ino)  # a dead worker may have left a partial backing file
-            status = self.arena.create(attr.ino)
+            status = self._start_empty(attr.ino)
         return with_backing_status(attr, status)._replace(
             version=self._next_version(attr), cached=1
         )
+
+    def _start_empty(self, ino: int) -> os.stat_result:
+        """Gives a file that is not in the arena an empty backing file, in place of its downloaded blocks."""
+        if self._cache is not None:
+            self._cache.fetcher.drop(ino)
+        self.arena.remove(ino)  # a dead worker may have left a partial backing file
+        return self.arena.create(ino)
 
     def _next_version(self, attr: Attr) -> int:
         if self.shared is not None:
@@ -488,12 +504,8 @@ class Vfs:
                 errno.EIO,
                 f"inode {ino} is only in an object store: mount with --durable to read it",
             )
-        self.open_files.note_open(ino, os.O_RDONLY)  # prevents eviction
-        try:
+        with self.keeping_open(ino):
             await self._cache.fetcher.ensure_cached(ino)
-        finally:
-            if self.open_files.note_release(ino):
-                self._handle_last_close(ino)
         return self._attr_with_contents(ino)
 
     def sweep(self) -> None:
@@ -594,12 +606,14 @@ class Vfs:
     async def flush(self, fh: int) -> None:
         """Handles close(2) of one descriptor: the contents get a new version if they have changed."""
         if fh & FH_WRITABLE:
+            self._require_whole(fh & FH_INO_MASK)
             await self._finish_version(fh & FH_INO_MASK, mapped=False)
 
     async def fsync(self, fh: int) -> None:
         """Completes the current version, then waits for the conditions of user rules, such as replication."""
         ino = fh & FH_INO_MASK
         if fh & FH_WRITABLE:
+            self._require_whole(ino)
             # stores through a mapping do not change the mtime, but must be replicated or uploaded too
             mapped = self._copies is not None and self.open_files.may_be_mapped(ino)
             await self._finish_version(ino, mapped=mapped)
@@ -609,7 +623,7 @@ class Vfs:
     async def release(self, fh: int) -> None:
         """Ends one open, after all its descriptors and mappings are closed."""
         ino = fh & FH_INO_MASK
-        if fh & FH_WRITABLE:
+        if fh & FH_WRITABLE and ino not in self.locked_by_writer:
             try:
                 await self._finish_version(ino, mapped=self.open_files.may_be_mapped(ino))
                 await self._finish_truncation(ino)
@@ -637,7 +651,7 @@ class Vfs:
         """Gives the contents a new version if they have changed. *mapped*: they may have, without a new mtime."""
         noticed = self.open_files.note_flush(ino)
         recorded = self.index.attr(ino)
-        if recorded is None:
+        if recorded is None or ino in self.half_copied:
             return
         try:
             attr = self.open_files.observe(recorded)
@@ -657,13 +671,64 @@ class Vfs:
             attr = self._without_privileges(attr)
         self.open_files.logs.note_version(recorded)
         attr = attr._replace(version=self._next_version(recorded))
+        self._finishing[finished := trio.Event()] = ino
         try:
             await self.catalog.set_attr(attr)
         except FsError:
             if changed:
                 self.open_files.note_change(ino)  # the next flush or the release tries again
             raise
+        finally:
+            del self._finishing[finished]
+            finished.set()
         self.open_files.note_new_version(attr)
+
+    # open files under a lock (fs.posix.locked_files)
+
+    async def wait_finished(self, ino: int) -> None:
+        """Returns when no new version of a file is being recorded."""
+        while running := [event for event, each in self._finishing.items() if each == ino]:
+            await running[0].wait()
+
+    @contextlib.contextmanager
+    def keeping_open(self, ino: int) -> Iterator[None]:
+        """Keeps a file from being evicted, freed, or replaced by another node's version."""
+        self.open_files.note_open(ino, os.O_RDONLY)
+        try:
+            yield
+        finally:
+            if self.open_files.note_release(ino):
+                self._handle_last_close(ino)
+
+    async def cached_attr(self, ino: int) -> Attr:
+        """Returns the attributes of a file when it is in the arena. Raises FsError EIO, ENOSPC or ESTALE."""
+        attr = self._attr_with_contents(ino)
+        return attr if attr.cached else await self._download(ino)
+
+    async def prepare_overwrite(self, ino: int, *, is_newest: bool) -> None:
+        """Saves the contents of an open file for uploads and holds. *is_newest*: other nodes may read them too."""
+        attr = self.getattr(ino)
+        if attr.cached:
+            attr = await self._prepare_change(attr, truncates=False)
+            if is_newest:
+                self._save_version(attr, truncates=False)
+            else:
+                self.open_files.pins.before_write(ino)
+
+    def is_freed(self, attr: Attr) -> bool:
+        """Returns whether only the row of a regular file is left."""
+        return stat.S_ISREG(attr.mode) and not attr.nlink and not self._orphans.has_bytes(attr.ino)
+
+    def require_backing_file(self, ino: int) -> None:
+        """Gives an open file that is not in the arena an empty backing file. The caller fills it."""
+        if not self.getattr(ino).cached:
+            self._start_empty(ino)
+            with self.index.transaction():
+                self.index.set_cached(ino, 1, 0)
+
+    def _require_whole(self, ino: int) -> None:
+        if self.half_copied.get(ino):
+            raise FsError(errno.EIO, f"inode {ino} has only a part of a newer version")
 
     # directories
 

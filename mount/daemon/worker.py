@@ -270,12 +270,12 @@ def main() -> None:
     link.send(*([] if access is None else [access.listening.fileno()]), type="opened")
     _, (device_fd,) = link.wait_for("serve")
     cache = None if node.cache is None else node.cache.manager
-    session = node.core.kernel.connect(device_fd, table, cache, is_shared=access is not None)
+    session = node.core.kernel.connect(device_fd, table, cache, node.locks)
     pyfuse3.trio = trio_for_pyfuse3(session)  # type: ignore[attr-defined]
     looks = None
     if access is not None:
         looks = FirstLooks(node.core.kernel.calls, node.core.paths, node.keeping.look)
-    ops = FuseOps(node.vfs, session.stats, looks)
+    ops = FuseOps(node.vfs, session.stats, looks, node.locks)
     pyfuse3.init(ops, f"/dev/fd/{session.theirs.fileno()}", {"default_permissions"})
     try:
         trio.run(_serve, node, session, arguments, link, control)

@@ -15,6 +15,7 @@ from fs.fuse.pending_calls import PendingCalls
 from fs.fuse.request_stats import RequestStats
 from fs.fuse.session import Session
 from fs.fuse.takeover import OpenTable, SuspendedRequests
+from fs.posix.locks import FileLocks
 from mount.node.charges import JobCharges
 from mount.node.resources import Resources
 
@@ -43,9 +44,10 @@ class Kernel:
         self._mounted: _Mounted | None = None
 
     def connect(
-        self, device_fd: int, table: OpenTable, cache: CacheManager | None, *, is_shared: bool
+        self, device_fd: int, table: OpenTable, cache: CacheManager | None, locks: FileLocks | None
     ) -> Session:
-        """Opens the session, and takes over from the previous worker. *is_shared*: other nodes change files too."""
+        """Opens the session, and takes over from the previous worker. *locks*: None without a cluster."""
+        is_shared = locks is not None
         resources, index = self._resources, self._resources.index
         backings = BackingFiles(device_fd, resources.arena, table)
         is_new = not table.init_request
@@ -62,6 +64,7 @@ class Kernel:
             charges=None if resources.settings.ignore_job_limits else JobCharges(resources.arena),
             exits=ExitWatcher(self._on_exit) if is_shared or resources.store is not None else None,
             plain_writers=self._open_files.plain_writers,
+            locks=locks,
         )
         self._mounted = _Mounted(table, backings, session)
         if not is_new:

@@ -52,6 +52,7 @@ class Node:
     - `store`: the object store, or None. `uploads`: None without one, and on a read-only mount.
     - `bucket`: the catalog of a single mount with an object store.
     - `keeper`: None if the mount keeps no checkpoints. In a cluster, it runs only on the elected node.
+    - `locks`: None without a cluster, where the kernel executes flock(2). The session runs them.
     - `metrics_url`: set by the server of the metrics as soon as it listens.
     """
 
@@ -85,6 +86,7 @@ class Node:
             files = StoredFiles(core.index, core.open_files, core.objects, self.store)
             self.verifier = Verifier(files, self.copies)
         self.vfs = self._build_vfs()
+        self.locks = None if self.cluster is None else self.cluster.build_locks(self.vfs)
 
     def _build_bucket(self, cycles: Cycles) -> BucketCatalog | FollowingCatalog | None:
         core, uploads, fault = self.core, self.uploads, self.core.resources.fault
@@ -146,6 +148,8 @@ class Node:
         if self.bucket is not None:
             self.bucket.begin(remounted=fresh)
         self.vfs.recover(opens, fresh_mount=fresh)
+        if self.locks is not None:
+            self.locks.recover(fresh_mount=fresh)
         if fresh and self.cluster is not None:
             self.cluster.names.metadata.recover()
         elif fresh and self.uploads is not None:

@@ -10,6 +10,8 @@ import trio
 
 from fs.errors import CkptfsError
 from fs.keeper.keeper import Keeper
+from fs.posix.locks import FileLocks
+from fs.posix.vfs import Vfs
 from mount.node import preemption
 from mount.node.cache import Cache
 from mount.node.cluster.file_checks import FileChecks
@@ -27,6 +29,8 @@ from mount.node.uploads import Uploads
 from replicator.etcd import Etcd, EtcdError, Txn
 from replicator.etcd_space import EtcdSpace
 from replicator.joining import restore_cluster
+from replicator.locks.files import ClusterFiles
+from replicator.locks.queue import EtcdLockQueue
 from replicator.metadata.restoring import Restorer
 from replicator.uploads.remote_copies import RemoteCopies
 
@@ -79,6 +83,12 @@ class ClusterMember:
         )
         self.health = NodeHealth(settings, access, names, self.etcd_space)
         self.keeper_records = KeeperRecords(access.etcd, has_store=uploads is not None)
+
+    def build_locks(self, vfs: Vfs) -> FileLocks:
+        """Builds flock(2) between nodes."""
+        metadata, timeout_s = self.names.metadata, self._core.settings.read_timeout_s
+        queue = EtcdLockQueue(metadata, self.names.membership, timeout_s)
+        return FileLocks(vfs, queue, ClusterFiles(metadata))
 
     async def start(
         self, nursery: trio.Nursery, delay_mount: Callable[[], Awaitable[None]]

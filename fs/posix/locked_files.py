@@ -1,0 +1,203 @@
+"""The contents of files under flock(2): a lock shows the newest version, and its end publishes the changes.
+
+A descriptor keeps its backing file, and with passthrough the kernel reads that directly. If another node has written
+since the open, the newest version has another node id (replicator.metadata.inodes), and is copied over the old one.
+
+Invariants:
+- Bytes that were written here and not published are never replaced.
+- A copy that is not complete is never published, also after a crash (`Vfs.half_copied`).
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from typing import Protocol
+from weakref import WeakValueDictionary
+
+import trio
+import xxhash
+
+from fs.errors import FsError
+from fs.posix.vfs import Vfs
+from fs.syscalls import copy_file_range
+from fs.threads import run_in_thread
+from fs.types import FH_INO_MASK, FH_WRITABLE, Attr
+
+SMALL_BYTES = 1 << 20  # copied and compared in the event loop
+ATTEMPTS = 10  # then a writer that takes no lock keeps replacing the file
+NOTE = "half_copied/"
+
+
+class SharedFiles(Protocol):
+    """The files of a cluster, by node id."""
+
+    async def share(self, node: int) -> None:
+        """Gives a new file the inode number by which all nodes know it. Raises FsError."""
+
+    async def read_record(self, node: int) -> None:
+        """Finds out the newest version of a file."""
+
+    def is_truncated(self, node: int) -> bool:
+        """Returns whether a file was truncated here, and not published since."""
+
+    def forget_truncation(self, node: int) -> None:
+        """Notes that a file has a published version again. Call it inside a transaction."""
+
+
+class LockedFiles:
+    """Prepares and publishes the files of *vfs*, which belongs to a cluster."""
+
+    def __init__(self, vfs: Vfs, shared: SharedFiles) -> None:
+        self._vfs = vfs
+        self._shared = shared
+        self._index = vfs.index
+        self._arena = vfs.arena
+        self._open_files = vfs.open_files
+        self._busy: WeakValueDictionary[int, trio.Lock] = WeakValueDictionary()
+        # small files under an exclusive lock: mtime and checksum when it began
+        self._seen: dict[int, tuple[int, int]] = {}
+
+    def recover(self) -> None:
+        """Finds the copies that a dead worker has begun. The kernel repeats their requests."""
+        query = "SELECT key FROM note WHERE key GLOB ?"
+        rows = self._index.db.execute(query, (NOTE + "*",))
+        self._vfs.half_copied.update((int(key.removeprefix(NOTE)), False) for (key,) in rows)
+        for node in self._vfs.half_copied.keys() - self._open_files.open_inodes():
+            with self._index.transaction():
+                self._unmark(node)
+
+    async def begin(self, fh: int, *, is_exclusive: bool) -> bool:
+        """Gives a descriptor the newest contents. Returns whether they were replaced. Raises FsError."""
+        node = fh & FH_INO_MASK
+        async with self._busy.setdefault(node, trio.Lock()):
+            is_replaced = await self._catch_up(node)
+            if is_exclusive and fh & FH_WRITABLE and node not in self._vfs.locked_by_writer:
+                self._vfs.locked_by_writer.add(node)
+                await self._vfs.wait_finished(node)
+                if node not in self._open_files.logs:
+                    await self._vfs.prepare_overwrite(node, is_newest=True)
+                if (seen := self._look(node)) is not None:
+                    self._seen[node] = seen
+        return is_replaced
+
+    async def publish(self, fh: int) -> None:
+        """Publishes the changes that were made through a descriptor. Raises FsError."""
+        if fh & FH_WRITABLE:
+            await self._vfs.wait_finished(fh & FH_INO_MASK)
+            self.notice_stores(fh)
+            await self._vfs.flush(fh)
+
+    def is_cached(self, node: int) -> bool:
+        attr = self._index.attr(node)
+        return attr is not None and bool(attr.cached)
+
+    def end(self, fh: int) -> None:
+        """Notes the end of an exclusive lock."""
+        self._seen.pop(fh & FH_INO_MASK, None)
+        self._vfs.locked_by_writer.discard(fh & FH_INO_MASK)
+
+    def notice_stores(self, fh: int) -> None:
+        """Gives a small file a new mtime if only its bytes have changed: by a mapping, or within one clock tick."""
+        node = fh & FH_INO_MASK
+        seen = self._seen.pop(node, None)
+        now = None if seen is None else self._look(node)
+        if seen is not None and now is not None and now[0] == seen[0] and now != seen:
+            mtime_ns = max(self._arena.now_ns(), seen[0] + 1)
+            self._arena.set_times(node, self._arena.stat(node).st_atime_ns, mtime_ns)
+
+    def _look(self, node: int) -> tuple[int, int] | None:
+        try:
+            status = self._arena.stat(node)
+        except FileNotFoundError:
+            return None
+        if not 0 < status.st_size <= SMALL_BYTES:
+            return None
+        return status.st_mtime_ns, xxhash.xxh3_128_intdigest(self._arena.read(node, SMALL_BYTES))
+
+    # newer versions
+
+    def _newer(self, node: int) -> Attr | None:
+        """Returns the version that is to replace the contents of a node id, or None."""
+        own, current = self._index.attr(node), self._index.current_attr(node)
+        if own is None or current is None or current.ino == node:
+            return None
+        if not current.nlink and not self._open_files.is_open(current.ino):
+            return None  # deleted and freed
+        if node in self._vfs.half_copied:
+            return current
+        if own.version == current.version:
+            return None
+        if own.cached and (now := self._open_files.observe(own)).size:
+            is_written = (now.size, now.mtime_ns) != (own.size, own.mtime_ns)
+            if is_written or self._shared.is_truncated(node):
+                return None
+        return current
+
+    async def _catch_up(self, node: int) -> bool:
+        for _ in range(ATTEMPTS):
+            await self._vfs.wait_finished(node)
+            newer = self._newer(node)
+            if newer is None:
+                break
+            try:
+                with self._vfs.keeping_open(newer.ino):
+                    source = await self._vfs.cached_attr(newer.ino)
+                    await self._vfs.prepare_overwrite(node, is_newest=False)
+                    await self._vfs.wait_finished(node)
+                    if self._newer(node) is None:
+                        break
+                    await self._copy(source, node)
+                    return True
+            except FsError as error:
+                # a close without the lock may have made another version
+                await self._shared.read_record(node)
+                now = self._index.current_attr(node)
+                if error.errno != errno.ESTALE and (now is None or now.version == newer.version):
+                    raise
+        else:
+            raise FsError(errno.ESTALE, f"inode {node} keeps changing although it is locked")
+        if node in self._vfs.half_copied:
+            self._vfs.half_copied[node] = True
+            raise FsError(errno.ESTALE, f"inode {node} was deleted while it was being updated")
+        return False
+
+    async def _copy(self, source: Attr, node: int) -> None:
+        """Overwrites the contents of a node id with those of *source*, which are in the arena. Raises OSError."""
+        source = self._open_files.observe(source)
+        missing = max(0, source.size - self._arena.allocated_bytes(node))
+        if missing > self._arena.space().free_bytes or not self._arena.admit(missing):
+            raise FsError(errno.ENOSPC, f"no room for the newest version of inode {node}")
+        with self._index.transaction():
+            self._index.set_note(f"{NOTE}{node}", b"")
+        self._vfs.half_copied[node] = False
+        try:
+            self._vfs.require_backing_file(node)
+            with self._arena.opened(source.ino) as newest, self._arena.opened(node) as own:
+                if max(source.size, os.fstat(own).st_size) <= SMALL_BYTES:
+                    _overwrite(newest, own, source.size)
+                else:
+                    with trio.CancelScope(shield=True):
+                        await run_in_thread(_overwrite, newest, own, source.size)
+            self._arena.set_times(node, source.atime_ns, source.mtime_ns)
+            self._open_files.note_flush(node)
+            self._open_files.logs.forget_versions(node)
+            attr = self._open_files.observe(self._vfs.getattr(node))
+            with self._index.transaction():
+                self._index.set_attr(attr._replace(version=source.version))
+                self._shared.forget_truncation(node)
+                self._unmark(node)
+        except OSError:
+            self._vfs.half_copied[node] = True
+            raise
+
+    def _unmark(self, node: int) -> None:
+        self._index.db.execute("DELETE FROM note WHERE key=?", (f"{NOTE}{node}",))
+        self._vfs.half_copied.pop(node, None)
+
+
+def _overwrite(source: int, target: int, size: int) -> None:
+    done = 0
+    while done < size and (count := copy_file_range(source, target, size - done, done, done)):
+        done += count
+    os.ftruncate(target, done)

@@ -1,0 +1,386 @@
+"""flock(2) on a node of a cluster. A single mount leaves it to the kernel.
+
+Invariants:
+- A lock belongs to one open file, its owner. It is granted when no lock of this node conflicts with it, and no claim
+  of any node is ahead of it (LockQueue). While the queue is unreachable, only the first condition applies.
+- A lock is in the database before it is granted, so a new worker has it too.
+- The contents are current before a lock returns, and published before the next one is granted (fs.posix.locked_files).
+- The kernel does not wait for the release of a closed file. So LOCK_NB waits for a release that runs on this node, and
+  `PATIENCE_S` for one that may run on another.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import itertools
+import logging
+import math
+import uuid
+from collections import Counter, OrderedDict
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass, field
+from typing import NamedTuple, Protocol
+from weakref import WeakValueDictionary
+
+import msgspec
+import trio
+
+from fs.cache.replica_reader import Unreadable
+from fs.errors import FsError
+from fs.posix.locked_files import LockedFiles, SharedFiles
+from fs.posix.vfs import Vfs
+from fs.types import FH_INO_MASK, InodeNumber, Op
+
+log = logging.getLogger("ckptfs.locks")
+
+MAX_PER_USER = 8192  # locks and waiters on one node
+PATIENCE_S = 0.5  # also how long a shared lock lets exclusive waiters go first
+POLL_S, IDLE_POLL_S, MAX_POLL_S = 0.004, 0.25, 2.0
+DOWNLOAD_AFTER_SIGNAL_S = 5.0
+OPEN_WAIT_S = 10.0
+MAX_REMEMBERED = 4096  # files that were locked
+NOTE = "flock/"
+
+
+class Claim(msgspec.Struct, eq=False):
+    """A lock, or the wish for one. *request*: the kernel's number. *token*: names it in the queue."""
+
+    owner: int
+    fh: int
+    ino: int
+    uid: int
+    request: int
+    is_exclusive: bool
+    token: str
+    is_granted: bool = False
+
+    @property
+    def number(self) -> InodeNumber:
+        return InodeNumber(self.ino)
+
+    def conflicts(self, other: Claim) -> bool:
+        return self.is_exclusive or other.is_exclusive
+
+
+class LockQueue(Protocol):
+    """Orders the claims of all nodes. No method fails because of an outage."""
+
+    async def run(self, claims: Collection[Claim]) -> None:
+        """Keeps this node's entries equal to *claims*, which changes, until cancelled."""
+
+    async def count_ahead(self, claim: Claim, *, may_overtake: bool) -> int:
+        """Enters a claim, and returns how many it has to wait for. After 0, this node knows the newest version.
+
+        *may_overtake*: a shared claim joins other shared locks, although exclusive claims wait. Raises FsError.
+        """
+
+    async def downgrade(self, claim: Claim) -> None:
+        """Enters that a granted claim has become shared."""
+
+    async def remove(self, claim: Claim) -> None: ...
+
+
+class LockCall(NamedTuple):
+    """A call of flock(2) that asks for a lock. *request*: the kernel's number; later requests have higher ones."""
+
+    owner: int
+    fh: int
+    uid: int
+    request: int
+    is_exclusive: bool
+    may_wait: bool
+
+
+class Signals:
+    """Tells a call that its process has received a signal, or that it has waited until *deadline_s*."""
+
+    def __init__(self, deadline_s: float = math.inf) -> None:
+        self._at_s = deadline_s
+        self._scope = trio.CancelScope()
+        self._after_s = 0.0
+
+    def deliver(self) -> None:
+        self._at_s = min(self._at_s, trio.current_time())
+        self._scope.deadline = self._at_s + self._after_s
+
+    @contextlib.contextmanager
+    def interruptible(self, after_s: float = 0.0) -> Iterator[None]:
+        """Ends the block with FsError EINTR, *after_s* after a signal."""
+        self._after_s = after_s
+        with trio.CancelScope(deadline=self._at_s + after_s) as self._scope:
+            yield
+        if self._scope.cancelled_caught:
+            raise FsError(errno.EINTR)
+
+
+@dataclass(eq=False)
+class _File:
+    """The locks of one file on this node. *closing*: the granted ones whose release runs.
+
+    Exclusive waiters take turns, so that only one of them asks the queue.
+    """
+
+    granted: set[Claim] = field(default_factory=set)
+    closing: set[Claim] = field(default_factory=set)
+    turn: trio.Lock = field(default_factory=trio.Lock)
+    changed: trio.Event = field(default_factory=trio.Event)
+
+    def wake(self) -> None:
+        self.changed.set()
+        self.changed = trio.Event()
+
+
+def poll_delay_s(ahead: int, unchanged_s: float) -> float:
+    """Returns when to ask the queue again. The first waiter of a queue that moves asks most often."""
+    return min(MAX_POLL_S, max(1, ahead) * min(IDLE_POLL_S, max(POLL_S, unchanged_s / 10)))
+
+
+class FileLocks:
+    """The locks of this node. Call `recover` after that of the vfs, and then `run`."""
+
+    def __init__(self, vfs: Vfs, queue: LockQueue, files: SharedFiles) -> None:
+        self.contents = LockedFiles(vfs, files)
+        self._shared = files
+        self._vfs = vfs
+        self._index = vfs.index
+        self._queue = queue
+        self._files: WeakValueDictionary[InodeNumber, _File] = WeakValueDictionary()
+        self._claims: dict[Claim, _File] = {}
+        self._by_owner: dict[int, Claim] = {}
+        self._per_user: Counter[int] = Counter()
+        self._locked: OrderedDict[InodeNumber, None] = OrderedDict()
+        self._own_owners = itertools.count(-1, -1)  # those of the kernel are not negative
+
+    def recover(self, *, fresh_mount: bool) -> None:
+        """Takes over the locks of a dead worker. A new mount has none."""
+        self.contents.recover()
+        query = "SELECT value FROM note WHERE key GLOB ?"
+        for (value,) in self._index.db.execute(query, (NOTE + "*",)).fetchall():
+            claim = msgspec.msgpack.decode(value, type=Claim)
+            if fresh_mount or not self._vfs.open_files.is_open(claim.fh & FH_INO_MASK):
+                self._delete(claim)
+            else:
+                self._per_user[claim.uid] += 1
+                self._grant(claim, self._file(claim.number))
+
+    async def run(self) -> None:
+        await self._queue.run(self._claims)
+
+    def _file(self, ino: InodeNumber) -> _File:
+        return self._files.setdefault(ino, _File())
+
+    # locking
+
+    async def lock(self, call: LockCall, signals: Signals) -> bool:
+        """Takes or converts a lock. Returns whether the contents of the descriptor were replaced by newer ones.
+
+        Raises FsError: EAGAIN, EINTR, ENOLCK, or the reason why the newest contents cannot be shown.
+        """
+        while True:
+            claim = self._by_owner.get(call.owner)
+            if claim is None:
+                await self._acquire(call, signals)
+            elif call.is_exclusive and not claim.is_exclusive:
+                await self.unlock(call.owner)  # as in the kernel, an upgrade is not atomic
+            else:
+                break
+        try:
+            self._remember(claim.number)
+            if claim.is_exclusive and not call.is_exclusive:
+                await self._downgrade(claim)
+            with signals.interruptible(DOWNLOAD_AFTER_SIGNAL_S):
+                return await self.contents.begin(claim.fh, is_exclusive=claim.is_exclusive)
+        except Exception:
+            if claim.request == call.request:
+                await self._end(claim)
+            raise
+
+    def _remember(self, ino: InodeNumber) -> None:
+        self._locked[ino] = None
+        self._locked.move_to_end(ino)
+        if len(self._locked) > MAX_REMEMBERED:
+            self._locked.popitem(last=False)
+
+    async def _acquire(self, call: LockCall, signals: Signals) -> None:
+        """Returns when the owner has a lock. Another thread can have taken it."""
+        if self._per_user[call.uid] >= MAX_PER_USER:
+            raise FsError(errno.ENOLCK, f"user {call.uid} has {MAX_PER_USER} locks on this node")
+        self._per_user[call.uid] += 1
+        claim = None
+        try:
+            node = call.fh & FH_INO_MASK
+            await self._shared.share(node)
+            ino = self._index.node_ids.ino(node)
+            file, token = self._file(ino), uuid.uuid4().hex[:16]
+            claim = Claim(
+                call.owner, call.fh, int(ino), call.uid, call.request, call.is_exclusive, token
+            )
+            async with contextlib.AsyncExitStack() as stack:
+                if call.is_exclusive and call.may_wait:
+                    try:
+                        file.turn.acquire_nowait()
+                    except trio.WouldBlock:
+                        with signals.interruptible():
+                            await file.turn.acquire()
+                    stack.callback(file.turn.release)
+                await self._wait(claim, file, signals, may_wait=call.may_wait)
+        finally:
+            if claim is None or not claim.is_granted:
+                self._per_user[call.uid] -= 1
+            if claim is not None and not claim.is_granted and claim in self._claims:
+                await self._withdraw(claim)
+
+    async def _wait(self, claim: Claim, file: _File, signals: Signals, *, may_wait: bool) -> None:
+        began_s = moved_s = trio.current_time()
+        before = 0
+        while claim.owner not in self._by_owner:
+            if not may_wait and any(map(claim.conflicts, file.granted - file.closing)):
+                raise FsError(errno.EAGAIN)
+            changed, asked_s = file.changed, trio.current_time()
+            if not may_wait and any(map(claim.conflicts, file.closing)):
+                await changed.wait()
+                began_s = trio.current_time()
+                continue
+            is_late = asked_s >= began_s + PATIENCE_S
+            self._claims[claim] = file
+            ahead = await self._queue.count_ahead(claim, may_overtake=is_late)
+            if claim.owner in self._by_owner:
+                return
+            if not ahead and not any(map(claim.conflicts, file.granted)):
+                self._save(claim)
+                self._grant(claim, file)
+                return
+            if is_late and not may_wait:
+                raise FsError(errno.EAGAIN)
+            if ahead != before:
+                before, moved_s = ahead, asked_s
+            with trio.move_on_after(poll_delay_s(ahead, asked_s - moved_s)):
+                with signals.interruptible() if may_wait else contextlib.nullcontext():
+                    await changed.wait()
+
+    def _grant(self, claim: Claim, file: _File) -> None:
+        claim.is_granted = True
+        self._claims[claim] = file
+        self._by_owner[claim.owner] = claim
+        file.granted.add(claim)
+
+    async def _downgrade(self, claim: Claim) -> None:
+        await self.contents.publish(claim.fh)
+        if self._by_owner.get(claim.owner) is claim:
+            self._save(msgspec.structs.replace(claim, is_exclusive=False))
+            self.contents.end(claim.fh)
+            claim.is_exclusive, file = False, self._claims[claim]
+            await self._queue.downgrade(claim)
+            file.wake()
+
+    # opening
+
+    async def open(self, node: int, flags: int, op: Op) -> int:
+        """Opens a file like the vfs, also if the owners of its lock overwrite each version before it is downloaded.
+
+        Programs open a file before they lock it, and the kernel repeats an open only once. So after a failure, the
+        open gets the newest version under a shared lock of its own.
+        """
+        try:
+            return await self._vfs.open(node, flags, op)
+        except FsError as error:
+            if not await self._was_overwritten(node, error):
+                raise
+        owner, signals = next(self._own_owners), Signals(trio.current_time() + OPEN_WAIT_S)
+        with self._vfs.keeping_open(node):
+            with contextlib.suppress(FsError):  # the file may be readable nevertheless
+                await self._acquire(LockCall(owner, node, op.uid, 0, False, True), signals)
+            try:
+                await self.contents.begin(node, is_exclusive=False)
+                return await self._vfs.open(node, flags, op)
+            finally:
+                await self.unlock(owner)
+
+    async def _was_overwritten(self, node: int, error: FsError) -> bool:
+        """Returns whether an open has failed because of a newer version, which may replace that of the node id.
+
+        Raises FsError ESTALE if it may not: without locks, other descriptors never see two versions.
+        """
+        before = self._index.attr(node)
+        is_locked = self._index.node_ids.ino(node) in self._locked
+        if before is None:
+            return False
+        if isinstance(error, Unreadable):
+            await self._shared.read_record(node)
+        elif error.errno != errno.ESTALE or not is_locked or not self._vfs.is_freed(before):
+            return False
+        own, current = self._index.attr(node), self._index.current_attr(node)
+        if own is None or current is None or not current.nlink:
+            return False
+        if current.version == before.version and not self._vfs.is_freed(own):
+            return False
+        if self._vfs.open_files.is_open(node) and not is_locked:
+            raise FsError(errno.ESTALE)
+        if self._vfs.is_freed(own):
+            with self._index.transaction():
+                self._index.set_cached(node, 0, 0)
+        return True
+
+    # unlocking
+
+    async def unlock(self, owner: int) -> None:
+        """Publishes the contents, and ends a lock if the owner has one. It ends even if this raises FsError."""
+        claim = self._by_owner.get(owner)
+        if claim is not None:
+            try:
+                await self.contents.publish(claim.fh)
+            finally:
+                await self._end(claim)
+
+    async def _end(self, claim: Claim) -> None:
+        if self._by_owner.get(claim.owner) is claim:
+            self._disown(claim)
+            await self.end_close(claim)
+
+    def begin_close(self, owner: int, request: int) -> Claim | None:
+        """Notes that the release of an open file begins. Returns its lock; pass that to `end_close` afterwards."""
+        claim = self._by_owner.get(owner)
+        if claim is None or claim.request > request:
+            return None  # the release was resent, and a new file has the same owner
+        self.contents.notice_stores(claim.fh)
+        self._disown(claim)
+        return claim
+
+    def _disown(self, claim: Claim) -> None:
+        del self._by_owner[claim.owner]
+        self._claims[claim].closing.add(claim)
+        self._delete(claim)
+        if claim.is_exclusive:
+            self.contents.end(claim.fh)
+
+    async def end_close(self, claim: Claim) -> None:
+        self._per_user[claim.uid] -= 1
+        await self._withdraw(claim)
+
+    async def _withdraw(self, claim: Claim) -> None:
+        file = self._claims.pop(claim)
+        try:
+            await self._queue.remove(claim)
+        finally:
+            file.granted.discard(claim)
+            file.closing.discard(claim)
+            file.wake()
+
+    # the database
+
+    def _save(self, claim: Claim) -> None:
+        if claim.owner < 0:  # it ends with its request, which a new worker repeats
+            return
+        try:
+            with self._index.transaction():
+                self._index.set_note(f"{NOTE}{claim.owner:x}", msgspec.msgpack.encode(claim))
+        except FsError as error:
+            raise FsError(errno.ENOLCK, f"cannot record the lock: {error.strerror}") from None
+
+    def _delete(self, claim: Claim) -> None:
+        try:
+            with self._index.transaction():
+                self._index.db.execute("DELETE FROM note WHERE key=?", (f"{NOTE}{claim.owner:x}",))
+        except FsError as error:
+            log.error("cannot record the end of a lock; a new worker may keep it: %s", error)
