@@ -8,15 +8,14 @@ Invariants:
 - If this machine's clock is wrong, requests are signed with the time of the service after the first refusal.
   botocore does not do that.
 - If the service asks for a checksum (Object Lock), uploads have a Content-MD5 from then on.
+- Large bodies over TLS are not signed (fs.storage.s3.body_checks).
 """
 
 from __future__ import annotations
 
-import base64
 import contextlib
 import copy
 import functools
-import hashlib
 import logging
 import os
 import re
@@ -42,6 +41,7 @@ from fs.storage.base import (
     TransferDamaged,
     UploadMissing,
 )
+from fs.storage.s3.body_checks import MIN_UNSIGNED_BYTES, BodyCheck, after_refusal, crc32_of, md5_of
 from fs.storage.s3.error_codes import (
     SKEWED,
     S3Error,
@@ -91,6 +91,7 @@ def clean_xml(body: bytes) -> bytes:
 log = logging.getLogger("ckptfs.tier")
 
 RECEIVE_BYTES = 1 << 20
+_UNSIGNED = "CkptfsUnsigned"  # a parameter, and then a part of the context of its request
 CLEANED = "CkptfsCleaned"  # set in answers that contained invalid XML characters
 # Loading credentials may run a program or query the instance metadata: do not do it for every failed call.
 RENEW_EVERY_S = 2.0
@@ -120,7 +121,13 @@ _INVALID_ANSWER = (KeyError, TypeError, AttributeError, IndexError)
 
 
 class _ServerTimeAuth(botocore.auth.S3SigV4Auth):  # type: ignore[misc]
-    """Signs requests with the time of the service: the local time plus the measured difference."""
+    """Signs requests with the time of the service: the local time plus the measured difference.
+
+    Leaves out the body if the request says so.
+    """
+
+    def _should_sha256_sign_payload(self, request: Any) -> bool:
+        return not request.context.get(_UNSIGNED) and super()._should_sha256_sign_payload(request)
 
     def _modify_request_before_signing(self, request: Any) -> None:
         server_s = time.time() + request.context["ckptfs_skew_s"]
@@ -150,6 +157,7 @@ class S3Client:
         self._created_s = 0.0
         self._skew_s = 0.0
         self._sends_md5 = False
+        self._checks: dict[str, BodyCheck] = {}  # by operation, if it is not the first form
         self._client = self._make()
 
     def at(self, prefix: str) -> S3Client:
@@ -159,20 +167,31 @@ class S3Client:
         return other
 
     def call(
-        self, operation: str, key: str, *, expects_missing: bool = False, **parameters: Any
+        self,
+        operation: str,
+        key: str,
+        *,
+        expects_missing: bool = False,
+        check: BodyCheck | None = None,
+        **parameters: Any,
     ) -> Any:
         """Sends one request about an object, or about all that begin with *key*. Returns the answer.
 
         *expects_missing*: any 404 means that the object is missing; the next request will notice a missing bucket.
+        *check*: the form of the body, instead of the one that has worked so far.
         """
         client, body = self._client, parameters.get("Body")
         parameters["Prefix" if operation in _LISTINGS else "Key"] = self.prefix + key
+        is_fallback, check = check is not None, check or self._check_of(operation, body)
         try:
             if body is not None and self._sends_md5:
-                parameters["ContentMD5"] = _content_md5(body)
+                parameters["ContentMD5"] = md5_of(body)
+            form: dict[str, object] = {} if check is BodyCheck.SIGNATURE else {_UNSIGNED: True}
+            if body is not None and check is BodyCheck.CRC32:
+                form["ChecksumCRC32"] = crc32_of(body)
             if isinstance(body, BodyReader):
                 body.seek(0)
-            return getattr(client, operation)(Bucket=self.bucket, **parameters)
+            result = getattr(client, operation)(Bucket=self.bucket, **parameters, **form)
         except StoreError as error:  # raised by the body while botocore read it for the signature
             raise type(error)(f"{self._describe(operation, key)}: {error}") from error
         except Exception as error:  # providers of credentials raise errors of any type
@@ -185,10 +204,35 @@ class S3Client:
                 if needs_checksum(answer) and body is not None and "ContentMD5" not in parameters:
                     self._sends_md5 = True
                     return self.call(operation, key, **parameters)
+                if following := after_refusal(check, answer):
+                    return self.call(operation, key, check=following, **parameters)
             failed = self._convert_error(operation, key, error, client)
             if isinstance(failed, ObjectMissing) and "UploadId" in parameters:
                 raise UploadMissing(str(failed)) from error  # Ceph answers NoSuchKey
             raise failed from error
+        if is_fallback or (check is BodyCheck.CRC32 and "ChecksumCRC32" not in result):
+            self._remember(operation, check if is_fallback else BodyCheck.TLS)
+        return result
+
+    def _check_of(self, operation: str, body: BodyReader | bytes | None) -> BodyCheck:
+        options = self._options
+        if body is None or len(body) < MIN_UNSIGNED_BYTES or options.sign_bodies:
+            return BodyCheck.SIGNATURE
+        has_tls = self._client.meta.endpoint_url.startswith("https://")
+        # with "when_supported", botocore chooses the form
+        if not has_tls or options.request_checksum_calculation != "when_required":
+            return BodyCheck.SIGNATURE
+        return self._checks.get(operation, BodyCheck.CRC32)
+
+    def _remember(self, operation: str, check: BodyCheck) -> None:
+        if self._checks.get(operation) not in (check, BodyCheck.SIGNATURE):
+            self._checks[operation] = check
+            action = self._describe(operation, "")
+            log.info(
+                "%s: the service ignores or refuses a CRC32 or unsigned bodies; they are now sent %s",
+                action,
+                check.value,
+            )
 
     def receive(self, key: str, body: Any, view: memoryview) -> None:
         """Reads all of *view* from an answer's body. Raises StoreError, TransferDamaged."""
@@ -318,6 +362,7 @@ class S3Client:
             if isinstance(error, boto_errors.ConfigParseError):
                 text += "; check its syntax, and save it as UTF-8 without a byte order mark"
             raise StoreRefused(text) from error
+        client.meta.events.register_first("provide-client-params.s3", _take_unsigned)
         client.meta.events.register_first("choose-signer.s3", self._choose_signer)
         # botocore calls handlers with a "*" first, so this runs before its own handler "before-parse.s3.*"
         client.meta.events.register("before-parse.*.*", _clean_answer)
@@ -325,17 +370,14 @@ class S3Client:
         return client
 
     def _choose_signer(self, signature_version: Any, context: Any, **_: Any) -> str | None:
-        if not self._skew_s or signature_version not in ("v4", "s3v4"):
+        if not (self._skew_s or context.get(_UNSIGNED)) or signature_version not in ("v4", "s3v4"):
             return None
         context["ckptfs_skew_s"] = self._skew_s
         return "ckptfs-s3v4"
 
 
-def _content_md5(body: BodyReader | bytes) -> str:
-    md5, reader = hashlib.md5(usedforsecurity=False), BodyReader(body)
-    while piece := reader.read():
-        md5.update(piece)
-    return base64.b64encode(md5.digest()).decode()
+def _take_unsigned(params: dict[str, Any], context: dict[str, Any], **_: Any) -> None:
+    context[_UNSIGNED] = params.pop(_UNSIGNED, False)
 
 
 class _ModelLoader(botocore.loaders.Loader):  # type: ignore[misc]

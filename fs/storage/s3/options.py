@@ -78,6 +78,10 @@ class S3Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         ),
     ] = "when_required"
     response_checksum_validation: Annotated[str, _doc("the same for downloads")] = "when_required"
+    sign_bodies: Annotated[
+        bool,
+        _doc("sign the contents of large uploads over https too, which costs a SHA-256 of each"),
+    ] = False
     connect_timeout_s: Annotated[
         float,
         _doc("timeout for connecting and for sending one chunk (128 KiB to 1 MiB); 0.1 to 3600"),
