@@ -11,6 +11,7 @@ Invariants:
   files, a passthrough writer is expected to take a quarter of the arena, and any other writer to write as much again
   as it has written. So at most three such writers get passthrough: the others must be able to wait, because their
   files together may be larger than the arena.
+  If the user says that saves fit, all such writers share that quarter.
 - A writer waits for at most `full_wait_s`. Then deleted files that are pinned or held give up their memory.
 - A writer that has been idle for some seconds is expected to write nothing more, unless it waits for space.
 """
@@ -70,7 +71,10 @@ class Admission:
         evictor: Evictor,
         owner: CacheOwner,
         full_wait_s: float,
+        *,
+        saves_fit: bool = False,
     ) -> None:
+        self._saves_fit = saves_fit
         self.full_wait_s = full_wait_s
         self._owner = owner
         self._arena = open_files.arena
@@ -79,6 +83,7 @@ class Admission:
         self._evictor = evictor
         self._sizes = sizes
         self._writers: dict[int, _Writer] = {}  # in the order in which they were opened
+        self._unknown_writers = 1
         self._expected_write_bytes = 0
         self._reserved_bytes = 0  # the most that one writer must leave free for the others
         self._free_bytes = self._size_bytes = 0
@@ -187,6 +192,9 @@ class Admission:
         for ino in self._writers.keys() - set(writing):
             self._learn_size(ino)
         self._sizes.store()
+        if loaded := self._open_files.loaded:
+            self._sizes.learn_loaded(set(loaded), self._paths)
+            loaded.clear()
         open_shapes = Counter(writer.shape for writer in self._writers.values())
         for ino in writing:
             writer = self._writers.get(ino)
@@ -199,6 +207,7 @@ class Admission:
             written = self._arena.allocated_bytes(ino)
             if written != writer.written:
                 writer.written, writer.grew_s = written, now_s
+        self._unknown_writers = sum(each.predicted is None for each in self._writers.values()) or 1
         space = self._arena.space()
         self._free_bytes, self._size_bytes = space.free_bytes, space.size_bytes
         self._sum_expected()
@@ -239,5 +248,6 @@ class Admission:
         if predicted is not None and written <= predicted:
             return predicted - written
         if uses_passthrough and predicted is None and now_s - writer.opened_s < NEW_WRITER_S:
-            return max(self._size_bytes // UNKNOWN_SHARE - written, written)
+            sharing = self._unknown_writers if self._saves_fit else 1
+            return max(self._size_bytes // UNKNOWN_SHARE // sharing - written, written)
         return written  # it is expected to double

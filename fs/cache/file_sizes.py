@@ -7,6 +7,7 @@ Invariants:
 - Paths are similar if they have the same *shape*: they differ only in numbers, or in random parts of the file name.
 - A random name says nothing about the kind of a file. So only large files count, they are remembered for longer, and
   each predicts only one open file at a time.
+- A job that has resumed on a new node has read files like those that it will write. They count until it writes one.
 - The most recent shapes are stored in the index, for the next worker. Losing them costs only speed.
 """
 
@@ -18,11 +19,14 @@ import re
 import sqlite3
 import time
 from collections import OrderedDict
+from collections.abc import Iterable
 
 from fs.metadata.database import Index
+from fs.metadata.paths import ObjectKeys
 
 NOTE = "file_sizes"
 SHAPES_KEPT, SIZES_KEPT, RANDOM_SIZES_KEPT = 1 << 14, 3, 64
+LOADED_SHAPES_KEPT = 256
 MARGIN = 1.05  # a file may exceed the largest similar one by this factor
 LARGE_BYTES = 1 << 20
 STORED_BYTES = 32 << 10  # about 500 shapes
@@ -55,12 +59,13 @@ class FileSizes:
         self._sizes: OrderedDict[str, list[int]] = OrderedDict(
             json.loads(index.note(NOTE) or b"[]")
         )
+        self._loaded: dict[str, dict[int, int]] = {}  # by shape and inode
         self._stored_s = float("-inf")
         self._store_at_s = float("inf")
 
     def predict(self, shape: str, open_files: int) -> int | None:
         """Returns the expected size of a file, or None. *open_files*: others of this shape that are being written."""
-        sizes = self._sizes.get(shape)
+        sizes = self._sizes.get(shape) or self._loaded.get(shape, {}).values()
         if not sizes or (_RANDOM in shape and open_files >= len(sizes)):
             return None
         return int(max(sizes) * MARGIN)
@@ -78,6 +83,16 @@ class FileSizes:
         if sizes != before:
             due_s = self._stored_s + (0.0 if is_large else STORE_SMALL_S)
             self._store_at_s = min(self._store_at_s, due_s)
+
+    def learn_loaded(self, inos: Iterable[int], paths: ObjectKeys) -> None:
+        """Records the sizes of files that were read."""
+        for attr in filter(None, map(self._index.attr, inos)):
+            for key in paths.keys(attr.ino)[:1] if attr.size >= LARGE_BYTES else ():
+                sizes = self._loaded.pop(shape := shape_of(key), {}) | {attr.ino: attr.size}
+                largest = sorted(sizes, key=sizes.__getitem__)[-RANDOM_SIZES_KEPT:]
+                self._loaded[shape] = {ino: sizes[ino] for ino in largest}
+                if len(self._loaded) > LOADED_SHAPES_KEPT:
+                    del self._loaded[next(iter(self._loaded))]
 
     def store(self) -> None:
         """Stores the most recent shapes if they have changed. Call it regularly."""

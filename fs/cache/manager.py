@@ -44,7 +44,13 @@ class CacheManager:
         self.fetcher = Fetcher(index, open_files, objects, store, owner, options, room)
         self.evictor = Evictor(index, open_files, objects, self.fetcher, owner, options)
         self.admission = Admission(
-            open_files, paths, FileSizes(index), self.evictor, owner, options.full_wait_s
+            open_files,
+            paths,
+            FileSizes(index),
+            self.evictor,
+            owner,
+            options.full_wait_s,
+            saves_fit=options.saves_fit,
         )
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

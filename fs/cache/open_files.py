@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass
 
@@ -27,6 +27,7 @@ from fs.metadata.logs import GrowingLogs
 from fs.types import FH_INO_MASK, FH_WRITABLE, Attr
 
 USED_KEPT = 1 << 16  # inodes whose last use is remembered
+LOADED_KEPT = 128
 
 
 @dataclass(slots=True)
@@ -71,6 +72,7 @@ class OpenFiles:
         self.logs = GrowingLogs()
         self.plain_writers = PlainWriters()
         self.outside: set[int] = set()  # open through an earlier mount (fs.posix.unclosed)
+        self.loaded: deque[int] = deque(maxlen=LOADED_KEPT)  # files that were read last
         self._listener = listener
         self._used_ns: OrderedDict[int, int] = OrderedDict()
         self._opens: dict[int, _Opens] = {}
@@ -95,6 +97,7 @@ class OpenFiles:
         if flags & os.O_ACCMODE == os.O_RDONLY:
             if not opens.readers:
                 opens.reading_since_s = time.monotonic()
+                self.loaded.append(ino)
             opens.readers += 1
             return
         if not opens.writers:

@@ -55,6 +55,7 @@ class CacheOptions(NamedTuple):
     - *reserve_share*: the share of the arena that is always kept free.
     - *finder*: finds other nodes that have cached a block.
     - *rank_of*: how soon a copy is expected to answer, if files have copies on other nodes.
+    - *saves_fit*: writers of files with unknown sizes need not be able to wait.
     """
 
     fetch_concurrency: int = 8
@@ -64,3 +65,4 @@ class CacheOptions(NamedTuple):
     finder: BlockFinder | None = None
     fault: Fault = no_fault
     rank_of: Callable[[StoredObject], CopyRank] | None = None
+    saves_fit: bool = False

@@ -128,6 +128,7 @@ DESCRIPTIONS = {
         "require_passthrough": "refuse to mount if the kernel does not support passthrough",
         "force_plain": "never use passthrough",
         "ignore_job_limits": "use passthrough also for writers whose memory limit is unknown or tight",
+        "first_save_fits": "passthrough for all ranks of a first save; one beyond the free memory fails with ENOSPC",
         "hang_timeout_s": "replace a worker that has not answered for this long; 0.1 to 86400",
         "give_up_s": "fail requests with EIO after this long without a worker; 0.1 to 86400",
         "stop_grace_s": (
@@ -230,6 +231,7 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     require_passthrough: bool = False
     force_plain: bool = False
     ignore_job_limits: bool = False
+    first_save_fits: bool = False
     hang_timeout_s: float = 10.0
     give_up_s: float = 30.0
     stop_grace_s: float = 10.0

@@ -46,6 +46,7 @@ class Cache:
                 cycles.block_finder.stand_in() if in_cluster else None,
                 resources.fault,
                 rank_of,
+                settings.first_save_fits,
             ),
         )
         self.scrubber = Scrubber(

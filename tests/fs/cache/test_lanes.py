@@ -107,6 +107,30 @@ def test_all_ranks_get_passthrough_after_a_save(make_mount: MakeMount, disk: Dis
     assert "plain lane" not in mount.cli("status", str(mount.path)).stdout
 
 
+def test_all_ranks_get_passthrough_after_a_load(make_mount: MakeMount, disk: Disk) -> None:
+    (disk.path / "step_1").mkdir(parents=True)
+    for rank in range(RANKS):
+        (disk.path / f"step_1/rank_{rank}.pt").write_bytes(bytes(LARGE_BYTES))
+    mount = durable_mount(make_mount, disk, size="256MiB")
+    if mount.lane != "passthrough":
+        pytest.skip("needs passthrough")
+    (mount.path / "step_1/rank_0.pt").read_bytes()
+    with saving(mount, [f"step_2/rank_{rank}.pt" for rank in range(RANKS)]) as plain:
+        assert not plain
+    with saving(mount, [f"other/rank_{rank}.pt" for rank in range(RANKS)]) as plain:
+        assert plain["unknown_size"]
+
+
+def test_all_ranks_get_passthrough_if_the_first_save_fits(
+    make_mount: MakeMount, disk: Disk
+) -> None:
+    mount = durable_mount(make_mount, disk, size="256MiB", first_save_fits="true")
+    if mount.lane != "passthrough":
+        pytest.skip("needs passthrough")
+    with saving(mount, [f"step_1/rank_{rank}.pt" for rank in range(RANKS)]) as plain:
+        assert not plain
+
+
 def test_status_says_why_writers_use_the_plain_lane(make_mount: MakeMount, disk: Disk) -> None:
     mount = durable_mount(make_mount, disk, '[[rules]]\npath = "**"\npin = true\n', size="64MiB")
     if mount.lane != "passthrough":
