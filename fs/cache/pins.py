@@ -24,7 +24,7 @@ from collections.abc import Collection
 
 from fs.cache.arena import DATA, HELD, Arena
 from fs.syscalls import copy_file_range
-from fs.threads import run_in_thread
+from fs.threads import in_slices, run_in_thread
 from fs.types import BLOCK_BYTES, Attr, InodeNumber
 
 log = logging.getLogger("ckptfs.keeper")
@@ -40,12 +40,13 @@ class HeldVersions:
     def __init__(self, arena: Arena) -> None:
         self._arena = arena
         self._backing: dict[VersionId, int] = {}  # inode numbers of the arena's own filesystem
+        self._sharing: dict[int, tuple[VersionId, ...]] = {}  # the reverse
         self.given_up: set[VersionId] = set()
         self.changes = 0
         for entry in os.scandir(arena.root / HELD):
             ino, _, version = entry.name.partition("-")
             if ino.isdigit() and version.isdigit():
-                self._backing[InodeNumber(int(ino)), int(version)] = entry.inode()
+                self._note((InodeNumber(int(ino)), int(version)), entry.inode())
             else:
                 os.unlink(entry.path)
 
@@ -78,7 +79,11 @@ class HeldVersions:
         if version not in self._backing and version not in self.given_up:
             with contextlib.suppress(FileNotFoundError):
                 os.link(source, self._path(version), src_dir_fd=directory)
-                self._backing[version] = os.stat(self._path(version)).st_ino
+                self._note(version, os.stat(self._path(version)).st_ino)
+
+    def _note(self, version: VersionId, backing: int) -> None:
+        self._backing[version] = backing
+        self._sharing[backing] = (*self._sharing.get(backing, ()), version)
 
     def open(self, version: VersionId) -> int | None:
         """Opens a held version; returns a descriptor, which the caller closes."""
@@ -97,7 +102,7 @@ class HeldVersions:
     async def keep_only(self, wanted: Collection[VersionId]) -> None:
         """Releases all other versions."""
         self.given_up.intersection_update(wanted)
-        for version in self._backing.keys() - set(wanted):
+        async for version in in_slices([each for each in self._backing if each not in wanted]):
             fd = self.open(version)
             if fd is not None:
                 self._remove(version)
@@ -106,7 +111,9 @@ class HeldVersions:
                         await run_in_thread(file.close)
 
     def _remove(self, version: VersionId) -> None:
-        if self._backing.pop(version, None) is not None:
+        if (backing := self._backing.pop(version, None)) is not None:
+            if others := tuple(each for each in self._sharing.pop(backing) if each != version):
+                self._sharing[backing] = others
             self._arena.reclaimer.unlink(self._path(version))
 
     # files that change
@@ -121,7 +128,7 @@ class HeldVersions:
             return []
         if status.st_nlink == 1:
             return []
-        return [version for version, ino in self._backing.items() if ino == status.st_ino]
+        return list(self._sharing.get(status.st_ino, ()))
 
     async def copy_away(self, node: int) -> None:
         """Gives the held versions of a file their own memory, before the file is changed in place."""

@@ -28,7 +28,7 @@ def small_names(save: Save, before: Save | None) -> list[str]:
 
 def learn_habit(save: Save, before: Save | None, names: Counter[str]) -> None:
     """Sets the habit of a complete save, which has *names* now. *before*: its predecessor."""
-    save.names |= names
+    save.names = save.names | names
     save.is_learned = True
     if before is None:
         save.follows_deletion = True  # the second save alone shows this part of the habit

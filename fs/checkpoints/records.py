@@ -20,8 +20,8 @@ from fs.types import InodeNumber
 T = TypeVar("T")
 FORMAT = 1  # the first byte of a record
 SMALL_BYTES = 64 << 10
-MAX_FILES = 10_000  # of a checkpoint: etcd accepts a record of 1.5 MiB
-MAX_RECORD_BYTES = 64 << 20
+MAX_FILES = 60_000  # of a checkpoint: the keeper has several of them in memory and in each record
+MAX_RECORD_BYTES = 256 << 20
 _REPORTS = tuple(".json .txt .yaml .yml .csv .html .png .jpg .jpeg .svg .pdf .db .sqlite".split())
 VersionId = tuple[InodeNumber, int]  # inode number, version
 EVERY_ARENA = -1

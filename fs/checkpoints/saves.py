@@ -223,7 +223,7 @@ class SaveHistory:
     # judging
 
     def judge(self, facts: Circumstances) -> None:
-        """Decides which saves are complete now."""
+        """Decides which saves are complete now. It changes no container in place, so it can run in a thread."""
         self._accept_as_first(facts)
         previous = None
         predecessor = next((save for save in self.saves if save.is_complete), None)
@@ -424,7 +424,7 @@ class SaveHistory:
             return []
         usual = Counter(before.habit.names) or (Counter() if self.is_fixed else before.names)
         # the save before the predecessor may have had fewer ranks
-        usual |= Counter(
+        usual = usual | Counter(
             name for file in before.data() if (name := self.name_of(file.key)) in usual
         )
         own = [file for file in save.data() if not self.is_foreign(save, file)]

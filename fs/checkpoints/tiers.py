@@ -8,17 +8,17 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 from fs.checkpoints.records import TierRecord, WholeSave
 
 
-def choose_target(
+async def choose_target(
     tier: TierRecord,
     candidates: Sequence[WholeSave],
     *,
-    can_copy: Callable[[WholeSave], bool],
-    is_due: Callable[[WholeSave], bool],
+    can_copy: Callable[[WholeSave], Awaitable[bool]],
+    is_due: Callable[[WholeSave], Awaitable[bool]],
     has_newer: bool,
 ) -> TierRecord:
     """Returns *tier* with its next target. *candidates*: the complete checkpoints, the newest first.
@@ -31,7 +31,7 @@ def choose_target(
     if target is not None:
         grown = (each for each in candidates if each.continues(target))
         for checkpoint in (*grown, target):
-            if can_copy(checkpoint):
+            if await can_copy(checkpoint):
                 return TierRecord(safe, checkpoint)
     for checkpoint in candidates:
         is_older = (
@@ -41,6 +41,6 @@ def choose_target(
         )
         if checkpoint == safe or (is_older and has_newer):
             break
-        if is_due(checkpoint) and can_copy(checkpoint):
+        if await is_due(checkpoint) and await can_copy(checkpoint):
             return TierRecord(safe, checkpoint)
     return TierRecord(safe)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 
-from fs.checkpoints.records import SavedFile
+from fs.checkpoints.records import SavedFile, too_many_files
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
 from fs.keeper.site import Names
 from fs.policy.rules import PersistMode, RetainMode
@@ -62,7 +62,9 @@ class Advice:
                 found.append((directory, text))
         for each in series:
             refused = [save for save in each.history.since_complete() if not save.is_complete]
-            if len(refused) >= INCOMPLETE_SAVES and refused[-2].problem:
+            if each.has_too_many_files():
+                found.insert(0, (each.record.homes[0], too_many_files()))
+            elif len(refused) >= INCOMPLETE_SAVES and refused[-2].problem:
                 text = (
                     f"the last {len(refused)} saves are not protected, because they seem incomplete"
                 )

@@ -20,8 +20,10 @@ import trio
 from fs.checkpoints.judge import FileVerdict
 from fs.checkpoints.names import ASIDE, Group, has_temporary, has_weights_suffix, is_best, is_log
 from fs.checkpoints.records import (
+    MAX_FILES,
     Ending,
     KeeperNotes,
+    Restoration,
     SavedFile,
     SeriesRecord,
     VersionId,
@@ -68,6 +70,7 @@ class KeptSeries:
     stored: SeriesRecord | None = None
     wakeup: Signal = field(default_factory=Signal)
     reviewed: Signal = field(default_factory=Signal)
+    hurry: Signal = field(default_factory=Signal)  # a process or a recovery waits for a review
     lock: trio.Lock = field(default_factory=trio.Lock)
     needs_listing: bool = True
     needs_review: bool = True
@@ -95,6 +98,11 @@ class KeptSeries:
         self.needs_listing |= has_changed
         self.needs_review = True
         self.wakeup.send()
+
+    def has_too_many_files(self) -> bool:
+        """Returns whether the newest save cannot become a safe checkpoint, because of the number of its files."""
+        saves = (save for save in self.history.saves[-1:] if save.label in self.history.current)
+        return any(len(save.listing.files) > MAX_FILES for save in saves)
 
     def overlaps(self, path: str) -> bool:
         """Returns whether the series may have files at or below a path."""
@@ -134,6 +142,7 @@ class SeriesBook:
         self._changes = itertools.count(1)
         self._first_change: dict[InodeNumber, int] = {}
         self._last_move: dict[InodeNumber, int] = {}
+        self._returning: tuple[list[Restoration], set[InodeNumber]] = [], set()
         self._kept: Counter[VersionId] = Counter()
         self._watching: dict[InodeNumber, set[KeptSeries]] = {}
 
@@ -188,6 +197,7 @@ class SeriesBook:
         self.watch(series, set())
         self.keep(series, set())
         del self.series[series.record.name]
+        self.wakeup.send()
 
     # changes
 
@@ -241,8 +251,12 @@ class SeriesBook:
 
     def is_returning(self, ino: InodeNumber) -> bool:
         """Returns whether a recovery is about to create an inode."""
-        plans = filter(None, (series.record.restoration for series in self.series.values()))
-        return any(new == ino for plan in plans for _, new in plan.restored)
+        plans = [
+            each.record.restoration for each in self.series.values() if each.record.restoration
+        ]
+        if plans != self._returning[0]:
+            self._returning = plans, {new for plan in plans for _, new in plan.restored}
+        return ino in self._returning[1]
 
     def spares(self, key: str, version: VersionId) -> bool:
         """Returns whether the object of a deleted file stays. The keeper reports when that may have ended."""

@@ -18,6 +18,7 @@ from fs.keeper.book import KeptSeries, SeriesBook, directory_of
 from fs.keeper.site import Names, Site
 
 MAX_WAITING = 256
+MANY_FILES = 1000  # an ending with this many may lack earlier ones (fs.fuse.exits)
 JOB_DIED = "the death of its job"
 
 
@@ -34,6 +35,7 @@ class Deaths:
         for series in self._written_by(ending) if ending.has_died else ():
             if len(series.deaths) < MAX_WAITING:
                 series.deaths[ending] = JOB_DIED
+                series.hurry.send()
         for series in self._book.series.values():
             if series.deaths:
                 series.wake(has_changed=True)
@@ -109,7 +111,16 @@ class Deaths:
         if any(each.inos is None for each in series.deaths):
             return True  # without their node, the other ranks may hang for long
         unfinished = (each for each in history.since_complete() if not each.is_complete)
-        return self._have_ended(series, unfinished)
+        ending_of, is_foreign = self._finder(series), history.is_foreign
+        files = (file for save in unfinished for file in save.data() if not is_foreign(save, file))
+        return all(ending_of(file) or self._may_have_ended(file) for file in files)
+
+    def _may_have_ended(self, file: SavedFile) -> bool:
+        """Returns whether a process has ended that wrote too many files to list them all, and so perhaps this one."""
+        endings = self._site.endings(self._site.writer_of(file))
+        return any(
+            len(each.inos or ()) >= MANY_FILES and file.mtime_ns <= each.at_ns for each in endings
+        )
 
     def describe(self, series: KeptSeries) -> Death:
         """Returns the deaths of a series as one. It must have some."""

@@ -3,6 +3,7 @@
 Invariants:
 - Unknown numbered names (`G_3000.pth`) are a series once the job has shown it (fs.checkpoints.learning).
 - At most MAX_LESSONS such series are remembered. The oldest that no job uses is forgotten first.
+  Other lessons end with the directories that they are about.
 - Numbered files from 0 on that are overwritten together (`checkpoint_0.pt`, one for each rank) are fixed names.
 - A directory without known weights is a series of fixed names once a large file in it is overwritten.
 - Series that one pointer names are one series.
@@ -14,7 +15,7 @@ import re
 
 from fs.checkpoints.learning import SeriesLearner
 from fs.checkpoints.names import is_best, stems_of
-from fs.checkpoints.records import SavedFile, replace
+from fs.checkpoints.records import SavedFile, SeriesRecord, replace
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
 from fs.keeper.site import Names
 
@@ -62,6 +63,14 @@ class Habits:
         for series in book.series.values():
             if any(home.startswith(directory) for home in series.record.homes):
                 series.wake(has_changed=True)
+
+    def forget(self, record: SeriesRecord, *, has_objects: bool) -> None:
+        """Forgets the lessons about a series whose directories were removed. *has_objects*: a store may retain some."""
+        notes, lessons, homes = self._book.notes, self._book.grouping.lessons, record.homes
+        notes.joined = {part: whole for part, whole in notes.joined.items() if whole != record.name}
+        notes.rewritten = [each for each in notes.rewritten if directory_of(each) not in homes]
+        for paths in () if has_objects else (lessons.runs, lessons.dcp):
+            paths -= {path for path in paths if f"{path}/".startswith(homes)}
 
     async def learn_from_series(self, series: KeptSeries) -> None:
         """Learns from a numbered series that was just listed."""

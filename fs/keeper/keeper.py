@@ -33,6 +33,7 @@ from fs.checkpoints.save import SAME_WRITE_NS
 from fs.errors import CkptfsError, FsError
 from fs.keeper.absences import Absences
 from fs.keeper.advice import Advice
+from fs.keeper.batches import in_batches, is_true_of_all
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
 from fs.keeper.listing import is_pointer
 from fs.keeper.recovering import MAX_LISTED, Recoverer
@@ -45,11 +46,12 @@ log = logging.getLogger("ckptfs.keeper")
 
 NOTES, FOLLOWED = "notes", "followed"  # ids of records
 GATHER_S = 0.02  # changes that come together are reviewed together
-PAUSE_PER_FILE_S = 0.0005
+# the pause after a review; beyond MAX_PAUSE_S, and if a process waits, only the shorter one
+PAUSE_PER_FILE_S, MIN_PAUSE_PER_FILE_S, MAX_PAUSE_S = 500e-6, 20e-6, 10.0
 REVIEW_S, IDLE_REVIEW_S, RETRY_S, TIDY_S = 0.5, 60.0, 1.0, 2.0
 LATE_S = 0.5
 RECENT_NS = 3600 * 10**9  # a new keeper reads series without a record if they changed since then
-FORGET_NS = 86_400 * 10**9
+FORGET_NS, FORGET_RELEASED_NS = 86_400 * 10**9, 3600 * 10**9
 RECOVERIES_AT_ONCE, RECOVERY_ATTEMPTS = 8, 10
 
 
@@ -73,7 +75,7 @@ class Keeper:
         """Keeps the series until cancelled. Started when the records are read."""
         book, tended = self.book, set[KeptSeries]()
         try:
-            self._open(await _retried("read the records of checkpoints", self.site.load))
+            await self._open(await _retried("read the records of checkpoints", self.site.load))
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self.site.run, self.recover, self._reviewer.deaths.note)
                 nursery.start_soon(_retried, "read the manifests", self._follow_manifests)
@@ -92,7 +94,7 @@ class Keeper:
             book.close()
             self.has_followed = False
 
-    def _open(self, records: dict[str, bytes]) -> None:
+    async def _open(self, records: dict[str, bytes]) -> None:
         book, now_ns = self.book, self.names.now_ns()
         self.has_followed = records.pop(FOLLOWED, None) is not None or self._store is None
         for record_id, data in records.items():
@@ -112,8 +114,9 @@ class Keeper:
             series.history.adopt(record.checkpoints(), now_ns)
             book.keep(series, {file.id for file in record.files()})
         book.is_open = True
-        for ino in self.names.changed_since(now_ns - RECENT_NS):
-            book.note(ino)
+        async for batch in in_batches(self.names.changed_since(now_ns - RECENT_NS)):
+            for ino in batch:
+                book.note(ino)
 
     # changes
 
@@ -148,7 +151,7 @@ class Keeper:
             while not await _retried(f"review {series.record.name}", partial(self._review, series)):
                 series.reviewed.send()
                 self.book.progress.send()
-                await trio.sleep(GATHER_S + PAUSE_PER_FILE_S * len(series.inos))
+                await _pause(series)
                 idle_s = (self.names.now_ns() - series.changed_ns) / 1e9
                 if not series.needs_review:
                     with trio.move_on_after(min(REVIEW_S + idle_s / 20, IDLE_REVIEW_S)):
@@ -174,12 +177,24 @@ class Keeper:
                 raise
             if not self._is_forgettable(series):
                 return False
+            if series.is_released and not any(
+                not home or self.names.find(home) for home in series.record.homes
+            ):
+                self._forget_removed(series.record)
             self.book.forget(series)
             return True
 
+    def _forget_removed(self, record: SeriesRecord) -> None:
+        store = self._store
+        self._reviewer.habits.forget(record, has_objects=store is not None and store.retains())
+        if store is not None:
+            store.forget(record.name)
+
     def _is_forgettable(self, series: KeptSeries) -> bool:
         """Returns whether the manifest alone describes a series that no job uses."""
-        is_old = self.names.now_ns() - series.changed_ns > FORGET_NS
+        is_over = series.is_released and not series.record.absences
+        idle_ns = self.names.now_ns() - series.changed_ns
+        is_old = idle_ns > (FORGET_RELEASED_NS if is_over else FORGET_NS)
         if not is_old or series.needs_review or series.is_recording or series.spared:
             return False
         if series.record.reversals:
@@ -431,7 +446,7 @@ class Keeper:
         return {
             series
             for series, files in newest.items()
-            if all(map(self._survives, files)) and files == _files_to_resume(series)
+            if await is_true_of_all(self._survives, files) and files == _files_to_resume(series)
         }
 
     def _survives(self, file: SavedFile) -> bool:
@@ -447,10 +462,23 @@ class Keeper:
         }
 
 
+async def _pause(series: KeptSeries) -> None:
+    """Limits the share of the time that the reviews of a series take."""
+    began_s, hurry, files = trio.current_time(), series.hurry.next, len(series.inos)
+    pause_s = GATHER_S + min(PAUSE_PER_FILE_S * files, MAX_PAUSE_S)
+    if pause_s <= REVIEW_S:
+        await trio.sleep(pause_s)
+        return
+    await trio.sleep(MIN_PAUSE_PER_FILE_S * files)
+    with trio.move_on_at(began_s + pause_s):
+        await hurry.wait()
+
+
 async def _until_reviewed(series: KeptSeries) -> None:
     async with series.lock:  # a running review may have begun too early
         reviewed = series.reviewed.next if series.needs_review else None
     if reviewed is not None:
+        series.hurry.send()
         await reviewed.wait()
 
 

@@ -19,6 +19,7 @@ from fs.checkpoints.names import Group, has_temporary, has_weights_suffix, is_lo
 from fs.checkpoints.pointers import is_tracker, may_point, mentions
 from fs.checkpoints.records import MAX_FILES, SavedFile, VersionId, replace
 from fs.checkpoints.save import SaveListing
+from fs.keeper.batches import keep_if
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
 from fs.keeper.site import Names, Site, StoreSide
 from fs.storage.base import StoreError
@@ -155,17 +156,19 @@ class SeriesReader:
         history = series.history
         known = {file.id for save in history.saves for file in save.written.values()}
         series.verdicts = {key: each for key, each in series.verdicts.items() if key in known}
-        wanted = [
+        unjudged = [
             file
             for save in history.current.values()
             if not save.is_complete
             for key, file in save.written.items()
-            if file.id not in series.verdicts
-            and key in save.listing.files
-            and stat.S_ISREG(file.mode)
-            and is_examined(key)
-            and (is_recovery or not self._is_only_stored(file))
+            if file.id not in series.verdicts and key in save.listing.files
         ]
+
+        def is_wanted(file: SavedFile) -> bool:
+            is_known = stat.S_ISREG(file.mode) and is_examined(file.key)
+            return is_known and (is_recovery or not self._is_only_stored(file))
+
+        wanted = await keep_if(is_wanted, unjudged)
 
         async def check(file: SavedFile) -> None:
             judge = partial(judge_file, file.key, file.size)

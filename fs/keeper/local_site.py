@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Collection, Mapping
+from weakref import WeakKeyDictionary
 
 import trio
 
@@ -16,11 +17,12 @@ from fs.checkpoints.records import (
     VersionId,
 )
 from fs.checkpoints.save import SAME_WRITE_NS
-from fs.keeper.book import SeriesBook
+from fs.keeper.book import KeptSeries, SeriesBook
 from fs.keeper.site import Comeback, OnEnding, Recover
 from fs.metadata.catalog import Catalog
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
+from fs.threads import in_slices
 from fs.types import NO_INODE, Attr, Op
 
 NOTE = "keeper:"
@@ -150,7 +152,7 @@ class LocalSite:
         self._own = own
         self._index = own.index
         self._catalog = catalog
-        self._wanted: dict[str, set[VersionId]] = {}
+        self._wanted: WeakKeyDictionary[KeptSeries, set[VersionId]] = WeakKeyDictionary()
         self._reported: set[OpenWriter] = set()
         self._endings: tuple[Ending, ...] = ()
 
@@ -211,20 +213,20 @@ class LocalSite:
         return self._own.reader(file.id)
 
     async def hold(self, record: SeriesRecord, files: Collection[SavedFile]) -> None:
-        wanted = {file.id for file in files}
-        for version in wanted:
+        twins = () if record.restoration is None else record.restoration.restored
+        versions = [file.id for file in files]
+        wanted = {*versions, *((ino, file.version) for file, ino in twins)}
+        series = self._book.series
+        has_changed = wanted != self._wanted.get(series[record.name])
+        self._wanted[series[record.name]] = wanted
+        async for version in in_slices([each for each in versions if each not in self._own.held]):
             self._own.hold(version)
-        for file, ino in () if record.restoration is None else record.restoration.restored:
+        async for file, ino in in_slices(twins):
             self._own.held.hold_as((ino, file.version), file.id)
-            wanted.add((ino, file.version))
-        if wanted != self._wanted.get(record.name):
-            self._wanted[record.name] = wanted
+        if has_changed:
             # after a restart, other series may not have been reviewed yet
-            series = self._book.series
-            self._wanted = {
-                name: self._wanted.get(name, each.kept) for name, each in series.items()
-            }
-            await self._own.held.keep_only(set().union(*self._wanted.values()))
+            needed = (self._wanted.get(each, each.kept) for each in series.values())
+            await self._own.held.keep_only(set().union(*needed))
 
     def has_copy(self, file: SavedFile) -> bool:
         return self._own.has(file.id)

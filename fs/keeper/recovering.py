@@ -32,14 +32,16 @@ from fs.checkpoints.records import (
 )
 from fs.checkpoints.recovery import Aftermath, plan_recovery
 from fs.errors import CkptfsError
+from fs.keeper.batches import keep_if
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
 from fs.keeper.review import Reviewer
 from fs.keeper.site import Names, Site, StoreSide
+from fs.threads import in_slices
 
 log = logging.getLogger("ckptfs.keeper")
 
 ASIDE_NS = 86_400 * 10**9
-HOLD_S, POLL_S = 10.0, 0.02
+HOLD_S, HOLD_PER_FILE_S, POLL_S = 10.0, 0.001, 0.02
 MAX_REPORTS = MAX_LISTED = 20
 MAX_REVERSALS = 4
 
@@ -65,8 +67,10 @@ class Recoverer:
         """Returns the changes that a series needs after its deaths and losses. *is_requested*: by a user."""
         reviewer, history = self._reviewer, series.history
         await reviewer.judge(series, is_recovery=True)
+        files = [each for save in history.current.values() for each in save.listing.files.values()]
+        present = set(await keep_if(lambda file: not self._is_lost(file), files))
         damage = Aftermath(
-            self._is_lost,
+            lambda file: file not in present and self._is_lost(file),
             lambda checkpoint: self._can_return(series, checkpoint, is_requested=is_requested),
             self._numbers_of,
             reviewer.deaths.describe(series) if reviewer.deaths.is_over(series) else None,
@@ -219,21 +223,20 @@ class Recoverer:
     async def _prepare_copies(self, series: KeptSeries, plan: Restoration) -> None:
         """Waits until each file that returns has a copy under its new inode number."""
         twins = []
-        for file, ino in plan.restored:
+        async for file, ino in in_slices(plan.restored):
             if file.has_bytes and ino != file.ino:
                 twins.append(replace(file, ino=ino))
                 if self._store is not None:
                     await self._store.reassign(file, ino)
-        deadline_s = trio.current_time() + HOLD_S
-        while twins := [
-            each
-            for each in twins
-            if not (self._reviewer.is_stored(each) or self._site.is_held(each))
-        ]:
+        deadline_s = trio.current_time() + HOLD_S + HOLD_PER_FILE_S * len(twins)
+        while twins := await keep_if(self._lacks_copy, twins):
             if trio.current_time() > deadline_s:
                 series.record = replace(series.record, restoration=None)
                 raise CkptfsError(f"no node confirms its copy of {twins[0].key}")
             await trio.sleep(POLL_S)
+
+    def _lacks_copy(self, file: SavedFile) -> bool:
+        return not (self._reviewer.is_stored(file) or self._site.is_held(file))
 
     def _start_from(self, series: KeptSeries, plan: Restoration) -> None:
         """Makes the checkpoint that has returned the newest one in the record."""

@@ -8,6 +8,7 @@ Invariants:
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 from fs.checkpoints.records import (
@@ -22,11 +23,15 @@ from fs.checkpoints.records import (
 from fs.checkpoints.save import Save
 from fs.checkpoints.saves import PATIENCE_NS, Circumstances
 from fs.checkpoints.tiers import choose_target
+from fs.keeper.batches import in_batches, is_true_of_all, keep_if
 from fs.keeper.book import KeptSeries, SeriesBook
 from fs.keeper.deaths import Deaths
 from fs.keeper.habits import Habits
 from fs.keeper.listing import SeriesReader
 from fs.keeper.site import Names, Site, StoreSide
+from fs.threads import run_in_thread
+
+THREAD_FILES = 2000  # a series with more is judged and packed in a thread
 
 
 class Reviewer:
@@ -47,7 +52,7 @@ class Reviewer:
         await self.judge(series)
         await self.deaths.note_outlived(series, self.writers)
         self._release_if_unused(series)
-        self._choose_targets(series)
+        await self._choose_targets(series)
         await self.commit(series)
 
     async def judge(self, series: KeptSeries, *, is_recovery: bool = False) -> None:
@@ -74,7 +79,11 @@ class Reviewer:
             history.forget_pointers(series.trackers)
         unexamined = await self._reader.examine(series, is_recovery=is_recovery)
         is_silent = is_recovery or bool(await self._site.find_silent(self._awaited(series, now_ns)))
-        history.judge(Circumstances(now_ns, series.verdicts, unexamined, is_silent, accepted_ns))
+        facts = Circumstances(now_ns, series.verdicts, unexamined, is_silent, accepted_ns)
+        if len(series.inos) > THREAD_FILES:
+            await run_in_thread(history.judge, facts)
+        else:
+            history.judge(facts)
         if deaths:
             self.deaths.forget_unrelated(series, deaths)
 
@@ -126,11 +135,14 @@ class Reviewer:
         )
         return replace(checkpoint, files=tuple(files))
 
-    def _choose_targets(self, series: KeptSeries) -> None:
+    async def _choose_targets(self, series: KeptSeries) -> None:
         history, store, record = series.history, self._store, series.record
         candidates = list(map(self.available, history.candidates()))
+        ram, stored = record.ram, record.store
 
-        def prepared(tier: TierRecord, complete: list[WholeSave]) -> partial[TierRecord]:
+        def prepared(
+            tier: TierRecord, complete: list[WholeSave]
+        ) -> Callable[..., Awaitable[TierRecord]]:
             has_newer = tier.safe is not None and any(
                 label == tier.safe.label or save.saved_ns > tier.safe.saved_ns
                 for label, save in history.current.items()
@@ -139,51 +151,64 @@ class Reviewer:
             return partial(choose_target, tier, complete, has_newer=has_newer)
 
         if self._site.has_replicas:
-            ram = prepared(record.ram, candidates)(
-                can_copy=self.can_copy, is_due=lambda checkpoint: True
+            ram = await prepared(ram, candidates)(
+                can_copy=lambda each: is_true_of_all(self.has_copy, each.files),
+                is_due=_always,
             )
-            if ram.target is not None and all(
-                not file.has_bytes or self.is_stored(file) or self._site.is_replicated(file)
-                for file in ram.target.files
-            ):
+            if ram.target is not None and await is_true_of_all(self._is_safe, ram.target.files):
                 ram = TierRecord(ram.target)
                 series.wake()  # a newer one may wait
-            record = replace(record, ram=ram)
         if store is not None and series.is_loaded:
-            safe = record.store.safe
-            stored = prepared(record.store, list(map(store.select, candidates)))(
-                can_copy=lambda each: (
-                    all(self.has_copy(file) or store.is_in_doubt(file) for file in each.files)
-                    and store.can_upload(each)
-                ),
-                is_due=lambda each: store.is_due(each, safe),
+            stored = await prepared(stored, [await store.select(each) for each in candidates])(
+                can_copy=partial(self._can_upload, store),
+                is_due=lambda each: store.is_due(each, record.store.safe),
             )
-            record = replace(record, store=stored)
-        series.record = replace(record, pause_ns=history.pause_ns)
+        if series.record.store is not record.store:  # a manifest was written meanwhile
+            stored = series.record.store
+        series.record = replace(series.record, ram=ram, store=stored, pause_ns=history.pause_ns)
+
+    def _is_safe(self, file: SavedFile) -> bool:
+        return not file.has_bytes or self.is_stored(file) or self._site.is_replicated(file)
+
+    async def _can_upload(self, store: StoreSide, checkpoint: WholeSave) -> bool:
+        has_copies = await is_true_of_all(
+            lambda file: self.has_copy(file) or store.is_in_doubt(file), checkpoint.files
+        )
+        return has_copies and await store.can_upload(checkpoint)
 
     async def commit(self, series: KeptSeries) -> None:
         """Saves the record of a series, holds the files that it names, and frees all others."""
         record, before = series.record, series.kept
+        files: dict[VersionId, SavedFile] = {}
         kept: set[VersionId] = set()
         for checkpoint in record.checkpoints():
-            kept |= {each.id for each in (*checkpoint.files, *checkpoint.directories)}
+            async for batch in in_batches(checkpoint.files):
+                files |= {each.id: each for each in batch}
+            kept |= {each.id for each in checkpoint.directories}
+        kept.update(files)
         if record.restoration is not None:
             kept |= {(ino, file.version) for file, ino in record.restoration.restored}
         self._book.keep(series, kept | before)
         has_changed = record != series.stored
         if has_changed:
-            await self._site.save(
-                series_id(record.name), None if series.is_released else pack(record)
-            )
+            data = None
+            if not series.is_released:
+                is_large = len(kept) > THREAD_FILES
+                data = await run_in_thread(pack, record) if is_large else pack(record)
+            await self._site.save(series_id(record.name), data)
             series.stored = record
-        held = {
-            each.id: each for each in record.files() if each.has_bytes and not self.is_stored(each)
-        }
-        await self._site.hold(record, held.values())
+        held = await keep_if(
+            lambda file: file.has_bytes and not self.is_stored(file), list(files.values())
+        )
+        await self._site.hold(record, held)
         self._book.keep(series, kept)
         if self._store is not None and (has_changed or (series.is_released and series.spared)):
             inos, series.spared = series.spared | {ino for ino, _ in before - kept}, set()
-            self._store.on_change(series, inos)
+            await self._store.on_change(series, inos)
+
+
+async def _always(checkpoint: WholeSave) -> bool:
+    return True
 
 
 def _withdraw_acceptance(series: KeptSeries) -> None:

@@ -149,16 +149,19 @@ class StoreSide(Protocol):
 
     def reader(self, file: SavedFile) -> Callable[[int, int], bytes] | None: ...
 
-    def is_due(self, checkpoint: WholeSave, safe: WholeSave | None) -> bool:
+    async def is_due(self, checkpoint: WholeSave, safe: WholeSave | None) -> bool:
         """Returns whether the rules upload a checkpoint now."""
 
-    def can_upload(self, checkpoint: WholeSave) -> bool: ...
+    async def can_upload(self, checkpoint: WholeSave) -> bool: ...
 
-    def select(self, checkpoint: WholeSave) -> WholeSave:
+    async def select(self, checkpoint: WholeSave) -> WholeSave:
         """Returns a checkpoint without the files that rules exclude."""
 
     async def reassign(self, file: SavedFile, ino: InodeNumber) -> None:
         """Gives the objects of a version to a new inode, except those that are being replaced or deleted."""
 
-    def on_change(self, series: KeptSeries, inos: Collection[InodeNumber]) -> None:
+    def forget(self, name: str) -> None:
+        """Forgets a series whose directories were removed."""
+
+    async def on_change(self, series: KeptSeries, inos: Collection[InodeNumber]) -> None:
         """Plans the uploads of a series again. The objects of *inos* may no longer be needed."""

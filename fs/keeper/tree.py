@@ -24,7 +24,7 @@ from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys, paths_above
 from fs.posix.vfs import Vfs
 from fs.storage.object_metadata import key_part, name_of_part
-from fs.threads import for_each, let_others_run, run_in_thread
+from fs.threads import for_each, in_slices, let_others_run, run_in_thread
 from fs.types import PROVISIONAL, ROOT_INO, Attr, Change, InodeNumber, Op
 
 PAGE_ENTRIES = 250
@@ -134,8 +134,9 @@ class FileTree:
         directories = {each.key: each for each in plan.back.directories}
         for key in sorted({*directories, *(directory_of(file.key) for file, _ in plan.restored)}):
             await self._make_directory(key, directories)
-        for file in (*(file for file, _ in plan.restored), *plan.aside):
-            await self._make_aside(plan.folder, directory_of(file.key))
+        moved = (*(file for file, _ in plan.restored), *plan.aside)
+        async for directory in in_slices(dict.fromkeys(directory_of(file.key) for file in moved)):
+            await self._make_aside(plan.folder, directory)
 
         async def put_back(restored: tuple[SavedFile, InodeNumber]) -> None:
             await self._put_back(plan.folder, replace(restored[0], ino=restored[1]), create)

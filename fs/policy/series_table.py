@@ -32,3 +32,8 @@ class SeriesTable:
     def save(self, name: str) -> None:
         """Stores a changed series. Must be called inside a transaction."""
         self._index.set_note(NOTE + name, msgspec.json.encode(self._known[name]))
+
+    def forget(self, name: str) -> None:
+        """Deletes a series. Must be called inside a transaction."""
+        self._known.pop(name, None)
+        self._index.db.execute("DELETE FROM note WHERE key=?", (NOTE + name,))

@@ -159,7 +159,7 @@ class Round:
             await publisher.differences.update()  # a new name may have displaced objects
             publisher.schedule.review(self._transfer.now_ns())
             changes = dict(publisher.differences.units.get(self._unit, {}))
-            publisher.safe.add_to(changes, self._unit)
+            await publisher.safe.add_to(changes, self._unit)
             left_out = [*publisher.claimed, *self._wait_for_displaced(changes)]
             beside = PathSet([key for key in left_out if changes.pop(key, None)])
             plan = await self._plan_and_upload_parts(changes, beside)

@@ -134,6 +134,12 @@ class Schedule:
         if not any(self._is_busy(seen.name) for seen in series.groups):
             del self._rules[name]  # until the next checkpoint is saved
 
+    def forget(self, name: str) -> None:
+        """Forgets which checkpoints of a removed series were chosen."""
+        if name not in self._rules:
+            with self._index.transaction():
+                self._series.forget(name)
+
     def _is_busy(self, name: str) -> bool:
         return self.differences.saving[name] > 0 or name in self.uploading
 

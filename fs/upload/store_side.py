@@ -21,6 +21,7 @@ import trio
 
 from fs.checkpoints.records import SavedFile, SeriesRecord, TierRecord, WholeSave, replace
 from fs.checkpoints.saves import PATIENCE_NS
+from fs.keeper.batches import in_batches
 from fs.keeper.book import KeptSeries, directory_of
 from fs.keeper.habits import MAX_LESSONS
 from fs.keeper.site import Names
@@ -30,7 +31,7 @@ from fs.storage import manifests
 from fs.storage.base import ObjectMissing, StoreRefused
 from fs.storage.manifests import LESSONS_KEY, ListedFile, Manifest, manifest_key, unfinished_key
 from fs.storage.object_metadata import parse_metadata
-from fs.threads import run_in_thread
+from fs.threads import in_slices, run_in_thread
 from fs.types import NO_INODE, InodeNumber
 from fs.upload.context import TransferContext
 from fs.upload.scheduler import Schedule
@@ -109,13 +110,15 @@ class SafeStore(StoreTargets):
         for before in found:
             await self._transfer.announce(before, self._objects.get(before.key))
 
-    def on_change(self, series: KeptSeries, inos: Collection[InodeNumber]) -> None:
-        series.is_recording = True
-        nodes = (
-            each for ino in inos for each in (self._node_ids.node(ino), *self._node_ids.older(ino))
-        )
-        with self._transfer.index.transaction():
-            self._differences.recheck(*filter(self._objects.of, nodes))
+    def forget(self, name: str) -> None:
+        self._schedule.forget(name)
+
+    async def on_change(self, series: KeptSeries, inos: Collection[InodeNumber]) -> None:
+        series.is_recording, ids = True, self._node_ids
+        async for batch in in_batches(list(inos)):
+            nodes = (each for ino in batch for each in (ids.node(ino), *ids.older(ino)))
+            with self._transfer.index.transaction():
+                self._differences.recheck(*filter(self._objects.of, nodes))
         self._replan()
 
     # requests
@@ -150,22 +153,25 @@ class SafeStore(StoreTargets):
 
     # writing
 
-    def _manifest(self, record: SeriesRecord, checkpoint: WholeSave | None = None) -> Manifest:
+    def _manifest(self, record: SeriesRecord) -> Manifest:
         notes = self._book.notes
-        manifest = Manifest(
+        return Manifest(
             1, record.name, record.is_fixed, record.homes, accepted_ns=record.accepted_ns,
             rotated=tuple({record.name}.intersection(notes.rotated)),
             rewritten=tuple(each for each in notes.rewritten if directory_of(each) in record.homes),
             joined=tuple(each for each, whole in notes.joined.items() if whole == record.name),
         )  # fmt: skip
-        if checkpoint is None:
-            return manifest
+
+    async def _manifest_of(self, record: SeriesRecord, checkpoint: WholeSave) -> Manifest:
+        files = [
+            ListedFile.of(each) async for batch in in_batches(checkpoint.files) for each in batch
+        ]
         return replace(
-            manifest,
+            self._manifest(record),
             label=checkpoint.label,
             saved_ns=checkpoint.saved_ns,
             pause_ns=record.pause_ns,
-            files=tuple(map(ListedFile.of, checkpoint.files)),
+            files=tuple(files),
             pointers=tuple(map(ListedFile.of, checkpoint.pointers)),
             directories=tuple(map(ListedFile.of, checkpoint.directories)),
             carried=checkpoint.carried,
@@ -220,13 +226,13 @@ class SafeStore(StoreTargets):
         state, key = self._state(series), manifest_key(series.record.name)
         while True:
             series.is_recording = True
-            target = series.record.store.target
+            target, reviewed = series.record.store.target, series.reviewed.next
             if not series.is_loaded:
                 await self._load(series)
             elif not self._lessons.issuperset(self._book.notes.rotated):
                 await self._write_lessons()
-            elif target is not None and self.is_uploaded(target):
-                await self._write(key, self._manifest(series.record, target))
+            elif target is not None and await self.is_uploaded(target):
+                await self._write(key, await self._manifest_of(series.record, target))
                 state.has_manifest, now = True, series.record.store.target
                 if (
                     now is not None
@@ -237,14 +243,14 @@ class SafeStore(StoreTargets):
             elif series.is_released and state.has_manifest is not False:
                 await self._write(key, None)
                 state.has_manifest = False
-            elif state.is_marked is not False and self._is_at_rest(series):
+            elif state.is_marked is not False and await self._is_at_rest(series):
                 await self._mark(series, is_unfinished=False)
             elif self._has_old_mark(series):
                 await self._mark(series, is_unfinished=True)
             else:
-                series.is_recording = False
+                series.is_recording = reviewed.is_set()  # while a long list was compared
                 self._book.progress.send()
-                await series.reviewed.next.wait()
+                await reviewed.wait()
 
     async def _write_lessons(self) -> None:
         """Stores the learned series. A new mount cannot find the manifest of a series before it knows its name."""
@@ -256,7 +262,7 @@ class SafeStore(StoreTargets):
             await self._write(LESSONS_KEY, Manifest(1, "", False, (), rotated=lessons))
             self._lessons = set(lessons)
 
-    def _is_at_rest(self, series: KeptSeries) -> bool:
+    async def _is_at_rest(self, series: KeptSeries) -> bool:
         """Returns whether the job has stopped, and the store has each of its saves as a whole or not at all."""
         record = series.record
         is_idle = self._names.now_ns() - series.changed_ns >= PATIENCE_NS
@@ -265,11 +271,13 @@ class SafeStore(StoreTargets):
         is_outlived = doubted and all(each.touched_ns <= record.outlived_ns for each in doubted)
         if is_busy or not (is_idle or is_outlived or 0 < series.changed_ns <= record.accepted_ns):
             return False
-        for save in series.history.current.values():
-            stored = set(map(self._is_in_place, save.written.values()))
+        for save in list(series.history.current.values()):
+            stored: set[bool] = set()
+            async for batch in in_batches(list(save.written.values())):
+                stored.update(map(self._is_in_place, batch))
             if True in stored and (False in stored or save.problem):
                 return False
-        return True
+        return series.record == record and not series.needs_listing
 
     # reading
 
@@ -344,7 +352,7 @@ class SafeStore(StoreTargets):
             entries = await self._names.entries(directory)
             await self._names.complete([each for each in entries if each.key in paths])
         files = []
-        for file in manifest.files:
+        async for file in in_slices(manifest.files):
             found = self._as_stored(file)
             if found.has_bytes and not found.ino:
                 found = await self._find_spare(series, file)

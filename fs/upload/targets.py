@@ -8,11 +8,15 @@ Invariants:
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
+from fs.checkpoints.names import Group
 from fs.checkpoints.pointers import is_index
 from fs.checkpoints.records import SavedFile, WholeSave, replace
-from fs.keeper.book import directory_of
+from fs.keeper.batches import in_batches, is_true_of_all, keep_if
 from fs.keeper.local_site import attr_of
 from fs.metadata.object_table import StoredObject
+from fs.metadata.paths import paths_above
 from fs.policy.series import UploadAction
 from fs.upload.context import TransferContext
 from fs.upload.differences import RECORDED, Difference, Version
@@ -66,20 +70,17 @@ class StoreTargets:
 
     # checkpoints
 
-    def select(self, checkpoint: WholeSave) -> WholeSave:
-        def wanted(files: tuple[SavedFile, ...]) -> tuple[SavedFile, ...]:
-            is_excluded, node = self._schedule.is_excluded, self._node_ids.node
-            return tuple(
-                each
-                for each in files
-                if not is_excluded(each.key, node(each.ino)) or self._is_in_place(each)
-            )
+    async def select(self, checkpoint: WholeSave) -> WholeSave:
+        def is_wanted(file: SavedFile) -> bool:
+            is_excluded = self._schedule.is_excluded(file.key, self._node_ids.node(file.ino))
+            return not is_excluded or self._is_in_place(file)
 
+        files = tuple(await keep_if(is_wanted, checkpoint.files))
         return replace(
-            checkpoint, files=wanted(checkpoint.files), pointers=wanted(checkpoint.pointers)
+            checkpoint, files=files, pointers=tuple(filter(is_wanted, checkpoint.pointers))
         )
 
-    def is_due(self, checkpoint: WholeSave, safe: WholeSave | None) -> bool:
+    async def is_due(self, checkpoint: WholeSave, safe: WholeSave | None) -> bool:
         now_ns = self._transfer.now_ns()
 
         def is_sent(file: SavedFile) -> bool:
@@ -88,37 +89,37 @@ class StoreTargets:
                 return self._is_in_place(file)
             return self._schedule.decide(found, now_ns).action is UploadAction.UPLOAD
 
-        old = set() if safe is None else {file.id for file in safe.files}
-        new = [file for file in checkpoint.files if file.is_data and file.id not in old]
-        if (
-            new and not checkpoint.label
-        ):  # the rules decide about each fixed name, but they go together
-            return any(map(is_sent, new))
-        return bool(checkpoint.files) and all(map(is_sent, checkpoint.files))
+        if not checkpoint.label:  # the rules decide about each fixed name, but they go together
+            old = set() if safe is None else {file.id for file in safe.files}
+            if new := await keep_if(
+                lambda file: file.is_data and file.id not in old, checkpoint.files
+            ):
+                return not await is_true_of_all(lambda file: not is_sent(file), new)
+        return bool(checkpoint.files) and await is_true_of_all(is_sent, checkpoint.files)
 
-    def can_upload(self, checkpoint: WholeSave) -> bool:
+    async def can_upload(self, checkpoint: WholeSave) -> bool:
         carried, paths = set(checkpoint.carried), self._transfer.paths
-        for file in (*checkpoint.files, *checkpoint.pointers):
-            if self._is_overtaken(file):
-                if file.has_bytes and file.key not in carried and not self.objects_of(file):
-                    return False
-            elif not self._is_in_place(file):
-                problem = self._transfer.caller.troubles.get(file.key)
-                is_moved = paths.find(file.key) is None and paths.keys(
-                    self._node_ids.node(file.ino)
-                )
-                if (
-                    is_moved
-                    or (problem and problem.permanent and not self._refuses_all())
-                    or self._transfer.is_path_taken(file.key)
-                    or (not self._has_name(file) and self._is_exposed(file, checkpoint))
-                ):
-                    return False
-        return True
+        directories = {each.key.rstrip("/"): each for each in checkpoint.directories}
 
-    def _is_exposed(self, file: SavedFile, checkpoint: WholeSave) -> bool:
+        def can_send(file: SavedFile) -> bool:
+            if self._is_in_place(file):
+                return True
+            if self._is_overtaken(file):
+                return not file.has_bytes or file.key in carried or bool(self.objects_of(file))
+            problem = self._transfer.caller.troubles.get(file.key)
+            is_moved = paths.find(file.key) is None and paths.keys(self._node_ids.node(file.ino))
+            return not (
+                is_moved
+                or (problem and problem.permanent and not self._refuses_all())
+                or self._transfer.is_path_taken(file.key)
+                or (not self._has_name(file) and self._is_exposed(file, directories))
+            )
+
+        return await is_true_of_all(can_send, (*checkpoint.files, *checkpoint.pointers))
+
+    def _is_exposed(self, file: SavedFile, directories: Mapping[str, SavedFile]) -> bool:
         """Returns whether another user has the path of a deleted file, or the store has missed a chmod above it."""
-        above = (each for each in checkpoint.directories if file.key.startswith(each.key))
+        above = filter(None, map(directories.get, paths_above(file.key)))
         for old in (file, *above):
             named, stored = self._transfer.paths.find(old.key), self._objects.get(old.key)
             owners = [(named.ino, named.uid)] if named else []
@@ -134,22 +135,21 @@ class StoreTargets:
         """Returns whether the store refuses more than single keys, so that another target would fail too."""
         return bool(self.problem) and self._transfer.is_failing()
 
-    def is_uploaded(self, checkpoint: WholeSave) -> bool:
+    async def is_uploaded(self, checkpoint: WholeSave) -> bool:
         files = *checkpoint.files, *checkpoint.pointers
-        return all(map(self._is_done, files)) and self.can_upload(checkpoint)
+        return await is_true_of_all(self._is_done, files) and await self.can_upload(checkpoint)
 
     def replaces_safe(self, found: Difference) -> bool:
         """Returns whether one request replaces all data of the safe checkpoint by those of the target."""
         series = self._schedule.book.series_of(found.key)
         if series is None or found.new is None or series.record.store.target is None:
             return False
-        keys = {
-            file.key for file in series.record.files() if file.is_data or not series.record.is_fixed
-        }
+        record = series.record
+        keys = (file.key for file in record.files() if file.is_data or not record.is_fixed)
+        if next(keys, None) != found.key or any(key != found.key for key in keys):
+            return False
         attr, files = found.new.attr, series.record.store.target.files
-        return keys == {found.key} and any(
-            self._is_version(attr.ino, attr.version, each) for each in files
-        )
+        return any(self._is_version(attr.ino, attr.version, each) for each in files)
 
     # rounds
 
@@ -170,39 +170,58 @@ class StoreTargets:
 
     def units(self) -> set[str]:
         """Returns the units in which targets have files."""
-        files = (each for target in self._targets() for each in (*target.files, *target.pointers))
-        return set(map(self._differences.unit_of, {file.key for file in files}))
+        return {unit for target in self._targets() for unit in self._units_of(target).values()}
 
-    def add_to(self, changes: dict[str, Difference], unit: str) -> None:
+    def _units_of(self, target: WholeSave) -> dict[str, str]:
+        """Returns the unit of each directory with files of a target, and that of each of its pointers."""
+        samples = {_parent(file): file.key for file in target.files}
+        samples |= {pointer.key: pointer.key for pointer in target.pointers}
+        return {path: self._differences.unit_of(key) for path, key in samples.items()}
+
+    async def add_to(self, changes: dict[str, Difference], unit: str) -> None:
         """Makes the snapshot of a unit show its targets as they were saved."""
         unit_of, place = self._differences.unit_of, self._schedule.place
         for target in self._targets():
-            files = [file for file in target.files if unit_of(file.key) == unit]
-            pointers = [file for file in target.pointers if unit_of(file.key) == unit]
-            if not (files or pointers) or not self.can_upload(target):
+            units = self._units_of(target)
+            if unit not in units.values() or not await self.can_upload(target):
                 continue
-            if target.label and not all(map(self._has_name, files)):
-                self._leave_out_next_save(changes, target)
+            files = [file for file in target.files if units[_parent(file)] == unit]
+            pointers = [file for file in target.pointers if units[file.key] == unit]
+            if target.label and not await is_true_of_all(self._has_name, files):
+                await self._leave_out_next_save(changes, target)
+            beside: dict[str, list[str]] = {}
             for file in files:
-                beside = (
-                    each.key for each in files if directory_of(each.key) == directory_of(file.key)
-                )
-                names = sorted({*beside} - {file.key}) if is_index(file.key) else ()
-                self._add(changes, file, tuple(names))
+                beside.setdefault(_parent(file), []).append(file.key)
+            async for batch in in_batches(files):
+                for file in batch:
+                    names = (
+                        sorted({*beside[_parent(file)]} - {file.key}) if is_index(file.key) else ()
+                    )
+                    self._add(changes, file, tuple(names))
             for each in target.directories:
                 is_missing = each.key not in changes and self._objects.get(each.key) is None
                 is_wanted = place(each.key)[1] is not None or is_private_directory(each.mode)
                 if is_missing and unit_of(each.key) == unit and is_wanted:
                     self._add(changes, replace(each, mtime_ns=target.saved_ns), ())
-            if all(self._is_done(file) for file in target.files if unit_of(file.key) != unit):
-                entries = {group.entry for file in target.files if (group := place(file.key)[1])}
+            others = [file for file in target.files if units[_parent(file)] != unit]
+            if pointers and await is_true_of_all(self._is_done, others):
+                entries = {group.entry for group in await self._groups_of(target)}
                 for pointer in pointers:
                     self._add(changes, pointer, tuple(sorted(entries)))
 
-    def _leave_out_next_save(self, changes: dict[str, Difference], target: WholeSave) -> None:
+    async def _groups_of(self, target: WholeSave) -> set[Group]:
+        place = self._schedule.place
+        return {
+            group
+            async for batch in in_batches(target.files)
+            for file in batch
+            if (group := place(file.key)[1])
+        }
+
+    async def _leave_out_next_save(self, changes: dict[str, Difference], target: WholeSave) -> None:
         """Removes the files of another save under the names of a target."""
         keys = {file.key for file in target.files}
-        names = {group.name for key in keys if (group := self._schedule.place(key)[1])}
+        names = {group.name for group in await self._groups_of(target)}
         for key, found in list(changes.items()):
             if found.checkpoint in names and found.new is not None and key not in keys:
                 del changes[key]
@@ -226,3 +245,7 @@ class StoreTargets:
                 number=RECORDED,
                 forced=True,
             )
+
+
+def _parent(file: SavedFile) -> str:
+    return file.key[: file.key.rfind("/") + 1]

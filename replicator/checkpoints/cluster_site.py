@@ -21,15 +21,19 @@ from fs.checkpoints.records import (
     OpenWriter,
     SavedFile,
     SeriesRecord,
+    UnreadableRecord,
     VersionId,
     series_id,
+    unpack,
 )
 from fs.keeper.book import SeriesBook, Signal
 from fs.keeper.local_site import OwnFiles
 from fs.keeper.site import Comeback, OnEnding, Recover
 from fs.storage.base import StoreError
+from fs.threads import in_slices
 from replicator.checkpoints import keys
-from replicator.checkpoints.keys import ENDED, KEEPER, MEMBERS, WRITING, Hold, value_of
+from replicator.checkpoints.keys import ENDED, MEMBERS, WRITING, Hold, value_of
+from replicator.checkpoints.large_records import LargeRecords
 from replicator.checkpoints.losses import KnownMembers, Losses
 from replicator.checkpoints.orders import HoldOrders
 from replicator.checkpoints.vacancies import Vacancies
@@ -76,6 +80,7 @@ class ClusterSite:
         self._counts = counts
         self._is_elected = is_elected
         self._lease = 0
+        self._records = LargeRecords(self._etcd, self._commit)
         self._orders = HoldOrders(self._etcd, self._commit)
         self._marks: dict[int, list[OpenWriter]] = {}
         self._endings: dict[int, list[Ending]] = {}
@@ -101,19 +106,17 @@ class ClusterSite:
         self._lease = self._membership.lease
         await self._membership.read()
         self._place_on_members()
-        kvs, _ = await self._etcd.get_range(*below(KEEPER))
-        records = {kv.key.removeprefix(KEEPER).decode(errors="replace"): kv for kv in kvs}
-        members = records.pop(MEMBERS, None)
-        self.losses.known = (members and value_of(KnownMembers, members)) or {}
+        records, self.losses.known = await self._records.load(), {}
+        with contextlib.suppress(KeyError, UnreadableRecord):  # the live members are added again
+            self.losses.known = unpack(KnownMembers, records.pop(MEMBERS))
         self._orders, self._endings = HoldOrders(self._etcd, self._commit), {}
         for series in set(await self._orders.load()) - records.keys():
             await self._orders.order(series, {})
         await self._on_marks(*await self._etcd.get_range(*below(WRITING)))
-        return {record_id: kv.value or b"" for record_id, kv in records.items()}
+        return records
 
     async def save(self, record_id: str, data: bytes | None) -> None:
-        key = keys.record_key(record_id)
-        await self._commit(Txn().delete(key) if data is None else Txn().put(key, data))
+        await self._records.save(record_id, data)
 
     # events
 
@@ -307,11 +310,11 @@ class ClusterSite:
     async def hold(self, record: SeriesRecord, files: Collection[SavedFile]) -> None:
         wanted: defaultdict[int, list[Hold]] = defaultdict(list)
         absent = self.losses.without_lease()  # they may come back
-        for file in sorted(files, key=lambda file: file.id):
+        async for file in in_slices(sorted(files, key=lambda file: file.id)):
             arenas = self._holders_of(file)
             for arena in (arenas & self._capable.keys()) | (self._orders.holding(file.id) & absent):
                 wanted[arena].append(Hold(file.id, file.size, tuple(sorted(arenas))))
-        for file, ino in () if record.restoration is None else record.restoration.restored:
+        async for file, ino in in_slices(record.restoration.restored if record.restoration else ()):
             for arena in self._holders_of(file) & wanted.keys() if file.has_bytes else ():
                 wanted[arena].append(Hold((ino, file.version), file.size, twin=file.id))
         await self._orders.order(series_id(record.name), wanted)

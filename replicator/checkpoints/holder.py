@@ -21,7 +21,7 @@ from fs.keeper.book import Signal
 from fs.keeper.local_site import OwnFiles
 from fs.storage.base import StoreError, TransferDamaged
 from fs.storage.checksums import hash_file
-from fs.threads import run_in_thread
+from fs.threads import in_slices, run_in_thread
 from replicator.checkpoints.keys import (
     HELD,
     HOLD,
@@ -43,6 +43,7 @@ from replicator.transport.peer_client import PeerClient, PeerKey
 log = logging.getLogger("ckptfs.keeper")
 
 POLL_S, IDLE_POLL_S = 0.03, 1.0
+PAUSE_PER_MISSING_S = 100e-6  # each answer writes a whole page to etcd
 FETCHES = 4
 PRIORITY_BYTES = 256 << 10  # smaller files never wait for a target
 MIN_PIECE_BYTES, MAX_PIECE_BYTES, PIECE_S = 256 << 10, 8 << 20, 0.5
@@ -69,8 +70,10 @@ class Holder:
         self._space = space
         self._full_wait_s = full_wait_s
         self._orders: dict[str, list[Hold]] = {}  # by series
+        self._ordered: dict[str, frozenset[VersionId]] = {}  # the versions in these
         self._reports: dict[str, HoldReport] = {}
         self._missing: dict[VersionId, Hold] = {}
+        self._awaited: set[int] = set()  # the arenas that have written the missing versions
         self._fetching: dict[VersionId, trio.CancelScope] = {}
         self._limiter = trio.CapacityLimiter(FETCHES)
         self._reservations = itertools.count(-1, -1)  # no inode has such a number
@@ -81,18 +84,13 @@ class Holder:
         """Returns whether the copy of a file waits for a target of the same writer."""
         if record.size < PRIORITY_BYTES or (record.ino, record.version) in self._missing:
             return False
-        is_waiting = any(arena_of(version) == record.writer for _, version in self._missing)
-        return is_waiting and not self._space.refuses_bytes
+        return record.writer in self._awaited and not self._space.refuses_bytes
 
     def _series_of(self, version: VersionId) -> list[str]:
         """Returns the series for which this node holds a version."""
         if version not in self._own.held:
             return []
-        return [
-            series
-            for series, holds in self._orders.items()
-            if series != UPLOADS and any(hold.id == version for hold in holds)
-        ]
+        return [name for name, ids in self._ordered.items() if name != UPLOADS and version in ids]
 
     def protects(self, version: VersionId) -> bool:
         """Returns whether this node holds a version as part of a safe checkpoint or a target."""
@@ -126,8 +124,11 @@ class Holder:
                 if self._has_orders.is_set() or self._missing or changes != self._own.held.changes:
                     self._has_orders, changes = trio.Event(), self._own.held.changes
                     try:
-                        await self._execute(nursery)
-                        await self._report()
+                        orders = dict(self._orders)
+                        await self._execute(orders, nursery)
+                        await self._report(orders)
+                        if (pause_s := PAUSE_PER_MISSING_S * len(self._missing)) > POLL_S:
+                            await trio.sleep(pause_s)
                     except (EtcdError, OSError) as error:
                         log.debug("cannot hold checkpoints, will retry: %s", error)
                         changes = -1
@@ -137,21 +138,27 @@ class Holder:
                     await self._has_orders.wait()
 
     async def _on_orders(self, kvs: list[Kv], snapshot_revision: int) -> None:
+        changed = {
+            parse_arena_key(kv.key)[1]: value_of(list[Hold], kv) or []
+            async for kv in in_slices(kvs)
+        }
         if snapshot_revision:
-            self._orders = {}
-        for kv in kvs:
-            _, series = parse_arena_key(kv.key)
+            self._orders, self._ordered = {}, {}
+        for series, holds in changed.items():
             self._reports.pop(series, None)
-            self._orders[series] = value_of(list[Hold], kv) or []
-            if not self._orders[series]:
-                del self._orders[series]
+            self._orders[series], self._ordered[series] = (
+                holds,
+                frozenset(hold.id for hold in holds),
+            )
+            if not holds:
+                del self._orders[series], self._ordered[series]
         self._has_orders.set()
 
-    async def _execute(self, nursery: trio.Nursery) -> None:
+    async def _execute(self, orders: dict[str, list[Hold]], nursery: trio.Nursery) -> None:
         held = self._own.held
-        holds = (hold for holds in self._orders.values() for hold in holds)
+        holds = (hold for holds in orders.values() for hold in holds)
         wanted = {hold.id: hold for hold in sorted(holds, key=lambda hold: len(hold.sources))}
-        for hold in wanted.values():
+        async for hold in in_slices([each for each in wanted.values() if each.id not in held]):
             if hold.twin is not None:
                 held.hold_as(hold.id, hold.twin)
             self._own.hold(hold.id)
@@ -162,13 +169,13 @@ class Holder:
         }
         if self._missing.keys() != missing.keys():
             self.progress.send()
-        self._missing = missing
+        self._missing, self._awaited = missing, {arena_of(version) for _, version in missing}
         for version in self._fetching.keys() - missing.keys():
             self._fetching.pop(version).cancel()
-        for version, hold in missing.items():
+        async for version in in_slices(missing):
             if version not in self._fetching and not self._is_being_copied(version):
                 self._fetching[version] = trio.CancelScope()
-                nursery.start_soon(self._fetch, hold.id, self._fetching[version])
+                nursery.start_soon(self._fetch, version, self._fetching[version])
         await held.keep_only(wanted.keys())
 
     def _is_being_copied(self, version: VersionId) -> bool:
@@ -178,8 +185,9 @@ class Holder:
             return False
         return record.version == version[1] and self._own.arena in record.holders
 
-    async def _report(self) -> None:
-        for series, holds in list(self._orders.items()):
+    async def _report(self, orders: dict[str, list[Hold]]) -> None:
+        """Answers orders that were executed. A newer one would lack versions that this node has."""
+        async for series, holds in in_slices(orders.items()):
             wanted = frozenset(hold.id for hold in holds)
             held = frozenset(version for version in wanted if version in self._own.held)
             report = HoldReport(held, wanted - held)

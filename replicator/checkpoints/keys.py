@@ -1,10 +1,12 @@
 """The keys and records in etcd that protect checkpoints. Each value is packed by fs.checkpoints.records.
 
-    keeper/<series id>         SeriesRecord
+    keeper/<series id>         SeriesRecord, or the head of a large one (replicator.checkpoints.large_records)
+    keeper-parts/<series id>/  the parts of a large record
     keeper/notes               KeeperNotes
     keeper/members             the arenas whose loss would start a recovery: name and address by number
     keeper/followed            exists once the manifests of an earlier mount have been followed
     hold/<arena>/<series id>   list of Hold: the versions that the keeper wants this arena to hold
+    hold/<arena>/<id>+<n>      further pages of a long list; each has its own answer
     hold/<arena>/uploads       the same for large files whose parts are being uploaded
     held/<arena>/<series id>   HoldReport: the arena's answer
     writing/<arena>            list of OpenWriter; it outlives the arena's lease
@@ -31,6 +33,7 @@ log = logging.getLogger("ckptfs.keeper")
 
 KEEPER, HOLD, HELD, WRITING, ENDED = b"keeper/", b"hold/", b"held/", b"writing/", b"ended/"
 VACANCY_FILES, VACANCY_OPEN, VACANCY_NEWS = b"vacant/files/", b"vacant/open/", b"vacant/news"
+PARTS = b"keeper-parts/"
 MEMBERS, UPLOADS = "members", "uploads"
 
 

@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterable
 import msgspec
 import trio
 
-from fs.checkpoints.records import MAX_FILES, SavedFile, pack, series_id
+from fs.checkpoints.records import SavedFile, pack, series_id
 from fs.checkpoints.save import Save
 from fs.keeper.book import KeptSeries
 from replicator.checkpoints.keys import VACANCY_FILES, VACANCY_NEWS, VACANCY_OPEN, value_of
@@ -24,6 +24,7 @@ from replicator.metadata.versions import arena_of, closed_ns
 from replicator.schema import node_key
 
 KEEP_S = 3600
+MAX_FILES = 10_000  # of a vacancy, which is one value in etcd
 SAME_JOB_NS = 600 * 10**9  # a job may save several series, such as weights and optimizer
 REVIEW_S = 1.0
 CLAIM_ATTEMPTS = 20

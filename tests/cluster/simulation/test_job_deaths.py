@@ -383,7 +383,7 @@ def test_status_suggests_a_rollback_only_for_an_unfinished_save(change):
             *(("run/copy.pt", b"") if change == "a torn copy" else (FIXED[0], contents(4)))
         )
         await job.exit()
-        await cluster.sleep(15)
+        await cluster.sleep(20)  # 10 s of quiet, and a late timer
         warnings = keeper_warnings(job.node.parts)
         assert ["`ckptfs rollback run/a.pt`" in each for each in warnings] == [True] * (
             change == "half a save"

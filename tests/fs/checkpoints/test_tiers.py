@@ -1,5 +1,7 @@
 """Which checkpoint a tier gets next."""
 
+import trio
+
 from fs.checkpoints.records import TierRecord, WholeSave, replace
 from fs.checkpoints.tiers import choose_target
 from tests.fs.checkpoints.scripted import saved_file
@@ -8,12 +10,16 @@ ONE, TWO, THREE = (WholeSave(f"step_{n}", n, (saved_file(f"step_{n}/a.pt", n),))
 
 
 def target(tier, candidates, *, lost=(), skipped=(), has_newer=True):
-    chosen = choose_target(
-        tier,
-        candidates,
-        can_copy=lambda checkpoint: checkpoint not in lost,
-        is_due=lambda checkpoint: checkpoint not in skipped,
-        has_newer=has_newer,
+    async def can_copy(checkpoint):
+        return checkpoint not in lost
+
+    async def is_due(checkpoint):
+        return checkpoint not in skipped
+
+    chosen = trio.run(
+        lambda: choose_target(
+            tier, candidates, can_copy=can_copy, is_due=is_due, has_newer=has_newer
+        )
     )
     assert chosen.safe == tier.safe
     return chosen.target
