@@ -18,6 +18,7 @@ import click
 import msgspec
 from click import Choice
 
+from fs.checkpoints.records import too_many_files
 from fs.errors import CkptfsError
 from mount.cli.calls import ask_about
 from mount.cli.checkpoints.finder import unfinished_save
@@ -36,6 +37,7 @@ from mount.cli.output import (
     say_error,
     say_remark,
     say_some,
+    say_warnings,
     size_text,
     timeout_option,
 )
@@ -145,6 +147,8 @@ def wait_for(
                 continue
             left_s = None if deadline_s is None else max(0.0, deadline_s - time.monotonic())
             answer = ask_about(path, WaitRequest(timeout_s=left_s, until=until), bar.on_notice)
+            if answer.has_too_many_files:
+                say_warnings([f"{path}: {too_many_files()}"])
             if answer.skipped_count:
                 skipped.append((path, answer))
             elif answer.timed_out:

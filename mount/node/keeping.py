@@ -19,6 +19,7 @@ from fs.keeper.keeper import Keeper
 from fs.metadata.bucket_entries import path_of_key
 from mount.node.coordinator import Coordinator, poll_s
 from mount.node.core import Core
+from mount.protocol.answers import AcceptAnswer
 from mount.protocol.commands import ACCEPT_S
 from mount.protocol.errors import CommandError
 from mount.protocol.requests import AcceptRequest, AnswerT, LookRequest, RecoveredRequest, Request
@@ -95,13 +96,12 @@ class Keeping:
             return await self._coordinator.ask(request, math.inf)
         return None
 
-    async def accept(self, path: bytes) -> bool:
-        """Tells the keeper that a user has finished saving. Returns whether this has changed a series."""
+    async def accept(self, path: bytes) -> AcceptAnswer:
+        """Tells the keeper that a user has finished saving."""
         try:
-            answer = await self.ask(AcceptRequest(path), ACCEPT_S)
+            return await self.ask(AcceptRequest(path), ACCEPT_S) or AcceptAnswer()
         except CommandError:
-            return False
-        return answer is not None and bool(answer.series)
+            return AcceptAnswer()
 
     # recoveries
 

@@ -199,9 +199,15 @@ class RemainingFiles(Answer):
 
 
 class WaitAnswer(RemainingFiles):
-    """The end of a wait. *progress*: after a timeout on the publishing node, for the node that has asked."""
+    """The end of a wait. *progress*: after a timeout on the publishing node, for the node that has asked.
+
+    confirmed: for that node too, see `WaitRequest`
+    has_too_many_files: the newest checkpoint of a series cannot become a safe one
+    """
 
     progress: StoreProgress | None = None
+    confirmed: str = ""
+    has_too_many_files: bool = False
 
 
 class DrainAnswer(RemainingFiles):
@@ -322,9 +328,10 @@ class LookAnswer(Answer):
 
 
 class AcceptAnswer(Answer):
-    """*series*: 1 if the keeper has changed a series, else 0."""
+    """*series*: 1 if the keeper has changed a series, else 0. *has_too_many_files*: as in `WaitAnswer`."""
 
     series: int = 0
+    has_too_many_files: bool = False
 
 
 class StatesAnswer(Answer):

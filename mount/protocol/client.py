@@ -83,11 +83,11 @@ def with_user_path(path: str, error: CkptfsError) -> CkptfsError:
     return CkptfsError(f"{path}: {'no such file' if isinstance(error, NoSuchFile) else error}")
 
 
-def entries(run: RunDir, relative: str) -> Iterator[FileReport]:
+def entries(run: RunDir, relative: str, *, is_brief: bool = False) -> Iterator[FileReport]:
     """Yields the entries of a directory (path relative to the mount), or the file itself. Raises CkptfsError."""
     cookie = 0
     while True:
-        request = LsRequest(os.fsencode(relative), cookie)
+        request = LsRequest(os.fsencode(relative), cookie, is_brief)
         answer = ask(run.control, request)
         yield from answer.entries
         cookie = answer.next_cookie

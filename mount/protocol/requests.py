@@ -53,9 +53,13 @@ class AccessRequest(Request[answers.Answer], tag="access"):
 
 
 class LsRequest(PathRequest[answers.LsAnswer], tag="ls"):
-    """Lists a page of a directory, or one file."""
+    """Lists a page of a directory, or one file.
+
+    *is_brief*: many files of an existing bucket may have only the sizes and times that its listing shows.
+    """
 
     after_cookie: int = 0
+    is_brief: bool = False
 
 
 class UnsavedRequest(PathRequest[answers.UnsavedAnswer], tag="unsaved"):
@@ -66,10 +70,14 @@ class UnsavedRequest(PathRequest[answers.UnsavedAnswer], tag="unsaved"):
 
 
 class WaitRequest(PathRequest[answers.WaitAnswer], tag="wait"):
-    """Waits until files are durable or replicated. *timeout_s*: None for no limit."""
+    """Waits until files are durable or replicated. *timeout_s*: None for no limit.
+
+    *confirmed*: in an earlier request of this wait, the store has confirmed all objects up to this key.
+    """
 
     timeout_s: float | None = None
     until: Tier = "durable"
+    confirmed: str = ""
 
 
 class DrainRequest(Request[answers.DrainAnswer], tag="drain"):

@@ -168,7 +168,7 @@ class Directory:
     def _list(self, directory: str) -> Files:
         if directory not in self._listings:
             prefix, listing = _prefix(directory), {}
-            for entry in entries(self._run, directory):
+            for entry in entries(self._run, directory, is_brief=directory != self.relative):
                 listing[prefix + os.fsdecode(entry.name)] = entry
                 self._listed += 1
                 self._on_progress(f"{self._listed} names listed")

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import stat
 
-from fs.types import BLOCK_BYTES, Attr
+from fs.metadata.catalog import Catalog
+from fs.types import BLOCK_BYTES, Attr, DirEntry
 from fs.upload.durability import DURABLE
 from mount.node.copies import Copies
 from mount.node.job import Job
@@ -13,6 +14,8 @@ from mount.node.paths import PAGE_ENTRIES, path_of_inode, walk
 from mount.node.status import node_status
 from mount.protocol.answers import FileReport, LsAnswer, StatusAnswer
 from mount.protocol.requests import LsRequest, StatusRequest, TopRequest
+
+EXACT_ENTRIES = 32  # a brief listing reads the attributes of up to this many objects
 
 
 async def do_status(node: Node, request: StatusRequest, job: Job) -> StatusAnswer:
@@ -40,14 +43,25 @@ async def do_ls(node: Node, request: LsRequest, job: Job) -> LsAnswer:
     attr, name = await walk(node.vfs, request.path)
     found, next_cookie = [(name, attr.ino)], 0
     if stat.S_ISDIR(attr.mode):
-        await node.vfs.catalog.listed(attr.ino, request.after_cookie, PAGE_ENTRIES)
-        rows = node.vfs.catalog.scan(attr.ino, request.after_cookie, PAGE_ENTRIES)
+        rows = await _page(node.vfs.catalog, attr.ino, request)
         found = [(row.name, row.attr.ino) for row in rows]
         next_cookie = rows[-1].cookie if len(rows) == PAGE_ENTRIES else 0
     await node.copies.look_up([ino for _, ino in found])
     entries = [_report(node.copies, name, node.vfs.getattr(ino)) for name, ino in found]
     await node.copies.add_upload_states(entries)
     return LsAnswer(entries=entries, next_cookie=next_cookie)
+
+
+async def _page(catalog: Catalog, ino: int, request: LsRequest) -> list[DirEntry]:
+    """Returns entries of a directory. In an existing bucket, the attributes of each cost a request."""
+    page = ino, request.after_cookie, PAGE_ENTRIES
+    if request.is_brief and not catalog.is_shared:
+        await catalog.listed(ino, request.after_cookie, 0)
+        rows = await catalog.entries(*page)
+        if sum(row.attr.is_provisional for row in rows) > EXACT_ENTRIES:
+            return rows
+    await catalog.listed(*page)
+    return catalog.scan(*page)
 
 
 def _report(copies: Copies, name: bytes, attr: Attr) -> FileReport:

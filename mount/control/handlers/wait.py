@@ -15,6 +15,7 @@ import msgspec
 import trio
 
 from fs.checkpoints.names import ASIDE
+from fs.checkpoints.records import too_many_files
 from fs.types import ROOT_INO, Attr
 from mount.node.job import Job
 from mount.node.keeping import MARK_S
@@ -51,13 +52,22 @@ async def do_wait(node: Node, request: WaitRequest, job: Job) -> WaitAnswer:
         answer = await _after_other_writers(node, wait, request, job)
         if answer.timed_out or answer.unsaved:
             return answer
-        if await node.keeping.accept(request.path) and request.until == "durable":
+        accepted = await node.keeping.accept(request.path)
+        answer.has_too_many_files = accepted.has_too_many_files or _is_warned(node, request.path)
+        if accepted.series and request.until == "durable":
             # the files are durable; this waits for the manifests, and for the deletions that they allow
             left_s = request.timeout_s and max(
                 MANIFEST_S, request.timeout_s + began_s - trio.current_time()
             )
             await wait(node, msgspec.structs.replace(request, timeout_s=left_s), job)
     return answer
+
+
+def _is_warned(node: Node, path: bytes) -> bool:
+    """Returns whether the notes say that a run has too many files. Its keeper may be too busy to answer in time."""
+    below = f"{key_of(path)}/".lstrip("/")
+    homes = (home for home, text in node.keeping.notes.warnings if text == too_many_files())
+    return any(home.startswith(below) or below.startswith(home) for home in homes)
 
 
 def _timeout_s(request: WaitRequest) -> float:
@@ -100,6 +110,7 @@ async def _until_durable(node: Node, request: WaitRequest, job: Job) -> WaitAnsw
         left_s = max(0.0, deadline_s - trio.current_time())
         part = msgspec.structs.replace(request, timeout_s=min(left_s, ASK_AGAIN_S))
         answer = await node.coordinator.require(part, left_s)
+        request, answer.confirmed = msgspec.structs.replace(request, confirmed=answer.confirmed), ""
         if writing := open_only_here(node, key_of(request.path)):
             answer.unsaved[:0] = writing
             answer.unsaved_count += len(writing)

@@ -52,7 +52,10 @@ async def accept(node: Node, request: AcceptRequest, job: Job) -> AcceptAnswer:
     is_news = await keeper.accept(key, None if user.is_manager else user.uid)
     with trio.move_on_after(HELD_S):
         await keeper.until_held(key)
-    return AcceptAnswer(int(is_news))
+    series = keeper.book.series.values()
+    return AcceptAnswer(
+        int(is_news), any(each.has_too_many_files() and each.overlaps(key) for each in series)
+    )
 
 
 async def recovered(node: Node, request: RecoveredRequest, job: Job) -> Answer | None:

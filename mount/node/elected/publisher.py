@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import math
+from functools import partial
 
 import trio
 
 from fs.errors import FsError
+from fs.integrity.object_check import OBJECTS_AT_ONCE
+from fs.metadata.object_table import StoredObject
 from fs.storage.base import StoreError
 from fs.upload.durability import Durable
 from mount.node.job import Job
@@ -16,6 +19,7 @@ from mount.node.owners import own_files, require_own
 from mount.node.paths import PAGE_ENTRIES, key_of, walk
 from mount.node.status import upload_status
 from mount.node.unsaved import (
+    CONFIRM_S,
     Unconfirmed,
     missing_objects,
     open_file_reports,
@@ -108,7 +112,6 @@ async def wait_for_uploads(node: Node, request: WaitRequest, job: Job) -> WaitAn
     durability.publisher.retry_now()
     timeout_s = math.inf if request.timeout_s is None else max(0.0, request.timeout_s)
     deadline_s = trio.current_time() + timeout_s
-    objects = durability.transfer.objects
     while True:
         is_saved = False
         awaited = durability.publisher.schedule.awaited
@@ -124,16 +127,40 @@ async def wait_for_uploads(node: Node, request: WaitRequest, job: Job) -> WaitAn
             return _with_progress(node, answer, key)
         with trio.move_on_after(MANIFEST_S):
             await durability.publisher.wait_until(lambda: durability.is_settled(key))
-        try:
-            missing = await missing_objects(node, lambda: objects.at_or_below(key), deadline_s)
-        except Unconfirmed as error:
-            return _with_progress(node, error.answer, key)
+        objects = durability.transfer.objects.at_or_below(key)
+        missing = await _confirm(node, objects, request.confirmed, deadline_s)
+        if isinstance(missing, WaitAnswer):
+            return _with_progress(node, missing, key)
         if lost := uploads.object_check.lost(missing):
             text = "lost: neither the object store nor a live node has it"
             raise StoreError(f"{visible(lost[0], node.vfs.index, 'key')}: {text}")
         if not missing:
             return WaitAnswer()
         await trio.sleep(WRITERS_POLL_S)  # in a cluster, the publishing node queues them again
+
+
+async def _confirm(
+    node: Node, objects: list[StoredObject], confirmed: str, deadline_s: float
+) -> set[str] | WaitAnswer:
+    """Returns the keys after *confirmed* whose objects the store lacks; if the time ends first, how far it has come."""
+    left = sorted(each for each in objects if each.key > confirmed)
+    end_s, missing = max(deadline_s, trio.current_time() + CONFIRM_S), set[str]()
+    try:
+        with trio.move_on_at(end_s):
+            for start in range(0, len(left), OBJECTS_AT_ONCE):
+                keys = [each.key for each in left[start : start + OBJECTS_AT_ONCE]]
+                missing |= await missing_objects(node, partial(_objects_at, node, keys), deadline_s)
+                confirmed = confirmed if missing else keys[-1]
+            return missing
+        answer = Unconfirmed({}).answer
+    except Unconfirmed as error:
+        answer = error.answer
+    answer.confirmed = "" if node.cluster is None else confirmed
+    return answer
+
+
+def _objects_at(node: Node, keys: list[str]) -> list[StoredObject]:
+    return list(filter(None, map(node.core.objects.get, keys)))
 
 
 def _with_progress(node: Node, answer: WaitAnswer, key: str) -> WaitAnswer:

@@ -7,8 +7,11 @@ from unittest import mock
 
 import pytest
 
+from fs.types import PROVISIONAL
 from mount.cli import main
 from mount.cli.checkpoints import contents, finder, late_progress, ls
+from mount.protocol.client import entries
+from mount.system.run_dir import RunDir
 from tests.fs.checkpoints.test_checkpoint_formats import archive
 from tests.support.harness import Mount
 from tests.support.waiting import DEADLINE_S
@@ -19,10 +22,10 @@ DATA = archive()
 
 @pytest.fixture(scope="module")
 def mount(tmp_path_factory):
-    """A mount of a bucket with 40 checkpoints of two files, and one of 60."""
+    """A mount of a bucket with 40 checkpoints of two files, and one of 160."""
     store = tmp_path_factory.mktemp("store")
     put(store, *(f"many/step_{step}/rank_{rank}.pt" for step in range(40) for rank in (0, 1)))
-    put(store, *(f"large/checkpoints/step_7/rank_{rank}.pt" for rank in range(60)))
+    put(store, *(f"large/checkpoints/step_7/rank_{rank}.pt" for rank in range(160)))
     put(store, "orbax/90/_CHECKPOINT_METADATA", "orbax/100/_CHECKPOINT_METADATA", "logs/a.log")
     (store / "many/step_3/rank_1.pt").write_bytes(DATA[:-1])
     mount = Mount.start(extra_args=("--durable", f"file://{store}"))
@@ -63,7 +66,11 @@ def test_latest_lists_three_checkpoints_and_reads_one(mount, ckptfs):
 
 def test_latest_does_not_read_all_twins(mount, ckptfs):
     printed, _, read = ckptfs("latest", mount.path / "large/checkpoints")
-    assert ("step_7 (durable, 60 files" in printed.out, len(read)) == (True, 10)
+    assert ("step_7 (durable, 160 files" in printed.out, len(read)) == (True, 10)
+    listed = entries(RunDir(mount.name, mount.run_dir), "large/checkpoints/step_7", is_brief=True)
+    assert (
+        sum(entry.generation == PROVISIONAL for entry in listed) > 0
+    )  # the store was not asked for each
 
 
 def test_ls_finds_an_old_torn_file_without_reading_all(mount, ckptfs):
@@ -107,7 +114,7 @@ def test_details_fit_a_narrow_terminal(mount, ckptfs, monkeypatch):
 
 def test_ls_warns_of_a_checkpoint_with_too_many_files(mount, ckptfs, monkeypatch):
     assert not ckptfs("ls", mount.path / "large/checkpoints")[0].err
-    monkeypatch.setattr(ls, "MAX_FILES", 59)
+    monkeypatch.setattr(ls, "MAX_FILES", 159)
     for path in ("large/checkpoints", "large/checkpoints/step_7"):
         assert "step_7: a checkpoint of more than" in ckptfs("ls", mount.path / path)[0].err
 
