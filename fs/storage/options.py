@@ -7,6 +7,7 @@ Invariants:
 
 from __future__ import annotations
 
+import importlib
 import re
 from typing import NamedTuple
 
@@ -74,6 +75,18 @@ def open_moved_store(url: str, options: S3Options) -> ObjectStore:
     from fs.storage.s3.mover_store import MovedStore, store_movers
 
     return MovedStore(store, MoverPool(store_movers(parsed.bucket, parsed.prefix, options)))
+
+
+def preload_store(url: str) -> None:
+    """Loads all that `open_moved_store` needs. Reads no credentials, and sends no request."""
+    if url.startswith("s3:"):
+        from fs.storage.s3.boto3_client import load_descriptions
+
+        for name in ("store", "mover_store"):
+            importlib.import_module(f"fs.storage.s3.{name}")
+        load_descriptions()
+    elif url:
+        importlib.import_module("fs.storage.directory.store")
 
 
 def _s3(url: str, rest: str) -> S3Url:

@@ -6,6 +6,7 @@ import importlib
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from fs.storage.options import preload_store
 from mount.node.cycles import Cycles
 from mount.node.elected.table import execute
 from mount.node.node import Node
@@ -30,6 +31,7 @@ def build_worker(resources: Resources, access: ClusterAccess | None = None) -> N
 
 
 def import_stages(settings: dict[str, Any]) -> None:
-    """Imports the parts of a cluster in advance, and only for a mount that needs them, because imports are slow."""
+    """Loads the store and the cluster in advance, and only for a mount that has them, because imports are slow."""
+    preload_store(settings["durable"])
     if settings["cluster"]:
         importlib.import_module("mount.node.cluster.member")

@@ -395,6 +395,15 @@ def _loader(paths: str | None) -> Any:
     return _ModelLoader(search_paths, include_default_search_paths=False)
 
 
+def load_descriptions() -> None:
+    """Reads the description of the S3 API in advance, which takes most of the time of a first client."""
+    loader = _loader(os.environ.get("AWS_DATA_PATH"))
+    with contextlib.suppress(boto_errors.BotoCoreError):  # the first client reports it
+        loader.load_data_with_path("endpoints")
+        for kind in ("service-2", "endpoint-rule-set-1"):
+            loader.load_service_model("s3", kind, api_version=None)
+
+
 def _session(options: S3Options) -> Any:
     """Creates a session. All sessions share the description of the S3 API, which is megabytes of JSON."""
     session = botocore.session.Session()

@@ -20,8 +20,8 @@ from mount.daemon import worker
 arguments = json.loads(sys.argv[1])
 worker.import_stages(arguments["settings"])
 before = set(sys.modules)
-worker.build_worker(*worker.open_resources(arguments, worker.no_fault, fresh=True, on_progress=int))
-print(*[name for name in sys.modules.keys() - before if name.startswith(("mount.", "replicator."))])
+worker.build_worker(*worker.open_resources(arguments, worker.no_fault, fresh="s3" not in arguments["settings"], on_progress=int))
+print(*[name for name in sys.modules.keys() - before if name.startswith(("mount.", "replicator.", "fs.", "botocore"))])
 """
 
 
@@ -42,7 +42,7 @@ def test_stand_in_works_only_after_its_part_is_built():
 
 
 @pytest.mark.parametrize(
-    "kind", ["read-only", "durable", pytest.param("cluster", marks=pytest.mark.services)]
+    "kind", ["read-only", "durable", "s3", pytest.param("cluster", marks=pytest.mark.services)]
 )
 def test_standby_has_imported_all_stages(tmp_path, request, kind):
     """By the time that it takes over, the installed files may be those of another version."""
@@ -53,6 +53,8 @@ def test_standby_has_imported_all_stages(tmp_path, request, kind):
         "read_only": kind == "read-only",
         "cluster": "",
     }
+    if kind == "s3":
+        settings |= {"durable": "s3://bucket", "s3": {"endpoint_url": "http://127.0.0.1:1"}}
     if kind == "cluster":
         settings |= {"cluster": f"{request.getfixturevalue('etcd').url}/builder", "node": "a"}
     arguments = {

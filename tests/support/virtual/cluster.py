@@ -162,7 +162,7 @@ class _Time:
 
 @functools.cache
 def _modules_with_time() -> list[Any]:
-    import_stages({"cluster": True})
+    import_stages({"cluster": True, "durable": ""})
     names = (name for name in sys.modules if name.startswith(("fs.", "replicator.", "mount.")))
     return [sys.modules[name] for name in names if vars(sys.modules[name]).get("time") is time]
 
