@@ -20,7 +20,8 @@ from mount.daemon import worker
 arguments = json.loads(sys.argv[1])
 worker.import_stages(arguments["settings"])
 before = set(sys.modules)
-worker.build_worker(*worker.open_resources(arguments, worker.no_fault, fresh="s3" not in arguments["settings"], on_progress=int))
+fresh = "s3" not in arguments["settings"]  # a new mount would send a request
+worker.build_worker(*worker.open_resources(arguments, worker.no_fault, fresh=fresh, on_progress=int))
 print(*[name for name in sys.modules.keys() - before if name.startswith(("mount.", "replicator.", "fs.", "botocore"))])
 """
 
