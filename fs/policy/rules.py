@@ -22,6 +22,7 @@ import msgspec
 
 from fs.errors import CkptfsError
 from fs.policy import globs
+from fs.policy.bounded_regex import BoundedRegex, TooComplex
 from fs.policy.durations import InvalidDuration, duration_warning, parse_duration_s
 
 MAX_KEEP = 10_000
@@ -294,9 +295,14 @@ class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return ", ".join(texts)
 
 
-def _pattern_of(text: str) -> re.Pattern[str]:
+@functools.lru_cache(maxsize=1024)
+def _pattern_of(text: str) -> BoundedRegex:
     try:
-        pattern = re.compile(text)
+        pattern = BoundedRegex(text)
+    except TooComplex as error:
+        raise InvalidRule(
+            f"group {text!r}: may take very long, because {error}; simplify it"
+        ) from None
     except (re.error, OverflowError, RecursionError) as error:
         raise InvalidRule(f"group {text!r}: not a regular expression: {error}") from error
     if not pattern.groups:
@@ -312,7 +318,7 @@ class NumberedRule(NamedTuple):
     persist: Persist
     retain: Retain
     max_age_ns: int
-    pattern: re.Pattern[str] | None
+    pattern: BoundedRegex | None
 
     @property
     def by_group(self) -> bool:
