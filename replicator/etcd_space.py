@@ -31,7 +31,8 @@ DEFAULT_QUOTA_BYTES = 2 << 30
 ALL_CLUSTERS = b"/ckptfs/"
 REMEDY = (
     "run `etcdctl defrag --cluster`, then `etcdctl alarm disarm` (with compact_etcd = false, compact first); "
-    "if it fills up again, raise --quota-backend-bytes"
+    "if it fills up again, raise --quota-backend-bytes. "
+    "With --new-cluster or --join, mount each member of etcd again with a higher --etcd-quota instead"
 )
 
 
@@ -64,10 +65,10 @@ class EtcdSpace:
 
     async def check(self) -> None:
         """Reads etcd's size, and compacts its history if that is due and this node is elected. Raises EtcdError."""
-        if self.quota_bytes is None:
-            self.quota_bytes = await self._etcd.quota_bytes()
         was_full = self.status is not None and self.status.is_full
         status = self.status = await self._etcd.status()
+        if self.quota_bytes is None or 2 * status.used_bytes > self.quota_bytes:  # it can be raised
+            self.quota_bytes = await self._etcd.quota_bytes() or self.quota_bytes
         if status.is_full and not was_full:
             log.error("etcd is out of space: %s", REMEDY)
         shared_free_bytes = None

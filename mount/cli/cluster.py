@@ -24,6 +24,7 @@ from mount.cli.output import (
     count_text,
     json_option,
     mountpoint_argument,
+    mountpoint_or_only,
     print_json,
     print_table,
     say,
@@ -93,7 +94,7 @@ def make_node(directory: Path, node: str, days: int) -> Path:
 
 
 @click.command(short_help="List the members of the cluster.")
-@mountpoint_argument
+@mountpoint_or_only
 @json_option
 def nodes(mountpoint: str, as_json: bool) -> None:
     """List the members of MOUNTPOINT's cluster, as this node sees them.
@@ -139,7 +140,7 @@ def certs(directory: Path, names: tuple[str, ...], days: int) -> None:
 
 
 @click.command(short_help="List files that would be lost with some nodes.")
-@mountpoint_argument
+@mountpoint_or_only
 @click.option("--lose", required=True, help="Names of the nodes, separated by commas.")
 @json_option
 def whatif(mountpoint: str, lose: str, as_json: bool) -> int:

@@ -24,7 +24,7 @@ from mount.cli.calls import ask_about, ask_worker
 from mount.cli.output import (
     CommandGroup,
     json_option,
-    mountpoint_argument,
+    mountpoint_or_only,
     paths_argument,
     print_json,
     print_table,
@@ -84,7 +84,7 @@ def check(file: Path, as_json: bool) -> None:
 
 
 @config.command(short_help="Show the settings of a mount.")
-@mountpoint_argument
+@mountpoint_or_only
 @json_option
 def show(mountpoint: str, as_json: bool) -> None:
     """Show the settings of a mount, where each comes from, and whether a reload can change it.
@@ -133,7 +133,7 @@ def _rule_text(rule: dict[str, Any]) -> str:
 
 
 @config.command(short_help="Apply changes of the configuration file.")
-@mountpoint_argument
+@mountpoint_or_only
 @worker_timeout_option
 @click.option(
     "--rules",

@@ -12,8 +12,10 @@ import contextlib
 import os
 import shutil
 import signal
+import textwrap
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -25,6 +27,7 @@ from mount.cli.output import (
     count_text,
     json_option,
     mountpoint_argument,
+    mountpoint_or_only,
     print_json,
     quiet_option,
     say,
@@ -51,96 +54,124 @@ if TYPE_CHECKING:
     from mount.daemon.bootstrap.enrolment import Enrolment
 
 S3_FLAGS = ("endpoint_url", "region", "profile")
-JOIN_FLAGS = ("new_cluster", "join", "token_file", "token_ttl", "state_dir", "port")
+Command = TypeVar("Command", bound=Callable[..., Any])
+HELP_COLUMN = 24
+SECTIONS = {
+    "Common options": "--durable --size --config --read-only",
+    "Connection to S3": "--s3-endpoint --s3-region --s3-profile",
+    "Create or join a cluster": "--new-cluster --join --token-file --token-ttl --state-dir --port --etcd-quota",
+    "Use an etcd of your own": "--cluster --tls --insecure-loopback",
+    "A node of any cluster": "--node --replicas --domain --listen",
+    "Permissions": "--mode --owner --noexec",
+    "If the mount is refused": "--nonempty --set-aside --take-over",
+    "Logs and metrics": "--log-level --log-format --metrics --foreground",
+}
 
 
-@click.command(short_help="Mount the filesystem.")
+class _Sections(click.Command):
+    """Lists its options under the titles of SECTIONS, and the others last."""
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        records = {
+            each.opts[0]: record
+            for each in self.get_params(ctx)
+            if isinstance(each, click.Option) and (record := each.get_help_record(ctx))
+        }
+        sections = {
+            title: [records.pop(flag) for flag in flags.split()]
+            for title, flags in SECTIONS.items()
+        }
+        for title, rows in (sections | {"Other options": list(records.values())}).items():
+            with formatter.section(title):
+                for flag, text in rows:
+                    # textwrap would break "--new-cluster" and "read-only" at their hyphens
+                    width = max(formatter.width - HELP_COLUMN, 20)
+                    lines = textwrap.wrap(
+                        text, width, break_on_hyphens=False, break_long_words=False
+                    )
+                    head = f"  {flag}  ".ljust(HELP_COLUMN)
+                    if len(head) > HELP_COLUMN:
+                        head = f"  {flag}\n" + " " * HELP_COLUMN
+                    formatter.write(head + ("\n" + " " * HELP_COLUMN).join(lines) + "\n")
+
+
+def _option(flag: str, text: str, *name: str, **details: Any) -> Callable[[Command], Command]:
+    """Returns the option "--NAME METAVAR". Without a METAVAR it is a switch, which is None unless it is given."""
+    flag, _, metavar = flag.partition(" ")
+    details |= {"metavar": metavar} if metavar else {"is_flag": True, "default": None}
+    return click.option(flag, *name, help=text, **details)
+
+
+@click.command(cls=_Sections, short_help="Mount the filesystem.")
 @mountpoint_argument
-@click.option("--size", help="Memory for files: 8GiB, or 50% of this node's RAM (default: 50%).")
-@click.option("--name", help="Name of the mount (default: derived from the path).")
-@click.option(
-    "--mode",
-    help="Mode of the root directory: 1777 lets all users save, 2775 the group of --owner.",
+@_option("--size SIZE", "Memory for files: 8GiB, or 50% of this node's RAM (default: 50%).")
+@_option("--name NAME", "Name of the mount (default: derived from the path).")
+@_option(
+    "--mode MODE",
+    "Mode of the root directory: 1777 lets all users save, 2775 the group of --owner.",
 )
-@click.option("--owner", help="Owner of the root directory: USER, USER:GROUP or :GROUP.")
-@click.option(
-    "--config", "config_path", type=click.Path(path_type=Path), help="Configuration file (TOML)."
+@_option("--owner OWNER", "Owner of the root directory: USER, USER:GROUP or :GROUP.")
+@_option(
+    "--config FILE", "Configuration file (TOML).", "config_path", type=click.Path(path_type=Path)
 )
-@click.option(
-    "--read-only",
-    is_flag=True,
-    default=None,
-    help="Mount read-only; without --cluster, write nothing to --durable.",
-)
-@click.option(
-    "--noexec", is_flag=True, default=None, help="Do not allow programs on the mount to run."
-)
+@_option("--read-only", "Mount read-only; without --cluster, write nothing to --durable.")
+@_option("--noexec", "Do not allow programs on the mount to run.")
 @click.option("--foreground", is_flag=True, help="Stay in the foreground and log to stderr.")
 @click.option(
     "--require-passthrough/--allow-plain",
     default=None,
     help="If the kernel lacks FUSE passthrough: fail, or use the slower plain lane (default).",
 )
-@click.option("--force-plain", is_flag=True, default=None, help="Do not use FUSE passthrough.")
+@_option("--force-plain", "Do not use FUSE passthrough.")
 @click.option("--nonempty", is_flag=True, help="Mount over a directory that is not empty.")
-@click.option("--durable", help="Object store for uploads: s3://BUCKET/PREFIX or a directory.")
-@click.option(
-    "--s3-endpoint", "endpoint_url", help="S3 server other than AWS: http(s)://HOST[:PORT]."
+@_option("--durable STORE", "Object store for uploads: s3://BUCKET/PREFIX or a directory.")
+@_option("--s3-endpoint URL", "S3 server other than AWS: http(s)://HOST[:PORT].", "endpoint_url")
+@_option("--s3-region REGION", "Region of the bucket (default: AWS configuration).", "region")
+@_option("--s3-profile NAME", "Profile in ~/.aws/config (default: AWS configuration).", "profile")
+@_option("--new-cluster", "Create a cluster, and print how other nodes join it.")
+@_option("--join ADDRESS", "Join the cluster of the node at HOST[:PORT]; needs --token-file.")
+@_option(
+    "--token-file FILE",
+    "File with the token for --join; --new-cluster writes it (default: in --state-dir).",
+    type=click.Path(),
 )
-@click.option("--s3-region", "region", help="Region of the bucket (default: AWS configuration).")
-@click.option(
-    "--s3-profile", "profile", help="Profile in ~/.aws/config (default: AWS configuration)."
-)
-@click.option(
-    "--new-cluster", is_flag=True, help="Create a cluster, and print how other nodes join it."
-)
-@click.option("--join", help="Join the cluster of the node at HOST[:PORT]; needs --token-file.")
-@click.option(
-    "--token-file",
-    type=click.Path(path_type=Path),
-    help="File with the token for --join; --new-cluster writes it (default: in --state-dir).",
-)
-@click.option(
-    "--token-ttl",
+@_option(
+    "--token-ttl TIME",
+    "How long the token of --new-cluster is valid (default: 24h); 0: until it is replaced.",
+    "token_ttl_s",
     type=Duration(),
-    help="How long the token of --new-cluster is valid (default: 24h); 0: until it is replaced.",
 )
+@_option(
+    "--state-dir DIR",
+    "For keys and etcd's data (default: /var/lib/ckptfs/NAME).",
+    type=click.Path(),
+)
+@_option("--port PORT", "First of four ports (default: 9470); 0: any free ones.", type=int)
+@_option("--etcd-quota SIZE", "Size limit of etcd's database (default: unchanged; 2GiB at first).")
+@_option(
+    "--cluster URL", "Join a cluster with your own etcd: etcds://HOST:PORT[,HOST:PORT][/NAME]."
+)
+@_option("--node NAME", "Name of this node (default with --new-cluster or --join: the host name).")
 @click.option(
-    "--state-dir",
-    type=click.Path(path_type=Path),
-    help="For keys and etcd's data, with --new-cluster or --join (default: /var/lib/ckptfs/NAME).",
+    "--domain",
+    multiple=True,
+    metavar="LEVEL=LABEL",
+    help="Failure domain of this node: zone=Z, rack=R, host=H.",
 )
-@click.option(
-    "--port",
-    type=click.IntRange(0, 65532),
-    help="First of four ports, with --new-cluster or --join (default: 9470); 0: any free ones.",
+@_option(
+    "--listen ADDRESS",
+    "Address for the other nodes: HOST[:PORT] (default: the address from which etcd is reached).",
 )
-@click.option(
-    "--cluster", help="Join a cluster with your own etcd: etcds://HOST:PORT[,HOST:PORT][/NAME]."
+@_option("--tls DIR", "Directory with ca.pem, node.pem and node.key (see `ckptfs certs`).")
+@_option("--insecure-loopback", "No TLS; only for a cluster of one user's mounts on this machine.")
+@_option("--replicas COUNT", "Replicas of each file on other nodes (default: 1).", type=int)
+@_option("--metrics ADDRESS", "Address of /metrics for Prometheus: HOST:PORT; empty: none.")
+@_option(
+    "--log-format FORMAT",
+    "Log format: text (default) or json.",
+    type=click.Choice(["text", "json"], case_sensitive=False),
 )
-@click.option(
-    "--node", help="Name of this node (default with --new-cluster or --join: the host name)."
-)
-@click.option(
-    "--domain", multiple=True, help="Failure domain of this node: zone=Z, rack=R, host=H."
-)
-@click.option(
-    "--listen",
-    help="Address for the other nodes: HOST[:PORT] (default: the address from which etcd is reached).",
-)
-@click.option("--tls", help="Directory with ca.pem, node.pem and node.key (see `ckptfs certs`).")
-@click.option(
-    "--insecure-loopback",
-    is_flag=True,
-    default=None,
-    help="No TLS; only for a cluster of one user's mounts on this machine.",
-)
-@click.option("--replicas", type=int, help="Replicas of each file on other nodes (default: 1).")
-@click.option("--metrics", help="Address of /metrics for Prometheus: HOST:PORT; empty: none.")
-@click.option(
-    "--log-format", type=click.Choice(["text", "json"], case_sensitive=False), help="Log format."
-)
-@click.option("--log-level", help="Lowest level to log: debug, info (default), warning or error.")
+@_option("--log-level LEVEL", "Lowest level to log: debug, info (default), warning or error.")
 @click.option("--dry-run", is_flag=True, help="Check the settings, and mount nothing.")
 @click.option(
     "--set-aside",
@@ -165,17 +196,14 @@ def mount(
 ) -> None:
     """Mount at MOUNTPOINT, and return when the filesystem is ready.
 
-    Files live in RAM. A reboot loses files that have not been replicated (--cluster) or uploaded (--durable).
+    Files live in RAM. A reboot loses files that are neither in the object store nor on another node of a cluster.
 
     S3 credentials come from the standard AWS chain (environment, ~/.aws/credentials, instance role).
 
     Example: ckptfs mount /ckpt --durable s3://my-bucket/run-7
     """
-    flags["domain"] = settings.parse_domains(flags["domain"])
-    s3 = {name: flags.pop(name) for name in S3_FLAGS}
-    joining = {name: flags.pop(name) for name in JOIN_FLAGS}
-    given = loader.load_all(config_path, flags, s3)
-    enrolment = _enrolment(mountpoint, given.settings, **joining)
+    given = _load(config_path, flags)
+    enrolment = _enrolment(mountpoint, given)
     loaded = given if enrolment is None else enrolment.check(given)
     loaded.check_complete()
     say_warnings(loaded.warnings)
@@ -212,6 +240,11 @@ def mount(
             state_dir=None if enrolment is None else enrolment.state.path,
             on_waiting=bar.show_step,
         )
+    if enrolment is not None and enrolment.token_file is not None:
+        try:
+            enrolment.state.deliver_token(enrolment.token_file)
+        except CkptfsError as error:
+            say_warnings([f"{error}; `ckptfs token` writes a new token"])
     if as_json:
         node = {} if enrolment is None else enrolment.describe()
         print_json({"mountpoint": os.path.abspath(mountpoint), "lane": lane} | node)
@@ -223,33 +256,42 @@ def mount(
         _say_how_to_join(mountpoint, enrolment)
 
 
-def _enrolment(
-    mountpoint: str,
-    used: settings.Settings,
-    *,
-    new_cluster: bool,
-    join: str | None,
-    token_file: Path | None,
-    token_ttl: float | None,
-    state_dir: Path | None,
-    port: int | None,
-) -> Enrolment | None:
-    """Returns None without --new-cluster and --join. Raises ConfigError for flags that do not go together."""
-    if new_cluster and join is not None:
+def _load(config_path: Path | None, flags: dict[str, Any]) -> loader.LoadedSettings:
+    """Loads the settings. --new-cluster and --join each override the other's key, so that nodes can share a file."""
+    if flags["new_cluster"] and flags["join"] is not None:
         raise settings.ConfigError("--new-cluster and --join contradict each other: choose one")
-    if token_ttl is not None and not new_cluster:
+    if flags["join"] is not None and not flags["join"].strip():
+        raise settings.ConfigError("--join: the address is empty; write HOST[:PORT]")
+    flags["domain"] = settings.parse_domains(flags["domain"])
+    s3 = {name: flags.pop(name) for name in S3_FLAGS}
+    loaded = loader.load_all(config_path, flags, s3)
+    if flags["new_cluster"] and loaded.settings.join:
+        override = loader.GivenValue("join", "", "--new-cluster")
+    elif flags["join"] and loaded.settings.new_cluster:
+        override = loader.GivenValue("new_cluster", False, "--join")
+    else:
+        return loaded
+    return loader.load_with_overrides(loaded.path, [*loaded.given, override])
+
+
+def _enrolment(mountpoint: str, loaded: loader.LoadedSettings) -> Enrolment | None:
+    """Returns None without `new_cluster` and `join`. Raises ConfigError for settings that need one of them."""
+    used, origins = loaded.settings, loaded.origins
+    loaded.check_consistent()
+    if origins.get("token_ttl_s") == "--token-ttl" and not used.new_cluster:
         raise settings.ConfigError("--token-ttl needs --new-cluster; or see `ckptfs token --help`")
-    if not new_cluster and join is None:
-        for flag, value in ("token-file", token_file), ("state-dir", state_dir), ("port", port):
-            if value is not None:
-                raise settings.ConfigError(f"--{flag} needs --new-cluster or --join")
+    if not (used.new_cluster or used.join):
+        for key in ("token_file", "state_dir", "port", "etcd_quota"):
+            if getattr(used, key) not in (None, ""):
+                named = origins[key] if origins[key][:2] == "--" else f"{origins[key]}: {key}"
+                raise settings.ConfigError(f"{named} needs --new-cluster or --join")
         return None
     from mount.daemon.bootstrap.enrolment import Enrolment  # slow to import
     from mount.daemon.bootstrap.state_dir import StateDir
 
     name = used.name or run_dir.default_name(os.path.realpath(mountpoint))
-    token_file = token_file and Path(os.path.abspath(token_file))
-    return Enrolment(join, token_file, token_ttl, port, StateDir.of_mount(name, state_dir))
+    chosen = Path(used.state_dir) if used.state_dir else None
+    return Enrolment(used, StateDir.of_mount(name, chosen))
 
 
 def _say_how_to_join(mountpoint: str, enrolment: Enrolment) -> None:
@@ -261,7 +303,7 @@ def _say_how_to_join(mountpoint: str, enrolment: Enrolment) -> None:
 
 
 @click.command(short_help="Restart the daemon without interrupting jobs.")
-@mountpoint_argument
+@mountpoint_or_only
 @worker_timeout_option
 @json_option
 def restart(mountpoint: str, timeout_s: float, as_json: bool) -> None:

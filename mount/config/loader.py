@@ -23,12 +23,14 @@ from fs.policy.rules import InvalidRule, Rule
 from fs.storage.options import InvalidStoreOption, S3Options
 from mount.config.settings import DESCRIPTIONS, ConfigError, Settings, parse_domains
 from mount.config.spellings import from_working_directory, is_duration, normalise, type_of
-from mount.config.toml_file import read_toml
+from mount.config.toml_file import is_read_once, read_toml
 
 PREFIX = "CKPTFS_"
 FILE_VARIABLE = PREFIX + "CONFIG"
 OTHER_VARIABLES = frozenset(PREFIX + name for name in ("CONFIG", "RUN_DIR", "DEBUG"))
 NOT_IN_THE_ENVIRONMENT = frozenset(["rules", "s3"])
+VARIABLE_NAMES = {"port": "first_port"}  # Kubernetes sets CKPTFS_PORT for a service called ckptfs
+FLAG_NAMES = {"token_ttl_s": "token_ttl"}
 DEFAULT = "default"
 INHERITED = "the cluster"  # the origin of values that `ckptfs mount --join` has received
 KEY_SIMILARITY, VARIABLE_SIMILARITY = 0.6, 0.85  # difflib's ratio: finds typos, but not other words
@@ -95,20 +97,25 @@ def load_all(
     *s3_flags*: keys of the table [s3]. Raises ConfigError.
     """
     environ = os.environ if environ is None else environ
-    if path is None and environ.get(FILE_VARIABLE, "").strip():
-        path = Path(environ[FILE_VARIABLE].strip())
     given = _read_environment(environ)
     for key, value in _without_none(flags).items():
-        given.append(GivenValue(key, value, f"--{key.replace('_', '-')}"))
+        given.append(GivenValue(key, value, f"--{FLAG_NAMES.get(key, key).replace('_', '-')}"))
     for key, value in _without_none(s3_flags or {}).items():
         given.append(GivenValue(f"s3.{key}", value, f"--s3-{key.removesuffix('_url')}"))
-    return load_with_overrides(path, given)
+    return load_with_overrides(chosen_file(path, environ), given)
+
+
+def chosen_file(flag: Path | None, environ: Mapping[str, str]) -> Path | None:
+    """Returns the configuration file of --config or of its variable, if any."""
+    variable = environ.get(FILE_VARIABLE, "").strip()
+    return flag or (Path(variable) if variable else None)
 
 
 def load_with_overrides(path: Path | None, given: list[GivenValue]) -> LoadedSettings:
     """Loads settings from a file, and overrides them with the values in *given*. Raises ConfigError.
 
-    INHERITED values must come first in *given*. They do not override the file.
+    INHERITED values must come first in *given*. They do not override the file. If the file cannot be read again, as
+    a pipe, the result has its values in `given`, and no path.
     """
     values: dict[str, Any] = {}
     origins: dict[str, str] = {}
@@ -146,6 +153,8 @@ def load_with_overrides(path: Path | None, given: list[GivenValue]) -> LoadedSet
         raise ConfigError(f"{_origin_prefix(text, origins, path)}{text}") from error
     for number, rule in enumerate(settings.rules, 1):
         warnings += [f"{path}: rule {number} {warning}" for warning in rule.warnings()]
+    if path is not None and is_read_once(path):
+        path, given = None, [*(each for each in in_file if each.value != {}), *given]
     return LoadedSettings(settings, origins, path, given, tuple(warnings))
 
 
@@ -208,7 +217,7 @@ def variables() -> dict[str, str]:
     """Returns the environment variable of each key that has one."""
     keys = [key for key in Settings.__struct_fields__ if key not in NOT_IN_THE_ENVIRONMENT]
     keys += [f"s3.{key}" for key in S3Options.__struct_fields__]
-    return {key: PREFIX + key.replace(".", "_").upper() for key in keys}
+    return {key: PREFIX + VARIABLE_NAMES.get(key, key).replace(".", "_").upper() for key in keys}
 
 
 def _read_environment(environ: Mapping[str, str]) -> list[GivenValue]:

@@ -101,6 +101,9 @@ _PERCENT = re.compile(r"(?P<number>\d+(?:\.\d+)?)\s*%")
 MIN_SIZE_BYTES = 16 << 20
 MIN_PART_BYTES, MAX_PART_BYTES = 5 << 20, 64 << 20  # S3's minimum; and a limit for memory use
 MAX_ID = (1 << 32) - 2
+MAX_ETCD_BYTES = 100 << 30
+JOIN_PORT = 9470
+_JOIN_FORM = "write HOST[:PORT], as `ckptfs mount --new-cluster` or `ckptfs token` has printed it"
 METRICS_PORT = 9469
 METRICS_FORM = "write HOST:PORT, such as 127.0.0.1:9469, or leave it empty to disable metrics"
 
@@ -174,6 +177,18 @@ DESCRIPTIONS = {
             "this machine: its files are then uploaded or copied to other nodes at once, while the mount stays usable"
         ),
     },
+    "A cluster that runs its own etcd": {
+        "new_cluster": "create a cluster, or mount its first node again. The flag `--join` overrides it",
+        "join": "join the cluster of the node at `HOST[:PORT]`. The flag `--new-cluster` overrides it",
+        "token_file": "file with the token for `join`; `new_cluster` writes it (default: in `state_dir`)",
+        "token_ttl_s": "how long the token of `new_cluster` is valid (default: 24 hours); 0: until it is replaced",
+        "state_dir": "directory for the node's keys and etcd's data (default: `/var/lib/ckptfs/NAME`)",
+        "port": "first of the node's four ports (default: 9470); 0: any free ones",
+        "etcd_quota": (
+            "size limit of etcd's database on this node: `8GiB`; at least 16 MiB. Empty: unchanged (`2GiB` at first). "
+            "A new member takes that of the others if it is higher"
+        ),
+    },
     "Logs and metrics": {
         "metrics": (
             "address of `/metrics` for Prometheus: `HOST:PORT`. With port 0, or if another mount uses the port, "
@@ -199,6 +214,7 @@ _FORMS = {
     ),
     "mode": ("[0-7]{3,4}", "octal permissions, such as 1777, 2775 or 755"),
     "owner": (r"[^:\s]+(:[^:\s]+)?|:[^:\s]+", "USER, USER:GROUP or :GROUP"),
+    "state_dir": ("/.*", "an absolute path"),
     "tls": ("/.*", "an absolute path, because `ckptfs restart` may run in another directory"),
 }
 _LIMITS = {
@@ -215,6 +231,8 @@ _LIMITS = {
     "lease_s": (2, 600),
     "directory_cache_s": (0, 10),
     "peer_mib_s": (0, 1_000_000),
+    "token_ttl_s": (0, 1 << 40),
+    "port": (0, 65532),
 }
 
 
@@ -261,6 +279,14 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     peer_mib_s: float = 0.0
     preemption_command: str = ""
 
+    new_cluster: bool = False
+    join: str = ""
+    token_file: str = ""
+    token_ttl_s: float | None = None
+    state_dir: str = ""
+    port: int | None = None
+    etcd_quota: str = ""
+
     metrics: str = f"127.0.0.1:{METRICS_PORT}"
     log_format: Literal["text", "json"] = "text"
     log_level: Literal["debug", "info", "warning", "error"] = "info"
@@ -276,7 +302,7 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
                 raise ConfigError(f"{key} {value!r}: must be {wanted}")
         for key, (least, most) in _LIMITS.items():
             value = getattr(self, key)
-            if not least <= value <= most:
+            if value is not None and not least <= value <= most:
                 raise ConfigError(f"{key} = {value}: must be {least:g} to {most}")
         if not 0 < self.settle_s <= 86400:
             raise ConfigError(f"settle_s = {self.settle_s}: must be above 0 and at most 86400")
@@ -296,6 +322,10 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
         if self.cluster:
             parse_cluster(self.cluster)
         check_node(self.node, self.domain)
+        self.join_address()
+        self.etcd_quota_bytes()
+        if self.token_file[:1] not in ("", "/"):  # the value may be the token itself
+            raise ConfigError("token_file: must be the absolute path of a file")
         if self.metrics:
             parse_address(f"metrics {self.metrics!r}", self.metrics, METRICS_PORT, METRICS_FORM)
 
@@ -306,6 +336,18 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
         if part_bytes > MAX_PART_BYTES or text.strip().endswith("%"):
             raise ConfigError(f"part_size {text!r}: write 5MiB to 64MiB")
         return part_bytes
+
+    def join_address(self) -> tuple[str, int] | None:
+        """Returns host and port of `join`, or None. Raises ConfigError."""
+        return parse_address("join", self.join, JOIN_PORT, _JOIN_FORM) if self.join else None
+
+    def etcd_quota_bytes(self) -> int:
+        """Returns `etcd_quota`; 0 if it is not set. Raises ConfigError."""
+        text = self.etcd_quota
+        size_bytes = parse_size(text, 0, setting="etcd_quota") if text else 0
+        if text and not 0 < size_bytes <= MAX_ETCD_BYTES:
+            raise ConfigError(f"etcd_quota {text!r}: write 16MiB to 100GiB")
+        return size_bytes
 
     def check_complete(self) -> None:
         """Raises ConfigError if a mount cannot start because settings are missing or contradict each other."""
@@ -319,6 +361,8 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
             raise ConfigError(
                 f"[s3] is set, but durable is {self.durable!r}: write s3://BUCKET/PREFIX"
             )
+        if self.new_cluster and self.join:
+            raise ConfigError("new_cluster and join contradict each other: choose one")
         if self.tls and self.insecure_loopback:
             raise ConfigError("tls and insecure_loopback contradict each other: choose one")
         paths = [(number, rule.path) for number, rule in enumerate(self.rules, 1)]
@@ -367,13 +411,17 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
         """Yields (key, error) for missing settings that a mount needs. A file for several nodes can leave them out."""
         set_durable = "set durable (--durable s3://BUCKET/PREFIX)"
         set_cluster = "set cluster (--cluster etcds://HOST:PORT)"
+        if self.join and not self.cluster:
+            return  # the cluster has the rest
         for number, rule in enumerate(self.rules, 1):
-            has_effect = self.cluster or rule.group or rule.on_loss == "fail"
+            has_effect = self.cluster or self.new_cluster or rule.group or rule.on_loss == "fail"
             if not self.durable and (rule.needs_store or not has_effect):
                 yield "durable", f"rule {number} needs a durable tier: {set_durable}"
                 break
         if self.s3 and not self.durable:
             yield "durable", f"[s3] is set, but durable is not: {set_durable}"
+        if self.new_cluster and not self.cluster:
+            return
         if not self.cluster:
             for number, rule in enumerate(self.rules, 1):
                 if rule.needs_cluster:

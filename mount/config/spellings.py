@@ -25,6 +25,7 @@ BOOLEANS = dict.fromkeys(("1", "true", "yes", "on"), True)
 BOOLEANS |= dict.fromkeys(("0", "false", "no", "off"), False)
 _TABLES = {"": Settings, "s3": S3Options, "rules": Rule}
 _VERBATIM = ("preemption_command", "rules.group")
+_PATHS = ("tls", "s3.ca_bundle", "token_file", "state_dir")
 _ETCD_SCHEMES = {"http": "etcd", "https": "etcds", "etcd": "etcd", "etcds": "etcds"}
 
 
@@ -52,7 +53,7 @@ def normalise(key: str, value: Any) -> Any:
     if key == "domain" and isinstance(value, dict):
         return {level.strip().lower(): normalise("node", label) for level, label in value.items()}
     if type(value) is int and value.bit_length() <= 64:
-        is_size = key in ("size", "part_size") and value >= MIN_PART_BYTES
+        is_size = key in ("size", "part_size", "etcd_quota") and value >= MIN_PART_BYTES
         if is_size or key in ("name", "node", "owner", "mode") or type_of(key) is bool:
             value = str(value)
     if not isinstance(value, str) or key in _VERBATIM:
@@ -69,7 +70,7 @@ def from_working_directory(key: str, value: Any) -> Any:
         return value
     if key == "durable" and (value.startswith(("./", "../")) or os.path.isdir(value)):
         return f"file://{os.path.abspath(value)}"
-    return os.path.abspath(value) if key in ("tls", "s3.ca_bundle") else value
+    return os.path.abspath(value) if key in _PATHS else value
 
 
 def _rule(rule: dict[str, Any]) -> dict[str, Any]:
@@ -115,12 +116,11 @@ _CONVERSIONS: dict[str, Callable[[str], object]] = {
     "cluster": _cluster_url,
     "domain": lambda text: parse_domains((text,)) or {},
     "mode": lambda text: re.sub(r"^0o|^0(?=\d{4})", "", text),
-    "tls": os.path.expanduser,
+    **dict.fromkeys(_PATHS, os.path.expanduser),
     "metrics": lambda text: re.sub(r"(?i)^http://(?=\w|\[)|(?<=\w)/(metrics/?)?$", "", text),
     "log_level": lambda text: re.sub("^warn$", "warning", text.lower()),
     "rules.path": lambda text: re.sub(r"^~(?=/)", lambda _: os.path.expanduser("~"), text),
     "s3.endpoint_url": _lower_scheme,
-    "s3.ca_bundle": os.path.expanduser,
     "s3.addressing_style": str.lower,
     "s3.request_checksum_calculation": str.lower,
     "s3.response_checksum_validation": str.lower,

@@ -8,6 +8,7 @@ from __future__ import annotations
 import codecs
 import contextlib
 import itertools
+import os
 import re
 import tomllib
 from pathlib import Path
@@ -47,7 +48,14 @@ def read_toml(path: Path) -> dict[str, Any]:
         raise ConfigError(f"{path}: {str(error).partition(';')[0]}") from error
 
 
-def _read_text(path: Path) -> str:
+def is_read_once(path: Path) -> bool:
+    """Returns whether a second read, or another process, gets other contents: from a pipe or a descriptor."""
+    is_descriptor = os.path.abspath(path).startswith(("/dev/fd/", "/dev/stdin", "/proc/"))
+    return is_descriptor or not path.is_file()
+
+
+def read_bytes(path: Path) -> bytes:
+    """Returns the contents of a configuration file. Raises ConfigError."""
     try:
         with open(path, "rb") as file:
             data = file.read(MAX_BYTES + 1)
@@ -57,6 +65,11 @@ def _read_text(path: Path) -> str:
         raise ConfigError(
             f"{path}: larger than {MAX_BYTES >> 20} MiB; is this a configuration file?"
         )
+    return data
+
+
+def _read_text(path: Path) -> str:
+    data = read_bytes(path)
     try:
         return decode_text(data)
     except UnicodeDecodeError as error:

@@ -11,7 +11,7 @@ from pathlib import Path
 import trio
 
 from fs.errors import CkptfsError
-from mount.daemon.bootstrap import certificates, plan, recovery
+from mount.daemon.bootstrap import certificates, own_address, plan, recovery
 from mount.daemon.bootstrap.etcd_process import EtcdProcess
 from mount.daemon.bootstrap.roster import Roster, known_members
 from mount.daemon.bootstrap.state_dir import StateDir, StateInUse, write_private
@@ -32,6 +32,7 @@ def replace_token(state: StateDir, path: Path | None, ttl_s: float) -> None:
     token = JoinToken(certificates.fingerprint((state.tls / CA).read_text()))
     trio.run(roster.token)  # without a quorum, the file keeps the valid token
     write_private(path, token.text())
+    state.new_token.unlink(missing_ok=True)
     trio.run(Roster(state.tls, state.config().address).set_token, token.record(ttl_s))
 
 
@@ -52,6 +53,7 @@ def recover_quorum(state: StateDir, *, force: bool = False) -> None:
         )
     try:
         with state.locked():
+            own_address.keep_or_move(state, "")
             trio.run(_recover_unmounted, state)
     except StateInUse:
         _ask_agent(state)

@@ -26,9 +26,10 @@ import trio
 
 from fs.errors import CkptfsError
 from mount.daemon.bootstrap import plan, recovery
-from mount.daemon.bootstrap.enrolment import is_renewal_due, listen, renew_certificate
+from mount.daemon.bootstrap.enrolment import is_renewal_due, renew_certificate
 from mount.daemon.bootstrap.etcd_process import EtcdFailed, EtcdProcess
 from mount.daemon.bootstrap.membership import DatabasesDiffer, OwnMembership, quorum_advice
+from mount.daemon.bootstrap.own_address import listen
 from mount.daemon.bootstrap.roster import LIVE, Roster, known_members
 from mount.daemon.bootstrap.server import JoinServer
 from mount.daemon.bootstrap.state_dir import StateDir
@@ -84,6 +85,7 @@ class Agent:
                         self._wait_for_end, rounds.cancel_scope, services.cancel_scope
                     )
                     rounds.start_soon(self._keep_certificate)
+                    rounds.start_soon(self._deliver_token)
                     try:
                         await self._keep_membership(rounds)
                     except CkptfsError as error:
@@ -200,7 +202,7 @@ class Agent:
             )
         _send(self._link, {"type": "opening" if self._is_starting else "opened"})
 
-    # certificate
+    # certificate and token
 
     async def _keep_certificate(self) -> None:
         while True:
@@ -216,6 +218,18 @@ class Agent:
                 self._note("certificate", f"cannot renew this node's certificate: {error}")
                 await trio.sleep(RENEWAL_RETRY_S)
             await trio.sleep(ROUND_S)
+
+    async def _deliver_token(self) -> None:
+        """Writes the first token for `ckptfs mount --foreground`, which has become the supervisor."""
+        path = self._arguments["settings"].get("token_file")
+        while path and self._state.new_token.exists():
+            try:
+                if self._is_mounted():
+                    self._state.deliver_token(Path(path))
+            except (CkptfsError, OSError) as error:
+                log.error("%s; `ckptfs token` writes a new token", error)
+                return
+            await trio.sleep(BUSY_ROUND_S)
 
     def _is_mounted(self) -> bool:
         """Returns whether the supervisor has finished its start, during which it ignores SIGHUP."""

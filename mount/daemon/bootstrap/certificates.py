@@ -112,6 +112,14 @@ def first_certificate(text: str) -> str:
     return _load_certificate(text).public_bytes(serialization.Encoding.PEM).decode()
 
 
+def names_host(certificate: str, host: str) -> bool:
+    """Returns whether a certificate is valid for an address. Raises InvalidPem."""
+    extensions = _load_certificate(certificate).extensions
+    return (
+        _alternative(host) in extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    )
+
+
 def expiry_s(certificate: str) -> float:
     """Returns the end of a certificate, in seconds since the epoch. Raises InvalidPem."""
     return _load_certificate(certificate).not_valid_after_utc.timestamp()

@@ -2,14 +2,14 @@
 
 Invariants:
 - A node makes its own key. It trusts only the authority that its token names.
-- A state directory stays with its cluster, name and address. The same command mounts the node again, without a token.
+- A state directory stays with its cluster, name and ports. The same command mounts the node again, without a token.
+- The file of the token changes only when the mount has succeeded.
 - Local settings override those from the cluster.
 """
 
 from __future__ import annotations
 
 import contextlib
-import ipaddress
 import random
 import socket
 import time
@@ -19,10 +19,10 @@ from typing import Any, NamedTuple
 
 import trio
 
-from fs.errors import CkptfsError
+from fs.errors import STORE_OWNED, CkptfsError, CodedError
 from mount.config.loader import INHERITED, GivenValue, LoadedSettings, load_with_overrides
-from mount.config.settings import ConfigError, Settings, check_node, parse_address
-from mount.daemon.bootstrap import certificates, protocol
+from mount.config.settings import ConfigError, Settings, check_node
+from mount.daemon.bootstrap import certificates, own_address, protocol
 from mount.daemon.bootstrap.certificates import Authority
 from mount.daemon.bootstrap.etcd_process import find_etcd
 from mount.daemon.bootstrap.protocol import Grant, JoinRefused, NoGrant
@@ -31,34 +31,30 @@ from mount.daemon.bootstrap.server import NODE_DAYS, authority_of
 from mount.daemon.bootstrap.state_dir import (
     CA_KEY,
     DEFAULT_PORT,
-    PORT_COUNT,
     Address,
     NodeConfig,
     StateDir,
     write_private,
 )
 from mount.daemon.bootstrap.tokens import DEFAULT_TTL_S, NEW_TOKEN, JoinToken
-from mount.system.addresses import own_address
+from mount.lifecycle import JOIN_ADVICE
 from replicator.transport.tls import CA, CERTIFICATE, KEY, TlsContexts
 
 AUTHORITY_DAYS = 36500
 RENEW_BEFORE_S = NODE_DAYS * 86400 / 2
 JOIN_S, RETRY_S = 30.0, 0.3
-FREE_PORTS = range(20000, 32000, PORT_COUNT)  # below those that Linux gives to connections
 SHARED = ("durable", "replicas", "lease_s")  # and the table [s3]; the rules are in etcd
-_ADDRESS_FORM = (
-    "write HOST[:PORT], as `ckptfs mount --new-cluster` or `ckptfs token` has printed it"
-)
 
 
 class Enrolment(NamedTuple):
-    """The flags of `ckptfs mount`. *join*: None for a new cluster. *port*: None for the default, 0 for free ones."""
+    """The node with this *state*. *given*: its own settings, with `new_cluster` or `join`."""
 
-    join: str | None
-    token_file: Path | None
-    token_ttl_s: float | None
-    port: int | None
+    given: Settings
     state: StateDir
+
+    @property
+    def token_file(self) -> Path | None:
+        return Path(self.given.token_file) if self.given.token_file else None
 
     def check(self, loaded: LoadedSettings) -> LoadedSettings:
         """Returns settings like those that the mount will have. Changes nothing. Raises CkptfsError."""
@@ -67,12 +63,11 @@ class Enrolment(NamedTuple):
                 raise ConfigError(
                     f"{loaded.origins[key]}: {key} is for an etcd of your own; remove it, or {self._flag}"
                 )
-        if self.join is not None and not self.state.is_enrolled() and self.token_file is None:
+        if self.given.join and not self.state.is_enrolled() and self.token_file is None:
             self._token()
-        self._target()
         find_etcd()
         # a node that joins may have rules for a store of which it does not know yet
-        shared = {} if self.join is None else {"durable": "s3://from-the-cluster"}
+        shared = {"durable": "s3://from-the-cluster"} if self.given.join else {}
         config = NodeConfig(_node_name(loaded.settings), Address("localhost", DEFAULT_PORT), shared)
         return self._settings(loaded, config, [config.address])
 
@@ -89,19 +84,29 @@ class Enrolment(NamedTuple):
             with state.locked():
                 self._enrol(loaded)
             yield self._settings(loaded, state.config(), known_members(state.tls))
-        except BaseException:
+        except BaseException as error:
             if is_new and not (state.has_etcd_data() and len(known_members(state.tls)) > 1):
                 with contextlib.suppress(CkptfsError, OSError):
                     state.discard()
+            if isinstance(error, CkptfsError):
+                error.args = (self._explained(error, is_new=is_new),)
             raise
+
+    def _explained(self, error: CkptfsError, *, is_new: bool) -> str:
+        text, log = str(error), self.state.etcd_log
+        is_owned = isinstance(error, CodedError) and error.code == STORE_OWNED
+        if is_new and is_owned and self.given.new_cluster:
+            text += JOIN_ADVICE
+        return text if log.exists() else text.replace(f"; see {log}", "")
 
     def describe(self) -> dict[str, Any]:
         """Returns the keys that `ckptfs mount --json` adds for an enrolled node."""
         config, token_file = self.state.config(), self.token_file or self.state.token
+        has_token = not self.given.join and (token_file.exists() or self.state.new_token.exists())
         return {
             "node": config.node,
             "join": str(config.address),
-            "token_file": str(token_file) if self.join is None and token_file.exists() else None,
+            "token_file": str(token_file) if has_token else None,
             "state_dir": str(self.state.path),
         }
 
@@ -111,19 +116,20 @@ class Enrolment(NamedTuple):
         elif (target := self._target()) is None:
             self._found(loaded)
         else:
-            node, address = _node_name(loaded.settings), self._address(loaded.settings)
+            node, address = _node_name(loaded.settings), self._address()
             write_private(self.state.tls / KEY, certificates.new_key())
             grant = trio.run(self._admission, target, node, address)
             self.state.save(NodeConfig(node, address, grant.shared, contact=target))
+        if quota_bytes := self.given.etcd_quota_bytes():
+            self.state.update(quota_bytes=quota_bytes)
 
     @property
     def _flag(self) -> str:
-        return "--new-cluster" if self.join is None else "--join"
+        return "--join" if self.given.join else "--new-cluster"
 
     def _target(self) -> Address | None:
-        if self.join is None:
-            return None
-        return Address(*parse_address("--join", self.join, DEFAULT_PORT, _ADDRESS_FORM))
+        address = self.given.join_address()
+        return address and Address(*address)
 
     def _token(self) -> JoinToken:
         if self.token_file is None:
@@ -143,30 +149,18 @@ class Enrolment(NamedTuple):
             "tls": str(self.state.tls),
             "node": config.node,
         }
-        if not _listen_setting(loaded.settings)[1]:
+        if not own_address.listen_setting(loaded.settings)[1]:
             own["listen"] = config.address.files
         given = [GivenValue(key, value, self._flag) for key, value in own.items()]
         return load_with_overrides(loaded.path, [*shared, *loaded.given, *given])
 
-    def _address(self, settings: Settings) -> Address:
-        """Chooses this node's address, and checks that its ports are free."""
-        host, target = _listen_host(settings), self._target()
-        host = host or _resolve(own_address([] if target is None else [target]))
-        if self.port != 0:
-            address = Address(host, self.port or DEFAULT_PORT)
-            _check_ports(address)
-            return address
-        *attempts, last = (Address(host, port) for port in random.sample(FREE_PORTS, 50))
-        for address in attempts:
-            with contextlib.suppress(CkptfsError):
-                _check_ports(address)
-                return address
-        _check_ports(last)
-        return last
+    def _address(self) -> Address:
+        host, contacts = own_address.chosen_host(self.given), [*filter(None, [self._target()])]
+        return own_address.choose(host, self.given.port, contacts)
 
     def _found(self, loaded: LoadedSettings) -> None:
         state, authority = self.state, Authority.create(AUTHORITY_DAYS)
-        node, address = _node_name(loaded.settings), self._address(loaded.settings)
+        node, address = _node_name(loaded.settings), self._address()
         key = certificates.new_key()
         request = certificates.signing_request(key)
         certificate = authority.issue(request, [node, address.host], NODE_DAYS)
@@ -174,9 +168,12 @@ class Enrolment(NamedTuple):
         for name, text in (files | {CERTIFICATE: certificate}).items():
             write_private(state.tls / name, text)
         token = JoinToken(certificates.fingerprint(authority.certificate))
-        write_private(self.token_file or state.token, token.text())
+        if self.token_file is not None:
+            write_private(self.token_file, "", dry_run=True)
+        write_private(state.new_token if self.token_file else state.token, token.text())
         remember_members(state.tls, [address])
-        record = token.record(DEFAULT_TTL_S if self.token_ttl_s is None else self.token_ttl_s)
+        ttl_s = self.given.token_ttl_s
+        record = token.record(DEFAULT_TTL_S if ttl_s is None else ttl_s)
         state.save(NodeConfig(node, address, _shared(loaded.settings), first_token=record))
 
     async def _admission(self, target: Address, node: str, address: Address) -> Grant:
@@ -204,21 +201,20 @@ class Enrolment(NamedTuple):
     def _resume(self, loaded: LoadedSettings) -> None:
         state, config, settings = self.state, self.state.config(), loaded.settings
         remedy = f"choose another --state-dir, or remove {state.path}"
-        wanted = (settings.node, _listen_host(settings), self.port)
-        if any(
-            new and new != old
-            for new, old in zip(wanted, (config.node, *config.address), strict=True)
+        if (settings.node or config.node, settings.port or config.address.port) != (
+            config.node,
+            config.address.port,
         ):
             raise ConfigError(
-                f"{state.path}: belongs to node {config.node} at {config.address}: keep these, {remedy}"
+                f"{state.path}: belongs to node {config.node} with port {config.address.port}: keep these, {remedy}"
             )
-        _check_ports(config.address)
         target = self._target()
         if target is None:
             state.update(shared=config.shared | _shared(settings, only=loaded.origins))
         elif self._has_other_authority():
             raise ConfigError(f"{state.path}: belongs to another cluster than the token: {remedy}")
-        trio.run(self._refresh, target, config)
+        own_address.keep_or_move(state, own_address.chosen_host(settings), target)
+        trio.run(self._refresh, target, state.config())
 
     def _has_other_authority(self) -> bool:
         if self.token_file is None or not self.token_file.exists():
@@ -258,24 +254,6 @@ async def renew_certificate(state: StateDir, members: list[Address]) -> None:
     write_private(state.tls / CERTIFICATE, certificate)
 
 
-def listen(address: Address, offset: int = 0) -> socket.socket:
-    """Opens one of a node's ports. Raises CkptfsError."""
-    family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-    try:
-        return socket.create_server((address.host, address.port + offset), family=family)
-    except OSError as error:
-        raise CkptfsError(
-            f"cannot listen on {Address(address.host, address.port + offset)}: "
-            f"{str(error.strerror).partition(' (')[0]}; a node needs {PORT_COUNT} ports from --port, at the "
-            "address of --listen"
-        ) from None
-
-
-def _check_ports(address: Address) -> None:
-    for offset in range(PORT_COUNT):
-        listen(address, offset).close()
-
-
 def _remaining_s(state: StateDir) -> float:
     return certificates.expiry_s((state.tls / CERTIFICATE).read_text()) - time.time()
 
@@ -308,24 +286,3 @@ def _node_name(settings: Settings) -> str:
     except ConfigError as error:
         raise ConfigError(f"{error}; pass --node NAME in place of the host name") from None
     return name
-
-
-def _listen_setting(settings: Settings) -> tuple[str, int]:
-    if not settings.listen:
-        return "", 0
-    return parse_address("listen", settings.listen, 0, "write HOST[:PORT]")
-
-
-def _listen_host(settings: Settings) -> str:
-    """Returns the address that the user has chosen; "" for none."""
-    host = _listen_setting(settings)[0]
-    host = host and _resolve(host)
-    return "" if not host or ipaddress.ip_address(host).is_unspecified else host
-
-
-def _resolve(host: str) -> str:
-    """Returns an IP address, because etcd does not listen on names."""
-    try:
-        return str(socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)[0][4][0])
-    except (OSError, UnicodeError):
-        raise ConfigError(f"{host}: host name not found; pass --listen ADDRESS") from None

@@ -1,4 +1,4 @@
-"""Runs the etcd program (3.4 to 3.6) as a member of a cluster.
+"""Runs the etcd program (3.4 to 3.7) as a member of a cluster.
 
 Invariants:
 - Both of its ports admit only certificates of the cluster's authority. etcd reads its certificate for each connection,
@@ -9,13 +9,16 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import os
+import re
 import shutil
 import signal
 import subprocess
-import sys
 from collections.abc import Sequence
+from typing import NamedTuple
 
+import msgspec
 import trio
 
 from fs.errors import CkptfsError
@@ -27,6 +30,12 @@ from replicator.etcd import Endpoint
 from replicator.transport.tls import CA, CERTIFICATE, KEY
 
 STOP_S = 1.0  # etcd would wait for the watches of its clients
+OLDEST = (3, 4, 5)  # the first that gives the hash of a learner
+VERSION_S = 30.0
+NEEDED_MB = 130  # two files of the log
+LOG_TAIL_BYTES = 256 << 10
+_CONDA = "`conda install -c conda-forge etcd`"
+_FATAL = re.compile(r'"level":"(fatal|panic)"|^(panic|fatal error):|flag provided but not defined')
 SNAPSHOT_ENTRIES = 10000  # they stay in memory; 3.4 and 3.5 keep ten times as many
 _OPTIONS = (
     "--logger=zap",
@@ -34,8 +43,6 @@ _OPTIONS = (
     "--log-level=warn",
     "--client-cert-auth",
     "--peer-client-cert-auth",
-    # a machine with several addresses may connect from another one than its certificate names
-    "--experimental-peer-skip-client-san-verification",
     "--pre-vote",  # a member that returns does not depose the leader
     # it delays each change by 5 s after the last one; mount.daemon.bootstrap.plan protects the quorum
     "--strict-reconfig-check=false",
@@ -46,16 +53,59 @@ class EtcdFailed(CkptfsError):
     """The etcd program has exited, or does not answer."""
 
 
-def find_etcd() -> str:
-    """Returns the path of the program. Raises CkptfsError."""
-    # a conda environment has it beside Python, and need not be active
-    program = shutil.which("etcd") or shutil.which("etcd", path=os.path.dirname(sys.executable))
-    if program is None:
+class EtcdProgram(NamedTuple):
+    """The installed etcd."""
+
+    path: str
+    version: tuple[int, ...]
+
+    def options(self) -> list[str]:
+        # a machine with several addresses may connect from another one than its certificate names
+        prefix = "experimental-" if self.version < (3, 6) else ""
+        return [*_OPTIONS, f"--{prefix}peer-skip-client-san-verification"]
+
+
+def find_etcd() -> EtcdProgram:
+    """Returns the program in PATH. Raises CkptfsError if there is none, or it is too old."""
+    path = shutil.which("etcd")
+    if path is None:
         raise CkptfsError(
             "etcd: not found in PATH, but --new-cluster and --join run it: install it with `apt-get install "
-            "etcd-server`, or without root with `conda install -c conda-forge etcd`"
+            f"etcd-server`, or without root with {_CONDA}"
         )
-    return program
+    remedy = f"put a newer one first in PATH, for example from {_CONDA}"
+    try:
+        done = subprocess.run(
+            [path, "--version"],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            env=_environment(),
+            timeout=VERSION_S,
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise CkptfsError(f"{path}: cannot be run: {error}; install etcd again") from None
+    output = (done.stdout + done.stderr).decode(errors="replace")
+    if (match := re.search(r"etcd Version: v?(\d+)\.(\d+)\.(\d+)", output)) is None:
+        raise CkptfsError(f"{path}: does not print its version: {_cause(output)}; {remedy}")
+    if (version := tuple(map(int, match.groups()))) < OLDEST:
+        found, oldest = (".".join(map(str, each)) for each in (version, OLDEST))
+        raise CkptfsError(f"{path}: etcd {found} is older than {oldest}: {remedy}")
+    return EtcdProgram(path, version)
+
+
+def _environment() -> dict[str, str]:
+    return {"ETCD_UNSUPPORTED_ARCH": "arm64"} if os.uname().machine == "aarch64" else {}
+
+
+def _cause(output: str) -> str:
+    """Returns the line of etcd's output that says why it has failed. Stack traces and its usage follow that line."""
+    lines = [line for line in output.splitlines() if line.strip()]
+    line = next(filter(_FATAL.search, lines), lines[-1] if lines else "no message")
+    with contextlib.suppress(msgspec.DecodeError):
+        entry = msgspec.json.decode(line, type=dict[str, object])
+        line = ": ".join(str(entry[key]) for key in ("msg", "error") if key in entry)
+    return line[:300]
 
 
 class EtcdProcess:
@@ -64,6 +114,7 @@ class EtcdProcess:
     def __init__(self, state: StateDir) -> None:
         self._state = state
         self._process: subprocess.Popen[bytes] | None = None
+        self._log_start = 0
 
     @property
     def pid(self) -> int | None:
@@ -105,9 +156,11 @@ class EtcdProcess:
         # etcd matches these by URL; the real names may be empty or equal
         cluster = [f"_{member.id:x}=https://{member.address.etcd_peers}" for member in others]
         is_first = config.first_token is not None
+        program = find_etcd()
         arguments = [
-            find_etcd(),
-            *_OPTIONS,
+            program.path,
+            *program.options(),
+            f"--quota-backend-bytes={config.quota_bytes}",
             *options,
             f"--name={config.node}",
             f"--data-dir={state.etcd_data}",
@@ -120,13 +173,14 @@ class EtcdProcess:
             arguments += [f"--{side}{option}-file={state.tls / name}" for side in ("", "peer-")]
         prctl = libc.prctl
         with open(state.etcd_log, "ab") as log:
+            self._log_start = log.tell()
             self._process = subprocess.Popen(
                 arguments,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
                 cwd="/",
-                env={"ETCD_UNSUPPORTED_ARCH": "arm64"} if os.uname().machine == "aarch64" else {},
+                env=_environment(),
                 umask=0o077,
                 preexec_fn=lambda: prctl(PR_SET_PDEATHSIG, signal.SIGKILL),
             )
@@ -135,11 +189,18 @@ class EtcdProcess:
         log_format.rotate(self._state.etcd_log)
 
     def last_words(self) -> str:
-        """Returns the last line of its log, for an error message."""
+        """Returns the likely cause of a failure since its last start, for an error message."""
         with open(self._state.etcd_log, "rb") as log:
-            log.seek(max(0, log.seek(0, os.SEEK_END) - 4096))
-            lines = log.read().decode(errors="replace").splitlines()
-        return f"{lines[-1][:300] if lines else 'no message'}; see {self._state.etcd_log}"
+            end = log.seek(0, os.SEEK_END)
+            log.seek(max(end - LOG_TAIL_BYTES, self._log_start if self._log_start <= end else 0))
+            cause = _cause(log.read().decode(errors="replace"))
+        free_mb = shutil.disk_usage(self._state.path).free // 10**6
+        if free_mb < NEEDED_MB or re.search("no space left|quota exceeded", cause):
+            cause += (
+                f"; it needs at least {NEEDED_MB} MB in {self._state.path}, which has {free_mb} MB free: "
+                "free some space, or choose another --state-dir"
+            )
+        return f"{cause}; see {self._state.etcd_log}"
 
     async def stop(self, grace_s: float = STOP_S) -> None:
         """Ends it, and waits for its exit."""

@@ -21,6 +21,7 @@ from mount.daemon.bootstrap.databases import Comparison
 from mount.daemon.bootstrap.etcd_process import EtcdFailed, EtcdProcess
 from mount.daemon.bootstrap.plan import EtcdMember
 from mount.daemon.bootstrap.roster import Roster, RosterView, known_members, remember_members
+from mount.daemon.bootstrap.server import certify_host
 from mount.daemon.bootstrap.state_dir import CA_KEY, StateDir, write_private
 from replicator.etcd import EtcdError, Unavailable
 from replicator.transport.tls import TlsContexts
@@ -59,6 +60,7 @@ class OwnMembership:
         self._node, self._address = config.node, config.address
         self._holder = f"{config.node} {config.address}"  # of the lock
         self._is_voting = False
+        self._may_have_room = bool(config.quota_bytes)  # it may have been raised for this start
         self._silent_rounds = 0
         self._difference: tuple[EtcdMember, float] | None = None  # and the time of the next attempt
 
@@ -91,11 +93,18 @@ class OwnMembership:
             await self._roster.set_token(config.first_token)
             self._state.update(first_token=None, member_id=view.members[0].id)
             return False
+        if self._may_have_room:
+            await self._roster.clear_space_alarms()
+            self._may_have_room = False
         if view.changing == self._holder:  # after an error, or a restart of the agent
             await self._roster.unlock(self._holder)
         own = self._own(view)
         self._is_voting = own is not None
         if own is not None:
+            if (own.peer_address or own.address) != self._address:
+                log.info("this node's member of etcd has moved to %s", self._address)
+                await self._roster.move(own.id, self._address)
+                return False
             if not own.has_lease:
                 await self._announce(own)
             return own.has_lease
@@ -151,9 +160,12 @@ class OwnMembership:
                 protocol.AskAuthorityKey(),
             )
             write_private(self._state.tls / CA_KEY, grant.pem)
+        certify_host(self._state, self._address.host)
+        quota_bytes = await self._roster.etcd.quota_bytes() or 0
         await self._remove(change.remove, kept)
         member_id, members = await self._roster.add_learner(self._address)
-        self._state.update(member_id=member_id)
+        quota_bytes = max(quota_bytes, self._state.config().quota_bytes)
+        self._state.update(member_id=member_id, quota_bytes=quota_bytes)
         self._silent_rounds = 0
         self._etcd.start([member for member in members if member.id != member_id])
         with trio.move_on_after(CATCH_UP_S) as scope:

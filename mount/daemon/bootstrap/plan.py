@@ -18,13 +18,17 @@ WANTED_VOTERS = 3
 
 
 class EtcdMember(NamedTuple):
-    """A member of etcd. *node*: "" until it has started. *has_lease*: its agent has reached it lately."""
+    """A member of etcd. *node*: "" until it has started. *has_lease*: its agent has reached it lately.
+
+    *peer_address*: where the other members look for it, if that is not *address*: it has just moved.
+    """
 
     id: int
     node: str
     address: Address
     is_learner: bool
     has_lease: bool
+    peer_address: Address | None = None
 
 
 class MemberChange(NamedTuple):

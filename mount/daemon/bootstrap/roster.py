@@ -137,6 +137,18 @@ class Roster:
         """Gives a learner its vote. etcd refuses until the learner has caught up."""
         await self.etcd.manage("/cluster/member/promote", {"ID": str(member_id)})
 
+    async def move(self, member_id: int, address: Address) -> None:
+        """Tells all members the new address of one."""
+        request = {"ID": str(member_id), "peerURLs": [f"https://{address.etcd_peers}"]}
+        await self.etcd.manage("/cluster/member/update", request)
+
+    async def clear_space_alarms(self) -> None:
+        """Lets a full etcd accept changes again. A member that is still full raises the alarm again."""
+        answer = await self.etcd.manage("/maintenance/alarm", {"action": "GET"})
+        for alarm in answer.get("alarms", []):
+            if alarm.get("alarm") == "NOSPACE":
+                await self.etcd.manage("/maintenance/alarm", alarm | {"action": "DEACTIVATE"})
+
     async def remove(self, member: EtcdMember, *, through: EtcdMember) -> None:
         """Removes a member. It exits at once, so another one must get the request."""
         client = self._client_of(through.address)
@@ -169,7 +181,14 @@ def _live_key(member_id: int) -> bytes:
 
 
 def _member(listed: dict[str, Any], *, has_lease: bool) -> EtcdMember:
-    url = urlsplit(listed["peerURLs"][0])
-    address = Address(url.hostname or "", (url.port or 0) - 2)
-    is_learner = bool(listed.get("isLearner"))
-    return EtcdMember(int(listed["ID"]), listed.get("name", ""), address, is_learner, has_lease)
+    peer = _address(listed["peerURLs"][0], 2)
+    # a member publishes these itself, each time that it starts
+    address = _address(listed["clientURLs"][0], 1) if listed.get("clientURLs") else peer
+    name, is_learner = listed.get("name", ""), bool(listed.get("isLearner"))
+    moved = None if peer == address else peer
+    return EtcdMember(int(listed["ID"]), name, address, is_learner, has_lease, moved)
+
+
+def _address(url: str, offset: int) -> Address:
+    parts = urlsplit(url)
+    return Address(parts.hostname or "", (parts.port or 0) - offset)

@@ -22,14 +22,14 @@ import trio
 
 from fs.errors import CkptfsError
 from mount.config.settings import ConfigError, check_node
-from mount.daemon.bootstrap import protocol
+from mount.daemon.bootstrap import certificates, protocol
 from mount.daemon.bootstrap.certificates import Authority, InvalidPem
 from mount.daemon.bootstrap.protocol import AskAdmission, AskAuthority, AskRenewal, Grant, Question
 from mount.daemon.bootstrap.roster import Roster, known_members
-from mount.daemon.bootstrap.state_dir import CA_KEY, StateDir
+from mount.daemon.bootstrap.state_dir import CA_KEY, StateDir, write_private
 from mount.daemon.bootstrap.tokens import why_refused
 from replicator.etcd import EtcdError
-from replicator.transport.tls import CA, TlsContexts
+from replicator.transport.tls import CA, CERTIFICATE, KEY, TlsContexts
 
 log = logging.getLogger("ckptfs.bootstrap")
 
@@ -43,6 +43,17 @@ def authority_of(state: StateDir) -> Authority | None:
     """Returns the cluster's authority, if this node has its key."""
     key = state.tls / CA_KEY
     return Authority((state.tls / CA).read_text(), key.read_text()) if key.exists() else None
+
+
+def certify_host(state: StateDir, host: str) -> None:
+    """Puts a new address into the node's certificate, if it has the key of the authority. Only members need that."""
+    authority, old = authority_of(state), (state.tls / CERTIFICATE).read_text()
+    if authority is not None and not certificates.names_host(old, host):
+        # it expires no later than the old one, which a running worker keeps until the renewal
+        days = max(1, int(certificates.expiry_s(old) - time.time()) // 86400)
+        request = certificates.signing_request((state.tls / KEY).read_text())
+        names = [state.config().node, host]
+        write_private(state.tls / CERTIFICATE, authority.issue(request, names, days))
 
 
 class RefusalLimit:

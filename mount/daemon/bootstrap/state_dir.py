@@ -3,6 +3,7 @@
     node.json       name, address and settings of the node; written last, so it marks a complete directory
     tls/            ca.pem, node.pem, node.key, the addresses of etcd; ca.key if the node has run an etcd member
     etcd/ etcd.log  only while the node is a member
+    token.new       the first token, until the mount has succeeded and it is in the file that the user has chosen
     token lock recover
 
 Invariants:
@@ -26,14 +27,15 @@ from typing import Any, NamedTuple
 import msgspec
 
 from fs.errors import CkptfsError
+from mount.config.settings import JOIN_PORT
 from mount.daemon.bootstrap.tokens import TokenRecord
 from mount.system.exit_status import EXIT_BUSY
 
 STATE_FORMAT = 1
 CA_KEY = "ca.key"
-DEFAULT_PORT = 9470
+DEFAULT_PORT = JOIN_PORT
 PORT_COUNT = 4
-_NAMES = ("node.json", "tls", "etcd", "etcd.log", "etcd.old", "token", "recover", "lock")
+_NAMES = "node.json tls etcd etcd.log etcd.old token token.new recover lock".split()
 
 
 class StateInUse(CkptfsError):
@@ -82,7 +84,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
 
     *shared*: the settings that this node got from the cluster, and gives to nodes that join. *member_id*: of its etcd
     member; 0: none. *first_token*: set on the first node, until etcd has started and stored it. *contact*: the
-    address of --join.
+    address of --join. *quota_bytes*: of its etcd member; 0: etcd's default.
     """
 
     node: str
@@ -91,6 +93,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
     member_id: int = 0
     first_token: TokenRecord | None = None
     contact: Address | None = None
+    quota_bytes: int = 0
     format: int = STATE_FORMAT
 
 
@@ -109,6 +112,7 @@ class StateDir:
         self.etcd_data = path / "etcd"
         self.etcd_log = path / "etcd.log"
         self.token = path / "token"
+        self.new_token = path / "token.new"
         self.recovery_request = path / "recover"
         self._config = path / "node.json"
 
@@ -170,6 +174,12 @@ class StateDir:
     def update(self, **changes: Any) -> None:
         self.save(msgspec.structs.replace(self.config(), **changes))
 
+    def deliver_token(self, path: Path) -> None:
+        """Moves the first token to *path*, unless that is done. Raises CkptfsError."""
+        with contextlib.suppress(FileNotFoundError):  # the command and the agent both try
+            write_private(path, self.new_token.read_text())
+            self.new_token.unlink()
+
     def has_etcd_data(self) -> bool:
         return (self.etcd_data / "member/wal").is_dir()
 
@@ -186,8 +196,8 @@ class StateDir:
             self.path.rmdir()
 
 
-def write_private(path: Path, text: str) -> None:
-    """Replaces a file that only its owner may read. Raises CkptfsError."""
+def write_private(path: Path, text: str, *, dry_run: bool = False) -> None:
+    """Replaces a file that only its owner may read. *dry_run*: only check that this works. Raises CkptfsError."""
     if path.exists() and not path.is_file():
         raise CkptfsError(f"cannot write {path}: not a regular file; choose another path")
     try:
@@ -197,7 +207,10 @@ def write_private(path: Path, text: str) -> None:
                 file.write(text)
                 file.flush()
                 os.fsync(fd)
-            os.replace(temporary, path)
+            if dry_run:
+                os.unlink(temporary)
+            else:
+                os.replace(temporary, path)
         except BaseException:
             os.unlink(temporary)
             raise

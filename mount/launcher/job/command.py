@@ -11,9 +11,10 @@ from pathlib import Path
 import click
 
 from fs.errors import CkptfsError
+from fs.syscalls import memfd_create
 from mount.cli.output import count_text, say_error, say_some, say_warnings
 from mount.cli.unsaved import unsaved_line
-from mount.config import loader
+from mount.config import loader, toml_file
 from mount.config.settings import ConfigError, parse_domains
 from mount.launcher.job import ending, places, processes
 from mount.launcher.job.claim import JobClaim
@@ -77,7 +78,7 @@ def run(
     """
     if not (command := context.meta["command"]):
         raise click.UsageError("no command: write it after --")
-    loaded = _load_settings(context, options)
+    loaded, options = _load_settings(context, options)
     settings, step = loaded.settings, SlurmStep.of(os.environ, socket.gethostname())
     is_first = step is None or step.rank == 0
     if is_first:
@@ -105,8 +106,10 @@ def run(
         return status if _finish(mount, team) else EXIT_NOT_DURABLE
 
 
-def _load_settings(context: click.Context, options: Sequence[str]) -> loader.LoadedSettings:
-    """Raises ConfigError, click.UsageError."""
+def _load_settings(
+    context: click.Context, options: tuple[str, ...]
+) -> tuple[loader.LoadedSettings, tuple[str, ...]]:
+    """Also returns the options for `ckptfs mount`. Raises ConfigError, click.UsageError."""
     from mount.cli import mount  # other commands must not be imported early
 
     for option in options:
@@ -116,12 +119,24 @@ def _load_settings(context: click.Context, options: Sequence[str]) -> loader.Loa
     s3 = {name: flags[name] for name in mount.S3_FLAGS}
     given = {key: flags[key] for key in flags.keys() & loader.variables().keys()}
     given["domain"] = parse_domains(flags["domain"])
-    loaded = loader.load_all(flags["config_path"], given, s3)
-    if loaded.settings.cluster:
-        raise ConfigError(
-            f"{loaded.origins['cluster']}: `ckptfs run` makes a cluster of its own; remove the setting cluster"
-        )
-    return loaded
+    path = loader.chosen_file(flags["config_path"], os.environ)
+    if path is not None and toml_file.is_read_once(path := path.expanduser()):
+        path = _copy_in_memory(toml_file.read_bytes(path))
+        options += ("--config", str(path))
+    loaded = loader.load_all(path, given, s3)
+    for key in ("cluster", "new_cluster", "join", "token_file", "state_dir"):
+        if getattr(loaded.settings, key):
+            raise ConfigError(
+                f"{loaded.origins[key]}: `ckptfs run` makes a cluster of its own; remove the setting {key}"
+            )
+    return loaded, options
+
+
+def _copy_in_memory(data: bytes) -> Path:
+    """Returns a path at which child processes can read *data* while this process runs."""
+    path = Path(f"/proc/{os.getpid()}/fd/{memfd_create('config')}")
+    path.write_bytes(data)
+    return path
 
 
 def _warnings(loaded: loader.LoadedSettings, step: SlurmStep | None) -> list[str]:

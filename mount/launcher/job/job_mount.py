@@ -23,7 +23,7 @@ from mount.launcher.job.claim import JobClaim
 from mount.launcher.job.meeting import pauses
 from mount.launcher.job.places import state_directory
 from mount.launcher.job.processes import JobError, pause_start, run_ckptfs
-from mount.lifecycle import MountBusy
+from mount.lifecycle import JOIN_ADVICE, MountBusy
 from mount.system import fuse_device, mounts
 from mount.system.run_dir import RunDir
 
@@ -90,14 +90,20 @@ class JobMount:
         """Mounts for a job on one node. With settings for a cluster, the node is a cluster by itself."""
         is_cluster = not self.settings.read_only and (
             any(key == "cluster" for key, _ in self.settings.missing())
-            or any(option.partition("=")[0] == "--port" for option in self._options)
+            or self.settings.port is not None
+            or bool(self.settings.etcd_quota)
         )
         self.clear(in_cluster=is_cluster)
         self.mount(*(["--new-cluster", *self.node_options()] if is_cluster else []))
 
     def node_options(self) -> list[str]:
         """Returns the options of a node that shares its machine with those of other jobs."""
-        return ["--port", "0", "--state-dir", str(state_directory(self.run))]
+        return [
+            "--port",
+            str(self.settings.port or 0),
+            "--state-dir",
+            str(state_directory(self.run)),
+        ]
 
     def mount(self, *options: str) -> dict[str, Any]:
         """Returns the result of `ckptfs mount --json`. Waits for the claim of a dead job to expire. Raises JobError."""
@@ -134,7 +140,7 @@ class JobMount:
         (self.run.path / MARK).touch(mode=0o600)
         status, output = run_ckptfs(["mount", str(self.path), *options, *self._options], self._env)
         try:
-            return status, dict(json.loads(output))
+            return status, dict(json.loads(output.replace(JOIN_ADVICE, "")))  # not for jobs
         except ValueError:
             return status or 1, {}
 

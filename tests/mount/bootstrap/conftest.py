@@ -9,9 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
 
 from mount.daemon.bootstrap.state_dir import StateDir
 from tests.frameworks.lib import need_command
+from tests.mount.bootstrap.members import Member
 from tests.support import harness
 from tests.support.harness import Mount
 from tests.support.waiting import wait_until
@@ -87,3 +89,17 @@ def node() -> Iterator[Nodes]:
         each.mount.abort()
     for each in nodes.all:
         each.mount.close()
+
+
+@pytest.fixture
+def member(tmp_path):
+    need_command("etcd")
+    members = []
+
+    def make(name, contact=None, **flags):
+        members.append(Member(tmp_path, name, contact, **flags))
+        return members[-1]
+
+    yield make
+    for each in members:
+        trio.run(each.etcd.stop, 0)

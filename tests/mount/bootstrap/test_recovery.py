@@ -2,70 +2,20 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
-import shutil
 import signal
 
 import pytest
 import trio
 
 from fs.errors import CkptfsError
-from mount.config.loader import load_all
-from mount.daemon.bootstrap import administration, plan, recovery
-from mount.daemon.bootstrap.enrolment import Enrolment
-from mount.daemon.bootstrap.etcd_process import EtcdProcess
-from mount.daemon.bootstrap.membership import DatabasesDiffer, OwnMembership
-from mount.daemon.bootstrap.roster import Roster, known_members
-from mount.daemon.bootstrap.state_dir import NodeConfig, StateDir
-from replicator.etcd import Txn, Unavailable, below
-from tests.frameworks.lib import need_command
-from tests.support.waiting import NEVER_S
+from mount.daemon.bootstrap import administration, recovery
+from mount.daemon.bootstrap.membership import DatabasesDiffer
+from mount.daemon.bootstrap.roster import known_members
+from replicator.etcd import Txn
+from tests.mount.bootstrap.members import Member
 
 pytestmark = pytest.mark.services
-
-
-class Member:
-    """The state directory, the etcd and the membership of a node. *contact*: a member; None founds a cluster."""
-
-    def __init__(self, directory, name: str, contact: Member | None) -> None:
-        self.state = StateDir(directory / name)
-        loaded = load_all(None, {"node": name, "listen": "127.0.0.1"}, environ={})
-        with Enrolment(None, None, None, 0, self.state).enrolled(loaded):
-            self.address = self.state.config().address
-        if contact is not None:  # one certificate fits all members on this address
-            shutil.copytree(contact.state.tls, self.state.tls, dirs_exist_ok=True)
-            self.state.save(NodeConfig(name, self.address, {}))
-        self.etcd, self.roster = EtcdProcess(self.state), Roster(self.state.tls, self.address)
-        self.membership = OwnMembership(self.state, self.roster, self.etcd, lease_s=600)
-        self.membership.ensure_running()
-
-    async def enter(self) -> None:
-        with trio.fail_after(NEVER_S):
-            while True:
-                with contextlib.suppress(Unavailable):
-                    if await self.membership.reconcile(await self.roster.read()):
-                        return
-
-    async def keys(self):
-        return await self.roster.local.get_range(*below(b"/"))
-
-    async def voters(self) -> list[str]:
-        return sorted(member.node for member in plan.voters((await self.roster.read()).members))
-
-
-@pytest.fixture
-def member(tmp_path):
-    need_command("etcd")
-    members = []
-
-    def make(name, contact=None):
-        members.append(Member(tmp_path, name, contact))
-        return members[-1]
-
-    yield make
-    for each in members:
-        trio.run(each.etcd.stop, 0)
 
 
 async def survivor_of_power_loss(member) -> Member:

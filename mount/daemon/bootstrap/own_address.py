@@ -1,0 +1,126 @@
+"""Chooses the address and the ports of a node, and changes them when the machine gets another address.
+
+Invariants:
+- A node keeps its address while the machine has it, unless the user chooses another.
+- A copy of a state directory does not take the place of a member that still runs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import ipaddress
+import random
+import socket
+
+import trio
+
+from fs.errors import CkptfsError
+from mount.config.settings import ConfigError, Settings, parse_address
+from mount.daemon.bootstrap.roster import Roster, known_members, remember_members
+from mount.daemon.bootstrap.server import certify_host
+from mount.daemon.bootstrap.state_dir import DEFAULT_PORT, PORT_COUNT, Address, StateDir
+from mount.system.addresses import own_address
+from replicator.etcd import EtcdError
+
+# Jobs open their ports later. Lightning takes one up to 24999, torchrun 29400 and 29500, Kubernetes those from 30000.
+FREE_PORTS = range(25000, 29000, PORT_COUNT)
+
+
+def choose(host: str, port: int | None, contacts: list[Address]) -> Address:
+    """Returns an address whose ports are free. Raises CkptfsError.
+
+    *host*: "" for the one from which this machine reaches *contacts*. *port*: None for the default, 0 for any.
+    """
+    host = host or _resolve(own_address(contacts))
+    ports = random.sample(FREE_PORTS, 50) if port == 0 else [port or DEFAULT_PORT]
+    *attempts, last = (Address(host, each) for each in ports)
+    for address in attempts:
+        with contextlib.suppress(CkptfsError):
+            _check_ports(address)
+            return address
+    _check_ports(last)
+    return last
+
+
+def keep_or_move(state: StateDir, host: str, contact: Address | None = None) -> None:
+    """Checks the ports of an enrolled node, and records a new address. *host*: "" for any. Raises CkptfsError.
+
+    The agent then tells the other members (OwnMembership.reconcile).
+    """
+    old, members = state.config().address, known_members(state.tls)
+    if host == old.host or not (host or _has_lost(old)):
+        _check_ports(old)
+        return
+    new = choose(host, old.port, [each for each in (contact, *members) if each and each != old])
+    if not host and ipaddress.ip_address(new.host).is_loopback:
+        raise CkptfsError(
+            f"this machine has lost its address {old.host}, and has no other: start its network, or pass --listen"
+        )
+    if state.has_etcd_data() and trio.run(_member_runs, state):
+        raise CkptfsError(
+            f"{state.path}: a copy of the state of node {state.config().node}, which runs at {old}: remove the copy, "
+            "and pass --join"
+        )
+    certify_host(state, new.host)
+    remember_members(state.tls, [new if each == old else each for each in members])
+    state.update(address=new)
+
+
+async def _member_runs(state: StateDir) -> bool:
+    config = state.config()
+    with contextlib.suppress(EtcdError):
+        status = await Roster(state.tls, config.address).status(config.address)
+        return int(status["header"]["member_id"]) == config.member_id
+    return False
+
+
+def _has_lost(address: Address) -> bool:
+    try:
+        socket.create_server((address.host, 0), family=_family(address)).close()
+    except OSError as error:
+        return error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+    return False
+
+
+def _family(address: Address) -> socket.AddressFamily:
+    return socket.AF_INET6 if ":" in address.host else socket.AF_INET
+
+
+def listen(address: Address, offset: int = 0) -> socket.socket:
+    """Opens one of a node's ports. Raises CkptfsError."""
+    try:
+        return socket.create_server((address.host, address.port + offset), family=_family(address))
+    except OSError as error:
+        raise CkptfsError(
+            f"cannot listen on {Address(address.host, address.port + offset)}: "
+            f"{str(error.strerror).partition(' (')[0]}; a node needs {PORT_COUNT} ports from --port, at the "
+            "address of --listen"
+        ) from None
+
+
+def _check_ports(address: Address) -> None:
+    for offset in range(PORT_COUNT):
+        listen(address, offset).close()
+
+
+def listen_setting(settings: Settings) -> tuple[str, int]:
+    """Returns host and port of the setting `listen`; "" and 0 for none."""
+    if not settings.listen:
+        return "", 0
+    return parse_address("listen", settings.listen, 0, "write HOST[:PORT]")
+
+
+def chosen_host(settings: Settings) -> str:
+    """Returns the address that the user has chosen; "" for none."""
+    host = listen_setting(settings)[0]
+    host = host and _resolve(host)
+    return "" if not host or ipaddress.ip_address(host).is_unspecified else host
+
+
+def _resolve(host: str) -> str:
+    """Returns an IP address, because etcd does not listen on names."""
+    try:
+        return str(socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)[0][4][0])
+    except (OSError, UnicodeError):
+        raise ConfigError(f"{host}: host name not found; pass --listen ADDRESS") from None
