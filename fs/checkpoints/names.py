@@ -17,7 +17,7 @@ import functools
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from fs.checkpoints.frameworks import SIGNS, TRACKERS, WORDS
 
@@ -100,6 +100,19 @@ _TEMPORARY = re.compile(
 )
 
 
+class _Match(Protocol):
+    def span(self, group: int | str, /) -> tuple[int, int]: ...
+
+
+class GroupPattern(Protocol):
+    """The regular expression in the `group` of a rule (fs.policy.bounded_regex)."""
+
+    groups: int
+    groupindex: dict[str, int]
+
+    def search(self, text: str, /) -> _Match | None: ...
+
+
 class Group(NamedTuple):
     """The checkpoint that a key belongs to. All fields but *entry* are equal for all its keys.
 
@@ -171,7 +184,7 @@ def series_by_stem(learned: Iterable[str]) -> dict[str, str]:
 
 
 def recognise(
-    key: str, pattern: re.Pattern[str] | None = None, lessons: Lessons = NO_LESSONS
+    key: str, pattern: GroupPattern | None = None, lessons: Lessons = NO_LESSONS
 ) -> Group | None:
     """Returns the checkpoint that a key belongs to, or None.
 
@@ -453,7 +466,7 @@ def _group(part: _Part, label: str, numbers: list[str]) -> Group:
     return Group(series, prefix + label, directory, numbers[-1], label, order, part.path)
 
 
-def _by_pattern(key: str, pattern: re.Pattern[str]) -> Group | None:
+def _by_pattern(key: str, pattern: GroupPattern) -> Group | None:
     match = pattern.search(key)
     if match is None:
         return None
