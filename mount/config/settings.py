@@ -103,6 +103,9 @@ MIN_PART_BYTES, MAX_PART_BYTES = 5 << 20, 64 << 20  # S3's minimum; and a limit 
 MAX_ID = (1 << 32) - 2
 MAX_ETCD_BYTES = 100 << 30
 JOIN_PORT = 9470
+JOIN_ADVICE = (
+    "; to add this node to that cluster, replace --new-cluster by --join HOST --token-file FILE"
+)
 _JOIN_FORM = "write HOST[:PORT], as `ckptfs mount --new-cluster` or `ckptfs token` has printed it"
 METRICS_PORT = 9469
 METRICS_FORM = "write HOST:PORT, such as 127.0.0.1:9469, or leave it empty to disable metrics"

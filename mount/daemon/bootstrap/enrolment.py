@@ -21,7 +21,7 @@ import trio
 
 from fs.errors import STORE_OWNED, CkptfsError, CodedError
 from mount.config.loader import INHERITED, GivenValue, LoadedSettings, load_with_overrides
-from mount.config.settings import ConfigError, Settings, check_node
+from mount.config.settings import JOIN_ADVICE, ConfigError, Settings, check_node
 from mount.daemon.bootstrap import certificates, own_address, protocol
 from mount.daemon.bootstrap.certificates import Authority
 from mount.daemon.bootstrap.etcd_process import find_etcd
@@ -37,7 +37,6 @@ from mount.daemon.bootstrap.state_dir import (
     write_private,
 )
 from mount.daemon.bootstrap.tokens import DEFAULT_TTL_S, NEW_TOKEN, JoinToken
-from mount.lifecycle import JOIN_ADVICE
 from replicator.transport.tls import CA, CERTIFICATE, KEY, TlsContexts
 
 AUTHORITY_DAYS = 36500

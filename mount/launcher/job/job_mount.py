@@ -17,13 +17,13 @@ from fs.errors import STORE_CHANGED, STORE_OWNED
 from mount.cli.output import say, say_warnings
 from mount.config import active
 from mount.config.loader import LoadedSettings
-from mount.config.settings import ConfigError
+from mount.config.settings import JOIN_ADVICE, ConfigError
 from mount.launcher.job import ending
 from mount.launcher.job.claim import JobClaim
 from mount.launcher.job.meeting import pauses
 from mount.launcher.job.places import state_directory
 from mount.launcher.job.processes import JobError, pause_start, run_ckptfs
-from mount.lifecycle import JOIN_ADVICE, MountBusy
+from mount.lifecycle import MountBusy
 from mount.system import fuse_device, mounts
 from mount.system.run_dir import RunDir
 

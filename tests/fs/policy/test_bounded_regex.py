@@ -62,7 +62,7 @@ def test_no_name_makes_a_group_backtrack(group):
     name = "llama_instruct_finetune_baseline_with_warmup_final" * 4
     assert pattern._safe_length < len(name)  # or the next line would hang
     assert recognise(f"runs/{name}/model.pt", pattern) is None
-    assert recognise(f"runs/{name}-70/model.pt", pattern).order == (70,)
+    assert recognise(f"runs/{name}-70/model.pt", pattern).numbers == (70,)
 
 
 def test_only_slow_groups_with_backreferences_are_refused():

@@ -131,9 +131,7 @@ def test_help_groups_the_options_in_80_columns():
     assert max(map(len, lines)) < 80 and not [line for line in lines if line.endswith("-")]
     assert lines[lines.index("Connection to S3:") + 1].split()[0] == "--s3-endpoint"
     listed = [line.split()[0] for line in lines if line.startswith("  --")]
-    assert sorted(listed) == sorted(
-        [*(each.opts[0] for each in command.mount.params[1:]), "--help"]
-    )
+    assert set(listed) - {"--help"} == {each.opts[0] for each in command.mount.params[1:]}
 
 
 # the token

@@ -262,7 +262,7 @@ def test_every_variable_works(tmp_path: Path) -> None:
         table, _, inner = key.rpartition(".")
         if table or key in ("domain", "size", "part_size", "reserve"):
             continue
-        value = getattr(defaults, inner)
+        value = 7 if key in ("port", "token_ttl_s") else getattr(defaults, inner)  # no defaults
         loaded = load_all(None, {}, None, {variable: str(value)})
         assert getattr(loaded.settings, inner) == value, key
         assert loaded.origins == {key: variable}
