@@ -20,7 +20,7 @@ import copy
 import logging
 import random
 import re
-import threading
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -28,6 +28,7 @@ from typing import Any, NamedTuple
 import msgspec
 import trio
 import urllib3
+from trio.lowlevel import ParkingLot
 
 from fs.errors import CkptfsError
 from fs.threads import run_in_thread
@@ -43,6 +44,8 @@ THREADS = 32
 # An idle watch is restarted after a random time in this range: a broken link may not report an error.
 WATCH_IDLE_S = (15.0, 45.0)
 PAGE_KEYS = 2000
+READ_AHEAD_KEYS = 5000  # of a watch, while its listener is busy
+DELIVERED_AT_ONCE = 128  # changed keys; a larger message of etcd is not divided
 ENDPOINTS = "etcd.json"  # beside the certificates, if ckptfs runs etcd: its current endpoints
 # gRPC codes after which the same request can succeed: cancelled, unknown, deadline, exhausted, aborted, unavailable
 _TRANSIENT_CODES = {1, 2, 4, 8, 10, 14}
@@ -247,6 +250,52 @@ def read_endpoints(directory: Path) -> list[Endpoint]:
         return msgspec.json.decode((directory / ENDPOINTS).read_bytes(), type=list[Endpoint])
     except (OSError, msgspec.DecodeError):
         return []
+
+
+class _ReadAhead:
+    """Passes the changes of a watch from its thread to the event loop.
+
+    The thread reads on while the loop is busy. A turn of the loop for each change would let a watch fall behind.
+    """
+
+    def __init__(self) -> None:
+        self.is_closed = False
+        self._messages: deque[list[Kv]] = deque()
+        self._put_keys = self._taken_keys = 0  # each has one writer
+        self._moved = ParkingLot()
+        self._token = trio.lowlevel.current_trio_token()
+
+    def _is_full(self) -> bool:
+        return self._put_keys - self._taken_keys >= READ_AHEAD_KEYS
+
+    def put(self, kvs: list[Kv]) -> None:
+        """Runs in the thread. Waits while too many changes wait."""
+        self._put_keys += len(kvs)
+        self._messages.append(kvs)
+        if len(self._messages) == 1 or self._is_full():
+            with contextlib.suppress(trio.RunFinishedError):
+                trio.from_thread.run(self._announce, trio_token=self._token)
+
+    async def _announce(self) -> None:
+        self._moved.unpark_all()
+        while self._is_full() and not self.is_closed:
+            await self._moved.park()
+
+    async def take(self) -> list[Kv]:
+        """Waits for the next changes. Returns none after `close`."""
+        await trio.lowlevel.checkpoint()
+        while not self._messages and not self.is_closed:
+            await self._moved.park()
+        kvs: list[Kv] = []
+        while self._messages and not self.is_closed and len(kvs) < DELIVERED_AT_ONCE:
+            kvs += self._messages.popleft()
+        self._taken_keys += len(kvs)
+        self._moved.unpark_all()
+        return kvs
+
+    def close(self) -> None:
+        self.is_closed = True
+        self._moved.unpark_all()
 
 
 class Etcd:
@@ -526,29 +575,40 @@ class Etcd:
     ) -> None:
         """Calls *on_change* in the event loop with the changed keys of one or more whole revisions, in order.
 
-        Nothing more is read until *on_change* returns. Returns after a long time without changes, or when requests
-        have moved to another endpoint. Raises Compacted, Unavailable.
+        Returns after a long time without changes, or when requests have moved to another endpoint. Raises Compacted,
+        Unavailable. The next watch must begin after the last revision that *on_change* has got.
         """
-        endpoint = self._failover.preferred
         wanted = _range(self._prefix + start, self._prefix + end)
         body = {"create_request": wanted | {"start_revision": str(from_revision)}}
-        stop = threading.Event()
-        token = trio.lowlevel.current_trio_token()
-        scope = trio.CancelScope()
+        changes, errors = _ReadAhead(), list[Exception]()
 
-        async def deliver(kvs: list[Kv]) -> None:
-            if not stop.is_set() and not scope.cancel_called:
-                del self._failover.watches[scope]  # the next watch must not overtake this call
-                await on_change(kvs)
-                if not stop.is_set():
-                    self._failover.watches[scope] = endpoint
+        async def read() -> None:
+            try:
+                await self._read_watch(msgspec.json.encode(body), changes)
+            except Exception as error:
+                errors.append(error)
+            finally:
+                changes.close()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(read)
+            try:
+                while kvs := await changes.take():
+                    await on_change(kvs)
+            except Exception as error:
+                errors.insert(0, error)
+            nursery.cancel_scope.cancel()
+        if errors:
+            raise errors[0]
+
+    async def _read_watch(self, data: bytes, changes: _ReadAhead) -> None:
+        endpoint, scope = self._failover.preferred, trio.CancelScope()
 
         def run() -> None:
-            for kvs in self._stream(endpoint, msgspec.json.encode(body)):
-                if stop.is_set():
+            for kvs in self._stream(endpoint, data):
+                if changes.is_closed:
                     return
-                with contextlib.suppress(trio.RunFinishedError):
-                    trio.from_thread.run(deliver, kvs, trio_token=token)
+                changes.put(kvs)
 
         self._failover.watches[scope] = endpoint
         try:
@@ -564,8 +624,7 @@ class Etcd:
             self.distrust()
             raise Unavailable(f"etcd ({_name(endpoint)}): {error}") from None
         finally:
-            stop.set()
-            self._failover.watches.pop(scope, None)
+            del self._failover.watches[scope]
 
     def _stream(self, endpoint: Endpoint, data: bytes) -> Iterator[list[Kv]]:
         """Yields the changes that a watch reports. Runs in a thread."""
@@ -608,6 +667,7 @@ async def follow(
             if not revision:
                 found, revision = await etcd.get_range(*below(head))
                 await on_change(found, revision)
+                del found  # all names of a cluster can take hundreds of MiB
                 was_connected = True
 
             async def changed(kvs: list[Kv]) -> None:
