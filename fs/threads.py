@@ -9,7 +9,7 @@ from __future__ import annotations
 import gc
 import logging
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from typing import TypeVar, TypeVarTuple
 
 import trio
@@ -43,6 +43,14 @@ async def in_slices(items: Iterable[T]) -> AsyncIterator[T]:
         if time.perf_counter() > end_s:
             await let_others_run()
             end_s = time.perf_counter() + SLICE_S
+
+
+async def in_parts(items: Sequence[T], size: int) -> AsyncIterator[Sequence[T]]:
+    """Yields *size* items at a time, and lets other tasks run between the parts."""
+    for start in range(0, len(items), size):
+        if start:
+            await let_others_run()
+        yield items[start : start + size]
 
 
 async def for_each(items: Iterable[T], work: Callable[[T], Awaitable[None]], at_once: int) -> None:

@@ -47,6 +47,7 @@ FILE_XATTR_BYTES = 128 << 10  # limit per file, because other users than the own
 FILE_LINKS = 1000  # limit of names per file, for the same reason
 LOG_EVERY_S = 60.0
 MAX_CACHED_ATTRS = 4096
+RANGE_ROWS = 500
 RECENT_OPS = 8192  # far more than the requests that are executed but unanswered when a worker dies
 
 _SCHEMA = """
@@ -366,6 +367,21 @@ class Index:
         query = "SELECT max(ino) FROM (SELECT ino FROM inode WHERE ino>? ORDER BY ino LIMIT ?)"
         found = self.db.execute(query, (after_ino, count)).fetchone()[0]
         return None if found is None else int(found)
+
+    def ino_ranges(self, *tables: str) -> Iterator[tuple[int, int]]:
+        """Yields ranges (after, upto) of the column `ino` that cover the *tables*, with few rows of each.
+
+        The tables may change between two ranges.
+        """
+        after = -1
+        while True:
+            query = "SELECT max(ino) FROM (SELECT ino FROM {} WHERE ino>? ORDER BY ino LIMIT ?)"
+            rows = (self.db.execute(query.format(each), (after, RANGE_ROWS)) for each in tables)
+            ends = [end for row in rows for (end,) in row if end is not None]
+            if not ends:
+                return
+            yield after, min(ends)
+            after = min(ends)
 
     def _next_dentry_cookie(self) -> int:
         assert self._next_cookie < self._cookie_limit

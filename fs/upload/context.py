@@ -24,6 +24,10 @@ from fs.upload.multipart_table import MultipartTable
 from fs.upload.priority import PeerPriority
 
 
+class SnapshotOutdated(Exception):
+    """The object store is not as the plan expects."""
+
+
 class RemoteFiles(Protocol):
     """The replicas of other nodes, from which files can be uploaded."""
 

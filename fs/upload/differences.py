@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import heapq
 import posixpath
+import sqlite3
 import stat
 import time
 from collections import Counter, OrderedDict
@@ -29,13 +30,17 @@ from fs.policy.pointer_files import PointerFiles
 from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import SPARE
 from fs.threads import SLICE_S, in_slices, let_others_run
-from fs.types import Attr
+from fs.types import ROOT_INO, Attr
 from fs.upload.retained_folders import folder_of
 from fs.upload.retention import Retention
 
 PAGE_ENTRIES = 200
 TOP = ""
 RECORDED = 0  # the number of a difference that comes from the record of a checkpoint
+_SQL_CHANGE_RANGE = f"""
+INSERT OR IGNORE INTO changed SELECT *,0,0 FROM (
+  SELECT ino,mtime_ns FROM inode WHERE ino>?1 AND ino<=?2 AND nlink>0 AND ino!={ROOT_INO}
+  UNION SELECT ino,at_ns FROM object WHERE ino>?1 AND ino<=?2)"""
 
 
 class Version(NamedTuple):
@@ -47,6 +52,13 @@ class Version(NamedTuple):
     attr: Attr
     names: tuple[str, ...] = ()
     text: bytes | None = None
+
+    @classmethod
+    def of_object(cls, found: StoredObject) -> Version:
+        """Returns the version for a copy of an object."""
+        mode, times = found.mode or stat.S_IFREG | 0o600, (found.mtime_ns,) * 3
+        owner = found.uid, found.gid
+        return cls(Attr(found.ino, mode, 1, *owner, 0, found.size, 0, *times, found.version))
 
 
 class Difference(NamedTuple):
@@ -159,6 +171,8 @@ class Differences:
         self._pointers = pointers
         self._queue: OrderedDict[int, None] = OrderedDict()
         self._moved: dict[int, int] = {}  # moved directory -> cookie of the last examined entry
+        self._unscanned: Iterator[tuple[int, int]] | None = None  # the rest of `recheck_all`
+        self._scanned: list[tuple[int, int]] = []  # a heap of its times and inodes
         self._unit_of: dict[str, str] = {}
         self._keys_of: dict[int, set[str]] = {}  # inode -> keys that differ
         self._counts = PathCounts()
@@ -194,10 +208,15 @@ class Differences:
         The table `changed` keeps the inodes that a user wants uploaded.
         """
         self._db.execute("DELETE FROM changed WHERE NOT forced")
-        self._queue.clear()
-        self._moved.clear()
-        for found in self:
-            self._remove(found.key)
+        self._unscanned = None
+        for table in (
+            self._queue, self._moved, self._scanned, self._unit_of, self._keys_of, self.units,
+            self.changes, self.pointers, self.forced, self.decisions, self.saving, self._savers,
+            self.displaced, self._deleting,
+        ):  # fmt: skip
+            table.clear()
+        self._counts, self._skipped = PathCounts(), PathCounts()
+        self.bytes = self.skipped_files = self.skipped_bytes = 0
 
     def note(self, ino: int, now_ns: int, *, moved: bool = False) -> None:
         """Records, inside a transaction, that an inode has changed. *moved*: a directory with everything below it."""
@@ -221,6 +240,11 @@ class Differences:
             self._db.execute("INSERT OR IGNORE INTO changed VALUES(?,?,0,0)", (ino, time.time_ns()))
             self._queue[ino] = None
 
+    def recheck_all(self) -> None:
+        """Lets `update` compare all inodes and objects, the oldest first, because the changes are unknown."""
+        self._unscanned = self._index.ino_ranges("inode", "object", "changed")
+        self._scanned = []
+
     def recheck_above(self, key: str) -> None:
         """Like `recheck`, for the directory that has stayed for a deleted object."""
         for path in paths_above(key):
@@ -235,11 +259,11 @@ class Differences:
     @property
     def is_current(self) -> bool:
         """Whether every change has been examined."""
-        return not (self._queue or self._moved)
+        return not (self._queue or self._moved or self._unscanned or self._scanned)
 
     def is_examined(self, ino: int) -> bool:
         """Returns whether the differences of an inode are known."""
-        return not self._moved and ino not in self._queue
+        return not (self._moved or self._unscanned or self._scanned or ino in self._queue)
 
     async def update(self) -> None:
         """Examines all changes."""
@@ -255,10 +279,30 @@ class Differences:
         end_s = time.perf_counter() + seconds
         with self._index.transaction():
             while not self.is_current and time.perf_counter() < end_s:
-                if self._queue:
+                if self._unscanned:
+                    self._scan(next(self._unscanned, None))
+                elif self._scanned:
+                    self._examine(heapq.heappop(self._scanned)[1])
+                elif self._queue:
                     self._examine(next(iter(self._queue)))
                 else:
                     self._descend(next(iter(self._moved)))
+
+    def _scan(self, inos: tuple[int, int] | None) -> None:
+        """Records that a range of inodes may have changed. None: all are recorded."""
+        if inos is None:
+            self._unscanned = None
+            return
+        try:
+            self._db.execute(_SQL_CHANGE_RANGE, inos)
+        except sqlite3.Error:  # the index is full
+            self.recheck_all()
+            raise
+        query = "SELECT at_ns,ino,moved FROM changed WHERE ino>? AND ino<=?"
+        for at_ns, ino, moved in self._db.execute(query, inos):
+            heapq.heappush(self._scanned, (at_ns, ino))
+            if moved:
+                self._moved[ino] = 0
 
     def _descend(self, directory: int) -> None:
         """Queues a page of the entries of a moved directory."""
@@ -281,7 +325,7 @@ class Differences:
 
     def _examine(self, ino: int) -> None:
         """Compares all names and objects of an inode."""
-        del self._queue[ino]
+        self._queue.pop(ino, None)
         attr = self._index.attr(ino)
         keys = {}
         if attr is not None and attr.nlink and is_stored(attr.mode):
@@ -475,7 +519,7 @@ class Differences:
     def is_clean(self, ino: int) -> bool:
         """Returns whether all changes of an inode are uploaded."""
         query = "SELECT 1 FROM changed WHERE ino=?"
-        return self._db.execute(query, (ino,)).fetchone() is None
+        return not self._unscanned and self._db.execute(query, (ino,)).fetchone() is None
 
     def is_blocking(self, key: str) -> bool:
         """Returns whether an object must be deleted before a new one can appear.

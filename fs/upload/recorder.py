@@ -110,16 +110,6 @@ def find_unrecorded(index: Index, differences: Differences, open_files: OpenFile
                 # it was created, but close() never arrived
                 index.set_attr(attr._replace(version=1))
         query = _EVERYTHING if forget_untracked_mount(index) else _UNRECORDED
-        return _record(index, differences, query)
-
-
-def record_everything(index: Index, differences: Differences) -> None:
-    """Records all inodes and objects, because the changes are unknown."""
-    with index.transaction():
-        _record(index, differences, _EVERYTHING)
-
-
-def _record(index: Index, differences: Differences, query: str) -> int:
-    cursor = index.db.execute(f"INSERT OR IGNORE INTO changed SELECT *,0,0 FROM ({query})")
-    differences.load()
-    return cursor.rowcount
+        cursor = index.db.execute(f"INSERT OR IGNORE INTO changed SELECT *,0,0 FROM ({query})")
+        differences.load()
+        return cursor.rowcount

@@ -6,7 +6,7 @@ Invariants:
 - Before each request, the object store must be as the plan expects, and no recovery may have changed the series.
   Otherwise the round ends, and a new one begins.
 - An object that is the only copy of something still needed is copied to a spare key before it is replaced or deleted.
-- Displaced objects leave first (fs.upload.displacement). The files that take their paths wait for that.
+- Displaced objects leave first (fs.upload.displacer). The files that take their paths wait for that.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ from fs.storage.checksums import hash_file
 from fs.storage.manifests import spare_key
 from fs.storage.retry import KeyRefused
 from fs.threads import for_each, in_slices, run_in_thread
-from fs.types import SYMLINK_MAX_BYTES, Attr, InodeNumber
-from fs.upload.context import TransferContext
+from fs.types import Attr, InodeNumber
+from fs.upload.context import SnapshotOutdated, TransferContext
 from fs.upload.differences import Difference, Differences, Version
-from fs.upload.displacement import Displacement, Relocation
+from fs.upload.displacer import Displacer
 from fs.upload.multipart import MultipartUpload
 from fs.upload.object_writer import Check, ObjectWriter
 from fs.upload.plan import PathSet, Plan, is_private_directory, make_plan
@@ -64,20 +64,7 @@ _MOVING = UploadDecision(UploadAction.HOLD, "files are still to be copied to the
 _PATH_TAKEN = UploadDecision(
     UploadAction.HOLD, "an object with a part of this path is deleted first"
 )
-_DISPLACING = UploadDecision(
-    UploadAction.HOLD, "deleted files of another user leave this path in the store first"
-)
 _ONLY_COPY = UploadDecision(UploadAction.HOLD, "it is the only copy of a file that was moved")
-
-
-def _attr_of(found: StoredObject) -> Attr:
-    """Returns the attributes for a copy of an object."""
-    mode, times = found.mode or stat.S_IFREG | 0o600, (found.mtime_ns,) * 3
-    return Attr(found.ino, mode, 1, found.uid, found.gid, 0, found.size, 0, *times, found.version)
-
-
-class SnapshotOutdated(Exception):
-    """The object store is not as the plan expects."""
 
 
 class RoundOwner(Protocol):
@@ -160,12 +147,12 @@ class Round:
             publisher.schedule.review(self._transfer.now_ns())
             changes = dict(publisher.differences.units.get(self._unit, {}))
             await publisher.safe.add_to(changes, self._unit)
-            left_out = [*publisher.claimed, *self._wait_for_displaced(changes)]
+            left_out = [*publisher.claimed, *self._displacer.hold_back(changes)]
             beside = PathSet([key for key in left_out if changes.pop(key, None)])
             plan = await self._plan_and_upload_parts(changes, beside)
             if plan.uploads or plan.first or plan.last:
                 async with publisher.safe.changing(self._series):
-                    await self._publish(plan)
+                    await self.publish(plan)
             if self._checkpoints:
                 self._transfer.open_files.pins.end_alarm()
         except (SnapshotOutdated, KeyRefused):
@@ -181,7 +168,7 @@ class Round:
         try:
             changes, safe = {found.key: found}, self._publisher.safe
             await self._publisher.differences.update()
-            if self._wait_for_displaced(changes):
+            if self._displacer.hold_back(changes):
                 await trio.sleep(RETRY_S)
                 return
             await self._put_private_directories(found.key)
@@ -213,73 +200,15 @@ class Round:
         for pin in self._pins.values():
             pin.close()
 
-    # displaced objects
-
-    def _displacement(self) -> Displacement:
-        return Displacement(self._publisher.differences, self._objects)
-
-    def _wait_for_displaced(self, changes: Mapping[str, Difference]) -> list[str]:
-        """Returns the keys that cannot change yet, and records the reason for users."""
-        differences = self._publisher.differences
-        if not differences.displaced:
-            return []
-        waiting = list(filter(self._displacement().must_wait, changes.values()))
-        for found in filter(None, (differences.at(each.key) for each in waiting)):
-            differences.decide(found, _DISPLACING)
-        return [found.key for found in waiting]
+    @property
+    def _displacer(self) -> Displacer:
+        return Displacer(self._publisher, self)  # an attribute would be a reference cycle
 
     async def _displace(self) -> bool:
-        """Copies the retained ones of the displaced objects, then deletes. Returns whether anything was changed."""
-        differences = self._publisher.differences
-        await differences.update()
-        for relocation in self._displacement().relocations(self._unit):
-            differences.retention.arriving.add(relocation.folder)
-            try:
-                with contextlib.suppress(KeyRefused):  # only the files that take its path wait
-                    await self._relocate(relocation)
-            finally:
-                differences.retention.arriving.discard(relocation.folder)
-        await differences.update()
-        leaving = self._displacement().deletions(self._unit)
-        unused = {key: each for key, each in leaving.items() if not self._transfer.holds(key)}
-        if unused:
-            large_bytes = self._transfer.sizes.single_put_bytes
-            plan = await run_in_thread(make_plan, unused, {}, large_bytes)
-            await self._publish(Plan(plan.last, [], [], {}))
+        """Lets the displaced objects leave their paths. Returns whether anything was changed."""
+        has_copied = await self._displacer.run(self._unit)
+        self._has_changed |= has_copied
         return self._has_changed
-
-    async def _relocate(self, relocation: Relocation) -> None:
-        folder, directories, files = relocation
-        inos = self._publisher.keeper.names.new_inos(len(directories))
-        stages: list[Stage] = []
-        for (key, model), ino in zip(directories.items(), inos, strict=True):
-            version = Version(_attr_of(model._replace(ino=int(ino), version=0, size=0)))
-            put = functools.partial(self._writer.put, key, version, b"", lambda: None)
-            stages.append([ObjectStep(key, 0, False, (), put)])
-        steps = []
-        for file in files:
-            copy = functools.partial(self._copy_aside, folder + file.key, file)
-            steps.append(ObjectStep(folder + file.key, file.size, False, (file.ino,), copy))
-        await self._run_stages(stages + in_stages(steps, self._transfer.sizes.single_put_bytes))
-        self._has_changed = True
-        log.warning(
-            "another user has taken the path of %r: it is retained in %s", files[0].key, folder
-        )
-
-    async def _copy_aside(self, key: str, source: StoredObject) -> None:
-        check = functools.partial(self._require_unchanged, source.key, source)
-        version, store = Version(_attr_of(source)), self._transfer.store
-        try:
-            if stat.S_ISLNK(source.mode):
-                read = functools.partial(store.read, source.key, SYMLINK_MAX_BYTES)
-                target, _ = await self._transfer.caller.attempt(key, "reading", read)
-                await self._writer.put(key, version, target, check)
-            else:
-                await self._writer.copy(key, version, source, check)
-        except (ObjectMissing, ObjectChanged) as error:
-            with self._transfer.index.transaction():  # the next round asks the store about it
-                self._objects.mark_unsure(source.key, None)
-            raise SnapshotOutdated from error
 
     # contents
 
@@ -456,12 +385,13 @@ class Round:
 
     # visible changes
 
-    async def _publish(self, plan: Plan) -> None:
+    async def publish(self, plan: Plan) -> None:
         """Creates and deletes the objects in the order of the plan, each stage side by side."""
         self._blocking = {found.key for found in plan.first}
-        await self._run_stages(await run_in_thread(self._stages_of, plan))
+        await self.run_stages(await run_in_thread(self._stages_of, plan))
 
-    async def _run_stages(self, stages: list[Stage]) -> None:
+    async def run_stages(self, stages: list[Stage]) -> None:
+        """Runs stages, and records their keys beforehand."""
         for batch in in_batches(stages):
             keys = {step.key for stage in batch for step in stage}
             await self._transfer.record_intent(self._unit, sorted(keys))
@@ -500,7 +430,8 @@ class Round:
             raise SnapshotOutdated
         return now
 
-    def _require_unchanged(self, key: str, expected: StoredObject | None) -> None:
+    def require_unchanged(self, key: str, expected: StoredObject | None) -> None:
+        """Raises SnapshotOutdated if an object is not the *expected* one, or its series was recovered."""
         series = self._publisher.schedule.book.series_of(key)
         is_recovered = series is not None and series.recovered_s >= self._began_s
         if is_recovered or self._objects.get(key) != expected:
@@ -521,7 +452,7 @@ class Round:
             with trio.move_on_after(LOOK_S):
                 await self._publisher.keeper.until_reviewed(key)
         now = await self._require_expected(found)
-        check = functools.partial(self._require_unchanged, key, now)
+        check = functools.partial(self.require_unchanged, key, now)
         if now is not None and not now.has_contents_of(attr):
             is_superseded = self._publisher.safe.replaces_safe(found)
             if self._is_needed(now, by_keeper=not is_superseded):
@@ -633,7 +564,7 @@ class Round:
         if self._is_moving and not must_delete:
             differences.decide(found, _MOVING)
             return
-        check = functools.partial(self._require_unchanged, found.key, now)
+        check = functools.partial(self.require_unchanged, found.key, now)
         if self._is_needed(now):
             is_of_file = self._is_needed(now, by_keeper=False) or found.key.startswith(SPARE)
             if not must_delete and not now.names and is_of_file:
@@ -690,7 +621,7 @@ class Round:
         key = spare_key(found.size, found.mtime_ns, found.key)
         await self._transfer.record_intent(key, [key])
         try:
-            await self._copy(key, Version(_attr_of(found)), found, check)
+            await self._copy(key, Version.of_object(found), found, check)
             await self._transfer.record_intent(key, [])
         except (ObjectMissing, ObjectChanged) as error:
             raise SnapshotOutdated from error

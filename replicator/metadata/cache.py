@@ -14,8 +14,8 @@ from __future__ import annotations
 import logging
 import time
 from collections import OrderedDict
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Collection, Iterable
+from typing import Any, NamedTuple
 
 from fs.metadata.database import Index
 from fs.types import NO_INODE, InodeNumber
@@ -44,6 +44,18 @@ _MAX_DESCRIBED = 10_000
 _MAX_REMOVED = 10_000
 # A file has a row for each name, and one from the inbox. They arrive in any order, and the latest one counts.
 _LATEST_LAST = "key IN (SELECT key FROM before),revision,updated"
+_ROW = "key,value,revision,as_of,stored,updated"
+
+
+class Row(NamedTuple):
+    """A cached key (replicator.metadata.records.Found). *updated*: `RecordCache.updates` when it was written."""
+
+    key: bytes
+    value: bytes | None
+    revision: int
+    as_of: int
+    is_stored: bool
+    updated: int
 
 
 def _decode(key: bytes, value: bytes | None) -> Any:
@@ -65,8 +77,10 @@ class RecordCache:
         # while this node follows all names: a name without a row did not exist at this revision
         self.absent_at = 0
         self._removed_ns: OrderedDict[bytes, int] = OrderedDict()
-        query = "SELECT ifnull(max(updated),0) FROM record WHERE ino IS NOT NULL"
-        self._updates = int(self._one(query))
+        query = "SELECT ifnull(max(updated),0),ifnull(max(as_of),0) FROM record"
+        self._updates: int
+        self._seen_revision: int
+        self._updates, self._seen_revision = self._db.execute(query).fetchone()
 
     def _one(self, query: str, *args: object) -> Any:
         """Returns the first value that a query finds, or None."""
@@ -113,6 +127,19 @@ class RecordCache:
         query = "SELECT key FROM record WHERE key>=? AND key<? AND value IS NOT NULL LIMIT ?"
         return [key for (key,) in self._db.execute(query, (*below(head), limit))]
 
+    def row(self, key: bytes) -> Row | None:
+        found = self._db.execute(f"SELECT {_ROW} FROM record WHERE key=?", (key,)).fetchone()
+        return None if found is None else Row._make(found)
+
+    def page(self, after: bytes, end: bytes, limit: int) -> list[Row]:
+        """Returns the first rows between two keys."""
+        query = f"SELECT {_ROW} FROM record WHERE key>? AND key<? ORDER BY key LIMIT ?"
+        return list(map(Row._make, self._db.execute(query, (after, end, limit))))
+
+    def has_inode(self, ino: InodeNumber) -> bool:
+        """Returns whether any row has the record of an inode."""
+        return bool(self._one("SELECT 1 FROM record WHERE ino=?", ino))
+
     def as_in_etcd(self, head: bytes, limit: int) -> list[Found]:
         """Returns the known keys that begin with *head*, the newest first, without the changes made here."""
         query = (
@@ -143,6 +170,16 @@ class RecordCache:
         """Notes that the directories in *merged* are in *ino* now, so that processes can still use them."""
         self._db.execute("UPDATE directory SET parent=? WHERE parent=?", (ino, merged))
 
+    def unlisted_directories(self, after_ino: InodeNumber, limit: int) -> dict[InodeNumber, Place]:
+        """Returns the next directories that have a name in a directory without a listing."""
+        query = (
+            "SELECT ino,parent,name FROM directory d WHERE ino>? AND parent!=0"
+            " AND parent NOT IN (SELECT directory FROM listed)"
+            " AND EXISTS(SELECT 1 FROM record r WHERE r.ino=d.ino) ORDER BY ino LIMIT ?"
+        )
+        rows = self._db.execute(query, (after_ino, limit))
+        return {ino: (parent, name) for ino, parent, name in rows}
+
     def forget_removed_directories(self) -> None:
         """Forgets directories that other nodes have removed.
 
@@ -151,7 +188,8 @@ class RecordCache:
         self._db.execute(
             "DELETE FROM directory WHERE ino NOT IN (SELECT ino FROM inode)"
             " AND ino NOT IN (SELECT ino FROM node) AND ino NOT IN ("
-            "WITH RECURSIVE above(ino) AS (SELECT parent FROM dentry"
+            "WITH RECURSIVE above(ino) AS ("
+            "SELECT ino FROM directory d WHERE EXISTS(SELECT 1 FROM dentry WHERE parent=d.ino)"
             " UNION SELECT d.parent FROM directory d JOIN above a ON d.ino=a.ino) SELECT ino FROM above)"
         )
         self._db.execute("DELETE FROM listed WHERE directory NOT IN (SELECT ino FROM directory)")
@@ -226,6 +264,7 @@ class RecordCache:
             query = "DELETE FROM record WHERE key=? AND revision<?"
             self._db.execute(query, (inbox_key(0, ino), revision))
         self._updates += 1
+        self._seen_revision = max(self._seen_revision, as_of)
         self._db.execute(
             "INSERT OR REPLACE INTO record VALUES(?,?,?,?,?,?,?)",
             (
@@ -269,29 +308,9 @@ class RecordCache:
         self._db.execute("DELETE FROM record WHERE ino=?", (ino,))
         self.forget_listing(ino)
 
-    def unused(self, kept: int, after: bytes, limit: int) -> list[tuple[bytes, Any]]:
-        """Returns keys that no file here needs, from the key *after* on, except the *kept* keys that were read last."""
-        query = (
-            "SELECT key,value FROM record WHERE key>? AND updated<=? AND NOT stored"
-            " AND key NOT IN (SELECT key FROM before) ORDER BY key LIMIT ?"
-        )
-        rows = self._db.execute(query, (after, self._updates - kept, limit))
-        return [(key, _decode(key, value)) for key, value in rows]
-
-    def trim_followed(self, kept: int, revision: int, after: bytes, limit: int) -> bytes:
-        """Drops old rows except those of existing names, on a node that has followed all names up to *revision*.
-
-        The *kept* rows that were written last stay: after a loss of data in etcd, they repeat their deletions.
-        Returns the last key, or b"" at the end.
-        """
-        query = (
-            "SELECT key,as_of FROM record WHERE key>? AND +ino IS NULL AND updated<=? AND as_of<=?"
-            " AND key NOT IN (SELECT key FROM before) ORDER BY key LIMIT ?"
-        )
-        rows = self._db.execute(query, (after, self._updates - kept, revision, limit)).fetchall()
-        self._db.executemany("DELETE FROM record WHERE key=?", [(key,) for key, _ in rows])
-        self.absent_at = max([self.absent_at, *(as_of for _, as_of in rows)])
-        return bytes(rows[-1][0]) if len(rows) == limit else b""
+    def drop_deleted(self, key: bytes) -> None:
+        """Removes the row of a deleted name or inode. A listing of its directory stays complete."""
+        self._db.execute("DELETE FROM record WHERE key=?", (key,))
 
     def drop(self, key: bytes) -> None:
         """Removes a key from the cache."""
@@ -397,8 +416,8 @@ class RecordCache:
         return self._updates
 
     def seen_revision(self) -> int:
-        """Returns the latest revision of etcd that any row is from."""
-        return int(self._one("SELECT ifnull(max(as_of),0) FROM record"))
+        """Returns the latest revision of etcd that any row is or was from."""
+        return self._seen_revision
 
     def history(self) -> str | None:
         """Returns the name of etcd's history (HistoryRecord) that this node trusts. None: it has not seen any."""
@@ -414,24 +433,40 @@ class RecordCache:
     def forget_revisions(self) -> None:
         """Accepts any answer of etcd from now on, although its revisions are lower than before."""
         self._described.clear()
-        self.absent_at = 0
+        self.absent_at = self._seen_revision = 0
         self._db.execute("UPDATE record SET as_of=0,revision=-1")
 
-    def compare(self, in_etcd: dict[bytes, bytes], after: int = -1) -> int:
+    def _note_lost_names(self, in_etcd: dict[bytes, Record], seen: Collection[bytes]) -> None:
+        """Adds the rows which say that inodes have lost names since this node has *seen* them."""
+        for key in seen:
+            ino, row = in_etcd[key].ino, self.row(key)
+            if self.has_changed(key) or (row and _ino_of(_decode(key, row.value)) == ino):
+                continue
+            if row is None:
+                self._set(key, None, None, 0, 0)
+            if not self.has_changed(where_key(ino)):
+                places = self.places(ino) or None
+                self._set(where_key(ino), encode(places) if places else None, places, 0, 0)
+
+    def compare(
+        self, in_etcd: dict[bytes, bytes], after: int = -1, seen: Collection[bytes] = ()
+    ) -> int:
         """Notes every key that differs from *in_etcd* as changed here. Returns how many differ.
 
-        *after*: ignore keys that this node has not read after this revision.
+        *after*: ignore keys that this node has not read after this revision. *seen*: names that this node has
+        had as etcd has them. If it has no row for one, it was deleted or renamed.
         """
+        etcd_names = {key: decode(key, in_etcd[key]) for key in in_etcd if key < b"where/"}
+        self._note_lost_names(etcd_names, seen)
         query = "SELECT key,value FROM record WHERE as_of>? ORDER BY key"
         rows = [row for row in self._db.execute(query, (after,)) if row[0].startswith(_KEPT)]
         names = {key: decode(key, value) for key, value in rows if value and key < b"where/"}
         last_ns = max((record.ctime_ns for record in names.values()), default=0)
-        etcd_names = {key: decode(key, in_etcd[key]) for key in in_etcd if key < b"where/"}
         # inodes that were created since etcd came back
         newer = {
             record.ino
             for key, record in etcd_names.items()
-            if record.ctime_ns > last_ns and key not in names
+            if record.ctime_ns > last_ns and key not in names and key not in seen
         }
         now_ns, sequence, count = time.time_ns(), self.sequence + 1, 0
         for key, value in rows:

@@ -17,17 +17,21 @@ import trio.lowlevel
 from fs.errors import FsError
 from fs.fuse.pending_calls import PendingCalls
 from fs.metadata.catalog import LocalCatalog, no_fault
+from fs.threads import in_parts, let_others_run
 from fs.types import ROOT_INO, ROOT_NUMBER, Fault, InodeNumber
 from replicator.etcd import RETRY_S, Etcd, EtcdError, Kv, Txn, Unavailable, WentBack, follow
 from replicator.metadata.changes import Namespace
 from replicator.metadata.cluster_catalog import ClusterCatalog
 from replicator.metadata.inode_writer import HolderChooser
-from replicator.metadata.inodes import TRIMMED_AT_ONCE, Inodes
+from replicator.metadata.inodes import Inodes
+from replicator.metadata.listings import LEARNED_AT_ONCE
 from replicator.metadata.name_reader import CACHE_S
 from replicator.metadata.offline.etcd_access import PeerListings
 from replicator.metadata.offline.settling import Settler
+from replicator.metadata.offline.witness import read_note
 from replicator.metadata.records import ROOT_PLACE, Found, decode, name_key
 from replicator.metadata.transactions import Transactions
+from replicator.metadata.trimming import Trimmer
 
 log = logging.getLogger("ckptfs.cluster")
 
@@ -36,8 +40,6 @@ REFRESH_S = 60.0
 FIRST_REFRESH_S = 0.5
 UNUSED_S = 600.0  # directories that were not used for this long are not listed any more
 MAX_LISTED = 1000  # directories
-TRIM_S = 60.0
-MAX_NAMES = 100_000  # besides those of files that are stored here
 
 
 class LossCheck(Protocol):
@@ -53,6 +55,17 @@ def _deletions_apart(events: list[Found]) -> Iterator[list[Found]]:
     deleting = {each.as_of for each in events if each.value is None}
     for _, part in itertools.groupby(events, lambda each: each.as_of in deleting):
         yield list(part)
+
+
+def _in_steps(events: list[Kv]) -> Iterator[list[Found]]:
+    """Divides events between revisions, so that each part leads to a state that etcd has had."""
+    part: list[Found] = []
+    for kv in events:
+        if len(part) >= LEARNED_AT_ONCE and kv.revision != part[-1].as_of:
+            yield part
+            part = []
+        part.append(Found.of(kv, kv.revision))
+    yield part
 
 
 class ClusterMetadata:
@@ -73,7 +86,6 @@ class ClusterMetadata:
         has_lapsed: Callable[[float], bool] = lambda within_s: False,
         has_store: bool = False,
     ) -> None:
-        self._has_store = has_store
         self.etcd = etcd
         self.me = me = inodes.me
         self.index = inodes.index
@@ -90,6 +102,9 @@ class ClusterMetadata:
             calls or PendingCalls(), read_timeout_s=read_timeout_s, cache_s=cache_s,
             peers=peers, has_lapsed=has_lapsed,
         )  # fmt: skip
+        self._listings = self.catalog.access.listings
+        self.trimmer = Trimmer(inodes, self._listings, self.transactions, self, has_store=has_store)
+        self._following: trio.CancelScope | None = None
         self.settled_ns = 0  # when etcd last got all changes of this node; 0: it is getting them
         self.knows_names = False  # whether `follow_names` has read all names
         self._followed_revision = 0
@@ -102,6 +117,15 @@ class ClusterMetadata:
     def followed_revision(self) -> int:
         """The revision up to which this node knows all names; 0: it does not follow them."""
         return self._followed_revision if self.knows_names else 0
+
+    @property
+    def needs_all_names(self) -> bool:
+        """Whether this node must keep all names: it follows them, or its witness says that it has them."""
+        return self._following is not None or read_note(self.index).names_upto > 0
+
+    @property
+    def is_offline(self) -> bool:
+        return self.catalog.is_offline
 
     def recover(self) -> None:
         """Finds files that were written after their last close was published, before the mount was started again."""
@@ -127,7 +151,7 @@ class ClusterMetadata:
         """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._refresh_listings)
-            nursery.start_soon(self._trim)
+            nursery.start_soon(self.trimmer.run)
             is_started = False
             while True:
                 if not is_started and self.cache.remembered(ROOT_NUMBER) is not None:
@@ -163,31 +187,48 @@ class ClusterMetadata:
         """Keeps all names and attributes of the cluster in the database until cancelled: uploads need them."""
 
         async def on_names(kvs: list[Kv], revision: int) -> None:
-            found = [Found.of(kv, revision or kv.revision) for kv in kvs]
             if revision:
-                self.inodes.learn_all(found, revision)
-            else:
-                for part in _deletions_apart(found):
+                await self._listings.learn_all(kvs, revision, is_first=not self.knows_names)
+                self._note_followed(revision)
+                if not self.knows_names:
+                    self.knows_names = True
+                    task_status.started()
+                return
+            for number, events in enumerate(_in_steps(kvs)):
+                if number:
+                    await let_others_run()
+                for part in _deletions_apart(events):
                     self.inodes.learn(part)
-            self._followed_revision = max([revision, *(kv.revision for kv in kvs)])
-            self._has_followed.set()
-            self._has_followed = trio.Event()
-            if not self.knows_names:
-                self.knows_names = True
-                task_status.started()
+                self._note_followed(events[-1].as_of)
 
         async def on_times(kvs: list[Kv], _: int) -> None:
-            with self.inodes.transaction(0):
-                for key, value, _ in kvs:
-                    self.inodes.describe(key, None if value is None else decode(key, value))
+            async for part in in_parts(kvs, LEARNED_AT_ONCE):
+                with self.inodes.transaction(0):
+                    for key, value, _ in part:
+                        self.inodes.describe(key, None if value is None else decode(key, value))
 
         try:
-            async with trio.open_nursery() as nursery:
-                for kind, listener in ((b"name/", on_names), (b"time/", on_times)):
-                    nursery.start_soon(follow, self.etcd, kind, listener)
+            while True:
+                async with trio.open_nursery() as nursery:
+                    self._following = nursery.cancel_scope
+                    for kind, listener in ((b"name/", on_names), (b"time/", on_times)):
+                        nursery.start_soon(follow, self.etcd, kind, listener)
+                self._followed_revision = self.cache.absent_at = 0
         finally:
             self.knows_names = False
+            self._following = None
             self.cache.absent_at = 0
+
+    def _note_followed(self, revision: int) -> None:
+        self._followed_revision = revision
+        self._has_followed.set()
+        self._has_followed = trio.Event()
+
+    def read_names_again(self) -> None:
+        """Lets `follow_names` begin anew: during a restore of etcd, its answers have counted as outdated."""
+        if self._following is not None:
+            self._followed_revision = 0
+            self._following.cancel()
 
     async def catch_up(self) -> None:
         """Returns when this node has every name that etcd has now. Waits for `follow_names`. Raises EtcdError."""
@@ -259,27 +300,6 @@ class ClusterMetadata:
                     await self.catalog.set_attr(now._replace(version=version))
                 except FsError as error:
                     log.error("cannot publish inode %d: %s", node, error)
-
-    async def _trim(self) -> None:
-        """Bounds the memory for names. A node that follows all names keeps those that exist."""
-        while True:
-            await trio.sleep(TRIM_S)
-            key = b""
-            try:
-                with self.index.transaction():
-                    self.cache.forget_removed_directories()
-                    if not self._has_store:  # else the uploads need them, and forget them
-                        self.inodes.forget_checksums()
-                while key := self._trim_after(key):
-                    await trio.lowlevel.checkpoint()
-            except FsError as error:
-                log.warning("cannot forget names that are not needed: %s", error)
-
-    def _trim_after(self, key: bytes) -> bytes:
-        if not self.knows_names:
-            return self.inodes.trim(MAX_NAMES, key)
-        with self.index.transaction():
-            return self.cache.trim_followed(MAX_NAMES, self.followed_revision, key, TRIMMED_AT_ONCE)
 
     async def _refresh_listings(self) -> None:
         """Keeps the listings of directories in use, from which the catalog answers while etcd is unreachable."""

@@ -20,16 +20,11 @@ import contextlib
 import stat
 from collections.abc import Iterable, Iterator
 from typing import Any, Protocol
-from weakref import WeakValueDictionary
-
-import trio
 
 from fs.cache.open_files import OpenFiles
 from fs.metadata.catalog import ChangeRecorder
 from fs.metadata.database import Index
-from fs.threads import let_others_run
 from fs.types import ROOT_INO, ROOT_NUMBER, Attr, InodeNumber, Op
-from replicator.etcd import below
 from replicator.metadata.cache import RecordCache
 from replicator.metadata.kept_versions import KeptVersions
 from replicator.metadata.lost_lines import LostLines
@@ -52,18 +47,10 @@ from replicator.metadata.records import (
 from replicator.metadata.transactions import NO_OP
 from replicator.schema import NodeId, OpRecord
 
-TRIMMED_AT_ONCE = 200
-LEARNED_AT_ONCE = 128  # keys of a listing, in one step of the event loop
-LISTING_KEPT_S = 60.0  # the names of a large directory are not trimmed for this long after a read
-_SQL_KEYS = "SELECT key,value IS NOT NULL FROM record WHERE key>? AND key<? ORDER BY key LIMIT ?"
 _SQL_FORGET_DELETED = """
 DELETE FROM unpublished WHERE node NOT IN (SELECT ino FROM inode);
 DELETE FROM ahead WHERE node NOT IN (SELECT ino FROM inode);
 """
-
-
-def _is_names_head(key: bytes) -> bool:
-    return key.startswith(b"name/") and is_head(key)
 
 
 class InodeListener(Protocol):
@@ -118,8 +105,6 @@ class Inodes(ChangeRecorder):
         self.recovered: dict[InodeNumber, int] = {}
         self._dropped: list[int] = []
         self._freed: list[int] = []
-        self._listing_locks: WeakValueDictionary[InodeNumber, trio.Lock] = WeakValueDictionary()
-        self._large_read_s: dict[InodeNumber, float] = {}  # large directories that are being read
 
     @contextlib.contextmanager
     def transaction(self, inodes: int) -> Iterator[None]:
@@ -170,66 +155,6 @@ class Inodes(ChangeRecorder):
                 missing += [Found(key, None, 0, as_of) for key in deleted]
                 self.cache.set_listed(place_of(head)[0], as_of)
         return missing
-
-    async def learn_listing(self, found: list[Found]) -> None:
-        """Applies keys that may include all names of a directory, like `learn`. Other tasks run between many keys.
-
-        They see each name as it was before or after, as if it had been looked up. Deleted names go last, so that a
-        renamed file always has a name.
-        """
-        heads = [each for each in found[: 2 * LEARNED_AT_ONCE] if _is_names_head(each.key)]
-        if len(heads) != 1 or (
-            len(found) <= LEARNED_AT_ONCE
-            and len(self.cache.keys(heads[0].key, LEARNED_AT_ONCE)) < LEARNED_AT_ONCE
-            and place_of(heads[0].key)[0] not in self._listing_locks
-        ):
-            self.learn(found)
-            return
-        head, as_of = heads[0].key, heads[0].as_of
-        directory = place_of(head)[0]
-        self._forget_old_listings()
-        listed_before = self.cache.listed_revision(directory)
-        # one listing at a time: an older one must not add names that a newer one has found to be missing
-        async with self._listing_locks.setdefault(directory, trio.Lock()):
-            listed = self.cache.listed_revision(directory)
-            if listed is not None and listed != listed_before and listed > as_of:
-                self.learn(
-                    [each for each in found[:LEARNED_AT_ONCE] if not each.key.startswith(head)]
-                )
-                return
-            existing: set[bytes] = set()
-            for start in range(0, len(found), LEARNED_AT_ONCE):
-                part = [each for each in found[start : start + LEARNED_AT_ONCE] if each.key != head]
-                existing.update(each.key for each in part)
-                await self._learn_part(directory, part)
-            after, end = below(head)
-            while rows := self._db.execute(_SQL_KEYS, (after, end, LEARNED_AT_ONCE)).fetchall():
-                after = rows[-1][0]
-                deleted = [key for key, has_value in rows if has_value and key not in existing]
-                await self._learn_part(directory, [Found(key, None, 0, as_of) for key in deleted])
-            with self.index.transaction():
-                self.cache.set_listed(directory, as_of)
-
-    async def _learn_part(self, directory: InodeNumber, found: list[Found]) -> None:
-        self._large_read_s[directory] = trio.current_time()
-        if found:
-            self.learn(found)
-        await let_others_run()
-
-    def note_reading(self, directory: InodeNumber) -> None:
-        """Notes that a listing of a directory goes on, so that `trim` keeps its names."""
-        if directory in self._large_read_s:
-            self._large_read_s[directory] = trio.current_time()
-
-    def _forget_old_listings(self) -> None:
-        old_s = trio.current_time() - LISTING_KEPT_S
-        self._large_read_s = {ino: at_s for ino, at_s in self._large_read_s.items() if at_s > old_s}
-
-    def learn_all(self, found: list[Found], as_of: int) -> None:
-        """Applies all names that exist at a revision."""
-        existing = {each.key for each in found}
-        deleted = [key for key in self.cache.keys(b"name/") if key not in existing]
-        self.learn([Found(key, None, 0, as_of) for key in deleted] + found)
 
     def show(self, place: Place) -> None:
         """Applies the record that etcd has for a name. A new file of this node had hidden it, and was removed."""
@@ -301,44 +226,6 @@ class Inodes(ChangeRecorder):
         self.index.set_attr(now)
         if self._uploads is not None and before is not None:
             self._uploads.note_attributes(before, now)
-
-    def trim(self, kept: int, after: bytes) -> bytes:
-        """Forgets some names that were read long ago and are not needed here, from the key *after* on.
-
-        *kept*: how many that were read last stay. Returns the last key, or b"" at the end.
-        """
-        self._forget_old_listings()
-        with self.index.transaction():
-            found = self.cache.unused(kept, after, TRIMMED_AT_ONCE)
-            for key, value in found:
-                is_needed = isinstance(value, Record) and (
-                    value.is_dir
-                    or place_of(key)[0] in self._large_read_s
-                    or not self._forget_file(place_of(key), value.ino)
-                )
-                if not is_needed:
-                    self.cache.drop(key)
-        return found[-1][0] if len(found) == TRIMMED_AT_ONCE else b""
-
-    def forget_checksums(self) -> None:
-        """Forgets the checksums of deleted files that are not held. Only for a node without an object store."""
-        query = "SELECT ino,version FROM digest WHERE ino NOT IN (SELECT ino FROM inode)"
-        for node, version in self._db.execute(query).fetchall():
-            if self.index.version_id(node, version) not in self.open_files.pins.held:
-                self._db.execute("DELETE FROM digest WHERE ino=?", (node,))
-
-    def _forget_file(self, place: Place, ino: InodeNumber) -> bool:
-        """Forgets a name and its inode, if nothing here uses it. The next lookup reads both again."""
-        node, attr = self.node(ino), self.index.attr(self.node(ino))
-        if attr is None:
-            return True
-        has_contents = stat.S_ISREG(attr.mode) and attr.cached
-        if has_contents or self._node_ids.was_replaced(ino) or self.open_files.is_open(node):
-            return False
-        self.index.delete_dentry(*place)
-        if not self.index.names(node):
-            self.index.delete_inodes([node])
-        return True
 
     def merge_directory(self, merged: InodeNumber, ino: InodeNumber) -> None:
         """Replaces the directory *merged* by *ino*: after an outage, two directories with one name were merged."""

@@ -20,7 +20,8 @@ from fs.fuse.pending_calls import PendingCalls
 from fs.metadata.database import FIRST_COOKIE
 from fs.threads import let_others_run
 from fs.types import ROOT_NUMBER, Attr, DirEntry, InodeNumber
-from replicator.metadata.inodes import LEARNED_AT_ONCE, Inodes
+from replicator.metadata.inodes import Inodes
+from replicator.metadata.listings import LEARNED_AT_ONCE
 from replicator.metadata.offline.etcd_access import DOUBT_WAIT_S, MAX_REMEMBERED, EtcdAccess
 from replicator.metadata.records import (
     ROOT_PLACE,
@@ -188,7 +189,7 @@ class NameReader:
         for ino in described:
             keys += time_key(ino), sub_key(ino)
         found = await self._transactions.read(keys, lists=lists)
-        await self._inodes.learn_listing(found)
+        await self._access.listings.learn(found)
         for each, ino in path:
             record = self._cache.name(each)
             if record is None or record.ino != ino:
@@ -287,7 +288,7 @@ class NameReader:
         return self.scan(parent, after_cookie, limit)
 
     def scan(self, parent: int, after_cookie: int, limit: int) -> list[DirEntry]:
-        self._inodes.note_reading(self._inodes.ino(parent))
+        self._access.listings.note_reading(self._inodes.ino(parent))
         return self._index.children(parent, after_cookie, limit)
 
     # attributes of inodes that the kernel already knows

@@ -9,6 +9,8 @@ Invariants:
 - After a lost connection, no answer of etcd is trusted before etcd has been checked for lost data.
 - A name that etcd has lost is never taken for a deleted one. A name that was created after the loss is never taken for
   an old one.
+- A name of the restored etcd is deleted again only on proof: a node has a row which says so, or it has followed all
+  names, has no row, and the name is older than its witness. In doubt the name stays.
 - The record `_era` has a random name, which changes when names are restored. A node that knows another name trusts
   etcd only after it has restored the names that only this node has seen.
 """
@@ -58,7 +60,7 @@ class Restorer:
         self._node = node
         self._since_s: float | None = None
         self._witness = Witness(metadata.index, metadata.me.name)
-        self._witnessed: tuple[str, int, bool] | None = None
+        self._witnessed: tuple[str, int, int] | None = None
         self._is_checking = False
 
     async def run(self) -> None:
@@ -72,11 +74,16 @@ class Restorer:
         history, knows_names = self._cache.history(), self._metadata.knows_names
         if history is None or self._is_checking or self._metadata.catalog.is_offline:
             return
-        state = history, self._cache.updates, knows_names
+        state = history, self._cache.updates, self._metadata.followed_revision
         if state == self._witnessed:
             return
         try:
-            if await self._witness.renew(self._etcd, history, knows_names=knows_names):
+            if await self._witness.renew(
+                self._etcd,
+                history,
+                knows_names=knows_names,
+                followed=lambda: self._metadata.followed_revision,
+            ):
                 self._witnessed = state
             elif not self._is_checking:
                 self._etcd.distrust()
@@ -166,6 +173,7 @@ class Restorer:
             self._cache.forget_revisions()
             self._cache.set_history(name)
         self._since_s = None
+        self._metadata.read_names_again()
         self._node.on_restored()
 
     async def _restore_all(self, client: Etcd, history: HistoryRecord, found: Kv) -> None:
@@ -181,11 +189,15 @@ class Restorer:
     async def _restore(self, client: Etcd, after: int) -> None:
         """Restores the keys that this node has read after revision *after* and that etcd lacks or has differently."""
         in_etcd: dict[bytes, bytes] = {}
+        seen: set[bytes] = set()
+        # once others have restored etcd, jobs may use the names that have returned
+        upto = await self._witness.seen_upto(client, self._cache.history()) if after < 0 else 0
         for kind in (b"name/", b"where/"):
             found, _ = await client.get_range(*below(kind))
             in_etcd |= {kv.key: kv.value or b"" for kv in found}
+            seen |= {kv.key for kv in found if kind == b"name/" and kv.revision <= upto}
         with self._index.transaction():
-            count = self._cache.compare(in_etcd, after)
+            count = self._cache.compare(in_etcd, after, seen)
         log.warning("restoring %d keys that etcd has lost", count)
         self._etcd.seen_revision = 0
         self._etcd.trust()

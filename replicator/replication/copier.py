@@ -23,7 +23,7 @@ from fs.cache.fetcher import Fetcher
 from fs.errors import FsError
 from fs.storage.base import StoreError
 from fs.storage.retry import Backoff
-from fs.threads import run_in_thread
+from fs.threads import in_slices, run_in_thread
 from fs.types import InodeNumber
 from replicator.etcd import RETRY_S, EtcdError, Kv, Txn, follow
 from replicator.metadata.cluster_metadata import ClusterMetadata
@@ -120,7 +120,7 @@ class ReplicaCopier:
 
     async def _on_notes(self, kvs: list[Kv], snapshot_revision: int) -> None:
         records = []
-        for kv in kvs:
+        async for kv in in_slices(kvs):
             if kv.value is None:
                 continue
             try:
@@ -137,7 +137,7 @@ class ReplicaCopier:
                 if record.is_log and record.links and self._me.arena not in record.holders:
                     # the copy here may be needed until the new holders have theirs
                     await self._metadata.catalog.read_inode(record.ino)
-        for record, revision in records:
+        async for record, revision in in_slices(records):
             self._apply_note(record, revision, REPAIR if snapshot_revision else NEW)
 
     def _apply_note(self, record: Record, revision: int, urgency: int) -> None:

@@ -135,7 +135,7 @@ class HolderManager:
     async def _scan(self) -> None:
         """Finds the files of this node that need other holders, and notes which copies are complete."""
         try:
-            self._locations.forget_deleted()
+            await self._locations.forget_deleted()
             await self._adopt()
             after = NO_INODE
             while page := self._metadata.cache.stored(after, PAGE_FILES):
@@ -153,15 +153,20 @@ class HolderManager:
 
     async def _adopt(self) -> None:
         """Becomes a holder of files that are cached here, and that have no live holder."""
+        query = "SELECT ino,version FROM inode WHERE ino>? AND ino<=? AND cached AND nlink"
+        for inos in self._metadata.index.ino_ranges("inode"):
+            await self._adopt_among(self._metadata.index.db.execute(query, inos).fetchall())
+            await trio.lowlevel.checkpoint()
+
+    async def _adopt_among(self, files: list[tuple[int, int]]) -> None:
         metadata = self._metadata
         live = self._locations.arenas().keys()
         lost = []
-        for attr in list(metadata.index.regular_files()):
-            number = metadata.inodes.ino(attr.ino)
-            record = metadata.cache.published(number) if attr.cached and attr.nlink else None
-            if record is None or not record.size or record.version != attr.version:
+        for node, version in files:
+            record = metadata.cache.published(metadata.inodes.ino(node))
+            if record is None or not record.is_file or not record.size or record.version != version:
                 continue
-            if live & {*record.holders} or metadata.inodes.is_unpublished(attr.ino):
+            if live & {*record.holders} or metadata.inodes.is_unpublished(node):
                 continue
             lost.append(HolderChange(record, (self._me.arena, *record.holders)))
         for part in _group(lost):

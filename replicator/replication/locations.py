@@ -159,13 +159,16 @@ class ReplicaLocations:
         """Notes that an arena has a version of a file. Call inside a transaction."""
         self._db.execute("INSERT OR REPLACE INTO copy VALUES(?,?,?)", (ino, arena, version))
 
-    def forget_deleted(self) -> None:
+    async def forget_deleted(self) -> None:
         """Forgets the copies of files for which this node has no inode any more."""
-        with self._index.transaction():
-            self._db.execute(
-                "DELETE FROM copy WHERE ino NOT IN (SELECT ino FROM inode)"
-                " AND ino NOT IN (SELECT n.ino FROM node n JOIN inode i ON i.ino=n.node)"
-            )
+        for inos in self._index.ino_ranges("copy"):
+            with self._index.transaction():
+                self._db.execute(
+                    "DELETE FROM copy WHERE ino>? AND ino<=? AND ino NOT IN (SELECT ino FROM inode)"
+                    " AND ino NOT IN (SELECT n.ino FROM node n JOIN inode i ON i.ino=n.node)",
+                    inos,
+                )
+            await trio.lowlevel.checkpoint()
 
     async def refresh(self, numbers: Iterable[InodeNumber]) -> None:
         """Reads from etcd which nodes have these files (inode numbers), and whether the store has them.

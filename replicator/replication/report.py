@@ -8,15 +8,17 @@ Invariants:
 
 from __future__ import annotations
 
+import heapq
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import NamedTuple
 
 import msgspec
 import trio
 
 from fs.checkpoints.names import ASIDE
+from fs.threads import in_slices
 from fs.types import NO_INODE, ROOT_NUMBER, InodeNumber
 from replicator.etcd import Etcd, EtcdError, Kv, Txn, below
 from replicator.membership import Membership
@@ -51,36 +53,43 @@ class FileCopies(NamedTuple):
     copies: frozenset[int]
 
 
-def find_copies(
-    names: Iterable[Kv], copies: Iterable[Kv], objects: Iterable[Kv]
-) -> list[FileCopies]:
-    """Returns all regular files that are not empty, and that the object store lacks, except those set aside."""
-    inodes: dict[InodeNumber, tuple[Place, Record]] = {}
-    for kv in names:
+def _consume(kvs: list[Kv]) -> Iterator[Kv]:
+    """Yields and removes each key: freeing all at once would be one long step of the event loop."""
+    kvs.reverse()
+    while kvs:
+        yield kvs.pop()
+
+
+async def find_copies(names: list[Kv], copies: list[Kv], objects: list[Kv]) -> list[FileCopies]:
+    """Returns all regular files that are not empty, and that the object store lacks, except those set aside.
+
+    Empties the lists.
+    """
+    uploaded = set()
+    async for kv in in_slices(_consume(objects)):
+        stored = decode_record(StoredObjectRecord, kv.key, kv.value or b"")
+        uploaded.add(stored.version << 64 | int(stored.ino))  # many tuples would take long to free
+    inodes: dict[InodeNumber, tuple[Place, Record]] = {}  # without uploaded files
+    async for kv in in_slices(_consume(names)):
         try:
             record = decode(kv.key, kv.value or b"")
         except BadRecord as error:
             log.error("%s", error)
             continue
-        inodes[record.ino] = place_of(kv.key), record
-    uploaded = set()
-    for kv in objects:
-        stored = decode_record(StoredObjectRecord, kv.key, kv.value or b"")
-        uploaded.add((stored.ino, stored.version))
+        if record.is_dir or record.version << 64 | int(record.ino) not in uploaded:
+            inodes[record.ino] = place_of(kv.key), record
     complete: defaultdict[tuple[InodeNumber, int], set[int]] = defaultdict(set)
-    for kv in copies:
-        version = ino_of(kv.key), decode(kv.key, kv.value or b"")
-        complete[version].add(number_of(kv.key))
-    files = [
-        FileCopies(
-            _path(inodes, place),
-            record,
-            frozenset((complete[ino, record.version] | {record.writer}) & {*record.holders}),
-        )
-        for ino, (place, record) in inodes.items()
-        if record.is_file and record.size and (ino, record.version) not in uploaded
-    ]
-    return [file for file in files if not file.path.startswith(ASIDE + "/")]
+    async for kv in in_slices(_consume(copies)):
+        if (ino := ino_of(kv.key)) in inodes:
+            complete[ino, decode(kv.key, kv.value or b"")].add(number_of(kv.key))
+    files = []
+    async for ino, (place, record) in in_slices(inodes.items()):
+        if record.is_file and record.size:
+            path, arenas = _path(inodes, place), complete.pop((ino, record.version), set())
+            if not path.startswith(ASIDE + "/"):
+                having = frozenset((arenas | {record.writer}) & {*record.holders})
+                files.append(FileCopies(path, record, having))
+    return files
 
 
 def _path(inodes: dict[InodeNumber, tuple[Place, Record]], place: Place) -> str:
@@ -91,18 +100,18 @@ def _path(inodes: dict[InodeNumber, tuple[Place, Record]], place: Place) -> str:
     return b"/".join(reversed(parts)).decode(errors="replace")
 
 
-def summarize(
+async def summarize(
     files: Iterable[FileCopies], live: Collection[int], replicas_of: Callable[[str], int]
 ) -> Summary:
     """Counts the files that have too few copies in the arenas *live*."""
     few, lost = [], []
-    for path, record, copies in files:
+    async for path, record, copies in in_slices(files):
         count = len(copies.intersection(live))
         if not count:
             lost.append((path, record.size))
         elif count < 1 + replicas_of(path):
             few.append(record.size)
-    paths = sorted(path for path, _ in lost)[:MAX_LISTED]
+    paths = heapq.nsmallest(MAX_LISTED, (path for path, _ in lost))
     return Summary(len(few), sum(few), len(lost), sum(size for _, size in lost), paths)
 
 
@@ -131,7 +140,11 @@ class ReplicaReport:
         for kind in (b"name/", b"copy/", b"object/"):
             kvs, revision = await self._etcd.get_range(*below(kind), revision)
             found.append(kvs)
-        return find_copies(*found), revision
+        return await find_copies(*found), revision
+
+    async def _summarize(self, live: list[int]) -> tuple[Summary, int]:
+        files, revision = await self.read()
+        return await summarize(files, live, self._counts.replicas_of_path), revision
 
     async def run(self) -> None:
         """Publishes the report while this node is elected. Otherwise reads it while a user asks for it."""
@@ -144,8 +157,7 @@ class ReplicaReport:
                     kv, revision = await self._etcd.get(SUMMARY_KEY)
                     if (revision, live) != seen:
                         began_s = trio.current_time()
-                        files, revision = await self.read()
-                        self._summary = summarize(files, live, self._counts.replicas_of_path)
+                        self._summary, revision = await self._summarize(live)
                         value = msgspec.msgpack.encode(self._summary)
                         if kv.value != value:
                             await self._etcd.txn(Txn().put(SUMMARY_KEY, value))

@@ -16,7 +16,7 @@ from fs.storage.checksums import Digests
 from fs.types import InodeNumber
 from fs.upload.context import TransferContext
 from fs.upload.publisher import Publisher
-from fs.upload.recorder import ChangeNotices, record_everything
+from fs.upload.recorder import ChangeNotices
 from replicator.etcd import Kv
 from replicator.metadata.records import object_key, object_of
 from replicator.schema import StoredObjectRecord, decode, encode
@@ -57,7 +57,7 @@ class StoreRecords:
         """Compares all names with the objects, now that this node knows them, and follows their changes."""
         self._notices.resume()
         self.compares = True
-        record_everything(self._transfer.index, self._publisher.differences)
+        self._publisher.differences.recheck_all()
 
     def end(self) -> None:
         """Stops comparing, because this node no longer follows the names."""

@@ -26,7 +26,7 @@ import trio
 from fs.errors import CkptfsError
 from fs.keeper.book import Signal
 from fs.metadata.object_table import StoredObject
-from fs.threads import let_others_run
+from fs.threads import in_parts, in_slices, let_others_run
 from fs.upload.publisher import Publisher
 from replicator.etcd import RETRY_S, Etcd, EtcdError, Kv, Txn, Unavailable, below, follow
 from replicator.membership import Membership
@@ -203,7 +203,7 @@ class Leader:
     async def _replace_known(self, head: bytes, found: list[Kv]) -> None:
         """Replaces the local records of all objects whose keys begin with *head*."""
         objects, records = self._transfer.objects, self._records
-        existing = {object_of(kv.key)[1] for kv in found}
+        existing = {object_of(kv.key)[1] async for kv in in_slices(found)}
         after = ""
         while page := objects.page(after, PAGE_OBJECTS):
             after = page[-1].key
@@ -215,10 +215,9 @@ class Leader:
             with self._transfer.index.transaction():
                 records.replace(deleted, [])
             await let_others_run()
-        for start in range(0, len(found), PAGE_OBJECTS):
+        async for part in in_parts(found, PAGE_OBJECTS):
             with self._transfer.index.transaction():
-                records.learn(found[start : start + PAGE_OBJECTS])
-            await let_others_run()
+                records.learn(part)
 
     async def _follow_objects(self, head: bytes, revision: int = 0) -> None:
         """Applies the records of objects whose keys begin with *head*, from a revision on, until cancelled."""
@@ -227,8 +226,9 @@ class Leader:
             if snapshot_revision and not self._records.is_publisher:
                 await self._replace_known(head, kvs)
                 return
-            with self._transfer.index.transaction():
-                self._records.learn(kvs)
+            async for part in in_parts(kvs, PAGE_OBJECTS):
+                with self._transfer.index.transaction():
+                    self._records.learn(part)
 
         await follow(self._etcd, head, on_objects, revision)
 

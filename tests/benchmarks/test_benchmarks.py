@@ -146,6 +146,16 @@ def test_event_loop() -> None:
     assert rows["uploading"]["longest step"][0] > 0
 
 
+@pytest.mark.long
+def test_many_names() -> None:
+    command = [sys.executable, "-m", "tests.benchmarks.many_names", "--names", "2000", "--json"]
+    done = subprocess.run(
+        command, cwd=harness.REPO_ROOT, capture_output=True, text=True, timeout=200, check=True
+    )
+    rows = {row["name"]: row["samples"] for row in json.loads(done.stdout)["rows"]}
+    assert rows["cluster: a node takes over"]["longest step"][0] > 0
+
+
 @pytest.mark.mount
 def test_minimal_fs() -> None:
     with mount_baseline() as path:

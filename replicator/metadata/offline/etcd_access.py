@@ -22,6 +22,7 @@ from fs.errors import FsError
 from fs.types import InodeNumber, Op
 from replicator.etcd import EtcdError, OutOfSpace, Unavailable
 from replicator.metadata.inodes import Inodes
+from replicator.metadata.listings import Listings
 from replicator.metadata.records import (
     Unknown,
     View,
@@ -66,6 +67,7 @@ class EtcdAccess:
     ) -> None:
         self._transactions = transactions
         self._inodes = inodes
+        self.listings = Listings(inodes)
         self._cache = inodes.cache
         self._index = inodes.index
         self._read_timeout_s = read_timeout_s
@@ -142,7 +144,7 @@ class EtcdAccess:
         deadline_s = trio.current_time() + min(timeout_s, self._read_timeout_s)
         while True:
             try:
-                await self._inodes.learn_listing(await self._transactions.read(wanted, lists=True))
+                await self.listings.learn(await self._transactions.read(wanted, lists=True))
                 return
             except EtcdError as error:
                 if trio.current_time() > deadline_s:

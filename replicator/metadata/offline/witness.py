@@ -11,6 +11,8 @@ Invariants:
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import msgspec
 
 from fs.metadata.database import Index
@@ -24,12 +26,19 @@ class WitnessNote(msgspec.Struct, frozen=True):
     """The last write of a witness: its *revision* in the *history* of that name (replicator.schema.HistoryRecord).
 
     *knew_names*: the node followed all names then. *earlier*: the histories in which it wrote before.
+    *names_upto*: the node has a row for each name that was written up to this revision and is not deleted.
     """
 
     history: str = ""
     revision: int = 0
     knew_names: bool = False
     earlier: tuple[str, ...] = ()
+    names_upto: int = 0
+
+
+def read_note(index: Index) -> WitnessNote:
+    value = index.note(_NOTE)
+    return WitnessNote() if value is None else msgspec.json.decode(value, type=WitnessNote)
 
 
 class Witness:
@@ -38,8 +47,7 @@ class Witness:
     def __init__(self, index: Index, node: str) -> None:
         self._index = index
         self._key = b"_witness/" + node.encode()
-        row = index.db.execute("SELECT value FROM note WHERE key=?", (_NOTE,)).fetchone()
-        self.note = WitnessNote() if row is None else msgspec.json.decode(row[0], type=WitnessNote)
+        self.note = read_note(index)
 
     def revision(self, history: str | None) -> int:
         """Returns the revision of the last write in a history; 0: none."""
@@ -50,8 +58,22 @@ class Witness:
         revision = self.revision(history)
         return not revision or (await etcd.get(self._key))[0].revision >= revision
 
-    async def renew(self, etcd: Etcd, history: str, *, knows_names: bool) -> bool:
-        """Rewrites the witness. Returns False if etcd has lost the last write. Raises EtcdError, FsError."""
+    async def seen_upto(self, etcd: Etcd, history: str | None) -> int:
+        """Returns a revision of a restored etcd up to which this node has seen all its names. Raises EtcdError.
+
+        Later names may have been written after the restore. Those that are older than the witness were not.
+        """
+        if history != self.note.history:
+            return 0
+        return min(self.note.names_upto, (await etcd.get(self._key))[0].revision)
+
+    async def renew(
+        self, etcd: Etcd, history: str, *, knows_names: bool, followed: Callable[[], int]
+    ) -> bool:
+        """Rewrites the witness. Returns False if etcd has lost the last write. Raises EtcdError, FsError.
+
+        *followed* returns the revision up to which this node knows all names.
+        """
         revision = recorded = self.revision(history)
         while True:
             txn = Txn().require_revision(self._key, revision).put(self._key, b"")
@@ -63,7 +85,13 @@ class Witness:
             if revision < recorded:
                 return False
         earlier = [name for name in (*self.note.earlier, self.note.history) if name != history]
-        note = WitnessNote(history, result.revision, knows_names, tuple(earlier[-MAX_HISTORIES:]))
+        note = WitnessNote(
+            history,
+            result.revision,
+            knows_names,
+            tuple(earlier[-MAX_HISTORIES:]),
+            min(followed(), result.revision),
+        )
         with self._index.transaction():
             row = _NOTE, msgspec.json.encode(note)
             self._index.db.execute("INSERT OR REPLACE INTO note VALUES(?,?)", row)

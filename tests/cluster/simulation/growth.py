@@ -6,6 +6,7 @@ python -m tests.cluster.simulation.growth 100000 [LAYOUT]
 from __future__ import annotations
 
 import contextlib
+import gc
 import sys
 import time
 from collections import Counter
@@ -21,6 +22,9 @@ from tests.support.virtual.writer import Process
 DATA = bytes(LARGE_BYTES + 1)
 KEPT = 2
 SLACK = 12  # a census also counts the work in progress, and caches that are emptied when full
+HISTORY_SAVES = 200  # the models of etcd and of the store forget older changes
+BURST = 20  # of a long run: a save with a pause costs twice the CPU time
+GC_THRESHOLDS = 20_000, 10, 10
 REST_S = 130.0  # two periods of the slowest housekeeping
 # Caches with a limit. They get a small one, so that a short run fills them.
 LIMITS = dict.fromkeys(
@@ -33,7 +37,7 @@ LIMITS = dict.fromkeys(
         "fs.keeper.local_site.MAX_ENDINGS",
         "fs.policy.series.MAX_REMEMBERED",
         "replicator.metadata.cache._MAX_REMOVED",
-        "replicator.metadata.cluster_metadata.MAX_NAMES",
+        "replicator.metadata.trimming.MAX_DELETED",
         "replicator.metadata.kept_versions.MAX_KEPT",
         "replicator.replication.locations.MAX_AVOIDED",
         "replicator.replication.peer_server.MAX_COUNTED",
@@ -103,22 +107,29 @@ class Growth(NamedTuple):
 
 
 def measure(
-    layout: str, first: int, saves: int, *, pause_s: float = 1.0, **options: object
+    layout: str, first: int, saves: int, *, pause_s: float = 1.0, burst: int = 1, **options: object
 ) -> Growth:
-    """Compares the cluster after *first* saves and after all *saves*. *options*: of `run`."""
+    """Compares the cluster after *first* saves and after all *saves*.
+
+    The job pauses after each *burst* of saves. *options*: of `run`.
+    """
 
     async def story(cluster: Cluster) -> Growth:
         nodes = [await cluster.add(name) for name in ("abc" if options.get("cluster", 1) else "a")]
         log = await Process(nodes[-1]).open("run/train.log")
         sizes: list[Counter[str]] = []
-        cpu_s = 0.0
+        cpu_s, model, revision = 0.0, cluster.etcd.model, 0
         for step in range(1, saves + 1):
             began_s = time.process_time()
             nodes[-1].append(log, b".")
             await LAYOUTS[layout](nodes, step)
-            await cluster.sleep(pause_s)
+            await cluster.sleep(0 if step % burst else pause_s)
             cpu_s += time.process_time() - began_s
             cluster.log.clear()
+            if not step % HISTORY_SAVES:
+                cluster.store.history.clear()
+                model.forget_history(revision)
+                revision = model.revision
             if step in (first, saves):
                 await cluster.sleep(REST_S)
                 sizes.append(take_census(cluster))
@@ -131,13 +142,15 @@ def measure(
     with contextlib.ExitStack() as stack:
         for name, limit in LIMITS.items():
             stack.enter_context(mock.patch(name, limit))
+        stack.callback(gc.set_threshold, *gc.get_threshold())
+        gc.set_threshold(*GC_THRESHOLDS)
         return run(story, **{"has_store": True, "is_traced": False} | options)
 
 
 def main() -> int:
     saves, has_grown = int(sys.argv[1]), False
     for layout in sys.argv[2:] or LAYOUTS:
-        growth = measure(layout, min(1000, saves // 3), saves)
+        growth = measure(layout, min(1000, saves // 3), saves, burst=BURST)
         print(f"{layout}: {growth.save_s * 1000:.0f} ms of CPU for each save")
         for name, (early, late) in sorted(growth.grown.items()):
             print(f"  {name} has grown from {early} to {late}")

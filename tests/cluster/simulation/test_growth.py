@@ -6,7 +6,7 @@ import pytest
 
 from mount.daemon import worker
 from replicator.metadata.records import Found, name_key
-from tests.cluster.simulation.growth import DATA, LAYOUTS, measure
+from tests.cluster.simulation.growth import BURST, DATA, LAYOUTS, measure
 from tests.support.virtual.cluster import run
 from tests.support.virtual.writer import Process
 
@@ -25,6 +25,12 @@ def test_nothing_grows_if_deletions_overtake_the_copies():
 @pytest.mark.parametrize("options", [{}, {"has_store": False}, {"cluster": ""}], ids=str)
 def test_nothing_grows_in_any_layout(layout, options):
     growth = measure(layout, 20, 70, **options)
+    assert (growth.grown, growth.alarms) == ({}, [])
+
+
+@pytest.mark.long
+def test_nothing_grows_in_thousands_of_saves():
+    growth = measure("files", 1000, 3000, burst=BURST)
     assert (growth.grown, growth.alarms) == ({}, [])
 
 
@@ -57,9 +63,7 @@ def test_a_held_version_keeps_its_checksums():
     run(story)
 
 
-def test_a_late_answer_revives_no_forgotten_name(monkeypatch):
-    monkeypatch.setattr("replicator.metadata.cluster_metadata.MAX_NAMES", 0)
-
+def test_a_late_answer_revives_no_forgotten_name():
     async def story(cluster):
         writer, _ = await cluster.add(), await cluster.add()
         metadata = (await cluster.elected()).parts.cluster.names.metadata

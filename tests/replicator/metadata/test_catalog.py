@@ -15,7 +15,7 @@ from fs.metadata.database import Index
 from fs.types import FH_INO_MASK, ROOT_INO, Op
 from replicator.etcd import Txn, TxnResult, Unavailable
 from replicator.metadata.cache import RecordCache
-from replicator.metadata.inodes import LISTING_KEPT_S
+from replicator.metadata.listings import LISTING_KEPT_S
 from replicator.metadata.name_reader import CACHE_S, MAX_KEPT_NAMES
 from replicator.metadata.records import (
     Found,
@@ -124,7 +124,7 @@ def in_cluster(tmp_path: Path, scenario: Callable[[Node, Node], Awaitable[None]]
     run_nodes(tmp_path, 2, lambda nodes, _: scenario(*nodes), cache_s=CACHE_S)
 
 
-def test_unused_names_are_dropped_and_read_again(tmp_path: Path) -> None:
+def test_unused_names_are_dropped_and_read_again(tmp_path: Path, monkeypatch) -> None:
     async def scenario(one: Node, two: Node) -> None:
         await one.mkdir("d", 0o755)
         for number in range(300):
@@ -133,9 +133,8 @@ def test_unused_names_are_dropped_and_read_again(tmp_path: Path) -> None:
         fh = await two.vfs.open((await two.find("d/7")).ino, os.O_RDONLY, OP)
         await two.read_file("d/8")
         await trio.sleep(LISTING_KEPT_S + 1)
-        key = two.metadata.inodes.trim(10, b"")
-        while key:
-            key = two.metadata.inodes.trim(10, key)
+        monkeypatch.setattr("replicator.metadata.trimming.MAX_NAMES", 10)
+        await two.metadata.trimmer.trim()
         left = {path for path, _ in two.known()}
         assert {"d", "d/7", "d/8"} <= left
         assert len(left) < 20

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from replicator.metadata import inodes, name_reader
+from replicator.metadata import listings, name_reader
 from tests.replicator.metadata.test_catalog import in_cluster
 from tests.support.nodes.offline_nodes import Node
 
@@ -19,7 +19,7 @@ FILES = 5 * AT_ONCE
 
 @pytest.fixture(autouse=True)
 def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (inodes, name_reader):
+    for module in (listings, name_reader):
         monkeypatch.setattr(module, "LEARNED_AT_ONCE", AT_ONCE)
 
 
@@ -70,17 +70,22 @@ def test_no_step_grows_with_the_directory(tmp_path: Path) -> None:
     in_cluster(tmp_path, scenario)
 
 
-def test_names_are_not_trimmed_during_a_listing(tmp_path: Path) -> None:
+def test_names_are_not_trimmed_during_a_listing(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("replicator.metadata.trimming.MAX_NAMES", 0)
+
     async def scenario(one: Node, two: Node) -> None:
+        async def trim() -> None:
+            while True:
+                await two.metadata.trimmer.trim()
+
         await create(one, "d", range(FILES))
-        learn = two.metadata.inodes.learn
-
-        def learn_and_trim(found: list[inodes.Found]) -> None:
-            learn(found)
-            two.metadata.inodes.trim(0, b"")
-
-        two.metadata.inodes.learn = learn_and_trim
-        assert len(await names_in(two, "d")) == FILES
+        ino = (await two.find("d")).ino
+        found = await two.metadata.transactions.read([name_reader.names_head(ino)], lists=True)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(trim)
+            await two.catalog.access.listings.learn(found)
+            nursery.cancel_scope.cancel()
+        assert len(two.catalog.scan(ino, 0, 2 * FILES)) == FILES
 
     in_cluster(tmp_path, scenario)
 
@@ -95,10 +100,10 @@ def test_older_listing_brings_back_no_deleted_name(tmp_path: Path) -> None:
             await one.unlink(f"d/{number:03}")
         newer = await read(keys, lists=True)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(two.metadata.inodes.learn_listing, older)
+            nursery.start_soon(two.catalog.access.listings.learn, older)
             while not two.catalog.scan(ino, 0, 1):
                 await trio.lowlevel.checkpoint()
-            await two.metadata.inodes.learn_listing(newer)
+            await two.catalog.access.listings.learn(newer)
         assert [entry.name for entry in two.catalog.scan(ino, 0, FILES)] == [b"000"]
 
     in_cluster(tmp_path, scenario)

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
 import trio
+from sortedcontainers import SortedDict
 
 from replicator.etcd import Compacted, Kv, Txn, TxnResult, Unavailable
 from replicator.schema import NodeRecord
@@ -26,11 +27,17 @@ class EtcdModel:
     def __init__(self, on_changes: Callable[[list[Kv]], None] = lambda changes: None) -> None:
         self._on_changes = on_changes
         self._leased: dict[bytes, int] = {}
-        self.keys: dict[bytes, tuple[bytes, int, int]] = {}  # value, create revision, mod revision
+        # value, create revision, mod revision
+        self.keys: dict[bytes, tuple[bytes, int, int]] = SortedDict()
         self.revision = 1
         self.history: list[list[Kv]] = [[], []]  # by revision
-        self.compacted = 0
+        self.compacted = self.forgotten = 0
         self.moved = trio.Event()
+
+    def forget_history(self, upto: int) -> None:
+        """Frees the changes before a revision. Unlike a compaction, it ends no watch: all must have got them."""
+        self.history[self.forgotten : upto] = [[]] * (upto - self.forgotten)
+        self.forgotten = upto
 
     def execute(self, txn: Txn) -> int | None:
         """Executes a transaction; returns its revision, or None if a condition failed."""
@@ -69,7 +76,8 @@ class EtcdModel:
                 events.append(Kv(key, value, before + 1))
             elif "request_delete_range" in operation:
                 for key in list(self._range(operation["request_delete_range"])):
-                    del self.keys[key], self._leased[key]
+                    del self.keys[key]
+                    self._leased.pop(key, None)
                     events.append(Kv(key, None, before + 1))
             else:
                 ranged = operation["request_range"]
@@ -92,8 +100,7 @@ class EtcdModel:
         if "range_end" not in request:
             yield from [start] if start in self.keys else []
             return
-        end = request["range_end"]
-        yield from sorted(key for key in self.keys if start <= key < end)
+        yield from self.keys.irange(start, request["range_end"], inclusive=(True, False))
 
     def _holds(self, compare: dict[str, Any]) -> bool:
         if "range_end" in compare:

@@ -27,7 +27,8 @@ PACKAGES = "fs.", "replicator.", "mount."
 _CONTAINERS = dict, list, set, frozenset, deque, tuple
 _PLAIN = str, bytes, int, float, type(None)
 _LruCache = type(functools.lru_cache(len))
-_FOREIGN = "tests.", "typing", "sqlite3"
+# the metrics get a histogram of a fixed size for each kind of request, at its first use
+_FOREIGN = "tests.", "typing", "sqlite3", "fs.storage.request_metrics"
 _SHARED = type, types.ModuleType, types.CodeType, logging.Logger
 _OF_TASKS = trio.lowlevel.Task, trio.Nursery, trio.CancelScope  # tasks are counted apart
 

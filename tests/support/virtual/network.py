@@ -210,7 +210,9 @@ class VirtualEtcd(etcd.Etcd):
                 return changes
             raise etcd._EndpointFailed(etcd._TIMED_OUT)
 
-        watch.add([kv for changes in model.history[first:] for kv in changes])
+        watch.add(
+            [kv for changes in model.history[max(first, model.forgotten) :] for kv in changes]
+        )
         server.watches.append(watch)
         try:
             while True:
