@@ -52,16 +52,23 @@ class LockRequests:
             task_status.started()
             await self._locks.run()
 
-    def serve(self, unique: int, request: memoryview, *, is_replayed: bool) -> None:
-        """Starts a request. *is_replayed*: a dead worker has read it, and maybe its INTERRUPT too."""
+    def serve(self, unique: int, request: memoryview, *, is_replayed: bool, is_busy: bool) -> None:
+        """Starts a request. *is_replayed*: a dead worker has read it, and maybe its INTERRUPT too.
+
+        *is_busy*: other requests are unanswered.
+        """
         self._running[unique] = Signals()
         self.starting += 1
         if is_replayed:
             self._replayed_pids[unique] = protocol.pid_of(request)
         is_repeated = is_replayed or bool(unique & protocol.RESENT_UNIQUE)
-        self._nursery.start_soon(self._answer, unique, protocol.parse_lock(request), is_repeated)
+        self._nursery.start_soon(
+            self._answer, unique, protocol.parse_lock(request), is_repeated, is_busy
+        )
 
-    async def _answer(self, unique: int, request: protocol.LockRequest, is_repeated: bool) -> None:
+    async def _answer(
+        self, unique: int, request: protocol.LockRequest, is_repeated: bool, is_busy: bool
+    ) -> None:
         self.starting -= 1
         code = 0
         try:
@@ -70,7 +77,7 @@ class LockRequests:
             else:
                 call = LockCall(
                     request.owner, request.fh, request.uid, unique & ~protocol.RESENT_UNIQUE,
-                    request.kind == fcntl.F_WRLCK, request.may_wait,
+                    request.kind == fcntl.F_WRLCK, request.may_wait, is_busy,
                 )  # fmt: skip
                 if await self._locks.lock(call, self._running[unique]) or is_repeated:
                     await self._tell_kernel(request.fh & FH_INO_MASK)

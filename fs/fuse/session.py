@@ -335,7 +335,8 @@ class Session:
             self._serve(opcode, unique, request)
             return False
         if opcode in protocol.LOCKS and self._locks is not None:
-            self._locks.serve(unique, request, is_replayed=resent)
+            is_busy = bool(self._pending or self._data.blocked)
+            self._locks.serve(unique, request, is_replayed=resent, is_busy=is_busy)
             self._note_blocked(unique)
             return False
         access, fh = 0, 0

@@ -6,7 +6,7 @@ Invariants:
 - A lock is in the database before it is granted, so a new worker has it too.
 - The contents are current before a lock returns, and published before the next one is granted (fs.posix.locked_files).
 - The kernel does not wait for the release of a closed file. So LOCK_NB waits for a release that runs on this node, and
-  `PATIENCE_S` for one that may run on another.
+  `PATIENCE_S` for one that may run on another, or that the kernel may hold back.
 """
 
 from __future__ import annotations
@@ -82,7 +82,10 @@ class LockQueue(Protocol):
 
 
 class LockCall(NamedTuple):
-    """A call of flock(2) that asks for a lock. *request*: the kernel's number; later requests have higher ones."""
+    """A call of flock(2) that asks for a lock. *request*: the kernel's number; later requests have higher ones.
+
+    *is_busy*: other requests are unanswered, so the kernel may be holding back the release of a closed file.
+    """
 
     owner: int
     fh: int
@@ -90,6 +93,7 @@ class LockCall(NamedTuple):
     request: int
     is_exclusive: bool
     may_wait: bool
+    is_busy: bool = False
 
 
 class Signals:
@@ -224,21 +228,22 @@ class FileLocks:
                         with signals.interruptible():
                             await file.turn.acquire()
                     stack.callback(file.turn.release)
-                await self._wait(claim, file, signals, may_wait=call.may_wait)
+                await self._wait(claim, file, signals, call)
         finally:
             if claim is None or not claim.is_granted:
                 self._per_user[call.uid] -= 1
             if claim is not None and not claim.is_granted and claim in self._claims:
                 await self._withdraw(claim)
 
-    async def _wait(self, claim: Claim, file: _File, signals: Signals, *, may_wait: bool) -> None:
+    async def _wait(self, claim: Claim, file: _File, signals: Signals, call: LockCall) -> None:
         began_s = moved_s = trio.current_time()
-        before = 0
+        before, may_wait = 0, call.may_wait
         while claim.owner not in self._by_owner:
-            if not may_wait and any(map(claim.conflicts, file.granted - file.closing)):
+            is_held = any(map(claim.conflicts, file.granted - file.closing))
+            if is_held and not may_wait and not call.is_busy:
                 raise FsError(errno.EAGAIN)
             changed, asked_s = file.changed, trio.current_time()
-            if not may_wait and any(map(claim.conflicts, file.closing)):
+            if not is_held and not may_wait and any(map(claim.conflicts, file.closing)):
                 await changed.wait()
                 began_s = trio.current_time()
                 continue

@@ -27,9 +27,9 @@ class File:
     def __init__(self, node, fh, uid):
         self.node, self.fh, self.uid, self.owner = node, fh, uid, next(numbers)
 
-    async def lock(self, *, shared=False, wait=False):
+    async def lock(self, *, shared=False, wait=False, is_busy=False):
         """Returns None, or the name of the errno."""
-        call = LockCall(self.owner, self.fh, self.uid, next(numbers), not shared, wait)
+        call = LockCall(self.owner, self.fh, self.uid, next(numbers), not shared, wait, is_busy)
         try:
             await self.node._call(lambda: self.node.locks.lock(call, Signals()))
         except OSError as error:
@@ -102,6 +102,25 @@ def test_an_uncontended_lock_costs_one_request(shared):
         assert keys_of_locks(cluster)
         assert await a.worker.call(count, a.locks.unlock, file.owner) == 1
         assert not keys_of_locks(cluster)
+
+    run(story)
+
+
+@pytest.mark.parametrize("is_local", [False, True])
+def test_lock_nb_waits_for_the_release_of_a_closed_file(is_local):
+    async def story(cluster):
+        a, b = await add(cluster, 2)
+        closed, following = await open_on(a, a if is_local else b)
+        await closed.lock()
+        assert await following.lock(is_busy=is_local) == "EAGAIN"
+
+        async def release_late():
+            await cluster.sleep(locks.PATIENCE_S / 2)
+            claim = a.locks.begin_close(closed.owner, next(numbers))
+            await a._call(lambda: a.locks.end_close(claim))
+
+        cluster.nursery.start_soon(release_late)
+        assert await following.lock(is_busy=is_local) is None
 
     run(story)
 
