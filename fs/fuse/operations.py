@@ -26,6 +26,7 @@ from fs.fuse.protocol import NAME_ONLY, RESENT_PID
 from fs.fuse.request_stats import RequestStats
 from fs.posix.locks import FileLocks
 from fs.posix.vfs import Vfs
+from fs.posix.xattrs import STATE
 from fs.types import NAME_MAX_BYTES, Attr, Change, Op
 
 log = logging.getLogger(__name__)
@@ -278,6 +279,8 @@ class FuseOps(pyfuse3.Operations):
     @maps_errors
     async def getxattr(self, inode: int, name: bytes, ctx: RequestContext) -> bytes:
         op = _op(ctx)
+        if name == STATE and (state := await self._vfs.directory_state(inode)):
+            return state
         await self._vfs.refresh_xattrs(inode, name)
         if op.resent and self._vfs.index.xattr(inode, name) is not None:
             # the request may be the setxattr with which an earlier worker has created this attribute

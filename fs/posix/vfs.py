@@ -777,6 +777,13 @@ class Vfs:
             await self.unclosed.catch_up()
             await self.virtual_xattrs.look_up([ino])
 
+    async def directory_state(self, ino: int) -> bytes | None:
+        """Returns user.ckptfs.state of a directory; None for other inodes. Raises FsError."""
+        if not stat.S_ISDIR(self.getattr(ino).mode):
+            return None
+        await self.unclosed.catch_up()
+        return await self.virtual_xattrs.of_directory(self.catalog, ino)
+
     def getxattr(self, ino: int, name: bytes, op: Op) -> bytes:
         """Returns the value of an extended attribute; ENODATA if there is none.
 

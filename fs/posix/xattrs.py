@@ -3,15 +3,16 @@
     user.ckptfs.state       read only: writing, local, uploading, held, skipped, durable, remote
                             (fs.upload.durability); in a cluster writing, local, replicated, remote,
                             lost (mount.node.copies)
+                            of a directory: that of its weakest file (fs.posix.directory_state)
     user.ckptfs.generation  read only: the version number of the contents
     user.ckptfs.digest      read only: XXH3-128 of this version in hex; ENODATA until it is known
     user.ckptfs.persist     "always" or "never": overrides the policy for this file, or for everything
                             below this directory; "now": uploads this file, or everything below, at once
 
 Invariants:
-- The read-only attributes exist on regular files only (elsewhere ENODATA). They are not listed, so no program
-  copies them, and cannot be set or removed (EPERM). The same holds for all other names that begin with
-  "user.ckptfs.".
+- The read-only attributes exist on regular files, and the state also on directories with files (elsewhere ENODATA).
+  They are not listed, so no program copies them, and cannot be set or removed (EPERM). The same holds for all other
+  names that begin with "user.ckptfs.".
 - user.ckptfs.persist is stored like any other attribute: it can be listed, copied and removed, and survives a
   crash. "now" is a command and is not stored. Any other value is EINVAL.
 - Without an object store, user.ckptfs.persist cannot be set (EOPNOTSUPP), because it would have no effect. A value
@@ -29,8 +30,10 @@ from typing import Protocol
 
 from fs.cache.open_files import OpenFiles
 from fs.errors import FsError
+from fs.metadata.catalog import Catalog
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
+from fs.posix.directory_state import TreeStates, directory_state
 from fs.posix.overrides import OVERRIDES, PERSIST
 from fs.types import ROOT_INO, Attr
 
@@ -40,17 +43,15 @@ READ_ONLY = (STATE, GENERATION, DIGEST)
 NOW = b"now"
 
 
-class FileStates(Protocol):
+class FileStates(TreeStates, Protocol):
     """Knows the state of files on a mount that has an object store or belongs to a cluster."""
 
     def state_of(self, attr: Attr) -> str: ...
 
     def digest_of(self, attr: Attr) -> str | None: ...
 
-    async def look_up(self, inos: Sequence[int]) -> None: ...
 
-
-class DurabilityControl(FileStates, Protocol):
+class DurabilityControl(Protocol):
     """Controls the uploads (fs.upload.durability.Durable)."""
 
     async def persist(self, prefix: str) -> int: ...
@@ -98,6 +99,13 @@ class VirtualXattrs:
         """Asks other nodes for the states of files."""
         if self._states is not None:
             await self._states.look_up(inos)
+
+    async def of_directory(self, catalog: Catalog, directory: int) -> bytes:
+        """Returns the state of a directory. Raises FsError ENODATA, E2BIG or EIO."""
+        state = self._states and await directory_state(catalog, self._states, directory)
+        if not state:
+            raise FsError(errno.ENODATA)
+        return state.encode()
 
     def get(self, attr: Attr, name: bytes) -> bytes | None:
         """Returns the value of a read-only attribute, None for any other name. Raises FsError ENODATA."""

@@ -25,6 +25,7 @@ import trio
 from fs.cache.eviction_policy import EvictionClass
 from fs.cache.options import CacheOwner
 from fs.errors import FsError
+from fs.metadata.paths import ObjectKeys
 from fs.storage.object_metadata import name_of_part
 from fs.types import Attr
 from fs.upload.durability import DURABLE, LOCAL, REMOTE, WRITING
@@ -89,6 +90,36 @@ class Copies(CacheOwner):
         if not attr.size or replication.is_replicated:
             return REPLICATED
         return LOCAL if attr.cached else REMOTE
+
+    def state_in_directory(self, attr: Attr) -> str:
+        """Returns the state of a regular file; "durable" or "remote" only if the store has it under its names."""
+        now = self._core.index.attr(attr.ino)
+        if now is None or not now.nlink:  # deleted or replaced since the listing
+            return LOCAL
+        state = self.state_of(now)
+        if self._cluster is None:
+            return LOCAL if state == REMOTE and not self.is_clean(now.ino) else state
+        if not now.version and not self._is_stored(now):
+            return WRITING  # created with O_EXCL or locked, and never closed
+        if state not in (DURABLE, REMOTE):
+            return state
+        stored = {
+            each.key for each in self._core.objects.of(now.ino) if each.version == now.version
+        }
+        if stored.issuperset(ObjectKeys(self._core.index).keys(now.ino)):
+            return state
+        replication = self._cluster.replicas.locations.state(now.ino)
+        return REPLICATED if replication.is_replicated else LOCAL
+
+    async def state_of_writers(self, directory: int) -> str:
+        if self._cluster is None:
+            return ""
+        writers = await self._cluster.open_writers()
+        if writers is None:
+            return LOCAL
+        prefix = ObjectKeys(self._core.index).prefix(directory)
+        is_written = prefix is not None and any(each.key.startswith(prefix) for each in writers)
+        return WRITING if is_written else ""
 
     def _is_stored(self, attr: Attr) -> bool:
         return self._uploads is not None and self._core.objects.is_durable(attr.ino, attr.version)

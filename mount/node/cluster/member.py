@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
+from fs.checkpoints.records import OpenWriter
 from fs.errors import CkptfsError
 from fs.keeper.keeper import Keeper
 from fs.posix.locks import FileLocks
@@ -89,6 +90,13 @@ class ClusterMember:
         metadata, timeout_s = self.names.metadata, self._core.settings.read_timeout_s
         queue = EtcdLockQueue(metadata, self.names.membership, timeout_s)
         return FileLocks(vfs, queue, ClusterFiles(metadata))
+
+    async def open_writers(self) -> list[OpenWriter] | None:
+        """Returns the files that are open for writing on all nodes, or None if etcd does not answer."""
+        if not self.catalog.is_offline:
+            with contextlib.suppress(EtcdError):
+                return await self.replicas.marks.read()
+        return None
 
     async def start(
         self, nursery: trio.Nursery, delay_mount: Callable[[], Awaitable[None]]

@@ -14,6 +14,7 @@ from tests.fs.posix.lib import (
     outcome,
     write_file,
 )
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.parametrize("kind", ["file", "directory", "symlink"])
@@ -207,3 +208,13 @@ def test_missing_selinux_label_gives_eopnotsupp(ckpt):
     assert fails_with(os.getxattr, path, "security.selinux") == "ENOTSUP"
     os.setxattr(path, "security.selinux", b"system_u:object_r:tmp_t:s0")
     assert os.getxattr(path, "security.selinux") == b"system_u:object_r:tmp_t:s0"
+
+
+def test_a_directory_has_the_weakest_state_of_its_files(ckpt):
+    (ckpt / "step/deep").mkdir(parents=True)
+    assert outcome(os.getxattr, ckpt / "step", "user.ckptfs.state") == "ENODATA"
+    write_file(ckpt / "step/a")
+    with open(ckpt / "step/deep/b", "wb"):
+        assert os.getxattr(ckpt / "step", "user.ckptfs.state") == b"writing"
+    wait_until(lambda: os.getxattr(ckpt / "step", "user.ckptfs.state") == b"local", "the release")
+    assert outcome(os.getxattr, ckpt / "step", "user.ckptfs.digest") == "ENODATA"
