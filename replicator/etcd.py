@@ -81,6 +81,10 @@ class NeedsLogin(Unavailable):
         )
 
 
+class AnswerTooLarge(Unavailable):
+    """etcd has executed a request, but its gateway drops the answer. Before version 3.4.17, its limit is 4 MiB."""
+
+
 class WentBack(Unavailable):
     """etcd answers with an older revision than before: it was restored from a backup, or has lost its data."""
 
@@ -385,7 +389,14 @@ class Etcd:
         A retry can execute it a second time, unless its requirements prevent that.
         """
         self.transactions += 1
-        answer = await self._ask_linearizable("/kv/txn", txn.as_request(self._prefix))
+        request = txn.as_request(self._prefix)
+        try:
+            answer = await self._ask_linearizable("/kv/txn", request)
+        except AnswerTooLarge:
+            ranges = [each.get("request_range") for each in request["success"]]
+            if request["compare"] or None in ranges:
+                raise
+            return await self._read_each(ranges)
         reads = [
             each["response_range"]
             for each in answer.get("responses", [])
@@ -398,6 +409,16 @@ class Etcd:
             tuple(int(read.get("count", 0)) for read in reads),
         )
 
+    async def _read_each(self, requests: list[dict[str, Any]]) -> TxnResult:
+        """Executes the reads of a transaction one by one, at one revision."""
+        revision, found, counts = 0, list[list[Kv]](), list[int]()
+        for request in requests:
+            result = await self._read_pages(request, revision)
+            revision = result.revision
+            found += result.found
+            counts += result.counts
+        return TxnResult(True, revision, found, tuple(counts))
+
     def _kv(self, kv: dict[str, Any]) -> Kv:
         key, value = base64.b64decode(kv["key"]), base64.b64decode(kv.get("value", ""))
         return Kv(key[len(self._prefix) :], value, int(kv.get("mod_revision", 0)))
@@ -409,17 +430,31 @@ class Etcd:
 
     async def get_range(self, start: bytes, end: bytes, revision: int = 0) -> tuple[list[Kv], int]:
         """Reads all keys from *start* up to *end* at one revision. Also returns that revision."""
+        result = await self._read_pages(_range(self._prefix + start, self._prefix + end), revision)
+        return result.found[0], result.revision
+
+    async def _read_pages(self, request: dict[str, Any], revision: int) -> TxnResult:
+        """Executes one read in pages, at *revision* (0: the current one). Pages shrink until etcd answers them."""
         found: list[Kv] = []
+        page_keys, wanted, count = PAGE_KEYS, int(request.get("limit", 0)), None
         while True:
-            body = _range(self._prefix + start, self._prefix + end) | {"limit": str(PAGE_KEYS)}
-            if revision:
-                body["revision"] = str(revision)
-            answer = await self._ask_linearizable("/kv/range", body)
+            limit = min(page_keys, wanted - len(found)) if wanted else page_keys
+            body = (
+                request | {"limit": str(limit)} | ({"revision": str(revision)} if revision else {})
+            )
+            try:
+                answer = await self._ask_linearizable("/kv/range", body)
+            except AnswerTooLarge:
+                if limit == 1:
+                    raise
+                page_keys = max(1, limit // 4)
+                continue
             revision = revision or int(answer["header"]["revision"])
-            found += map(self._kv, answer.get("kvs", []))
-            if not answer.get("more"):
-                return found, revision
-            start = found[-1].key + b"\0"
+            count = int(answer.get("count", 0)) if count is None else count
+            found += map(self._kv, kvs := answer.get("kvs", []))
+            if not (kvs and answer.get("more")) or len(found) == wanted:
+                return TxnResult(True, revision, [found], (count,))
+            request = request | {"key": self._prefix + found[-1].key + b"\0"}
 
     async def grant(self, ttl_s: int) -> int:
         """Creates a lease and returns its id."""
@@ -579,7 +614,8 @@ class Etcd:
         Unavailable. The next watch must begin after the last revision that *on_change* has got.
         """
         wanted = _range(self._prefix + start, self._prefix + end)
-        body = {"create_request": wanted | {"start_revision": str(from_revision)}}
+        # fragments stay below the gateway's limit for an answer
+        body = {"create_request": wanted | {"start_revision": str(from_revision), "fragment": True}}
         changes, errors = _ReadAhead(), list[Exception]()
 
         async def read() -> None:
@@ -637,10 +673,14 @@ class Etcd:
             try:
                 if response.status != 200:
                     _parse_answer(response)
+                kvs: list[Kv] = []
                 for line in response:
                     self.watched_bytes += len(line)
-                    if events := _parse_events(line):
-                        yield [self._changed(event) for event in events]
+                    events, is_fragment = _parse_events(line)
+                    kvs += map(self._changed, events)
+                    if kvs and not is_fragment:
+                        yield kvs
+                        kvs = []
             finally:
                 response.close()
         raise _EndpointFailed("connection closed")
@@ -713,12 +753,15 @@ def _parse_answer(response: urllib3.BaseHTTPResponse) -> dict[str, Any]:
         raise Compacted(0)
     if "database space exceeded" in reason:
         raise OutOfSpace
+    if "received message larger than max" in reason and "vs. 4194304" in reason:
+        raise AnswerTooLarge("etcd refuses to send an answer above 4 MiB: use etcd 3.4.17 or later")
     if code is None or code in _TRANSIENT_CODES or "not supported for learner" in reason:
         raise _EndpointFailed(reason)
     raise EtcdError(f"etcd rejected a request: {reason}")
 
 
-def _parse_events(line: bytes) -> list[dict[str, Any]]:
+def _parse_events(line: bytes) -> tuple[list[dict[str, Any]], bool]:
+    """Returns the events in a message of a watch, and whether the next message continues it."""
     message = msgspec.json.decode(line)
     if "error" in message:
         raise _EndpointFailed(str(message["error"].get("message", message["error"])))
@@ -727,7 +770,7 @@ def _parse_events(line: bytes) -> list[dict[str, Any]]:
         raise Compacted(int(result["compact_revision"]))
     if result.get("canceled"):
         raise _EndpointFailed(result.get("cancel_reason") or "etcd ended the watch")
-    return list(result.get("events", []))
+    return list(result.get("events", [])), bool(result.get("fragment"))
 
 
 _TIMED_OUT = "timed out"

@@ -1,0 +1,73 @@
+"""Before version 3.4.17, etcd's gateway refuses answers above 4 MiB."""
+
+from __future__ import annotations
+
+import io
+
+import pytest
+import trio
+import urllib3
+
+from replicator.etcd import Etcd, Txn, below
+from tests.support.waiting import DEADLINE_S
+
+LIMIT_BYTES = 4 << 20
+REFUSAL = b'{"code":8,"message":"grpc: received message larger than max (5000000 vs. 4194304)"}'
+KEYS = [b"name/%03d" % number for number in range(330)]
+
+
+@pytest.fixture
+def client(etcd, monkeypatch, request):
+    """A client with 5 MiB of keys. Its answers are refused as by an old etcd, whichever is installed."""
+    client = Etcd(etcd.endpoints, f"/{request.node.name}/".encode())
+    send = client._http.request
+
+    def limited(*arguments, **options):
+        answer = send(*arguments, **options)
+        if options.get("preload_content", True) and len(answer.data) > LIMIT_BYTES * 4 // 3:
+            return urllib3.HTTPResponse(io.BytesIO(REFUSAL), status=429)
+        return answer
+
+    async def fill():
+        for start in range(0, len(KEYS), 30):
+            txn = Txn()
+            for key in KEYS[start : start + 30]:
+                txn.put(key, key * 2000)
+            await client.txn(txn)
+
+    trio.run(fill)
+    monkeypatch.setattr(client._http, "request", limited)
+    return client
+
+
+def test_large_reads_come_in_pieces_of_one_revision(client):
+    async def main():
+        found, revision = await client.get_range(*below(b"name/"))
+        assert [(kv.key, kv.value) for kv in found] == [(key, key * 2000) for key in KEYS]
+        txn = Txn().get(b"name/007").get(*below(b"name/"), limit=320).get(b"missing")
+        txn.get(*below(b"name/"), count_only=True)
+        txn.get(*below(b"name/"), after_revision=found[0].revision)
+        result = await client.txn(txn)
+        assert result.found == [[found[7]], found[:320], [], [], found[30:]]
+        assert result.succeeded and result.counts == (1, 330, 0, 330, 330)
+        assert result.revision >= revision
+
+    trio.run(main)
+
+
+def test_a_watch_catches_up_with_large_changes(client):
+    async def main():
+        first, _ = await client.get(KEYS[0])
+        batches = []
+
+        async def on_change(kvs):
+            batches.append([kv.key for kv in kvs])
+            if kvs[-1].key == KEYS[-1]:
+                scope.cancel()
+
+        with trio.fail_after(DEADLINE_S), trio.CancelScope() as scope:
+            await client.watch(*below(b"name/"), first.revision, on_change)
+        assert [key for batch in batches for key in batch] == KEYS
+        assert all(len(batch) % 30 == 0 for batch in batches)  # whole revisions
+
+    trio.run(main)
