@@ -16,6 +16,7 @@
     _witness/<node>           shows a node that etcd has lost data (replicator.metadata.offline.witness)
     _epoch/<node>             the worker that may make changes for a node; each of its transactions requires it
     _op/<node>/<slot>         last change of a node in each of its slots
+    _lock/, _locker/          claims of flock(2); bound to the leases of their nodes (replicator.locks.queue)
 
 Invariant: values from etcd are validated (BadRecord): another version of ckptfs, or a person with etcdctl, may have
 written them.

@@ -16,9 +16,10 @@ import errno
 import itertools
 import logging
 import math
+import os
 import uuid
 from collections import Counter, OrderedDict
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 from weakref import WeakValueDictionary
@@ -141,9 +142,15 @@ def poll_delay_s(ahead: int, unchanged_s: float) -> float:
 
 
 class FileLocks:
-    """The locks of this node. Call `recover` after that of the vfs, and then `run`."""
+    """The locks of this node. Call `recover` after that of the vfs, and then `run`.
 
-    def __init__(self, vfs: Vfs, queue: LockQueue, files: SharedFiles) -> None:
+    *has_descriptors* returns whether the kernel has a node id open.
+    """
+
+    def __init__(
+        self, vfs: Vfs, queue: LockQueue, files: SharedFiles, has_descriptors: Callable[[int], bool]
+    ) -> None:
+        self._has_descriptors = has_descriptors
         self.contents = LockedFiles(vfs, files)
         self._shared = files
         self._vfs = vfs
@@ -287,44 +294,46 @@ class FileLocks:
         Programs open a file before they lock it, and the kernel repeats an open only once. So after a failure, the
         open gets the newest version under a shared lock of its own.
         """
-        try:
-            return await self._vfs.open(node, flags, op)
-        except FsError as error:
-            if not await self._was_overwritten(node, error):
-                raise
+        if node not in self._vfs.half_copied:
+            try:
+                return await self._vfs.open(node, flags, op)
+            except FsError as error:
+                if not await self._was_overwritten(node, flags, error):
+                    raise
         owner, signals = next(self._own_owners), Signals(trio.current_time() + OPEN_WAIT_S)
         with self._vfs.keeping_open(node):
             with contextlib.suppress(FsError):  # the file may be readable nevertheless
                 await self._acquire(LockCall(owner, node, op.uid, 0, False, True), signals)
             try:
-                await self.contents.begin(node, is_exclusive=False)
+                if node in self._vfs.half_copied or not self.contents.is_cached(node):
+                    if self._has_descriptors(node) and not self._was_locked(node):
+                        raise FsError(errno.ESTALE)  # without locks, they never see two versions
+                    await self.contents.begin(node, is_exclusive=False)
                 return await self._vfs.open(node, flags, op)
             finally:
                 await self.unlock(owner)
 
-    async def _was_overwritten(self, node: int, error: FsError) -> bool:
-        """Returns whether an open has failed because of a newer version, which may replace that of the node id.
+    def _was_locked(self, node: int) -> bool:
+        return self._index.node_ids.ino(node) in self._locked
 
-        Raises FsError ESTALE if it may not: without locks, other descriptors never see two versions.
-        """
+    async def _was_overwritten(self, node: int, flags: int, error: FsError) -> bool:
+        """Returns whether an open has failed because the file has a newer version."""
         before = self._index.attr(node)
-        is_locked = self._index.node_ids.ino(node) in self._locked
         if before is None:
             return False
         if isinstance(error, Unreadable):
             await self._shared.read_record(node)
-        elif error.errno != errno.ESTALE or not is_locked or not self._vfs.is_freed(before):
+        elif error.errno != errno.ESTALE or not self._vfs.is_freed(before):
             return False
+        elif not self._was_locked(node) and (flags & os.O_TRUNC or not flags & os.O_ACCMODE):
+            return False  # it needs no download, so the kernel's second lookup is cheaper
         own, current = self._index.attr(node), self._index.current_attr(node)
         if own is None or current is None or not current.nlink:
             return False
-        if current.version == before.version and not self._vfs.is_freed(own):
-            return False
-        if self._vfs.open_files.is_open(node) and not is_locked:
-            raise FsError(errno.ESTALE)
-        if self._vfs.is_freed(own):
-            with self._index.transaction():
-                self._index.set_cached(node, 0, 0)
+        if not self._vfs.is_freed(own):
+            return current.version != before.version
+        with self._index.transaction():
+            self._index.set_cached(node, 0, 0)
         return True
 
     # unlocking

@@ -562,7 +562,13 @@ class Vfs:
                 self.open_files.note_open(ino, flags)
                 return ino
             if not flags & os.O_TRUNC:
-                attr = await self._download(ino)
+                with self.keeping_open(ino):  # another node may rewrite it meanwhile
+                    return await self._open_contents(await self._download(ino), flags, op)
+        return await self._open_contents(attr, flags, op)
+
+    async def _open_contents(self, attr: Attr, flags: int, op: Op) -> int:
+        """Opens a file whose contents are in the arena, or are about to be truncated."""
+        ino, writable = attr.ino, flags & os.O_ACCMODE != os.O_RDONLY
         if writable:
             attr = await self._prepare_change(attr, truncates=bool(flags & os.O_TRUNC))
         drops_privileges = writable and self._has_privileges(attr, op)

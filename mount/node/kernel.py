@@ -92,6 +92,9 @@ class Kernel:
         """Returns whether the kernel writes to a file directly. None: the file is not open."""
         return None if self._mounted is None else self._mounted.backings.uses_passthrough(ino)
 
+    def is_open(self, ino: int) -> bool:
+        return self.uses_passthrough(ino) is not None
+
     def has_passthrough(self) -> bool:
         return self._mounted is not None and self._mounted.backings.passthrough
 

@@ -89,7 +89,7 @@ class ClusterMember:
         """Builds flock(2) between nodes."""
         metadata, timeout_s = self.names.metadata, self._core.settings.read_timeout_s
         queue = EtcdLockQueue(metadata, self.names.membership, timeout_s)
-        return FileLocks(vfs, queue, ClusterFiles(metadata))
+        return FileLocks(vfs, queue, ClusterFiles(metadata), self._core.kernel.is_open)
 
     async def open_writers(self) -> list[OpenWriter] | None:
         """Returns the files that are open for writing on all nodes, or None if etcd does not answer."""

@@ -341,9 +341,32 @@ def test_an_open_succeeds_although_its_version_is_overwritten():
         await file.lock()
         a.append(file.fh, b"more")
         await file.unlock()
-        fh = await b.worker.call(b.locks.open, node, os.O_RDWR, Op(0, 0))
-        assert b.parts.vfs.arena.stat(fh & FH_INO_MASK).st_size == 100_004
+        sizes = []
+
+        async def open_it():
+            fh = await b.worker.call(b.locks.open, node, os.O_RDWR, Op(0, 0))
+            sizes.append(b.parts.vfs.arena.stat(fh & FH_INO_MASK).st_size)
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(3):
+                nursery.start_soon(open_it)
+        assert sizes == [100_004] * 3
         assert not keys_of_locks(cluster)
+
+    run(story, replicas=0)
+
+
+def test_an_open_without_locks_changes_no_other_descriptor():
+    async def story(cluster):
+        a, b = await add(cluster, 2)
+        await a.write("f", bytes(100_000))
+        node = (await b.stat("f")).ino
+        await b.worker.call(b.locks.open, node, os.O_RDONLY, Op(0, 0))
+        b.locks._has_descriptors = lambda ino: ino == node
+        await a.write("f", bytes(200_000))
+        with pytest.raises(OSError, match="Stale"):
+            await b.worker.call(b.locks.open, node, os.O_RDWR, Op(0, 0))
+        assert b.parts.vfs.getattr(node).size == 100_000
 
     run(story, replicas=0)
 
