@@ -195,7 +195,9 @@ def test_locks_return_after_etcd_has_lost_its_data():
         held, waiting = await open_on(a, b)
         await held.lock()
         cluster.etcd.lose_data()
-        await cluster.sleep(6 * LEASE_S)
+        await cluster.until(lambda: keys_of_locks(cluster))
+        await cluster.until(lambda: not b.parts.cluster.catalog.is_offline)
+        await cluster.sleep(LEASE_S)
         assert await waiting.lock() == "EAGAIN"
 
     run(story)
