@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from mount.daemon.bootstrap import own_address
 from tests.mount.bootstrap.conftest import Node
 from tests.support.waiting import DEADLINE, NEVER_S, wait_until
 
@@ -88,4 +89,22 @@ def test_a_broken_member_is_made_again(node, fault):
         lambda: b.state.config().member_id not in (0, before), "a new member", 0.5, limit_s=NEVER_S
     )
     a.wait_for_members("abc")
+    assert os.listdir(b.path) == ["kept"]
+
+
+def test_cluster_returns_after_all_addresses_have_changed(node):
+    a, b = nodes = start_cluster(node, "ab")
+    b.wait_for_members("ab")
+    at_once(Node.kill, nodes)
+    for number, one in enumerate(nodes, 100):
+        old = one.state.config().address.host
+        new = f"{old.rpartition('.')[0]}.{number}"
+        one.options = tuple(new if word == old else word for word in one.options)
+        if one is a:  # `recover-quorum` does this for an address that the machine has lost
+            own_address.keep_or_move(a.state, new)
+    a.mount.cli("recover-quorum", str(a.path), "--state-dir", str(a.state.path))
+    a.start("--new-cluster", "--set-aside")
+    a.mount.cli("recover-quorum", str(a.path), "--force")
+    b.start("--join", a.answer["join"], "--set-aside")
+    b.wait_for_members("ab")
     assert os.listdir(b.path) == ["kept"]

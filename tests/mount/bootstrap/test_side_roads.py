@@ -273,3 +273,12 @@ def test_a_member_that_the_quorum_needs_can_move(member, tmp_path):
         return [name for name in names if name.endswith((".wal", ".tmp"))]
 
     trio.run(main)
+
+
+def test_the_state_of_release_0_2_0_opens(tmp_path):
+    (tmp_path / "node.json").write_text(
+        '{"node":"b","address":["10.0.0.2",9470],"shared":{"replicas":1},"member_id":7,'
+        '"first_token":null,"contact":["10.0.0.1",9470],"format":1}'
+    )
+    config = StateDir(tmp_path).config()
+    assert (config.address, config.member_id, config.quota_bytes) == (("10.0.0.2", 9470), 7, 0)
