@@ -342,6 +342,8 @@ class Differences:
                 self._note_removal(key, since_ns if key in stored else time.time_ns())
             old = stored.get(key) or self._objects.get(key)
             differs |= self._compare(key, old, now, since_ns, bool(forced))
+        if not keys and not stored and ino not in self._keys_of:
+            differs = False  # another inode has taken its key
         if row is not None and not differs and ino not in self._moved:
             if not keys and any(map(self.retention.is_spared, stored.values())):
                 # the next worker has to delete it in the end; until then, it does not count as waiting

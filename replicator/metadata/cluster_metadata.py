@@ -84,7 +84,6 @@ class ClusterMetadata:
         cache_s: float = CACHE_S,
         peers: PeerListings | None = None,
         has_lapsed: Callable[[float], bool] = lambda within_s: False,
-        has_store: bool = False,
     ) -> None:
         self.etcd = etcd
         self.me = me = inodes.me
@@ -103,7 +102,7 @@ class ClusterMetadata:
             peers=peers, has_lapsed=has_lapsed,
         )  # fmt: skip
         self._listings = self.catalog.access.listings
-        self.trimmer = Trimmer(inodes, self._listings, self.transactions, self, has_store=has_store)
+        self.trimmer = Trimmer(inodes, self._listings, self.transactions, self)
         self._following: trio.CancelScope | None = None
         self.settled_ns = 0  # when etcd last got all changes of this node; 0: it is getting them
         self.knows_names = False  # whether `follow_names` has read all names

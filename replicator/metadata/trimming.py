@@ -49,7 +49,7 @@ class Follower(Protocol):
 
 
 class Trimmer:
-    """Trims the tables of *inodes*. With an object store (*has_store*), the uploads forget checksums."""
+    """Trims the tables of *inodes*."""
 
     def __init__(
         self,
@@ -57,8 +57,6 @@ class Trimmer:
         listings: Listings,
         transactions: Transactions,
         follower: Follower,
-        *,
-        has_store: bool,
     ) -> None:
         self._inodes = inodes
         self._index = inodes.index
@@ -66,7 +64,6 @@ class Trimmer:
         self._listings = listings
         self._transactions = transactions
         self._follower = follower
-        self._has_store = has_store
         self._earlier_updates = 0  # of the cache, one period ago
         self._checked = NO_INODE
 
@@ -97,8 +94,7 @@ class Trimmer:
         self._earlier_updates = self._cache.updates
         with self._index.transaction():
             self._cache.forget_removed_directories()
-        if not self._has_store:
-            await self._forget_checksums()
+        await self._forget_checksums()
 
     def _is_of_deleted(self, row: Row) -> bool:
         if row.value is None or row.key.startswith(b"name/"):
@@ -162,9 +158,12 @@ class Trimmer:
             self._inodes.learn(await self._transactions.read(map(name_key, found.values())))
 
     async def _forget_checksums(self) -> None:
-        """Forgets the checksums of deleted files that are not held."""
+        """Forgets the checksums of deleted files that are neither held nor in the object store."""
         index, held = self._index, self._inodes.open_files.pins.held
-        query = "SELECT ino,version FROM digest WHERE ino>? AND ino<=? AND ino NOT IN (SELECT ino FROM inode)"
+        query = (
+            "SELECT ino,version FROM digest WHERE ino>? AND ino<=? AND ino NOT IN (SELECT ino FROM inode)"
+            " AND ino NOT IN (SELECT ino FROM object) AND ino NOT IN (SELECT ino FROM changed)"
+        )
         for inos in index.ino_ranges("digest"):
             with index.transaction():
                 for node, version in index.db.execute(query, inos).fetchall():

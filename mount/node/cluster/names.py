@@ -96,7 +96,6 @@ class ClusterNames:
             cache_s=settings.directory_cache_s,
             peers=cycles.peer_listings.stand_in(),
             has_lapsed=self.membership.has_lapsed,
-            has_store=uploads is not None,
         )
 
         self.leader: Leader | None = None

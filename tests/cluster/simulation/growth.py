@@ -1,6 +1,6 @@
 """Rotates checkpoints on the virtual clock while a log stays open, and reports all that has grown.
 
-python -m tests.cluster.simulation.growth 100000 [LAYOUT]
+python -m tests.cluster.simulation.growth 100000 [--one-mount] [LAYOUT...]
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ SLACK = 12  # a census also counts the work in progress, and caches that are emp
 HISTORY_SAVES = 200  # the models of etcd and of the store forget older changes
 BURST = 20  # of a long run: a save with a pause costs twice the CPU time
 GC_THRESHOLDS = 20_000, 10, 10
-REST_S = 130.0  # two periods of the slowest housekeeping
+REST_S = 190.0  # a listing finds a deleted name, and two periods of trimming forget it
 # Caches with a limit. They get a small one, so that a short run fills them.
 LIMITS = dict.fromkeys(
     (
@@ -149,8 +149,9 @@ def measure(
 
 def main() -> int:
     saves, has_grown = int(sys.argv[1]), False
-    for layout in sys.argv[2:] or LAYOUTS:
-        growth = measure(layout, min(1000, saves // 3), saves, burst=BURST)
+    options = {"cluster": ""} if "--one-mount" in sys.argv else {}
+    for layout in [word for word in sys.argv[2:] if word != "--one-mount"] or LAYOUTS:
+        growth = measure(layout, min(1000, saves // 3), saves, burst=BURST, **options)
         print(f"{layout}: {growth.save_s * 1000:.0f} ms of CPU for each save")
         for name, (early, late) in sorted(growth.grown.items()):
             print(f"  {name} has grown from {early} to {late}")

@@ -20,6 +20,10 @@ def test_nothing_grows_if_deletions_overtake_the_copies():
     assert measure("files", 10, 120, pause_s=0, bytes_per_s=2e6).grown == {}
 
 
+def test_nothing_grows_if_replacements_overtake_the_uploads():
+    assert measure("one_name", 10, 80, burst=BURST).grown == {}
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("options", [{}, {"has_store": False}, {"cluster": ""}], ids=str)
