@@ -53,6 +53,15 @@ async def in_parts(items: Sequence[T], size: int) -> AsyncIterator[Sequence[T]]:
         yield items[start : start + size]
 
 
+def raise_first(errors: list[Exception]) -> None:
+    """Raises the first error, if any. Empties the list: a cycle with the traceback would keep its buffers."""
+    try:
+        if errors:
+            raise errors[0]
+    finally:
+        errors.clear()
+
+
 async def for_each(items: Iterable[T], work: Callable[[T], Awaitable[None]], at_once: int) -> None:
     """Does *work* for each item, for up to *at_once* at the same time. Ends at the first error, and raises it."""
     all_items = list(items)
@@ -70,8 +79,7 @@ async def for_each(items: Iterable[T], work: Callable[[T], Awaitable[None]], at_
     async with trio.open_nursery() as nursery:
         for _ in range(min(at_once, len(all_items))):
             nursery.start_soon(work_through_rest)
-    if errors:
-        raise errors[0]
+    raise_first(errors)
 
 
 async def run_in_thread(
@@ -81,21 +89,26 @@ async def run_in_thread(
     limiter: trio.CapacityLimiter | None = None,
 ) -> T:
     """Calls *function* like trio.to_thread.run_sync, but waits and retries while no thread can be started."""
-    has_started = False
+    results: list[T] = []
+    errors: list[Exception] = []  # on its way through trio, an error would become part of a cycle
 
-    def call() -> T:
-        nonlocal has_started
-        has_started = True
-        return function(*args)
+    def call() -> None:
+        try:
+            results.append(function(*args))
+        except Exception as error:
+            errors.append(error)
 
     while True:
         try:
-            return await trio.to_thread.run_sync(  # noqa: TID251
+            await trio.to_thread.run_sync(  # noqa: TID251
                 call, abandon_on_cancel=abandon_on_cancel, limiter=limiter
             )
         except RuntimeError as error:
-            if has_started or "start new thread" not in str(error):
+            if "start new thread" not in str(error):
                 raise
+        else:
+            raise_first(errors)
+            return results.pop()
         _log_shortage()
         await trio.sleep(RETRY_S)
 

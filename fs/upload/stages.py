@@ -19,6 +19,7 @@ from typing import NamedTuple
 import trio
 
 from fs.checkpoints.frameworks import FINAL_MARKERS
+from fs.threads import raise_first
 
 TINY_BYTES = 1 << 10
 MAX_STEPS = 1000  # of a stage
@@ -133,5 +134,4 @@ async def run_stage(stage: Stage, extra: trio.Semaphore) -> None:
     async with trio.open_nursery() as nursery:
         while waiting:
             await run_next()
-    if errors:
-        raise errors[0]
+    raise_first(errors)

@@ -204,7 +204,7 @@ async def _sweep(node: Node, run_dir: Path) -> None:
         changes = 0 if node.uploads is None else node.uploads.differences.count()
         period_s = GC_PERIOD_S if changes < MANY_CHANGES else GC_LONG_PERIOD_S
         if time.monotonic() > collected_s + period_s:
-            gc.collect()  # it delays all requests, but each failed read leaves a cycle with its buffer
+            gc.collect()  # it delays all requests, but errors can leave cycles with buffers
             collected_s = time.monotonic()
         await run_in_thread(log_format.rotate, run_dir / "log")
 
