@@ -116,7 +116,7 @@ class DirEntry(NamedTuple):
 
 
 class SpaceUse(NamedTuple):
-    """Size and use of the arena, in bytes. ``reserved_bytes`` is set aside for data that is still arriving."""
+    """Size and use of the arena, in bytes. ``reserved_bytes`` is kept free for data that is still arriving."""
 
     size_bytes: int
     used_bytes: int

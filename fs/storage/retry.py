@@ -4,7 +4,7 @@ Invariants:
 - Waits grow exponentially up to a limit and have full jitter (a random time between zero and the bound), so that the
   clients of a store that recovers do not all return at once.
 - Refused calls are retried as well, but less often. As soon as one of them succeeds, all others are retried at once.
-- `attempt` does not wait for such a retry. It sets the key aside, so that its caller can go on with other keys.
+- `attempt` does not wait for such a retry. It postpones the key, so that its caller can go on with other keys.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class UploadProblem(NamedTuple):
 
 
 class KeyRefused(StoreRefused):
-    """The store refuses to change one key. The key is reported, and set aside until its next attempt is due."""
+    """The store refuses to change one key. The key is reported, and postponed until its next attempt is due."""
 
     def __init__(self, key: str, reason: str) -> None:
         super().__init__(reason)
@@ -119,9 +119,9 @@ class StoreCaller:
                 key, action, function, limiter or self.limiter, waits_if_refused=False
             )
         except StoreRefused as error:
-            raise self.set_aside(key, action, str(error)) from error
+            raise self.postpone(key, action, str(error)) from error
 
-    def set_aside(self, key: str, action: str, reason: str) -> KeyRefused:
+    def postpone(self, key: str, action: str, reason: str) -> KeyRefused:
         """Reports a refusal and delays the next attempt. Returns the exception for it."""
         earlier = self._refusals.get(key)
         backoff = Backoff() if earlier is None else earlier.backoff
@@ -134,7 +134,7 @@ class StoreCaller:
         return KeyRefused(key, reason)
 
     def refusal(self, key: str) -> str:
-        """Returns why a key is set aside; "" if it is not, or if its next attempt is due."""
+        """Returns why a key is postponed; "" if it is not, or if its next attempt is due."""
         refusal = self._refusals.get(key)
         if refusal is None or refusal.wakeup.is_set() or trio.current_time() >= refusal.due_s:
             return ""

@@ -30,7 +30,7 @@ _DISPLACING = UploadDecision(
 )
 
 
-class Uploads(Protocol):
+class DisplacerOwner(Protocol):
     """The parts of fs.upload.publisher that a displacer uses."""
 
     transfer: TransferContext
@@ -54,7 +54,7 @@ class ObjectChanges(Protocol):
 class Displacer:
     """Clears the paths that other users have taken, as a part of one round."""
 
-    def __init__(self, publisher: Uploads, own_round: ObjectChanges) -> None:
+    def __init__(self, publisher: DisplacerOwner, own_round: ObjectChanges) -> None:
         self._publisher = publisher
         self._round = own_round
         self._transfer = publisher.transfer

@@ -3,7 +3,7 @@
 Invariants:
 - The checksums in the metadata match the uploaded bytes. Each part is hashed while it is sent, and compared. If the
   contents changed meanwhile, this version is lost.
-- If this node's copy is damaged, another node sends the parts. Without one, the key is set aside.
+- If this node's copy is damaged, another node sends the parts. Without one, the key is postponed.
 - An upload is recorded in the table of unfinished uploads before the store is asked to start it. After a crash, parts
   that the store already has are not sent again, unless the file has changed.
 - Memory is one buffer for each concurrent part, independent of the file's size.
@@ -204,7 +204,7 @@ class MultipartUpload:
         transfer = self._transfer
         self.is_damaged = True
         if transfer.remote is None or not transfer.remote.has_version(self.attr):
-            raise transfer.caller.set_aside(self.key, "uploading", DAMAGED_COPY)
+            raise transfer.caller.postpone(self.key, "uploading", DAMAGED_COPY)
         log.error("%s is damaged in memory; another node uploads its copy", self.key)
         self._pin = None
         pin.close()

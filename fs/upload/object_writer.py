@@ -99,7 +99,7 @@ class ObjectWriter:
                 digests = _digests_of(data)
                 if digests == transfer.objects.digests(attr.ino, attr.version):
                     return data, digests
-        raise transfer.caller.set_aside(key, "uploading", DAMAGED_COPY)
+        raise transfer.caller.postpone(key, "uploading", DAMAGED_COPY)
 
     async def complete(
         self, key: str, version: Version, ready: CompletedParts, check: Check
@@ -151,7 +151,7 @@ class ObjectWriter:
             raise
         except KeyRefused as error:
             if key.startswith(SPARE):  # then the source cannot be replaced or deleted
-                transfer.caller.set_aside(source.key, "keeping a copy of", str(error))
+                transfer.caller.postpone(source.key, "keeping a copy of", str(error))
             raise
 
     async def _copy(
@@ -201,7 +201,7 @@ class ObjectWriter:
         digests = parse_metadata(info.meta, info.size).digests
         if key == source.key and digests is None:
             # an upload would lose the headers and tags that another program has given its object
-            raise transfer.caller.set_aside(key, "changing the attributes of", reason)
+            raise transfer.caller.postpone(key, "changing the attributes of", reason)
         log.warning("%s; uploading the file instead", reason)
         meta = foreign_metadata(info.meta) | metadata_of(attr, digests)
         reupload = Reupload(transfer, key, attr, source._replace(etag=info.etag), meta)

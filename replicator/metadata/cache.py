@@ -47,7 +47,7 @@ _LATEST_LAST = "key IN (SELECT key FROM before),revision,updated"
 _ROW = "key,value,revision,as_of,stored,updated"
 
 
-class Row(NamedTuple):
+class CachedRow(NamedTuple):
     """A cached key (replicator.metadata.records.Found). *updated*: `RecordCache.updates` when it was written."""
 
     key: bytes
@@ -127,14 +127,14 @@ class RecordCache:
         query = "SELECT key FROM record WHERE key>=? AND key<? AND value IS NOT NULL LIMIT ?"
         return [key for (key,) in self._db.execute(query, (*below(head), limit))]
 
-    def row(self, key: bytes) -> Row | None:
+    def row(self, key: bytes) -> CachedRow | None:
         found = self._db.execute(f"SELECT {_ROW} FROM record WHERE key=?", (key,)).fetchone()
-        return None if found is None else Row._make(found)
+        return None if found is None else CachedRow._make(found)
 
-    def page(self, after: bytes, end: bytes, limit: int) -> list[Row]:
+    def page(self, after: bytes, end: bytes, limit: int) -> list[CachedRow]:
         """Returns the first rows between two keys."""
         query = f"SELECT {_ROW} FROM record WHERE key>? AND key<? ORDER BY key LIMIT ?"
-        return list(map(Row._make, self._db.execute(query, (after, end, limit))))
+        return list(map(CachedRow._make, self._db.execute(query, (after, end, limit))))
 
     def has_inode(self, ino: InodeNumber) -> bool:
         """Returns whether any row has the record of an inode."""

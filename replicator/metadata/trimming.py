@@ -19,7 +19,7 @@ import trio
 from fs.errors import FsError
 from fs.types import NO_INODE, InodeNumber
 from replicator.etcd import EtcdError, below
-from replicator.metadata.cache import Row
+from replicator.metadata.cache import CachedRow
 from replicator.metadata.inodes import Inodes
 from replicator.metadata.listings import Listings
 from replicator.metadata.records import Place, Record, decode, ino_of, name_key, place_of
@@ -96,19 +96,19 @@ class Trimmer:
             self._cache.forget_removed_directories()
         await self._forget_checksums()
 
-    def _is_of_deleted(self, row: Row) -> bool:
+    def _is_of_deleted(self, row: CachedRow) -> bool:
         if row.value is None or row.key.startswith(b"name/"):
             return row.value is None
         return not self._cache.has_inode(ino_of(row.key))
 
-    def _trim_followed(self, rows: list[Row]) -> None:
+    def _trim_followed(self, rows: list[CachedRow]) -> None:
         revision, cache = self._follower.followed_revision, self._cache
         for row in rows if revision else ():
             if row.as_of <= revision and self._is_of_deleted(row):
                 cache.drop_deleted(row.key)
                 cache.absent_at = max(cache.absent_at, row.as_of)
 
-    def _trim_cached(self, rows: list[Row], being_read: Collection[InodeNumber]) -> None:
+    def _trim_cached(self, rows: list[CachedRow], being_read: Collection[InodeNumber]) -> None:
         updates = self._cache.updates
         deleted_upto = min(self._earlier_updates, updates - MAX_DELETED)
         for row in rows:

@@ -15,6 +15,7 @@ import re
 import shutil
 import signal
 import subprocess
+import sys
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -66,8 +67,9 @@ class EtcdProgram(NamedTuple):
 
 
 def find_etcd() -> EtcdProgram:
-    """Returns the program in PATH. Raises CkptfsError if there is none, or it is too old."""
-    path = shutil.which("etcd")
+    """Returns the program in PATH, or beside Python. Raises CkptfsError if there is none, or it is too old."""
+    # a conda environment has it beside Python, and need not be active
+    path = shutil.which("etcd") or shutil.which("etcd", path=os.path.dirname(sys.executable))
     if path is None:
         raise CkptfsError(
             "etcd: not found in PATH, but --new-cluster and --join run it: install it with `apt-get install "

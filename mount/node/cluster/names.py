@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 import trio
@@ -15,7 +16,6 @@ from fs.upload.recorder import ChangeNotices
 from mount.config.cluster_rules import ClusterRules
 from mount.config.settings import parse_address
 from mount.node.cache import Cache
-from mount.node.cluster.background import BackgroundTasks
 from mount.node.cluster.election import Election
 from mount.node.cluster.joining import ClusterAccess
 from mount.node.core import Core
@@ -123,6 +123,23 @@ async def _check_reported(uploads: Uploads, stored: StoredObject) -> None:
     """Checks an object that another node has reported as missing. Runs on the publishing node."""
     if stored.key not in (await uploads.object_check.check([stored])).missing:
         await uploads.transfer.announce(None, uploads.transfer.objects.get(stored.key))
+
+
+class BackgroundTasks:
+    """A nursery for parts that are built before the event loop runs. `run` must be running."""
+
+    def __init__(self) -> None:
+        self._nursery: trio.Nursery | None = None
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Runs the tasks until cancelled."""
+        async with trio.open_nursery() as self._nursery:
+            task_status.started()
+            await trio.sleep_forever()
+
+    def start_soon(self, task: Callable[..., Awaitable[object]], *args: object) -> None:
+        assert self._nursery is not None
+        self._nursery.start_soon(task, *args)
 
 
 class LivePeers:

@@ -6,11 +6,12 @@ from functools import partial
 
 import trio
 
+from fs.metadata.paths import ObjectKeys
+from fs.policy.rules import Policy, Rule
 from mount.config.settings import parse_address
 from mount.node.cache import Cache
 from mount.node.cluster.joining import ClusterAccess
 from mount.node.cluster.names import ClusterNames
-from mount.node.cluster.replica_rules import ReplicaRules
 from mount.node.core import Core
 from mount.node.cycles import Cycles
 from mount.node.uploads import Uploads
@@ -39,6 +40,36 @@ from replicator.transport.part_upload import PartSender
 from replicator.transport.peer_client import PeerClient
 
 PROBE_S = 2.0  # for a node without a lease to answer
+
+
+class ReplicaRules:
+    """The rules of *policy*. *default*: the number of replicas for files without one."""
+
+    def __init__(self, policy: Policy, paths: ObjectKeys, default: int) -> None:
+        self._policy = policy
+        self._paths = paths
+        self._default = default
+
+    def replicas_of_path(self, path: str) -> int:
+        wanted = self._policy.rule_for(path).rule.replicas
+        return self._default if wanted is None else wanted
+
+    def replicas_of(self, ino: int) -> int:
+        if not self._policy.rules:
+            return self._default
+        replicas = [rule.replicas for rule in self._rules_of(ino) if rule.replicas is not None]
+        return max(replicas, default=self._default)
+
+    def fsync_waits(self, ino: int) -> bool:
+        """Returns whether fsync(2) waits for the replicas of a file."""
+        return any(rule.fsync == "replicated" for rule in self._rules_of(ino))
+
+    def any_fsync_waits(self) -> bool:
+        return any(numbered.rule.fsync == "replicated" for numbered in self._policy.rules)
+
+    def _rules_of(self, ino: int) -> list[Rule]:
+        self._paths.invalidate()  # other nodes may have renamed directories
+        return [self._policy.rule_for(key).rule for key in self._paths.keys(ino)]
 
 
 class ClusterReplicas:

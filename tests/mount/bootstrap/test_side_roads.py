@@ -282,3 +282,11 @@ def test_the_state_of_release_0_2_0_opens(tmp_path):
     )
     config = StateDir(tmp_path).config()
     assert (config.address, config.member_id, config.quota_bytes) == (("10.0.0.2", 9470), 7, 0)
+
+
+def test_etcd_beside_python_needs_no_active_environment(tmp_path, monkeypatch):
+    (tmp_path / "etcd").write_text("#!/bin/sh\necho etcd Version: 3.5.9\n")
+    (tmp_path / "etcd").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path / "empty"))
+    monkeypatch.setattr("sys.executable", str(tmp_path / "python"))
+    assert find_etcd().path == str(tmp_path / "etcd")
