@@ -298,17 +298,20 @@ def _is_excluded(key: str) -> bool:
     return key.partition("/")[0] == ASIDE or _LOG.fullmatch(key.rpartition("/")[2]) is not None
 
 
-def _parts(key: str) -> Iterator[_Part]:
-    """Yields the names in a key that may be checkpoints, up to the first temporary one."""
+@functools.lru_cache(NAMES_CACHED)
+def _parts(key: str) -> tuple[_Part, ...]:
+    """Returns the names in a key that may be checkpoints, up to the first temporary one."""
+    parts = []
     names = key.rstrip("/").split("/")
     for position, name in enumerate(names):
         if is_temporary(name):
-            return
+            break
         if _DIGITS.search(name):
             is_directory = position < len(names) - 1 or key.endswith("/")
             part = _Part("/".join(names[:position]), name, is_directory)
             if not _is_output(part, key):
-                yield part
+                parts.append(part)
+    return tuple(parts)
 
 
 def _is_output(part: _Part, key: str) -> bool:

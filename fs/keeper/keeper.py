@@ -154,7 +154,8 @@ class Keeper:
                 await _pause(series)
                 idle_s = (self.names.now_ns() - series.changed_ns) / 1e9
                 if not series.needs_review:
-                    with trio.move_on_after(min(REVIEW_S + idle_s / 20, IDLE_REVIEW_S)):
+                    least_s = max(REVIEW_S, PAUSE_PER_FILE_S * len(series.inos))
+                    with trio.move_on_after(min(least_s + idle_s / 20, IDLE_REVIEW_S)):
                         await series.wakeup.next.wait()
             nursery.cancel_scope.cancel()
 

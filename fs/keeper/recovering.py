@@ -14,7 +14,7 @@ import logging
 import math
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 
 import trio
 
@@ -32,7 +32,7 @@ from fs.checkpoints.records import (
 )
 from fs.checkpoints.recovery import Aftermath, plan_recovery
 from fs.errors import CkptfsError
-from fs.keeper.batches import keep_if
+from fs.keeper.batches import BATCH_FILES, keep_if
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
 from fs.keeper.review import Reviewer
 from fs.keeper.site import Names, Site, StoreSide
@@ -130,7 +130,7 @@ class Recoverer:
         for old in checkpoint.directories:
             if (new := self._names.find(old.key)) and new.ino != old.ino and new.uid != old.uid:
                 return False  # the path belongs to another user now
-        missing = [file for file in checkpoint.files if self._names.find(file.key) is None]
+        missing = self._missing(series, checkpoint)
         habit = series.history.habit
         replaces_home = is_requested or habit.deletes_first
         if not missing and (replaces_home or not habit.names):
@@ -143,6 +143,14 @@ class Recoverer:
         moved = [each.key for file in missing for each in self._names.names_of(file.ino)]
         is_kept_as_backup = series.record.is_fixed and bool(series.history.current)
         return not moved or (is_kept_as_backup and not moved[0].startswith(ASIDE))
+
+    def _missing(self, series: KeptSeries, checkpoint: WholeSave) -> list[SavedFile]:
+        """Returns the files without a name. To look up all of a large checkpoint would stall the mount."""
+        own, find = series.history.current.get(checkpoint.label), self._names.find
+        listed: Container[str] = ()
+        if own is not None and len(checkpoint.files) > BATCH_FILES and not series.needs_listing:
+            listed = own.listing.files
+        return [each for each in checkpoint.files if each.key not in listed and not find(each.key)]
 
     def _with_pointers(self, series: KeptSeries, plan: Restoration) -> Restoration:
         """Adds pointers that name a checkpoint which moves aside, and of which no earlier version is known."""

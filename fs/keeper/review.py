@@ -158,7 +158,8 @@ class Reviewer:
             if ram.target is not None and await is_true_of_all(self._is_safe, ram.target.files):
                 ram = TierRecord(ram.target)
                 series.wake()  # a newer one may wait
-        if store is not None and series.is_loaded:
+        is_current = stored.target is None and candidates[:1] == [stored.safe]
+        if store is not None and series.is_loaded and not is_current:
             stored = await prepared(stored, [await store.select(each) for each in candidates])(
                 can_copy=partial(self._can_upload, store),
                 is_due=lambda each: store.is_due(each, record.store.safe),

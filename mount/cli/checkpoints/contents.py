@@ -46,6 +46,7 @@ class Contents:
         self._on_progress = on_progress
         self._verdicts: dict[str, FileVerdict | CannotRead] = {}
         self._read: Counter[_Kind] = Counter()
+        self._read_count = 0
         self._suspect: set[_Kind] = set()
         self._unreachable = False  # neither the object store nor other nodes answer
 
@@ -53,22 +54,24 @@ class Contents:
         """Returns the verdicts of files, which are given by their paths in the mount. The first are read first."""
         first: dict[str, FileReport] = {}
         twins: dict[str, _Kind] = {}
-        count = self._read.total()
         for path, entry in files.items():
             if path in self._verdicts:
                 continue
             kind, has_holes = _kind_of(path, entry), 0 < entry.memory_bytes < entry.size_bytes
-            is_twin = count + len(first) >= ALWAYS_READ and self._read[kind] >= TWINS_READ
+            is_twin = self._read_count >= ALWAYS_READ and self._read[kind] >= TWINS_READ
             if is_twin and not (has_holes or self._reads_all):
                 twins[path] = kind
             else:
                 first[path] = entry
                 self._read[kind] += 1
+                self._read_count += 1
         self._read_files(first)
         self._read_files({path: files[path] for path in twins if twins[path] in self._suspect})
         return {path: self._verdicts.setdefault(path, FileVerdict()) for path in files}
 
     def _read_files(self, files: Mapping[str, FileReport]) -> None:
+        if not files:
+            return
         pool = ThreadPoolExecutor(READERS)
         try:
             verdicts = zip(files, pool.map(self._verdict_of, files, files.values()), strict=True)

@@ -256,6 +256,13 @@ class Directory:
         }
         return next((min(each.members) for each in self._assemble(found)), "")
 
+    def directories_seen(self, directory: str) -> int:
+        """Returns how many directories below one the listings so far have shown."""
+        below = (
+            each for path, each in self._listings.items() if f"{path}/".startswith(f"{directory}/")
+        )
+        return sum(entry.kind == "directory" for listing in below for entry in listing.values())
+
     def others(self, checkpoints: Iterable[CheckpointEntries]) -> list[FileReport]:
         """Returns the entries of the directory that belong to none of the *checkpoints*."""
         members = {path for checkpoint in checkpoints for path in checkpoint.members}

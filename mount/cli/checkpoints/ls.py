@@ -42,6 +42,7 @@ from mount.system.run_dir import NoSuchMount, RunDir
 MAX_ADDED = (
     5000  # files listed at most, in directories that are not checkpoints, to add up their sizes
 )
+MAX_STEPS = 100  # the table does not add up a run with more directories: each costs requests
 MAX_RUNS = 100  # the directories that have changed last, whose newest checkpoints are shown
 PROBLEMS_LISTED = 5
 STORE_WORDS = {"": "no", "durable": "yes", "local": "waiting"}
@@ -116,7 +117,7 @@ def ls(path: str, verbose: bool, in_store: bool, as_json: bool) -> None:
     run, relative = _find(path)
     try:
         with late_progress("listing", quiet=as_json) as on_progress:
-            own, rows = _rows(run, relative, on_progress)
+            own, rows = _rows(run, relative, on_progress, adds_all=as_json)
     except CkptfsError as error:
         raise client.with_user_path(path, error) from error
     too_large = [row for row in (own, *rows) if row is not None and _is_too_large(row)]
@@ -183,7 +184,7 @@ def _find(path: str) -> tuple[RunDir, str]:
 
 
 def _rows(
-    run: RunDir, relative: str, on_progress: Callable[[str], None]
+    run: RunDir, relative: str, on_progress: Callable[[str], None], *, adds_all: bool
 ) -> tuple[ListRow | None, list[ListRow]]:
     """Returns the path's own row if it is a checkpoint, and a row for each entry in it. Raises CkptfsError."""
     checkpoint = None
@@ -196,11 +197,13 @@ def _rows(
         checkpoint = own if own.is_checkpoint else None
         if own.entry is None or own.entry.kind != "directory":
             return checkpoint, [own]
-    rows = _rows_of(run, Directory(run, relative, on_progress=on_progress))
+    rows = _rows_of(run, Directory(run, relative, on_progress=on_progress), adds_all=adds_all)
     return checkpoint, sorted(rows, key=lambda row: _natural_sort_key(row.names[0]))
 
 
-def _rows_of(run: RunDir, directory: Directory, only: str = "") -> Iterator[ListRow]:
+def _rows_of(
+    run: RunDir, directory: Directory, only: str = "", *, adds_all: bool = False
+) -> Iterator[ListRow]:
     """Yields a row for each entry of a directory, or for the one named *only*."""
     if not only:
         directory.list_all()
@@ -228,13 +231,16 @@ def _rows_of(run: RunDir, directory: Directory, only: str = "") -> Iterator[List
             complete = not problem if is_known else None
             yield ListRow([name], safety_of([entry]), complete, problem, entry)
         elif entry.kind == "directory" and not only:
-            safety: Safety | None = None
-            with contextlib.suppress(Denied):
-                files = [each for _, each in itertools.islice(directory.files_below(path), left)]
-                left -= len(files)
-                safety = safety_of(files) if left else None
             runs += 1
             newest = directory.newest_below(path) if runs <= MAX_RUNS else ""
+            safety: Safety | None = None
+            if adds_all or not newest or directory.directories_seen(path) <= MAX_STEPS:
+                with contextlib.suppress(Denied):
+                    files = [
+                        each for _, each in itertools.islice(directory.files_below(path), left)
+                    ]
+                    left -= len(files)
+                    safety = safety_of(files) if left else None
             yield ListRow([name], safety, entry=entry, newest=newest.removeprefix(path + "/"))
         else:
             target = ""

@@ -3,7 +3,7 @@
 import pytest
 
 from fs.checkpoints.records import too_many_files
-from fs.keeper import batches, deaths, review
+from fs.keeper import batches, deaths, recovering, review
 from replicator.checkpoints import large_records, orders
 from replicator.checkpoints.keys import HELD, HOLD, PARTS
 from replicator.etcd import below
@@ -20,6 +20,7 @@ def small_limits(monkeypatch):
     monkeypatch.setattr(large_records, "PART_BYTES", 150)
     monkeypatch.setattr(orders, "PAGE_HOLDS", 4)
     monkeypatch.setattr(batches, "BATCH_FILES", 2)
+    monkeypatch.setattr(recovering, "BATCH_FILES", 2)
     monkeypatch.setattr(review, "THREAD_FILES", 2)
 
 
@@ -45,7 +46,7 @@ def keys_below(cluster, *heads):
     return [kv.key for kv in kvs if b"/notes/" not in kv.key]
 
 
-@pytest.mark.parametrize("has_store", [False, True])
+@pytest.mark.parametrize("has_store", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_a_new_keeper_brings_back_a_large_checkpoint(has_store):
     async def story(cluster):
         *_, reader = [await cluster.add() for _ in range(3)]

@@ -95,7 +95,7 @@ def test_twins_of_a_damaged_file_and_files_with_holes_are_read(mount, ckptfs):
 
 
 def test_ls_of_the_only_mount_shows_the_newest_step_of_runs(mount, ckptfs, monkeypatch):
-    monkeypatch.setattr(ls, "MAX_ADDED", 1)
+    monkeypatch.setattr(ls, "MAX_STEPS", 39)
     printed, listed, read = ckptfs("ls")
     for text in ("many/ (newest: step_39)", "large/ (newest: checkpoints/step_7)", "logs/\n"):
         assert text in printed.out
