@@ -11,6 +11,7 @@ import os
 import shlex
 import shutil
 import tempfile
+import time
 from pathlib import Path
 
 import click
@@ -30,6 +31,7 @@ from mount.cli.output import (
     say,
     say_error,
     say_some,
+    say_warnings,
     say_wrapped,
     size_text,
     timeout_option,
@@ -41,10 +43,18 @@ from mount.config.settings import check_node
 from mount.daemon.bootstrap.state_dir import CA_KEY, StateDir, write_private
 from mount.daemon.bootstrap.tokens import DEFAULT_TTL_S
 from mount.protocol import client
-from mount.protocol.requests import DrainRequest, NodesRequest, StatusRequest, WhatifRequest
+from mount.protocol.requests import (
+    CheckpointsRequest,
+    DrainRequest,
+    NodesRequest,
+    StatusRequest,
+    WhatifRequest,
+)
 from mount.system import run_dir
 from mount.system.exit_status import EXIT_NOT_DURABLE
 from replicator.transport.tls import CA, CERTIFICATE, KEY
+
+RECONNECT_S, POLL_S = 60.0, 0.2
 
 UMOUNT_TIMEOUT_S = 10.0
 
@@ -265,7 +275,8 @@ def recover_quorum(mountpoint: str, state_dir: Path | None, force: bool, as_json
     """Make this node the only member of its cluster's etcd. Other nodes then become members by themselves.
 
     Run it on one node only, and only if the other members are off: a member that is merely unreachable would continue
-    as a second cluster. It refuses while etcd has a quorum.
+    as a second cluster. It refuses while etcd has a quorum. On a mounted node, it returns when the runs of the lost
+    nodes are recovered, so jobs can start then.
 
     Example: ckptfs recover-quorum /ckpt
     """
@@ -281,10 +292,25 @@ def recover_quorum(mountpoint: str, state_dir: Path | None, force: bool, as_json
         )
     administration.recover_quorum(state, force=force)
     node = state.config().node
+    with contextlib.suppress(CkptfsError):  # a node that is not mounted waits when it mounts
+        _wait_for_checkpoints(run_dir.find(mountpoint).require_live(mountpoint))
     if as_json:
         print_json({"members": [node]})
     else:
         say(f"etcd has a quorum again, with node {node} as its only member")
+
+
+def _wait_for_checkpoints(run: run_dir.RunDir) -> None:
+    """Waits, for a limited time, until the mount uses etcd again and has recovered the runs of the lost nodes."""
+    deadline_s = time.monotonic() + RECONNECT_S
+    while ask_worker(run, StatusRequest()).status["cluster"]["etcd"] == "unreachable":
+        if time.monotonic() > deadline_s:
+            say_warnings(
+                ["the mount has not reached etcd yet; start jobs when `ckptfs status` shows that"]
+            )
+            return
+        time.sleep(POLL_S)
+    ask_worker(run, CheckpointsRequest())
 
 
 def _state_of(run: run_dir.RunDir) -> StateDir:

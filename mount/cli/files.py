@@ -357,7 +357,8 @@ def _run(
 def unsaved(path: str, as_json: bool) -> int:
     """List the files at or below PATH that are not durable, since when, and why.
 
-    PATH defaults to the only mount. If all files are durable, stdout stays empty, and a line on stderr says so.
+    PATH defaults to the only mount. If all files are durable, stdout stays empty, and a line on stderr says so,
+    unless both go to one file or pipe.
 
     Example: ckptfs unsaved /ckpt
     """

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shlex
 import shutil
 import threading
 from collections.abc import Iterator
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
 
 RUN_S = 10.0  # for the examination of a run
 EXAMINER = "examiner"
+RUN_PROBLEMS = 3
 TITLE = 17  # columns
 Lines = Iterator[tuple[str, str]]  # text and colour; "" for the default colour
 NODE_COLUMNS = ("node", "address", "domain", "used", "size", "to copy", "version", "")
@@ -138,11 +140,15 @@ def _print_run(path: str, found: RunStatus, report: dict[str, Any]) -> None:
     for title, fact in facts(found):
         for line in wrapped(f"{title:<{TITLE}}{fact}", terminal_columns(), indent=TITLE):
             say(line)
-    for text in advice(found, run_dir.find_containing(path)):
+    durable = report.get("durable") or {}
+    uploads_fail = bool(durable.get("trouble_count") or durable.get("outage"))
+    for text in advice(found, run_dir.find_containing(path), uploads_fail=uploads_fail):
         say_wrapped(text)
-    for text, colour in report_lines(report):
-        if colour:
-            say_wrapped(text, colour)
+    problems = [line for line in report_lines(report) if line[1]]
+    for text, colour in sorted(problems, key=lambda line: line[1] != "red")[:RUN_PROBLEMS]:
+        say_wrapped(text, colour)
+    if len(problems) > RUN_PROBLEMS:
+        say_wrapped(f"all problems of the mount: ckptfs status {shlex.quote(report['mountpoint'])}")
 
 
 def _print_status(reports: list[dict[str, Any]], *, verbose: bool) -> None:

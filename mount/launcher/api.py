@@ -8,11 +8,13 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import importlib.util
 import json
 import math
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -23,6 +25,10 @@ from typing import Any, Literal
 
 from . import PACKAGES
 
+# a checkpoint that its job overwrites; other weights without a number may be those that a new job starts from
+_FIXED_NAME = re.compile(
+    r"(?i)((\w+[-_.])?(last|latest)([-_]\w+)?|checkpoint|ckpt|snapshot)\.(pth?|ckpt|bin|safetensors|tar|pth\.tar)"
+)
 _MAX_SIGNALS = 5  # that may end the command of one call
 # A process that another thread forks while a command starts, such as a worker of a DataLoader, would keep the pipes to
 # the command open, and the call would never return.
@@ -107,13 +113,21 @@ def latest(
     """Returns the newest complete checkpoint in *directory*; None if there is none, or no such directory.
 
     *tier*: skip checkpoints that are less safe. Waits for a recovery, as `ckptfs latest` does.
-    Raises CannotTell, NotMounted, Error.
+    Raises CannotTell, NotMounted; Error, also if there is only a checkpoint without a number, such as last.pt.
     """
     try:
         answer = _ask("latest", [directory], "--quiet", *([f"--tier={tier}"] if tier else []))
     except NotFound:
         return None
-    return None if answer["path"] is None else _checkpoint_of(answer)
+    if answer["path"] is not None:
+        return _checkpoint_of(answer)
+    with contextlib.suppress(OSError):  # it was just removed
+        if name := next(filter(_FIXED_NAME.fullmatch, sorted(os.listdir(directory))), None):
+            raise Error(
+                f"{os.fsdecode(directory)}: has no numbered checkpoint, but {name}, which this function does not "
+                "judge: load it by its name"
+            )
+    return None
 
 
 def checkpoints(directory: str | os.PathLike[str]) -> list[CheckpointInfo]:

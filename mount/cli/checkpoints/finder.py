@@ -47,6 +47,7 @@ class Safety(NamedTuple):
     tier: the safest place that has all files, one of `TIERS`
     replicas: number of other nodes that have all files; None without a cluster
     store: progress of the upload, one of `STORE_STATES`
+    copies: the fewest nodes that have a file which the object store lacks; 0: one is lost; None: there is no such file
     """
 
     files: int
@@ -57,6 +58,7 @@ class Safety(NamedTuple):
     tier: str
     replicas: int | None
     store: str
+    copies: int | None
 
 
 def safety_of(files: Iterable[FileReport]) -> Safety:
@@ -72,7 +74,17 @@ def safety_of(files: Iterable[FileReport]) -> Safety:
         min(map(_tier_of, found), key=TIERS.index, default=TIERS[0]),
         min(replicas, default=None),
         min((each.store for each in found), key=STORE_STATES.index, default=""),
+        min(
+            (_copies_of(each) for each in found if each.size_bytes and not each.durable),
+            default=None,
+        ),
     )
+
+
+def _copies_of(entry: FileReport) -> int:
+    if entry.state == "lost":
+        return 0
+    return max(1, (entry.replicas or 0) + (entry.memory_bytes >= entry.size_bytes))
 
 
 def _tier_of(entry: FileReport) -> str:

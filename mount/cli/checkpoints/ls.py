@@ -100,7 +100,8 @@ def ls(path: str, verbose: bool, in_store: bool, as_json: bool) -> None:
     name of its newest checkpoint, complete or not.
 
     COMPLETE: as for `ckptfs latest`; - means that the format is unknown. KEPT IN: the object store, or else the memory
-    of nodes, and what becomes of the upload. A checkpoint is as safe as its least safe file.
+    of nodes, and what becomes of the upload: it runs, is next, comes later (a rule or a newer checkpoint goes first),
+    or a rule excludes it. A checkpoint is as safe as its least safe file.
 
     With -v, RAM: whether this node has all files in memory. REPLICAS: number of other nodes that have all files in
     memory. STORE: yes (all files are in the object store), waiting, uploading, held (a rule delays the upload),
@@ -258,6 +259,8 @@ def safety_text(safety: Safety) -> str:
     """Describes which failures a checkpoint survives."""
     if safety.store == "durable":
         return "stored in the object store"
+    if safety.copies == 0:
+        return "files are lost"
     is_here = safety.here_files == safety.files
     replicas = safety.replicas or 0
     if is_here + replicas > 1 and replicas:
@@ -272,7 +275,9 @@ def _kept_in(safety: Safety) -> str:
     if safety.store == "durable":
         return "object store"
     is_here = safety.here_files == safety.files
-    nodes = is_here + (safety.replicas or 0)
+    nodes = 1 if safety.copies is None else safety.copies
+    if not nodes:
+        return "nowhere: files are lost"
     place = f"{nodes} nodes" if nodes > 1 else "this node only" if is_here else "one node only"
     return ", ".join(filter(None, (place, UPLOAD_WORDS.get(safety.store))))
 

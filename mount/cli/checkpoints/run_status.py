@@ -70,6 +70,7 @@ class RunStatus(msgspec.Struct):
     save_s: list[float] = []
     problems: list[str] = []
     has_store: bool = False
+    exists: bool = True
 
 
 class _Listed(NamedTuple):
@@ -84,7 +85,7 @@ def run_status(run: RunDir, relative: str) -> RunStatus:
     try:
         directory = Directory(run, relative)
     except NoSuchFile:
-        return status
+        return RunStatus(exists=False)
     if next(directory.newest_first(), None) is None and (below := directory.newest_below(relative)):
         directory = Directory(run, posixpath.dirname(below) or ".")
     for save, files, problem in _listed_saves(directory):
@@ -93,10 +94,10 @@ def run_status(run: RunDir, relative: str) -> RunStatus:
         if problem:
             status.problems += [] if status.newest else [f"{save.name} is not complete: {problem}"]
             continue
+        safety = safety_of(files)
         if status.newest is None:
-            safety = safety_of(files)
             status.newest, status.size_bytes, status.upload = save, safety.size_bytes, safety.store
-        if all(map(_survives_node, files)):
+        if safety.store == "durable" or (in_cluster and safety.copies not in (0, 1)):
             status.survives_node = status.survives_node or save
         if all(file.durable for file in files):
             status.in_store = save
@@ -138,11 +139,6 @@ def _files_of(directory: Directory, candidate: CheckpointEntries) -> Iterator[Fi
                 yield from (file for _, file in directory.files_below(path))
         else:
             yield entry
-
-
-def _survives_node(file: FileReport) -> bool:
-    copies = (file.replicas or 0) + (file.memory_bytes >= file.size_bytes)
-    return file.durable or copies >= 2 or (not file.size_bytes and file.replicas is not None)
 
 
 def _add_kept_saves(status: RunStatus, run: RunDir, relative: str) -> None:
@@ -196,8 +192,10 @@ def _distance(safe: RunSave | None, newest: RunSave | None) -> SavesAtRisk | Non
 def headline(status: RunStatus) -> tuple[str, str]:
     """Returns the answer in one sentence, and its colour."""
     if status.newest is None:
+        if not status.exists:
+            return "no such directory", "yellow"
         is_kept = status.survives_node is not None
-        return "an earlier save is kept" if is_kept else "no complete save yet", ""
+        return "an earlier save is kept" if is_kept else "no complete save", ""
     if _is_safe(status.risk_all_nodes):
         return "safe, the newest save is in the object store", "green"
     if _is_safe(status.risk_node):
@@ -229,7 +227,7 @@ def facts(status: RunStatus) -> Iterator[tuple[str, str]]:
         yield "saves took", ", ".join(lengths)
 
 
-def advice(status: RunStatus, run: RunDir) -> Iterator[str]:
+def advice(status: RunStatus, run: RunDir, *, uploads_fail: bool) -> Iterator[str]:
     """Yields what is wrong with the run, and what to do."""
     yield from status.problems
     if status.newest is None or _is_safe(status.risk_all_nodes):
@@ -237,9 +235,11 @@ def advice(status: RunStatus, run: RunDir) -> Iterator[str]:
     path = shlex.quote(os.path.normpath(run.local_path(status.newest.path)))
     if not status.has_store:
         yield "to keep saves when memory is lost, mount with --durable URL"
+    elif uploads_fail and status.upload != "skipped":
+        yield "requests to the object store fail; the uploads go on when the cause below is fixed"
     elif status.upload in ("held", "skipped"):
-        effect = "delays" if status.upload == "held" else "prevents"
-        yield f"a rule {effect} the upload; to upload now: ckptfs persist {path}"
+        cause = "a rule or another upload delays" if status.upload == "held" else "a rule prevents"
+        yield f"{cause} the upload; to upload now: ckptfs persist {path}"
     else:
         yield f"the upload is not finished; to wait for it: ckptfs wait {path}"
 
@@ -249,14 +249,14 @@ def _is_safe(risk: SavesAtRisk | None) -> bool:
 
 
 def _save_text(save: RunSave | None) -> str:
-    return "no save" if save is None else f"{save.name}, {age_text(save.saved_ns)} ago"
+    return "none" if save is None else f"{save.name}, {age_text(save.saved_ns)} ago"
 
 
 def _risk_text(status: RunStatus, risk: SavesAtRisk | None) -> str:
     if risk is None:
         return "every save"
     if _is_safe(risk):
-        return "no save"
+        return "nothing"
     if not risk.steps or status.newest is None:
         return f"{duration_text(risk.for_s)} of training" if risk.for_s >= 1 else "the newest save"
     unit = "epoch" if re.search(r"epoch\D?\d+\D*$", status.newest.name, re.IGNORECASE) else "step"

@@ -62,6 +62,7 @@ def test_cluster_outlives_its_first_node_and_its_quorum(node, tmp_path):
     command = re.search(r"run: ckptfs (recover-quorum \S+)", printed)
     assert command, printed
     d.mount.cli(*shlex.split(command[1]))
+    assert d.mount.status()["cluster"]["etcd"] == "reachable"
     d.wait_for_members("d")
 
     # b returns with the database of the old quorum, and without a token

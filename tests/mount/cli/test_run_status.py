@@ -6,10 +6,15 @@ import json
 import os
 import time
 
+import msgspec
 import pytest
 
+from mount.cli.checkpoints.finder import safety_of
+from mount.cli.checkpoints.ls import _kept_in
+from mount.protocol.answers import FileReport
 from tests.cluster.conftest import NodeMaker
 from tests.fs.checkpoints.test_checkpoint_formats import archive
+from tests.support.disk import durable_mount
 from tests.support.harness import Mount
 from tests.support.waiting import wait_until
 
@@ -62,7 +67,7 @@ def test_uploaded_run_is_safe_and_shows_the_time_of_saves(mount):
     mount.cli("wait", str(mount.path / "safe"))
     shown, run = text_of(mount, "safe"), run_of(mount, "safe")
     assert "safe, the newest save is in the object store" in shown
-    assert "at risk no save" in shown and "saves took" in shown
+    assert "at risk nothing" in shown and "saves took" in shown
     assert names_of(run) == ["step_2"] * 3
     assert run["save_s"][-1] >= 0.25
 
@@ -92,9 +97,32 @@ def test_overwritten_save_is_not_safe_under_its_old_name(mount, name):
     assert "at risk, the newest save" in text_of(mount, run)
 
 
+def test_a_failing_store_is_not_blamed_on_a_rule(make_mount, disk):
+    mount = durable_mount(make_mount, disk)
+    save(mount, "run/step_0.pt")
+    mount.cli("wait", str(mount.path))
+    disk.go_offline()
+    for step in range(1, 5):
+        save(mount, f"run/step_{step}.pt")
+    wait_until(lambda: "object store fail" in text_of(mount, "run"), "the cause")
+    assert "a rule" not in text_of(mount, "run")
+    disk.go_online()
+
+
+def test_a_row_is_kept_where_its_least_safe_file_is():
+    def kept_in(*files):
+        report = FileReport(b"f", "file", 1, 9, 4096, 1, 0, 1, "local", store="local", replicas=1)
+        return _kept_in(safety_of(msgspec.structs.replace(report, **each) for each in files))
+
+    stored = {"durable": True, "store": "durable", "replicas": 0}
+    assert kept_in({}, stored) == "2 nodes, upload next"
+    assert kept_in({}, {"replicas": 0}) == "this node only, upload next"
+    assert "lost" in kept_in({}, {"state": "lost", "memory_bytes": 0, "replicas": 0})
+
+
 def test_only_a_directory_below_the_mountpoint_is_a_run(mount):
     save(mount, "step_7.pt", archive()[:-9])
-    assert "no complete save yet" in text_of(mount, "missing")
+    assert "no such directory" in text_of(mount, "missing")
     assert "step_7 is not complete" in text_of(mount, ".")
     for path in ("", "step_7.pt"):
         assert "restarts" in text_of(mount, path)
@@ -115,7 +143,7 @@ def test_save_survives_a_node_only_with_a_second_one(etcd):
         two = nodes.add("b")
         wait_until(lambda: run_of(two, "run")["survives_node"], "the replica")
         shown = text_of(one, "run")
-        assert "no save if a node is lost, every save if all are" in shown
+        assert "nothing if a node is lost, every save if all are" in shown
         assert "mount with --durable" in shown
     finally:
         nodes.close()
