@@ -116,6 +116,9 @@ def load_changed(run: RunDir) -> tuple[LoadedSettings, list[str]]:
     before = read(run)
     path = None if before.path is None else Path(before.path)
     loaded = load_with_overrides(path, before.given)
+    if "transfers" not in loaded.origins | before.origins:  # this process may have other cores
+        kept = msgspec.structs.replace(loaded.settings, transfers=before.settings.transfers)
+        loaded = loaded._replace(settings=kept)
     loaded.check_complete()
     loaded.check_mountpoint(run.mountpoint())
     fields = Settings.__struct_fields__

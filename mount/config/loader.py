@@ -24,6 +24,8 @@ from fs.storage.options import InvalidStoreOption, S3Options
 from mount.config.settings import DESCRIPTIONS, ConfigError, Settings, parse_domains
 from mount.config.spellings import from_working_directory, is_duration, normalise, type_of
 from mount.config.toml_file import is_read_once, read_toml
+from mount.system.cores import usable_cores
+from mount.system.memory import memory_limit_bytes
 
 PREFIX = "CKPTFS_"
 FILE_VARIABLE = PREFIX + "CONFIG"
@@ -35,6 +37,8 @@ DEFAULT = "default"
 INHERITED = "the cluster"  # the origin of values that `ckptfs mount --join` has received
 KEY_SIMILARITY, VARIABLE_SIMILARITY = 0.6, 0.85  # difflib's ratio: finds typos, but not other words
 MAX_RULES = 1000
+FEWEST_DEFAULT_TRANSFERS = 8
+MOST_DEFAULT_TRANSFERS = 32  # the default size of the pool of connections to S3
 MAX_SETTINGS_BYTES = 120 << 10  # workers get them in one argument, which Linux limits to 128 KiB
 
 
@@ -117,7 +121,7 @@ def load_with_overrides(path: Path | None, given: list[GivenValue]) -> LoadedSet
     INHERITED values must come first in *given*. They do not override the file. If the file cannot be read again, as
     a pipe, the result has its values in `given`, and no path.
     """
-    values: dict[str, Any] = {}
+    values: dict[str, Any] = {"transfers": _default_transfers()}
     origins: dict[str, str] = {}
     path = path and Path(os.path.expanduser(path))
     in_file = list(_read(path))
@@ -156,6 +160,12 @@ def load_with_overrides(path: Path | None, given: list[GivenValue]) -> LoadedSet
     if path is not None and is_read_once(path):
         path, given = None, [*(each for each in in_file if each.value != {}), *given]
     return LoadedSettings(settings, origins, path, given, tuple(warnings))
+
+
+def _default_transfers() -> int:
+    """Returns one transfer for each core and GiB that this process may use. Each has buffers of up to 24 MiB."""
+    wanted = min(usable_cores(), memory_limit_bytes() >> 30)
+    return max(FEWEST_DEFAULT_TRANSFERS, min(wanted, MOST_DEFAULT_TRANSFERS))
 
 
 def _check_limits(values: dict[str, Any]) -> None:

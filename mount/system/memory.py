@@ -65,23 +65,23 @@ def _cgroup_paths(process: str) -> dict[str, str]:
     return paths
 
 
-def _cgroup_mounts(process: str) -> Iterator[tuple[str, str, str]]:
-    """Yields the controller, root and mountpoint of each cgroup filesystem that can limit memory."""
+def _cgroup_mounts(process: str, resource: str = "memory") -> Iterator[tuple[str, str, str]]:
+    """Yields the controller, root and mountpoint of each cgroup filesystem that can limit *resource*."""
     for line in _read(f"/proc/{process}/mountinfo").splitlines():
         fields, _, rest = line.partition(" - ")
         if fields.count(" ") < 5 or rest.count(" ") < 2:
             continue  # a part of a line: names can contain separators that the kernel does not escape
         kind, _, options = rest.split(" ", 2)
-        is_v1 = kind == "cgroup" and "memory" in options.split(",")
+        is_v1 = kind == "cgroup" and resource in options.split(",")
         if is_v1 or kind == "cgroup2":
             root, mountpoint = map(unescape, fields.split(" ")[3:5])
-            yield "memory" if is_v1 else "", root, mountpoint
+            yield resource if is_v1 else "", root, mountpoint
 
 
-def _cgroup_directories() -> Iterator[str]:
-    """Yields the directories of all visible cgroups of this process that can limit its memory."""
+def _cgroup_directories(resource: str = "memory") -> Iterator[str]:
+    """Yields the directories of all visible cgroups of this process that can limit *resource*."""
     paths = _cgroup_paths("self")
-    for controller, root, mountpoint in _cgroup_mounts("self"):
+    for controller, root, mountpoint in _cgroup_mounts("self", resource):
         if controller not in paths:
             continue
         relative = os.path.relpath(paths[controller], root)
@@ -91,6 +91,12 @@ def _cgroup_directories() -> Iterator[str]:
             yield str(directory)
             directory = directory.parent
         yield mountpoint
+
+
+def read_cgroup_files(resource: str, *names: str) -> Iterator[str]:
+    """Yields one text for each cgroup that can limit *resource*: the contents of those files that it has."""
+    for directory in _cgroup_directories(resource):
+        yield " ".join(_read(f"{directory}/{name}") for name in names)
 
 
 def _limit_of(directory: str) -> CgroupLimit | None:
