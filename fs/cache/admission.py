@@ -128,8 +128,11 @@ class Admission:
 
     # writes
 
-    def try_reserve(self, ino: int, size: int) -> bool:
-        """Reserves *size* bytes for a write. Returns False if earlier writers still need the space."""
+    def try_reserve(self, ino: int, size: int, *, is_ahead: bool = False) -> bool:
+        """Reserves *size* bytes for a write. Returns False if earlier writers still need the space.
+
+        *is_ahead*: for later writes, which may never come.
+        """
         self._refresh()
         if self._free_bytes - self._reserved_bytes < size:
             if not self._arena.has_size_limit:
@@ -139,7 +142,7 @@ class Admission:
         self._free_bytes -= size
         writer = self._writers.get(ino)
         if writer is not None:
-            writer.written += size
+            writer.written += 0 if is_ahead else size
             writer.grew_s = self._updated_s
             self._reserved_bytes += size  # the writer may now be expected to write as much again
         return True
