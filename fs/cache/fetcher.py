@@ -8,6 +8,7 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import logging
 from collections.abc import Callable
@@ -51,6 +52,14 @@ class CachedRange(NamedTuple):
 
     fd: int
     length: int
+
+
+class LentBlocks(NamedTuple):
+    """Cached blocks that threads may read at *offsets* of *fd*, while *is_current* returns True."""
+
+    fd: int
+    offsets: range
+    is_current: Callable[[], bool]
 
 
 class Fetcher:
@@ -113,6 +122,21 @@ class Fetcher:
                 return None
             self._downloads.note_read(file, offset, count, blocks)
         return CachedRange(file.fd, count)
+
+    def lend_blocks(
+        self, ino: int, offset: int, size: int, held: contextlib.ExitStack
+    ) -> LentBlocks | None:
+        """Keeps the blocks of a range cached until *held* is closed. None if they are not all in the arena."""
+        file = self._files.get(ino)
+        if file is None or file.overflow is not None or offset + size > file.size:
+            return None
+        fd = held.enter_context(self.lend(ino, file.version, offset, size))
+        if fd is None:
+            held.close()
+            return None
+        blocks = file.blocks(offset, size)
+        offsets = range(blocks.start * file.block_bytes, blocks.stop * file.block_bytes)
+        return LentBlocks(fd, offsets, lambda: not file.is_closed)
 
     async def fetch_range(self, ino: int, offset: int, size: int) -> CachedRange | None:
         """Downloads the range and returns it. Returns None if the whole file is cached by then. Raises FsError."""

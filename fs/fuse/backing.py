@@ -11,7 +11,6 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
-import errno
 import fcntl
 import logging
 import os
@@ -19,7 +18,7 @@ import struct
 
 from fs.cache.arena import Arena
 from fs.fuse import protocol
-from fs.fuse.read_pipe import ReadPipe
+from fs.fuse.read_pipe import REPLY_UNWANTED, RangeSender
 from fs.fuse.request_stats import RequestStats
 from fs.fuse.takeover import OpenTable
 from fs.types import FH_CACHED, FH_INO_MASK
@@ -27,7 +26,6 @@ from fs.types import FH_CACHED, FH_INO_MASK
 log = logging.getLogger("ckptfs.backing")
 
 _BACKING_OPEN, _BACKING_CLOSE = 0x4010E501, 0x4004E502
-_REPLY_UNWANTED = (errno.ENOENT, errno.ENODEV, errno.EPERM, errno.ECONNABORTED)
 
 
 class BackingFiles:
@@ -40,7 +38,7 @@ class BackingFiles:
         self._device_fd = device_fd
         self._table = table
         self._fds: dict[int, int] = {}
-        self._pipe = ReadPipe()
+        self.sender = self.new_sender()  # of the event loop
 
     # opens
 
@@ -125,18 +123,8 @@ class BackingFiles:
         self.stats.failed(code)
         self.send(protocol.error_reply(unique, code))
 
-    def send_range(self, unique: int, fd: int, offset: int, size: int) -> bool:
-        """Answers a read with a range of *fd*, without a copy in this process. Returns False if it is not answered."""
-        length = self._pipe.fill(unique, fd, offset, size)
-        if not length:
-            return False
-        try:
-            self._pipe.send(self._device_fd, length)
-        except OSError as error:
-            if error.errno not in _REPLY_UNWANTED:
-                return False
-        self.stats.finished(protocol.reply(unique))
-        return True
+    def new_sender(self) -> RangeSender:
+        return RangeSender(self._device_fd, self.stats, self.send)
 
     def send(self, message: bytes | bytearray | memoryview) -> bool:
         """Sends a reply to the kernel; returns False if it is no longer wanted (interrupted, unmounted)."""
@@ -144,7 +132,7 @@ class BackingFiles:
         try:
             os.write(self._device_fd, message)
         except OSError as error:
-            if error.errno not in _REPLY_UNWANTED:
+            if error.errno not in REPLY_UNWANTED:
                 log.error("the kernel refused a reply of %d bytes: %s", len(message), error)
             return False
         return True

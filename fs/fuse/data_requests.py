@@ -9,10 +9,12 @@ Invariants:
 - No request waits forever. Downloads have a deadline. A write that does not fit waits for eviction, and fails with
   ENOSPC after `full_wait_s`, or at once if the file would become larger than the arena.
 - Overwriting allocated memory needs no free space.
+- The space for a range that threads may write is reserved, so they take none from other writers.
 """
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import logging
 import os
@@ -26,6 +28,7 @@ from fs.cache.arena import FALLOC_FL_PUNCH_HOLE, fallocate
 from fs.cache.manager import CacheManager
 from fs.fuse import protocol
 from fs.fuse.backing import BackingFiles
+from fs.fuse.permits import Permit, Permits
 from fs.syscalls import copy_file_range
 from fs.threads import run_in_thread
 from fs.types import BLOCK_BYTES, FH_CACHED, FH_INO_MASK
@@ -34,6 +37,7 @@ log = logging.getLogger("ckptfs.waiting")
 
 COPY_PIECE_BYTES = 64 << 20  # the kernel asks for the rest
 MAX_BLOCKED_BYTES = 256 << 20  # blocked writes are kept in memory
+PERMIT_BYTES = 32 << 20  # the most that threads write to a file before they ask again
 RETRY_S = 0.05  # the arena was full although there should have been space
 INTERRUPTED_S = 5.0  # an unknown writer waits this long after a signal
 _FROM_PAGE_CACHE = 1  # flag of a WRITE request
@@ -62,12 +66,13 @@ class DataRequests:
         on_answered: Callable[[int], None],
     ) -> None:
         self.blocked: dict[int, BlockedRequest] = {}
+        self.permits = Permits()
         self._backings = backings
         self._arena = backings.arena
         self._cache = cache
         self._admission = None if cache is None else cache.admission
         self._on_answered = on_answered
-        self._reply_buffer = memoryview(bytearray(protocol.READ_BUFFER_BYTES))
+        self._send_bytes = backings.sender.send
         self._limiter = trio.CapacityLimiter(4)
         self._blocked_bytes = 0
         self._nursery: trio.Nursery
@@ -116,6 +121,7 @@ class DataRequests:
         fetcher = self._cache.fetcher
         fh, offset, size = struct.unpack_from("<QQI", request, _BODY)
         attr = fetcher.attr(fh & FH_INO_MASK)
+        self._note_reads(fh)
         if opcode == protocol.LSEEK:
             whence = size  # SEEK_DATA or SEEK_HOLE: answer as if the file had no holes
             if offset >= attr.size:
@@ -133,24 +139,60 @@ class DataRequests:
             return False
         return True
 
+    # permits for threads
+
+    def grant(self, request: memoryview) -> bool:
+        """Adds a permit for a READ or WRITE and those that follow it. Returns False if they need the event loop."""
+        opcode, _, fh, offset, size = protocol.TRANSFER.unpack_from(request)
+        ino = fh & FH_INO_MASK
+        try:
+            if opcode == protocol.WRITE:
+                self.permits.end_writes(fh)
+                permit = self._permit_writes(ino, offset, size)
+            elif fh & FH_CACHED or self._cache is None or self._cache.fetcher.attr(ino).cached:
+                permit = Permit(self._backings.fd(ino))
+            else:
+                self._note_reads(fh)
+                permit = self._permit_blocks(ino, offset, size)
+        except OSError:
+            return False
+        if permit is not None:
+            self.permits.add(opcode, fh, permit)
+        return permit is not None
+
+    def _permit_writes(self, ino: int, offset: int, size: int) -> Permit | None:
+        if self._arena.has_size_limit:
+            return None  # each write has to be counted
+        permit = Permit(self._backings.fd(ino))
+        if self._admission is not None:
+            length = size + min(offset, PERMIT_BYTES)
+            if not self._admission.try_reserve(ino, length, is_ahead=True):
+                return None
+            permit.offsets = range(offset, offset + length)
+            self._reserve(length)
+            permit.held.callback(self._reserve, -length)
+        return permit
+
+    def _reserve(self, size_bytes: int) -> None:
+        self._arena.reserved_bytes += size_bytes
+
+    def _permit_blocks(self, ino: int, offset: int, size: int) -> Permit | None:
+        assert self._cache is not None
+        held = contextlib.ExitStack()
+        lent = self._cache.fetcher.lend_blocks(ino, offset, size, held)
+        return None if lent is None else Permit(lent.fd, lent.offsets, lent.is_current, held)
+
+    def _note_reads(self, fh: int) -> None:
+        """Lets the readahead of a partly cached file follow the reads that threads have answered."""
+        assert self._cache is not None
+        for offset, size in self.permits.pop_reads(fh):
+            self._cache.fetcher.cached_range(fh & FH_INO_MASK, offset, size)
+
     # READ
 
     def _read(self, unique: int, request: memoryview | bytes) -> None:
         fh, offset, size = struct.unpack_from("<QQI", request, _BODY)
         self._send_bytes(unique, self._backings.fd(fh & FH_INO_MASK), offset, size)
-
-    def _send_bytes(self, unique: int, fd: int, offset: int, size: int) -> None:
-        if self._backings.send_range(unique, fd, offset, size):
-            return
-        head, buffer = protocol.REPLY_HEADER_BYTES, self._reply_buffer
-        if head + size > len(buffer):
-            # The kernel takes a short reply for the end of the file. Its limit for requests can come from the worker
-            # of an earlier release.
-            buffer = self._reply_buffer = memoryview(bytearray(head + size))
-        # do not read through a mapping: reading a hole there allocates memory, and fails if there is none
-        count = os.preadv(fd, [buffer[head : head + size]], offset)
-        protocol.REPLY_HEADER.pack_into(buffer, 0, head + count, 0, unique)
-        self._backings.send(buffer[: head + count])
 
     async def _fetch(self, unique: int, request: bytes) -> None:
         assert self._cache is not None
@@ -192,7 +234,7 @@ class DataRequests:
         left = size - done
         if not self._arena.admit(left) and not _is_allocated(fd, offset + done, left):
             return done
-        data = memoryview(request)[_BODY + 40 : _BODY + 40 + size]
+        data = protocol.data_of(request)
         try:
             while done < size:
                 done += os.pwrite(fd, data[done:], offset + done)
@@ -232,7 +274,7 @@ class DataRequests:
         size, flags = struct.unpack_from("<II", request, _BODY + 16)
         if done < size and (done == 0 or flags & _FROM_PAGE_CACHE):
             raise OSError(errno.ENOSPC, "the arena is full")
-        self._reply(unique, struct.pack("<II", done, 0))
+        self._backings.send(protocol.write_reply(unique, done))
 
     # FALLOCATE, COPY_FILE_RANGE
 

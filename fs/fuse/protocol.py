@@ -34,10 +34,12 @@ NOT_SAVED = 0  # no opcode of the kernel; see fs.fuse.takeover
 # requests the vfs does not need: it does not count lookups, and a signal does not abort an operation
 IGNORED = frozenset({FORGET, BATCH_FORGET, INTERRUPT})
 LOCAL = frozenset({READ, WRITE, FALLOCATE, LSEEK, COPY_FILE_RANGE})
+CHANGES_CONTENTS = frozenset({SETATTR, WRITE, FALLOCATE, COPY_FILE_RANGE})
 LOCKS = frozenset({SETLK, SETLKW})
 
 REQUEST_HEADER = struct.Struct("<IIQQ")  # len opcode unique nodeid
 REPLY_HEADER = struct.Struct("<IiQ")  # len error unique
+TRANSFER = struct.Struct("<4xIQ24xQQI")  # of READ and WRITE: opcode unique fh offset size
 REQUEST_HEADER_BYTES, REPLY_HEADER_BYTES = 40, 16
 PID_OFFSET = 32
 RESENT_UNIQUE = 1 << 63
@@ -192,10 +194,20 @@ def interrupted_request(request: Buffer) -> int:
     return int(_U64.unpack_from(request, REQUEST_HEADER_BYTES)[0])
 
 
+def data_of(request: Buffer) -> memoryview:
+    """Returns the bytes that a WRITE request writes."""
+    start = REQUEST_HEADER_BYTES + 40
+    return memoryview(request)[start : start + TRANSFER.unpack_from(request)[4]]
+
+
+def appends(request: Buffer) -> bool:
+    """Returns whether the file of a WRITE request was opened with O_APPEND."""
+    return bool(_U32.unpack_from(request, REQUEST_HEADER_BYTES + 32)[0] & _O_APPEND)
+
+
 def limit_append(request: Buffer, size: int) -> None:
     """Lowers the offset of a WRITE request to *size* if its file was opened with O_APPEND."""
-    offset, flags = struct.unpack_from("<8xQ16xI", request, REQUEST_HEADER_BYTES)
-    if flags & _O_APPEND and offset > size:
+    if appends(request) and TRANSFER.unpack_from(request)[3] > size:
         _U64.pack_into(request, REQUEST_HEADER_BYTES + 8, size)
 
 
@@ -272,6 +284,10 @@ def show_inodes(opcode: int, reply: Buffer, st_ino: Callable[[int], InodeNumber]
 
 def reply(unique: int, body: bytes = b"") -> bytes:
     return REPLY_HEADER.pack(REPLY_HEADER_BYTES + len(body), 0, unique) + body
+
+
+def write_reply(unique: int, written_bytes: int) -> bytes:
+    return reply(unique, struct.pack("<II", written_bytes, 0))
 
 
 def error_reply(unique: int, code: int) -> bytes:

@@ -3,20 +3,24 @@
 Invariants:
 - The device receives a reply as a whole or not at all. So a worker that dies in between leaves the request unanswered.
 - The pipe is empty between two replies. After any failure it is replaced.
-- No call waits: a reply that might not fit into the pipe is left to the caller.
+- No call waits for the pipe: a reply that might not fit into it is copied.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import os
+from collections.abc import Callable
 from mmap import PAGESIZE
 
 from fs.fuse import protocol
+from fs.fuse.request_stats import RequestStats
 
 PIPE_BYTES = 1 << 20  # the kernel's default limit without CAP_SYS_RESOURCE
 MIN_SPLICE_BYTES = 64 << 10  # copying fewer bytes is cheaper than the additional system calls
+REPLY_UNWANTED = (errno.ENOENT, errno.ENODEV, errno.EPERM, errno.ECONNABORTED)
 
 
 class ReadPipe:
@@ -68,3 +72,41 @@ class ReadPipe:
         for end in self._ends or ():
             os.close(end)
         self._ends = None
+
+
+class RangeSender:
+    """Answers reads with ranges of files, for one thread. *send_copy* sends a reply that is in memory."""
+
+    def __init__(
+        self, device_fd: int, stats: RequestStats, send_copy: Callable[[memoryview], object]
+    ) -> None:
+        self.pipe = ReadPipe()
+        self._device_fd = device_fd
+        self._stats = stats
+        self._send_copy = send_copy
+        self._buffer = memoryview(bytearray())
+
+    def send(self, unique: int, fd: int, offset: int, size: int) -> None:
+        """Answers a read. Raises OSError if the file cannot be read; the request is then unanswered."""
+        if self._splice(unique, fd, offset, size):
+            return
+        head = protocol.REPLY_HEADER_BYTES
+        # the kernel takes a short reply for the end of the file, and its requests can have any size
+        if head + size > len(self._buffer):
+            self._buffer = memoryview(bytearray(head + size))
+        # do not read through a mapping: reading a hole there allocates memory, and fails if there is none
+        count = os.preadv(fd, [self._buffer[head : head + size]], offset)
+        protocol.REPLY_HEADER.pack_into(self._buffer, 0, head + count, 0, unique)
+        self._send_copy(self._buffer[: head + count])
+
+    def _splice(self, unique: int, fd: int, offset: int, size: int) -> bool:
+        length = self.pipe.fill(unique, fd, offset, size)
+        if not length:
+            return False
+        try:
+            self.pipe.send(self._device_fd, length)
+        except OSError as error:
+            if error.errno not in REPLY_UNWANTED:
+                return False
+        self._stats.finished(protocol.reply(unique))
+        return True

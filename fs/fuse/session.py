@@ -12,6 +12,8 @@ Invariants:
   they get a share of the time (fs.fuse.loop_share).
 - A new worker executes the requests that a dead worker left unanswered, marked as resent. A request that killed several
   workers is answered with EIO. A reply and its change of the open table are atomic (fs.fuse.takeover).
+- After a series of large reads or writes, threads read the device instead (fs.fuse.copy_threads). They start only
+  while no change of contents is unanswered here. A new worker could otherwise repeat it after their later writes.
 - Only one task at a time waits for a request. As long as no request blocks, a single task serves all of them.
 """
 
@@ -34,12 +36,13 @@ from fs.cache.manager import CacheManager
 from fs.fuse import protocol
 from fs.fuse.backing import BackingFiles
 from fs.fuse.callers import is_dying
+from fs.fuse.copy_threads import CopyThreads, is_large
 from fs.fuse.data_requests import DataRequests
 from fs.fuse.exits import ExitWatcher
 from fs.fuse.lock_requests import LockRequests
 from fs.fuse.loop_share import LoopShare
 from fs.fuse.pending_calls import PendingCalls, PendingRequest
-from fs.fuse.takeover import OpenTable, SuspendedRequests
+from fs.fuse.takeover import OpenTable, SuspendedRequests, ThreadSlot
 from fs.metadata.node_ids import NodeIds
 from fs.posix.locks import FileLocks
 from fs.syscalls import memfd_create, seqpacket_pair
@@ -51,6 +54,7 @@ MAX_DEATHS = 3
 MAX_TURN_S = 0.02  # serve requests for this long before other tasks get a turn
 BUSY_POLL_MS = 1
 DYING_CHECK_S = 0.5
+LARGE_SERIES = 4  # large reads and writes, without a request for libfuse between them
 
 
 class ChargePolicy(Protocol):
@@ -125,6 +129,10 @@ class Session:
         # already answered with EINTR; libfuse's reply is discarded
         self._abandoned: dict[int, PendingRequest] = {}
         self._data = DataRequests(backings, cache, self._mark_answered)
+        self._threads = CopyThreads(
+            device_fd, suspended.directory, backings, self._data.permits, self._data.grant
+        )
+        self._large_series = 0
         self._locks = None if locks is None else LockRequests(locks, backings, self._mark_answered)
 
     # start
@@ -192,7 +200,12 @@ class Session:
         """Waits until the socket holds a request for libfuse. Raises ClosedResourceError at unmount."""
         while True:
             self.forward_replies()
-            if self._staged or self._replay_next() or self._busy_poll():
+            if (
+                self._staged
+                or self._replay_next()
+                or self._take_from_threads()
+                or self._busy_poll()
+            ):
                 self._staged = False
                 if time.monotonic() - self._turn_began_s > MAX_TURN_S:
                     await trio.lowlevel.cancel_shielded_checkpoint()
@@ -203,7 +216,7 @@ class Session:
             if self._loop_share.is_due:
                 await self._loop_share.give_way()
             else:
-                await trio.lowlevel.wait_readable(self._device_fd)
+                await self._threads.wait_for_request()
             self._turn_began_s = time.monotonic()
             self._may_busy_poll = True
 
@@ -215,7 +228,9 @@ class Session:
         """
         if not self._may_busy_poll:
             return False
-        while self._poll.poll(0 if self._needs_loop() else BUSY_POLL_MS):
+        while not self._threads.have_device and self._poll.poll(
+            0 if self._needs_loop() else BUSY_POLL_MS
+        ):
             if self._read_requests():
                 return True
             if self._loop_share.is_due or time.monotonic() - self._turn_began_s > MAX_TURN_S:
@@ -231,6 +246,7 @@ class Session:
         """Runs the tasks of blocked requests, and forwards libfuse's messages while no task waits for a request."""
         async with trio.open_nursery() as nursery:
             await nursery.start(self._data.run)
+            await nursery.start(self._threads.run)
             if self._locks is not None:
                 await nursery.start(self._locks.run)
             nursery.start_soon(self._backings.arena.reclaimer.run)
@@ -265,8 +281,7 @@ class Session:
     def _read_requests(self) -> bool:
         """Reads requests until one is for libfuse; returns False when there are no more for now."""
         for _ in range(64):
-            if not self._features.resend and self._table.has_unanswered():
-                self._suspend_last()
+            self._free_buffer()
             # reading a write from the device takes as long as executing it
             began_s = time.monotonic()
             try:
@@ -282,9 +297,35 @@ class Session:
             if self._dispatch(size):
                 return True
             self._loop_share.charge(time.monotonic() - began_s)
+            if self._large_series >= LARGE_SERIES:
+                self._start_threads()
+                break
             if self._loop_share.is_due:
                 break
         return False  # a long series of reads and writes: let other tasks run
+
+    def _start_threads(self) -> None:
+        """Gives the device to the threads, after the large request in the table has been served."""
+        self._large_series = 0
+        opcodes = {each.opcode for each in self._pending.values()}
+        opcodes |= {each.opcode for each in self._data.blocked.values()}
+        if opcodes.isdisjoint(protocol.CHANGES_CONTENTS) and not self.stats.listeners:
+            self._threads.start(self._table.request)
+
+    def _take_from_threads(self) -> bool:
+        """Executes the requests that threads have left, until one is staged for libfuse."""
+        while size := self._threads.take_request(self._keep):
+            if self._dispatch(size):
+                return True
+        return False
+
+    def _keep(self, request: memoryview) -> None:
+        self._free_buffer()
+        self._table.request[: len(request)] = request
+
+    def _free_buffer(self) -> None:
+        if not self._features.resend and self._table.has_unanswered():
+            self._suspend_last()
 
     def _suspend_last(self) -> None:
         """Saves the last request, which is still blocked, before the next one overwrites it in the buffer."""
@@ -309,6 +350,10 @@ class Session:
         """Answers the request in the table, or stages it for libfuse and returns True."""
         request = self._table.request[:size]
         _, opcode, unique, _ = protocol.REQUEST_HEADER.unpack_from(request)
+        if opcode not in protocol.LOCAL:
+            self._large_series = 0
+        elif is_large(self._table.request):
+            self._large_series += 1
         if opcode in protocol.IGNORED:
             if opcode == protocol.INTERRUPT:
                 self._data.interrupt(request)
@@ -345,6 +390,7 @@ class Session:
             self._read_features(self._table.init_request)
         elif opcode == protocol.RELEASE:
             fh = protocol.fh_of(request)
+            self._data.permits.end_file(fh & FH_INO_MASK)
             self._backings.prepare_release(fh & FH_INO_MASK)
             if self._locks is not None:
                 self._locks.begin_release(unique, request)
@@ -515,6 +561,10 @@ class Session:
 
     def _init_replayed(self) -> None:
         self._replayed_init = None
+        for slot in ThreadSlot.unanswered(self._suspended.directory):
+            if not self._features.resend:
+                self._take_over_slot(slot)
+            slot.mark_answered()
         if self._features.resend:
             self._backings.send(protocol.resend_notification())
         else:
@@ -523,6 +573,16 @@ class Session:
             self._replays = deque(self._suspended.requests())
         self.serving.set()
         log.info("serving; the last worker died during request %d (0: none)", self._unfinished)
+
+    def _take_over_slot(self, slot: ThreadSlot) -> None:
+        """Answers or saves the request of a dead worker's thread. The thread may have answered it."""
+        opcode, unique, fh, _, size = protocol.TRANSFER.unpack_from(slot.request)
+        if slot.is_written:
+            self._backings.send(protocol.write_reply(unique, size))
+        elif opcode != protocol.READ or self._table.backing_id(fh & FH_INO_MASK) is not None:
+            length = protocol.REQUEST_HEADER.unpack_from(slot.request)[0]
+            if not self._suspended.save(slot.request[:length]):
+                self._backings.send_error(unique, errno.EIO)
 
 
 def trio_for_pyfuse3(session: Session) -> SimpleNamespace:

@@ -17,10 +17,15 @@ holds the request that was read last, and files hold the blocked requests that w
 Invariant: a blocked request is in a file from before the next one is read until its reply is sent. If the data
 of a write would take the database's last space, the file has only the request's number. The write still waits, but
 fails with EIO if the worker dies meanwhile.
+
+A `ThreadSlot` is the same for the request that a thread has read (fs.fuse.copy_threads).
+
+Invariant: a write that was answered is never executed again. Another thread may have executed a later one since.
 """
 
 from __future__ import annotations
 
+import errno
 import mmap
 import os
 import shutil
@@ -48,6 +53,7 @@ _COUNT_AT, _ID_AT = 8, 12
 _MODES = FH_CACHED | FH_WRITABLE, FH_CACHED, 0  # the flag bits of file handles
 _SUSPECT_AT, _LAST_ID, _CHARGED_AT, _INIT_AT = 8, 24, 32, 64
 _REDO_VALID, _REDO_AT = 2048, 2056
+_WRITTEN_AT = 8  # in a thread's slot
 _MAX_INIT_BYTES, _MAX_REPLY_BYTES = 1024, 1024
 _FIRST_SLOTS = 1 << 14
 _MADV_POPULATE_WRITE = 23  # linux/mman.h; not in the mmap module
@@ -250,12 +256,58 @@ def _map_file(path: Path, size_bytes: int, fresh: bool) -> mmap.mmap:
         os.close(fd)
 
 
+class ThreadSlot:
+    """The request that one thread has read last, in the file *path*. Raises OSError."""
+
+    def __init__(self, path: Path) -> None:
+        self._memory = _map_file(path, REQUEST_OFFSET + READ_BUFFER_BYTES, False)
+        self.request = memoryview(self._memory)[REQUEST_OFFSET:]
+
+    @classmethod
+    def create(cls, directory: Path, number: int) -> ThreadSlot:
+        """Returns the slot of a thread, with all its memory. Raises OSError, also if the database needs the space."""
+        path, size_bytes = directory / f"thread.{number}", REQUEST_OFFSET + READ_BUFFER_BYTES
+        if shutil.disk_usage(directory).free < DATABASE_RESERVE_BYTES + size_bytes:
+            raise OSError(errno.ENOSPC, "the index is nearly full")
+        with open(path.with_name("new-thread"), "wb") as file:
+            os.posix_fallocate(file.fileno(), 0, size_bytes)
+            os.rename(file.name, path)  # a file with a number is complete
+        slot = cls(path)
+        _populate(slot._memory)
+        return slot
+
+    @classmethod
+    def unanswered(cls, directory: Path) -> list[ThreadSlot]:
+        """Returns the slots in which the threads of dead workers have left a request."""
+        slots = map(cls, directory.glob("thread.*"))
+        return [slot for slot in slots if unanswered_request(slot._memory)]
+
+    @property
+    def unique(self) -> int:
+        return int(_U64.unpack_from(self.request, 8)[0])
+
+    @property
+    def is_written(self) -> bool:
+        """Whether the request is a write that lacks at most its reply."""
+        return self._memory[_WRITTEN_AT : _WRITTEN_AT + 8] == self.request[8:16]
+
+    def mark_written(self) -> None:
+        _U64.pack_into(self._memory, _WRITTEN_AT, self.unique)
+
+    def mark_answered(self) -> None:
+        """Notes that the request is answered, or stored elsewhere."""
+        _U64.pack_into(self._memory, ANSWERED_OFFSET, self.unique)
+
+
 class SuspendedRequests:
     """Stores each blocked request in a file in *directory*. *fresh*: delete those of an earlier mount."""
 
     def __init__(self, directory: Path, *, fresh: bool) -> None:
+        self.directory = directory
         self._prefix = directory / "suspended"
         self._saved: set[int] = set()
+        for path in directory.glob("thread.*") if fresh else ():
+            path.unlink()
         for path in directory.glob("suspended.*"):
             if fresh:
                 path.unlink()
@@ -301,6 +353,9 @@ def abandon_requests(directory: Path) -> set[int]:
     for path in directory.glob("suspended.*"):
         uniques.add(int(path.suffix[1:]))
         path.unlink()
+    for slot in ThreadSlot.unanswered(directory):
+        uniques.add(slot.unique)
+        slot.mark_answered()
     with open(directory / "session", "r+b") as session:
         if last := unanswered_request(session.read(REQUEST_OFFSET + REQUEST_HEADER_BYTES)):
             os.pwrite(session.fileno(), _U64.pack(last), ANSWERED_OFFSET)

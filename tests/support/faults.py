@@ -1,8 +1,8 @@
 """Crash points: a worker kills itself at the point that the file "fault" in its index names.
 
-The file contains "POINT" (kill once), "always POINT" (every time), "hang POINT" (stop the process instead) or
-"nth N PREFIX..." (the N-th point, from 1, whose name starts with one of PREFIX...). With "node" in front, the
-supervisor dies first.
+The file contains "POINT" (kill once), "always POINT" (every time), "hang POINT" (stop the process instead),
+"note POINT" (only delete the file) or "nth N PREFIX..." (the N-th point, from 1, whose name starts with one of
+PREFIX...). With "node" in front, the supervisor dies first.
 """
 
 from __future__ import annotations
@@ -13,11 +13,14 @@ import json
 import os
 import signal
 import sys
+import threading
 from pathlib import Path
 from typing import Any
 
 import trio
 
+from fs.fuse.copy_threads import CopyThreads
+from fs.fuse.takeover import ThreadSlot
 from fs.storage.base import ObjectStore
 from fs.types import Fault
 from mount.daemon import worker
@@ -37,7 +40,21 @@ def install() -> None:
         fault = _make_fault(json.loads(sys.argv[1]))
         owned = claiming.OwnedStore
         worker.no_fault = fault
+        _add_thread_points(fault)
         claiming.OwnedStore = lambda *args: CrashPointStore(owned(*args), fault)  # type: ignore
+
+
+def _add_thread_points(fault: Fault) -> None:
+    """Adds points before and after a thread executes a request. "hang" stops only that thread."""
+    execute, mark_answered = CopyThreads._execute, ThreadSlot.mark_answered
+
+    def mark_after_point(slot: ThreadSlot) -> None:
+        if threading.current_thread() is not threading.main_thread():
+            fault("thread:answered")
+        mark_answered(slot)
+
+    CopyThreads._execute = lambda *args: fault("thread:read") or execute(*args)  # type: ignore
+    ThreadSlot.mark_answered = mark_after_point  # type: ignore
 
 
 def _make_fault(arguments: dict[str, Any]) -> Fault:
@@ -45,7 +62,10 @@ def _make_fault(arguments: dict[str, Any]) -> Fault:
     passed = itertools.count(1)
 
     def fault(point: str) -> None:
-        words = file.read_text().split() if file.exists() else []
+        try:
+            words = file.read_text().split()
+        except FileNotFoundError:
+            return
         node = words[:1] == ["node"]
         words = words[node:]
         if words[:1] == ["nth"]:
@@ -54,7 +74,12 @@ def _make_fault(arguments: dict[str, Any]) -> Fault:
         elif not words or words[-1] != point:
             return
         if words[0] != "always":
-            file.unlink()
+            try:
+                file.unlink()
+            except FileNotFoundError:  # another thread has taken it
+                return
+        if words[0] == "note":
+            return
         if words[0] == "hang":
             signal.pause()
         if node:

@@ -56,7 +56,7 @@ def read(tmp_path):
 
         yield serve
         backings.close(INO)
-        backings._pipe.close()
+        backings.sender.pipe.close()
 
 
 def test_any_range_is_answered_with_its_bytes(read):
