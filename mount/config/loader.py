@@ -243,10 +243,10 @@ def _read_environment(environ: Mapping[str, str]) -> list[GivenValue]:
             key = by_variable[variable]
             _check_variable(variable, key, text)
             found.append(GivenValue(key, text, variable))
-            continue
-        similar = difflib.get_close_matches(variable, list(by_variable), 1, VARIABLE_SIMILARITY)
-        if similar and variable.startswith(PREFIX) and variable not in OTHER_VARIABLES:
-            raise ConfigError(f"{variable}: unknown setting; did you mean {similar[0]}?")
+        elif variable.startswith(PREFIX) and variable not in OTHER_VARIABLES:
+            similar = difflib.get_close_matches(variable, list(by_variable), 1, VARIABLE_SIMILARITY)
+            if similar:
+                raise ConfigError(f"{variable}: unknown setting; did you mean {similar[0]}?")
     return found
 
 

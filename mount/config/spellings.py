@@ -27,6 +27,7 @@ _TABLES = {"": Settings, "s3": S3Options, "rules": Rule}
 _VERBATIM = ("preemption_command", "rules.group")
 _PATHS = ("tls", "s3.ca_bundle", "token_file", "state_dir")
 _ETCD_SCHEMES = {"http": "etcd", "https": "etcds", "etcd": "etcd", "etcds": "etcds"}
+_type_hints = functools.cache(typing.get_type_hints)  # a millisecond for each call
 
 
 @functools.cache
@@ -35,7 +36,7 @@ def type_of(key: str) -> object:
     table, _, inner = key.rpartition(".")
     if table not in _TABLES or inner not in getattr(_TABLES[table], "__struct_fields__", ()):
         return None
-    kind = typing.get_type_hints(_TABLES[table])[inner]
+    kind = _type_hints(_TABLES[table])[inner]
     if isinstance(kind, types.UnionType):
         return next(each for each in typing.get_args(kind) if each is not types.NoneType)
     return kind
