@@ -6,6 +6,8 @@ import os
 
 import xxhash
 
+from fs.storage.checksums import MIN_BLOCK_BYTES
+
 READ_BYTES = 256 << 10  # small enough to stay in the CPU cache between reading, hashing and sending
 
 
@@ -19,7 +21,7 @@ class FileBody:
         self._position = 0
         self._hash = xxhash.xxh3_128()
         self._hashed = 0
-        self._digest: bytes | None = None
+        self._digest = b""  # of the pieces that have ended
         self._buffer = memoryview(bytearray(min(length, READ_BYTES)))
 
     def __len__(self) -> int:
@@ -41,22 +43,26 @@ class FileBody:
         HTTP libraries ask for small pieces, which are slow. The result is valid until the next call, because a new
         buffer for each piece would cost more than reading into it.
         """
-        wanted = max(0, min(READ_BYTES, self._length - self._position)) if size else 0
+        piece_bytes = MIN_BLOCK_BYTES - (self.offset + self._position) % MIN_BLOCK_BYTES
+        wanted = max(0, min(READ_BYTES, piece_bytes, self._length - self._position)) if size else 0
         view = self._buffer[:wanted]
         data = view[: os.preadv(self.fd, [view], self.offset + self._position)] if wanted else view
         if self._position == 0:
             self._hash.reset()
-            self._hashed, self._digest = 0, None
-        if self._position == self._hashed:
+            self._hashed, self._digest = 0, b""
+        if data and self._position == self._hashed:
             self._hash.update(data)
             self._hashed += len(data)
+            if len(data) == piece_bytes or self._hashed == self._length:
+                self._digest += self._hash.digest()
+                self._hash.reset()
         self._position += len(data)
         return data
 
     def digest(self) -> bytes | None:
-        """Returns the XXH3-128 of the range in the last pass from start to end; None if there was none."""
-        return self._hash.digest() if self._hashed == self._length else self._digest
+        """Returns the checksum of the range as a part (fs.storage.checksums); None without a complete pass."""
+        return self._digest if self._hashed == self._length else None
 
     def set_digest(self, digest: bytes | None) -> None:
         """Records the result of a pass that another process has made."""
-        self._hashed, self._digest = 0, digest
+        self._hashed, self._digest = (self._length, digest) if digest else (0, b"")

@@ -6,6 +6,8 @@ Invariants:
 - A file with larger blocks also has a piece table: the checksum of each piece of `MIN_BLOCK_BYTES`, and a seal.
   Blocks and pieces are hashed in one pass. The seal covers the checksums of both, so a table that is damaged or belongs
   to other contents is recognised.
+- The checksum of a part of an upload is the sequence of those of its pieces. So parts that consist of whole pieces need
+  no hashing of their own.
 """
 
 from __future__ import annotations
@@ -52,6 +54,14 @@ class Digests:
         offset = number * self.block_bytes
         return offset, min(self.block_bytes, self.size - offset)
 
+    def of_part(self, offset: int, part_bytes: int) -> bytes | None:
+        """Returns the checksum of the part at *offset*; None if it divides a piece, or the piece table is missing."""
+        known = self.blocks if self.block_bytes == MIN_BLOCK_BYTES else self.pieces[:-DIGEST_BYTES]
+        if not known or part_bytes % MIN_BLOCK_BYTES:
+            return None
+        start, end = (at // MIN_BLOCK_BYTES * DIGEST_BYTES for at in (offset, offset + part_bytes))
+        return known[start:end]
+
     @property
     def block_count(self) -> int:
         return len(self.blocks) // DIGEST_BYTES
@@ -96,6 +106,11 @@ def hash_file(
     Uses several threads, because one reads memory more slowly than a fast network transfers it. *stop* is called once
     per block; when it returns True, InterruptedError is raised. Raises EOFError when the file is shorter than *size*.
     """
+    if part_bytes and not part_bytes % MIN_BLOCK_BYTES:
+        digests, _ = hash_file(fd, size, stop=stop)
+        return digests, [
+            digests.of_part(at, part_bytes) or b"" for at in range(0, size, part_bytes)
+        ]
     block_bytes = block_bytes_for(size)
     has_pieces = block_bytes > MIN_BLOCK_BYTES
     # no block and no part belongs to two steps
@@ -103,7 +118,7 @@ def hash_file(
 
     def hash_step(offset: int) -> tuple[list[bytes], list[bytes], list[bytes]]:
         end = min(offset + step_bytes, size)
-        blocks, pieces, parts = [], [], []
+        blocks, pieces, parts, of_part = [], [], [], b""
         block, piece, part = xxhash.xxh3_128(), xxhash.xxh3_128(), xxhash.xxh3_128()
         buffer = memoryview(bytearray(min(_READ_BYTES, end - offset)))
         while offset < end:
@@ -128,9 +143,13 @@ def hash_file(
                     raise InterruptedError
             if part_bytes:
                 part.update(data)
-                if offset % part_bytes == 0 or offset == size:
-                    parts.append(part.digest())
+                is_last = offset % part_bytes == 0 or offset == size
+                if is_last or offset % MIN_BLOCK_BYTES == 0:
+                    of_part += part.digest()
                     part.reset()
+                if is_last:
+                    parts.append(of_part)
+                    of_part = b""
         return blocks, pieces, parts
 
     starts = range(0, size, step_bytes)

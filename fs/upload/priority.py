@@ -3,6 +3,7 @@
 Invariants:
 - Uploads pause for at most PAUSE_S at a time, and then run for at least as long. So they never starve.
 - Uploads do not pause for a transfer that has stalled.
+- A pause lasts until the first copy of a file is sent. Otherwise each gap between two requests would start all parts.
 - A pause delays only the start of a part. Small files, and parts that have begun, continue.
 """
 
@@ -26,6 +27,7 @@ class PeerPriority:
     def __init__(self) -> None:
         self._running = 0
         self._progress_s = self._paused_s = -math.inf
+        self._unfinished: dict[int, float] = {}  # inode -> when its transfer counts as stalled
 
     @contextlib.contextmanager
     def serving_peer(self) -> Iterator[None]:
@@ -38,6 +40,15 @@ class PeerPriority:
             self._running -= 1
             self._progress_s = trio.current_time()
 
+    def note_request(self, ino: int, *, expects_more: bool) -> None:
+        """Notes the end of a large request for a file. *expects_more*: its first copy needs further ones."""
+        now_s = trio.current_time()
+        self._unfinished = {
+            each: end_s for each, end_s in self._unfinished.items() if each != ino and end_s > now_s
+        }
+        if expects_more:
+            self._unfinished[ino] = now_s + STALL_S
+
     async def wait_for_turn(self) -> None:
         """Returns when the upload of a part may begin."""
         while (now_s := trio.current_time()) < self._busy_until_s():
@@ -48,4 +59,5 @@ class PeerPriority:
             await trio.sleep(POLL_S)
 
     def _busy_until_s(self) -> float:
-        return self._progress_s + (STALL_S if self._running else GAP_S)
+        end_s = self._progress_s + (STALL_S if self._running else GAP_S)
+        return max([end_s, *self._unfinished.values()])

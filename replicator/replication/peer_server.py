@@ -293,7 +293,9 @@ class PeerServer:
         if self._sender is None:
             raise Refused("this node has no object store")
         with self._open(ino, message.version) as (fd, size):
-            answer = await self._sender.send(message, fd, size)
+            if known := self._known_digests(ino, message.version):
+                known = replace(known, pieces=self._digests.piece_table(known))
+            answer = await self._sender.send(message, fd, size, known)
             self._require_unchanged(ino, message.version, fd)
         return answer
 
@@ -393,6 +395,9 @@ class PeerServer:
                 await link.send_file(fd, offset, piece)
             offset += piece
             self._count_sent(ino, piece)
+        if count >= PIECE_BYTES and not self.rate_bytes_s:
+            rest_bytes = os.fstat(fd).st_size - self.sent_bytes_of(ino)
+            self._priority.note_request(ino, expects_more=rest_bytes >= PIECE_BYTES)
 
     def _count_sent(self, ino: int, size_bytes: int) -> None:
         self.sent_bytes += size_bytes

@@ -1,8 +1,8 @@
 """Uploads parts of local files to the object store for the publishing node.
 
 Invariants:
-- Only bytes of the requested version are uploaded. The whole local file must have the checksum in the request, and each
-  part is hashed again while it is sent.
+- Only bytes of the requested version are uploaded. The checksums of the local file must match that in the request, and
+  each part is hashed again while it is sent.
 - The publishing node begins and completes the multipart upload, so this node makes no object visible.
 """
 
@@ -14,7 +14,7 @@ import trio
 
 from fs.storage.base import ObjectStore, StoreError, StoreRefused, UploadMissing
 from fs.storage.body import FileBody
-from fs.storage.checksums import hash_file
+from fs.storage.checksums import Digests, hash_file
 from fs.threads import run_in_thread
 from fs.types import InodeNumber
 from fs.upload.multipart import PART_REFUSED
@@ -41,31 +41,45 @@ class PartSender:
         self._hashing = trio.Lock()
         self._cache: OrderedDict[tuple[InodeNumber, int, int], _Digests] = OrderedDict()
 
-    async def send(self, wanted: UploadPart, fd: int, size: int) -> PartUploaded:
-        """Uploads one part of the first *size* bytes of *fd*, which the caller closes. Raises Refused."""
+    async def send(
+        self, wanted: UploadPart, fd: int, size: int, known: Digests | None = None
+    ) -> PartUploaded:
+        """Uploads one part of the first *size* bytes of *fd*, which the caller closes. Raises Refused.
+
+        *known*: the recorded checksums of this version. They save a pass over the file.
+        """
         offset = (wanted.number - 1) * wanted.part_bytes
         if offset >= size:
             raise Refused("the part begins after the end of the file")
         await self.priority.wait_for_turn()
+        expected = None
+        if known is not None and (known.size, known.whole) == (size, wanted.whole):
+            expected = known.of_part(offset, wanted.part_bytes)
         try:
-            whole, parts = await self._digests(fd, wanted, size)
-            if whole != wanted.whole:
-                raise Refused("the file does not match its checksum")
+            expected = expected or await self._checksum_of(wanted, fd, size)
             body = FileBody(fd, offset, min(wanted.part_bytes, size - offset))
             etag = await run_in_thread(
                 self._store.put_part, wanted.key, wanted.upload_id, wanted.number, body,
                 limiter=self._limiter,
             )  # fmt: skip
+            if body.digest() != expected:
+                self._cache.clear()
+                await self._checksum_of(wanted, fd, size)  # a damaged copy is refused for good
+                raise Refused("the file is being written", retry=True)
         except UploadMissing:
             return PartUploaded(None)
         except StoreRefused as error:
             raise Refused(f"{PART_REFUSED}: {error}", retry=True) from None
         except (StoreError, OSError, EOFError) as error:
             raise Refused(str(error), retry=True) from None
-        if body.digest() != parts[wanted.number - 1]:
-            self._cache.clear()
-            raise Refused("the file is being written", retry=True)
         return PartUploaded(etag)
+
+    async def _checksum_of(self, wanted: UploadPart, fd: int, size: int) -> bytes:
+        """Returns the checksum of a part, from a pass over the whole file. Raises Refused."""
+        whole, parts = await self._digests(fd, wanted, size)
+        if whole != wanted.whole:
+            raise Refused("the file does not match its checksum")
+        return parts[wanted.number - 1]
 
     async def _digests(self, fd: int, wanted: UploadPart, size: int) -> _Digests:
         key = wanted.ino, wanted.version, wanted.part_bytes

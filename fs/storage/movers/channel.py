@@ -17,7 +17,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-PROTOCOL = 1  # raise it with every change of an order: a running worker starts the installed movers
+PROTOCOL = 2  # raise it with every change of an order: a running worker starts the installed movers
 MESSAGE_BYTES = 64 << 10
 READY, PING, OPEN = b"ready", b"ping", b"open"  # on the control socket of a mover
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import random
 from pathlib import Path
 
@@ -49,14 +50,18 @@ def test_blocks_pieces_and_parts_are_hashed_in_one_pass(tmp_path, monkeypatch, s
     monkeypatch.setattr(checksums, "MIN_BLOCK_BYTES", 64)
     monkeypatch.setattr(checksums, "MAX_BLOCKS", 4)
     for size in (0, 256, 257, 512, *rng.sample(range(5000), 20)):
-        data, part_bytes = rng.randbytes(size), rng.choice([48, 64, 1000])
+        data, part_bytes = rng.randbytes(size), rng.choice([48, 64, 192, 1000])
 
         def of_each(step, data=data):
             return b"".join(digest(data[at : at + step]) for at in range(0, len(data), step))
 
         digests, parts = hashed(tmp_path, data, part_bytes)
         assert digests == Digests(size, digests.block_bytes, of_each(digests.block_bytes))
-        assert b"".join(parts) == of_each(part_bytes)
+        assert len(parts) == -(-size // part_bytes)
+        for start, part in zip(itertools.count(0, part_bytes), parts):
+            end = min(start + part_bytes, size)
+            cuts = itertools.pairwise([start, *range(start // 64 * 64 + 64, end, 64), end])
+            assert part == b"".join(digest(data[left:right]) for left, right in cuts)
         assert len(digests.pieces) == table_bytes_for(size)
         assert digests.has_table(digests.pieces) == (size > 256)
         if digests.pieces:

@@ -86,3 +86,23 @@ def test_part_waits_only_for_large_unlimited_transfers(
             nursery.cancel_scope.cancel()
 
     trio.run(main, clock=clock)
+
+
+class FastLink(SlowLink):
+    async def send_file(self, fd: int, offset: int, count: int) -> None:
+        await trio.sleep(0.01)
+
+
+@pytest.mark.parametrize(("fetched_mib", "pause_s"), [(4, STALL_S), (8, GAP_S), (2, GAP_S)])
+def test_uploads_wait_for_the_rest_of_a_first_copy(tmp_path, fetched_mib, pause_s) -> None:
+    a = Holder(tmp_path, bytes(8 * MIB + 100))
+
+    async def main() -> None:
+        for offset in range(0, fetched_mib, 4):
+            fetch = Fetch(INO, FILE_VERSION, offset * MIB, min(4, fetched_mib) * MIB)
+            await a.service._answer(FastLink(), fetch)
+        sent_s = trio.current_time()
+        await a.sender.priority.wait_for_turn()
+        assert pause_s - 1e-6 <= trio.current_time() - sent_s <= pause_s + POLL_S + 1e-6
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
