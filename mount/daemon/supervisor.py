@@ -112,9 +112,9 @@ class Supervisor:
         if self.start_report.ready_fd is not None:
             self.epoll.register(self.start_report.ready_fd, select.EPOLLIN)
         try:
-            self._start_agent()
             worker = self.pool.active = self.pool.spawn(is_first=True)
             standby = worker.fork_standby()
+            self._start_agent(worker)
             if self.is_kept:
                 self.device_fd = self.store.take()
             self._open(worker, fresh=not self.is_kept)
@@ -145,13 +145,18 @@ class Supervisor:
             os.close(self.port_fd)
         self.port_fd = opened.get("fd")
 
-    def _start_agent(self) -> None:
-        """On a node that runs its own etcd, waits until workers can use it. Raises StartRefused, OSError."""
+    def _start_agent(self, worker: Worker) -> None:
+        """On a node that runs its own etcd, waits until workers can use it. Raises StartRefused, OSError.
+
+        *worker* imports its modules meanwhile, and its messages wait.
+        """
         if self.agent.is_wanted:
             agent = self.agent.start(is_first=True)
+            self.epoll.unregister(worker.link)
             self.epoll.register(agent.link, select.EPOLLIN)
             self._wait_opened(agent)
             self.epoll.unregister(agent.link)
+            self.epoll.register(worker.link, select.EPOLLIN)
 
     def _wait_opened(self, worker: Worker) -> None:
         """Waits until the worker has checked the database. Nothing is mounted before that. Raises StartRefused."""

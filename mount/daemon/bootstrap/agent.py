@@ -1,7 +1,7 @@
 """The agent: the process beside the workers of a node that runs etcd, admits nodes and renews the certificate.
 
 Invariants:
-- The supervisor starts it before the first worker, and again if it dies. It exits with the supervisor.
+- The supervisor starts it before the first worker opens anything, and again if it dies. It exits with the supervisor.
 - An error never ends it after the start. Each round compares the state of etcd with its own, and repeats.
 - It leaves etcd only when the supervisor asks, after the last worker has left the cluster.
 - It writes AGENT_FILE in the run directory, for `ckptfs status`. That file has no secret.
