@@ -28,7 +28,8 @@ VALUES = (
 
 def head_of(name: str, body: str) -> str:
     """Returns the first line of a manifest. Its checksum changes with the sources, and with an edit by hand."""
-    sources = (CHART / "values.yaml", CHART / "templates/_config.tpl", CHART / "templates" / name)
+    templates = ("_config.tpl", "_disk.tpl", name)
+    sources = (CHART / "values.yaml", *(CHART / "templates" / each for each in templates))
     texts = [*VALUES, *(path.read_text() for path in sources), body]
     checksum = hashlib.sha256("\0".join(texts).encode()).hexdigest()[:12]
     return f"# Generated from examples/deploy/helm by make_manifests.py ({checksum}). Edit only a copy."

@@ -7,7 +7,7 @@ import os
 from fs.storage.checksums import MAX_BLOCKS, MIN_BLOCK_BYTES
 from tests.support.scrape import Scrape
 from tests.support.waiting import wait_until
-from tests.upgrade.test_restart import install, pytest_generate_tests  # noqa: F401
+from tests.upgrade.installing import install
 
 SIZE = MAX_BLOCKS * MIN_BLOCK_BYTES + 1
 AT = 4 * MIN_BLOCK_BYTES + 4096  # in the first of the two pieces of a block
@@ -35,7 +35,7 @@ def test_short_read_of_a_large_file_fetches_one_piece(site, tmp_path, previous):
     old = site.mount("old", "cluster")
     write_sparse(writer.path / "new")
     write_sparse(old.path / "old")
-    block_bytes = (2 if previous else 1) * MIN_BLOCK_BYTES
+    block_bytes = (2 if previous == "ffa58dc" else 1) * MIN_BLOCK_BYTES
     assert fetched_by_read(reader, "old") == block_bytes
     assert "connection from another node ended" not in old.log()
     assert fetched_by_read(reader, "new") == MIN_BLOCK_BYTES

@@ -9,7 +9,7 @@ from mount.cli.cluster import make_authority, make_node
 from replicator.transport.mover_streams import START_BYTES
 from tests.cluster.network.test_movers import movers_of
 from tests.support.waiting import wait_until
-from tests.upgrade.test_restart import install, pytest_generate_tests  # noqa: F401
+from tests.upgrade.installing import install
 
 
 def test_previous_release_serves_and_reads_a_node_with_movers(site, tmp_path, previous):

@@ -6,12 +6,15 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from tests.support.tiers import mostly_long
 from tests.support.waiting import wait_until
 from tests.upgrade.files import change, describe, expected, fill, write
+from tests.upgrade.installing import PREVIOUS
 from tests.upgrade.interface import list_interface
 from tests.upgrade.site import RECORDINGS, RELEASES
 
-each_release = pytest.mark.parametrize("release", RELEASES)
+OLDEST = "fc23c88"  # only its data is converted
+each_release = pytest.mark.parametrize("release", mostly_long(RELEASES, OLDEST, PREVIOUS))
 
 
 def save(top):

@@ -6,40 +6,13 @@ import contextlib
 import itertools
 import os
 import re
-import shutil
-import subprocess
-import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 from mount import VERSION
-from tests.support.harness import REPO_ROOT
 from tests.support.waiting import wait_until
 from tests.upgrade.files import describe, expected, fill
-
-PACKAGES = ("fs", "mount", "replicator")
-PREVIOUS, PREVIOUS_VERSION = "ffa58dc", "0.1.0"
-
-
-def install(directory, commit=None) -> tuple[str, ...]:
-    """Replaces the packages in *directory* by those of a commit or of this checkout. Returns the command."""
-    shutil.rmtree(directory, ignore_errors=True)
-    directory.mkdir()
-    if commit is None:
-        for package in PACKAGES:
-            shutil.copytree(REPO_ROOT / package, directory / package)
-    else:
-        archive = subprocess.check_output(["git", "archive", commit, *PACKAGES], cwd=REPO_ROOT)
-        subprocess.run(["tar", "x"], input=archive, cwd=directory, check=True)
-    return sys.executable, "-I", f"{directory}/mount/system/isolated.py", "mount.cli.main"
-
-
-def pytest_generate_tests(metafunc):
-    """Upgrades from the previous release. A checkout without history can only upgrade from itself."""
-    if "previous" in metafunc.fixturenames:
-        ask = f"git cat-file -e {PREVIOUS}"
-        is_missing = subprocess.run(ask, shell=True, cwd=REPO_ROOT, capture_output=True).returncode
-        metafunc.parametrize("previous", [None if is_missing else PREVIOUS])
+from tests.upgrade.installing import VERSIONS, copy_checkout, install
 
 
 @contextlib.contextmanager
@@ -83,7 +56,7 @@ def job(writer, reader, name):
 
 def test_failed_restart_leaves_the_old_version_serving(site, tmp_path):
     code = tmp_path / "code"
-    site.command = install(code)
+    site.command = copy_checkout(code)
     mount = site.mount("a")
     mount.prefix = ()
     defects = [
@@ -92,7 +65,7 @@ def test_failed_restart_leaves_the_old_version_serving(site, tmp_path):
         ("mount/daemon/worker.py", "import ctypes", "import missing", "new worker exited"),
         (
             "mount/daemon/worker.py",
-            r"parts\.kind\.recover\(.*",
+            r"node\.recover\(.*",
             "raise OSError('too late')",
             "too late",
         ),
@@ -119,7 +92,7 @@ def test_cluster_is_upgraded_node_by_node_under_a_job(site, tmp_path, previous):
     with ThreadPoolExecutor() as pool:
         a, b = pool.map(lambda name: site.mount(name, "cluster", "s3"), "ab")
     fill(a.path / "before")
-    versions = dict.fromkeys("ab", PREVIOUS_VERSION if previous else VERSION)
+    versions = dict.fromkeys("ab", VERSIONS[previous])
 
     def shown():
         return {name: node["version"] for name, node in a.json("nodes")["nodes"].items()}

@@ -1,11 +1,15 @@
 # Built from examples/deploy/Dockerfile, and pushed to your registry.
-image: ckptfs:0.2.0
+image: ckptfs:0.3.0
 # Required: s3://BUCKET/PREFIX.
 bucket: ""
 # EKS: the ARN of an IAM role with access to the bucket.
 role: ""
 # Memory that the daemon requests on each node. 1 GiB of it is for ckptfs itself, the rest for files.
 memory: 65Gi
+# A directory on each node's local disk, such as /mnt/nvme/ckptfs, for files that memory cannot hold. Empty: no disk.
+disk: ""
+# How much of that disk to use: a size such as 2Ti, or a percentage of its free space. Empty: 80%.
+diskSize: ""
 # Lines for the configuration file (docs/configuration.md), such as rules.
 config: ""
 # More variables for the daemon, as in a container's `env`.

@@ -7,6 +7,12 @@ metrics = "0.0.0.0:9469"
 log_format = "json"
 lease_s = {{ .Values.leaseSeconds }}
 stop_grace_s = {{ .Values.stopGraceSeconds }}
+{{- with include "ckptfs.disk" . }}
+disk = {{ . | quote }}
+{{- end }}
+{{- with .Values.diskSize }}
+disk_size = {{ . | quote }}
+{{- end }}
 {{- with .Values.config }}
 {{ . | trim }}
 {{- end }}

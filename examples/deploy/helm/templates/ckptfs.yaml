@@ -146,6 +146,10 @@ spec:
             # Bidirectional, so that the arena (a tmpfs) stays mounted on the node when this pod ends. The next pod
             # finds all files in it: an upgrade, an eviction or a crash of the pod loses nothing.
             - {name: run, mountPath: /run/ckptfs, mountPropagation: Bidirectional}
+            {{- with include "ckptfs.disk" . }}
+            # At the node's own path, because the arena records it, and outlives this pod.
+            - {name: disk, mountPath: {{ . | quote }}}
+            {{- end }}
       volumes:
         - name: config
           configMap: {name: ckptfs}
@@ -162,3 +166,7 @@ spec:
           hostPath: {path: /mnt/ckptfs, type: DirectoryOrCreate}
         - name: run
           hostPath: {path: /run/ckptfs, type: DirectoryOrCreate}
+        {{- with include "ckptfs.disk" . }}
+        - name: disk
+          hostPath: {path: {{ . | quote }}, type: DirectoryOrCreate}
+        {{- end }}

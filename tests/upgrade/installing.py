@@ -1,0 +1,53 @@
+"""Installs the code of a release, or of this checkout, for one node."""
+
+from __future__ import annotations
+
+import functools
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from mount import VERSION
+from tests.support.harness import REPO_ROOT, session_base
+
+PACKAGES = ("fs", "mount", "replicator")
+PREVIOUS = "7e34fd0"
+VERSIONS = {"ffa58dc": "0.1.0", PREVIOUS: "0.2.0", None: VERSION}  # None: this checkout
+
+
+@functools.cache
+def has_history() -> bool:
+    ask = f"git cat-file -e {PREVIOUS}"
+    return not subprocess.run(ask, shell=True, cwd=REPO_ROOT, capture_output=True).returncode
+
+
+def code_of(commit: str | None) -> Path:
+    """Returns the directory with the packages of a commit. All nodes share it, so Python compiles them once."""
+    if commit is None:
+        return REPO_ROOT
+    directory = session_base() / f"release-{commit}"
+    if not directory.exists():
+        archive = subprocess.check_output(["git", "archive", commit, *PACKAGES], cwd=REPO_ROOT)
+        directory.mkdir()
+        subprocess.run(["tar", "x"], input=archive, cwd=directory, check=True)
+    return directory
+
+
+def install(path: Path, commit: str | None = None) -> tuple[str, ...]:
+    """Lets *path* lead to the packages of a commit, also for a mount that runs from there. Returns the command."""
+    link = path.with_suffix(".new")
+    link.symlink_to(code_of(commit))
+    link.replace(path)
+    return _command(path)
+
+
+def copy_checkout(directory: Path) -> tuple[str, ...]:
+    """Installs a copy of this checkout that a test may edit. Returns the command."""
+    for package in PACKAGES:
+        shutil.copytree(REPO_ROOT / package, directory / package)
+    return _command(directory)
+
+
+def _command(path: Path) -> tuple[str, ...]:
+    return sys.executable, "-I", f"{path}/mount/system/isolated.py", "mount.cli.main"

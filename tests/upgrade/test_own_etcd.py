@@ -1,0 +1,63 @@
+"""A cluster that the previous release has created with `--new-cluster` is upgraded, with its state directories."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.mount.bootstrap.conftest import node  # noqa: F401
+from tests.support.waiting import DEADLINE
+from tests.upgrade.files import describe, expected, fill
+from tests.upgrade.installing import PREVIOUS, has_history, install
+
+pytestmark = [pytest.mark.mount, pytest.mark.services]
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not has_history(), reason="needs the git history")
+def test_state_directories_of_the_release_open_whole(node, tmp_path):  # noqa: F811
+    a, b, c, d = nodes = [node(name) for name in "abcd"]
+    token, store, config = tmp_path / "token", tmp_path / "store", tmp_path / "a.toml"
+    store.mkdir()
+    config.write_text('replicas = 2\n[[rules]]\npath = "*.tmp"\npersist = "never"\n')
+
+    def use(each, commit):
+        install(tmp_path / each.name, commit)
+        each.mount.prefix = ("env", f"PYTHONPATH={tmp_path / each.name}") if commit else ()
+
+    def check(each):
+        assert describe(each.path / "files") == expected(fill)
+        status = each.mount.status()
+        assert (status["durable"]["tier"], status["cluster"]["replicas"]) == (f"file://{store}", 2)
+        assert "*.tmp" in each.mount.cli("config", "show", str(each.path)).stdout
+
+    for each in (a, b, d):
+        use(each, PREVIOUS)
+    founding = "--new-cluster", "--token-file", token, "--durable", store, "--config", config
+    a.start(*founding)
+    b.join(a, token)
+    fill(a.path / "files")
+    a.mount.cli("wait", str(a.path), "--timeout", DEADLINE)
+
+    c.join(b, token)  # a new node asks one of the release
+    c.wait_for_members("abc")
+    d.join(c, token)  # and the other way round
+    for each in (c, d):
+        check(each)
+    d.mount.cli("drain", str(d.path), "--timeout", DEADLINE)
+
+    use(a, None)
+    a.mount.cli("restart", str(a.path))  # its agent stays that of the release
+    check(a)
+    token.unlink()
+    for each in (a, b, c):
+        each.kill()
+    use(b, None)
+    with ThreadPoolExecutor() as pool:
+        starts = [pool.submit(a.start, *founding), *(pool.submit(n.join, a, token) for n in (b, c))]
+        for start in starts:
+            start.result()
+    a.wait_for_members("abc")
+    for each in nodes[:3]:
+        check(each)
