@@ -17,7 +17,9 @@ SOCKET_BUFFER_BYTES = 4 << 20
 PR_SET_PDEATHSIG = 1  # of prctl(2)
 _SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33
 _MFD_CLOEXEC = 1
-_SYS_PIDFD_OPEN = 434  # on all architectures
+_SYS_PIDFD_OPEN, _SYS_OPENAT2 = 434, 437  # on all architectures
+_RESOLVE_CACHED = 0x20
+_COPY_BYTES = 8 << 20
 
 
 def seqpacket_pair() -> tuple[socket.socket, socket.socket]:
@@ -49,6 +51,16 @@ def pidfd_open(pid: int) -> int:
     return _call("syscall", ctypes.c_long, *map(ctypes.c_long, (_SYS_PIDFD_OPEN, pid, 0)))
 
 
+def open_if_cached(name: str, dir_fd: int) -> int | None:
+    """Opens a name with O_PATH if the kernel finds it without reading the disk (Linux 5.12). Else returns None."""
+    how = (ctypes.c_uint64 * 3)(os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, 0, _RESOLVE_CACHED)
+    number, size = ctypes.c_long(_SYS_OPENAT2), ctypes.c_size_t(ctypes.sizeof(how))
+    try:
+        return _call("syscall", ctypes.c_long, number, dir_fd, os.fsencode(name), how, size)
+    except OSError:
+        return None
+
+
 def copy_file_range(
     source: int,
     target: int,
@@ -62,7 +74,15 @@ def copy_file_range(
         for offset in (source_offset, target_offset)
     )
     arguments = source, source_at, target, target_at, ctypes.c_size_t(count), 0
-    return _call("copy_file_range", ctypes.c_ssize_t, *arguments)
+    try:
+        return _call("copy_file_range", ctypes.c_ssize_t, *arguments)
+    except OSError as error:
+        if error.errno != errno.EXDEV or source_offset is None:
+            raise
+    data = os.pread(source, min(count, _COPY_BYTES), source_offset)  # between RAM and the disk
+    return (
+        os.write(target, data) if target_offset is None else os.pwrite(target, data, target_offset)
+    )
 
 
 def is_open_for_writing(fd: int) -> bool:

@@ -39,9 +39,8 @@ def needs_update(
     """Returns whether a node should publish *record*, having published another one *age_s* ago."""
     if published is None:
         return True
-    statistics = {
-        name: getattr(record, name) for name in ("used_bytes", "lag_bytes", "unreachable")
-    }
+    names = ("used_bytes", "disk_used_bytes", "lag_bytes", "unreachable")
+    statistics = {name: getattr(record, name) for name in names}
     if msgspec.structs.replace(published, **statistics) != record:
         return True
     return published != record and age_s >= members / STATISTICS_PER_S

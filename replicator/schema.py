@@ -149,6 +149,9 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=False):
     lease: int = 0
     is_dead: bool = False  # set by a probe, which then ends the lease
     keeps_port: bool = False  # it refuses connections only if its mount has ended
+    # the part of `arena_bytes` and `used_bytes` that is on a local disk; other nodes place replicas by the totals
+    disk_bytes: int = 0
+    disk_used_bytes: int = 0
 
 
 def encode(value: object) -> bytes:

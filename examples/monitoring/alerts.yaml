@@ -113,6 +113,13 @@ groups:
         annotations:
           summary: "no node uploads files to the object store"
           action: "run `ckptfs nodes MOUNTPOINT`, and read the logs of the nodes"
+      - alert: CkptfsDiskFails
+        expr: ckptfs_disk_up == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the local disk of {{ $labels.instance }} gets no new files, so checkpoints must fit into RAM"
+          action: "run `ckptfs status MOUNTPOINT` for the reason; repair the disk, or drain the node"
       - alert: CkptfsFull
         expr: ckptfs_waiting_for_room > 0
         for: 1m

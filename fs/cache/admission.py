@@ -12,6 +12,8 @@ Invariants:
   as it has written. So at most three such writers get passthrough: the others must be able to wait, because their
   files together may be larger than the arena.
   If the user says that saves fit, all such writers share that quarter.
+- With a local disk, a file begins there if RAM has no room for its expected size. A file of unknown or small expected
+  size gets no passthrough, so that it can still move (fs.cache.spill). Waiting for a move does not count as waiting.
 - A writer waits for at most `full_wait_s`. Then deleted files that are pinned or held give up their memory.
 - A writer that has been idle for some seconds is expected to write nothing more, unless it waits for space.
 """
@@ -25,12 +27,15 @@ from dataclasses import dataclass
 
 import trio
 
+from fs.cache.arena import data_name
 from fs.cache.eviction import Evictor
-from fs.cache.file_sizes import FileSizes, shape_of
+from fs.cache.file_sizes import LARGE_BYTES, FileSizes, shape_of
 from fs.cache.lanes import PlainReason
 from fs.cache.open_files import OpenFiles
 from fs.cache.options import CacheOwner
+from fs.cache.spill import Spiller
 from fs.metadata.paths import ObjectKeys
+from fs.types import BLOCK_BYTES
 
 log = logging.getLogger("ckptfs.admission")
 
@@ -58,6 +63,7 @@ class _Writer:
     grew_s: float
     written: int = 0
     uses_passthrough: bool = False
+    is_on_disk: bool = False
 
 
 class Admission:
@@ -73,7 +79,9 @@ class Admission:
         full_wait_s: float,
         *,
         saves_fit: bool = False,
+        spiller: Spiller | None = None,
     ) -> None:
+        self._spiller = spiller
         self._saves_fit = saves_fit
         self.full_wait_s = full_wait_s
         self._owner = owner
@@ -98,7 +106,15 @@ class Admission:
             self._learn_size(ino)  # it was closed and opened again
         self._update()
         writer = self._writers[ino]
-        if self._owner.uses_passthrough(ino) is not None or not self._owner.has_passthrough():
+        if self._owner.uses_passthrough(ino) is not None or writer.is_on_disk:
+            return
+        has_disk = self._spiller is not None and self._spiller.disk.is_working
+        is_known = (writer.predicted or 0) >= LARGE_BYTES
+        if has_disk and not is_known and not self._saves_fit:
+            if self._free_bytes < LARGE_BYTES:
+                await self._begin_on_disk(ino, writer)
+            return
+        if not (has_disk or self._owner.has_passthrough()):
             return
         needed_bytes = self._needed_for_passthrough(ino, writer)
         if writer.predicted is not None and self._free_bytes < needed_bytes <= self._size_bytes:
@@ -106,8 +122,19 @@ class Admission:
                 await self._evictor.free(needed_bytes - self._free_bytes)
             self._update()
             needed_bytes = self._needed_for_passthrough(ino, writer)
-        writer.uses_passthrough = self._free_bytes >= needed_bytes
+        writer.uses_passthrough = self._owner.has_passthrough() and self._free_bytes >= needed_bytes
+        if self._free_bytes < needed_bytes and is_known and await self._begin_on_disk(ino, writer):
+            writer.uses_passthrough = self._owner.has_passthrough()
         self._sum_expected()
+
+    async def _begin_on_disk(self, ino: int, writer: _Writer) -> bool:
+        if self._spiller is None or writer.written:
+            return False
+        writer.is_on_disk = True  # other writers need not leave room for it meanwhile
+        try:
+            return await self._spiller.begin_on_disk(ino, writer.predicted or 0)
+        finally:
+            writer.is_on_disk = self._arena.is_on_disk(ino)
 
     def _needed_for_passthrough(self, ino: int, writer: _Writer) -> int:
         """Returns how much must be free for a passthrough writer in addition to the current writers.
@@ -124,7 +151,9 @@ class Admission:
         writer = self._writers.get(ino)
         if writer is None or writer.uses_passthrough:
             return None
-        return "unknown_size" if writer.predicted is None else "no_space"
+        is_small = self._spiller is not None and (writer.predicted or 0) < LARGE_BYTES
+        is_unknown = writer.predicted is None or is_small or writer.is_on_disk
+        return "unknown_size" if is_unknown else "no_space"
 
     # writes
 
@@ -134,6 +163,10 @@ class Admission:
         *is_ahead*: for later writes, which may never come.
         """
         self._refresh()
+        if self._spiller is not None and self._spiller.is_moving_file(ino):
+            return False
+        if self._arena.is_on_disk(ino):
+            return self._try_reserve_on_disk(ino, size)
         if self._free_bytes - self._reserved_bytes < size:
             if not self._arena.has_size_limit:
                 self._free_bytes = self._arena.space().free_bytes
@@ -147,9 +180,32 @@ class Admission:
             self._reserved_bytes += size  # the writer may now be expected to write as much again
         return True
 
+    def _try_reserve_on_disk(self, ino: int, size: int) -> bool:
+        disk, file = self._arena.disk, self._arena.places.file_of(data_name(ino))
+        if disk is None or file is None or not disk.is_working:
+            return True  # the write shows whether it still works
+        wanted_bytes = self._disk_bytes(ino) + size
+        if wanted_bytes - disk.size_of(file) > disk.space().free_bytes:
+            disk.note_full()
+            return False
+        disk.set_size(file, max(wanted_bytes, disk.size_of(file)))
+        return True
+
+    def _disk_bytes(self, ino: int) -> int:
+        try:
+            return self._arena.stat(ino).st_blocks * BLOCK_BYTES
+        except FileNotFoundError:
+            return 0
+
     def exceeds_arena(self, ino: int, size: int) -> bool:
         """Returns whether the file would become larger than the arena, so that waiting is useless."""
-        return self._arena.allocated_bytes(ino) + size > self._arena.space().size_bytes
+        disk_bytes = 0 if self._arena.disk is None else self._arena.disk.space().size_bytes
+        used_bytes = self._used_bytes(ino)
+        return used_bytes + size > max(self._arena.space().size_bytes, disk_bytes)
+
+    def _used_bytes(self, ino: int) -> int:
+        is_on_disk = self._arena.is_on_disk(ino)
+        return self._disk_bytes(ino) if is_on_disk else self._arena.allocated_bytes(ino)
 
     async def wait_for_space(self, ino: int, size: int, deadline_s: float) -> bool:
         """Requests space and waits for it. Returns False if there is none before *deadline_s* (trio's clock)."""
@@ -157,6 +213,8 @@ class Admission:
         self._evictor.wake()
         try:
             while not self.try_reserve(ino, size):
+                if self._spiller is not None and self._spiller.is_moving:
+                    deadline_s = trio.current_time() + max(self.full_wait_s, RECHECK_S)
                 left_s = deadline_s - trio.current_time()
                 if left_s <= 0:
                     # better than ENOSPC: deleted files that are still being uploaded
@@ -207,7 +265,9 @@ class Admission:
                 predicted = self._sizes.predict(shape, open_shapes[shape])
                 open_shapes[shape] += 1
                 writer = self._writers[ino] = _Writer(shape, predicted, now_s, now_s)
+            writer.is_on_disk |= self._arena.is_on_disk(ino)
             written = self._arena.allocated_bytes(ino)
+            writer.is_on_disk &= not written
             if written != writer.written:
                 writer.written, writer.grew_s = written, now_s
         self._unknown_writers = sum(each.predicted is None for each in self._writers.values()) or 1
@@ -216,7 +276,7 @@ class Admission:
         self._sum_expected()
 
     def _learn_size(self, ino: int) -> None:
-        self._sizes.learn(self._writers.pop(ino).shape, self._arena.allocated_bytes(ino))
+        self._sizes.learn(self._writers.pop(ino).shape, self._used_bytes(ino))
 
     def _sum_expected(self) -> None:
         self._expected_write_bytes = self._reserved_bytes = self._expected()
@@ -242,6 +302,8 @@ class Admission:
 
     def _expected_of(self, ino: int, writer: _Writer, *, uses_passthrough: bool) -> int:
         """Returns how much a writer may still write. The estimate is high for passthrough, which cannot be delayed."""
+        if writer.is_on_disk:
+            return 0
         now_s, predicted, written = time.monotonic(), writer.predicted, writer.written
         idle_s = IDLE_S if predicted is None else IDLE_PREDICTED_S
         if now_s - writer.grew_s > idle_s and not any(

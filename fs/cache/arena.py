@@ -1,4 +1,4 @@
-"""The arena: one backing file per inode, on a private tmpfs.
+"""The arena: one backing file per inode, on a private tmpfs or, with a local disk, there (fs.cache.places).
 
 Invariants:
 - The backing file of a cached file exists from the commit of its inode until its last link is deleted and its last
@@ -6,6 +6,8 @@ Invariants:
 - The size limit is the size of the tmpfs. It therefore also applies to writes that the kernel makes directly
   (passthrough). statfs reports the free space minus the reservations for data that is still arriving. If the arena
   is a directory without its own tmpfs, all writes go through the worker, which asks `admit`.
+- `space` and `allocated_bytes` count RAM only.
+- Whoever changes the contents of a file calls `note_change` first, or does it inside `changing` if that takes a while.
 - All timestamps come from the filesystem that stamps the backing files. Directories, links and files therefore sort
   by mtime in the order in which they were changed.
 """
@@ -15,9 +17,12 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from dataclasses import dataclass
 from pathlib import Path
 
+from fs.cache.places import Places
 from fs.cache.reclaimer import Reclaimer
 from fs.types import BLOCK_BYTES, SpaceUse
 
@@ -30,12 +35,48 @@ FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE = 1, 2
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-class Arena:
-    """The backing files under *root*. Set *size_bytes* only if no tmpfs limits the size."""
+def data_name(ino: int) -> str:
+    """Returns the name of a backing file in the arena."""
+    return f"{DATA}/{ino}"
 
-    def __init__(self, root: Path, *, size_bytes: int | None = None) -> None:
+
+def ino_of(name: str) -> int:
+    """The reverse of `data_name`; 0 for other names."""
+    directory, _, number = name.partition("/")
+    return int(number) if directory == DATA else 0
+
+
+@dataclass(eq=False, slots=True)
+class Watch:
+    """Says whether the contents of a file may have changed."""
+
+    is_changed: bool
+
+
+async def _never(size_bytes: int, is_replica: bool) -> bool:
+    return False
+
+
+class Arena:
+    """The backing files under *root*. Set *size_bytes* only if no tmpfs limits the size.
+
+    *disk_limit*: see fs.cache.disk. `wants_disk` places new contents; fs.cache.spill sets it.
+    """
+
+    def __init__(
+        self,
+        root: Path,
+        *,
+        size_bytes: int | None = None,
+        disk_limit: Callable[[int], int] = lambda free_bytes: 0,
+    ) -> None:
         self.root = root
         self.reclaimer = Reclaimer()
+        self.places = Places(root, self.reclaimer, disk_limit)
+        self.disk = self.places.disk
+        self.wants_disk: Callable[[int, bool], Awaitable[bool]] = _never
+        self._changing: Counter[int] = Counter()
+        self._watches: dict[Watch, int] = {}
         self.reserved_bytes = 0
         self.replicas: dict[int, int] = {}  # inode -> size of each replica that is being received
         self._limit_bytes = size_bytes
@@ -53,6 +94,7 @@ class Arena:
     def close(self) -> None:
         os.close(self._data_fd)
         os.close(self._clock_fd)
+        self.places.close()
 
     def now_ns(self) -> int:
         """Returns the current time of the arena's filesystem. It is never earlier than a timestamp already given."""
@@ -72,16 +114,11 @@ class Arena:
     def replace(self, ino: int) -> None:
         """Gives *ino* a new, empty backing file in one step, so that it has one after a crash too."""
         self.create(SPARE_INO)
-        name, data_fd = str(ino), self._data_fd
-        self.reclaimer.drop_name(
-            lambda: os.rename(str(SPARE_INO), name, src_dir_fd=data_fd, dst_dir_fd=data_fd),
-            name,
-            data_fd,
-        )
+        self.places.rename(data_name(SPARE_INO), data_name(ino))
 
     def open(self, ino: int, flags: int = os.O_RDWR) -> int:
         """Opens the backing file of *ino* and returns a descriptor, which the caller closes."""
-        return os.open(str(ino), flags | os.O_CLOEXEC, dir_fd=self._data_fd)
+        return self.places.open(data_name(ino), flags)
 
     @contextlib.contextmanager
     def opened(self, ino: int, flags: int = os.O_RDWR) -> Iterator[int]:
@@ -98,24 +135,72 @@ class Arena:
 
     def stat(self, ino: int) -> os.stat_result:
         """Returns size, blocks and times of the backing file."""
-        return os.stat(str(ino), dir_fd=self._data_fd)
+        return self.places.stat(data_name(ino))
+
+    def is_on_disk(self, ino: int) -> bool:
+        return self.disk is not None and self.places.file_of(data_name(ino)) is not None
+
+    @contextlib.asynccontextmanager
+    async def new_on_disk(self, size_bytes: int, *, is_replica: bool) -> AsyncIterator[str | None]:
+        """Yields a temporary name with empty contents on the disk; None if they belong in RAM."""
+        if await self.wants_disk(size_bytes, is_replica):
+            async with self.places.new_on_disk(size_bytes) as name:
+                yield name
+        else:
+            yield None
+
+    @contextlib.asynccontextmanager
+    async def new_contents(self, size_bytes: int) -> AsyncIterator[str]:
+        """Yields a temporary name with empty contents for a held version, wherever they belong."""
+        async with self.new_on_disk(size_bytes, is_replica=True) as name:
+            with self.places.new_in_ram() if name is None else contextlib.nullcontext(name) as new:
+                yield new
+
+    def note_change(self, ino: int) -> None:
+        """Announces a change of the contents."""
+        if self.disk is not None:
+            self.places.unseal(data_name(ino))
+            for watch, watched in self._watches.items():
+                watch.is_changed |= watched == ino
+
+    @contextlib.contextmanager
+    def changing(self, ino: int) -> Iterator[None]:
+        """Surrounds a change of the contents that takes a while."""
+        self.note_change(ino)
+        self._changing[ino] += 1
+        try:
+            yield
+        finally:
+            self._changing[ino] -= 1
+            if not self._changing[ino]:
+                del self._changing[ino]
+
+    @contextlib.contextmanager
+    def watching(self, ino: int) -> Iterator[Watch]:
+        self._watches[watch := Watch(ino in self._changing)] = ino
+        try:
+            yield watch
+        finally:
+            del self._watches[watch]
 
     def allocated_bytes(self, ino: int) -> int:
         """Returns how much memory the backing file uses, 0 if there is none."""
         try:
-            return self.stat(ino).st_blocks * BLOCK_BYTES
+            return self.places.lstat(data_name(ino)).st_blocks * BLOCK_BYTES
         except FileNotFoundError:
             return 0
 
     def incoming_bytes(self) -> int:
         """Returns how much memory the replicas that are being received will still take."""
-        sizes = self.replicas.items()
+        sizes = [each for each in self.replicas.items() if not self.is_on_disk(each[0])]
         return sum(max(0, size - self.allocated_bytes(ino)) for ino, size in sizes)
 
     def truncate(self, ino: int, size_bytes: int) -> os.stat_result:
         """Sets the length. Added bytes read as zeros and use no memory."""
         with self.opened(ino) as fd:
-            os.ftruncate(fd, size_bytes)
+            # a file on the disk was truncated in a thread
+            if not self.is_on_disk(ino) or os.fstat(fd).st_size != size_bytes:
+                os.ftruncate(fd, size_bytes)
             return os.fstat(fd)
 
     def read(self, ino: int, size_bytes: int) -> bytes:
@@ -124,12 +209,12 @@ class Arena:
             return os.pread(fd, size_bytes, 0)
 
     def set_times(self, ino: int, atime_ns: int, mtime_ns: int) -> None:
-        os.utime(str(ino), ns=(atime_ns, mtime_ns), dir_fd=self._data_fd)
+        self.places.set_times(data_name(ino), atime_ns, mtime_ns)
 
     def remove(self, ino: int) -> None:
         """Removes the backing file. Its memory is free when the last descriptor and the last mapping are closed."""
         with contextlib.suppress(FileNotFoundError):
-            self.reclaimer.unlink(str(ino), self._data_fd)
+            self.places.remove(data_name(ino))
 
     def punch(self, fd: int, offset: int, length: int) -> None:
         """Frees the memory of a range of an open backing file. The range then reads as zeros."""
@@ -145,6 +230,12 @@ class Arena:
         vfs = os.statvfs(self._data_fd)
         size_bytes = vfs.f_blocks * vfs.f_frsize
         return SpaceUse(size_bytes, size_bytes - vfs.f_bfree * vfs.f_frsize, self.reserved_bytes)
+
+    def total_space(self) -> SpaceUse:
+        """Like `space`, with the disk."""
+        if self.disk is None:
+            return self.space()
+        return SpaceUse(*map(sum, zip(self.space(), self.disk.space(), strict=True)))
 
     def admit(self, wanted_bytes: int) -> bool:
         """Reserves space for a write if no tmpfs limits the size. Returns False if there is not enough.
@@ -162,7 +253,7 @@ class Arena:
         return True
 
     def _measure_used_bytes(self) -> int:
-        held = (entry.stat() for entry in os.scandir(self.root / HELD))
+        held = (entry.stat(follow_symlinks=False) for entry in os.scandir(self.root / HELD))
         retired_bytes = sum(each.st_blocks * BLOCK_BYTES for each in held if each.st_nlink == 1)
         return retired_bytes + sum(self.allocated_bytes(ino) for ino in self.inodes())
 

@@ -130,7 +130,7 @@ class BlockDownloader:
             first = await finder.find(file.ino, file.version, file.size, offset)
         source = file.source.for_block(first, self._shared_slots)
         for attempt in itertools.count(1):
-            arena_bytes = 0 if file.is_buffered else length
+            arena_bytes = 0 if file.is_buffered or file.is_on_disk else length
             if arena_bytes:
                 await self._require_room(file, arena_bytes)
             # reserved without a wait since the check, so that concurrent downloads do not count on the same space
@@ -187,7 +187,7 @@ class BlockDownloader:
             try:
                 view = memoryview(buffer)[: offset + length - start]
                 with file.write_lock:
-                    _pwrite_all(fd, view, start)
+                    _pwrite_all(file, fd, view, start)
                 if file.digests is not None:
                     checksum.add(fd, start, view)
             finally:
@@ -206,19 +206,27 @@ class BlockDownloader:
                 except Unreadable as error:
                     errors.append(error)
 
-        async with trio.open_nursery() as nursery:
-            for _ in range(min(self.concurrency, -(-length // RANGE_BYTES))):
-                nursery.start_soon(download_some)
-        if errors:
+        with trio.CancelScope() as scope:
+            file.scopes.add(scope)
+            try:
+                async with trio.open_nursery() as nursery:
+                    for _ in range(min(self.concurrency, -(-length // RANGE_BYTES))):
+                        nursery.start_soon(download_some)
+                if file.disk_error is not None and not file.is_closed:
+                    await trio.sleep(self._options.read_timeout_s)  # `drop_on_disk` cancels it
+            finally:
+                file.scopes.remove(scope)
+        if errors and not scope.cancel_called:
             raise errors[0]
         return checksum
 
 
-def _pwrite_all(fd: int, view: memoryview, offset: int) -> None:
+def _pwrite_all(file: PartialFile, fd: int, view: memoryview, offset: int) -> None:
     try:
         while len(view):
             count = os.pwrite(fd, view, offset)
             view, offset = view[count:], offset + count
     except OSError as error:  # another writer took the space
+        file.disk_error = error if file.is_on_disk else None
         message = f"cannot write to the arena: {error}"
         raise Unreadable(message, final=False, code=error.errno or errno.EIO) from None

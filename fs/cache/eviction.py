@@ -6,6 +6,7 @@ Invariants:
 - The object store first confirms that it has the objects, for many files at once.
 - The index records that a file is no longer cached before its backing file is removed. A crash in between leaves an
   unused backing file, which is removed later. It never leaves a file without contents.
+- While a local disk takes files, a lack of RAM costs no replica: fs.cache.spill moves files there instead.
 - Space is freed in advance, because writes that the kernel makes directly (passthrough) cannot be delayed. In a full
   arena they fail.
 """
@@ -17,6 +18,7 @@ import os
 import stat
 from collections import deque
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 
 import trio
 import trio.lowlevel
@@ -55,6 +57,15 @@ _SQL_CANDIDATES = f"""{_SQL_CACHED}
   AND EXISTS(SELECT 1 FROM object o WHERE o.ino=i.ino AND o.version=i.version)"""
 
 
+@dataclass(kw_only=True)
+class _Candidates:
+    """The files to evict next, from RAM or from the disk."""
+
+    on_disk: bool
+    files: deque[Candidate] = field(default_factory=deque)
+    scan_again_s: float = 0.0
+
+
 class Evictor:
     """Keeps space free in the arena. `run` must be running."""
 
@@ -78,8 +89,7 @@ class Evictor:
         self._freed = trio.Event()
         self._short = trio.Event()
         self._free_lock = trio.Lock()
-        self._candidates: deque[Candidate] = deque()
-        self._scan_again_s = 0.0
+        self._in_ram, self._on_disk = _Candidates(on_disk=False), _Candidates(on_disk=True)
         self._rate_bytes_s = 0.0
         self._last = 0.0, 0  # time and written bytes at the last check
         self.space_requests: list[tuple[int, int]] = []  # inode and size of each blocked write
@@ -118,6 +128,7 @@ class Evictor:
         is_written = bool(self._open_files.writing_inodes())
         has_memory_pressure = short_bytes > 0 and (
             await self.free(short_bytes, for_local_use=is_written) < short_bytes
+            and not self._disk_takes_files()
         )
         if has_memory_pressure and not is_written:
             missing_bytes = reserve_bytes - self._unused_bytes()
@@ -137,6 +148,9 @@ class Evictor:
             if has_memory_pressure:
                 log.info("the arena is nearly full of files that cannot be evicted")
             self._owner.on_pressure(has_memory_pressure)
+
+    def _disk_takes_files(self) -> bool:
+        return self._arena.disk is not None and self._arena.disk.takes_files
 
     def _unused_bytes(self) -> int:
         """Returns the free space without reservations. These count a block twice while it arrives."""
@@ -220,12 +234,13 @@ class Evictor:
         nodes are dropped too, and finally blocks of files that are being read. *is_forecast*: no call waits for it.
         *keeps_replicas*: neither drop replicas nor ask for files to be moved.
         """
+        keeps_replicas |= self._disk_takes_files()
         async with self._free_lock:
             freed_bytes = await self._wait_reclaimed()  # deleted files go first
             freed_bytes += await self._drop_blocks(need_bytes - freed_bytes, opened=False)
             if not prefer_eviction:
                 freed_bytes += await self._drop_blocks(need_bytes - freed_bytes, opened=True)
-            freed_bytes += await self._evict_some(need_bytes - freed_bytes)
+            freed_bytes += await self._evict_some(need_bytes - freed_bytes, self._in_ram)
             if freed_bytes < need_bytes and for_local_use:
                 if not keeps_replicas:
                     freed_bytes += await self._owner.drop_replicas(
@@ -238,6 +253,11 @@ class Evictor:
         if freed_bytes < need_bytes and for_local_use and not keeps_replicas:
             self._report_short()
         return freed_bytes
+
+    async def free_disk(self, need_bytes: int) -> int:
+        """Drops cached blocks and evicts files on the local disk. Returns how many bytes that freed."""
+        freed_bytes = self._fetcher.drop_idle_on_disk()
+        return freed_bytes + await self._evict_some(need_bytes - freed_bytes, self._on_disk)
 
     async def _wait_reclaimed(self) -> int:
         """Waits until the memory of deleted files is free. Returns how many bytes that freed."""
@@ -267,23 +287,26 @@ class Evictor:
         self._freed.set()
         self._freed = trio.Event()
 
-    async def _evict_some(self, need_bytes: int) -> int:
+    async def _evict_some(self, need_bytes: int, candidates: _Candidates) -> int:
         freed_bytes = 0
         has_scanned = False  # a second scan would find the same files if none was confirmed
         while freed_bytes < need_bytes:
-            if not self._candidates:
-                if has_scanned or trio.current_time() < self._scan_again_s:
+            if not candidates.files:
+                if has_scanned or trio.current_time() < candidates.scan_again_s:
                     break
-                await self._scan()
+                await self._scan(candidates)
                 has_scanned = True
-            freed_bytes += await self._evict_confirmed(self._next_files(need_bytes - freed_bytes))
+            files = self._next_files(need_bytes - freed_bytes, candidates)
+            freed_bytes += await self._evict_confirmed(files)
         return freed_bytes
 
-    def _next_files(self, need_bytes: int) -> list[Attr]:
+    def _next_files(self, need_bytes: int, candidates: _Candidates) -> list[Attr]:
         """Returns the first candidates that together free *need_bytes*."""
         files: list[Attr] = []
-        while self._candidates and need_bytes > 0 and len(files) < BATCH_FILES:
-            candidate = self._candidates.popleft()
+        while candidates.files and need_bytes > 0 and len(files) < BATCH_FILES:
+            candidate = candidates.files.popleft()
+            if self._arena.is_on_disk(candidate.ino) != candidates.on_disk:
+                continue
             attr = self._index.attr(candidate.ino)
             if attr is not None and self.reason_to_keep(attr.ino) is None:
                 files.append(attr)
@@ -301,7 +324,7 @@ class Evictor:
                 freed_bytes += await self._evict(attr.ino)
         return freed_bytes
 
-    async def _scan(self) -> None:
+    async def _scan(self, candidates: _Candidates) -> None:
         """Searches the index for candidates, a limited number of rows at a time."""
         began_s = trio.current_time()
         found: list[Candidate] = []
@@ -313,6 +336,8 @@ class Evictor:
             rows = self._index.db.execute(query, (after, upto)).fetchall()
             after = upto
             for ino, blocks, changed_ns in rows:
+                if self._arena.is_on_disk(ino) != candidates.on_disk:
+                    continue
                 is_evictable = in_table and not self._open_files.is_open(ino)
                 reason = None if is_evictable else self.reason_to_keep(ino)
                 if reason in (None, _NOT_DURABLE):
@@ -326,9 +351,9 @@ class Evictor:
             oldest = eviction_order(not_durable)[:LOOKUP_FILES]
             await self._objects.look_up([each.ino for each in oldest])
             found = [each for each in oldest if self.reason_to_keep(each.ino) is None]
-        self._candidates = deque(eviction_order(found))
+        candidates.files = deque(eviction_order(found))
         now_s = trio.current_time()
-        self._scan_again_s = now_s + max(RESCAN_S, (now_s - began_s) / SCAN_SHARE)
+        candidates.scan_again_s = now_s + max(RESCAN_S, (now_s - began_s) / SCAN_SHARE)
 
     # one file
 
@@ -383,10 +408,15 @@ class Evictor:
         return freed_bytes
 
     def is_in_use(self, ino: int) -> bool:
-        """Returns whether a file has to stay on this node, because it is open or a rule pins it."""
-        if self._open_files.is_open(ino):
+        """Returns whether a file has to stay on this node, because it is open or stranded, or a rule pins it."""
+        if self._open_files.is_open(ino) or self.is_stranded(ino):
             return True
         return self._owner.eviction_class(ino) >= EvictionClass.PINNED
+
+    def is_stranded(self, ino: int) -> bool:
+        """Returns whether a file is on a disk that takes no others. Its eviction would then make no room."""
+        disk = self._arena.disk
+        return disk is not None and not disk.is_working and self._arena.is_on_disk(ino)
 
     async def _evict(self, ino: int) -> int:
         try:

@@ -34,6 +34,7 @@ from fs.errors import FsError
 from fs.metadata.database import Index
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import RangeReader
+from fs.storage.checksums import Digests
 from fs.types import Attr
 
 log = logging.getLogger("ckptfs.fetch")
@@ -88,6 +89,8 @@ class Fetcher:
         self._downloads = DownloadQueue(self._files, downloader, self._buffer)
         self.drop_blocks, self.lend = self._files.drop_blocks, self._files.lend
         self.await_block, self.drop = self._files.await_block, self._files.drop
+        self.drop_on_disk, self.missing_bytes = self._files.drop_on_disk, self._files.missing_bytes
+        self.drop_idle_on_disk = self._files.drop_idle_on_disk
         self._slots = RequestSlots(downloader.concurrency)
         self._peek_slots = RequestSlots(PEEKS)
         self._pieces = PieceFinder(index, objects, store, self._slots, options.read_timeout_s)
@@ -153,7 +156,8 @@ class Fetcher:
             if found is not None:
                 return found
             count = min(size, file.size - offset)
-            if file.full_requests and self._arena.space().free_bytes < file.extent(0)[1]:
+            is_waiting = file.full_requests and not file.is_on_disk
+            if is_waiting and self._arena.space().free_bytes < file.extent(0)[1]:
                 self._overflow(file)  # the downloads of the whole file wait for room
             target = file.overflow or file
             try:
@@ -216,7 +220,7 @@ class Fetcher:
 
     async def _ensure_cached(self, ino: int, progress: Progress | None) -> None:
         while (file := await self._file(ino)) is not None:
-            if file.size > self._arena.space().size_bytes:
+            if not file.is_on_disk and file.size > self._arena.space().size_bytes:
                 raise FsError(errno.ENOSPC, f"inode {ino} is larger than the arena")
             file.full_requests += 1
             try:
@@ -342,6 +346,13 @@ class Fetcher:
                     digests = await self._pieces.refine(attr, source, digests)
             except Superseded:
                 return
+        is_replica = attr.ino in self._arena.replicas
+        async with self._arena.new_on_disk(attr.size, is_replica=is_replica) as on_disk:
+            self._add(attr, source, digests, on_disk)
+
+    def _add(
+        self, attr: Attr, source: ReplicaReader, digests: Digests | None, on_disk: str | None
+    ) -> None:
         now = self._index.attr(attr.ino)
         if now is None or now.cached or now.version != attr.version or self._is_freed(now):
             return
@@ -350,4 +361,4 @@ class Fetcher:
                 f"inode {attr.ino}: the stored checksums belong to a file of another length",
                 final=True,
             )
-        self._files.add(now, source, digests)
+        self._files.add(now, source, digests, on_disk)

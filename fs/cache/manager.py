@@ -14,6 +14,7 @@ from fs.cache.file_sizes import FileSizes
 from fs.cache.open_files import OpenFiles
 from fs.cache.options import CacheOptions, CacheOwner
 from fs.cache.replica_reader import ReplicaIndex
+from fs.cache.spill import Spiller
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
 from fs.storage.base import RangeReader
@@ -43,7 +44,14 @@ class CacheManager:
         room = ArenaRoom(make_room, try_make_room)
         self.fetcher = Fetcher(index, open_files, objects, store, owner, options, room)
         self.evictor = Evictor(index, open_files, objects, self.fetcher, owner, options)
-        self.admission = Admission(
+        self._places = open_files.arena.places
+        self.spiller = None
+        if (disk := open_files.arena.disk) is not None:
+            self.spiller = Spiller(
+                disk, index, open_files, objects, self.fetcher, self.evictor, owner, options,
+                lambda: self.admission.expected_write_bytes(),
+            )  # fmt: skip
+        self.admission: Admission = Admission(
             open_files,
             paths,
             FileSizes(index),
@@ -51,11 +59,15 @@ class CacheManager:
             owner,
             options.full_wait_s,
             saves_fit=options.saves_fit,
+            spiller=self.spiller,
         )
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Downloads and evicts until cancelled."""
+        self._places.remove_temporaries()
         async with trio.open_nursery() as nursery:
+            if self.spiller is not None:
+                await nursery.start(self.spiller.run)
             await nursery.start(self.fetcher.run)
             nursery.start_soon(self.evictor.run, self.admission.expected_write_bytes)
             nursery.start_soon(self.evictor.remove_leftovers)

@@ -34,6 +34,9 @@ class CacheOwner:
     def on_evicted(self, ino: int) -> None:
         """Called after a file was evicted."""
 
+    def on_moved(self, ino: int) -> None:
+        """Called after a file got another backing file with the same contents."""
+
     def on_pressure(self, has_memory_pressure: bool) -> None:
         """Called when the arena becomes full of files that cannot be evicted, and when it no longer is."""
 
@@ -56,6 +59,7 @@ class CacheOptions(NamedTuple):
     - *finder*: finds other nodes that have cached a block.
     - *rank_of*: how soon a copy is expected to answer, if files have copies on other nodes.
     - *saves_fit*: writers of files with unknown sizes need not be able to wait.
+    - *has_copies*: there is an object store or a cluster. Otherwise the cache only serves the local disk.
     """
 
     fetch_concurrency: int = 8
@@ -66,3 +70,4 @@ class CacheOptions(NamedTuple):
     fault: Fault = no_fault
     rank_of: Callable[[StoredObject], CopyRank] | None = None
     saves_fit: bool = False
+    has_copies: bool = True

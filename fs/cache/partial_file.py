@@ -4,6 +4,7 @@ Invariants:
 - A file counts as cached when it has all its blocks and the times from the index are restored. Until then its
   blocks are lost when the worker dies, and the least recently used ones are dropped when the arena needs space.
 - The backing file of a dropped file is removed, never reused. A thread that still writes to it does no harm.
+- A file on the local disk has its space reserved, and loses no single blocks. If the disk fails, it is dropped.
 - Other nodes can read blocks that are cached here, also of files that are partly cached.
 - If the arena has no room for a read, the file gets an *overflow*: a second PartialFile, whose blocks are in the read
   buffer (fs.cache.read_buffer). It never counts as cached, and ends with the last close or with its file.
@@ -19,6 +20,7 @@ from collections.abc import Iterator
 
 import trio
 
+from fs.cache.arena import data_name
 from fs.cache.open_files import OpenFiles
 from fs.cache.readahead import ReadaheadStreams
 from fs.cache.replica_reader import (
@@ -51,6 +53,9 @@ class PartialFile:
     ) -> None:
         self._attr = attr
         self.is_buffered = is_buffered
+        self.is_on_disk = False
+        self.disk_error: OSError | None = None
+        self.scopes: set[trio.CancelScope] = set()  # of its downloads
         self.overflow: PartialFile | None = None
         self.is_displaced = False  # the arena has taken back blocks that readers still need
         self.ino = attr.ino
@@ -134,16 +139,22 @@ class PartialFiles:
         self._files: dict[int, PartialFile] = {}
         self.get = self._files.get
 
-    def add(self, attr: Attr, source: ReplicaReader, digests: Digests | None) -> None:
-        """Creates the backing file into which the blocks of a file are downloaded."""
+    def add(
+        self, attr: Attr, source: ReplicaReader, digests: Digests | None, on_disk: str | None
+    ) -> None:
+        """Creates the backing file into which the blocks of a file are downloaded. *on_disk*: its empty contents."""
         # always a new backing file: a thread may still write to the old one
-        self._arena.remove(attr.ino)
-        self._arena.create(attr.ino)
+        if on_disk is None:
+            self._arena.create(attr.ino)
+        else:
+            self._arena.places.redirect(data_name(attr.ino), on_disk)
         fd = self._arena.open(attr.ino)
-        os.ftruncate(fd, attr.size)
+        if on_disk is None:
+            os.ftruncate(fd, attr.size)
         file = self._files[attr.ino] = PartialFile(
             attr, source, digests, fd, self._arena.space().size_bytes, self._ahead_bytes
         )
+        file.is_on_disk = on_disk is not None
         if file.count == 0:
             self.complete(file)
 
@@ -206,6 +217,33 @@ class PartialFiles:
         for old in idle[:-IDLE_FILES_KEPT]:
             self.drop(old)
 
+    def drop_idle_on_disk(self) -> int:
+        """Drops the files on the disk that are not in use. Returns the space that they had reserved."""
+        idle = [
+            each for each in self._files.values() if each.is_on_disk and not self._is_in_use(each)
+        ]
+        for file in idle:
+            self.drop(file.ino)
+        return sum(file.size for file in idle)
+
+    def drop_on_disk(self, *, failed_only: bool) -> None:
+        """Ends downloads to the disk. Their readers begin again, in RAM if the disk has failed."""
+        for file in list(self._files.values()):
+            if file.is_on_disk and (file.disk_error is not None or not failed_only):
+                if file.disk_error is not None and self._arena.disk is not None:
+                    self._arena.disk.note_error(file.disk_error)
+                for scope in file.scopes:
+                    scope.cancel()
+                self.drop(file.ino)
+
+    def missing_bytes(self) -> int:
+        """Returns how much RAM the files that are being read may still take."""
+        return sum(
+            file.size - min(file.size, file.valid.count(1) * file.block_bytes)
+            for file in self._files.values()
+            if not (file.is_on_disk or file.ino in self._arena.replicas) and self._is_in_use(file)
+        )
+
     def _is_in_use(self, file: PartialFile) -> bool:
         return bool(file.downloads or file.full_requests or self._open_files.is_open(file.ino))
 
@@ -217,7 +255,8 @@ class PartialFiles:
         blocks = [
             (file.used_s[block], file.ino, block)
             for file in self._files.values()
-            if not file.full_requests and (opened or not self._open_files.is_open(file.ino))
+            if not (file.full_requests or file.is_on_disk)
+            and (opened or not self._open_files.is_open(file.ino))
             for block in range(file.count)
             if file.valid[block] and file.pins[block] <= 0
         ]

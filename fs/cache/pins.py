@@ -6,6 +6,7 @@ Invariants:
 - A held version is a hard link to a backing file, `held/<inode number>-<version>`. It takes no memory of its own while
   the file has this version, and survives the worker. A version without a file is *retired*.
 - Before a held file changes, one of the two gets another backing file. If a copy does not fit, the version is lost.
+- Held versions and pins follow their contents to the local disk (fs.cache.spill).
 - Retired versions never cause ENOSPC: `give_up` frees them, and they are not held again.
 - A pin is an open descriptor of the backing file. The memory of a deleted or replaced file is therefore free when its
   last pin is closed, at the latest when the worker ends.
@@ -22,7 +23,7 @@ import os
 import time
 from collections.abc import Collection
 
-from fs.cache.arena import DATA, HELD, Arena
+from fs.cache.arena import HELD, Arena, data_name
 from fs.syscalls import copy_file_range
 from fs.threads import in_slices, run_in_thread
 from fs.types import BLOCK_BYTES, Attr, InodeNumber
@@ -39,6 +40,7 @@ class HeldVersions:
 
     def __init__(self, arena: Arena) -> None:
         self._arena = arena
+        self._places = arena.places
         self._backing: dict[VersionId, int] = {}  # inode numbers of the arena's own filesystem
         self._sharing: dict[int, tuple[VersionId, ...]] = {}  # the reverse
         self.given_up: set[VersionId] = set()
@@ -51,35 +53,25 @@ class HeldVersions:
                 os.unlink(entry.path)
 
     def _path(self, version: VersionId) -> str:
-        return f"{self._arena.root}/{HELD}/{version[0]}-{version[1]}"
-
-    def _data_path(self, node: int) -> str:
-        return f"{self._arena.root}/{DATA}/{node}"
+        return f"{HELD}/{version[0]}-{version[1]}"
 
     def __contains__(self, version: VersionId) -> bool:
         return version in self._backing
 
     def hold(self, version: VersionId, node: int) -> None:
         """Holds the contents that a file has now."""
-        self._link(self._data_path(node), version)
+        self.add(version, data_name(node))
 
     def hold_as(self, version: VersionId, held: VersionId) -> None:
         """Holds a held version under a second id."""
-        self._link(self._path(held), version)
+        self.add(version, self._path(held))
 
-    def add(self, version: VersionId, fd: int) -> None:
-        """Holds the contents of a file from `Arena.new_unnamed`."""
-        directory = os.open("/proc/self/fd", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            self._link(str(fd), version, directory)
-        finally:
-            os.close(directory)
-
-    def _link(self, source: str, version: VersionId, directory: int | None = None) -> None:
+    def add(self, version: VersionId, name: str) -> None:
+        """Holds the contents of a name in the arena."""
         if version not in self._backing and version not in self.given_up:
             with contextlib.suppress(FileNotFoundError):
-                os.link(source, self._path(version), src_dir_fd=directory)
-                self._note(version, os.stat(self._path(version)).st_ino)
+                self._places.link(name, self._path(version))
+                self._note(version, self._places.lstat(self._path(version)).st_ino)
 
     def _note(self, version: VersionId, backing: int) -> None:
         self._backing[version] = backing
@@ -89,22 +81,30 @@ class HeldVersions:
         """Opens a held version; returns a descriptor, which the caller closes."""
         if version not in self._backing:
             return None
-        return os.open(self._path(version), os.O_RDWR | os.O_CLOEXEC)
+        try:
+            return self._places.open(self._path(version), os.O_RDWR)
+        except FileNotFoundError:  # it is on a disk that has failed
+            return None
 
     def bring_back(self, version: VersionId, node: int) -> int:
         """Makes a retired version the contents of a new file. Returns its number of blocks; 0: it is not held."""
         if version not in self._backing:
             return 0
+        try:
+            blocks = self._places.stat(self._path(version)).st_blocks
+        except FileNotFoundError:
+            return 0
         self._arena.remove(node)
-        os.link(self._path(version), self._data_path(node))
-        return max(1, self._arena.stat(node).st_blocks)
+        self._places.link(self._path(version), data_name(node))
+        return max(1, blocks)
 
     async def keep_only(self, wanted: Collection[VersionId]) -> None:
         """Releases all other versions."""
         self.given_up.intersection_update(wanted)
         async for version in in_slices([each for each in self._backing if each not in wanted]):
-            fd = self.open(version)
-            if fd is not None:
+            if self._places.file_of(self._path(version)):
+                self._remove(version)
+            elif (fd := self.open(version)) is not None:
                 self._remove(version)
                 with os.fdopen(fd, "rb", 0) as file:  # freeing a large file takes a while
                     if not os.fstat(fd).st_nlink:
@@ -114,7 +114,16 @@ class HeldVersions:
         if (backing := self._backing.pop(version, None)) is not None:
             if others := tuple(each for each in self._sharing.pop(backing) if each != version):
                 self._sharing[backing] = others
-            self._arena.reclaimer.unlink(self._path(version))
+            self._places.remove(self._path(version))
+
+    def names_of(self, backing: int) -> list[str]:
+        """Returns the names of the versions that share the contents with this inode number in the arena."""
+        return [self._path(version) for version in self._sharing.get(backing, ())]
+
+    def note_move(self, backing: int) -> None:
+        """Records that the names of `names_of` have other contents now."""
+        for version in self._sharing.pop(backing, ()):
+            self._note(version, self._places.lstat(self._path(version)).st_ino)
 
     # files that change
 
@@ -123,7 +132,7 @@ class HeldVersions:
         if not self._backing:
             return []
         try:
-            status = self._arena.stat(node)
+            status = self._places.lstat(data_name(node))
         except FileNotFoundError:
             return []
         if status.st_nlink == 1:
@@ -132,18 +141,15 @@ class HeldVersions:
 
     async def copy_away(self, node: int) -> None:
         """Gives the held versions of a file their own memory, before the file is changed in place."""
-        copy = None
-        try:
-            with contextlib.suppress(OSError), self._arena.opened(node, os.O_RDONLY) as fd:
-                if os.fstat(fd).st_size < self._arena.space().free_bytes // 2:
-                    copy = self._arena.new_unnamed()
-                    await run_in_thread(_copy_file, fd, copy)
+        arena, places = self._arena, self._places
+        with contextlib.suppress(OSError), arena.opened(node, os.O_RDONLY) as fd:
+            size_bytes = os.fstat(fd).st_size
+            async with arena.new_contents(size_bytes) as new:
+                if places.file_of(new) or size_bytes < arena.space().free_bytes // 2:
+                    await run_in_thread(_copy_file, fd, places.open(new, os.O_WRONLY))
                     for version in self.of_file(node):
                         self._remove(version)
-                        self.add(version, copy)
-        finally:
-            if copy is not None:
-                self._arena.reclaimer.close(copy)
+                        self.add(version, new)
         if self.of_file(node):
             log.warning("inode %d is overwritten in place, and a copy of it does not fit", node)
             self.drop_file(node)
@@ -153,6 +159,12 @@ class HeldVersions:
         for version in self.of_file(node):
             self._lose(version)
 
+    def forget_file(self, node: int) -> None:
+        """Removes the held versions of a damaged file. They can be held again."""
+        for version in self.of_file(node):
+            self._remove(version)
+            self.changes += 1
+
     def _lose(self, version: VersionId) -> None:
         self._remove(version)
         self.given_up.add(version)
@@ -161,7 +173,8 @@ class HeldVersions:
     # memory
 
     def _retired(self) -> dict[VersionId, int]:
-        found = {version: os.stat(self._path(version)) for version in self._backing}
+        """Returns the RAM that each retired version uses."""
+        found = {version: self._places.lstat(self._path(version)) for version in self._backing}
         return {
             key: each.st_blocks * BLOCK_BYTES for key, each in found.items() if each.st_nlink == 1
         }
@@ -169,16 +182,32 @@ class HeldVersions:
     def retired_bytes(self) -> int:
         return sum(self._retired().values())
 
+    def retired_in_ram(self) -> dict[str, int]:
+        """Returns the names of retired versions that use RAM, and how much."""
+        return {self._path(version): size for version, size in self._retired().items() if size}
+
+    def retired_disk_bytes(self) -> int:
+        """Returns the space that `give_up` frees on the disk. It frees none unless the disk is full."""
+        disk = self._arena.disk
+        if disk is None or not (disk.is_full and disk.is_working):
+            return 0
+        files = (self._places.file_of(self._path(version)) for version in self._retired())
+        return sum(disk.size_of(file) for file in files if file)
+
     def give_up(self) -> None:
-        """Frees all retired versions."""
+        """Frees the retired versions in RAM, and those on a full disk."""
+        is_disk_full = self.retired_disk_bytes() > 0
         for version in self._retired():
-            self._lose(version)
+            if is_disk_full or not self._places.file_of(self._path(version)):
+                self._lose(version)
 
 
 def _copy_file(source: int, destination: int) -> None:
-    offset = 0
-    while sent := os.sendfile(destination, source, offset, 1 << 30):
-        offset += sent
+    """Copies a file, and closes *destination*."""
+    with open(destination, "wb", 0):
+        offset = 0
+        while sent := os.sendfile(destination, source, offset, 1 << 30):
+            offset += sent
 
 
 class Pin:
@@ -199,7 +228,7 @@ class Pin:
 
     def free(self, offset: int, length: int) -> None:
         """Frees the memory of a part that is no longer needed, if the file is deleted."""
-        if self.is_deleted and not self.is_lost:
+        if self.is_deleted and not self.is_lost and self._pins.arena.places.is_in_ram(self.fd):
             self._pins.arena.punch(self.fd, offset, length)
 
     def share(self) -> Pin:
@@ -279,8 +308,8 @@ class Pins:
                 pin.is_lost = True
 
     def before_truncate(self, ino: int, *, is_open: bool) -> None:
-        """Saves pinned contents before a file is truncated to length 0."""
-        if ino not in self._by_ino and not self.held.of_file(ino):
+        """Saves pinned contents before a file is truncated to length 0. A closed file begins anew in RAM."""
+        if not (ino in self._by_ino or self.held.of_file(ino) or self.arena.is_on_disk(ino)):
             return
         if is_open:  # all descriptors must see the same backing file
             self.before_write(ino)
@@ -313,13 +342,21 @@ class Pins:
         finally:
             os.close(copy)
 
+    def note_move(self, old: os.stat_result, name: str) -> None:
+        """Records that the contents *old* have moved from RAM to *name*, so that nothing keeps their memory."""
+        self.held.note_move(old.st_ino)
+        for pin in (pin for pins in self._by_ino.values() for pin in pins):
+            if os.path.samestat(os.fstat(pin.fd), old):
+                with contextlib.suppress(OSError):
+                    self.arena.reclaimer.replace(pin.fd, self.arena.places.open(name, os.O_RDWR))
+
     def deleted_bytes(self) -> int:
         """Returns how much memory only pins and retired versions use."""
         return self.held.retired_bytes() + sum(_memory_bytes(pin) for pin in self._deleted())
 
     def give_up(self) -> int:
         """Gives up all deleted versions, because a writer needs the memory. Returns how many bytes that frees."""
-        freed = self.deleted_bytes()
+        freed = self.deleted_bytes() + self.held.retired_disk_bytes()
         self.held.give_up()
         for pin in self._deleted():
             self._release_memory(pin)
@@ -335,22 +372,18 @@ class Pins:
     def give_up_file(self, ino: int) -> None:
         """Gives up the pins of a file's present contents, which are about to be evicted."""
         for pin in self._by_ino.get(ino, ()):
-            if not pin.is_lost and os.fstat(pin.fd).st_ino == self.arena.stat(ino).st_ino:
-                self._release_memory(pin)
+            with contextlib.suppress(FileNotFoundError):
+                if not pin.is_lost and os.fstat(pin.fd).st_ino == self.arena.stat(ino).st_ino:
+                    self._release_memory(pin)
 
     def _deleted(self) -> list[Pin]:
         pins = [pin for pins in self._by_ino.values() for pin in pins]
-        return [pin for pin in pins if not pin.is_lost and pin.is_deleted]
+        is_in_ram = self.arena.places.is_in_ram
+        return [pin for pin in pins if not pin.is_lost and is_in_ram(pin.fd) and pin.is_deleted]
 
     def _release_memory(self, pin: Pin) -> None:
         pin.is_lost = True
-        last_fd = os.dup(pin.fd)
-        try:
-            null_fd = os.open(os.devnull, os.O_RDWR)
-            os.dup2(null_fd, pin.fd, inheritable=False)
-            os.close(null_fd)
-        finally:
-            self.arena.reclaimer.close(last_fd)
+        self.arena.reclaimer.replace(pin.fd, os.open(os.devnull, os.O_RDWR))
 
 
 def _memory_bytes(pin: Pin) -> int:

@@ -68,6 +68,15 @@ class Reclaimer:
                 return
         os.close(fd)
 
+    def replace(self, fd: int, new_fd: int) -> None:
+        """Makes *fd* a descriptor of another file, also for threads that use it. Closes *new_fd*."""
+        try:
+            last_fd = os.dup(fd)
+            os.dup2(new_fd, fd, inheritable=False)
+            self.close(last_fd)
+        finally:
+            os.close(new_fd)
+
     def unlink(self, path: str, dir_fd: int | None = None) -> None:
         """Removes a name of a backing file. Raises OSError."""
         self.drop_name(lambda: os.unlink(path, dir_fd=dir_fd), path, dir_fd)

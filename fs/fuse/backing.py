@@ -11,6 +11,7 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import logging
 import os
@@ -80,7 +81,13 @@ class BackingFiles:
             self.fd(ino)
             return 0
         with self.arena.opened(ino) as fd:
-            return self._register(fd)
+            try:
+                return self._register(fd)
+            except OSError as error:
+                if error.errno != errno.ELOOP:  # the local disk is stacked, as overlayfs is
+                    raise
+        self.fd(ino)
+        return 0
 
     def fd(self, ino: int) -> int:
         """Returns a descriptor of the backing file that stays open until the last release."""
@@ -88,6 +95,11 @@ class BackingFiles:
         if fd is None:
             fd = self._fds[ino] = self.arena.open(ino)
         return fd
+
+    def reopen(self, ino: int) -> None:
+        """Follows a file that has moved between RAM and the local disk. Raises OSError."""
+        if ino in self._fds:
+            self.arena.reclaimer.replace(self._fds[ino], self.arena.open(ino))
 
     def prepare_release(self, ino: int) -> None:
         """Opens a descriptor before a release, which may remove the backing file.

@@ -10,17 +10,20 @@ Invariants:
   ENOSPC after `full_wait_s`, or at once if the file would become larger than the arena.
 - Overwriting allocated memory needs no free space.
 - The space for a range that threads may write is reserved, so they take none from other writers.
+- Requests for a file on the local disk have a task and a thread of their own: the disk may not answer.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
+import io
 import logging
 import os
 import struct
 from collections.abc import Awaitable, Callable
-from typing import Any, NamedTuple
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
 
 import trio
 
@@ -33,6 +36,7 @@ from fs.syscalls import copy_file_range
 from fs.threads import run_in_thread
 from fs.types import BLOCK_BYTES, FH_CACHED, FH_INO_MASK
 
+T = TypeVar("T")
 log = logging.getLogger("ckptfs.waiting")
 
 COPY_PIECE_BYTES = 64 << 20  # the kernel asks for the rest
@@ -88,14 +92,16 @@ class DataRequests:
         try:
             if not protocol.fh_of(request) & FH_CACHED:
                 return self._serve_remote(opcode, unique, request)
+            if opcode == protocol.WRITE:
+                return self._write(unique, request)
+            if opcode in (protocol.READ, protocol.LSEEK) and self._is_on_disk(request):
+                self._block(self._read_disk, unique, request, opcode)
+                return False
             if opcode == protocol.READ:
                 self._read(unique, request)
-            elif opcode == protocol.WRITE:
-                return self._write(unique, request)
             elif opcode == protocol.LSEEK:
-                fh, offset, whence = struct.unpack_from("<QqI", request, _BODY)
-                with self._arena.opened(fh & FH_INO_MASK, os.O_RDONLY) as fd:
-                    self._reply(unique, struct.pack("<Q", os.lseek(fd, offset, whence)))
+                with self._arena.opened(protocol.fh_of(request) & FH_INO_MASK, os.O_RDONLY) as fd:
+                    self._reply(unique, _seek(request, fd))
             else:
                 is_copy = opcode == protocol.COPY_FILE_RANGE
                 self._block(self._copy if is_copy else self._fallocate, unique, request)
@@ -130,6 +136,9 @@ class DataRequests:
         elif opcode != protocol.READ:
             # COPY_FILE_RANGE: the kernel then copies by reading and writing
             raise OSError(errno.EOPNOTSUPP, "copy_file_range needs the contents in the arena")
+        elif attr.cached and self._is_on_disk(request):
+            self._block(self._read_disk, unique, request, opcode)
+            return False
         elif attr.cached:
             self._read(unique, request)
         elif (found := fetcher.cached_range(attr.ino, offset, size)) is not None:
@@ -150,7 +159,7 @@ class DataRequests:
                 self.permits.end_writes(fh)
                 permit = self._permit_writes(ino, offset, size)
             elif fh & FH_CACHED or self._cache is None or self._cache.fetcher.attr(ino).cached:
-                permit = Permit(self._backings.fd(ino))
+                permit = None if self._is_on_disk(request) else Permit(self._backings.fd(ino))
             else:
                 self._note_reads(fh)
                 permit = self._permit_blocks(ino, offset, size)
@@ -163,6 +172,8 @@ class DataRequests:
     def _permit_writes(self, ino: int, offset: int, size: int) -> Permit | None:
         if self._arena.has_size_limit:
             return None  # each write has to be counted
+        if self._arena.is_on_disk(ino):
+            return None  # threads that hang there could not give the device back
         permit = Permit(self._backings.fd(ino))
         if self._admission is not None:
             length = size + min(offset, PERMIT_BYTES)
@@ -171,6 +182,7 @@ class DataRequests:
             permit.offsets = range(offset, offset + length)
             self._reserve(length)
             permit.held.callback(self._reserve, -length)
+            permit.held.enter_context(self._arena.changing(ino))
         return permit
 
     def _reserve(self, size_bytes: int) -> None:
@@ -203,19 +215,54 @@ class DataRequests:
         else:
             self._send_bytes(unique, found.fd, offset, found.length)
 
+    # the local disk
+
+    def _is_on_disk(self, request: memoryview | bytes) -> bool:
+        return self._arena.is_on_disk(protocol.fh_of(request) & FH_INO_MASK)
+
+    async def _on_disk(self, request: bytes, call: Callable[[int], T]) -> T:
+        """Calls a function in a thread, with a descriptor of the request's file. Raises OSError."""
+        assert self._arena.disk is not None
+        # the thread can outlive the request and the open
+        file = io.FileIO(os.dup(self._backings.fd(protocol.fh_of(request) & FH_INO_MASK)))
+
+        def call_and_close() -> T:
+            with file:
+                return call(file.fileno())
+
+        return await self._arena.disk.run(call_and_close)
+
+    async def _read_disk(self, unique: int, request: bytes, opcode: int) -> None:
+        _, offset, size = struct.unpack_from("<QQI", request, _BODY)
+        if opcode == protocol.LSEEK:
+            self._reply(unique, await self._on_disk(request, partial(_seek, request)))
+        else:
+            self._reply(unique, await self._on_disk(request, lambda fd: os.pread(fd, size, offset)))
+
+    async def _write_anywhere(self, request: bytes, done: int) -> int:
+        """Like `_write_data`, also for a file on the disk."""
+        if not self._is_on_disk(request):
+            return self._write_data(request, done)
+        with self._arena.changing(protocol.fh_of(request) & FH_INO_MASK):
+            return await self._on_disk(request, partial(_pwrite_rest, request, done))
+
     # WRITE
 
     def _write(self, unique: int, request: memoryview) -> bool:
         fh, offset, size = struct.unpack_from("<QQI", request, _BODY)
         ino, admission = fh & FH_INO_MASK, self._admission
         done = 0
-        if (
+        if not self._is_on_disk(request) and (
             admission is None
             or admission.try_reserve(ino, size)
             or _is_allocated(self._backings.fd(ino), offset, size)
         ):
             done = self._write_data(request)
-        if done < size and admission is not None and not admission.exceeds_arena(ino, size - done):
+        if (
+            done < size
+            and admission is not None
+            and (self._is_on_disk(request) or not admission.exceeds_arena(ino, size - done))
+        ):
             if self._blocked_bytes + len(request) <= MAX_BLOCKED_BYTES:
                 self._blocked_bytes += len(request)
                 self._block(self._write_later, unique, request, done)
@@ -234,29 +281,28 @@ class DataRequests:
         left = size - done
         if not self._arena.admit(left) and not _is_allocated(fd, offset + done, left):
             return done
-        data = protocol.data_of(request)
-        try:
-            while done < size:
-                done += os.pwrite(fd, data[done:], offset + done)
-        except OSError as error:
-            if error.errno != errno.ENOSPC:
-                raise
-        return done
+        self._arena.note_change(fh & FH_INO_MASK)
+        return _pwrite_rest(request, done, fd)
 
     async def _write_later(self, unique: int, request: bytes, done: int) -> None:
         """Writes the rest of a request when there is space for it, and answers."""
         assert self._admission is not None
         try:
-            fh, _, size = struct.unpack_from("<QQI", request, _BODY)
+            fh, offset, size = struct.unpack_from("<QQI", request, _BODY)
             ino = fh & FH_INO_MASK
+            if self._is_on_disk(request) and (
+                self._admission.try_reserve(ino, size)
+                or await self._on_disk(request, lambda fd: _is_allocated(fd, offset, size))
+            ):
+                done = await self._write_anywhere(request, done)
             deadline_s = trio.current_time() + self._admission.full_wait_s
             while done < size and await self._admission.wait_for_space(
                 ino, size - done, deadline_s
             ):
-                done = self._write_data(request, done)
+                done = await self._write_anywhere(request, done)
                 if done < size:
                     await trio.sleep(RETRY_S)
-            if done < size:
+            if done < size and not self._is_on_disk(request):
                 # deadline reached: take any free space, even if it is reserved for other writers
                 done = self._write_data(request, done)
             if done < size:
@@ -318,9 +364,10 @@ class DataRequests:
             if size and may_wait and admission is not None:
                 may_wait = await admission.wait_for_space(ino, size, deadline_s)
             try:
-                if not self._arena.admit(size):
+                if not self._arena.is_on_disk(ino) and not self._arena.admit(size):
                     raise OSError(errno.ENOSPC, "the arena is full")
-                self._reply(unique, await run_in_thread(call, limiter=self._limiter))
+                with self._arena.changing(ino):
+                    self._reply(unique, await run_in_thread(call, limiter=self._limiter))
                 return
             except OSError as error:
                 if error.errno != errno.ENOSPC:
@@ -369,6 +416,24 @@ class DataRequests:
         # ENOENT: the backing file is missing, so the contents are lost
         code = errno.EIO if error.errno in (None, errno.ENOENT) else error.errno
         self._backings.send_error(unique, code)
+
+
+def _seek(request: memoryview | bytes, fd: int) -> bytes:
+    _, offset, whence = struct.unpack_from("<QqI", request, _BODY)
+    return struct.pack("<Q", os.lseek(fd, offset, whence))
+
+
+def _pwrite_rest(request: memoryview | bytes, done: int, fd: int) -> int:
+    """Writes the data of a request after its first *done* bytes, until there is no space. Returns the total."""
+    _, offset, size = struct.unpack_from("<QQI", request, _BODY)
+    data = protocol.data_of(request)
+    try:
+        while done < size:
+            done += os.pwrite(fd, data[done:], offset + done)
+    except OSError as error:
+        if error.errno != errno.ENOSPC:
+            raise
+    return done
 
 
 def _is_allocated(fd: int, offset: int, length: int) -> bool:

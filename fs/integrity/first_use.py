@@ -11,6 +11,7 @@ from collections import OrderedDict
 
 import trio
 
+from fs.cache.arena import data_name
 from fs.cache.open_files import OpenFiles
 from fs.cache.replica_reader import ReplicaIndex
 from fs.errors import FsError
@@ -42,7 +43,8 @@ class FirstUseCheck:
         if self._verified.get(ino) == attr.version or self._open_files.has_writers(ino):
             return
         digests = self._copies.digests(ino, attr.version)
-        if digests is None:
+        # fs.integrity.disk_check verifies sealed files
+        if digests is None or self._open_files.arena.places.checksum(data_name(ino)):
             return
         self._running[ino] = trio.Event()
         try:

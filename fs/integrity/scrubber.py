@@ -121,6 +121,9 @@ class ScrubOwner(Protocol):
     def on_repaired(self, ino: int) -> None:
         """Called in a thread after a file was repaired."""
 
+    def on_lost_from_disk(self, ino: int) -> None:
+        """Called after the damaged copy of a file on the local disk was dropped."""
+
 
 class Scrubber:
     """Verifies the arena of one node.
@@ -244,7 +247,7 @@ class Scrubber:
             try:
                 return await self._verify(file, digests, before_read)
             except BackingFileMissing as error:
-                return self._restore_missing(attr, str(error))
+                return self.restore_missing(attr, str(error))
             except FileChanged:
                 continue
         return Finding(CHANGED, "the file was written, renamed or evicted while it was read")
@@ -260,12 +263,14 @@ class Scrubber:
                 wrong = await file.wrong_blocks(digests, blocks=wrong)
                 if wrong:
                     return await self._repair(file, digests, wrong)
-        self._record_intact(file.attr.ino)
+        self.record_intact(file.attr.ino)
         return Finding(OK)
 
     async def _repair(self, file: StableFile, digests: Digests, wrong: list[int]) -> Finding:
         """Repairs blocks. Raises FileChanged, BackingFileMissing."""
         attr, text = file.attr, f"checksum mismatch{describe_blocks(digests, wrong)}"
+        if self._context.open_files.arena.is_on_disk(attr.ino):
+            raise BackingFileMissing(f"{text} on the disk")  # it is not trusted with a repair
         if file.was_changed_outside():
             text += ": written by a process outside this mount; not repaired"
             return self._record_damage(attr, text, lasting=True)
@@ -283,7 +288,7 @@ class Scrubber:
         self._state.repaired_bytes += sum(digests.extent(block)[1] for block in wrong)
         return self._record_repair(attr.ino, text)
 
-    def _restore_missing(self, attr: Attr, text: str) -> Finding:
+    def restore_missing(self, attr: Attr, text: str) -> Finding:
         """Handles a backing file that is missing or unreadable: evicts the file if another copy exists."""
         context = self._context
         if not self._owner.is_clean(attr.ino) or not self._repairer.copies(attr):
@@ -295,6 +300,9 @@ class Scrubber:
         self._context.fault("scrub:gone")
         with context.index.transaction():
             context.index.set_cached(attr.ino, 0, 0)
+        if context.open_files.arena.is_on_disk(attr.ino):
+            context.open_files.pins.held.forget_file(attr.ino)
+            self._owner.on_lost_from_disk(attr.ino)
         context.open_files.arena.remove(attr.ino)
         return self._record_repair(attr.ino, text)
 
@@ -322,11 +330,11 @@ class Scrubber:
 
     def _record_repair(self, ino: int, text: str) -> Finding:
         self._context.fault("scrub:repaired")
-        self._record_intact(ino)
+        self.record_intact(ino)
         self._context.fault("scrub:done")
         return Finding(REPAIRED, f"{text}: repaired from another copy")
 
-    def _record_intact(self, ino: int) -> None:
+    def record_intact(self, ino: int) -> None:
         """Deletes the record of a file that is no longer damaged, if there is one."""
         damage = self._state.damaged.pop(ino, None)
         if damage is not None:

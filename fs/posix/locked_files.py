@@ -166,14 +166,20 @@ class LockedFiles:
         """Overwrites the contents of a node id with those of *source*, which are in the arena. Raises OSError."""
         source = self._open_files.observe(source)
         missing = max(0, source.size - self._arena.allocated_bytes(node))
-        if missing > self._arena.space().free_bytes or not self._arena.admit(missing):
+        if not self._arena.is_on_disk(node) and (
+            missing > self._arena.space().free_bytes or not self._arena.admit(missing)
+        ):
             raise FsError(errno.ENOSPC, f"no room for the newest version of inode {node}")
         with self._index.transaction():
             self._index.set_note(f"{NOTE}{node}", b"")
         self._vfs.half_copied[node] = False
         try:
             self._vfs.require_backing_file(node)
-            with self._arena.opened(source.ino) as newest, self._arena.opened(node) as own:
+            with (
+                self._arena.changing(node),
+                self._arena.opened(source.ino) as newest,
+                self._arena.opened(node) as own,
+            ):
                 if max(source.size, os.fstat(own).st_size) <= SMALL_BYTES:
                     _overwrite(newest, own, source.size)
                 else:

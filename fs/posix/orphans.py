@@ -61,7 +61,9 @@ class Orphans:
 
     def _free_bytes(self, ino: int) -> None:
         try:
-            small = self._arena.stat(ino).st_blocks * BLOCK_BYTES <= LINGERING_BYTES
+            small = not self._arena.is_on_disk(ino) and (
+                self._arena.stat(ino).st_blocks * BLOCK_BYTES <= LINGERING_BYTES
+            )
         except FileNotFoundError:
             return
         if not small:

@@ -84,7 +84,7 @@ class CopyChecks(Protocol):
         """Waits in fsync(2) for the copies that the rules require."""
 
     async def check_contents(self, attr: Attr, flags: int) -> None:
-        """Checks a file of a cluster before an open that keeps its contents."""
+        """Checks a file of a cluster, or on the local disk, before an open that keeps its contents."""
 
 
 class Vfs:
@@ -284,10 +284,17 @@ class Vfs:
         while True:
             if not attr.cached and not truncates:
                 attr = await self._download(ino)
-            if not held.of_file(ino) or (truncates and not self.open_files.is_open(ino)):
+            if truncates and not self.open_files.is_open(ino) and self._leaves_backing_file(ino):
+                return attr
+            if not held.of_file(ino):
+                self.arena.note_change(ino)
                 return attr
             await held.copy_away(ino)
             attr = self._attr_with_contents(ino)
+
+    def _leaves_backing_file(self, ino: int) -> bool:
+        """Returns whether a closed file that is emptied gets a new backing file."""
+        return bool(self.open_files.pins.held.of_file(ino)) or self.arena.is_on_disk(ino)
 
     def _save_version(self, attr: Attr, *, truncates: bool) -> None:
         """Saves contents that are being uploaded, or read by other nodes, before the file is changed."""
@@ -307,12 +314,13 @@ class Vfs:
         ino, reclaimer = attr.ino, self.arena.reclaimer
         if not stat.S_ISREG(attr.mode) or not attr.cached:
             return attr
-        if not reclaimer.is_slow_to_truncate(self.arena.stat(ino), size):
+        is_on_disk = self.arena.is_on_disk(ino)
+        if not (is_on_disk or reclaimer.is_slow_to_truncate(self.arena.stat(ino), size)):
             return attr
         self.open_files.note_open(ino, os.O_WRONLY)
         try:
             self.open_files.note_truncate(ino)
-            with self.arena.opened(ino) as fd:
+            with self.arena.changing(ino), self.arena.opened(ino) as fd:
                 await reclaimer.shrink(fd, size)
             self.open_files.pins.before_truncate(ino, is_open=True)  # those that began meanwhile
         finally:
@@ -552,9 +560,11 @@ class Vfs:
         if writable:
             await self.arena.reclaimer.wait()
         attr = self._attr_with_contents(ino)
+        if self._copies is not None and not flags & os.O_TRUNC:
+            await self._copies.check_contents(attr, flags)
+            if self.shared is None and self.arena.disk is not None:
+                attr = self._attr_with_contents(ino)
         if self.shared is not None:
-            if self._copies is not None and attr.size and not flags & os.O_TRUNC:
-                await self._copies.check_contents(attr, flags)
             await self.shared.open_file(attr, op.op_id)
             attr = self._attr_with_contents(ino)
         if not attr.cached:
@@ -769,7 +779,7 @@ class Vfs:
     # space and extended attributes
 
     def space(self) -> SpaceUse:
-        return self.arena.space()
+        return self.arena.total_space()
 
     def files(self, uid: int) -> tuple[int, int]:
         """Returns, for statfs, the number of inodes and how many more *uid* can create."""

@@ -162,12 +162,13 @@ class TransferContext:
         return (is_file and self.objects.has_below(key + "/")) or any(map(self.objects.get, above))
 
     def is_damaged(self, attr: Attr, found: Digests) -> bool:
-        """Returns whether contents with the checksums *found* differ from those that a cluster has replicated.
+        """Returns whether contents with the checksums *found* differ from those that were replicated, or moved to disk.
 
         A writer that has the file open may change it before it gets a new version. That is no damage.
         """
         ino, open_files = attr.ino, self.open_files
-        if self.remote is None or open_files.has_writers(ino) or ino in open_files.outside:
+        is_recorded = self.remote is not None or open_files.arena.is_on_disk(ino)
+        if not is_recorded or open_files.has_writers(ino) or ino in open_files.outside:
             return False
         known = self.objects.digests(ino, attr.version)
         if known is None or (known.size, known.block_bytes) != (found.size, found.block_bytes):

@@ -46,7 +46,7 @@ from mount.config import active, loader, settings
 from mount.protocol import client
 from mount.protocol.answers import DrainAnswer
 from mount.protocol.requests import DrainRequest
-from mount.system import logind, mount_helper, run_dir
+from mount.system import disk_dir, logind, mount_helper, run_dir
 from mount.system.exit_status import EXIT_NOT_DURABLE
 from mount.system.mounts import find_users
 
@@ -58,6 +58,7 @@ Command = TypeVar("Command", bound=Callable[..., Any])
 HELP_COLUMN = 24
 SECTIONS = {
     "Common options": "--durable --size --config --read-only",
+    "A local disk": "--disk --disk-size",
     "Connection to S3": "--s3-endpoint --s3-region --s3-profile",
     "Create or join a cluster": "--new-cluster --join --token-file --token-ttl --state-dir --port --etcd-quota",
     "Use an etcd of your own": "--cluster --tls --insecure-loopback",
@@ -105,6 +106,12 @@ def _option(flag: str, text: str, *name: str, **details: Any) -> Callable[[Comma
 @click.command(cls=_Sections, short_help="Mount the filesystem.")
 @mountpoint_argument
 @_option("--size SIZE", "Memory for files: 8GiB, or 50% of this node's RAM (default: 50%).")
+@_option(
+    "--disk DIR",
+    "New directory on a local disk, for files that RAM has no room for. A reboot loses them too.",
+    type=click.Path(),
+)
+@_option("--disk-size SIZE", "How much of --disk to use: 2TiB, or 80% of its free space (default).")
 @_option("--name NAME", "Name of the mount (default: derived from the path).")
 @_option(
     "--mode MODE",
@@ -441,9 +448,11 @@ def _print_unmounted(
     if discard:
         say(f"unmounted {mountpoint} and erased its files from memory")
     else:
+        on_disk = disk_dir.used_bytes(done.run.path)
+        disk = f" and on the disk ({size_text(on_disk)})" if on_disk else ""
         say(
-            f"unmounted {mountpoint}; its files stay in RAM ({size_text(_used_bytes(done.run))}) for the next mount; "
-            f"to free the memory: ckptfs umount {done.run.name} --discard"
+            f"unmounted {mountpoint}; its files stay in RAM ({size_text(_used_bytes(done.run))}){disk} for the next "
+            f"mount; to free the memory: ckptfs umount {done.run.name} --discard"
         )
     pending = done.pending
     if pending is not None and pending.skipped and not quiet:

@@ -229,6 +229,9 @@ def report_lines(report: dict[str, Any], *, verbose: bool = False) -> Lines:
         yield report["error"], "red"
     if report.get("writers") and report.get("lane") == "passthrough":
         yield from _writer_lines(report["writers"])
+    if disk := report.get("disk"):
+        used, size = size_text(disk["used_bytes"]), size_text(disk["size_bytes"])
+        yield f"disk {disk['path']}: {used} of {size} used", ""
     durable, cluster = report.get("durable"), report.get("cluster")
     if durable is not None:
         yield from _durable_lines(durable, verbose=verbose)
@@ -237,7 +240,8 @@ def report_lines(report: dict[str, Any], *, verbose: bool = False) -> Lines:
     if "bootstrap" in report:
         yield from _bootstrap_lines(report["bootstrap"])
     if "durable" in report and durable is None and cluster is None:
-        text = "files are in this node's memory only: a reboot loses them"
+        place = "memory and on its disk" if disk else "memory"
+        text = f"files are in this node's {place} only: a reboot loses them"
         yield f"{text}; to keep them, mount with --durable or --cluster", ""
     for warning in report.get("warnings", ()):
         yield f"warning: {warning}", "yellow"
@@ -353,6 +357,9 @@ def node_rows(nodes: dict[str, Any]) -> Iterator[list[str]]:
         nodes.items(), key=lambda one: (not one[1]["here"], -one[1]["to_copy_bytes"])
     ):
         notes = [word for word in ("here", "leaving") if node[word]]
+        if node.get("disk_bytes"):
+            used, size = size_text(node["disk_used_bytes"]), size_text(node["disk_bytes"])
+            notes.append(f"disk: {used} of {size}")
         if node["refuses_bytes"]:
             notes.append(f"no space for copies of {size_text(node['refuses_bytes'])}")
         yield [

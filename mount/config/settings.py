@@ -25,6 +25,7 @@ from mount.system.exit_status import EXIT_USAGE
 
 DEFAULT_NAME = "default"
 DEFAULT_PORT = 2379
+DEFAULT_DISK_SIZE = "80%"
 LEVELS = ("zone", "rack", "host")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 SCHEMES = ("etcd", "etcds")  # without and with TLS
@@ -114,6 +115,11 @@ METRICS_FORM = "write HOST:PORT, such as 127.0.0.1:9469, or leave it empty to di
 DESCRIPTIONS = {
     "The mount": {
         "size": "memory for files: `64GiB`, or `50%` of the RAM of this node (or its cgroup); at least 16 MiB",
+        "disk": (
+            "directory on a [local disk](sizing.md#a-local-disk), for files that RAM has no room for; only this mount "
+            "may use it. Empty: none"
+        ),
+        "disk_size": "how much of `disk` to use: `2TiB`, or `80%` of its free space; at least 16 MiB",
         "name": "name of the mount (default: derived from its path); its internal files are in `/run/ckptfs/NAME`",
         "mode": (
             "permissions of the root directory, set at each mount: `1777` lets everybody save there, as in `/tmp`; "
@@ -186,7 +192,7 @@ DESCRIPTIONS = {
     "A cluster that runs its own etcd": {
         "new_cluster": "create a cluster, or mount its first node again. The flag `--join` overrides it",
         "join": "join the cluster of the node at `HOST[:PORT]`. The flag `--new-cluster` overrides it",
-        "token_file": "file with the token for `join`; `new_cluster` writes it (default: in `state_dir`)",
+        "token_file": "absolute path of the token for `join`; `new_cluster` writes it (default: in `state_dir`)",
         "token_ttl_s": "how long the token of `new_cluster` is valid (default: 24 hours); 0: until it is replaced",
         "state_dir": "directory for the node's keys and etcd's data (default: `/var/lib/ckptfs/NAME`)",
         "port": "first of the node's four ports (default: 9470); 0: any free ones",
@@ -220,6 +226,7 @@ _FORMS = {
     ),
     "mode": ("[0-7]{3,4}", "octal permissions, such as 1777, 2775 or 755"),
     "owner": (r"[^:\s]+(:[^:\s]+)?|:[^:\s]+", "USER, USER:GROUP or :GROUP"),
+    "disk": ("/[^\0]*", "an absolute path"),
     "state_dir": ("/.*", "an absolute path"),
     "tls": ("/.*", "an absolute path, because `ckptfs restart` may run in another directory"),
 }
@@ -246,6 +253,8 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The settings of a mount."""
 
     size: str = "50%"
+    disk: str = ""
+    disk_size: str = DEFAULT_DISK_SIZE
     name: str = ""
     mode: str = ""
     owner: str = ""
@@ -313,6 +322,7 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
         if not 0 < self.settle_s <= 86400:
             raise ConfigError(f"settle_s = {self.settle_s}: must be above 0 and at most 86400")
         parse_size(self.size, 1 << 40)
+        self.disk_bytes(0)
         self.part_bytes()
         self.reserve_share()
         if self.durable:
@@ -334,6 +344,10 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
             raise ConfigError("token_file: must be the absolute path of a file")
         if self.metrics:
             parse_address(f"metrics {self.metrics!r}", self.metrics, METRICS_PORT, METRICS_FORM)
+
+    def disk_bytes(self, free_bytes: int) -> int:
+        """Returns how much to use of a disk with so much free space. Raises ConfigError."""
+        return parse_size(self.disk_size, free_bytes, setting="disk_size", whole="its free space")
 
     def part_bytes(self) -> int:
         """Returns the size of a multipart-upload part. Raises ConfigError."""
@@ -417,6 +431,8 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
         """Yields (key, error) for missing settings that a mount needs. A file for several nodes can leave them out."""
         set_durable = "set durable (--durable s3://BUCKET/PREFIX)"
         set_cluster = "set cluster (--cluster etcds://HOST:PORT)"
+        if self.disk_size != DEFAULT_DISK_SIZE and not self.disk:
+            yield "disk", "disk_size is set, but disk is not: set disk (--disk DIR)"
         if self.join and not self.cluster:
             return  # the cluster has the rest
         for number, rule in enumerate(self.rules, 1):
@@ -494,7 +510,12 @@ def path_below(mountpoint: str, path: str) -> str | None:
 
 
 def parse_size(
-    text: str, whole_bytes: int, *, setting: str = "size", least_bytes: int = MIN_SIZE_BYTES
+    text: str,
+    whole_bytes: int,
+    *,
+    setting: str = "size",
+    least_bytes: int = MIN_SIZE_BYTES,
+    whole: str = "this node's RAM",
 ) -> int:
     """Parses "8GiB", "512M", "1073741824" or "50%" (of *whole_bytes*). Units are powers of 1024.
 
@@ -508,7 +529,7 @@ def parse_size(
     match = _SIZE.fullmatch(text.strip())
     if match is None:
         raise ConfigError(
-            f"{setting} {text!r}: write a size such as 8GiB, 512MiB or 50% (of this node's RAM)"
+            f"{setting} {text!r}: write a size such as 8GiB, 512MiB or 50% (of {whole})"
         )
     size_bytes = int(float(match["number"]) * _UNITS[match["unit"].upper()])
     if size_bytes < least_bytes:

@@ -25,7 +25,7 @@ BOOLEANS = dict.fromkeys(("1", "true", "yes", "on"), True)
 BOOLEANS |= dict.fromkeys(("0", "false", "no", "off"), False)
 _TABLES = {"": Settings, "s3": S3Options, "rules": Rule}
 _VERBATIM = ("preemption_command", "rules.group")
-_PATHS = ("tls", "s3.ca_bundle", "token_file", "state_dir")
+_PATHS = ("tls", "s3.ca_bundle", "token_file", "state_dir", "disk")
 _ETCD_SCHEMES = {"http": "etcd", "https": "etcds", "etcd": "etcd", "etcds": "etcds"}
 _type_hints = functools.cache(typing.get_type_hints)  # a millisecond for each call
 
@@ -54,7 +54,9 @@ def normalise(key: str, value: Any) -> Any:
     if key == "domain" and isinstance(value, dict):
         return {level.strip().lower(): normalise("node", label) for level, label in value.items()}
     if type(value) is int and value.bit_length() <= 64:
-        is_size = key in ("size", "part_size", "etcd_quota") and value >= MIN_PART_BYTES
+        is_size = (
+            key in ("size", "disk_size", "part_size", "etcd_quota") and value >= MIN_PART_BYTES
+        )
         if is_size or key in ("name", "node", "owner", "mode") or type_of(key) is bool:
             value = str(value)
     if not isinstance(value, str) or key in _VERBATIM:

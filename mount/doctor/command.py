@@ -31,9 +31,10 @@ from mount.config import active, loader
 from mount.config.settings import Settings
 from mount.doctor import findings as doctor_rules
 from mount.doctor import probe
+from mount.doctor.disk import check_disk
 from mount.doctor.etcd import check_etcd
 from mount.doctor.findings import DoctorFinding, fail, ok, warn
-from mount.system import fuse_device, logind, memory, mounts, run_dir
+from mount.system import disk_dir, fuse_device, logind, memory, mounts, run_dir
 
 CAP_SYS_ADMIN_BIT = 21
 HELPERS = ("/sbin/mount.fuse.ckptfs", "/usr/sbin/mount.fuse.ckptfs")
@@ -135,6 +136,8 @@ def check_leftovers() -> list[DoctorFinding]:
                 f"to free the memory: ckptfs umount {run.name} --discard"
             )
             found = f"{run.path}: not mounted, but its files still use {size_text(used)} of RAM"
+            if on_disk := disk_dir.used_bytes(run.path):
+                found += f" and {size_text(on_disk)} of its disk"
             findings.append(warn("leftovers", found, advice))
     return findings or [
         ok("leftovers", "no dead mounts, no memory in use by unmounted filesystems")
@@ -192,14 +195,20 @@ def check_mountpoint(mountpoint: str) -> list[DoctorFinding]:
     return [ok(name, f"{mountpoint}: empty directory, ready to mount")]
 
 
-def check_stores(given: Settings | None, mountpoint: str | None) -> list[DoctorFinding]:
-    """Checks the object store of the *given* settings, or else that of the mount at *mountpoint*."""
+def _settings_to_check(given: Settings | None, mountpoint: str | None) -> Settings | None:
+    """Returns the *given* settings, or else those of the mount at *mountpoint*."""
     settings = given
     if settings is None:
         with contextlib.suppress(CkptfsError, OSError):  # not mounted, or by another user
             settings = loader.load_all(None, {}).settings
             if mountpoint is not None:
                 settings = active.read(run_dir.find(mountpoint)).settings
+    return settings
+
+
+def check_stores(given: Settings | None, mountpoint: str | None) -> list[DoctorFinding]:
+    """Checks the object store of the *given* settings, or else that of the mount at *mountpoint*."""
+    settings = _settings_to_check(given, mountpoint)
     if settings is None or not settings.durable:
         return []
     from mount.doctor.store import check_store  # imported late: boto3 is slow to import
@@ -272,6 +281,7 @@ def print_findings(findings: list[DoctorFinding], columns: int) -> None:
 @click.option(
     "--config", "config_path", type=click.Path(path_type=Path), help="Configuration file (TOML)."
 )
+@click.option("--disk", type=click.Path(), help="Directory on a local disk to try.")
 @click.option("--durable", help="Object store to try: s3://BUCKET/PREFIX or a directory.")
 @click.option(
     "--s3-endpoint", "endpoint_url", help="S3 server other than AWS: http(s)://HOST[:PORT]."
@@ -286,6 +296,7 @@ def doctor(
     mountpoint: str | None,
     *,
     config_path: Path | None,
+    disk: str | None,
     durable: str | None,
     read_only: bool | None,
     as_json: bool,
@@ -307,6 +318,9 @@ def doctor(
         if not (given.durable or config_path):
             raise click.UsageError("name the object store to try: --durable URL")
     findings = run_checks(mountpoint) + check_stores(given, mountpoint)
+    settings = _settings_to_check(given, mountpoint)
+    if disk := disk or (settings.disk if settings else ""):
+        findings += check_disk(os.path.abspath(disk))
     if as_json:
         print_json({"findings": findings})
     else:

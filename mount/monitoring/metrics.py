@@ -25,7 +25,6 @@ from prometheus_client.core import (
 
 from fs.errors import FAILURES
 from fs.storage.request_metrics import Histogram, MeteredStore
-from fs.types import BLOCK_BYTES
 from mount import VERSION
 from mount.node.node import Node
 from mount.node.status import (
@@ -33,6 +32,7 @@ from mount.node.status import (
     StoreStatus,
     checkpoints_status,
     cluster_status,
+    disk_status,
     store_status,
 )
 from mount.upgrade import aliases
@@ -91,6 +91,12 @@ recoveries_total recoveries Recoveries that brought back a checkpoint or set one
 last_recovery_timestamp_seconds last_recovery_s Time of the last recovery; 0 if there was none.
 retired_bytes retired_bytes RAM of deleted or overwritten checkpoints that are kept until a newer one is safe.
 missing_ram_bytes missing_ram_bytes Memory that was missing to keep deleted checkpoints until a newer one was safe.
+"""
+_DISK = """
+disk_up is_up 1 if the local disk works; 0 if it gets no new files.
+disk_errors_total errors Errors of the local disk.
+disk_moved_files_total moved_files Files moved from RAM to the local disk.
+disk_moved_bytes_total moved_bytes Bytes moved from RAM to the local disk.
 """
 _OLD_NAMES = aliases.renamed(aliases.METRICS)
 _CACHE = """
@@ -151,6 +157,10 @@ class Metrics:
         durable = store_status(node)
         cluster = None if node.cluster is None else cluster_status(node, node.cluster)
         yield from self._mount(durable, cluster)
+        if (disk := disk_status(node)) is not None:
+            yield from _metrics(_DISK, {**disk, "is_up": not disk["problem"]})
+            sizes = {"used": disk["used_bytes"], "free": disk["free_bytes"]}
+            yield _by_state("disk_bytes", "Bytes of the local disk by state: used; free.", sizes)
         if durable is not None:
             alarms = sum(trouble["permanent"] for trouble in durable["troubles"])
             yield from _metrics(_DURABLE, {**durable, "alarms": alarms})
@@ -174,7 +184,7 @@ class Metrics:
         with contextlib.suppress(OSError, ValueError):  # not written yet
             supervisor = json.loads((self._run_dir / "state.json").read_text())
         yield self._info(supervisor, durable or {}, cluster or {})
-        stats, index, space = self._node.core.activity, self._vfs.index, self._vfs.space()
+        stats, index, space = self._node.core.activity, self._vfs.index, self._vfs.arena.space()
         files, directories = index.counts()
         values = {
             "worker_restarts": supervisor.get("worker_restarts"),
@@ -226,8 +236,9 @@ class Metrics:
         return metric
 
     def _arena(self, durable: StoreStatus | None, cluster: ClusterStatus | None) -> dict[str, int]:
-        space, inos = self._vfs.space(), self._vfs.open_files.writing_inodes()
-        writing = sum(self._vfs.getattr(ino).blocks * BLOCK_BYTES for ino in inos)
+        arena = self._vfs.arena
+        space, inos = arena.space(), self._vfs.open_files.writing_inodes()
+        writing = sum(map(arena.allocated_bytes, inos))
         closed = max(0, space.used_bytes - writing)
         by_state = {"writing": writing, "reserved": space.reserved_bytes, "free": space.free_bytes}
         if durable is not None:

@@ -1,15 +1,36 @@
-"""The second stage of a worker, if files have copies elsewhere: on other nodes, or in an object store."""
+"""The second stage of a worker, if files can be elsewhere: on other nodes, in an object store, or on a local disk."""
 
 from __future__ import annotations
+
+import errno
+
+import trio
 
 from fs.cache.manager import CacheManager
 from fs.cache.options import CacheOptions
 from fs.cache.replica_reader import CopyRank, ReplicaIndex
+from fs.errors import FsError
+from fs.integrity.disk_check import DiskCheck
 from fs.integrity.scrubber import Scrubber, ScrubContext
 from fs.metadata.object_table import StoredObject
-from fs.storage.base import RangeReader
+from fs.storage.base import ObjectInfo, RangeReader
 from mount.node.core import Core
 from mount.node.cycles import Cycles
+
+
+class _Nowhere:
+    """The store of a mount without one."""
+
+    def url(self, key: str) -> str:
+        return key
+
+    def read_into(self, key: str, offset: int, buffer: memoryview, etag: str | None) -> None:
+        self.head(key)
+
+    def head(self, key: str) -> ObjectInfo:
+        raise FsError(
+            errno.EIO, f"{key} is only in an object store: mount with --durable to read it"
+        )
 
 
 class Cache:
@@ -27,8 +48,9 @@ class Cache:
             def rank_of(found: StoredObject) -> CopyRank:
                 return locations.rank_of(found)
 
+        elif resources.store is None:
+            copies, reader = core.objects, _Nowhere()
         else:
-            assert resources.store is not None
             copies = core.objects
             reader = resources.store if resources.claim is None else resources.claim.store
         self.manager = CacheManager(
@@ -47,6 +69,7 @@ class Cache:
                 resources.fault,
                 rank_of,
                 settings.first_save_fits,
+                core.has_copies,
             ),
         )
         self.scrubber = Scrubber(
@@ -55,3 +78,15 @@ class Cache:
             rate_bytes_s=settings.scrub_mib_s * (1 << 20),
             period_s=settings.scrub_period_s,
         )
+        self.disk_check = None
+        if (spiller := self.manager.spiller) is not None:
+            self.disk_check = DiskCheck(
+                core.index, core.open_files, copies, spiller, self.scrubber, settings.read_timeout_s
+            )
+
+    async def check_files(self) -> None:
+        """Looks for damaged files until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.scrubber.run)
+            if self.disk_check is not None:
+                nursery.start_soon(self.disk_check.run)

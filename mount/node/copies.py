@@ -135,7 +135,7 @@ class Copies(CacheOwner):
     def digest_of(self, attr: Attr) -> str | None:
         """Returns the XXH3-128 checksum of the current version in hex, if it is known."""
         known = self._core.objects if self._cluster is None else self._cluster.replicas.locations
-        digests = None if self._cache is None else known.digests(attr.ino, attr.version)
+        digests = known.digests(attr.ino, attr.version) if self._core.has_copies else None
         return None if digests is None else digests.whole.hex()
 
     def upload_state(self, attr: Attr) -> tuple[str, int]:
@@ -180,7 +180,9 @@ class Copies(CacheOwner):
     def is_clean(self, ino: int) -> bool:
         if self._publishing is not None:
             return self._publishing.is_clean(ino)
-        return self._uploads is None or self._uploads.differences.is_clean(ino)
+        if self._uploads is None:
+            return self._core.has_copies
+        return self._uploads.differences.is_clean(ino)
 
     async def confirm(self, files: Sequence[Attr]) -> set[int]:
         if self._uploads is None:
@@ -205,6 +207,9 @@ class Copies(CacheOwner):
         # without an object store, a node stops being a holder before it evicts a file
         if self._cluster is not None and self._uploads is not None:
             self._cluster.replicas.holders.resign(ino)
+
+    def on_moved(self, ino: int) -> None:
+        self._kernel.reopen(ino)
 
     def on_pressure(self, has_memory_pressure: bool) -> None:
         """Uploads delayed files too when memory is short, so that they can be evicted."""
@@ -233,6 +238,10 @@ class Copies(CacheOwner):
 
     def on_repaired(self, ino: int) -> None:
         self._kernel.forget_pages(ino)
+
+    def on_lost_from_disk(self, ino: int) -> None:
+        if self._cluster is not None:
+            self._cluster.replicas.holders.resign(ino)
 
     # for the verifier
 
@@ -274,5 +283,8 @@ class Copies(CacheOwner):
             raise FsError(errno.EIO, str(error)) from None
 
     async def check_contents(self, attr: Attr, flags: int) -> None:
-        if self._cluster is not None:
+        if self._cache is not None and self._cache.disk_check is not None:
+            await self._cache.disk_check.before_open(attr, flags)
+            attr = self._core.index.attr(attr.ino) or attr
+        if self._cluster is not None and attr.size:
             await self._cluster.checks.check_contents(attr, flags)

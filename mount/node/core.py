@@ -15,13 +15,17 @@ from mount.node.resources import Resources
 
 
 class Core:
-    """The files of this node. *arena_number*: the number of the arena in its cluster; 0 without one."""
+    """The files of this node. *arena_number*: the number of the arena in its cluster; 0 without one.
+
+    *has_copies*: there is an object store or a cluster.
+    """
 
     def __init__(self, resources: Resources, cycles: Cycles, arena_number: int) -> None:
         self.resources = resources
         self.settings = resources.settings
         # a single mount with --read-only; a read-only node of a cluster still uploads for the others
         self.only_reads_store = resources.store is not None and resources.claim is None
+        self.has_copies = resources.store is not None or bool(arena_number)
         self.index = index = resources.index
         self.activity = FileStats(index)
         self.open_files = OpenFiles(resources.arena, self.activity)

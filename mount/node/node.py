@@ -48,7 +48,7 @@ Opens = Iterable[tuple[int, int]]  # file handles that the kernel still has, and
 class Node:
     """The parts of a worker. Call `recover`, then `core.kernel.connect`, then `start`.
 
-    - `cache`: None if files have no copies elsewhere.
+    - `cache`: None if files have no copies elsewhere, and there is no local disk.
     - `store`: the object store, or None. `uploads`: None without one, and on a read-only mount.
     - `bucket`: the catalog of a single mount with an object store.
     - `keeper`: None if the mount keeps no checkpoints. In a cluster, it runs only on the elected node.
@@ -64,7 +64,7 @@ class Node:
         self.uploads: Uploads | None = None
         self.cluster: ClusterMember | None = None
         self.keeper: Keeper | None = None
-        if self.store is not None or access is not None:
+        if core.has_copies or resources.arena.disk is not None:
             self.cache = cache = Cache(core, cycles, in_cluster=access is not None)
             if resources.claim is not None:
                 self.uploads = Uploads(core, cache, cycles, in_cluster=access is not None)
@@ -124,7 +124,7 @@ class Node:
 
     def require_cache(self) -> Cache:
         """Returns the cache. Raises Unsupported."""
-        if self.cache is None:
+        if self.cache is None or not self.core.has_copies:
             raise Unsupported(NO_STORE)
         return self.cache
 
@@ -159,10 +159,11 @@ class Node:
         """Starts background tasks. Raises CkptfsError if the mount cannot serve."""
         if self.cluster is not None:
             await self.cluster.start(nursery, self.keeping.delay_mount)
-        elif self.cache is not None and self.bucket is not None:
+        elif self.cache is not None:
             await nursery.start(self.cache.manager.run)
-            nursery.start_soon(self.bucket.run)
-            nursery.start_soon(self.cache.scrubber.run)
+            if self.bucket is not None:
+                nursery.start_soon(self.bucket.run)
+            nursery.start_soon(self.cache.check_files)
             if self.uploads is not None:
                 self.uploads.start_alone(nursery)
                 if self.uploads.claim.was_reachable:

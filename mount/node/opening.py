@@ -56,7 +56,9 @@ def open_resources(
     settings, run_dir = settings_in(arguments), Path(arguments["run_dir"])
     takes_over = fresh and arguments["take_over"]
     index = Index(run_dir / "index/index.sqlite", check=fresh)
-    arena = Arena(run_dir / "arena", size_bytes=arguments["bound_bytes"])
+    arena = Arena(
+        run_dir / "arena", size_bytes=arguments["bound_bytes"], disk_limit=settings.disk_bytes
+    )
     if not settings.cluster:
         require_no_cluster(index)
     store = None

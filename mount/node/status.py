@@ -5,6 +5,7 @@ Their keys are those of `ckptfs status --json`, so none may be renamed or remove
 
 from __future__ import annotations
 
+import os
 import time
 from typing import TYPE_CHECKING, Any, NotRequired, TypedDict, cast
 
@@ -239,10 +240,42 @@ def metadata_status(node: Node) -> MetadataStatus:
     return {"used_bytes": used_bytes, "free_bytes": free_bytes, "users": users}
 
 
+class DiskStatus(TypedDict):
+    """The section "disk". *problem*: why it gets no new files, or ""."""
+
+    path: str
+    size_bytes: int
+    used_bytes: int
+    free_bytes: int
+    moved_files: int
+    moved_bytes: int
+    errors: int
+    problem: str
+
+
+def disk_status(node: Node) -> DiskStatus | None:
+    """Returns the section "disk"; None without a local disk."""
+    spiller = None if node.cache is None else node.cache.manager.spiller
+    if spiller is None:
+        return None
+    disk, space = spiller.disk, spiller.disk.space()
+    return {
+        "path": os.path.dirname(disk.path),
+        "size_bytes": space.size_bytes,
+        "used_bytes": space.used_bytes,
+        "free_bytes": space.free_bytes,
+        "moved_files": spiller.moved_files,
+        "moved_bytes": spiller.moved_bytes,
+        "errors": disk.errors,
+        "problem": disk.problem,
+    }
+
+
 class NodeStatus(TypedDict):
     """The answer to `ckptfs status`. The command adds the facts of the supervisor."""
 
     arena: dict[str, Any]
+    disk: NotRequired[DiskStatus]
     metrics: str
     warnings: list[str]
     files: int
@@ -261,8 +294,8 @@ async def node_status(node: Node) -> NodeStatus:
     if durable is not None and cluster is not None:
         is_known = not node.coordinator.problem and not cluster.catalog.is_offline
         durable = cast("StoreStatus", {**durable, **uploads, "is_known": is_known})
-    space, (files, directories) = vfs.space(), vfs.index.counts()
-    return {
+    space, (files, directories) = vfs.arena.space(), vfs.index.counts()
+    status: NodeStatus = {
         "arena": {"path": str(vfs.arena.root), **space._asdict(), "free_bytes": space.free_bytes},
         "metrics": node.metrics_url,
         "warnings": all_warnings(node),
@@ -274,3 +307,6 @@ async def node_status(node: Node) -> NodeStatus:
         "checkpoints": checkpoints_status(node),
         "cluster": None if cluster is None else cluster_status(node, cluster),
     }
+    if (disk := disk_status(node)) is not None:
+        status["disk"] = disk
+    return status

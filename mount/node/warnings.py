@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 
 from mount.node.node import Node
@@ -15,8 +16,8 @@ MAX_WARNINGS = 3
 
 def all_warnings(node: Node) -> list[str]:
     """Returns the warnings that the caller may see."""
-    found = _space_warnings(node) + _metadata_warnings(node) + keeper_warnings(node)
-    return found + copy_warnings(node)
+    found = _space_warnings(node) + _disk_warnings(node) + _metadata_warnings(node)
+    return found + keeper_warnings(node) + copy_warnings(node)
 
 
 def copy_warnings(node: Node) -> list[str]:
@@ -33,7 +34,7 @@ def copy_warnings(node: Node) -> list[str]:
 
 
 def _space_warnings(node: Node) -> list[str]:
-    space = node.vfs.space()
+    space = node.vfs.arena.space()
     if space.free_bytes >= space.size_bytes * LOW_SPACE:
         return []
     percent = 100 - 100 * space.free_bytes // space.size_bytes
@@ -43,6 +44,28 @@ def _space_warnings(node: Node) -> list[str]:
         return []  # normal: the rest are files that can be evicted at any time
     text = f"the arena is {percent} % full of files that cannot be evicted (not copied yet, open or pinned)"
     return [f"{text}, so writers wait: delete files, or remount with a larger --size"]
+
+
+def _disk_warnings(node: Node) -> list[str]:
+    disk, found = node.vfs.arena.disk, []
+    if disk is None or node.cache is None:
+        return []
+    path = os.path.dirname(disk.path)
+    if disk.problem:
+        found.append(
+            f"the disk {path} gets no new files ({disk.problem}), so they must fit into RAM: repair it; "
+            "if its directory is gone, mount again"
+        )
+    elif disk.is_full:
+        found.append(
+            f"the disk {path} is full of files that cannot be evicted: delete files, free space there, or remount "
+            "with a larger --disk-size"
+        )
+    if not node.core.has_copies and (count := node.cache.scrubber.status()["not_repaired"]):
+        found.append(
+            f"files that cannot be read from the disk {path}, and have no other copy: {count}; `ckptfs logs` names them"
+        )
+    return found
 
 
 def _metadata_warnings(node: Node) -> list[str]:

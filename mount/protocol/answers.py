@@ -26,6 +26,7 @@ class FileReport(msgspec.Struct):
     store: "durable", or the state of its upload: "local" (waiting), "uploading", "held", "skipped"; "" without an
         object store
     replicas: number of other live nodes that have all of it in memory; None without a cluster
+    disk_bytes: its size on the local disk; *memory_bytes* is then 0
     """
 
     name: bytes
@@ -42,6 +43,12 @@ class FileReport(msgspec.Struct):
     durable: bool = False
     store: str = ""
     replicas: int | None = None
+    disk_bytes: int = 0
+
+    @property
+    def local_bytes(self) -> int:
+        """Its size on this node."""
+        return self.memory_bytes + self.disk_bytes
 
 
 class UnsavedReport(msgspec.Struct):

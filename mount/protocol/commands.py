@@ -72,7 +72,7 @@ COMMANDS: dict[type[Request[Answer]], Command] = {
     requests.AccessRequest: Command(_MANAGERS),
     requests.EvictRequest: Command(_MANAGERS),
     requests.ScrubRequest: Command(_MANAGERS),
-    requests.PeekRequest: Command(_MANAGERS),
+    requests.PeekRequest: Command(_OWNERS),
     requests.RulesRequest: Command(_MANAGERS),
     requests.DrainRequest: Command(_MANAGERS),
     requests.UploadsRequest: Command(_NOBODY, Role.PUBLISHER),

@@ -13,7 +13,7 @@ import shutil
 from pathlib import Path
 
 from fs.errors import CkptfsError
-from mount.system import mounts
+from mount.system import disk_dir, mounts
 
 INDEX_DIVISOR = 32  # the index gets 1/32 of the arena's size; an empty tmpfs uses no memory
 INDEX_MIN_BYTES = 256 << 20
@@ -59,6 +59,7 @@ def _mount_tmpfs(path: Path, size_bytes: int, extra: str) -> None:
 
 def unmount(run_path: Path) -> None:
     """Unmounts the arena and the index, which deletes all files and frees their memory."""
+    disk_dir.discard(run_path)
     for name in _NAMES:
         path = str(run_path / name)
         while mounts.mount_at(path) is not None:

@@ -200,7 +200,9 @@ class Holder:
     def _make_room(self) -> None:
         """Frees retired versions that have kept out new replicas for too long: no newer checkpoint could be safe."""
         now_s = trio.current_time()
-        if not self._space.refuses_bytes or not self._own.held.retired_bytes():
+        if not self._space.refuses_bytes or not (
+            self._own.held.retired_bytes() or self._own.held.retired_disk_bytes()
+        ):
             self._had_room_s = now_s
         elif now_s - self._had_room_s > self._full_wait_s:
             self._own.open_files.pins.give_up()
@@ -232,19 +234,22 @@ class Holder:
         if not await self._space.reserve(reservation, hold.size):
             return
         try:
-            with os.fdopen(arena.new_unnamed(), "wb") as file:
-                piece_bytes = MIN_PIECE_BYTES
-                while left_bytes := hold.size - file.tell():
-                    arena.replicas[reservation], began_s = left_bytes, time.monotonic()
-                    piece = memoryview(bytearray(min(piece_bytes, left_bytes)))
-                    request = source.text(), file.tell(), piece, None
-                    await run_in_thread(self._peers.read_into, *request, abandon_on_cancel=True)
-                    await run_in_thread(file.write, piece)
-                    if time.monotonic() - began_s < PIECE_S:
-                        piece_bytes = min(2 * piece_bytes, MAX_PIECE_BYTES)
-                file.flush()
-                if (await run_in_thread(hash_file, file.fileno(), hold.size))[0] != digests:
-                    raise TransferDamaged("its checksums differ")
-                self._own.held.add(hold.id, file.fileno())
+            async with arena.new_contents(hold.size) as new:
+                is_in_ram = arena.places.file_of(new) is None
+                with os.fdopen(arena.places.open(new, os.O_RDWR), "wb") as file:
+                    piece_bytes = MIN_PIECE_BYTES
+                    while left_bytes := hold.size - file.tell():
+                        arena.replicas[reservation] = left_bytes if is_in_ram else 0
+                        began_s = time.monotonic()
+                        piece = memoryview(bytearray(min(piece_bytes, left_bytes)))
+                        request = source.text(), file.tell(), piece, None
+                        await run_in_thread(self._peers.read_into, *request, abandon_on_cancel=True)
+                        await run_in_thread(file.write, piece)
+                        if time.monotonic() - began_s < PIECE_S:
+                            piece_bytes = min(2 * piece_bytes, MAX_PIECE_BYTES)
+                    await run_in_thread(file.flush)
+                    if (await run_in_thread(hash_file, file.fileno(), hold.size))[0] != digests:
+                        raise TransferDamaged("its checksums differ")
+                self._own.held.add(hold.id, new)
         finally:
             self._space.release(reservation)

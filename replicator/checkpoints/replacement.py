@@ -108,7 +108,7 @@ class Replacement:
         """Fetches a file if it fits. Returns whether it is cached."""
         if attr.cached or attr.ino in self._fetching:
             return bool(attr.cached)
-        if attr.size > self._spare_bytes():
+        if attr.size > self._spare_bytes() and not await self._arena.wants_disk(attr.size, False):
             return False
         self._fetching[attr.ino] = attr.size
         try:

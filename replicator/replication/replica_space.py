@@ -3,6 +3,7 @@
 Invariants:
 - A node accepts a replica only if some free space remains. Otherwise it publishes the size that did not fit, and the
   other nodes choose another one for such files (replicator.replication.placement). It still accepts smaller ones.
+- A replica goes to the local disk, if there is one, when RAM is short (fs.cache.spill).
 - Files that are written or prefetched here take precedence over replicas. If no uploaded file can be evicted, replicas
   are dropped, the oldest first.
 - The last copy is never dropped, even if several nodes drop theirs at the same time: the transaction that removes this
@@ -86,7 +87,9 @@ class ReplicaSpace:
     def refuses_bytes(self) -> int:
         """Size of a replica that recently did not fit, and still would not; 0: there is room."""
         is_recent = trio.current_time() < self._refuse_until_s
-        return self._refused_bytes if is_recent and self._missing(self._refused_bytes) > 0 else 0
+        size, disk = self._refused_bytes, self._arena.disk
+        fits_on_disk = disk is not None and size <= disk.space().free_bytes
+        return size if is_recent and self._missing(size) > 0 and not fits_on_disk else 0
 
     def refuse(self, size: int) -> None:
         """Asks other nodes to place no replicas of this size here while they do not fit."""
@@ -117,6 +120,9 @@ class ReplicaSpace:
 
     async def reserve(self, ino: int, size: int) -> bool:
         """Reserves space for a replica until `release`. Returns False if there is no room."""
+        if await self._arena.wants_disk(size, True):
+            self._arena.replicas[ino] = 0
+            return True
         missing = self._missing(size)
         fits = size < self._arena.space().size_bytes * (1 - self._share)
         if missing > 0 and not (
@@ -190,6 +196,8 @@ class ReplicaSpace:
     async def _drop(self, ino: int) -> bool:
         """Stops being a holder of a file if enough others remain. Returns whether this node did. Raises EtcdError."""
         if self._open_files.is_open(ino) or self._is_promised(ino):
+            return False
+        if self._evictor.is_stranded(ino):
             return False
         number = self._metadata.inodes.ino(ino)
         await self._locations.refresh([number])

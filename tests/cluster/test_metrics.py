@@ -24,7 +24,7 @@ def alerts() -> list[dict[str, object]]:
 
 def test_alerts_and_dashboard_use_documented_metrics(nodes: NodeMaker, store: Path) -> None:
     nodes.options = ("--durable", f"file://{store}", "--metrics", "127.0.0.1:0")
-    one, two = map(nodes.add, "ab")
+    one, two = nodes.add("a", "--disk", str(store.with_name("nvme"))), nodes.add("b")
     (one.path / "f").write_bytes(b"x" * 2_000_000)
     assert (two.path / "f").read_bytes() == b"x" * 2_000_000
     for mount in (one, two):

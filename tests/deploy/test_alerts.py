@@ -75,6 +75,7 @@ CASES = {
     "CkptfsTierFailing": {"ckptfs_tier_requests_total{outcome='failed'}": "0+50x130"},
     "CkptfsTierUnreachable": {"ckptfs_tier_up": "1x110 0x20"},
     "CkptfsNoPublishingNode": {"ckptfs_publishing_node": "1x110 0x20"},
+    "CkptfsDiskFails": {"ckptfs_disk_up": "1x110 0x20"},
     "CkptfsFull": {"ckptfs_waiting_for_room": "0x120 1x10"},
     "CkptfsAlmostFull": {"ckptfs_arena_bytes{state='free'}": "2x130"},
     # failures are seen even if a new worker resets the counter

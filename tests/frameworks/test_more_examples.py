@@ -64,7 +64,7 @@ def test_examples(has_torch: None, tmp_path: Path, commands_env: dict[str, str],
         rows = [line.split() for line in output.splitlines()]
         shown_lines = [row for row in rows if checkpoint in row]
         assert shown_lines, output
-        assert shown_lines[-1][3:5] == ["yes", "yes"], output  # complete, and in RAM
+        assert shown_lines[-1][3:6] == ["yes", "object", "store"], output  # complete, and kept in
         assert not (mount.path / name / "latest.tmp").exists()
     finally:
         mount.close()

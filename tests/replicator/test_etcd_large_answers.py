@@ -19,7 +19,8 @@ KEYS = [b"name/%03d" % number for number in range(330)]
 @pytest.fixture
 def client(etcd, monkeypatch, request):
     """A client with 5 MiB of keys. Its answers are refused as by an old etcd, whichever is installed."""
-    client = Etcd(etcd.endpoints, f"/{request.node.name}/".encode())
+    monkeypatch.setattr("replicator.etcd.REQUEST_S", 60.0)  # a busy machine needs long for 5 MiB
+    client = Etcd(etcd.endpoints, f"/{request.node.name}/".encode(), give_up_s=60.0)
     send = client._http.request
 
     def limited(*arguments, **options):

@@ -122,7 +122,9 @@ def pids_carrying(text: str) -> list[int]:
             continue
         for name in ("cmdline", "environ"):
             try:
-                if needle in Path(f"/proc/{entry}/{name}").read_bytes():
+                carried = Path(f"/proc/{entry}/{name}").read_bytes()
+                # a node names the token of the node that it has joined
+                if needle in re.sub(rb'"token_file": "[^"]*"', b"", carried):
                     found.append(int(entry))
                     break
             except OSError:

@@ -57,7 +57,7 @@ class Contents:
         for path, entry in files.items():
             if path in self._verdicts:
                 continue
-            kind, has_holes = _kind_of(path, entry), 0 < entry.memory_bytes < entry.size_bytes
+            kind, has_holes = _kind_of(path, entry), 0 < entry.local_bytes < entry.size_bytes
             is_twin = self._read_count >= ALWAYS_READ and self._read[kind] >= TWINS_READ
             if is_twin and not (has_holes or self._reads_all):
                 twins[path] = kind
@@ -97,7 +97,7 @@ class Contents:
             return CannotRead(f"it cannot be read: {error.strerror}")
 
     def _peek(self, path: str, offset: int, length: int) -> bytes:
-        """Reads a few bytes that this node does not have, without downloading whole blocks."""
+        """Reads a few bytes that are not in this node's RAM, without downloading blocks or verifying a file."""
         pieces = b""
         while len(pieces) < length and not self._unreachable:
             at, left = offset + len(pieces), length - len(pieces)

@@ -43,7 +43,7 @@ STORE_STATES = ("", "skipped", "held", "local", "uploading", "durable")
 class Safety(NamedTuple):
     """How safe a group of files is: as safe as the least safe of them.
 
-    here_files: number of files in this node's memory
+    here_files: number of files in this node's memory, or on its disk
     tier: the safest place that has all files, one of `TIERS`
     replicas: number of other nodes that have all files; None without a cluster
     store: progress of the upload, one of `STORE_STATES`
@@ -59,6 +59,7 @@ class Safety(NamedTuple):
     replicas: int | None
     store: str
     copies: int | None
+    disk_bytes: int = 0
 
 
 def safety_of(files: Iterable[FileReport]) -> Safety:
@@ -67,7 +68,7 @@ def safety_of(files: Iterable[FileReport]) -> Safety:
     replicas = [each.replicas for each in found if each.replicas is not None and each.size_bytes]
     return Safety(
         len(found),
-        sum(bool(each.memory_bytes or not each.size_bytes) for each in found),
+        sum(bool(each.local_bytes or not each.size_bytes) for each in found),
         sum(each.size_bytes for each in found),
         sum(each.memory_bytes for each in found),
         max((each.mtime_ns for each in found), default=0),
@@ -78,13 +79,14 @@ def safety_of(files: Iterable[FileReport]) -> Safety:
             (_copies_of(each) for each in found if each.size_bytes and not each.durable),
             default=None,
         ),
+        sum(each.disk_bytes for each in found),
     )
 
 
 def _copies_of(entry: FileReport) -> int:
     if entry.state == "lost":
         return 0
-    return max(1, (entry.replicas or 0) + (entry.memory_bytes >= entry.size_bytes))
+    return max(1, (entry.replicas or 0) + (entry.local_bytes >= entry.size_bytes))
 
 
 def _tier_of(entry: FileReport) -> str:

@@ -263,6 +263,10 @@ def safety_text(safety: Safety) -> str:
         return "files are lost"
     is_here = safety.here_files == safety.files
     replicas = safety.replicas or 0
+    if safety.disk_bytes and is_here:
+        if replicas:
+            return f"on {1 + replicas} nodes, not in the object store"
+        return "only in the memory and on the disk of this node: lost if the node reboots"
     if is_here + replicas > 1 and replicas:
         return f"in the memory of {is_here + replicas} nodes, not in the object store"
     if is_here:
@@ -326,6 +330,8 @@ def _paragraph(cells: list[str], width: int) -> list[str]:
 
 def _cells(row: ListRow, safety: Safety) -> list[str]:
     in_ram = "yes" if safety.here_files == safety.files else "part" if safety.here_files else "no"
+    if in_ram == "yes" and safety.disk_bytes:
+        in_ram = "disk"
     modified = datetime.datetime.fromtimestamp(safety.mtime_ns // 10**9)
     entry = row.entry
     return [

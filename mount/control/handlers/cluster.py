@@ -46,13 +46,18 @@ async def do_nodes(node: Node, request: NodesRequest, job: Job) -> NodesAnswer:
             "address": record.address,
             "version": record.release or "0.1.0",
             "domain": record.domain,
-            "arena_bytes": record.arena_bytes,
-            "used_bytes": record.used_bytes,
+            "arena_bytes": record.arena_bytes - record.disk_bytes,
+            "used_bytes": record.used_bytes - record.disk_used_bytes,
             "to_copy_bytes": record.lag_bytes,
             "leaving": record.leaving,
             "refuses_bytes": record.refuses_bytes,
             "here": name == cluster.node,
         }
+        | (
+            {"disk_bytes": record.disk_bytes, "disk_used_bytes": record.disk_used_bytes}
+            if record.disk_bytes
+            else {}
+        )
         for name, record in sorted(cluster.names.membership.members.items())
     }
     unreplicated: list[int] = []

@@ -45,7 +45,7 @@ async def drain_before_exit(node: Node, timeout_s: float, *, is_first: bool) -> 
 
     The supervisor asks again for as long as the mount is in use.
     """
-    if node.cache is None:
+    if not node.core.has_copies:
         return 0
     level = logging.INFO if is_first else logging.DEBUG
     drained = "durable" if node.cluster is None else "on other nodes"

@@ -18,7 +18,7 @@ from fs.integrity.stable_file import Finding
 from fs.types import Attr
 from mount.node.job import Job, text_of
 from mount.node.node import Node
-from mount.node.owners import own_files
+from mount.node.owners import own_files, require_own
 from mount.node.paths import files_below, walk
 from mount.protocol.answers import (
     EvictAnswer,
@@ -42,11 +42,15 @@ FileWork = Callable[[int, Callable[[int, int], None]], Awaitable[Finding | None]
 
 async def do_peek(node: Node, request: PeekRequest, job: Job) -> PeekAnswer:
     """Reads a few bytes of a file that is not in this node's memory. `timed_out`: no other copy can be read."""
-    fetcher = node.require_cache().manager.fetcher
+    fetcher = (node.cache or node.require_cache()).manager.fetcher
     attr, _ = await walk(node.vfs, request.path)
+    require_own(attr.uid)
     length = min(request.length, PEEK_BYTES, attr.size - request.offset)
-    if not stat.S_ISREG(attr.mode) or attr.cached or request.offset < 0 or length <= 0:
+    is_in_ram = attr.cached and not node.vfs.arena.is_on_disk(attr.ino)
+    if not stat.S_ISREG(attr.mode) or is_in_ram or request.offset < 0 or length <= 0:
         raise CkptfsError("peek: invalid range, or not an uncached regular file")
+    if attr.cached and (disk_check := node.cache and node.cache.disk_check):
+        return PeekAnswer(data=await disk_check.peek(attr.ino, request.offset, length))
     try:
         return PeekAnswer(data=await fetcher.peek(attr.ino, request.offset, length))
     except FsError:

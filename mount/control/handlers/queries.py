@@ -7,7 +7,6 @@ import stat
 from fs.metadata.catalog import Catalog
 from fs.types import BLOCK_BYTES, Attr, DirEntry
 from fs.upload.durability import DURABLE
-from mount.node.copies import Copies
 from mount.node.job import Job
 from mount.node.node import Node
 from mount.node.paths import PAGE_ENTRIES, path_of_inode, walk
@@ -47,7 +46,7 @@ async def do_ls(node: Node, request: LsRequest, job: Job) -> LsAnswer:
         found = [(row.name, row.attr.ino) for row in rows]
         next_cookie = rows[-1].cookie if len(rows) == PAGE_ENTRIES else 0
     await node.copies.look_up([ino for _, ino in found])
-    entries = [_report(node.copies, name, node.vfs.getattr(ino)) for name, ino in found]
+    entries = [_report(node, name, node.vfs.getattr(ino)) for name, ino in found]
     await node.copies.add_upload_states(entries)
     return LsAnswer(entries=entries, next_cookie=next_cookie)
 
@@ -64,14 +63,17 @@ async def _page(catalog: Catalog, ino: int, request: LsRequest) -> list[DirEntry
     return catalog.scan(*page)
 
 
-def _report(copies: Copies, name: bytes, attr: Attr) -> FileReport:
+def _report(node: Node, name: bytes, attr: Attr) -> FileReport:
+    copies, local_bytes = node.copies, attr.blocks * BLOCK_BYTES
+    disk_bytes = local_bytes if node.vfs.arena.is_on_disk(attr.ino) else 0
     store, since_ns = copies.upload_state(attr)
     return FileReport(
         name=name,
         kind=kind_of(attr.mode),
         ino=attr.ino,
         size_bytes=attr.size,
-        memory_bytes=attr.blocks * BLOCK_BYTES,
+        memory_bytes=local_bytes - disk_bytes,
+        disk_bytes=disk_bytes,
         generation=attr.version,
         mtime_ns=attr.mtime_ns,
         links=attr.nlink,

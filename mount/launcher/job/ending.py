@@ -111,7 +111,7 @@ def _is_uploaded(run: RunDir) -> bool:
     if not settings.durable:
         return True
     if settings.cluster:  # a node alone cannot prove that the store has its files
-        return not any(path.stat().st_size for path in run.arena.glob("data/*"))
+        return not any(path.lstat().st_size for path in run.arena.glob("data/*"))
     pending = find_pending_uploads(run)
     return pending is None or not pending.unsaved
 

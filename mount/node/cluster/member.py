@@ -128,7 +128,7 @@ class ClusterMember:
         nursery.start_soon(replicas.relocator.run)
         nursery.start_soon(replicas.report.run)
         nursery.start_soon(names.election.follow_names, self._leaving)
-        nursery.start_soon(self._cache.scrubber.run)
+        nursery.start_soon(self._cache.check_files)
         nursery.start_soon(replicas.read_repair.run)
         command = self._core.settings.preemption_command
         nursery.start_soon(preemption.watch, command, self.handover.on_preemption)

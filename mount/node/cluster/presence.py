@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import mount
+from fs.types import SpaceUse
 from mount.node.cluster.handover import Handover
 from mount.node.cluster.joining import ClusterAccess
 from mount.node.cluster.names import ClusterNames
 from mount.node.cluster.replicas import ClusterReplicas
 from mount.node.core import Core
 from replicator.schema import NodeRecord
+
+
+def _rounded(space: SpaceUse) -> tuple[int, int]:
+    """Returns size and use of a disk in steps of about 1 %: other programs change its free space all the time."""
+    step = 1 << max(0, space.size_bytes.bit_length() - 7)
+    return space.size_bytes // step * step, space.used_bytes // step * step
 
 
 class Presence:
@@ -30,7 +37,9 @@ class Presence:
 
     def describe(self) -> NodeRecord:
         access, leader = self._access, self._names.leader
-        space = self._core.resources.arena.space()
+        arena = self._core.resources.arena
+        space = arena.space()
+        disk_bytes, disk_used_bytes = (0, 0) if arena.disk is None else _rounded(arena.disk.space())
         step = max(1, space.size_bytes // 100)  # publish only changes of 1 %
         metadata, granted_ns = self._names.metadata, self._names.membership.granted_ns
         is_settled = metadata.settled_ns and not metadata.catalog.is_offline
@@ -45,8 +54,10 @@ class Presence:
             lease=self._names.membership.lease,
             keeps_port=self._core.resources.keeps_port,
             rules=access.rules.own_fingerprint,
-            arena_bytes=space.size_bytes,
-            used_bytes=space.used_bytes // step * step,
+            arena_bytes=space.size_bytes + disk_bytes,
+            used_bytes=space.used_bytes // step * step + disk_used_bytes,
+            disk_bytes=disk_bytes,
+            disk_used_bytes=disk_used_bytes,
             lag_bytes=self._replicas.copier.waiting_bytes(),
             leaving=self._handover.is_leaving,
             refuses_bytes=self._replicas.space.refuses_bytes,

@@ -17,7 +17,7 @@ from fs.cache.reclaimer import Reclaimer
 def drops(space: SpaceUse, *, writers: list[int], download_bytes: int = 0) -> bool:
     """Returns whether a node in which nothing can be evicted drops replicas."""
     open_files = mock.Mock(**{"arena.space.return_value": space})
-    open_files.arena.reclaimer = Reclaimer()
+    open_files.arena.reclaimer, open_files.arena.disk = Reclaimer(), None
     open_files.writing_inodes.return_value = writers
     index = mock.Mock(**{"inos_upto.return_value": None})
     fetcher = mock.Mock(fetched_bytes=0, **{"drop_blocks.return_value": 0})

@@ -135,8 +135,9 @@ def test_only_the_mounts_owner_can_change_it(shared: tuple[Mount, Disk]) -> None
         status, output = alice(*args)
         assert status == 1, (args, output)
         assert "root" in output, (args, output)
-    for command in ("evict", "scrub", "drain", "access", "peek", "rules"):
+    for command in ("evict", "scrub", "drain", "access", "rules"):
         assert "only root may use this command" in refusal(mount, ALICE, command, "run")
+    assert "another user" in refusal(mount, BOB, "peek", "run/step_1/model.pt")
     private = mount.run_dir / mount.name
     names = os.listdir(private)
     with acting_as(ALICE):

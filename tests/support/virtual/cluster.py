@@ -138,7 +138,7 @@ class Cluster:
 class _Arena(SimulatedArena):
     """Always has room."""
 
-    def __init__(self, clock: VirtualClock, root: Path, size_bytes: int | None) -> None:
+    def __init__(self, clock: VirtualClock, root: Path, **sizes: object) -> None:
         super().__init__(root, clock, {})
 
     def stat(self, ino: int) -> os.stat_result:

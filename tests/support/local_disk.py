@@ -1,0 +1,105 @@
+"""Mounts with a local disk, and a disk of its own that can fail."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import fcntl
+import mmap
+import os
+import random
+import struct
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+from tests.support.harness import Mount
+from tests.support.waiting import wait_until
+
+MIB = 1 << 20
+_FREEZE, _THAW, _SHUTDOWN = 0xC0045877, 0xC0045878, 0x8004587D
+
+
+def data_of(seed: object, size: int) -> bytes:
+    """Returns bytes in which no two pages are equal."""
+    block = random.Random(str(seed)).randbytes(MIB + 1)
+    return (block * (size // MIB + 1))[:size]
+
+
+def backing(mount: Mount, path: Path) -> Path:
+    """Returns the name of a file's contents in the arena. In a cluster, only for the first version."""
+    return mount.run_dir / mount.name / "arena/data" / str(path.stat().st_ino)
+
+
+def is_on_disk(mount: Mount, path: Path) -> bool:
+    return backing(mount, path).is_symlink()
+
+
+def wait_sealed(mount: Mount, *paths: Path) -> None:
+    """Waits until files are on the disk, with a checksum."""
+
+    def is_sealed(name: Path) -> bool:
+        sums = name.parent.parent / "sums"
+        return name.is_symlink() and (sums / name.readlink().name).is_symlink()
+
+    for path in paths:
+        wait_until(lambda path=path: is_sealed(backing(mount, path)), f"{path.name} on the disk")
+
+
+def files_on(directory: Path) -> list[Path]:
+    return sorted(directory.glob("*/*.data"))
+
+
+def cached_pages(path: Path) -> int:
+    """Returns how many pages of a file are in the page cache."""
+    with open(path, "rb") as file, mmap.mmap(file.fileno(), 0, mmap.MAP_PRIVATE) as mapping:
+        pages = (ctypes.c_ubyte * -(-len(mapping) // mmap.PAGESIZE))()
+        start = ctypes.c_void_p(ctypes.addressof(ctypes.c_char.from_buffer(mapping)))
+        assert ctypes.CDLL(None).mincore(start, ctypes.c_size_t(len(mapping)), pages) == 0
+        return sum(page & 1 for page in pages)
+
+
+class LoopDisk:
+    """An ext4 in a file below *base*. `directory` is for `--disk`."""
+
+    def __init__(self, base: Path, size: int) -> None:
+        self.image, self.path = base / "image", base / "nvme"
+        self.directory = self.path / "ckptfs"
+        self.path.mkdir()
+        with open(self.image, "wb") as image:
+            image.truncate(size)
+        subprocess.run(["mkfs.ext4", "-q", "-m0", "-b4096", "-I256", self.image], check=True)
+        subprocess.run(["mount", "-o", "loop,errors=remount-ro", self.image, self.path], check=True)
+
+    def _control(self, request: int, argument: int = 0) -> None:
+        fd = os.open(self.path, os.O_RDONLY)
+        try:
+            fcntl.ioctl(fd, request, struct.pack("I", argument))
+        finally:
+            os.close(fd)
+
+    @contextlib.contextmanager
+    def frozen(self) -> Iterator[None]:
+        """Every change of the filesystem hangs meanwhile."""
+        self._control(_FREEZE)
+        try:
+            yield
+        finally:
+            self._control(_THAW)
+
+    def break_down(self) -> None:
+        """Every later call fails with EIO."""
+        self._control(_SHUTDOWN, 2)
+
+    def make_read_only(self) -> None:
+        subprocess.run(["mount", "-o", "remount,ro", self.path], check=True)
+
+    def damage(self, contents: bytes) -> None:
+        """Changes a byte of a file with these contents, without the filesystem's knowledge."""
+        with open(self.image, "r+b") as image, mmap.mmap(image.fileno(), 0) as mapping:
+            offset = mapping.find(contents[:4096])
+            assert offset >= 0
+            mapping[offset] ^= 1
+
+    def close(self) -> None:
+        subprocess.run(["umount", "--lazy", self.path], check=True)
