@@ -79,6 +79,7 @@ class Absences:
         returned = await self._site.find_returned(absent.keys()) if absent else {}
         if not absent or not (returned or series.needs_listing):
             return True
+        series.needs_listing |= bool(returned)  # the keeper may not have noted their changes yet
         known = [*series.record.checkpoints(), *series.history.candidates()]
         await self._reviewer.judge(series)
         changes = _Changes(self._site, absent, returned)
