@@ -42,7 +42,6 @@ LIMITS = dict.fromkeys(
         "replicator.replication.locations.MAX_AVOIDED",
         "replicator.replication.peer_server.MAX_COUNTED",
         "replicator.replication.peer_server.MAX_OLD_DIGESTS",
-        "replicator.transport.part_upload.MAX_CACHED",
         "fs.policy.grouping.MAX_CACHED",
         "fs.metadata.paths.MAX_CACHED",
         "fs.keeper.book.MAX_ORDERED",
@@ -52,7 +51,10 @@ LIMITS = dict.fromkeys(
         "replicator.replication.placement.MAX_CACHED",
     ),
     4,
-) | {"replicator.metadata.cluster_metadata.UNUSED_S": 65}
+) | {
+    "replicator.metadata.cluster_metadata.UNUSED_S": 65,
+    "replicator.transport.part_upload.MAX_CACHED": 1,  # a census counts several items for each
+}
 
 
 async def _write(node: Node, path: str, data: bytes) -> None:

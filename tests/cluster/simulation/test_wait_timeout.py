@@ -16,6 +16,12 @@ def _lag(cluster, publisher):
     publisher.parts.cluster.names.metadata.catch_up = trio.sleep_forever
 
 
+async def _end_exactly(cluster):
+    """Timers of an idle cluster are up to 4 s late."""
+    await cluster.sleep(TIMEOUT_S)
+    await cluster.keep_timers_exact()
+
+
 FAULTS = {
     "publisher lags": _lag,
     "publisher is silent": lambda cluster, publisher: publisher.cut(PEERS),
@@ -32,6 +38,7 @@ def test_wait_keeps_its_timeout(fault):
         await node.write("run/step_1.pt", b"weights")
         assert not (await node.ask("wait", timeout_s=TIMEOUT_S)).timed_out
         FAULTS[fault](cluster, publisher)
+        cluster.nursery.start_soon(_end_exactly, cluster)
         began_s = trio.current_time()
         with contextlib.suppress(NoElectedNode):
             answer = await node.ask("wait", timeout_s=TIMEOUT_S)
