@@ -59,6 +59,7 @@ class Restorer:
         self._cache = metadata.cache
         self._node = node
         self._since_s: float | None = None
+        self._begun = ""  # the history that this worker last tried to restore
         self._witness = Witness(metadata.index, metadata.me.name)
         self._witnessed: tuple[str, int, int] | None = None
         self._is_checking = False
@@ -131,7 +132,8 @@ class Restorer:
                     client, HistoryRecord(uuid.uuid4().hex[:12], known or "", seen), kv
                 )
             elif not history.done:
-                await self._wait_for_turn(RESTORE_TIMEOUT_S)
+                is_own = history.name == self._begun  # an outage has interrupted this worker
+                await self._wait_for_turn(0.0 if is_own else RESTORE_TIMEOUT_S)
                 await self._restore_all(client, replace(history, seen=seen), kv)
             else:
                 # the node that has restored etcd may have known less than this one
@@ -177,6 +179,7 @@ class Restorer:
         self._node.on_restored()
 
     async def _restore_all(self, client: Etcd, history: HistoryRecord, found: Kv) -> None:
+        self._begun = history.name
         await self._node.restore_cluster(client)
         txn = Txn().require_revision(HISTORY_KEY, found.revision)
         txn.put(HISTORY_KEY, encode(replace(history, done=False)))
