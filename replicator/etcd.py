@@ -3,7 +3,7 @@
 Invariants:
 - Every request ends within its time limit. Unavailable means that the outcome is unknown: a transaction may or may not
   have committed. Its compares must make it safe to find out (replicator.metadata.transactions).
-- Nothing blocks the event loop: requests run in threads.
+- Nothing blocks the event loop: requests wait in it (replicator.etcd_connections), and watches run in threads.
 - A watch delivers every change since a revision, in order, or ends with an exception that says why.
 - `follow` misses nothing: after any failure (a broken watch, compacted history, etcd restored from a backup) it reads
   the whole range again. So only one node follows large ranges, such as all names.
@@ -32,6 +32,7 @@ from trio.lowlevel import ParkingLot
 
 from fs.errors import CkptfsError
 from fs.threads import run_in_thread
+from replicator.etcd_connections import Connections, HttpAnswer
 from replicator.transport.tls import etcd_context
 
 log = logging.getLogger("ckptfs.etcd")
@@ -40,7 +41,7 @@ REQUEST_S = 1.5
 RETRY_S = 0.3  # pause after an error
 GIVE_UP_S = 3.0  # a new leader takes 1 to 2 s
 HASH_S = 60.0  # it reads the whole database
-THREADS = 32
+REQUESTS_AT_ONCE = 32
 # An idle watch is restarted after a random time in this range: a broken link may not report an error.
 WATCH_IDLE_S = (15.0, 45.0)
 PAGE_KEYS = 2000
@@ -327,7 +328,7 @@ class Etcd:
         self._failover = _Failover(endpoints, None if is_pinned else certificates)
         # GIVE_UP_S has time for one silent member, but five members keep their quorum with two
         self._give_up_s = give_up_s + REQUEST_S * max(0, (len(endpoints) - 1) // 2 - 1)
-        self._limiter = trio.CapacityLimiter(THREADS)
+        self._limiter = trio.CapacityLimiter(REQUESTS_AT_ONCE)
         self.requests = self.transactions = self.sent_bytes = 0
         self.watched_bytes = 0  # received by watches
         self.seen_revision = 0  # the latest one in any answer
@@ -340,11 +341,9 @@ class Etcd:
 
     def load_certificate(self) -> None:
         """Uses new connections from now on, with the current certificate."""
-        if self._certificates is None:
-            self._http = urllib3.PoolManager(maxsize=THREADS)
-        else:
-            context = etcd_context(self._certificates)
-            self._http = urllib3.PoolManager(maxsize=THREADS, ssl_context=context)
+        context = None if self._certificates is None else etcd_context(self._certificates)
+        self._connections = Connections(context)
+        self._http = urllib3.PoolManager(maxsize=REQUESTS_AT_ONCE, ssl_context=context)
 
     @property
     def names(self) -> str:
@@ -565,12 +564,9 @@ class Etcd:
             timeout_s = max(0.05, min(REQUEST_S, deadline_s - trio.current_time()))
             reason = _TIMED_OUT
             try:
-                # connecting and each read can take timeout_s; add time to wait for a free thread
+                # connecting and each read can take timeout_s; add time to wait for a turn
                 with trio.move_on_after(2 * timeout_s + 1.0):
-                    answer = await run_in_thread(
-                        self._post, endpoint, path, data, timeout_s,
-                        limiter=self._limiter, abandon_on_cancel=True,
-                    )  # fmt: skip
+                    answer = await self._post(endpoint, path, data, timeout_s)
                     self._failover.answered(endpoint)
                     return answer
             except _EndpointFailed as error:
@@ -585,18 +581,21 @@ class Etcd:
                     f"etcd ({self.names}) does not answer: {_name(endpoint)}: {reason}"
                 )
 
-    def _post(self, endpoint: Endpoint, path: str, data: bytes, timeout_s: float) -> dict[str, Any]:
-        """Sends one request to one endpoint. Runs in a thread. Raises _EndpointFailed, EtcdError."""
+    async def _post(
+        self, endpoint: Endpoint, path: str, data: bytes, timeout_s: float
+    ) -> dict[str, Any]:
+        """Sends one request to one endpoint. Raises _EndpointFailed, EtcdError."""
+        try:
+            self._limiter.acquire_nowait()  # without a turn of the event loop
+        except trio.WouldBlock:
+            await self._limiter.acquire()
         self.requests += 1
         self.sent_bytes += len(data)
-        with _converting_errors():
-            response = self._http.request(
-                "POST",
-                f"{self._url(endpoint)}/v3{path}",
-                body=data,
-                timeout=timeout_s,
-                retries=False,
-            )
+        try:
+            with _converting_errors():
+                response = await self._connections.post(endpoint, f"/v3{path}", data, timeout_s)
+        finally:
+            self._limiter.release()
         return _parse_answer(response)
 
     # watching
@@ -672,7 +671,7 @@ class Etcd:
             )  # fmt: skip
             try:
                 if response.status != 200:
-                    _parse_answer(response)
+                    _parse_answer(HttpAnswer(response.status, response.data))
                 kvs: list[Kv] = []
                 for line in response:
                     self.watched_bytes += len(line)
@@ -734,7 +733,7 @@ class _EndpointFailed(Exception):
     """This endpoint cannot serve the request now; another one might."""
 
 
-def _parse_answer(response: urllib3.BaseHTTPResponse) -> dict[str, Any]:
+def _parse_answer(response: HttpAnswer) -> dict[str, Any]:
     status = response.status
     if status != 200 and any(text in response.data for text in _LOGIN_ERRORS):
         raise NeedsLogin
@@ -785,6 +784,7 @@ _REASONS = {
     "closed connection without response": _WANTS_TLS,
     "Connection aborted": _WANTS_TLS,
     "Connection reset": _WANTS_TLS,
+    "Broken pipe": _WANTS_TLS,
 }
 
 

@@ -222,11 +222,15 @@ def test_lost_quorum_raises_unavailable_in_time(
 async def ask_once(endpoints, **options):
     """Sends one request, and waits for its result even though the client has no time for a second one."""
 
-    async def post_patiently(post, number, path, data, timeout_s, **_):
-        return post(number, path, data, 30.0)
+    client = Etcd(endpoints, give_up_s=0.0, **options)
+    post = client._post
 
-    with mock.patch(f"{Etcd.__module__}.run_in_thread", post_patiently):
-        await Etcd(endpoints, give_up_s=0.0, **options).get(b"k")
+    async def post_patiently(endpoint, path, data, timeout_s):
+        with trio.CancelScope(shield=True):
+            return await post(endpoint, path, data, 30.0)
+
+    with mock.patch.object(client, "_post", post_patiently):
+        await client.get(b"k")
 
 
 def test_unreachable_endpoint_is_explained() -> None:

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import io
-
 import pytest
 import trio
-import urllib3
 
 from replicator.etcd import Etcd, Txn, below
+from replicator.etcd_connections import HttpAnswer
 from tests.support.waiting import DEADLINE_S
 
 LIMIT_BYTES = 4 << 20
@@ -21,13 +19,11 @@ def client(etcd, monkeypatch, request):
     """A client with 5 MiB of keys. Its answers are refused as by an old etcd, whichever is installed."""
     monkeypatch.setattr("replicator.etcd.REQUEST_S", 60.0)  # a busy machine needs long for 5 MiB
     client = Etcd(etcd.endpoints, f"/{request.node.name}/".encode(), give_up_s=60.0)
-    send = client._http.request
+    send = client._connections.post
 
-    def limited(*arguments, **options):
-        answer = send(*arguments, **options)
-        if options.get("preload_content", True) and len(answer.data) > LIMIT_BYTES * 4 // 3:
-            return urllib3.HTTPResponse(io.BytesIO(REFUSAL), status=429)
-        return answer
+    async def limited(*arguments):
+        answer = await send(*arguments)
+        return HttpAnswer(429, REFUSAL) if len(answer.data) > LIMIT_BYTES * 4 // 3 else answer
 
     async def fill():
         for start in range(0, len(KEYS), 30):
@@ -37,7 +33,7 @@ def client(etcd, monkeypatch, request):
             await client.txn(txn)
 
     trio.run(fill)
-    monkeypatch.setattr(client._http, "request", limited)
+    monkeypatch.setattr(client._connections, "post", limited)
     return client
 
 

@@ -17,6 +17,7 @@ import msgspec
 import trio
 
 from fs.storage.base import ObjectStore, StoreError
+from fs.threads import run_in_thread
 from replicator import etcd
 from replicator.etcd import Kv
 from replicator.probes import SILENCE_S, Knock
@@ -177,7 +178,7 @@ class VirtualEtcd(etcd.Etcd):
     def _kv(self, kv: Any) -> Kv:
         return kv
 
-    def _post(self, endpoint: Any, path: str, data: bytes, timeout_s: float) -> dict[str, Any]:
+    async def _post(self, endpoint: Any, path: str, data: bytes, timeout_s: float) -> Any:
         async def post() -> dict[str, Any]:
             answer = None
             if self._is_connected():
@@ -189,7 +190,7 @@ class VirtualEtcd(etcd.Etcd):
             return answer
 
         self.requests += 1
-        return block_on(post)
+        return await run_in_thread(block_on, post, limiter=self._limiter, abandon_on_cancel=True)
 
     def _stream(self, endpoint: Any, data: bytes) -> Iterator[list[Kv]]:
         request, server = _decoded(msgspec.json.decode(data))["create_request"], self._network.etcd
