@@ -102,6 +102,9 @@ class FuseOps(pyfuse3.Operations):
         entry.entry_timeout = self._timeout_s if timeout_s is None else timeout_s
         # the kernel does not see writes through an earlier mount
         entry.attr_timeout = 0 if attr.ino in self._vfs.unclosed.outside else entry.entry_timeout
+        if self._vfs.shared is not None and stat.S_ISDIR(attr.mode):
+            # else the kernel asks for each directory of a path again, to check permissions
+            entry.attr_timeout = self._vfs.shared.valid_s(attr.ino)
         entry.st_blksize = BLOCK_SIZE_BYTES
         entry.st_ino = attr.ino
         entry.st_mode = attr.mode

@@ -144,6 +144,10 @@ class SharedCatalog(Catalog, Protocol):
         """Reads the attributes of an inode again if they may be outdated."""
         ...
 
+    def valid_s(self, node: int) -> float:
+        """Returns how long `refresh` would still accept the attributes of an inode."""
+        ...
+
     async def refresh_listed(self, node: int) -> None:
         """Reads the attributes of an inode again if the kernel knows it only from a listing."""
         ...

@@ -90,7 +90,7 @@ class ClusterCatalog:
         self.open_directory, self.refresh = reader.open_directory, reader.refresh
         self.read_inode, self.read_path = reader.read_inode, reader.read_path
         self.read_unknown, self.read_old_names = reader.read_unknown, reader.read_old_names
-        self.refresh_listing = reader.refresh_listing
+        self.refresh_listing, self.valid_s = reader.refresh_listing, reader.valid_s
 
         self._listed = listed = ListedFiles(access, reader, inodes, calls, cache_s)
         self.note_listing, self.open_file = listed.note_listing, listed.open_file

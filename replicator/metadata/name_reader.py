@@ -179,6 +179,8 @@ class NameReader:
         old_s = now_s - self._cache_s / 2
         described = [ino for ino in above if self._read_s.get(ino, float("-inf")) <= old_s]
         keys = [name_key(each) for each, _ in path]
+        if ROOT_NUMBER in described and place != ROOT_PLACE:
+            keys.append(name_key(ROOT_PLACE))  # no path has it
         if place is not None:
             keys.append(name_key(place))
             existing = self._index.lookup(*place)
@@ -305,6 +307,11 @@ class NameReader:
         with self._access.noticing_outage():
             await self.read_inode(ino)
         self._note_time(self._read_s, [ino], trio.current_time())
+
+    def valid_s(self, node: int) -> float:
+        """Returns how long `refresh` would still accept the attributes of an inode."""
+        read_s = self._read_s.get(self._inodes.ino(node), float("-inf"))
+        return max(0.0, read_s + self._cache_s - trio.current_time())
 
     async def read_path(self, ino: InodeNumber) -> None:
         """Reads the record of an inode, and the directories above it. Raises EtcdError."""
