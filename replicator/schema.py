@@ -152,6 +152,7 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=False):
     # the part of `arena_bytes` and `used_bytes` that is on a local disk; other nodes place replicas by the totals
     disk_bytes: int = 0
     disk_used_bytes: int = 0
+    sends_small_files: bool = False  # it answers FetchSmall (replicator.transport.messages)
 
 
 def encode(value: object) -> bytes:

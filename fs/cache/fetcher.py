@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import logging
+import os
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -233,6 +234,20 @@ class Fetcher:
                         progress(min(cached_bytes, file.size), file.size)
             finally:
                 file.full_requests -= 1
+
+    def store(self, attr: Attr, data: bytes) -> None:
+        """Caches the verified contents of a small file, unless it is in use or deleted. Raises OSError, FsError."""
+        ino = attr.ino
+        if not attr.nlink or self.is_fetching(ino) or self._open_files.is_open(ino):
+            return
+        self._files.add(attr, self._source(attr, self._slots), None)
+        try:
+            file = self._files.get(ino)
+            if file is not None and os.pwrite(file.fd, data, 0) == attr.size:
+                self._files.complete(file)
+                self._downloads.fetched_bytes += attr.size
+        finally:
+            self.drop(ino)  # unless it is complete
 
     # events
 

@@ -20,6 +20,7 @@ from fs.metadata.catalog import LocalCatalog, no_fault
 from fs.threads import in_parts, let_others_run
 from fs.types import ROOT_INO, ROOT_NUMBER, Fault, InodeNumber
 from replicator.etcd import RETRY_S, Etcd, EtcdError, Kv, Txn, Unavailable, WentBack, follow
+from replicator.gathering import Gathering
 from replicator.metadata.changes import Namespace
 from replicator.metadata.cluster_catalog import ClusterCatalog
 from replicator.metadata.inode_writer import HolderChooser
@@ -108,6 +109,7 @@ class ClusterMetadata:
         self.knows_names = False  # whether `follow_names` has read all names
         self._followed_revision = 0
         self._has_followed = trio.Event()
+        self._new_names, self._new_times = Gathering(), Gathering()
         self._marking = trio.Lock()
         self._marks_begun = 0
         self._last_mark = 0, 0  # its number, and its revision
@@ -199,12 +201,14 @@ class ClusterMetadata:
                 for part in _deletions_apart(events):
                     self.inodes.learn(part)
                 self._note_followed(events[-1].as_of)
+            await self._new_names.pause(len(kvs))
 
         async def on_times(kvs: list[Kv], _: int) -> None:
             async for part in in_parts(kvs, LEARNED_AT_ONCE):
                 with self.inodes.transaction(0):
                     for key, value, _ in part:
                         self.inodes.describe(key, None if value is None else decode(key, value))
+            await self._new_times.pause(len(kvs))
 
         try:
             while True:
@@ -239,19 +243,22 @@ class ClusterMetadata:
                 self._marks_begun += 1
                 self._last_mark = self._marks_begun, await self._mark()
             revision = self._last_mark[1]
-        while self._followed_revision < revision:
-            await self._has_followed.wait()
+        with self._new_names.hurrying(), self._new_times.hurrying():
+            while self._followed_revision < revision:
+                await self._has_followed.wait()
 
     async def _mark(self) -> int:
         """Causes an event that follows all earlier ones. Returns its revision. Raises EtcdError."""
         key = name_key(ROOT_PLACE)
+        row = self.cache.row(key)
+        root = (row and row.value) or b"unknown"
         while True:
-            root, _ = await self.etcd.get(key)
-            if root.value is None:
-                raise Unavailable("etcd has no root directory")
-            txn = Txn().require_revision(key, root.revision).put(key, root.value)
+            txn = Txn().require_value(key, root).put(key, root).get(key, on_failure=True)
             if (result := await self.etcd.txn(txn)).succeeded:
                 return result.revision
+            if not result.found[0]:
+                raise Unavailable("etcd has no root directory")
+            root = result.found[0][0].value or b""
 
     async def _reconnect(self, restorer: LossCheck, rejoin: Callable[[], Awaitable[None]]) -> None:
         """Tries once to reach etcd and to settle the offline changes."""

@@ -5,6 +5,8 @@ Invariants:
   file, so a node that was offline has missed nothing. The node deletes the note when it has stored or deleted the file.
 - A copy counts only when it is complete, verified and published in etcd. It then stays until the file changes, or until
   this node needs the space (replicator.replication.replica_space).
+- Small files of one node are copied together (replicator.replication.small_copies). During a burst, notes wait a
+  moment for others, unless an fsync may wait for their copies.
 - New files go before repairs. A failed copy is retried with growing delays, and delays no other copy.
 """
 
@@ -26,6 +28,7 @@ from fs.storage.retry import Backoff
 from fs.threads import in_slices, run_in_thread
 from fs.types import InodeNumber
 from replicator.etcd import RETRY_S, EtcdError, Kv, Txn, follow
+from replicator.gathering import Gathering
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.metadata.records import (
     Record,
@@ -38,7 +41,9 @@ from replicator.metadata.records import (
 from replicator.replication.copy_queue import NEW, REPAIR, CopyJob, CopyQueue
 from replicator.replication.locations import FILES_PER_READ, ReplicaLocations
 from replicator.replication.replica_space import ReplicaSpace
+from replicator.replication.small_copies import SmallCopies, is_small
 from replicator.schema import BadRecord
+from replicator.transport.messages import MAX_SMALL_FILES
 from replicator.transport.peer_client import PeerClient, PeerKey
 
 log = logging.getLogger("ckptfs.copies")
@@ -69,6 +74,7 @@ class ReplicaCopier:
 
     *turn* returns an event if a file has to wait for the copy of a more important one.
     *logs* copies logs; without it, they are copied like other files.
+    *may_fsync_wait* returns whether any rule makes fsync(2) wait for replicas.
     """
 
     def __init__(
@@ -80,7 +86,11 @@ class ReplicaCopier:
         space: ReplicaSpace,
         logs: LogCopies | None = None,
         turn: Callable[[Record], trio.Event | None] = lambda record: None,
+        may_fsync_wait: Callable[[], bool] = lambda: True,
     ) -> None:
+        self._may_fsync_wait = may_fsync_wait
+        self._gathering = Gathering()
+        self._small_copies = SmallCopies(metadata.index, locations, fetcher, peers, space)
         self._turn = turn
         self._etcd = metadata.etcd
         self._index = metadata.index
@@ -139,6 +149,8 @@ class ReplicaCopier:
                     await self._metadata.catalog.read_inode(record.ino)
         async for record, revision in in_slices(records):
             self._apply_note(record, revision, REPAIR if snapshot_revision else NEW)
+        if not self._may_fsync_wait():
+            await self._gathering.pause(len(kvs))
 
     def _apply_note(self, record: Record, revision: int, urgency: int) -> None:
         """Applies the current record of a file that this node is to store, and queues a copy if necessary."""
@@ -252,7 +264,8 @@ class ReplicaCopier:
             return
         self._queued[number] = None
         owner = self._locations.arenas().get(record.writer, "")
-        self._queue.add(CopyJob(number, owner, urgency))
+        is_shared = bool(owner) and is_small(record) and number not in self._backoffs
+        self._queue.add(CopyJob(number, owner, urgency, is_shared))
         self._idle_workers.unpark_all()
 
     def _is_wanted(self, record: Record) -> bool:
@@ -275,10 +288,27 @@ class ReplicaCopier:
             while (job := self._queue.take(repairs=repairs)) is None:
                 await self._idle_workers.park()
             try:
-                await self._copy(job)
+                await (self._copy_together(job) if job.is_small else self._copy(job))
             finally:
                 self._queue.done(job)
             self._idle_workers.unpark_all()  # another file of this owner may start now
+
+    async def _copy_together(self, first: CopyJob) -> None:
+        """Copies a small file and those that follow it. Queues the files again that are to be copied alone."""
+        jobs = [first, *self._queue.take_along(first, MAX_SMALL_FILES - 1)]
+        records = filter(None, (self._metadata.cache.published(job.ino) for job in jobs))
+        due = [record for record in records if is_small(record) and self._turn(record) is None]
+        try:
+            if due:
+                await self._small_copies.copy(first.owner, due)
+        except Exception:
+            log.exception("cannot copy small files from node %s", first.owner)
+        for job in jobs:
+            if self._stored_version(job.ino):
+                del self._queued[job.ino]
+                self.check_file(job.ino)  # confirms the copy
+            else:
+                self._queue.add(job._replace(is_small=False))
 
     async def _queue_after(self, job: CopyJob, turn: trio.Event) -> None:
         with trio.move_on_after(MAX_RETRY_S):

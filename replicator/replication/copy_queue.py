@@ -1,6 +1,6 @@
 """Order in which files are copied. Pure.
 
-Invariants: new files go before repairs. At most `MAX_PER_OWNER` files of one owner are copied at a time, so an
+Invariants: new files go before repairs. At most `MAX_PER_OWNER` jobs of one owner run at a time, so an
 unreachable or slow owner does not delay the files of others.
 """
 
@@ -16,11 +16,12 @@ NEW, REPAIR = 0, 1
 
 
 class CopyJob(NamedTuple):
-    """A file to copy. *owner*: the node that wrote it."""
+    """A file to copy. *owner*: the node that wrote it. *is_small*: it can be copied together with others."""
 
     ino: InodeNumber
     owner: str
     urgency: int
+    is_small: bool = False
 
 
 class CopyQueue:
@@ -49,6 +50,15 @@ class CopyQueue:
             self._jobs[urgency, owner] = jobs  # the other owners are next
         self._running[owner] += 1
         return job
+
+    def take_along(self, job: CopyJob, limit: int) -> list[CopyJob]:
+        """Returns up to *limit* small files that are next after *job*. They run as a part of it, without `done`."""
+        jobs, taken = self._jobs.get((job.urgency, job.owner), deque()), list[CopyJob]()
+        while jobs and jobs[0].is_small and len(taken) < limit:
+            taken.append(jobs.popleft())
+        if not jobs:
+            self._jobs.pop((job.urgency, job.owner), None)
+        return taken
 
     def done(self, job: CopyJob) -> None:
         """Notes that a job ended, whether it succeeded or not."""

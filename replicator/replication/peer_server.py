@@ -31,13 +31,14 @@ from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import replace
 
+import msgspec
 import trio
 
 from fs.cache.fetcher import Fetcher
 from fs.metadata.object_table import ObjectTable
-from fs.storage.checksums import Digests, hash_file
+from fs.storage.checksums import MIN_BLOCK_BYTES, Digests, digest, hash_file
 from fs.threads import run_in_thread
-from fs.types import Attr
+from fs.types import Attr, InodeNumber
 from fs.upload.priority import PeerPriority
 from replicator.metadata.inodes import Inodes
 from replicator.metadata.previous_logs import ANY_VERSION
@@ -214,6 +215,10 @@ class PeerServer:
                 raise Refused("this node does not publish", retry=True)
             await link.send(messages.Chunk(len(output)), output)
             return None
+        if isinstance(message, messages.FetchSmall):
+            body = msgspec.msgpack.encode([self._read_small(*file) for file in message.files])
+            await link.send(messages.Chunk(len(body)), body)
+            return None
         if not isinstance(message, messages.FileRequest):
             raise ProtocolError(f"unexpected request: {type(message).__name__}")
         ino, version = self._index.node_ids.node(message.ino), message.version
@@ -281,6 +286,25 @@ class PeerServer:
         """Returns whether the file was written since its version was recorded."""
         now = self._open_files.observe(recorded)
         return (now.size, now.mtime_ns) != (recorded.size, recorded.mtime_ns)
+
+    def _read_small(self, number: InodeNumber, version: int) -> messages.SmallFile | None:
+        """Returns a whole small file. None: the client has to ask for it alone, as with a bandwidth limit."""
+        ino = self._index.node_ids.node(number)
+        try:
+            with self._open(ino, version) as (fd, size):
+                if self.rate_bytes_s or not 0 < size <= messages.SMALL_FILE_BYTES:
+                    return None
+                data = os.pread(fd, size, 0)
+                self._require_unchanged(ino, version, fd)
+        except (OSError, Refused):
+            return None
+        if len(data) < size:
+            return None
+        if (digests := self._known_digests(ino, version)) is None:
+            digests = Digests(size, MIN_BLOCK_BYTES, digest(data))
+            self._remember_digests(ino, version, digests)
+        self._count_sent(ino, size)
+        return messages.SmallFile(data, digests.whole)
 
     async def _await_block(self, ino: int, version: int, offset: int) -> messages.Done:
         with trio.move_on_after(BLOCK_WAIT_S):

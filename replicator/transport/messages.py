@@ -37,6 +37,8 @@ MAX_PARTS = 10_000
 MAX_PART_BYTES = 5 << 30
 MAX_COMMAND_BYTES = 6 << 10
 MAX_GROUPS = 256
+SMALL_FILE_BYTES = 64 << 10
+MAX_SMALL_FILES = 32  # in one request
 MAX_KEY = 1024  # characters; object keys have at most so many bytes
 
 _Ino = Annotated[InodeNumber, msgspec.Meta(ge=1, le=(1 << 63) - 1)]
@@ -208,9 +210,36 @@ class RunCommand(Message, frozen=True, tag=15):
     groups: Annotated[tuple[_Id, ...], msgspec.Meta(max_length=MAX_GROUPS)]
 
 
+class FetchSmall(Message, frozen=True, tag=16):
+    """Asks for whole files of at most SMALL_FILE_BYTES, by inode and version. Answered by a Chunk of `SmallFile`s.
+
+    Releases up to 0.2.0 close the connection instead. The record of a node says whether it answers.
+    """
+
+    files: Annotated[list[tuple[_Ino, _Version]], msgspec.Meta(max_length=MAX_SMALL_FILES)]
+
+
+class SmallFile(msgspec.Struct, frozen=True, array_like=True):
+    """Contents of a file, and the checksum that the sender has recorded for them."""
+
+    data: Annotated[bytes, msgspec.Meta(max_length=SMALL_FILE_BYTES)]
+    whole: _Digest
+
+
+def decode_small_files(body: bytes | memoryview, count: int) -> list[SmallFile | None]:
+    """Decodes the answer to a request for *count* files. None: not sent. Raises ProtocolError."""
+    try:
+        files = msgspec.msgpack.decode(body, type=list[SmallFile | None])
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise ProtocolError(f"invalid list of files: {error}") from None
+    if len(files) != count:
+        raise ProtocolError(f"sent {len(files)} files instead of {count}")
+    return files
+
+
 AnyMessage = (
     Hello | Refusal | Done | Describe | Description | Fetch | Chunk | UploadPart | PartUploaded
-    | ReportDamage | PinVersion | WhoHas | ReadFrom | AwaitBlock | RunCommand
+    | ReportDamage | PinVersion | WhoHas | ReadFrom | AwaitBlock | RunCommand | FetchSmall
 )  # fmt: skip
 _decoder = msgspec.msgpack.Decoder(AnyMessage)
 

@@ -29,7 +29,7 @@ from typing import NamedTuple, Protocol, TypeVar
 
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import ObjectInfo, ObjectMissing, RangeReader, StoreError, UploadMissing
-from fs.storage.checksums import Digests
+from fs.storage.checksums import Digests, digest
 from fs.storage.movers.buffers import is_movable
 from fs.storage.movers.pool import MoverChannel, MoverPool
 from fs.storage.object_metadata import digests_as_metadata
@@ -226,6 +226,9 @@ class PeerDirectory(Protocol):
     def address_of(self, node: str) -> tuple[str, int] | None:
         """Returns the address of a node; None if it is not alive."""
 
+    def sends_small_files(self, node: str) -> bool:
+        """Returns whether a node answers FetchSmall."""
+
     def has_other(self, key: PeerKey) -> bool:
         """Returns whether another node holds a file too."""
 
@@ -341,6 +344,23 @@ class PeerClient:
         request = messages.Describe(*wanted[1:])
         found = self._ask(wanted.node, request, messages.Description, is_bulk=is_bulk)
         return Digests(found.size_bytes, found.block_bytes, found.blocks)
+
+    def fetch_small(self, node: str, files: list[tuple[InodeNumber, int]]) -> list[bytes | None]:
+        """Returns the verified contents of small files, by inode and version.
+
+        None stands for a file that was not sent, or is damaged. `describe` and `read_into` then find the reason.
+        """
+        if not self._directory.sends_small_files(node):
+            return [None] * len(files)
+        request = messages.FetchSmall(files)
+        _, body = self._send(node, lambda connection: connection.call(request, CALL_S))
+        try:
+            sent = messages.decode_small_files(body, len(files))
+        except ProtocolError as error:
+            raise StoreError(f"node {node}: {error}") from None
+        with self._lock:
+            self._received_bytes += sum(len(file.data) for file in sent if file)
+        return [file.data if file and digest(file.data) == file.whole else None for file in sent]
 
     def send_part(self, replica: PeerKey, part: RemotePart) -> str:
         """Asks a node to upload a part of a file to the object store. Returns the part's ETag.

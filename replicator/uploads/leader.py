@@ -29,6 +29,7 @@ from fs.metadata.object_table import StoredObject
 from fs.threads import in_parts, in_slices, let_others_run
 from fs.upload.publisher import Publisher
 from replicator.etcd import RETRY_S, Etcd, EtcdError, Kv, Txn, Unavailable, below, follow
+from replicator.gathering import Gathering
 from replicator.membership import Membership
 from replicator.metadata.records import object_key, object_of
 from replicator.replication.store_records import StoreRecords
@@ -221,6 +222,7 @@ class Leader:
 
     async def _follow_objects(self, head: bytes, revision: int = 0) -> None:
         """Applies the records of objects whose keys begin with *head*, from a revision on, until cancelled."""
+        gathering = Gathering()
 
         async def on_objects(kvs: list[Kv], snapshot_revision: int) -> None:
             if snapshot_revision and not self._records.is_publisher:
@@ -229,6 +231,8 @@ class Leader:
             async for part in in_parts(kvs, PAGE_OBJECTS):
                 with self._transfer.index.transaction():
                     self._records.learn(part)
+            if not self._records.is_publisher:
+                await gathering.pause(len(kvs))
 
         await follow(self._etcd, head, on_objects, revision)
 

@@ -23,6 +23,7 @@ from fs.types import Attr
 from fs.upload.context import RemotePart, TransferContext
 from replicator.checkpoints.cluster_site import ClusterSite
 from replicator.replication.locations import ReplicaLocations
+from replicator.transport.messages import SMALL_FILE_BYTES
 from replicator.transport.peer_client import PeerClient, PeerKey
 
 
@@ -68,8 +69,14 @@ class RemoteCopies:
 
         def read() -> None:
             found = self._find_from_thread(attr.ino, attr.version)
+            key = PeerKey.parse(found.key)
+            if attr.size <= SMALL_FILE_BYTES:
+                (data,) = self._peers.fetch_small(key.node, [(key.ino, key.version)])
+                if data is not None and len(data) == attr.size:
+                    buffer[:] = data
+                    return
             with self._asking(found):
-                expected = self._peers.describe(PeerKey.parse(found.key))
+                expected = self._peers.describe(key)
                 self._peers.read_into(found.key, 0, memoryview(buffer), found.etag)
             is_comparable = (expected.size, expected.block_count) == (attr.size, 1)
             if is_comparable and expected.whole != digest(buffer):

@@ -155,6 +155,10 @@ class LivePeers:
             return None
         return parse_address("address", record.address, 0, "HOST:PORT")
 
+    def sends_small_files(self, node: str) -> bool:
+        record = self._membership.members.get(node)
+        return record is not None and record.sends_small_files
+
     def has_other(self, key: PeerKey) -> bool:
         return trio.from_thread.run_sync(self._locations.has_other, key)
 

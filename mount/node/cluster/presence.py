@@ -53,6 +53,7 @@ class Presence:
             settled_ns=max(metadata.settled_ns, granted_ns) if is_settled else 0,
             lease=self._names.membership.lease,
             keeps_port=self._core.resources.keeps_port,
+            sends_small_files=True,
             rules=access.rules.own_fingerprint,
             arena_bytes=space.size_bytes + disk_bytes,
             used_bytes=space.used_bytes // step * step + disk_used_bytes,

@@ -150,8 +150,9 @@ class ClusterReplicas:
         )
         log_copier = LogCopier(metadata.inodes, locations, peers, self.space, fetcher.drop)
         self.copier = ReplicaCopier(
-            metadata, locations, fetcher, peers, self.space, log_copier, self._turn_of
-        )
+            metadata, locations, fetcher, peers, self.space, log_copier, self._turn_of,
+            self.rules.any_fsync_waits,
+        )  # fmt: skip
         self.holders = HolderManager(metadata, locations, membership, self.copier.check_file)
         self.relocator = Relocator(
             metadata,

@@ -24,6 +24,7 @@ from replicator.transport.messages import (
     Description,
     Done,
     Fetch,
+    FetchSmall,
     Hello,
     PartUploaded,
     ProtocolError,
@@ -71,6 +72,7 @@ MESSAGES: list[AnyMessage] = [
     ReadFrom(node="b"),
     ReadFrom(node=None),
     AwaitBlock(ino=9, version=3, offset=8 << 20),
+    FetchSmall([(9, 3), (1, 0)]),
 ]
 
 

@@ -1,0 +1,120 @@
+"""Measures what small files cost on the three nodes of the race. Needs root.
+
+Node c saves them, and node a publishes. All figures are per file. The CPU times last until all files are uploaded.
+"""
+
+import contextlib
+import json
+import os
+import shutil
+import subprocess
+import time
+from collections import defaultdict
+from pathlib import Path
+
+import click
+
+from mount.cli.bench.report import Row
+from mount.cli.output import json_option
+from mount.system import isolated
+from tests.benchmarks.race.lab import Lab
+from tests.benchmarks.race.systems import Ckptfs, Juicefs
+from tests.benchmarks.rows import print_rows
+from tests.support import harness
+from tests.support.waiting import wait_until
+
+CONTENTS = os.urandom(16 << 10)
+POLL_S = 0.2
+
+
+def cpu_s(pids):
+    """Returns the CPU time that some processes have used."""
+    total_s = 0.0
+    for pid in pids:
+        with contextlib.suppress(OSError):
+            total_s += time.clock_gettime((~pid << 3) | 2)  # see clock_getcpuclockid(3)
+    return total_s
+
+
+def children_named(*prefixes):
+    names = {
+        int(pid): Path(f"/proc/{pid}/comm").read_text()
+        for pid in Path(f"/proc/self/task/{os.getpid()}/children").read_text().split()
+    }
+    return [pid for pid, name in names.items() if name.startswith(prefixes)]
+
+
+def etcd_requests(machine):
+    command = isolated.command("mount.cli.main", "status", "--json", str(machine.path))
+    env = os.environ | {"CKPTFS_RUN_DIR": f"{machine.base}/run"}
+    return json.loads(subprocess.check_output(command, env=env))["cluster"]["etcd_requests"]
+
+
+def save(directory, files):
+    """Returns the stall."""
+    began_s = time.monotonic()
+    directory.mkdir()
+    for number in range(files):
+        (directory / f"{number}.dat").write_bytes(CONTENTS)
+    return time.monotonic() - began_s
+
+
+def wait_durable(system, name, files):
+    sizes = {f"{number}.dat": len(CONTENTS) for number in range(files)}
+    wait_until(lambda: system.is_durable(system.machines[-1], name, sizes), "uploads", POLL_S)
+
+
+def measure_rival(system, name, files):
+    stall_s = save(system.machines[-1].path / name, files)
+    wait_durable(system, name, files)
+    return {("stall", "ms"): 1e3 * stall_s}
+
+
+def measure_ckptfs(system, name, files):
+    nodes = dict(zip("abc", system.machines, strict=True))
+    processes = {f"node {n}": harness.pids_carrying(f"{m.base}/run") for n, m in nodes.items()}
+    processes |= {"etcd": children_named("etcd"), "Ceph": children_named("ceph", "radosgw")}
+
+    def used_ms():
+        return {process: 1e3 * cpu_s(pids) for process, pids in processes.items()}
+
+    requests = {node: etcd_requests(machine) for node, machine in nodes.items()}
+    before, began_s = used_ms(), time.monotonic()
+    stall_s = save(nodes["c"].path / name, files)
+    during = used_ms()
+    wait_durable(system, name, files)
+    durable_s, after = time.monotonic() - began_s, used_ms()
+    figures = {("stall", "ms"): 1e3 * stall_s, ("until durable", "ms"): 1e3 * durable_s}
+    for node, machine in nodes.items():
+        figures[f"etcd requests of node {node}", ""] = etcd_requests(machine) - requests[node]
+    for process in processes:
+        figures[f"CPU time of {process}", "ms"] = after[process] - before[process]
+    figures["CPU time in all", "ms"] = sum(after.values()) - sum(before.values())
+    figures["of this, during the stall", "ms"] = sum(during.values()) - sum(before.values())
+    return figures
+
+
+@click.command(help=__doc__)
+@click.option("--files", default=300, show_default=True, help="of 16 KiB, in each round")
+@click.option("--rounds", default=5, show_default=True)
+@json_option
+def main(as_json, files, rounds):
+    samples = defaultdict(lambda: defaultdict(list))
+    kinds = {"ckptfs": (Ckptfs, measure_ckptfs)}
+    if all(map(shutil.which, Juicefs.programs)):
+        kinds["JuiceFS"] = Juicefs, measure_rival
+    with contextlib.ExitStack() as stack:
+        stack.callback(harness.close_all)
+        lab = Lab(stack, is_distant=False)
+        for column, (kind, measure) in kinds.items():
+            with contextlib.closing(kind(lab)) as system:
+                system.start()
+                measure_rival(system, "warm-up", 20)
+                for number in range(rounds):
+                    for row, value in measure(system, "x" * (1 + number), files).items():
+                        samples[row][column].append(value / files)
+    print_rows([Row(name, unit, False, dict(of)) for (name, unit), of in samples.items()], as_json)
+
+
+if __name__ == "__main__":
+    main()
