@@ -236,11 +236,13 @@ class Fetcher:
                 file.full_requests -= 1
 
     def store(self, attr: Attr, data: bytes) -> None:
-        """Caches the verified contents of a small file, unless it is in use or deleted. Raises OSError, FsError."""
+        """Caches the verified contents of a small file in RAM, unless it is in use. Raises OSError, FsError."""
         ino = attr.ino
         if not attr.nlink or self.is_fetching(ino) or self._open_files.is_open(ino):
             return
-        self._files.add(attr, self._source(attr, self._slots), None)
+        if self._arena.replicas.get(ino) == 0:
+            return  # its room is on the disk, not in RAM
+        self._files.add(attr, self._source(attr, self._slots), None, None)
         try:
             file = self._files.get(ino)
             if file is not None and os.pwrite(file.fd, data, 0) == attr.size:
