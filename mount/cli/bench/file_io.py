@@ -32,10 +32,7 @@ TORCH_TIMEOUT_S = 900.0
 
 def touch_memory(size_bytes: int) -> None:
     """Writes to that much memory once: the first access to a page is slow in a virtual machine."""
-    piece = os.urandom(1 << 20)
-    with mmap.mmap(-1, size_bytes) as memory:
-        for offset in range(0, size_bytes - len(piece) + 1, len(piece)):
-            memory[offset : offset + len(piece)] = piece
+    mmap.mmap(-1, size_bytes, mmap.MAP_PRIVATE | mmap.MAP_POPULATE).close()
 
 
 def write_file(path: Path, size_bytes: int, block: memoryview) -> float:

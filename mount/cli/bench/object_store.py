@@ -33,6 +33,7 @@ from mount.cli.bench.silent_store import (
     with_endpoint,
 )
 from mount.cli.bench.targets import SHM_DIRECTORY, describe_machine, temporary_directory
+from mount.cli.bench.worker import measure_pauses
 from mount.config.settings import Settings
 from mount.system import memory
 
@@ -172,6 +173,9 @@ class _StoreRun:
             if options.large_bytes:
                 self._progress(f"memory, {options.large_bytes >> 20} MiB up and down")
                 self._transfer_with_mount(mounted, options.large_bytes, peaks)
+            pauses = measure_pauses(
+                str(mounted.path), mounted.path, options.rounds, self._rng, self._progress
+            )
         return [
             Row(CLOSE_TO_DURABLE, "s", False, up),
             Row(READ_BACK, "s", False, down),
@@ -180,6 +184,7 @@ class _StoreRun:
             hashing,
             Row(UPLOAD_PEAK, "MiB", False, {MOUNT: peaks[0]}),
             Row(FETCH_PEAK, "MiB", False, {MOUNT: peaks[1]}),
+            *pauses,
         ]
 
     def _transfer_with_mount(

@@ -5,6 +5,7 @@ It imports nothing from ckptfs. It prints the seconds of both by target as JSON.
 
 from __future__ import annotations
 
+import ctypes
 import json
 import os
 import random
@@ -34,6 +35,7 @@ def main() -> None:
     arguments = json.loads(sys.argv[1])
     rng = random.Random(arguments["seed"])
     state = make_state_dict(arguments["size_bytes"])
+    return_free_memory = getattr(ctypes.CDLL(None), "malloc_trim", int)  # only glibc has it
     labels = list(arguments["directories"])
     saves: dict[str, list[float]] = {label: [] for label in labels}
     loads: dict[str, list[float]] = {label: [] for label in labels}
@@ -43,6 +45,9 @@ def main() -> None:
             start_s = time.perf_counter()
             torch.save(state, path)
             saved_s = time.perf_counter()
+            # A new job loads into new memory. Otherwise chance decides whether malloc has kept that of the last load.
+            return_free_memory(0)
+            loading_s = time.perf_counter()
             loaded = torch.load(path)
             loaded_s = time.perf_counter()
             if len(loaded) != len(state):
@@ -51,7 +56,7 @@ def main() -> None:
             os.unlink(path)
             if number:  # the first round warms up
                 saves[label].append(saved_s - start_s)
-                loads[label].append(loaded_s - saved_s)
+                loads[label].append(loaded_s - loading_s)
     print(json.dumps({"torch.save": saves, "torch.load": loads}))
 
 
