@@ -53,14 +53,13 @@ class Machine:
         assert self.start(*command, env=env).wait(DEADLINE_S) == 0, self.log()
 
     def mount(self, *command, env=None):
-        """Starts a filesystem that stays in the foreground, and returns when it answers."""
+        """Starts a filesystem that stays in the foreground, and returns when it is mounted."""
         process = self.start(*command, env=env)
         wait_until(
             lambda: process.poll() is not None or harness.mounts_under(self.path),
              "a mount", interval_s=0.01,
         )  # fmt: skip
         assert process.poll() is None, self.log()
-        self.run("ls", self.path)
 
     def log(self):
         return (self.base / "log").read_text(errors="replace")[-2000:]

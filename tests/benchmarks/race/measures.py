@@ -3,7 +3,15 @@
 STALL, SAFE, DURABLE = "stall of torch.save", "until it survives the node", "until durable"
 LOAD = "torch.load on a new node"
 KILLED, SILENT = "from a kill to the end of the load", "the same if the node is silent"
+MOUNTED = "the same on a node that is mounted already"
 SMALL_STALL, SMALL_DURABLE = "small files: stall", "small files: until durable"
 MOUNTING = "start of a mount"
-MEASURES = STALL, SAFE, DURABLE, LOAD, KILLED, SILENT, MOUNTING, SMALL_STALL, SMALL_DURABLE
+_STEPS = "stall", SAFE, DURABLE, "load on a new node"
+RANKS = tuple(f"8 ranks: {step}" for step in _STEPS)
+ZARR = tuple(f"zarr: {step}" for step in _STEPS)
+MEASURES = (
+    *(STALL, SAFE, DURABLE, LOAD, KILLED, MOUNTED, SILENT, MOUNTING, SMALL_STALL, SMALL_DURABLE),
+    *RANKS,
+    *ZARR,
+)
 RIVALS = "JuiceFS", "rclone", "s3fs"

@@ -4,6 +4,7 @@ import os
 import re
 import shutil
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 from mount.system import isolated
 from tests.benchmarks.race.lab import NODES, Machine, wait_for_port
@@ -14,10 +15,12 @@ class System:
     """One filesystem on a new bucket. *programs* must be installed."""
 
     programs = ()
-    saves_small_files = loses_nodes = True  # whether it takes part in these measurements
+    has_replicas = False
+    loads = saves_small_files = loses_nodes = True  # whether it takes part in these measurements
 
     def __init__(self, lab):
         self.lab, self.bucket, self.machines = lab, lab.rgw.new_bucket(), []
+        self.writer = None  # the machine on which the job saves
 
     @classmethod
     def version(cls):
@@ -29,16 +32,26 @@ class System:
         return self.machines[-1]
 
     def start(self):
-        """Starts the filesystem. Returns the machine on which the job saves."""
-        return self.add()
+        """Starts the filesystem."""
+        self.writer = self.add()
 
     def add(self):
         """Returns another machine, with a mount and empty caches."""
-        machine = self._machine()
+        return self._join(self._machine())
+
+    def _join(self, machine):
         self.mount(machine)
+        machine.run("ls", machine.path)
         return machine
 
-    def is_durable(self, machine, directory, sizes):
+    def spare(self):
+        """Returns a mounted machine without a copy of the last save."""
+        return self.add()
+
+    def note_usage(self):
+        """Is called before each save."""
+
+    def is_durable(self, directory, sizes):
         """Returns whether the store has the files of a directory. *sizes*: by name, in the order of saving."""
         last = f"{directory}/{next(reversed(sizes))}"
         if not self.lab.sizes(self.bucket, last):
@@ -46,9 +59,9 @@ class System:
         stored = self.lab.sizes(self.bucket, f"{directory}/")
         return all(stored.get(f"{directory}/{name}") == size for name, size in sizes.items())
 
-    def is_safe(self, machine, directory, sizes):
-        """Returns whether the files survive the loss of the machine."""
-        return self.is_durable(machine, directory, sizes)
+    def is_safe(self, directory, sizes):
+        """Returns whether the files survive the loss of the writer."""
+        return self.is_durable(directory, sizes)
 
     def close(self):
         for machine in reversed(self.machines):
@@ -57,17 +70,35 @@ class System:
 
 
 class Ckptfs(System):
-    """Three nodes. The job's node joins last, so it does not publish."""
+    """Three nodes. The job's node is not the first, so it does not publish."""
 
     options = ("--require-passthrough",)
+    has_replicas = True
 
     def start(self):
         self.add()
-        self.add()
-        return self.add()
+        others = self._machine(), self._machine()
+        with ThreadPoolExecutor() as threads:
+            list(threads.map(self._join, others))
+        self.writer = others[-1]
+
+    def spare(self):
+        """One of the three nodes has got no replica."""
+        growth = self._growth()
+        return min(growth, key=growth.get)
+
+    def _usage(self):
+        others = (each for each in self.machines if each is not self.writer)
+        return {each: shutil.disk_usage(*each.base.glob("run/*/arena")).used for each in others}
+
+    def note_usage(self):
+        self._usage_before, self._has_looked = self._usage(), False
+
+    def _growth(self):
+        return {each: used - self._usage_before[each] for each, used in self._usage().items()}
 
     def mount(self, machine):
-        lab, name = self.lab, NODES[len(self.machines) - 1]
+        lab, name = self.lab, NODES[self.machines.index(machine)]
         machine.mount(
             *isolated.command("mount.cli.main"), "mount", machine.path, "--foreground", "--size", "4GiB",
             "--cluster", f"{lab.etcd.url}/{self.bucket}", "--node", name, "--tls", lab.certificates / name,
@@ -75,25 +106,26 @@ class Ckptfs(System):
             env=lab.env | {"AWS_CA_BUNDLE": str(lab.authority)},
         )  # fmt: skip
 
-    def is_safe(self, machine, directory, sizes):
+    def is_safe(self, directory, sizes):
         """Looks at the other arenas first: each question to the mount costs requests to etcd."""
-        others = (each for each in self.machines if each is not machine)
-        arenas = (arena for each in others for arena in each.base.glob("run/*/arena"))
-        if sum(shutil.disk_usage(arena).used for arena in arenas) < sum(sizes.values()):
+        # a process waits for the keeper when it first looks into a directory
+        if self._has_looked and sum(self._growth().values()) < sum(sizes.values()):
             return False
-        paths = (machine.path / directory / name for name in sizes)
-        states = {os.getxattr(path, "user.ckptfs.state") for path in paths}
-        return states <= {b"replicated", b"durable"}
+        self._has_looked = True
+        paths = (self.writer.path / directory / name for name in reversed(sizes))
+        states = (os.getxattr(path, "user.ckptfs.state") for path in paths)
+        return all(state in (b"replicated", b"durable") for state in states)
 
 
 class CkptfsPlain(Ckptfs):
     options = ("--force-plain",)
+    saves_small_files = loses_nodes = False
 
 
 class CkptfsAlone(Ckptfs):
     options = ("--require-passthrough", "--replicas", "0")
     is_safe = System.is_safe
-    loses_nodes = False
+    has_replicas = loads = saves_small_files = loses_nodes = False
 
 
 class Juicefs(System):
@@ -112,7 +144,7 @@ class Juicefs(System):
             "--bucket", f"{self.lab.endpoint}/{self.bucket}", "--access-key", rgw.access_key,
             "--secret-key", rgw.secret_key, self._metadata, "race", env=self.lab.env,
         )  # fmt: skip
-        return self.add()
+        super().start()
 
     def mount(self, machine):
         machine.mount(
@@ -122,9 +154,9 @@ class Juicefs(System):
             env=self.lab.env,
         )  # fmt: skip
 
-    def is_durable(self, machine, directory, sizes):
+    def is_durable(self, directory, sizes):
         """A block stays in the staging directory until it is uploaded."""
-        staging = machine.cache.glob("*/rawstaging")
+        staging = self.writer.cache.glob("*/rawstaging")
         return not any(names for top in staging for _, _, names in os.walk(top))
 
 
@@ -148,8 +180,10 @@ class S3fs(System):
     def mount(self, machine):
         options = (
             f"url={self.lab.endpoint},use_path_request_style,use_cache={machine.cache},"
-            "multipart_size=16,parallel_count=8,max_dirty_data=-1,big_writes"
+            "multipart_size=16,parallel_count=8,max_dirty_data=-1"
         )
+        if b"libfuse.so.2" in subprocess.check_output(["ldd", shutil.which("s3fs")]):
+            options += ",big_writes"  # always on with libfuse 3
         rgw = self.lab.rgw
         keys = {"AWSACCESSKEYID": rgw.access_key, "AWSSECRETACCESSKEY": rgw.secret_key}
         machine.mount(
