@@ -116,12 +116,12 @@ class CopyThreads:
         with self._lock:
             return bool(self._is_active or self._reading or self._stuck)
 
-    def start(self, request: memoryview) -> None:
-        """Gives the device to the threads, if the requests after this answered one get a permit."""
-        if not is_large(request) or trio.current_time() < self._retry_s:
-            return
-        if not self._add_copiers() or not self._grant(request):
-            return
+    def start(self, request: memoryview) -> bool:
+        """Gives the device to the threads, if a large request that the event loop has served gets a permit."""
+        if trio.current_time() < self._retry_s or not self._add_copiers():
+            return False
+        if not self._permits.has(request) and not self._grant(request):
+            return False
         self._started.set()
         with self._lock:
             self._is_active = not self._stuck
@@ -129,6 +129,7 @@ class CopyThreads:
             if not copier.is_running:
                 copier.is_running = True
                 self._nursery.start_soon(self._run_copier, copier)
+        return True
 
     def _add_copiers(self) -> bool:
         try:

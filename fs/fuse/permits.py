@@ -60,6 +60,13 @@ class Permits:
                     return permit
         return None
 
+    def has(self, request: memoryview) -> bool:
+        """Returns whether a READ or WRITE has a permit."""
+        opcode, _, fh, offset, size = protocol.TRANSFER.unpack_from(request)
+        if (permit := self.take(opcode, fh, offset, size)) is not None:
+            self.give_back(permit)
+        return permit is not None
+
     def give_back(self, permit: Permit) -> None:
         with self._lock:
             permit.users -= 1

@@ -297,20 +297,23 @@ class Session:
             if self._dispatch(size):
                 return True
             self._loop_share.charge(time.monotonic() - began_s)
-            if self._large_series >= LARGE_SERIES:
-                self._start_threads()
-                break
-            if self._loop_share.is_due:
+            if self._start_threads() or self._loop_share.is_due:
                 break
         return False  # a long series of reads and writes: let other tasks run
 
-    def _start_threads(self) -> None:
-        """Gives the device to the threads, after the large request in the table has been served."""
-        self._large_series = 0
+    def _start_threads(self) -> bool:
+        """Gives the device to the threads if more requests like the one in the table are likely."""
+        request = self._table.request
+        if not is_large(request):
+            return False
+        self._large_series += 1
+        if self._large_series < LARGE_SERIES and not self._data.permits.has(request):
+            return False
         opcodes = {each.opcode for each in self._pending.values()}
         opcodes |= {each.opcode for each in self._data.blocked.values()}
-        if opcodes.isdisjoint(protocol.CHANGES_CONTENTS) and not self.stats.listeners:
-            self._threads.start(self._table.request)
+        if self.stats.listeners or not opcodes.isdisjoint(protocol.CHANGES_CONTENTS):
+            return False
+        return self._threads.start(request)
 
     def _take_from_threads(self) -> bool:
         """Executes the requests that threads have left, until one is staged for libfuse."""
@@ -350,10 +353,6 @@ class Session:
         """Answers the request in the table, or stages it for libfuse and returns True."""
         request = self._table.request[:size]
         _, opcode, unique, _ = protocol.REQUEST_HEADER.unpack_from(request)
-        if opcode not in protocol.LOCAL:
-            self._large_series = 0
-        elif is_large(self._table.request):
-            self._large_series += 1
         if opcode in protocol.IGNORED:
             if opcode == protocol.INTERRUPT:
                 self._data.interrupt(request)
@@ -384,7 +383,7 @@ class Session:
             self._locks.serve(unique, request, is_replayed=resent, is_busy=is_busy)
             self._note_blocked(unique)
             return False
-        access, fh = 0, 0
+        access = fh = self._large_series = 0
         if opcode == protocol.INIT:
             self._table.init_request = bytes(request)
             self._read_features(self._table.init_request)
