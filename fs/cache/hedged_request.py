@@ -88,12 +88,12 @@ class HedgedRequest(Generic[T]):
     async def run(self, first: StoredObject, *, may_hedge: bool) -> CopyAnswer[T] | Failure:
         """Returns the first answer, or the last failure. Raises other errors of the request than StoreError."""
         async with self._slots.requests, trio.open_nursery() as nursery:
-            if may_hedge:
-                # the copy may have become late during the wait for a slot
-                if self._chooser.is_late(first):
-                    first = self._chooser.better_copy([first], [first]) or first
-                nursery.start_soon(self._hedge, nursery)
+            # the copy may have become late during the wait for a slot
+            if may_hedge and self._chooser.is_late(first):
+                first = self._chooser.better_copy([first], [first]) or first
             self._start(nursery, first)
+            if may_hedge:
+                await self._hedge(nursery)
         if isinstance(self._outcome, Exception):
             raise self._outcome
         return self._outcome
@@ -106,7 +106,8 @@ class HedgedRequest(Generic[T]):
     async def _hedge(self, nursery: trio.Nursery) -> None:
         has_looked_up = False
         while True:
-            await trio.sleep(CHECK_S)
+            # at the same times for all requests, so that the event loop wakes up once
+            await trio.sleep_until((round(trio.current_time() / CHECK_S) + 1) * CHECK_S)
             if nursery.cancel_scope.cancel_called:
                 return  # the request has ended since this task was woken
             if better := self._chooser.better_copy(self._running, self._asked):

@@ -126,7 +126,8 @@ class Link:
 
     async def send_file(self, fd: int, offset: int, count: int) -> None:
         """Sends *count* bytes of a file from *offset* on. Raises EOFError if the file is too short."""
-        await trio.lowlevel.checkpoint()
+        if self._channel is None:  # otherwise this waits for the mover
+            await trio.lowlevel.checkpoint()
         if self._movers is not None:
             self._movers.count(count)
         with trio.fail_after(STALL_S):
