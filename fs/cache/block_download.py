@@ -5,8 +5,8 @@ Invariants:
   the object's ETag and length. A corrupt block is downloaded again, and after several attempts the read fails. A
   read never returns corrupt data, or zeros in place of data.
 - The memory for downloads is limited, whatever the size of the file: one buffer of `RANGE_BYTES` per running
-  request. The backing file is written with pwrite, never through a mapping, so a full arena causes an error, not a
-  signal.
+  request. Only system calls write to the backing file, also through a mapping, so a full arena causes an error, not
+  a signal.
 - Only a download of a whole file waits for room in the arena. For a read it raises NoRoom, and the read continues in
   the read buffer.
 - The buffer of a request that has failed is not used again: a mover may still write into it.
@@ -17,6 +17,7 @@ from __future__ import annotations
 import errno
 import itertools
 import logging
+import mmap
 import os
 import threading
 from collections.abc import Awaitable, Callable
@@ -38,7 +39,7 @@ from fs.cache.replica_reader import (
 )
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import RangeReader
-from fs.storage.movers.buffers import MIN_MOVED_BYTES, Buffer, new_buffer
+from fs.storage.movers.buffers import MIN_MOVED_BYTES, Buffer, new_buffer, place_of
 
 log = logging.getLogger("ckptfs.fetch")
 
@@ -46,6 +47,7 @@ CORRUPT_WAIT_S = 0.2  # the writer may be about to publish a new version
 # Blocks from nodes that are still reading the file arrive one after the other. If they all arrived at the same time,
 # the next node in the chain could not start before.
 SHARED_REQUESTS = 1
+LOCK_WAIT_S = 0.003  # about the time of one pwrite of a range
 
 
 class BlockChecksum:
@@ -186,8 +188,7 @@ class BlockDownloader:
                 return
             try:
                 view = memoryview(buffer)[: offset + length - start]
-                with file.write_lock:
-                    _pwrite_all(file, fd, view, start)
+                write_range(file, fd, view, start)
                 if file.digests is not None:
                     checksum.add(fd, start, view)
             finally:
@@ -210,8 +211,9 @@ class BlockDownloader:
             file.scopes.add(scope)
             try:
                 async with trio.open_nursery() as nursery:
-                    for _ in range(min(self.concurrency, -(-length // RANGE_BYTES))):
+                    for _ in range(1, min(self.concurrency, -(-length // RANGE_BYTES))):
                         nursery.start_soon(download_some)
+                    await download_some()
                 if file.disk_error is not None and not file.is_closed:
                     await trio.sleep(self._options.read_timeout_s)  # `drop_on_disk` cancels it
             finally:
@@ -219,6 +221,34 @@ class BlockDownloader:
         if errors and not scope.cancel_called:
             raise errors[0]
         return checksum
+
+
+def write_range(file: PartialFile, fd: int, view: memoryview, offset: int) -> None:
+    """Writes into the backing file *fd* of a download. Raises Unreadable.
+
+    The kernel executes one pwrite to a file at a time. A mapping needs no turn, but twice the CPU time. So it is used
+    only when writes to RAM queue up.
+    """
+    lock = file.write_lock
+    if not lock.acquire(timeout=LOCK_WAIT_S):
+        if not file.is_on_disk and _copy_through_mapping(fd, view, offset):
+            return
+        lock.acquire()
+    try:
+        _pwrite_all(file, fd, view, offset)
+    finally:
+        lock.release()
+
+
+def _copy_through_mapping(fd: int, view: memoryview, offset: int) -> bool:
+    """Returns whether all of *view* was written. If not, pwrite tells the reason."""
+    if (place := place_of(view)) is None:
+        return False
+    try:
+        with mmap.mmap(fd, len(view), offset=offset) as mapping:
+            return os.preadv(place.fd, [mapping], place.offset) == len(view)
+    except (OSError, ValueError):  # ValueError: the file is too short
+        return False
 
 
 def _pwrite_all(file: PartialFile, fd: int, view: memoryview, offset: int) -> None:
