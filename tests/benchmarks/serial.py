@@ -2,6 +2,9 @@
 
 More cores shorten neither, so 0.1 s limits a node to about 10 GB/s. The GIL is measured only with gcc and Python 3.11
 (gil_time.c). Nodes, etcd and the store use TLS.
+
+*Timers* is the part of the event loop's time that a worker at rest takes too, for heartbeats and the like. It shrinks
+when the transfer is faster.
 """
 
 import contextlib
@@ -25,7 +28,7 @@ from tests.benchmarks.race.lab import Lab
 from tests.support import harness
 from tests.support.waiting import wait_until
 
-MIB, RANKS = 1 << 20, 8
+MIB, RANKS, REST_S = 1 << 20, 8, 2.0
 PIECE = os.urandom(4 * MIB)
 
 
@@ -72,6 +75,7 @@ class Meter:
     def __init__(self, stack, mib, rounds):
         self.samples = defaultdict(lambda: defaultdict(list))
         self._stack, self._mib, self._rounds, self._lab = stack, mib, rounds, None
+        self._loop_share_at_rest = {}
         self._counters = harness.session_base() / "gil"
         self._counters.mkdir()
         self._prefix = ("env",)
@@ -109,10 +113,18 @@ class Meter:
         pid = mount.worker_pid
         before = self._clocks(pid)
         yield
-        for clock, now_s in self._clocks(pid).items():
-            self.samples[row][clock].append((now_s - before[clock]) * 1024 / self._mib)
+        used = {clock: now_s - before[clock] for clock, now_s in self._clocks(pid).items()}
+        used["timers"] = self._loop_share_at_rest[pid] * used["elapsed"]
+        for clock, used_s in used.items():
+            self.samples[row][clock].append(used_s * 1024 / self._mib)
 
-    def _each_round(self):
+    def _each_round(self, *mounts):
+        time.sleep(REST_S / 2)
+        before = {mount.worker_pid: self._clocks(mount.worker_pid) for mount in mounts}
+        time.sleep(REST_S)
+        for pid, clocks in before.items():
+            used_s = self._clocks(pid)["event loop"] - clocks["event loop"]
+            self._loop_share_at_rest[pid] = used_s / REST_S
         for number in range(self._rounds):
             touch_memory(2 * self._mib * MIB)
             yield f"round-{'x' * number}"  # numbers would make the files a series of checkpoints
@@ -120,7 +132,7 @@ class Meter:
     def plain(self):
         with self._mount(lane="plain") as mount:
             for files, suffix in ((1, ""), (RANKS, f", {RANKS} files at once")):
-                for name in self._each_round():
+                for name in self._each_round(mount):
                     paths = [mount.path / f"{name}.{rank}" for rank in range(files)]
                     with self._measure(f"write in the plain lane{suffix}", mount):
                         in_threads(save, paths, self._mib)
@@ -130,7 +142,7 @@ class Meter:
 
     def replication(self):
         with self._node("copy", "a") as sender, self._node("copy", "b") as receiver:
-            for name in self._each_round():
+            for name in self._each_round(sender, receiver):
                 with open(path := sender.path / name, "wb", buffering=0) as file:
                     write(file, self._mib)
                     with (
@@ -145,7 +157,7 @@ class Meter:
     def remote(self):
         alone = "--replicas", 0
         with self._node("read", "a", *alone) as sender, self._node("read", "b", *alone) as reader:
-            for name in self._each_round():
+            for name in self._each_round(sender, reader):
                 save(sender.path / name, self._mib)
                 with (
                     self._measure("read from another node, sender", sender),
@@ -158,11 +170,12 @@ class Meter:
         lab, bucket = self.lab, self.lab.rgw.new_bucket()
         options = "--durable", f"s3://{bucket}", "--s3-endpoint", lab.endpoint
         with self._mount(*options, env=lab.env | {"AWS_CA_BUNDLE": str(lab.authority)}) as mount:
-            for name in self._each_round():
+            for name in self._each_round(mount):
                 with open(path := mount.path / name, "wb", buffering=0) as file:
                     write(file, self._mib)
                     with self._measure("upload", mount):
                         file.close()
+                        wait_until(lambda key=name: lab.sizes(bucket, key), "an object", 0.1)
                         wait_for_state(path, b"durable")
                 delete([path], mount)
                 lab.free(bucket)
