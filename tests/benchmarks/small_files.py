@@ -1,9 +1,11 @@
 """Measures what small files cost on the three nodes of the race. Needs root.
 
-Node c saves them, and node a publishes. All figures are per file. The CPU times last until all files are uploaded.
+Node c saves them, and node a publishes. All figures are per file. Two requests of node c are on the caller's path:
+the lookup and the close. CPU times count until all files are uploaded.
 """
 
 import contextlib
+import itertools
 import json
 import os
 import shutil
@@ -106,13 +108,20 @@ def main(as_json, files, rounds):
     with contextlib.ExitStack() as stack:
         stack.callback(harness.close_all)
         lab = Lab(stack, is_distant=False)
-        for column, (kind, measure) in kinds.items():
-            with contextlib.closing(kind(lab)) as system:
-                system.start()
-                measure_rival(system, "warm-up", 20)
-                for number in range(rounds):
-                    for row, value in measure(system, "x" * (1 + number), files).items():
-                        samples[row][column].append(value / files)
+        systems = {}
+        for column, (kind, _) in kinds.items():
+            systems[column] = stack.enter_context(contextlib.closing(kind(lab)))
+            systems[column].start()
+            measure_rival(systems[column], "warm-up", 20)
+        # in turns, because the speed of a machine drifts; the names must not look like a series
+        for number, (column, (_, measure)) in itertools.product(range(rounds), kinds.items()):
+            for row, value in measure(systems[column], "x" * (1 + number), files).items():
+                samples[row][column].append(value / files)
+    if len(stalls := samples["stall", "ms"]) > 1:
+        pairs = zip(*stalls.values(), strict=True)
+        samples["stall / that of JuiceFS", "x"]["ckptfs"] = [
+            ours / theirs for ours, theirs in pairs
+        ]
     print_rows([Row(name, unit, False, dict(of)) for (name, unit), of in samples.items()], as_json)
 
 
