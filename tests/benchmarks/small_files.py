@@ -63,11 +63,11 @@ def save(directory, files):
 
 def wait_durable(system, name, files):
     sizes = {f"{number}.dat": len(CONTENTS) for number in range(files)}
-    wait_until(lambda: system.is_durable(system.machines[-1], name, sizes), "uploads", POLL_S)
+    wait_until(lambda: system.is_durable(name, sizes), "uploads", POLL_S)
 
 
 def measure_rival(system, name, files):
-    stall_s = save(system.machines[-1].path / name, files)
+    stall_s = save(system.writer.path / name, files)
     wait_durable(system, name, files)
     return {("stall", "ms"): 1e3 * stall_s}
 
