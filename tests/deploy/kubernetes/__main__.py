@@ -18,13 +18,14 @@ from pathlib import Path
 from typing import Any
 
 from examples.deploy import make_manifests
-from tests.deploy.kubernetes import releases
+from tests.deploy.kubernetes import releases, values
 from tests.support.harness import REPO_ROOT
 from tests.support.waiting import wait_until
 
 HERE = Path(__file__).parent
 IMAGE, NEXT_IMAGE = "localhost/ckptfs:1", "localhost/ckptfs:2"
 TIMEOUT_S = 600
+DISK = "/var/nvme/ckptfs"
 S3 = {
     "AWS_ENDPOINT_URL": "http://10.77.0.1:7480",
     "AWS_ACCESS_KEY_ID": "test",
@@ -35,6 +36,9 @@ VALUES = {
     "image": IMAGE,
     "bucket": "s3://my-bucket/run",
     "memory": "2Gi",
+    "disk": DISK,
+    "diskSize": "2Gi",
+    "config": '[[rules]]\npath = "scratch"\npersist = "never"\nreplicas = 0',
     "env": [{"name": name, "value": value} for name, value in S3.items()],
     "etcd": {"image": "localhost/etcd:1"},
     "hyperpod": {"enabled": True},
@@ -183,6 +187,27 @@ def check_volumes(job: Training) -> None:
     job.continues("commands, a file above the memory limit, a read-only volume, the gateway")
 
 
+def files_on_disk() -> list[str]:
+    return inside("node-1", "find", DISK, "-ignore_readdir_race", "-size", "+500M").split()
+
+
+def fill_disk(job: Training) -> None:
+    """Writes a file that has no other copy. It takes more than half of the arena, so it moves to the disk."""
+    job.run("sh", "-c", "mkdir /ckpt/scratch && yes | head -c 520M > /ckpt/scratch/large")
+    arena = "find", "/run/ckptfs/ckpt/arena/data", "-lname", f"{DISK}/*"
+    wait_until(lambda: files_on_disk() and inside("node-1", *arena), "a move", 2, limit_s=TIMEOUT_S)
+    assert inside("node-1", "stat", "-c", "%a", DISK).strip() == "700"
+    job.continues("moved a file to the disk")
+
+
+def read_disk(job: Training) -> None:
+    """The daemon's pod has been replaced since `fill_disk`."""
+    assert files_on_disk()
+    job.run("sh", "-c", "yes | head -c 520M | cmp - /ckpt/scratch/large && rm -r /ckpt/scratch")
+    wait_until(lambda: not files_on_disk(), "its deletion", 2, limit_s=TIMEOUT_S)
+    job.continues("read the file on the disk through another daemon")
+
+
 def upgrade(job: Training) -> None:
     helm("upgrade", image=NEXT_IMAGE)
     wait_for_rollout()
@@ -248,14 +273,15 @@ def main() -> None:
     for name in make_manifests.NAMES:
         text = (make_manifests.HERE / "kubernetes" / name).read_text()
         assert text == make_manifests.text_of(name), "run examples/deploy/make_manifests.py"
-    releases.main(
-        Path(cache, "tools/bin"), [Path(cache, f"helm{major}/bin/helm") for major in (3, 4)]
-    )
+    helms = [Path(cache, f"helm{major}/bin/helm") for major in (3, 4)]
+    values.main(helms)
+    releases.main(Path(cache, "tools/bin"), helms)
     try:
         subprocess.run([HERE / "up.sh"], check=True)
         try:
             job = install()
-            for step in (check_volumes, upgrade, kill_daemon, outlast_lease, destroy_node):
+            steps = check_volumes, fill_disk, upgrade, kill_daemon, read_disk
+            for step in (*steps, outlast_lease, destroy_node):
                 step(job)
         except Exception:
             report()

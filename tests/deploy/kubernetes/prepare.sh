@@ -7,7 +7,7 @@ checkout=$(realpath "$1")
 mkdir -p "$KUBE_CACHE"
 cd "$KUBE_CACHE"
 
-[[ -d tools ]] || command -v micromamba >/dev/null || { echo "install micromamba: Kubernetes comes from conda-forge" >&2; exit 1; }
+[[ -d tools && -d helm3 && -d helm4 ]] || command -v micromamba >/dev/null || { echo "install micromamba: Kubernetes comes from conda-forge" >&2; exit 1; }
 [[ -d tools ]] || micromamba create -qy -p "$PWD/tools" -c conda-forge kubernetes-{server,node,client}="${KUBE_VERSION:-1.34}" etcd kubernetes-helm
 for major in 3 4; do
     [[ -d helm$major ]] || micromamba create -qy -p "$PWD/helm$major" -c conda-forge "kubernetes-helm=$major"
