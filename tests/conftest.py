@@ -20,6 +20,7 @@ from typing import Any
 import hypothesis
 import pytest
 
+from tests.fs.posix import places
 from tests.fs.posix.lib import end_children
 from tests.support import harness
 from tests.support.disk import Disk
@@ -79,8 +80,13 @@ def pytest_configure(config: pytest.Config) -> None:
         hypothesis.settings.load_profile("ci")  # fixed seeds, and no limits of time
 
 
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    places.parametrize(metafunc)
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    items[:] = itertools.filterfalse(places.is_redundant, items)
     for item in items:
         if MOUNT_FIXTURES & set(getattr(item, "fixturenames", ())):
             item.add_marker(pytest.mark.mount)
@@ -187,18 +193,24 @@ def lane(request: pytest.FixtureRequest) -> str:
     return name
 
 
-@pytest.fixture(scope="session")
-def _mount_of(_nothing_left: None) -> Iterator[Callable[[str], Mount]]:
-    """Returns the shared mount of a lane. It starts on first use, and again if a test broke it."""
-    mounts: dict[str, Mount] = {}
+@pytest.fixture
+def place() -> str:
+    """Where the shared mount has the contents of files. Tests of POSIX run with each place."""
+    return places.RAM
 
-    def get(lane_name: str) -> Mount:
-        if lane_name in mounts and not mounts[lane_name].answers():
-            mounts.pop(lane_name).close()
-        if lane_name not in mounts:
-            # the arena uses memory only for written data
-            mounts[lane_name] = Mount.start(size="4GiB", lane=lane_name)
-        return mounts[lane_name]
+
+@pytest.fixture(scope="session")
+def _mount_of(_nothing_left: None) -> Iterator[Callable[..., Mount]]:
+    """Returns the shared mount of a lane and a place. It starts on first use, and again if a test broke it."""
+    mounts: dict[tuple[str, str], Mount] = {}
+
+    def get(lane_name: str, place_name: str = places.RAM) -> Mount:
+        key = lane_name, place_name
+        if key in mounts and not mounts[key].answers():
+            mounts.pop(key).close()
+        if key not in mounts:
+            mounts[key] = places.start(*key)
+        return mounts[key]
 
     yield get
     for mount in mounts.values():
@@ -206,8 +218,8 @@ def _mount_of(_nothing_left: None) -> Iterator[Callable[[str], Mount]]:
 
 
 @pytest.fixture
-def _lane_mount(lane: str, _mount_of: Callable[[str], Mount]) -> Mount:
-    return _mount_of(lane)
+def _lane_mount(lane: str, place: str, _mount_of: Callable[..., Mount]) -> Mount:
+    return _mount_of(lane, place)
 
 
 @pytest.fixture

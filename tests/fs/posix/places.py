@@ -1,0 +1,68 @@
+"""Where the contents of files are while a test compares a mount with tmpfs: in RAM, or on the local disk.
+
+A ballast fills the RAM of a mount, so each new file begins on its disk. ckptfs gives such a file passthrough only if it
+expects a large one. For `DISK_EXPECTED`, it expects that of every file, so the kernel writes to the disk's filesystem.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.harness import Mount
+from tests.support.local_disk import is_on_disk
+from tests.support.tiers import only_long
+from tests.upgrade.installing import copy_checkout
+
+RAM, DISK, DISK_EXPECTED = "ram", "disk", "disk-expected"
+FREE_BYTES = 512 << 10
+SAMPLE = {"test_random_operations_agree_while_the_worker_is_killed"}  # for the default tier
+ONLY_RAM = {
+    "test_statfs.py",  # the size of the arena
+    "test_holes_are_found_as_on_tmpfs",  # a disk has smaller blocks, so it finds more holes
+}
+
+
+def parametrize(metafunc: pytest.Metafunc) -> None:
+    """Gives a test of POSIX, or one that uses tmpfs as its model, a case for each lane and place."""
+    path, name = metafunc.definition.path, metafunc.definition.originalname
+    is_posix = path.parent == Path(__file__).parent or "tmpfs_dir" in metafunc.fixturenames
+    if (
+        "_lane_mount" in metafunc.fixturenames
+        and is_posix
+        and ONLY_RAM.isdisjoint({path.name, name})
+    ):
+        case: Any = pytest.param if name in SAMPLE else only_long
+        metafunc.parametrize("place", [RAM, case(DISK), case(DISK_EXPECTED)])
+
+
+def is_redundant(item: pytest.Item) -> bool:
+    """Returns whether a case repeats another: without passthrough, expected sizes change nothing."""
+    params = item.callspec.params if hasattr(item, "callspec") else {}
+    return (params.get("lane"), params.get("place")) == ("plain", DISK_EXPECTED)
+
+
+def start(lane: str, place: str) -> Mount:
+    """Starts a mount whose files are in that place."""
+    if place == RAM:
+        return Mount.start(size="4GiB", lane=lane)  # the arena uses memory only for written data
+    mount = Mount.prepare(lane)
+    if place == DISK_EXPECTED:
+        copy_checkout(code := mount.base / "code")
+        with open(code / "fs/cache/file_sizes.py", "a") as module:
+            module.write("FileSizes.predict = lambda *_: LARGE_BYTES\n")
+        mount.prefix = "env", f"PYTHONPATH={code}"
+    mount.mount(size="64MiB", extra_args=("--disk", str(mount.base / "disk")))
+    mount.prefix = ()
+    arena = mount.run_dir / mount.name / "arena"
+    with open(arena / "ballast", "wb") as ballast:
+        os.posix_fallocate(ballast.fileno(), 0, shutil.disk_usage(arena).free - FREE_BYTES)
+    with open(mount.path / "probe", "wb"):
+        assert is_on_disk(mount, mount.path / "probe")
+        assert place == DISK or not mount.ask("status")["writers"]["plain"]
+    os.unlink(mount.path / "probe")
+    return mount
