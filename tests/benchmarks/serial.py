@@ -8,6 +8,7 @@ when the transfer is faster.
 """
 
 import contextlib
+import mmap
 import os
 import shutil
 import subprocess
@@ -20,7 +21,6 @@ from pathlib import Path
 import click
 
 from mount.cli.bench.command import run_and_print
-from mount.cli.bench.file_io import touch_memory
 from mount.cli.bench.report import BenchReport, Row
 from mount.cli.bench.targets import describe_machine
 from mount.cli.output import json_option
@@ -48,6 +48,13 @@ def load(path, mib):
         while count := file.readinto(buffer):
             size += count
     assert size == mib * MIB
+
+
+def touch_huge_pages(mib):
+    """Arenas take these pages next. Their first use is slow in a virtual machine."""
+    with mmap.mmap(-1, mib * MIB, mmap.MAP_PRIVATE) as memory:
+        memory.madvise(mmap.MADV_HUGEPAGE)
+        memory[:: mmap.PAGESIZE] = bytes(mib * MIB // mmap.PAGESIZE)
 
 
 def in_threads(work, paths, mib):
@@ -126,7 +133,7 @@ class Meter:
             used_s = self._clocks(pid)["event loop"] - clocks["event loop"]
             self._loop_share_at_rest[pid] = used_s / REST_S
         for number in range(self._rounds):
-            touch_memory(2 * self._mib * MIB)
+            touch_huge_pages(len(mounts) * self._mib + 256)
             yield f"round-{'x' * number}"  # numbers would make the files a series of checkpoints
 
     def plain(self):
