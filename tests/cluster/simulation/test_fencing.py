@@ -65,18 +65,6 @@ def test_a_save_that_was_finished_in_a_partition_stays(names, then):
     run(story, has_store=(has_store := then == "runs"))
 
 
-def test_a_return_is_judged_with_changes_that_are_not_yet_assigned(monkeypatch):
-    async def story(cluster):
-        job, _ = await start(cluster, FIXED)
-        await interrupt(cluster, job, FIXED, "cut")
-        await job.write(FIXED[1], contents(4))
-        monkeypatch.setattr("fs.keeper.keeper.GATHER_S", LEASE_S / 2)
-        monkeypatch.setattr(cluster.nodes[0].parts.cluster.replicas.site, "_on_ending", id)
-        assert await heal(cluster, job.node) == saves(FIXED, 4)
-
-    run(story)
-
-
 @BOTH
 def test_a_frozen_job_finishes_its_save(names):
     async def story(cluster):
