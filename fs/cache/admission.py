@@ -12,8 +12,9 @@ Invariants:
   as it has written. So at most three such writers get passthrough: the others must be able to wait, because their
   files together may be larger than the arena.
   If the user says that saves fit, all such writers share that quarter.
-- With a local disk, a file begins there if RAM has no room for its expected size. A file of unknown or small expected
-  size gets no passthrough, so that it can still move (fs.cache.spill). Waiting for a move does not count as waiting.
+- With a local disk, a file begins there if RAM has no room for its expected size. In RAM it gets passthrough only
+  if similar files were large and of a steady size; others can still move (fs.cache.spill).
+  Waiting for a move does not count as waiting.
 - A writer waits for at most `full_wait_s`. Then deleted files that are pinned or held give up their memory.
 - A writer that has been idle for some seconds is expected to write nothing more, unless it waits for space.
 """
@@ -64,6 +65,7 @@ class _Writer:
     written: int = 0
     uses_passthrough: bool = False
     is_on_disk: bool = False
+    may_outgrow: bool = False  # it must be able to move to the disk
 
 
 class Admission:
@@ -109,8 +111,10 @@ class Admission:
         if self._owner.uses_passthrough(ino) is not None or writer.is_on_disk:
             return
         has_disk = self._spiller is not None and self._spiller.disk.is_working
-        is_known = (writer.predicted or 0) >= LARGE_BYTES
-        if has_disk and not is_known and not self._saves_fit:
+        is_large = (writer.predicted or 0) >= LARGE_BYTES
+        is_steady = is_large and self._sizes.is_steady(writer.shape)
+        writer.may_outgrow = has_disk and not is_steady and not self._saves_fit
+        if writer.may_outgrow and not is_large:
             if self._free_bytes < LARGE_BYTES:
                 await self._begin_on_disk(ino, writer)
             return
@@ -122,8 +126,9 @@ class Admission:
                 await self._evictor.free(needed_bytes - self._free_bytes)
             self._update()
             needed_bytes = self._needed_for_passthrough(ino, writer)
-        writer.uses_passthrough = self._owner.has_passthrough() and self._free_bytes >= needed_bytes
-        if self._free_bytes < needed_bytes and is_known and await self._begin_on_disk(ino, writer):
+        is_direct = self._owner.has_passthrough() and not writer.may_outgrow
+        writer.uses_passthrough = is_direct and self._free_bytes >= needed_bytes
+        if self._free_bytes < needed_bytes and is_large and await self._begin_on_disk(ino, writer):
             writer.uses_passthrough = self._owner.has_passthrough()
         self._sum_expected()
 
@@ -151,9 +156,9 @@ class Admission:
         writer = self._writers.get(ino)
         if writer is None or writer.uses_passthrough:
             return None
-        is_small = self._spiller is not None and (writer.predicted or 0) < LARGE_BYTES
-        is_unknown = writer.predicted is None or is_small or writer.is_on_disk
-        return "unknown_size" if is_unknown else "no_space"
+        if writer.may_outgrow or writer.is_on_disk:
+            return "disk"
+        return "unknown_size" if writer.predicted is None else "no_space"
 
     # writes
 
@@ -184,12 +189,7 @@ class Admission:
         disk, file = self._arena.disk, self._arena.places.file_of(data_name(ino))
         if disk is None or file is None or not disk.is_working:
             return True  # the write shows whether it still works
-        wanted_bytes = self._disk_bytes(ino) + size
-        if wanted_bytes - disk.size_of(file) > disk.space().free_bytes:
-            disk.note_full()
-            return False
-        disk.set_size(file, max(wanted_bytes, disk.size_of(file)))
-        return True
+        return disk.try_grow(file, self._disk_bytes(ino), size)
 
     def _disk_bytes(self, ino: int) -> int:
         try:

@@ -163,6 +163,15 @@ class Disk:
         if size_bytes:
             self._sizes[name] = size_bytes
 
+    def try_grow(self, name: str, used_bytes: int, size: int) -> bool:
+        """Reserves *size* more bytes for a file that uses *used_bytes*. Returns False if the disk is full."""
+        extra_bytes = max(0, used_bytes + size - self.size_of(name))
+        if extra_bytes > self.space().free_bytes or size > self._available_bytes():
+            self.note_full()
+            return False
+        self.set_size(name, self.size_of(name) + extra_bytes)
+        return True
+
     # calls
 
     async def run(self, call: Callable[[], T]) -> T:

@@ -363,6 +363,9 @@ class Fetcher:
                     digests = await self._pieces.refine(attr, source, digests)
             except Superseded:
                 return
+        if self._arena.disk is None or self._owner.is_replicated_log(attr.ino):
+            self._add(attr, source, digests, None)
+            return
         is_replica = attr.ino in self._arena.replicas
         async with self._arena.new_on_disk(attr.size, is_replica=is_replica) as on_disk:
             self._add(attr, source, digests, on_disk)

@@ -70,6 +70,11 @@ class FileSizes:
             return None
         return int(max(sizes) * MARGIN)
 
+    def is_steady(self, shape: str) -> bool:
+        """Returns whether a prediction rests on several files, and the last was not much larger than the others."""
+        *earlier, last = self._sizes.get(shape) or self._loaded.get(shape, {}).values() or [0]
+        return bool(earlier) and last <= 2 * max(earlier)
+
     def learn(self, shape: str, size_bytes: int) -> None:
         """Records the final size of a file."""
         is_random, is_large = _RANDOM in shape, size_bytes >= LARGE_BYTES

@@ -7,7 +7,9 @@ from collections.abc import Collection
 from typing import Literal, TypedDict
 
 # `ckptfs status --json` shows these names
-PlainReason = Literal["unknown_size", "no_space", "memory_limit", "already_open", "no_passthrough"]
+PlainReason = Literal[
+    "unknown_size", "no_space", "disk", "memory_limit", "already_open", "no_passthrough"
+]
 
 
 class LaneCounts(TypedDict):

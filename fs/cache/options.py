@@ -34,8 +34,12 @@ class CacheOwner:
     def on_evicted(self, ino: int) -> None:
         """Called after a file was evicted."""
 
-    def on_moved(self, ino: int) -> None:
-        """Called after a file got another backing file with the same contents."""
+    def on_moved(self, ino: int, fd: int) -> None:
+        """Called after a file got another backing file with the same contents, which is open as *fd*."""
+
+    def is_replicated_log(self, ino: int) -> bool:
+        """Returns whether the next version of a file will be appended to its copy here, which must be in RAM."""
+        return False
 
     def on_pressure(self, has_memory_pressure: bool) -> None:
         """Called when the arena becomes full of files that cannot be evicted, and when it no longer is."""

@@ -182,9 +182,8 @@ class HeldVersions:
     def retired_bytes(self) -> int:
         return sum(self._retired().values())
 
-    def retired_in_ram(self) -> dict[str, int]:
-        """Returns the names of retired versions that use RAM, and how much."""
-        return {self._path(version): size for version, size in self._retired().items() if size}
+    def names(self) -> list[str]:
+        return list(map(self._path, self._backing))
 
     def retired_disk_bytes(self) -> int:
         """Returns the space that `give_up` frees on the disk. It frees none unless the disk is full."""
@@ -342,13 +341,12 @@ class Pins:
         finally:
             os.close(copy)
 
-    def note_move(self, old: os.stat_result, name: str) -> None:
-        """Records that the contents *old* have moved from RAM to *name*, so that nothing keeps their memory."""
+    def note_move(self, old: os.stat_result, fd: int) -> None:
+        """Records that the contents *old* have moved from RAM to the file *fd*, so that nothing keeps their memory."""
         self.held.note_move(old.st_ino)
         for pin in (pin for pins in self._by_ino.values() for pin in pins):
             if os.path.samestat(os.fstat(pin.fd), old):
-                with contextlib.suppress(OSError):
-                    self.arena.reclaimer.replace(pin.fd, self.arena.places.open(name, os.O_RDWR))
+                self.arena.reclaimer.replace(pin.fd, fd)
 
     def deleted_bytes(self) -> int:
         """Returns how much memory only pins and retired versions use."""
@@ -383,7 +381,8 @@ class Pins:
 
     def _release_memory(self, pin: Pin) -> None:
         pin.is_lost = True
-        self.arena.reclaimer.replace(pin.fd, os.open(os.devnull, os.O_RDWR))
+        with open(os.devnull, "r+b", 0) as null:
+            self.arena.reclaimer.replace(pin.fd, null.fileno())
 
 
 def _memory_bytes(pin: Pin) -> int:

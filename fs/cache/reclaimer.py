@@ -12,6 +12,7 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import os
 import threading
 from collections.abc import Callable
@@ -68,14 +69,12 @@ class Reclaimer:
                 return
         os.close(fd)
 
-    def replace(self, fd: int, new_fd: int) -> None:
-        """Makes *fd* a descriptor of another file, also for threads that use it. Closes *new_fd*."""
-        try:
-            last_fd = os.dup(fd)
-            os.dup2(new_fd, fd, inheritable=False)
-            self.close(last_fd)
-        finally:
-            os.close(new_fd)
+    def replace(self, fd: int, model_fd: int) -> None:
+        """Makes *fd* a descriptor of the file of *model_fd*, also for threads that use it. Cannot fail."""
+        with contextlib.ExitStack() as stack:
+            with contextlib.suppress(OSError):  # no descriptor is left
+                stack.callback(self.close, os.dup(fd))
+            os.dup2(model_fd, fd, inheritable=False)
 
     def unlink(self, path: str, dir_fd: int | None = None) -> None:
         """Removes a name of a backing file. Raises OSError."""

@@ -38,10 +38,11 @@ from fs.cache.spill_policy import (
     move_order,
     wanted_free_bytes,
 )
+from fs.errors import FsError
 from fs.metadata.database import Index
 from fs.storage.checksums import Digests, hash_file
 from fs.threads import in_slices, run_in_thread
-from fs.types import BLOCK_BYTES
+from fs.types import BLOCK_BYTES, SpaceUse
 
 log = logging.getLogger("ckptfs.disk")
 
@@ -89,6 +90,8 @@ class Spiller:
         self._owner = owner
         self._options = options
         self._expected_write_bytes = expected_write_bytes
+        self._space, self._measure_again_s = self._arena.space(), float("-inf")
+        self._size_bytes = self._space.size_bytes
         self._save_bytes = 0
         self._moving: Counter[int] = Counter()
         self._grew_s, self._used_bytes = 0.0, 0
@@ -136,11 +139,10 @@ class Spiller:
         return ino in self._moving and self.disk.is_working
 
     def _reserve_bytes(self) -> int:
-        return int(self._arena.space().size_bytes * self._options.reserve_share)
+        return int(self._size_bytes * self._options.reserve_share)
 
     def _wanted_free_bytes(self) -> int:
-        size_bytes = self._arena.space().size_bytes
-        return wanted_free_bytes(size_bytes, self._reserve_bytes(), self._save_bytes)
+        return wanted_free_bytes(self._size_bytes, self._reserve_bytes(), self._save_bytes)
 
     def _spare_bytes(self) -> int:
         """Returns the free RAM that no writer and no download is expected to take."""
@@ -204,9 +206,16 @@ class Spiller:
     def _has_waiting_calls(self) -> bool:
         return bool(self._evictor.space_requests or self._evictor.room_requests)
 
+    def _recent_space(self) -> SpaceUse:
+        """Returns the use of RAM. Without a tmpfs, measuring it takes long, and is done less often."""
+        if (began_s := trio.current_time()) >= self._measure_again_s:
+            self._space = self._arena.space()
+            self._measure_again_s = began_s + (trio.current_time() - began_s) / SCAN_SHARE
+        return self._space
+
     def _is_due(self) -> bool:
         """Returns whether files may move now."""
-        now_s, space = trio.current_time(), self._arena.space()
+        now_s, space = trio.current_time(), self._recent_space()
         if space.used_bytes >= self._used_bytes + GROWTH_BYTES:
             self._grew_s, self._used_bytes = now_s, space.used_bytes
         self._used_bytes = min(self._used_bytes, space.used_bytes)
@@ -214,8 +223,8 @@ class Spiller:
         return self.disk.is_working and (is_urgent or now_s > self._grew_s + QUIET_S)
 
     def _is_short(self) -> bool:
-        unused_bytes = self._arena.space().free_bytes
-        return self._has_waiting_calls() or unused_bytes < self._wanted_free_bytes()
+        free_bytes = self._recent_space().free_bytes
+        return self._has_waiting_calls() or free_bytes < self._wanted_free_bytes()
 
     def _state(self) -> tuple[int, ...]:
         """Returns something that changes when a search can have another result."""
@@ -249,7 +258,7 @@ class Spiller:
         return has_moved
 
     def _may_move(self, ino: int) -> bool:
-        if self._open_files.is_open(ino):
+        if self._open_files.is_open(ino) or (ino and self._owner.is_replicated_log(ino)):
             return False
         return not ino or self._owner.eviction_class(ino) < EvictionClass.PINNED
 
@@ -266,15 +275,18 @@ class Spiller:
                     found.append(Movable(used_ns, data_name(ino), blocks * BLOCK_BYTES))
             await trio.lowlevel.checkpoint()
         self._save_bytes = last_save_bytes(files)
-        retired = self._open_files.pins.held.retired_in_ram()
-        return found + [Movable(0, name, size_bytes) for name, size_bytes in retired.items()]
+        async for name in in_slices(self._open_files.pins.held.names()):
+            with contextlib.suppress(FileNotFoundError):
+                if (status := self._places.lstat(name)).st_nlink == 1:  # it is retired
+                    found.append(Movable(0, name, status.st_blocks * BLOCK_BYTES))
+        return found
 
     # one move
 
     async def _move(self, name: str, size_bytes: int) -> bool:
         """Moves contents to the disk, and reserves *size_bytes* there. Returns whether they have moved."""
         if not await self._make_room(size_bytes):
-            if size_bytes < self._arena.space().size_bytes + HEADROOM_BYTES:
+            if size_bytes < self._size_bytes + HEADROOM_BYTES:
                 self.disk.note_full()
             return False
         async with self._places.new_on_disk(size_bytes) as new:
@@ -381,19 +393,20 @@ class Spiller:
                 return False
             if not self._open_files.has_writers(ino):
                 places.seal(new, checksum)
-        for each in sorted(names):
-            places.redirect(each, new)
-            self._options.fault("spill:named")
-        if checksum is not None:
-            pins.note_move(old, name)
-        self._owner.on_moved(ino)
+        with open(places.open(new, os.O_RDWR), "rb", 0) as file:
+            for each in sorted(names):
+                places.redirect(each, new)
+                self._options.fault("spill:named")
+            self._owner.on_moved(ino, file.fileno())
+            if checksum is not None:
+                pins.note_move(old, file.fileno())
         return True
 
     def _record(self, ino: int, blocks: int, digests: Digests | None) -> None:
         """Notes the blocks of a closed file, so that its next close sees no change."""
         attr = self._index.attr(ino)
         if attr is not None and attr.cached and not self._open_files.has_writers(ino):
-            with self._index.transaction():
+            with contextlib.suppress(FsError), self._index.transaction():  # the index may be full
                 self._index.set_cached(ino, 1, blocks)
                 if digests is not None:
                     self._objects.set_digests(ino, attr.version, digests)

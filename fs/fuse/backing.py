@@ -96,10 +96,10 @@ class BackingFiles:
             fd = self._fds[ino] = self.arena.open(ino)
         return fd
 
-    def reopen(self, ino: int) -> None:
-        """Follows a file that has moved between RAM and the local disk. Raises OSError."""
+    def follow_move(self, ino: int, fd: int) -> None:
+        """Follows a file that has moved between RAM and the local disk. *fd*: its new backing file."""
         if ino in self._fds:
-            self.arena.reclaimer.replace(self._fds[ino], self.arena.open(ino))
+            self.arena.reclaimer.replace(self._fds[ino], fd)
 
     def prepare_release(self, ino: int) -> None:
         """Opens a descriptor before a release, which may remove the backing file.

@@ -301,6 +301,8 @@ class DataRequests:
             ):
                 done = await self._write_anywhere(request, done)
                 if done < size:
+                    if self._is_on_disk(request) and trio.current_time() > deadline_s:
+                        break  # the disk refuses although it reports free space
                     await trio.sleep(RETRY_S)
             if done < size and not self._is_on_disk(request):
                 # deadline reached: take any free space, even if it is reserved for other writers

@@ -10,7 +10,9 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import errno
+import fcntl
 import os
 from collections import OrderedDict
 from functools import partial
@@ -25,6 +27,7 @@ from fs.cache.spill import PROBE_S, Spiller
 from fs.errors import FsError
 from fs.integrity.scrubber import DAMAGED, Scrubber
 from fs.metadata.database import Index
+from fs.threads import in_slices
 from fs.types import Attr
 
 FRESH_S = 600.0  # a file that was opened this recently is not read again
@@ -69,10 +72,16 @@ class DiskCheck:
             is_written = flags & os.O_ACCMODE != os.O_RDONLY
             if is_written and not self._disk.takes_files and self._closed_file(ino):
                 await self._spiller.bring_back(ino)
+                self._require_writable(ino)
         except TimeoutError as error:
             raise FsError(errno.EIO, f"{self._disk.path}: {error.strerror}") from None
         finally:
             self._running.pop(ino).set()
+
+    def _require_writable(self, ino: int) -> None:
+        with contextlib.suppress(FileNotFoundError), self._open_files.arena.opened(ino) as fd:
+            if fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY:
+                raise FsError(errno.EROFS, f"{self._disk.path} is read-only, and RAM has no room")
 
     async def peek(self, ino: int, offset: int, size: int) -> bytes:
         """Reads a few bytes to inspect a file, without verifying them. Raises FsError."""
@@ -94,10 +103,10 @@ class DiskCheck:
             is_due = self._disk.problem and trio.current_time() > again_s
             if errors != self._disk.errors or is_due:
                 errors = self._disk.errors
-                for name in list(self._places.on_disk(DATA)):
+                for name in [each async for each in in_slices(self._places.on_disk(DATA))]:
                     try:
                         await self._check(ino_of(name), reads=False)
-                    except (FsError, TimeoutError):
+                    except OSError:
                         continue  # the scrubber lists it, or the disk is only slow
                 again_s = trio.current_time() + SWEEP_S
             await trio.sleep(PROBE_S)
@@ -127,7 +136,7 @@ class DiskCheck:
                 self._open_files.arena.set_times(ino, attr.atime_ns, attr.mtime_ns)
                 return
             self._disk.errors += reads  # there may be more
-            finding = self._scrubber.restore_missing(attr, f"on the disk {self._disk.path}: {flaw}")
+            finding = self._scrubber.restore_missing(attr, flaw)
             if finding.outcome == DAMAGED:
                 raise FsError(errno.EIO, finding.text)
 

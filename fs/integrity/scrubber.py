@@ -76,6 +76,7 @@ class Damage(msgspec.Struct):
     since_ns: int
     reason: str
     lasting: bool
+    place: str = "in memory"
 
 
 class ScrubState(msgspec.Struct):
@@ -270,7 +271,7 @@ class Scrubber:
         """Repairs blocks. Raises FileChanged, BackingFileMissing."""
         attr, text = file.attr, f"checksum mismatch{describe_blocks(digests, wrong)}"
         if self._context.open_files.arena.is_on_disk(attr.ino):
-            raise BackingFileMissing(f"{text} on the disk")  # it is not trusted with a repair
+            raise BackingFileMissing(text)  # the disk is not trusted with a repair
         if file.was_changed_outside():
             text += ": written by a process outside this mount; not repaired"
             return self._record_damage(attr, text, lasting=True)
@@ -318,11 +319,12 @@ class Scrubber:
         if known is None or known.version != attr.version:
             known = None
             state.damaged_files += 1
+        place = "on the disk" if self._context.open_files.arena.is_on_disk(ino) else "in memory"
         if known is None or known.reason != reason:
-            log.error("%s is damaged in memory: %s", self._name(ino), reason)
+            log.error("%s is damaged %s: %s", self._name(ino), place, reason)
         since_ns = time.time_ns() if known is None else known.since_ns
         state.damaged[ino] = Damage(
-            self._name(ino), ino, attr.version, attr.size, since_ns, reason, lasting
+            self._name(ino), ino, attr.version, attr.size, since_ns, reason, lasting, place
         )
         self._save()
         self._context.fault("scrub:listed")
@@ -341,8 +343,8 @@ class Scrubber:
             # if a worker ended before it could record a repair, the next one does
             self._state.repaired_files += not damage.lasting
             self._save()
-            text = "%s was damaged in memory (%s) and has been repaired"
-            log.warning(text, self._name(ino), damage.reason)
+            text = "%s was damaged %s (%s) and has been repaired"
+            log.warning(text, self._name(ino), damage.place, damage.reason)
 
     def _save(self) -> None:
         self._saved_s = trio.current_time()

@@ -151,6 +151,7 @@ class Schedule:
 
         *staying*: a file that stays, for each checkpoint, or None.
         """
+        self._blocked = set(filter(self._is_busy, self._blocked))
         for name, found in staying.items():
             self._blocked.discard(name)
             if found is not None and self._is_chosen(found):

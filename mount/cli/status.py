@@ -54,6 +54,7 @@ Lines = Iterator[tuple[str, str]]  # text and colour; "" for the default colour
 NODE_COLUMNS = ("node", "address", "domain", "used", "size", "to copy", "version", "")
 PLAIN_REASONS = {
     "unknown_size": "no similar file was written before, so the size is unknown",
+    "disk": "a small or new kind of file must be able to continue on the disk",
     "no_space": "the arena has no room for the expected size",
     "memory_limit": "the job's memory limit is unknown or has no room for the arena",
     "already_open": "the file was already open in that lane",

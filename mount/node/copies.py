@@ -208,8 +208,12 @@ class Copies(CacheOwner):
         if self._cluster is not None and self._uploads is not None:
             self._cluster.replicas.holders.resign(ino)
 
-    def on_moved(self, ino: int) -> None:
-        self._kernel.reopen(ino)
+    def on_moved(self, ino: int, fd: int) -> None:
+        self._kernel.follow_move(ino, fd)
+
+    def is_replicated_log(self, ino: int) -> bool:
+        record = None if self._cluster is None else self._cluster.replicas.locations.record(ino)
+        return record is not None and record.is_log
 
     def on_pressure(self, has_memory_pressure: bool) -> None:
         """Uploads delayed files too when memory is short, so that they can be evicted."""

@@ -92,10 +92,10 @@ class Kernel:
         """Returns whether the kernel writes to a file directly. None: the file is not open."""
         return None if self._mounted is None else self._mounted.backings.uses_passthrough(ino)
 
-    def reopen(self, ino: int) -> None:
+    def follow_move(self, ino: int, fd: int) -> None:
         """Makes the plain lane use the new backing file of an open file."""
         if self._mounted is not None:
-            self._mounted.backings.reopen(ino)
+            self._mounted.backings.follow_move(ino, fd)
 
     def is_open(self, ino: int) -> bool:
         return self.uses_passthrough(ino) is not None

@@ -8,7 +8,7 @@ import pytest
 
 from tests.cluster.recovery.jobs import JOBS, resume_all, save_all, wait
 from tests.cluster.replication.test_copies import members_of
-from tests.support.local_disk import MIB, data_of, files_on
+from tests.support.local_disk import MIB, data_of, files_on, wait_sealed
 from tests.support.scrape import Scrape
 from tests.support.tiers import only_long
 from tests.support.waiting import wait_until
@@ -64,7 +64,7 @@ def test_the_files_of_a_vanished_disk_get_new_copies(nodes, add, tmp_path):
     wait_until(lambda: all(len(members_of(each)) == 3 for each in (a, b, c)), "all nodes")
     for step in (1, 2):
         save(a, step)
-    wait_until(lambda: len(files_on(tmp_path / "a")) == 2 * RANKS, "all files on the disk")
+    wait_sealed(a, *a.path.glob("run/*/*"))
     shutil.rmtree(tmp_path / "a")
     wait_until(lambda: a.status()["cluster"]["scrub"]["repaired_files"] == 2 * RANKS, "the loss")
     assert_whole(a, 1, 2)
@@ -91,3 +91,16 @@ def test_an_overwritten_checkpoint_comes_back_from_the_disk(nodes, add, tmp_path
     save_all([b, a], 3, 4 * MIB, finishes=False)
     b.kill_supervisor()
     assert resume_all([a, add("d", size="16MiB")]) == {2}
+
+
+def test_the_replica_of_a_log_stays_in_ram(add, tmp_path):
+    a, b = add("a"), add("b")
+    wait_until(lambda: len(members_of(a)) == len(members_of(b)) == 2, "both nodes")
+    (a.path / "train.log").write_bytes(b"loss 0.1\n" * 20_000)
+    wait(a, "replicated")
+    save(a, 1)
+    wait_until(lambda: len(files_on(tmp_path / "b")) >= RANKS, "files on the disk")
+    wait_until(lambda: len(files_on(tmp_path / "a")) >= RANKS, "files on the disk")
+    for mount in (a, b):
+        (entry,) = json.loads(mount.cli("ls", mount.path / "train.log", "--json").stdout)["entries"]
+        assert entry["memory_bytes"] and not entry["disk_bytes"]

@@ -118,9 +118,12 @@ def test_a_disk_that_breaks_down_leaves_the_store_and_ram(device, make_mount, di
 @pytest.mark.long
 def test_files_on_a_read_only_disk_can_be_read_and_changed(device, make_mount):
     mount = start(make_mount, device.directory)
+    wait_sealed(mount, large := save(mount.path / "large", 2 * SIZE))
     wait_sealed(mount, path := save(mount.path / "file", SIZE))
     device.make_read_only()
     wait_for_warning(mount, "Read-only")
+    with pytest.raises(OSError, match="Read-only"):
+        open(large, "ab").close()
     os.utime(path, ns=(1, 2))
     assert is_intact(path, SIZE) and path.stat().st_mtime_ns == 2
     with open(path, "ab") as file:

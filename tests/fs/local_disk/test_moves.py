@@ -106,6 +106,17 @@ def test_eight_writers_save_more_than_ram_holds(start, nvme, lane):
     assert list(nvme.iterdir()) == []
 
 
+def test_only_files_of_a_steady_size_get_passthrough_in_ram(start):
+    if reason := harness.why_no_passthrough():
+        pytest.skip(reason)
+    mount, plain = start(), []
+    for step, size in enumerate([2, 40, 2, 2, 2, 2]):
+        assert is_intact(save(mount.path / f"step_{step}.pt", size * MIB), size * MIB)
+        plain.append(sum(mount.status()["writers"]["plain_total"].values()))
+    assert plain == [1, 2, 2, 2, 2, 2]
+    assert not is_on_disk(mount, mount.path / "step_5.pt")
+
+
 def test_a_moved_file_can_be_changed_like_any_other(start, nvme, lane):
     mount, size = start(lane=lane), 20 * MIB
     path, expected = save(mount.path / "file", size), bytearray(data_of("file", size))

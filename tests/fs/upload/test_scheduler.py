@@ -446,3 +446,16 @@ def test_a_tracker_without_a_full_path_waits_too(
         assert contents(store)[f"run/{tracker}"].decode() == text.replace("#", "2")
 
     with_node(tmp_path, store, [Rule("**", persist="every 2nd")], body)
+
+
+def test_a_blocked_checkpoint_is_forgotten_when_it_is_gone(
+    tmp_path: Path, store: MemoryStore
+) -> None:
+    async def body(node: DurableNode) -> None:
+        schedule = node.publisher.schedule
+        schedule._blocked |= {"step_1", "step_2"}
+        schedule.uploading.add("step_2")
+        schedule.note_plan({})
+        assert schedule._blocked == {"step_2"}
+
+    with_node(tmp_path, store, [], body)
