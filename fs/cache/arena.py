@@ -190,6 +190,12 @@ class Arena:
         except FileNotFoundError:
             return 0
 
+    def used_bytes(self, ino: int) -> int:
+        """Returns the space that a file has in RAM or on the disk, without asking that. Raises FileNotFoundError."""
+        if self.disk is not None and (file := self.places.file_of(data_name(ino))):
+            return self.disk.size_of(file)
+        return self.stat(ino).st_blocks * BLOCK_BYTES
+
     def incoming_bytes(self) -> int:
         """Returns how much memory the replicas that are being received will still take."""
         sizes = [each for each in self.replicas.items() if not self.is_on_disk(each[0])]

@@ -72,6 +72,9 @@ class OpenFiles:
         self.logs = GrowingLogs()
         self.plain_writers = PlainWriters()
         self.outside: set[int] = set()  # open through an earlier mount (fs.posix.unclosed)
+        self.checked: list[
+            int
+        ] = []  # one entry for each open that waits for fs.integrity.disk_check
         self.loaded: deque[int] = deque(maxlen=LOADED_KEPT)  # files that were read last
         self._listener = listener
         self._used_ns: OrderedDict[int, int] = OrderedDict()
@@ -147,6 +150,11 @@ class OpenFiles:
 
     def is_open(self, ino: int) -> bool:
         return ino in self._opens
+
+    def is_used(self, ino: int) -> bool:
+        """Returns whether a file has other opens than those that still wait for the check of its contents."""
+        opens = self._opens.get(ino, _NOT_OPEN)
+        return opens.readers + opens.writers > self.checked.count(ino)
 
     def open_inodes(self) -> set[int]:
         return set(self._opens)

@@ -27,7 +27,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import trio
 
-from fs.cache.arena import FALLOC_FL_PUNCH_HOLE, fallocate
+from fs.cache.arena import FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE, fallocate
 from fs.cache.manager import CacheManager
 from fs.fuse import protocol
 from fs.fuse.backing import BackingFiles
@@ -329,6 +329,8 @@ class DataRequests:
     async def _fallocate(self, unique: int, request: bytes) -> None:
         fh, offset, length, mode = struct.unpack_from("<QqqI", request, _BODY)
         ino = fh & FH_INO_MASK
+        if mode & ~(FALLOC_FL_KEEP_SIZE | FALLOC_FL_PUNCH_HOLE):
+            raise OSError(errno.EOPNOTSUPP, "tmpfs has no such mode, even if the local disk has")
 
         def allocate() -> bytes:
             with self._arena.opened(ino) as fd:

@@ -115,7 +115,7 @@ class DiskCheck:
         """Returns attributes, file and checksum if the whole file is on the disk and nobody has it open."""
         attr, name = self._index.attr(ino), data_name(ino)
         file = self._places.file_of(name)
-        if attr is None or not attr.cached or file is None or self._open_files.is_open(ino):
+        if attr is None or not attr.cached or file is None or self._open_files.is_used(ino):
             return None
         return attr, file, self._places.checksum(name)
 

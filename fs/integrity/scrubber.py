@@ -294,7 +294,7 @@ class Scrubber:
         context = self._context
         if not self._owner.is_clean(attr.ino) or not self._repairer.copies(attr):
             return self._record_damage(attr, f"{text}, and there is no other copy", lasting=True)
-        if context.open_files.is_open(attr.ino):
+        if context.open_files.is_used(attr.ino):
             text += "; it will be repaired when the file is closed"
             return self._record_damage(attr, text, lasting=False)
         self._record_damage(attr, text, lasting=False)

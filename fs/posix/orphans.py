@@ -18,7 +18,7 @@ from collections import deque
 from fs.cache.open_files import OpenFiles
 from fs.errors import FsError
 from fs.metadata.database import Index
-from fs.types import BLOCK_BYTES, Fault
+from fs.types import Fault
 
 log = logging.getLogger(__name__)
 
@@ -61,9 +61,7 @@ class Orphans:
 
     def _free_bytes(self, ino: int) -> None:
         try:
-            small = not self._arena.is_on_disk(ino) and (
-                self._arena.stat(ino).st_blocks * BLOCK_BYTES <= LINGERING_BYTES
-            )
+            small = self._arena.used_bytes(ino) <= LINGERING_BYTES
         except FileNotFoundError:
             return
         if not small:

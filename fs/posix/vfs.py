@@ -556,6 +556,17 @@ class Vfs:
         A file that is not in the arena is downloaded now if it is opened for writing. For reading, blocks are
         downloaded on demand.
         """
+        if flags & os.O_TRUNC or not self.arena.is_on_disk(ino):
+            return await self._open(ino, flags, op)
+        self._attr_with_contents(ino)
+        with self.keeping_open(ino):  # its check takes a while, and it may be replaced meanwhile
+            self.open_files.checked.append(ino)
+            try:
+                return await self._open(ino, flags, op)
+            finally:
+                self.open_files.checked.remove(ino)
+
+    async def _open(self, ino: int, flags: int, op: Op) -> int:
         writable = flags & os.O_ACCMODE != os.O_RDONLY
         if writable:
             await self.arena.reclaimer.wait()

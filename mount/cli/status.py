@@ -316,7 +316,8 @@ def _scrub_lines(scrub: dict[str, Any], *, verbose: bool) -> Lines:
         yield f"scrub: {summary}; {damaged} damaged so far, {repaired} repaired", ""
     for damage in scrub["damaged"]:
         retry = "" if damage["lasting"] else "; retrying the repair"
-        yield f"damaged in memory: {damage['key']}: {damage['reason']}{retry}", "red"
+        place = damage.get("place", "in memory")
+        yield f"damaged {place}: {damage['key']}: {damage['reason']}{retry}", "red"
     if (more := scrub["not_repaired"] - len(scrub["damaged"])) > 0:
         yield f"... and {more} more are damaged", "red"
 
