@@ -103,7 +103,13 @@ PARTS: dict[str, Callable[[], bool]] = {
     "python3.13": partial(on_python, "3.13"),
     "python3.14": partial(on_python, "3.14"),
     "linux6.1": partial(
-        on_kernel, virtual_machine.LINUX_6_1, "tests/fs/fuse/test_without_resend.py"
+        on_kernel,
+        virtual_machine.LINUX_6_1,
+        "tests/fs/fuse/test_without_resend.py",
+        "tests/fs/fuse/test_copy_threads.py::test_write_in_a_thread_survives_the_worker",
+        "tests/fs/fuse/test_copy_threads.py::test_read_in_a_thread_survives_the_worker",
+        "tests/fs/fuse/test_copy_threads.py::test_answered_write_is_not_repeated_after_a_later_one",
+        "tests/fs/fuse/test_copy_threads.py::test_parallel_changes_are_right_while_workers_die",
     ),
     "cgroup2": on_cgroup_2,
     "pages16k": partial(on_kernel, virtual_machine.PAGES_16K),
