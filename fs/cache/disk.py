@@ -15,7 +15,7 @@ import fcntl
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import TypeVar
 
 import trio
@@ -30,6 +30,7 @@ SUFFIX = ".data"
 LOOP_WAIT_S = 1.0
 SLOW_S = 5.0  # while a call has taken longer, the disk gets no new files
 FAILED_S = 60.0  # nor for this long after an error
+HUNG_S = 20.0  # then running downloads give up too
 FULL_S = 5.0  # the disk counts as full for this long after a file did not fit
 THREADS = 16
 _READ_ONLY = (errno.EROFS, errno.EPERM, errno.EACCES)
@@ -64,9 +65,17 @@ class Disk:
     @property
     def problem(self) -> str:
         """Why the disk gets no new files; "" if it works."""
+        return self._problem(SLOW_S)
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether it is worse than slow. A busy disk can be that for some seconds."""
+        return bool(self._problem(HUNG_S))
+
+    def _problem(self, patience_s: float) -> str:
         now_s, (text, failed_s) = time.monotonic(), self._failure
-        if now_s - min(self._running.copy().values(), default=now_s) > SLOW_S:
-            return f"it has not answered for {SLOW_S:.0f} s"
+        if now_s - min(self._running.copy().values(), default=now_s) > patience_s:
+            return f"it has not answered for {patience_s:.0f} s"
         return self._probe_error or (text if now_s - failed_s < FAILED_S else "")
 
     @property
@@ -179,15 +188,10 @@ class Disk:
         return await run_in_thread(self._timed, call, abandon_on_cancel=True, limiter=self._limiter)
 
     def _timed(self, call: Callable[[], T]) -> T:
-        with self.waiting():
-            return call()
-
-    @contextlib.contextmanager
-    def waiting(self) -> Iterator[None]:
-        """Surrounds a short call to the disk in a thread, so that `problem` notices if it takes long."""
+        """Makes a short call to the disk, so that `problem` notices if it takes long."""
         self._running[key := object()] = time.monotonic()
         try:
-            yield
+            return call()
         finally:
             del self._running[key]
 

@@ -53,6 +53,7 @@ RESCAN_S = 2.0  # while RAM stays short, and nothing else changes
 SCAN_SHARE = 0.05  # share of the time that may be spent on searches
 URGENT_S = 5.0  # after a writer has found no room
 DELETED_S = 2.0  # until the space of deleted files is free
+MAX_ATTEMPTS = 8
 HEADROOM_BYTES = 8 << 20  # for a file that is still being written
 
 _SQL_LARGE = f"""
@@ -94,6 +95,7 @@ class Spiller:
         self._size_bytes = self._space.size_bytes
         self._save_bytes = 0
         self._moving: Counter[int] = Counter()
+        self._attempts = 0  # moves since the last one that has succeeded
         self._grew_s, self._used_bytes = 0.0, 0
         self._urgent_until_s = 0.0
         self._arena.wants_disk = self.takes
@@ -127,13 +129,14 @@ class Spiller:
             elif before and not problem:
                 log.info("the disk %s is in use again", self.disk.path)
             before = problem
-            self._fetcher.drop_on_disk(failed_only=not problem)
+            self._fetcher.drop_on_disk(failed_only=not self.disk.has_failed)
 
     # room
 
     @property
     def is_moving(self) -> bool:
-        return bool(self._moving) and self.disk.is_working
+        """Whether a move runs that is likely to make room."""
+        return bool(self._moving) and self.disk.is_working and self._attempts <= MAX_ATTEMPTS
 
     def is_moving_file(self, ino: int) -> bool:
         return ino in self._moving and self.disk.is_working
@@ -191,15 +194,19 @@ class Spiller:
 
     async def _help_writers(self) -> None:
         """Finds room for a writer that waits although no closed file can move."""
-        waiting = {ino for ino, _ in self._evictor.space_requests}
+        waiting = dict(self._evictor.space_requests)
         for ino in sorted(waiting, key=self._arena.allocated_bytes):
+            size_bytes = self._arena.allocated_bytes(ino) + max(waiting[ino], HEADROOM_BYTES)
             if self._arena.is_on_disk(ino):
-                if await self._make_room(HEADROOM_BYTES) or await self.bring_back(ino):
+                if await self._make_room(size_bytes) or await self._bring_back_open(ino):
                     return
-            elif await self._move(
-                data_name(ino), self._arena.allocated_bytes(ino) + HEADROOM_BYTES
+            elif not self._owner.uses_passthrough(ino) and await self._move(
+                data_name(ino), size_bytes
             ):
                 return
+
+    async def _bring_back_open(self, ino: int) -> bool:
+        return not self._owner.uses_passthrough(ino) and await self.bring_back(ino)
 
     # closed files
 
@@ -303,6 +310,7 @@ class Spiller:
         ino, places, fault = ino_of(name), self._places, self._options.fault
         to_disk = places.file_of(new) is not None
         self._moving[ino] += 1
+        self._attempts += 1
         try:
             with self._arena.watching(ino) as watch:
                 identity, before = self._identity(name), self._status(name)
@@ -320,6 +328,7 @@ class Spiller:
                 if not self._switch(name, new, checksum if to_disk else None):
                     return False
                 self._record(ino, blocks, digests)
+                self._attempts = 0
         finally:
             self._moving -= Counter([ino])
         if to_disk and before.st_size:

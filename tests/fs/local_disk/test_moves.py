@@ -106,6 +106,14 @@ def test_eight_writers_save_more_than_ram_holds(start, nvme, lane):
     assert list(nvme.iterdir()) == []
 
 
+def test_a_file_is_allocated_on_the_disk_if_ram_cannot_hold_it(start):
+    mount = start()
+    with open(path := mount.path / "file", "wb", 0) as file:
+        file.write(b"head")
+        os.posix_fallocate(file.fileno(), 0, 64 * MIB)
+    assert is_on_disk(mount, path) and path.read_bytes() == b"head".ljust(64 * MIB, b"\0")
+
+
 def test_only_files_of_a_steady_size_get_passthrough_in_ram(start):
     if reason := harness.why_no_passthrough():
         pytest.skip(reason)
