@@ -1,4 +1,4 @@
-"""Generates docs/race.png from the first table of docs/benchmarks.md: `python docs/make_chart.py`."""
+"""Generates docs/race.png from a table of docs/benchmarks.md: `python docs/make_chart.py`."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ DOCS = Path(__file__).parent
 SYSTEMS = ("ckptfs", "JuiceFS", "rclone", "s3fs")
 # rows of the table, and the titles of their panels
 PANELS = {
-    "stall of torch.save": "Training waits for the save",
-    "until it survives the node": "Until the file survives its node",
-    "from a kill to the end of the load": "From a kill until a new node has loaded it",
+    "stall of torch.save": "Training waits\nfor the save",
+    "until it survives the node": "Until the file\nsurvives its node",
+    "from a kill to the end of the load": "From a kill until a new\nmount has loaded it",
+    "the same on a node that is mounted already": "The same on a node\nthat is mounted already",
 }
 OURS, THEIRS = "#0072b2", "#b0b0b0"
 
@@ -36,15 +37,15 @@ def draw(docs: Path) -> None:
     from matplotlib.figure import Figure
 
     panels = read_panels((docs / "benchmarks.md").read_text())
-    figure = Figure(figsize=(10, 2.6), layout="constrained")
+    figure = Figure(figsize=(10, 2.8), layout="constrained")
     all_axes = figure.subplots(1, len(PANELS), sharex=True, sharey=True)
     for axes, (row, title) in zip(all_axes, PANELS.items(), strict=True):
         for system, seconds in panels[row].items():
             axes.barh(system, seconds[0], color=OURS if system == "ckptfs" else THEIRS)
             axes.plot([min(seconds), max(seconds)], [system, system], color="black", linewidth=1)
-            axes.text(max(seconds), system, f"  {seconds[0]:.3g} s", va="center")
+            axes.text(max(seconds), system, f"  {seconds[0]:.2f} s", va="center")
         axes.set_title(title, fontsize=10)
-        axes.margins(x=0.25)
+        axes.margins(x=0.35)
         axes.spines[["top", "right"]].set_visible(False)
     all_axes[0].invert_yaxis()
     figure.suptitle("torch.save of 256 MiB, each filesystem with the same S3 store")

@@ -18,18 +18,21 @@ HEADLINES = (
         WRITE_1M,
         f"On one mount without a cluster or a store, large writes reach {{mount}}, and {{{SHM}}} on /dev/shm.",
     ),
-    ("passthrough", PAUSE_KILL, "On that mount, a crash of the worker pauses a job for {mount}."),
+    ("store", PAUSE_KILL, "On one mount with S3, a crash of the worker pauses a job for {mount}."),
 )
+# part, row, and its name in the README
 RIVAL_HEADLINES = (
-    (
-        measures.STALL,
-        "On three nodes with a replica and S3, `torch.save` of 256 MiB stops training for",
-    ),
-    (
-        measures.KILLED,
-        "If the node dies when that file is safe, so that no save is broken, a new node has loaded it after",
-    ),
-    (measures.SMALL_STALL, "Small files are slow: on that cluster, saving 500 of them takes"),
+    ("ranks", measures.RANKS[0], "8 ranks save 112 MiB with fsync: training waits"),
+    ("ranks", measures.RANKS[1], "until that save survives its node"),
+    ("ranks", measures.RANKS[2], "until it is in S3"),
+    ("ranks", measures.RANKS[3], "a new node loads it"),
+    ("zarr", measures.ZARR[0], "zarr saves 64 MiB in 49 files: training waits"),
+    ("race", measures.STALL, "`torch.save` of 256 MiB: training waits"),
+    ("race", measures.SAFE, "until that file survives its node"),
+    ("race", measures.DURABLE, "until it is in S3"),
+    ("race", measures.MOUNTED, "its node is killed, and another one loads it"),
+    ("race", measures.KILLED, "the same if that node must mount first"),
+    ("race", measures.SMALL_STALL, "300 small files: training waits"),
 )
 
 
@@ -74,18 +77,22 @@ def hardware(results):
     return "".join(f"Measured on {dates} with {machine}." for machine in machines)
 
 
-def beside_rivals(result):
-    """Yields sentences that compare ckptfs with the best rival of the race."""
-    for name, sentence in RIVAL_HEADLINES:
-        (row,) = (row for row in result.rows if row.name == name)
-        if rivals := [each for each in measures.RIVALS if row.samples.get(each)]:
-            best = min(rivals, key=row.median)
-            ours, theirs = (number(row.median(each)) for each in ("ckptfs", best))
-            yield f"- {sentence} {ours} s. The fastest rival, {best}, takes {theirs} s."
+def beside_rivals(results):
+    """Yields the rows of a table that compares ckptfs with the best rival of the race."""
+    for part, name, label in RIVAL_HEADLINES:
+        if part in results:
+            (row,) = (row for row in results[part].rows if row.name == name)
+            if rivals := [each for each in measures.RIVALS if row.samples.get(each)]:
+                best = min(rivals, key=row.median)
+                ours, theirs = (f"{row.median(each):.2f} s" for each in ("ckptfs", best))
+                yield f"| {label} | {ours} | {theirs} ({best}) |"
 
 
 def headlines(results):
-    lines = list(beside_rivals(results["race"])) if "race" in results else []
+    lines = list(beside_rivals(results))
+    if lines:
+        head = "| on three nodes, with a replica and S3 | ckptfs | the fastest rival |"
+        lines = [head, "| --- | --- | --- |", *lines, ""]
     for part, name, sentence in HEADLINES:
         if part in results:
             (row,) = (row for row in results[part].rows if row.name == name)

@@ -68,13 +68,18 @@ class Part(NamedTuple):
 
 
 _TINY = "--size-mib 8 --rounds 1"
-_RACE, _TINY_RACE = (
-    "python -m tests.benchmarks.race --mib 256 --files 500",
-    "--mib 8 --files 9 --rounds 1",
-)
+_RACE, _TINY_RACE = "python -m tests.benchmarks.race", "--mib 8 --files 9 --rounds 1"
 PARTS = {
-    "race": Part(f"{_RACE} --rounds 2", _TINY_RACE, limit_s=600),
-    "race_distant": Part(f"{_RACE} --rounds 1 --distant", _TINY_RACE, limit_s=600),
+    "ranks": Part(f"{_RACE} --workload ranks --mib 112 --rounds 1", _TINY_RACE, limit_s=600),
+    "zarr": Part(
+        f"{_RACE} --workload zarr --mib 64 --rounds 1",
+        _TINY_RACE,
+        limit_s=600,
+    ),
+    "race": Part(f"{_RACE} --mib 256 --files 300 --rounds 5", _TINY_RACE, limit_s=1200),
+    "race_distant": Part(
+        f"{_RACE} --mib 256 --files 300 --rounds 1 --distant", _TINY_RACE, limit_s=600
+    ),
     "stall": Part(
         f"python examples/stall_and_goodput.py /ckpt --size-mib 1024 --saves 7 --png {CHART}",
         "--size-mib 16 --saves 3 --every 1",
@@ -86,12 +91,12 @@ PARTS = {
         partial(a_mount, "passthrough"),
     ),
     "plain": Part(
-        "ckptfs bench /ckpt --size-mib 256 --rounds 3 --entries 1000",
+        "ckptfs bench /ckpt --size-mib 256 --rounds 5 --entries 1000",
         f"{_TINY} --entries 50 --operations 20",
         partial(a_mount, "plain"),
     ),
     "store": Part(
-        "ckptfs bench --durable s3://BUCKET --s3-endpoint URL --size-mib 512 --rounds 4"
+        "ckptfs bench --durable s3://BUCKET --s3-endpoint URL --size-mib 256 --rounds 5"
         " --large-mib 1024 --undurable-files 10000",
         f"{_TINY} --large-mib 16 --undurable-files 20",
         a_store,

@@ -32,9 +32,9 @@ def test_results_replace_all_old_figures_and_no_prose():
 
 def test_the_readme_names_the_best_rival():
     samples = {"ckptfs": [3], "plain lane": [1], "JuiceFS": [4], "rclone": [2], "s3fs": []}
-    race = Result([Row(name, "s", False, samples) for name, _ in page.RIVAL_HEADLINES])
-    text = page.headlines({"race": race})
-    assert text.count("3 s. The fastest rival, rclone, takes 2 s.") == 3
+    race = Result([Row(name, "s", False, samples) for _, name, _ in page.RIVAL_HEADLINES])
+    text = page.headlines(dict.fromkeys(("race", "ranks", "zarr"), race))
+    assert text.count("| 3.00 s | 2.00 s (rclone) |") == 11
 
 
 def test_results_of_two_machines_are_refused():
