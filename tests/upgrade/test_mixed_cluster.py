@@ -1,0 +1,248 @@
+"""Jobs save and resume in a cluster that has nodes of the previous release and of this one."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.cluster.conftest import SHORT_LEASE_S
+from tests.cluster.namespace.test_flock import try_lock
+from tests.cluster.recovery.jobs import JOBS, SIZE, InPlace, Numbered, resume_all, save_all, wait
+from tests.cluster.recovery.test_node_loss import SLOW_LINK, TOO_LARGE_TO_COPY
+from tests.support.tiers import only_long
+from tests.support.waiting import DEADLINE, wait_until
+from tests.upgrade.installing import PREVIOUS, copy_checkout, has_history, install
+from tests.upgrade.test_restart import job
+
+pytestmark = pytest.mark.skipif(not has_history(), reason="needs the git history")
+LEASE = f"lease_s = {2 * SHORT_LEASE_S}\n"  # a restart has to fit in
+MISUNDERSTANDING = r".*(invalid message|unexpected request|is invalid in this version).*"
+
+
+class Cluster:
+    """Nodes that each have an installation of their own. The first, which has the lowest name, is elected."""
+
+    def __init__(self, site, *kinds: str) -> None:
+        self.site, self.kinds = site, ("cluster", *kinds)
+
+    def __getitem__(self, name: str):
+        return self.site.mounts[name]
+
+    def install(self, name: str, commit: str | None) -> None:
+        command = install(self.site.directory / name, commit)
+        self.site.node(name).prefix = command if commit else ()
+
+    def start(self, names: str, commit: str | None = None) -> None:
+        for name in names:
+            self.install(name, commit)
+        first = self.site.mount(names[0], *self.kinds)
+        if len(self.kinds) > 1:
+            wait_until(
+                lambda: first.status()["durable"].get("publishing_node"), "the election", 0.2
+            )
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(lambda name: self.site.mount(name, *self.kinds), names[1:]))
+
+    def restart(self, name: str) -> None:
+        self.install(name, None)
+        self[name].run("restart")
+
+    def remount(self, name: str, commit: str | None = None) -> None:
+        self[name].run("drain", "--timeout", DEADLINE)
+        self.start(name, commit)
+
+    def check_logs(self) -> None:
+        for mount in self.site.mounts.values():
+            assert not re.search(MISUNDERSTANDING, mount.log(1 << 30))
+
+
+def roll_back_fixed_names(mount) -> None:
+    """The release records no habit of a job, so nothing proves that a save under fixed names lacks a file."""
+    for each in JOBS:
+        if isinstance(each, InPlace):
+            mount.run("rollback", path=f"{each.name}/optim_0.pt")
+
+
+def remove_broken_saves(mount) -> None:
+    """Their copies would occupy the slow link for minutes."""
+    for folder in mount.path.glob(".ckptfs-aside/*"):
+        shutil.rmtree(folder)
+
+
+def save_safely(ranks, step: int) -> None:
+    save_all(ranks, step)
+    wait(ranks[0], "replicated")
+
+
+@pytest.mark.timed
+@pytest.mark.parametrize(
+    ("upgraded", "victim", "defect"),
+    [
+        ("a", "c", "unfinished"),
+        only_long("a", "c", "not copied"),
+        only_long("a", "a", "unfinished"),
+        only_long("a", "a", "not copied"),
+        only_long("bc", "c", "unfinished"),
+        only_long("bc", "c", "not copied"),
+        only_long("bc", "a", "unfinished"),
+        only_long("bc", "a", "not copied"),
+    ],
+)
+def test_job_resumes_after_a_loss_during_the_upgrade(site, upgraded, victim, defect):
+    site.settings = LEASE + SLOW_LINK
+    cluster = Cluster(site)
+    cluster.start("abc", PREVIOUS)
+    ranks = [cluster["b"], cluster[victim]]
+    for step in (1, 2):
+        save_safely(ranks, step)
+    for name in upgraded:
+        cluster.restart(name)
+    if defect == "unfinished":
+        save_safely(ranks, step := 3)
+        save_all(ranks, 4, finishes=False)
+    else:
+        save_all(ranks, 3, TOO_LARGE_TO_COPY)
+    cluster[victim].kill_supervisor()
+    cluster.start("n")
+    ranks[1] = cluster["n"]
+    if (upgraded, victim, defect) == ("bc", "a", "unfinished"):
+        roll_back_fixed_names(ranks[0])
+    assert resume_all(ranks) == {step}
+    remove_broken_saves(ranks[0])
+    save_safely(ranks, step + 1)
+    assert resume_all(ranks) == {step + 1}
+    cluster.check_logs()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("how", ["restart", "remount"])
+def test_checkpoint_that_the_release_held_comes_back(site, how):
+    """The job has deleted or overwritten it before the upgrade, so it has no name."""
+    cluster = Cluster(site)
+    cluster.start("abc", PREVIOUS)
+    ranks = [cluster["b"], cluster["c"]]
+    for step in (1, 2):
+        save_safely(ranks, step)
+    save_all(ranks, 3, finishes=False)
+    Numbered().finish(ranks[0].path / Numbered.name, 3)
+    for name in "abc":
+        getattr(cluster, how)(name)
+    # it brings the checkpoint back, and then objects that torch has not written these files
+    ranks[0].run("rollback", path="numbered/step_2", check=False)
+    roll_back_fixed_names(ranks[0])
+    for each in (Numbered(), *JOBS[3:]):
+        assert each.resume([rank.path for rank in ranks]) == 2
+    cluster.check_logs()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("order", ["abc", "cba"], ids=["elected first", "elected last"])
+def test_job_resumes_at_each_step_of_the_upgrade(site, order):
+    """Follows the steps of the changelog, and then takes one node back."""
+    cluster = Cluster(site, "s3")
+    cluster.start("abc", PREVIOUS)
+    ranks, steps = [cluster["b"], cluster["c"]], iter(range(1, 100))
+
+    def train() -> None:
+        save_all(ranks, step := next(steps), 16 * SIZE)  # large enough to be remembered
+        wait(ranks[0], "durable", Numbered.name)
+        assert resume_all(ranks) == resume_all([cluster["a"]] * 2) == {step}
+
+    train()
+    for name in order:
+        with job(*ranks, f"during-{name}"):
+            cluster.restart(name)
+        train()
+    for name in order:
+        cluster.remount(name)
+        train()
+    cluster["b"].run("umount")
+    cluster.start("b", PREVIOUS)
+    train()
+    cluster["c"].run("wait")
+    cluster["c"].run("verify", "--from", "durable")
+    assert cluster["c"].status()["checkpoints"]["recoveries"] == 0
+    cluster.check_logs()
+
+
+@pytest.mark.long
+def test_flock_beside_nodes_of_the_release(site):
+    cluster = Cluster(site, "directory")
+    cluster.start("or", PREVIOUS)
+    cluster.start("ab")
+    cluster.restart("r")
+    old, restarted, a, b = (cluster[name].path / "locked" for name in "orab")
+    with open(a, "a+b", buffering=0) as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        assert old.read_bytes() == b""
+        assert [try_lock(path) for path in (b, old, restarted)] == ["EAGAIN", None, None]
+        file.write(b"a")
+        fcntl.flock(file, fcntl.LOCK_UN)
+        for path in (old, restarted):
+            with open(path, "ab") as other:
+                fcntl.flock(other, fcntl.LOCK_EX)
+                assert (try_lock(path), try_lock(b)) == ("EAGAIN", None)
+                other.write(b"o")
+        fcntl.flock(file, fcntl.LOCK_EX)
+        assert os.pread(file.fileno(), 9, 0) == b"aoo"
+        file.write(b"a")
+        cluster.remount("r")
+        assert try_lock(restarted) == "EAGAIN"
+    wait(cluster["o"])
+    assert old.read_bytes() == (site.store / "locked").read_bytes() == b"aooa"
+    cluster.check_logs()
+
+
+@pytest.mark.timed
+@pytest.mark.long
+def test_large_records_beside_nodes_of_the_release(site):
+    """The elected node has low limits, so it divides records and orders as it does for very many files."""
+    site.settings = LEASE + SLOW_LINK
+    cluster, code, files = Cluster(site), site.directory / "edited", 4
+    site.node("a").prefix = copy_checkout(code)
+    for module, limit in (("large_records", "PART_BYTES = 150"), ("orders", "PAGE_HOLDS = 2")):
+        with open(code / f"replicator/checkpoints/{module}.py", "a") as file:
+            file.write(f"{limit}\n")
+    site.mount("a", "cluster")
+    cluster.start("bcd", PREVIOUS)
+
+    def roots(*names):
+        return [cluster[name].path for name in names] * files
+
+    def save(names, step):
+        Numbered().save(roots(*names), step)
+        wait(cluster["b"], "replicated")
+
+    def lose(victim, step, replacement):
+        Numbered().save([cluster[victim].path], step, TOO_LARGE_TO_COPY)
+        cluster[victim].kill_supervisor()
+        cluster.start(replacement, PREVIOUS)
+        resumed = Numbered().resume(roots("b", replacement))
+        remove_broken_saves(cluster["b"])
+        return resumed
+
+    def keys(head):
+        return [key for key in [*site.keys()] if key.startswith(head)]
+
+    for step in (1, 2):
+        save("bc", step)
+    assert keys(b"keeper-parts/") and any(b"+" in key for key in keys(b"held/"))
+    assert lose("c", 3, "e") == 2
+
+    # a node of the release is elected: it cannot read the record, and protects the next save
+    cluster["a"].run("drain", "--timeout", DEADLINE)
+    for step in (3, 4):
+        save("be", step)
+    assert lose("e", 5, "f") == 4
+
+    for name in "bdf":
+        cluster.restart(name)
+    save("bf", 5)
+    wait_until(lambda: not keys(b"keeper-parts/"), "the deletion of the parts")
+    assert not any(b"+" in key for key in keys(b"hold/"))
+    cluster.check_logs()
