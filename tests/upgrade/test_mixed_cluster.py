@@ -165,9 +165,11 @@ def test_job_resumes_at_each_step_of_the_upgrade(site, order):
     cluster.start("b", PREVIOUS)
     train()
     cluster["c"].run("wait")
-    cluster["c"].run("verify", "--from", "durable")
     assert cluster["c"].status()["checkpoints"]["recoveries"] == 0
     cluster.check_logs()
+    for name in "bca":
+        cluster[name].run("umount", "--force", "--discard")
+    assert resume_all([site.mount("alone", "s3")] * 2) == {next(steps) - 1}
 
 
 @pytest.mark.long
