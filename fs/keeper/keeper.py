@@ -164,8 +164,7 @@ class Keeper:
         async with series.lock:
             series.needs_review = False
             try:
-                if series.record.restoration is not None:
-                    await self._recoverer.finish(series, series.record.restoration)
+                await self._recoverer.resume(series)
                 if await self._absences.follow(series) and series.deaths:
                     await self._recover_after_deaths(series)
                 await self._reviewer.review(series)
@@ -287,8 +286,7 @@ class Keeper:
     ) -> None:
         async def recover(series: KeptSeries) -> bool:
             async with series.lock:
-                if series.record.restoration is not None:
-                    await self._recoverer.finish(series, series.record.restoration)
+                await self._recoverer.resume(series)
                 if not await self._recover(series, cause):
                     return False
                 await self._save_notes()

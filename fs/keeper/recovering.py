@@ -37,6 +37,7 @@ from fs.keeper.book import KeptSeries, SeriesBook, directory_of
 from fs.keeper.review import Reviewer
 from fs.keeper.site import Names, Site, StoreSide
 from fs.threads import in_slices
+from fs.types import InodeNumber
 
 log = logging.getLogger("ckptfs.keeper")
 
@@ -82,18 +83,24 @@ class Recoverer:
         while True:
             known = map(reviewer.available, [*history.candidates(), *series.record.checkpoints()])
             plan = plan_recovery(history, known, series.trackers, damage)
-            doubted = next(filter(self._is_in_doubt, plan.back.files if plan else ()), None)
             if plan is None:
                 self._report_losses(series)
-            if doubted is None:
+            if plan is None or await self._is_certain(series, plan, deadline_s):
                 return plan and self._with_pointers(series, plan)
-            if trio.current_time() > deadline_s:
-                raise CkptfsError(f"the object store has not answered a request for {doubted.key}")
-            series.awaits_store = True
-            try:
-                await trio.sleep(POLL_S)
-            finally:
-                series.awaits_store = False
+
+    async def _is_certain(self, series: KeptSeries, plan: Restoration, deadline_s: float) -> bool:
+        """Returns True at once if a plan relies on no object in doubt, and otherwise False after a pause."""
+        doubted = next(filter(self._is_in_doubt, plan.back.files), None)
+        if doubted is None:
+            return True
+        if trio.current_time() > deadline_s:
+            raise CkptfsError(f"the object store has not answered a request for {doubted.key}")
+        series.awaits_store = True
+        try:
+            await trio.sleep(POLL_S)
+        finally:
+            series.awaits_store = False
+        return False
 
     def _numbers_of(self, checkpoint: WholeSave) -> tuple[int, ...]:
         place = self._book.locate(checkpoint.files[0].key)
@@ -183,13 +190,23 @@ class Recoverer:
         created = tuple(key for key in keys if self._names.find(key) is None)
         plan = replace(plan, restored=restored, folder=folder, cause=cause, created=created)
         series.record = replace(series.record, restoration=plan)
-        return await self.finish(series, plan)
+        return await self._finish(series, plan)
 
     def _has_other_name(self, file: SavedFile) -> bool:
         others = (each for each in self._names.names_of(file.ino) if each.key != file.key)
         return file.has_bytes and any(each.id == file.id for each in others)
 
-    async def finish(self, series: KeptSeries, plan: Restoration) -> RecoveryReport:
+    async def resume(self, series: KeptSeries) -> None:
+        """Executes the plan that an interrupted recovery has recorded, if there is one."""
+        if (plan := series.record.restoration) is None:
+            return
+        await self._reviewer.commit(series)
+        deadline_s = trio.current_time() + HOLD_S
+        while not await self._is_certain(series, plan, deadline_s):
+            pass  # only a round of uploads ends a doubt, and none begins during `_finish`
+        await self._finish(series, plan)
+
+    async def _finish(self, series: KeptSeries, plan: Restoration) -> RecoveryReport:
         """Executes a recorded plan."""
         with self._changing(series):
             await self._reviewer.commit(series)
@@ -230,18 +247,25 @@ class Recoverer:
 
     async def _prepare_copies(self, series: KeptSeries, plan: Restoration) -> None:
         """Waits until each file that returns has a copy under its new inode number."""
-        twins = []
+        originals = {}
         async for file, ino in in_slices(plan.restored):
             if file.has_bytes and ino != file.ino:
-                twins.append(replace(file, ino=ino))
-                if self._store is not None:
-                    await self._store.reassign(file, ino)
+                originals[replace(file, ino=ino)] = file
+                await self._reassign(file, ino)
+        twins = list(originals)
         deadline_s = trio.current_time() + HOLD_S + HOLD_PER_FILE_S * len(twins)
         while twins := await keep_if(self._lacks_copy, twins):
             if trio.current_time() > deadline_s:
+                async for twin, file in in_slices(originals.items()):
+                    if not self._names.names_of(twin.ino):  # the next plan looks for the original
+                        await self._reassign(twin, file.ino)
                 series.record = replace(series.record, restoration=None)
                 raise CkptfsError(f"no node confirms its copy of {twins[0].key}")
             await trio.sleep(POLL_S)
+
+    async def _reassign(self, file: SavedFile, ino: InodeNumber) -> None:
+        if self._store is not None:
+            await self._store.reassign(file, ino)
 
     def _lacks_copy(self, file: SavedFile) -> bool:
         return not (self._reviewer.is_stored(file) or self._site.is_held(file))
