@@ -3,6 +3,7 @@
 import collections
 import os
 import random
+import statistics
 
 import pytest
 import trio
@@ -74,7 +75,8 @@ def test_no_copy_is_delayed_if_fsync_may_wait_for_it():
             while fetcher.fetched_bytes == before:
                 await cluster.sleep(0.002)
             times_s.append(trio.current_time() - began_s)
-        assert max(times_s) < GATHER_S / 3
+        # with a pause, most copies take nearly GATHER_S; without, only the network's delays count
+        assert statistics.median(times_s) < GATHER_S / 5 and max(times_s) < GATHER_S * 3 / 4
 
     run(story, rules=[{"path": "d/**", "fsync": "replicated"}])
 
