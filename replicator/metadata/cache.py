@@ -66,6 +66,25 @@ def _ino_of(value: object) -> InodeNumber | None:
     return value.ino if isinstance(value, Record) else None
 
 
+def _outdated(
+    rows: list[tuple[bytes, bytes | None, int]], in_etcd: dict[bytes, Record], known_upto: int
+) -> set[bytes]:
+    """Returns the keys of rows that must not replace what another node has restored.
+
+    That node had seen the revision *known_upto*. A key that was written before is no news, however late it was read:
+    it may only fill a gap, or replace an older record from a backup.
+    """
+    ctimes = {record.ino: record.ctime_ns for record in in_etcd.values()}
+    old = {key: value for key, value, revision in rows if revision <= known_upto}
+    keys = {key for key, value in old.items() if value is None}
+    for key, value in old.items():
+        if value is not None and key.startswith(b"name/"):
+            mine, theirs = decode(key, value), in_etcd.get(key)
+            if max(ctimes.get(mine.ino, 0), theirs.ctime_ns if theirs else 0) > mine.ctime_ns:
+                keys |= {key, where_key(mine.ino)}
+    return keys
+
+
 class RecordCache:
     """Tables in *index*. Call the methods that change them inside a transaction. *arena*: the number of this arena."""
 
@@ -458,8 +477,10 @@ class RecordCache:
         """
         etcd_names = {key: decode(key, in_etcd[key]) for key in in_etcd if key < b"where/"}
         self._note_lost_names(etcd_names, seen)
-        query = "SELECT key,value FROM record WHERE as_of>? ORDER BY key"
-        rows = [row for row in self._db.execute(query, (after,)) if row[0].startswith(_KEPT)]
+        query = "SELECT key,value,revision FROM record WHERE as_of>? ORDER BY key"
+        read = [row for row in self._db.execute(query, (after,)) if row[0].startswith(_KEPT)]
+        outdated = _outdated(read, etcd_names, after) if after >= 0 else set()
+        rows = [row[:2] for row in read if row[0] not in outdated or self.has_changed(row[0])]
         names = {key: decode(key, value) for key, value in rows if value and key < b"where/"}
         last_ns = max((record.ctime_ns for record in names.values()), default=0)
         # inodes that were created since etcd came back
