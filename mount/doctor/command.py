@@ -66,8 +66,6 @@ def check_device() -> list[DoctorFinding]:
     try:
         os.close(os.open(fuse_device.DEVICE, os.O_RDWR | os.O_CLOEXEC))
     except OSError as error:
-        if os.getuid() and shutil.which("fusermount3"):
-            return [ok(name, "exists; fusermount3 opens it")]
         advice = "check its mode (usually 0666) and the container's device rules"
         return [fail(name, f"cannot be opened: {error.strerror}", advice)]
     return [ok(name, "can be opened")]

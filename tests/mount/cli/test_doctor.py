@@ -136,6 +136,14 @@ def test_missing_device(monkeypatch, tmp_path):
     assert level(finding) == "fail"
 
 
+def test_a_device_that_the_user_cannot_open_fails(monkeypatch, tmp_path):
+    """fusermount3 opens it without its privileges."""
+    monkeypatch.setattr(command.fuse_device, "DEVICE", str(tmp_path))
+    monkeypatch.setattr(command.os, "getuid", lambda: 1000)
+    (finding,) = command.check_device()
+    assert level(finding) == "fail"
+
+
 def test_missing_library(monkeypatch):
     monkeypatch.setattr(command, "NEEDED_MODULES", ("no_such_library",))
     (finding,) = command.check_python()
