@@ -68,6 +68,11 @@ def check(directory: str) -> None:
     kind = filesystem_of(path)
     if kind.startswith(_NOT_LOCAL) and kind != "fuseblk":
         raise CkptfsError(f"disk {path}: {kind} is not a local disk; choose one with ext4 or XFS")
+    for above in path.parents:
+        if _OURS.fullmatch(above.name) or (above == path.parent and _is_claimed(above)):
+            raise CkptfsError(
+                f"disk {path}: lies in the directory of another mount's disk; choose one beside it"
+            )
     if not path.exists():
         if not path.parent.is_dir():
             raise CkptfsError(
@@ -83,6 +88,13 @@ def check(directory: str) -> None:
             raise CkptfsError(
                 f"disk {path}: contains {name!r}, which is not from ckptfs; choose a new or empty directory"
             )
+
+
+def _is_claimed(directory: Path) -> bool:
+    with contextlib.suppress(OSError):
+        names = filter(_OURS.fullmatch, os.listdir(directory))
+        return any((directory / name / OWNER).exists() for name in names)
+    return False
 
 
 def filesystem_of(path: Path) -> str:

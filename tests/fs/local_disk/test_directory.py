@@ -60,6 +60,15 @@ def test_wrong_places_are_refused(claim, nvme, tmp_path):
             Settings(**wrong).check_complete()
 
 
+def test_a_directory_inside_that_of_another_mount_is_refused(claim, nvme):
+    own = disk_dir.linked(claim("a"))
+    for inside in (nvme / "below", own / "below"):
+        with pytest.raises(CkptfsError, match="lies in the directory of another mount"):
+            claim("b", inside)
+        assert not inside.exists()
+    claim("b", nvme.with_name("beside"))
+
+
 def test_another_mount_is_refused_until_the_first_is_discarded(claim, nvme):
     (nvme / "lost+found").mkdir(parents=True)
     first = claim("a")
