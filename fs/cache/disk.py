@@ -105,10 +105,11 @@ class Disk:
     async def probe(self) -> None:
         """Finds out whether the directory exists and can be changed."""
         try:
-            await self.run(self._touch)
-            if self._limit_bytes is None:
+            if self._limit_bytes is None:  # a read-only disk has files too
                 self._sizes = await self.run(self._read_sizes)
                 self._used_bytes = sum(self._sizes.values())
+            await self.run(self._touch)
+            if self._limit_bytes is None:
                 self._limit_bytes = self._limit_of(self._available_bytes() + self._used_bytes)
             self._probe_error = ""
         except OSError as error:

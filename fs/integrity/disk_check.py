@@ -25,7 +25,8 @@ from fs.cache.open_files import OpenFiles
 from fs.cache.replica_reader import ReplicaIndex
 from fs.cache.spill import PROBE_S, Spiller
 from fs.errors import FsError
-from fs.integrity.scrubber import DAMAGED, Scrubber
+from fs.integrity.scrubber import DAMAGED, OK, SKIPPED, Scrubber
+from fs.integrity.stable_file import Finding, Progress
 from fs.metadata.database import Index
 from fs.threads import in_slices
 from fs.types import Attr
@@ -96,6 +97,20 @@ class DiskCheck:
         except OSError as error:
             raise FsError(errno.EIO, f"{self._disk.path}: {error.strerror}") from None
 
+    async def scrub(self, ino: int, progress: Progress) -> Finding:
+        """Verifies a file now: also one without another copy, by the checksum from its move. Raises FsError."""
+        finding = await self._scrubber.scrub(ino, progress)
+        found = self._closed_file(ino)
+        if finding.outcome != SKIPPED or found is None or found[2] is None:
+            return finding
+        try:
+            await self._check(ino, reads=True, fresh_s=0)
+        except FsError as error:
+            return Finding(DAMAGED, error.strerror or "")
+        except OSError as error:
+            raise FsError(errno.EIO, f"{self._disk.path}: {error.strerror}") from None
+        return Finding(OK)
+
     async def run(self) -> None:
         """Drops the lost files after the start and after errors of the disk, so that they get new copies."""
         errors, again_s = -1, 0.0
@@ -119,11 +134,11 @@ class DiskCheck:
             return None
         return attr, file, self._places.checksum(name)
 
-    async def _check(self, ino: int, *, reads: bool) -> None:
+    async def _check(self, ino: int, *, reads: bool, fresh_s: float = FRESH_S) -> None:
         """Raises FsError EIO, TimeoutError."""
         while (found := self._closed_file(ino)) is not None:
             attr, file, checksum = found
-            flaw = await self._flaw_of(attr, file, checksum if reads else None)
+            flaw = await self._flaw_of(attr, file, checksum if reads else None, fresh_s)
             if not flaw:
                 if reads and checksum:
                     self._scrubber.record_intact(ino)
@@ -140,7 +155,7 @@ class DiskCheck:
             if finding.outcome == DAMAGED:
                 raise FsError(errno.EIO, finding.text)
 
-    async def _flaw_of(self, attr: Attr, file: str, checksum: str | None) -> str:
+    async def _flaw_of(self, attr: Attr, file: str, checksum: str | None, fresh_s: float) -> str:
         """Returns what is wrong with a file, or "". Raises TimeoutError."""
         disk, opener = self._disk, partial(self._disk.open, file)
         try:
@@ -151,7 +166,7 @@ class DiskCheck:
             if checksum is None:
                 return ""
             key = checksum, file, status.st_ctime_ns
-            is_stale = trio.current_time() > self._verified.pop(key, float("-inf")) + FRESH_S
+            is_stale = trio.current_time() >= self._verified.pop(key, float("-inf")) + fresh_s
             if is_stale and checksum != await disk_io.checksum_of(
                 disk, opener, patience_s=self._patience_s
             ):

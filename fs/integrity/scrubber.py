@@ -336,6 +336,13 @@ class Scrubber:
         self._context.fault("scrub:done")
         return Finding(REPAIRED, f"{text}: repaired from another copy")
 
+    def is_lost_from_disk(self, attr: Attr) -> bool:
+        """Returns whether the disk has failed to give this version back, and no other copy was found."""
+        damage = self._state.damaged.get(attr.ino)
+        if damage is None or not attr.cached or damage.version != attr.version:
+            return False
+        return damage.lasting and self._context.open_files.arena.is_on_disk(attr.ino)
+
     def record_intact(self, ino: int) -> None:
         """Deletes the record of a file that is no longer damaged, if there is one."""
         damage = self._state.damaged.pop(ino, None)

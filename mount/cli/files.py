@@ -276,7 +276,7 @@ def scrub(paths: tuple[str, ...], all_files: bool, quiet: bool, as_json: bool) -
 
     A mount with --durable or --cluster does this slowly in the background (settings scrub_mib_s, scrub_period_s); this
     command runs at full speed. Damaged data is replaced from an intact copy. Files that are not uploaded yet have no
-    checksum and are skipped. PATHS default to the only mount.
+    checksum and are skipped, unless they are on the local disk. PATHS default to the only mount.
 
     Exit status: 1 if a damaged file could not be repaired.
 

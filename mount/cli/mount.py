@@ -446,7 +446,7 @@ def _print_unmounted(
     mountpoint: str, done: lifecycle.Unmounted, drained: DrainAnswer, *, discard: bool, quiet: bool
 ) -> int:
     if discard:
-        say(f"unmounted {mountpoint} and erased its files from memory")
+        say(f"unmounted {mountpoint} and erased its files")
     else:
         on_disk = disk_dir.used_bytes(done.run.path)
         disk = f" and on the disk ({size_text(on_disk)})" if on_disk else ""

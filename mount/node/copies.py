@@ -71,6 +71,9 @@ class Copies(CacheOwner):
         """Returns the state of a file as one word; "" for anything but regular files."""
         if not stat.S_ISREG(attr.mode):
             return ""
+        is_unreadable = self._cache is not None and self._cache.scrubber.is_lost_from_disk(attr)
+        if is_unreadable and not self._is_stored(attr) and not self.is_remote(attr.ino):
+            return LOST
         if self._cluster is None and self._uploads is not None:
             return self._uploads.durability.state_of(attr)
         if self._core.only_reads_store:

@@ -103,9 +103,9 @@ def ls(path: str, verbose: bool, in_store: bool, as_json: bool) -> None:
     of nodes, and what becomes of the upload: it runs, is next, comes later (a rule or a newer checkpoint goes first),
     or a rule excludes it. A checkpoint is as safe as its least safe file.
 
-    With -v, RAM: whether this node has all files in memory. REPLICAS: number of other nodes that have all files in
-    memory. STORE: yes (all files are in the object store), waiting, uploading, held (a rule delays the upload),
-    skipped (a rule excludes them) or no (the mount has no object store).
+    With -v, RAM: whether this node has all files in memory; part: some of them; disk: all, but some on its local disk.
+    REPLICAS: number of other nodes that have all files. STORE: yes (all files are in the object store), waiting,
+    uploading, held (a rule delays the upload), skipped (a rule excludes them) or no (the mount has no object store).
 
     --store lists checkpoints at or below PATH that were deleted here and that a rule retains in the object store.
     `ckptfs restore` restores them. COMPLETE: no if the names of their files show an unfinished save.

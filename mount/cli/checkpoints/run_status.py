@@ -200,7 +200,7 @@ def headline(status: RunStatus) -> tuple[str, str]:
         return "safe, the newest save is in the object store", "green"
     if _is_safe(status.risk_node):
         return "the newest save survives the loss of a node, but not of all", ""
-    return "at risk, the newest save is in the memory of one node only", "yellow"
+    return "at risk, the newest save is on one node only", "yellow"
 
 
 def facts(status: RunStatus) -> Iterator[tuple[str, str]]:

@@ -94,7 +94,8 @@ async def do_prefetch(node: Node, request: PrefetchRequest, job: Job) -> Process
 
 
 async def do_scrub(node: Node, request: ScrubRequest, job: Job) -> ProcessedFiles:
-    scrubber = node.require_cache().scrubber
+    disk_check = node.cache and node.cache.disk_check
+    scrubber = disk_check or node.require_cache().scrubber
     attr, _ = await walk(node.vfs, request.path)
     files = files_below(node.vfs, request.path, attr, list_store=False)
     wanted = [(path, found) async for path, found in files if found.cached]

@@ -78,6 +78,22 @@ def test_the_only_copy_gives_an_error_and_no_wrong_bytes(make_mount, tmp_path):
     assert is_intact(save(path, SIZE), SIZE)
 
 
+def test_scrub_finds_damage_of_an_only_copy_and_latest_then_skips_it(make_mount, tmp_path):
+    mount = start(make_mount, tmp_path / "nvme")
+    old, new = (mount.path / f"step_{step}" for step in (1, 2))
+    for directory in (old, new):
+        directory.mkdir()
+        wait_sealed(mount, path := save(directory / "weights.dat", SIZE))
+    mount.cli("scrub", mount.path)
+    assert mount.cli("latest", mount.path).stdout.split()[0] == str(new)
+    overwrite(backing(mount, path).resolve())
+    done = mount.cli("scrub", mount.path, check=False)
+    said = done.stdout + done.stderr
+    assert done.returncode == 1 and "step_2/weights.dat" in said and "step_1" not in said
+    assert os.getxattr(path, "user.ckptfs.state") == b"lost"
+    assert mount.cli("latest", mount.path).stdout.split()[0] == str(old)
+
+
 def test_damage_on_the_disk_is_not_uploaded(make_mount, tmp_path, disk):
     (config := tmp_path / "c.toml").write_text('[[rules]]\npath = "file"\npersist = "never"')
     mount = start(make_mount, tmp_path / "nvme", *disk.option, "--config", str(config))
@@ -129,6 +145,8 @@ def test_files_on_a_read_only_disk_can_be_read_and_changed(device, make_mount):
     with open(path, "ab") as file:
         file.write(b"!")
     assert not is_on_disk(mount, path) and path.read_bytes() == data_of("file", SIZE) + b"!"
+    mount.wait_new_worker(mount.kill_worker())
+    wait_until(lambda: mount.status()["disk"]["used_bytes"] >= 2 * SIZE, "the files are counted")
 
 
 @pytest.mark.long

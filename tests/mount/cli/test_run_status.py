@@ -80,7 +80,7 @@ def test_stored_save_counts_after_the_job_has_deleted_it(mount):
     (mount.path / "tenth/step_10.pt").unlink()
     run, shown = run_of(mount, "tenth"), text_of(mount, "tenth")
     assert names_of(run) == ["step_13", "step_10", "step_10"]
-    assert "at risk, the newest save is in the memory of one node only" in shown
+    assert "at risk, the newest save is on one node only" in shown
     assert "at risk 3 steps" in shown
     assert f"ckptfs persist {mount.path}/tenth/step_13.pt" in shown
 
