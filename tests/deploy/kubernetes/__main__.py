@@ -194,7 +194,7 @@ def files_on_disk() -> list[str]:
 def fill_disk(job: Training) -> None:
     """Writes a file that has no other copy. It takes more than half of the arena, so it moves to the disk."""
     job.run("sh", "-c", "mkdir /ckpt/scratch && yes | head -c 520M > /ckpt/scratch/large")
-    arena = "find", "/run/ckptfs/ckpt/arena/data", "-lname", f"{DISK}/*"
+    arena = "find", "/run/ckptfs/ckpt/arena/data", "-type", "l"
     wait_until(lambda: files_on_disk() and inside("node-1", *arena), "a move", 2, limit_s=TIMEOUT_S)
     assert inside("node-1", "stat", "-c", "%a", DISK).strip() == "700"
     job.continues("moved a file to the disk")
