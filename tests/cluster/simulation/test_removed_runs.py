@@ -65,6 +65,7 @@ def test_nothing_stays_of_removed_runs(options, monkeypatch):
         return {name: (early[name], size) for name, size in late.items() if size > early[name] + 3}
 
     limits = {"fs.keeper.local_site.MAX_ENDINGS": 1, "fs.checkpoints.learning.MAX_DIRECTORIES": 1}
+    limits["fs.keeper.book.MAX_ORDERED"] = 2  # it fills and empties, and must stay within the slack
     for name, limit in (LIMITS | limits).items():
         monkeypatch.setattr(name, limit)
     assert run(story, is_traced=False, **options) == {}
