@@ -104,6 +104,13 @@ def process_of(thread: int) -> int:
     return int(rest.split(None, 1)[0]) if found else 0
 
 
+def age_s(process: int) -> float:
+    """Returns a time for which a process has certainly existed; 0 if it has ended."""
+    now_s = time.clock_gettime(time.CLOCK_BOOTTIME)
+    fields = _read(f"/proc/{process}/stat").rpartition(b")")[2].split()
+    return now_s - (int(fields[19]) + 1) / os.sysconf("SC_CLK_TCK") if len(fields) > 19 else 0.0
+
+
 def _read(path: str) -> bytes:
     with contextlib.suppress(OSError):
         fd = os.open(path, os.O_RDONLY)

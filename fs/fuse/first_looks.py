@@ -1,6 +1,9 @@
 """Lets a process wait for a pending recovery when it looks into a directory for the first time.
 
-Invariant: a job that runs has looked into its directory before, so it never waits here again.
+Invariants:
+- A job that runs has looked into its directory before, so it never waits here again.
+- The ranks of a job share one wait, also if the kernel lets them look only in turns, as for mkdir(2). A process that
+  is younger than that wait does not share it: it may have replaced a job that has died since.
 """
 
 from __future__ import annotations
@@ -10,13 +13,14 @@ from typing import TypeVar
 
 import trio
 
-from fs.fuse.exits import process_of
+from fs.fuse.exits import age_s, process_of
 from fs.fuse.pending_calls import PendingCalls
 from fs.metadata.paths import ObjectKeys
 
 K = TypeVar("K")
 V = TypeVar("V")
 MAX_REMEMBERED = 16_384
+SHARED_S = 0.25  # an answer is shared for as long as it has taken, but no longer than this
 
 
 class FirstLooks:
@@ -31,6 +35,8 @@ class FirstLooks:
         self._processes: dict[int, int] = {}  # by thread
         self._seen: dict[tuple[int, int], None] = {}  # process and directory
         self._waiting: dict[int, trio.Event] = {}
+        # by directory: when its last wait began, and until when it is shared
+        self._answered: dict[int, tuple[float, float]] = {}
 
     async def note(self, directory: int, request: int) -> None:
         """Notes that a request looks up a name in a directory (node id), or lists it."""
@@ -39,9 +45,14 @@ class FirstLooks:
         if not process:
             return  # it is in another PID namespace
         _remember(self._processes, thread, process)
-        if (process, directory) not in self._seen:
+        if (process, directory) not in self._seen and not self._shares_answer(process, directory):
             await self._until_recovered(directory)
         _remember(self._seen, (process, directory), None)
+
+    def _shares_answer(self, process: int, directory: int) -> bool:
+        now_s = trio.current_time()
+        began_s, until_s = self._answered.get(directory, (now_s, now_s))
+        return now_s < until_s and age_s(process) > now_s - began_s
 
     async def _until_recovered(self, directory: int) -> None:
         if directory in self._waiting:
@@ -49,9 +60,11 @@ class FirstLooks:
             return
         if (key := self._paths.prefix(directory)) is None:
             return
-        self._waiting[directory] = trio.Event()
+        self._waiting[directory], began_s = trio.Event(), trio.current_time()
         try:
             await self._wait(key)
+            now_s = trio.current_time()
+            _remember(self._answered, directory, (began_s, now_s + min(now_s - began_s, SHARED_S)))
         finally:
             self._waiting.pop(directory).set()
 

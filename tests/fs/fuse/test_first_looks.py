@@ -1,12 +1,16 @@
 """Which requests wait for a recovery."""
 
 import os
+import subprocess
 import threading
+import time
 from types import SimpleNamespace
 
+import pytest
 import trio
 import trio.testing
 
+from fs.fuse.exits import age_s
 from fs.fuse.first_looks import FirstLooks
 
 
@@ -32,7 +36,40 @@ def test_a_process_asks_once_for_each_directory_whichever_thread_looks():
         await looks.note(1, os.getppid())
         assert asked == ["1/", "2/", "1/"]
 
-    trio.run(main)
+    trio.run(main, clock=trio.testing.MockClock())
+
+
+@pytest.mark.parametrize(
+    ("wait_s", "pause_s", "second_age_s", "asks"),
+    [(0.2, 0.01, 5, 1), (0.2, 0.01, 0.1, 2), (0.2, 0.21, 5, 2), (3, 0.3, 5, 2)],
+    ids=["another rank", "a younger process", "later", "later after a long wait"],
+)
+def test_processes_that_come_in_turns_share_an_answer_if_it_is_theirs_too(
+    monkeypatch, wait_s, pause_s, second_age_s, asks
+):
+    asked = []
+
+    async def wait(key):
+        asked.append(key)
+        await trio.sleep(wait_s)
+
+    async def main():
+        looks = looks_with(wait)
+        await looks.note(1, os.getpid())
+        await trio.sleep(pause_s)
+        await looks.note(1, os.getppid())
+
+    monkeypatch.setattr("fs.fuse.first_looks.age_s", lambda process: second_age_s)
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert len(asked) == asks
+
+
+def test_the_age_of_a_process_is_never_too_high():
+    began_s = time.clock_gettime(time.CLOCK_BOOTTIME)
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
+        time.sleep(0.05)
+        assert 0.03 < age_s(child.pid) <= time.clock_gettime(time.CLOCK_BOOTTIME) - began_s
+    assert age_s(child.pid) == 0
 
 
 def test_processes_that_come_together_wait_for_one_answer():
