@@ -63,6 +63,7 @@ HASHES_AT_ONCE = 1
 HASH_WAIT_S = 5.0  # less than the client's time limit (replicator.transport.peer_client.CALL_S)
 UNKNOWN_S = 5.0  # an older file of which a node knows nothing was deleted
 PIECE_BYTES = MIN_BLOCK_BYTES  # sent at a time; each piece costs the event loop
+COPY_BYTES = 4 << 20  # a request of this size is taken for a part of a whole copy
 PIECES_PER_S = 16  # with a bandwidth limit: small pieces, so that all readers make progress
 MIN_PIECE_BYTES = 64 << 10
 SMALL_BYTES = 64 << 10  # hashed without a thread, and sent in one write with their header
@@ -419,9 +420,9 @@ class PeerServer:
                 await link.send_file(fd, offset, piece)
             offset += piece
             self._count_sent(ino, piece)
-        if count >= PIECE_BYTES and not self.rate_bytes_s:
+        if count >= COPY_BYTES and not self.rate_bytes_s:
             rest_bytes = os.fstat(fd).st_size - self.sent_bytes_of(ino)
-            self._priority.note_request(ino, expects_more=rest_bytes >= PIECE_BYTES)
+            self._priority.note_request(ino, expects_more=rest_bytes >= COPY_BYTES)
 
     def _count_sent(self, ino: int, size_bytes: int) -> None:
         self.sent_bytes += size_bytes
