@@ -53,13 +53,13 @@ def mounted(kind: str, directory: Path, checkpoints: int, files: int) -> Iterato
     (store := directory / "store").mkdir()
     options = ("--durable", f"file://{store}")
     with contextlib.ExitStack() as stack:
-        stack.callback(harness.close_all)
         if kind == "existing bucket":
             write_runs(store, checkpoints, files)
-            yield Mount.start(extra_args=options)
+            yield stack.enter_context(contextlib.closing(Mount.start(extra_args=options)))
             return
         if kind == "one mount":
             writer = mount = Mount.start("4GiB", extra_args=options)
+            stack.callback(mount.close)
         else:
             stack.callback((etcd := EtcdCluster(directory / "etcd", 1)).close)
             stack.callback((nodes := NodeMaker(etcd)).close)
@@ -80,6 +80,7 @@ def mounted(kind: str, directory: Path, checkpoints: int, files: int) -> Iterato
 @json_option
 def main(as_json: bool, checkpoints: int, files: int, rounds: int, kinds: tuple[str, ...]) -> None:
     rows = []
+    click.get_current_context().call_on_close(harness.close_all)
     for kind in kinds:
         with (
             tempfile.TemporaryDirectory(dir="/dev/shm") as directory,

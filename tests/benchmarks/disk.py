@@ -25,6 +25,7 @@ from mount.system import isolated
 from tests.benchmarks.race.job import Job
 from tests.benchmarks.race.lab import Lab
 from tests.benchmarks.race.systems import Juicefs, System
+from tests.benchmarks.serial import touch_huge_pages
 from tests.support import harness
 from tests.support.local_disk import cached_pages
 from tests.support.waiting import wait_until
@@ -204,7 +205,8 @@ def measure(directory, mib, rounds, has_rival, progress):
     with contextlib.ExitStack() as stack:
         top = stack.enter_context(tempfile.TemporaryDirectory(dir=directory))
         stack.callback(harness.close_all)
-        lab, job = Lab(stack, is_distant=False), Job(stack, mib, 0, ["file"])
+        lab = Lab(stack, is_distant=False)
+        job = Job(stack, mib, 0, ["file"], lambda size_bytes: touch_huge_pages(size_bytes >> 20))
         systems = {
             name: stack.enter_context(contextlib.closing(kind(lab, top, mib)))
             for name, kind in kinds.items()

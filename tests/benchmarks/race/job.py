@@ -18,8 +18,8 @@ POLL_S = 0.03
 class Job:
     """One trainer for all filesystems. It first saves and loads each of *formats* in /dev/shm, which warms it up."""
 
-    def __init__(self, stack, mib, files, formats):
-        self._mib = mib
+    def __init__(self, stack, mib, files, formats, before_save=touch_memory):
+        self._mib, self._before_save = mib, before_save
         command = [sys.executable, Path(__file__).with_name("trainer.py"), str(mib), str(files)]
         self._trainer = stack.enter_context(
             subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
@@ -49,7 +49,7 @@ class Job:
         """Saves on the system's writer. Returns the times from the start to the end, and until each check is true."""
         system.note_usage()
         if name != "small":
-            touch_memory(4 * self._mib << 20)
+            self._before_save(4 * self._mib << 20)
         began_s, ended_s = self._do("save", name, system.writer.path / directory)
         times_s = [ended_s - began_s]
         for check in checks:
