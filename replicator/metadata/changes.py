@@ -222,8 +222,6 @@ class Namespace:
         new = self.write(view, new, names, names, now_ns)
         if new.version != old.version:
             self.notify_holders(view, new, old.holders)
-        if new.is_dir and new.mtime_ns != old.mtime_ns:
-            view.put(time_key(ino), new.mtime_ns)
         return new
 
     def remove(self, view: View, place: Place, now_ns: int, *, is_dir: bool) -> Record:

@@ -24,6 +24,7 @@ from replicator.metadata.records import (
     Record,
     View,
     replace,
+    time_key,
     where_key,
 )
 from replicator.metadata.transactions import NO_OP, Transactions
@@ -108,11 +109,19 @@ class InodeWriter:
         is_unpublished = self._inodes.is_unpublished(node)
         if is_unpublished and is_written and not is_unfinished and before.nlink:
             await self.publish(attr)
-        elif is_unpublished or is_unfinished or self._is_deleted(node):
+        elif is_unpublished or self._is_deleted(node):
             with self._index.transaction():
                 if not is_unpublished:
                     self._inodes.note_ahead(node)
                 self._index.set_attr(attr)
+        elif is_unfinished:
+            # only the contents wait for the close; a truncation can also clear suid
+            truncated = attr._replace(mode=before.mode, uid=before.uid, gid=before.gid)
+            with self._index.transaction():
+                self._inodes.note_ahead(node)
+                self._index.set_attr(truncated)
+            if attr != truncated:
+                await self._update(truncated, attr, is_written=False, is_unchanged=False)
         else:
             if not is_written and attr.atime_ns != now.atime_ns:
                 with self._index.transaction():  # records have no atime, so it stays on this node
@@ -208,11 +217,15 @@ class InodeWriter:
                     log.warning("conflict: keeping the newer %r from another node", place[1])
                     return old
                 contents = self._inodes.observe(attr) or attr
-                changed.update(size=contents.size, mtime_ns=contents.mtime_ns)
+                changed.update(
+                    size=contents.size, mtime_ns=contents.mtime_ns, ctime_ns=contents.ctime_ns
+                )
                 changed["target"] = self._log_mark(before, old)
             new = self._namespace.update(view, place, ino, change, now_ns)
             if is_written and new is not None:
                 view.attr = contents._replace(version=new.version)
+            elif new is not None and new.is_dir and "mtime_ns" in changed:
+                view.put(time_key(ino), new.mtime_ns)
             return new
 
         if await self._access.change(decide) is None:

@@ -1,4 +1,4 @@
-"""Where the contents of files are while a test compares a mount with tmpfs: in RAM, or on the local disk.
+"""Where the contents of files are while a test compares a mount with tmpfs: in RAM, on the local disk, or in a cluster.
 
 A ballast fills the RAM of a mount, so each new file begins on its disk. ckptfs gives such a file passthrough only if it
 expects a large one. For `DISK_EXPECTED`, it expects that of every file, so the kernel writes to the disk's filesystem.
@@ -13,17 +13,24 @@ from typing import Any
 
 import pytest
 
+from tests.frameworks.lib import need_command
 from tests.support.harness import Mount
 from tests.support.local_disk import is_on_disk
 from tests.support.tiers import only_long
 from tests.upgrade.installing import copy_checkout
 
-RAM, DISK, DISK_EXPECTED = "ram", "disk", "disk-expected"
+RAM, DISK, DISK_EXPECTED, CLUSTER = "ram", "disk", "disk-expected", "cluster"
 FREE_BYTES = 512 << 10
 SAMPLE = {"test_random_operations_agree_while_the_worker_is_killed"}  # for the default tier
 ONLY_RAM = {
     "test_statfs.py",  # the size of the arena
     "test_holes_are_found_as_on_tmpfs",  # a disk has smaller blocks, so it finds more holes
+}
+NOT_IN_A_CLUSTER = {  # docs/limits.md and SEMANTICS.md have these exceptions
+    "test_many_levels",
+    "test_many_hard_links",
+    "test_sizes_up_to_the_kernels_limit",
+    "test_side_by_side.py",  # mtimes of directories and FIFOs; tests/cluster has its own comparison
 }
 
 
@@ -37,7 +44,8 @@ def parametrize(metafunc: pytest.Metafunc) -> None:
         and ONLY_RAM.isdisjoint({path.name, name})
     ):
         case: Any = pytest.param if name in SAMPLE else only_long
-        metafunc.parametrize("place", [RAM, case(DISK), case(DISK_EXPECTED)])
+        cluster = [only_long(CLUSTER)] if NOT_IN_A_CLUSTER.isdisjoint({path.name, name}) else []
+        metafunc.parametrize("place", [RAM, case(DISK), case(DISK_EXPECTED), *cluster])
 
 
 def is_redundant(item: pytest.Item) -> bool:
@@ -51,6 +59,13 @@ def start(lane: str, place: str) -> Mount:
     if place == RAM:
         return Mount.start(size="4GiB", lane=lane)  # the arena uses memory only for written data
     mount = Mount.prepare(lane)
+    if place == CLUSTER:
+        need_command("etcd")
+        # with this name, the harness counts etcd among the processes of the mount
+        state = "--state-dir", str(mount.base / "run.state")
+        node = "--new-cluster", "--listen", "127.0.0.1", "--port", "0"
+        mount.mount(size="4GiB", extra_args=(*node, *state))
+        return mount
     if place == DISK_EXPECTED:
         copy_checkout(code := mount.base / "code")
         with open(code / "fs/cache/file_sizes.py", "a") as module:
