@@ -34,6 +34,7 @@ MAX_THREADS = 8
 LARGE_BYTES = 128 << 10  # for smaller requests Python takes more time than the copy
 IDLE_S = 0.1  # then unused permits end; with the last one, the threads pause
 RETRY_S = 5.0  # after a thread could not start
+_EPOLLEXCLUSIVE = 1 << 28  # conda-forge's Python lacks select.EPOLLEXCLUSIVE
 
 
 def is_large(request: memoryview) -> bool:
@@ -136,7 +137,7 @@ class CopyThreads:
             while len(self._copiers) < self._count:
                 slot, poll = ThreadSlot.create(self._directory, len(self._copiers)), select.epoll()
                 # a request wakes only the first idle thread
-                poll.register(self._device_fd, select.EPOLLIN | select.EPOLLEXCLUSIVE)
+                poll.register(self._device_fd, select.EPOLLIN | _EPOLLEXCLUSIVE)
                 self._copiers.append(_Copier(slot, poll, self._backings.new_sender()))
         except OSError:
             self._retry_s = trio.current_time() + RETRY_S

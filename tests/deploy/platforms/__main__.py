@@ -78,6 +78,7 @@ def on_python(version: str) -> bool:
         python.parent,
         *(CONTRACT, RESUME, "tests/deploy/test_packaging.py", "tests/mount/cli/test_doctor.py"),
         "tests/replicator/test_etcd.py::test_old_and_new_authorities_work_with_strict_defaults",
+        "tests/fs/fuse/test_copy_threads.py::test_parallel_changes_are_right_while_workers_die",
         python=python,
     )
 

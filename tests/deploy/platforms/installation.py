@@ -32,6 +32,8 @@ ckptfs doctor
 run="ckptfs run --size 64MiB --durable $PWD/store --mountpoint $PWD/job --"
 $run sh -ec 'mkdir $CKPTFS_DIR/step_1; echo weights > $CKPTFS_DIR/step_1/model.bin'
 grep weights store/step_1/model.bin
+$run sh -ec 'head -c 16M /dev/urandom > large; cp large $CKPTFS_DIR; cmp large $CKPTFS_DIR/large
+  ckptfs status $CKPTFS_DIR --json | jq -e ".worker_restarts == 0"; rm $CKPTFS_DIR/large'
 $run "$1/bin/python" -c 'import ckptfs; assert ckptfs.latest("job").numbers == (1,)'
 """
 CLUSTER = """node="--size 64MiB --listen 127.0.0.1 --port 0 --token-file token"
