@@ -78,7 +78,7 @@ PARTS = {
     ),
     "race": Part(f"{_RACE} --mib 256 --files 300 --rounds 5", _TINY_RACE, limit_s=1200),
     "race_distant": Part(
-        f"{_RACE} --mib 256 --files 300 --rounds 1 --distant", _TINY_RACE, limit_s=600
+        f"{_RACE} --mib 256 --files 300 --rounds 5 --distant", _TINY_RACE, limit_s=1200
     ),
     "stall": Part(
         f"python examples/stall_and_goodput.py /ckpt --size-mib 1024 --saves 7 --png {CHART}",
