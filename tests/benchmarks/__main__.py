@@ -53,7 +53,7 @@ def write_documents(directory, root):
 
 @click.command(help=__doc__)
 @click.argument("parts", nargs=-1, type=click.Choice(list(PARTS)))
-@click.option("--minutes", default=45.0, show_default=True, help="Time limit of the whole run.")
+@click.option("--minutes", default=60.0, show_default=True, help="Time limit of the whole run.")
 @click.option("--tiny", is_flag=True, help="Try it with little data; write only below build/.")
 @click.option("--write-only", is_flag=True, help="Measure nothing; use the results that exist.")
 def main(parts, minutes, tiny, write_only):

@@ -160,6 +160,8 @@ def measure(count, steps):
         steps.phase = ""
         writer = await cluster.add("c")
         await use(cluster, steps, "cluster", writer, second)
+        steps.phase = ""
+        await writer.umount()  # it could win the next election
         steps.phase = "cluster: etcd fails and returns"
         cluster.etcd.is_up = False
         await cluster.until(lambda: not second.parts.cluster.names.leader.is_here)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import struct
 import subprocess
 import sys
@@ -61,10 +62,17 @@ def test_examples(has_torch: None, tmp_path: Path, commands_env: dict[str, str],
         (mount.path / name / file).write_bytes(b"of a run before")
         output = lib.run(sys.executable, EXAMPLES / f"{name}.py", mount.path, env=env)
         assert message in output
-        rows = [line.split() for line in output.splitlines()]
-        shown_lines = [row for row in rows if checkpoint in row]
-        assert shown_lines, output
-        assert shown_lines[-1][3:6] == ["yes", "object", "store"], output  # complete, and kept in
+
+        def shown(text: str) -> list[str]:
+            """Returns the columns of the checkpoint, from "complete" on."""
+            rows = [row for line in text.splitlines() if checkpoint in (row := line.split())]
+            assert rows, text
+            return rows[-1][3:]
+
+        assert shown(output)[0] == "yes", output  # its upload may still run
+        run = re.findall(rf"^{re.escape(str(mount.path))}\S*$", output, re.MULTILINE)[-1]
+        mount.cli("wait", run, "--until", "durable")
+        assert shown(mount.cli("ls", run).stdout)[:3] == ["yes", "object", "store"]
         assert not (mount.path / name / "latest.tmp").exists()
     finally:
         mount.close()
