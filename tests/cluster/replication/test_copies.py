@@ -125,8 +125,7 @@ def test_lost_file_gives_eio_until_its_node_returns(nodes: NodeMaker) -> None:
     """Two nodes die at once."""
     one, two, three = (nodes.add(name, "--replicas", "0") for name in "abc")
     (one.path / "only").write_bytes(b"only on a" * 1000)
-    # the elected node reads, and so copies, files that are small enough to be pointers
-    (three.path / "third").write_bytes(b"only on c" * 1000)
+    (three.path / "third").write_bytes(b"only on c")
     (three.path / "read").write_bytes(b"read on b")
     assert (two.path / "read").read_bytes() == b"read on b"
     (two.path / "other").write_bytes(b"on b")
