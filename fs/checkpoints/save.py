@@ -104,12 +104,18 @@ class Save:
         return (late | evaluations) - self.markers() if late or evaluations else set()
 
     def additions(self) -> list[str]:
-        """Returns the files that have appeared since the save was whole, and that are unlike its habit."""
+        """Returns the files of evaluators, and those unlike its habit that have appeared since the save was whole."""
         if self.checkpoint is None or not self.habit.names:
             return []
         known, usual = {file.key for file in self.checkpoint.files}, set(self.habit.names)
-        keys = (file.key for file in (*self.listing.files.values(), *self.listing.temporary))
-        return [key for key in keys if key not in known and role_of(key) not in usual]
+        keys = [file.key for file in (*self.listing.files.values(), *self.listing.temporary)]
+        known -= self.listing.evaluations
+        # the job itself may add a first ema.pt
+        until_ns = max((file.mtime_ns for file in self.data()), default=0) + SAME_WRITE_NS
+        keys += [writer.key for writer in self.listing.writing if writer.since_ns > until_ns]
+        return [
+            key for key in dict.fromkeys(keys) if key not in known and role_of(key) not in usual
+        ]
 
     def is_below(self, path: str) -> bool:
         """Returns whether all that the save has written, or is writing, lies at or below a path."""

@@ -381,24 +381,24 @@ class SaveHistory:
 
     def candidates(self) -> list[WholeSave]:
         """Returns the complete checkpoints whose data files all have their names, the newest first."""
-        return [
-            save.checkpoint
-            for save in reversed(self.saves)
-            if save.checkpoint is not None
-            and self.current.get(save.label) is save
-            and not save.listing.writing
-            and all(
-                save.listing.files.get(file.key) == file
-                for file in save.checkpoint.files
-                if self._counts(file)
-            )
-        ]
+        saves = (save for save in reversed(self.saves) if not save.listing.writing)
+        return [save.checkpoint for save in saves if save.checkpoint and self._is_intact(save)]
+
+    def _is_intact(self, save: Save) -> bool:
+        if save.checkpoint is None or self.current.get(save.label) is not save:
+            return False
+        files = filter(self._counts, save.checkpoint.files)
+        return all(save.listing.files.get(file.key) == file for file in files)
 
     def as_usual(self) -> list[Save]:
-        """Returns the saves of the candidates that lack no name of the job's habit."""
-        candidates = self.candidates()
-        saves = (save for save in self.current.values() if save.checkpoint in candidates)
-        return [save for save in saves if save.written and not self.missing_names(save)]
+        """Returns the complete saves that lack no name of the job's habit. Only their additions may be open."""
+        return [
+            save
+            for save in filter(self._is_intact, self.current.values())
+            if save.written
+            and all(writer.key in save.additions() for writer in save.listing.writing)
+            and not self.missing_names(save)
+        ]
 
     def since_complete(self) -> list[Save]:
         """Returns the last complete save, and all after it."""
