@@ -18,13 +18,16 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
-from fs.checkpoints.completeness import objection
+from fs.checkpoints.completeness import covers, objection
+from fs.checkpoints.learning import is_named_like_data
 from fs.checkpoints.names import has_temporary
 from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.records import SMALL_BYTES, replace
 from fs.checkpoints.writes import SECOND_NS, GroupOf, Kind, Write, WriterId, role_in_job
 
 MIN_PAUSE_NS = SECOND_NS // 4  # between two saves under unknown numbered names
+# between two slots such as a.pt and b.pt: at least this long, and this share of the pause before the first one
+MIN_TURN_NS, TURN_SHARE = 10 * SECOND_NS, 0.75
 _NUMBER = re.compile(r"\d+")
 
 
@@ -145,7 +148,7 @@ class _Divider:
             busy_ns = max(busy_ns, write.ended_ns)
 
     def divide(self) -> list[Burst]:
-        rounds = self._rounds()
+        rounds = _in_turns(self._rounds())
         self._add_small_writes(rounds)
         saves = []
         for position, writes in enumerate(rounds):
@@ -410,11 +413,11 @@ class _Divider:
         )
 
     def _without_results(self, writes: list[Write], before: Sequence[Write] = ()) -> list[Write]:
-        """Drops the small changes long before or after the weights, such as metrics.json after a validation.
+        """Drops the small changes long before or after the weights, and predictions: the results of a validation.
 
         *before*: the weights of the save before. They show how long an interrupted save would have taken.
         """
-        large = list(filter(self._is_large, writes))
+        large = self._without_predictions(list(filter(self._is_large, writes)))
         if not large:
             began_ns = writes[-1].began_ns - SECOND_NS
             return [one for one in writes if one.ended_ns >= began_ns or self._is_preparing(one)]
@@ -426,16 +429,33 @@ class _Divider:
         kept: list[Write] = []
         lacks_last_file: bool | None = None
         for write in writes:
-            if write.began_ns > until_ns and lacks_last_file is None:
+            # a small file that stays open is filled by later work
+            is_small = write.kind is Kind.FILE and not self._is_large(write)
+            is_late = (write.ended_ns if is_small else write.began_ns) > until_ns
+            if is_late and lacks_last_file is None:
                 lacks_last_file = bool(objection(one.key for one in kept if one.kind is Kind.FILE))
             if write.ended_ns < since_ns:
                 is_kept = self._is_preparing(write)
             else:
-                is_kept = write.began_ns <= until_ns or lacks_last_file or self._ends_a_save(write)
+                is_kept = not is_late or lacks_last_file or self._ends_a_save(write)
             if is_kept:
                 kept.append(write)
                 lacks_last_file = None
         return kept
+
+    def _without_predictions(self, large: list[Write]) -> list[Write]:
+        """Drops files such as preds_5.npz that follow the weights after a pause, outside their checkpoint."""
+        weights = [
+            write
+            for write in large
+            if self._groups[write.key]
+            or write.role in self._loaded_roles
+            or not is_named_like_data(posixpath.basename(write.key))
+        ]
+        if not weights:
+            return large
+        until_ns = max(write.ended_ns for write in weights) + _margin_ns(weights)
+        return [write for write in large if write.began_ns <= until_ns]
 
     def _is_preparing(self, write: Write) -> bool:
         """Returns whether a change belongs to a save however early it comes: mkdir step_5, or rm last.pt."""
@@ -443,6 +463,38 @@ class _Divider:
             is_large = role_in_job(write.source or write.key) in self._large_roles
             return is_large or (write.kind is Kind.DELETE and self._groups[write.key] is not None)
         return bool(self._checkpoint(write))
+
+
+def _in_turns(rounds: list[list[Write]]) -> list[list[Write]]:
+    """Divides the rounds of a job that overwrites equal slots in turns: a.pt, b.pt, a.pt, at even intervals."""
+    if len(rounds) < 2 or rounds[-1][0].replaced_ns is None:
+        return rounds
+    turn_ns = statistics.median_low(
+        new[0].began_ns - max(write.ended_ns for write in old)
+        for old, new in itertools.pairwise(rounds)
+    )
+    divided = [_between_pauses(files, max(MIN_TURN_NS, TURN_SHARE * turn_ns)) for files in rounds]
+    first, *others = max(divided[:-1], key=len)
+    if others and all(_are_equal(first, other) for other in others):
+        return [slot for slots in divided for slot in slots]
+    return rounds
+
+
+def _between_pauses(writes: list[Write], pause_ns: float) -> list[list[Write]]:
+    parts, busy_ns = [[writes[0]]], writes[0].ended_ns
+    for write in writes[1:]:
+        if write.began_ns - busy_ns >= pause_ns:
+            parts.append([])
+        parts[-1].append(write)
+        busy_ns = max(busy_ns, write.ended_ns)
+    return parts
+
+
+def _are_equal(slot: list[Write], other: list[Write]) -> bool:
+    """Returns whether the same processes have written files of the same sizes. A slow rank is no slot."""
+    sizes, other_sizes = [write.size for write in slot], [write.size for write in other]
+    is_alike = covers(sizes, other_sizes) and covers(other_sizes, sizes)
+    return is_alike and {write.writer for write in slot} == {write.writer for write in other}
 
 
 def _removes(write: Write, save: Iterable[Write]) -> bool:

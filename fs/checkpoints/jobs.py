@@ -112,9 +112,17 @@ def _coordinators(members: list[_Trace], writers: Mapping[WriterId, Writer]) -> 
     own = {member.writer.id for member in members}
     ids = {member.writer.parent for member in members} - own
     runs = tuple({run for member in members for run in member.runs})
+    # what a script removes after a death is no part of a save
+    killed = [member.writer.ended_ns for member in members if member.writer.status > 0]
+    until_ns = min(killed, default=math.inf)
     coordinators = []
     for parent in (writer for writer in writers.values() if writer.id in ids):
-        writes = tuple(write for write in parent.writes if write.key.startswith(runs))
+        writes = tuple(
+            write
+            for write in parent.writes
+            if write.key.startswith(runs)
+            and (write.began_ns < until_ns or write.kind is not Kind.DELETE)
+        )
         # the driver of a sweep reads w0/model.pt of another child: that is a result, and no precedent
         siblings = (
             one for one in writers.values() if one.parent == parent.id and one.id not in own
@@ -129,9 +137,12 @@ def _coordinators(members: list[_Trace], writers: Mapping[WriterId, Writer]) -> 
 
 def _with_helpers(parent: Writer, helpers: list[Writer]) -> Writer:
     adopted = (replace(write, writer=parent.id) for child in helpers for write in child.writes)
-    return replace(
-        parent, writes=tuple(sorted((*parent.writes, *adopted), key=lambda one: one.began_ns))
-    )
+    writes = tuple(sorted((*parent.writes, *adopted), key=lambda one: one.began_ns))
+    if any(write.is_data for write in parent.writes):
+        return replace(parent, writes=writes)
+    # a command that has died with its shell may have resumed by itself
+    loaded = (key for child in helpers if child.has_died for key in child.loaded)
+    return replace(parent, writes=writes, loaded=(*parent.loaded, *loaded))
 
 
 def _is_helper(child: Writer, parent: Writer, group_of: GroupOf) -> bool:
@@ -146,6 +157,8 @@ def _is_helper(child: Writer, parent: Writer, group_of: GroupOf) -> bool:
             return False
     elif not parent.has_died:
         return False  # a shell, whose commands have nothing in common
+    elif child.loaded and child.writes[-1].began_ns - child.born_ns > HELPER_NS:
+        return False  # a trainer that has written its arguments at its start
     return len(saves_of(child.writes, group_of)) < 2
 
 

@@ -78,14 +78,19 @@ class Decision(NamedTuple):
 
 def decide(job: WritingJob, facts: Facts) -> Decision | None:
     """Returns what is undone now that a job has ended; None: nothing."""
-    for save in running_saves(job):
-        case = _Case(job, save, facts)
-        if case.is_evaluation:
-            continue
-        for rule in RULES if case.has_precedent else [has_lost_file, has_torn_file]:
-            if (proof := rule(case)) and (writes := _scope(case, rule, proof)):
-                reason = f"{case.first_end.describe_end()} {proof.text}"
-                return Decision(save, writes, rule.__name__, proof.key, reason)
+    cases = [_Case(job, save, facts) for save in running_saves(job)]
+    if len(cases) > 1 and cases[1].has_overtaken(cases[0]) and not _apply_rules(cases[1]):
+        return None
+    return next(filter(None, map(_apply_rules, cases)), None)
+
+
+def _apply_rules(case: _Case) -> Decision | None:
+    if case.is_evaluation:
+        return None
+    for rule in RULES if case.has_precedent else [has_lost_file, has_torn_file]:
+        if (proof := rule(case)) and (writes := _scope(case, rule, proof)):
+            reason = f"{case.first_end.describe_end()} {proof.text}"
+            return Decision(case.save, writes, rule.__name__, proof.key, reason)
     return None
 
 
@@ -253,6 +258,17 @@ class _Case:
         read = (self.facts.group_of(key) for key in self.job.loaded if role_in_job(key) not in own)
         written = {group.name for group in map(self.facts.group_of, self.save.files) if group}
         return any(group and group.name in written for group in read)
+
+    def has_overtaken(self, other: _Case) -> bool:
+        """Returns whether this save has all that a slower one should have: the job will not resume from that."""
+        roles = {*other.usual, *other.present}
+        if not other.usual or not roles <= self.present.keys():
+            return False
+        return all(
+            covers(self.present[role].values(), sizes.values())
+            for role, sizes in other.usual.items()
+            if role in self.save.large_roles
+        )
 
     def next_name(self, key: str) -> str:
         """Returns the name that a file of the precedent would have in this save."""

@@ -248,11 +248,10 @@ class _Undo:
         replaced = (one for one in self._versions.get(key, ()) if one.mtime_ns == first.replaced_ns)
         old = self._needed[key] if key in self._needed else next(replaced, None)
         was_free = first.replaced_ns is None and not self._has_removed(key)
-        if (
-            key not in self._needed
-            and first.kind is not Kind.MOVE
-            and (was_free or self._scene.group_of(key))
-        ):
+        group = self._scene.group_of(key)
+        # the remains of an earlier attempt go, but not a checkpoint that the job has read and converts in place
+        is_remains = group is not None and group.name not in self._loaded_checkpoints
+        if key not in self._needed and first.kind is not Kind.MOVE and (was_free or is_remains):
             self._aside[key] = now
         elif old is not None and (self._is_loss or not was_free):
             self._restored[key] = old
@@ -287,6 +286,10 @@ class _Undo:
             self._restored[key] = old
         elif must_return and not self._is_optional(key):
             raise _Impossible
+
+    @functools.cached_property
+    def _loaded_checkpoints(self) -> set[str]:
+        return {group.name for group in map(self._scene.group_of, self._job.loaded) if group}
 
     @functools.cached_property
     def _present_weights(self) -> set[str]:

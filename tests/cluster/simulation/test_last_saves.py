@@ -140,6 +140,29 @@ def test_a_resumed_job_dies_between_two_series(layout):
     run(story)
 
 
+@pytest.mark.parametrize("training_s", [1, 60])
+@pytest.mark.parametrize("written", [0, 1])
+def test_a_resumed_job_is_lost_with_its_shell(training_s, written):
+    async def story(cluster):
+        await train(cluster, job := Process(node := await second_node(cluster)), NUMBERED)
+        await job.exit()
+        job = Process(node, parent=Process(node))
+        await train(cluster, job, ["run/arguments.json"], [0])
+        before = await tree_of(node)
+        for name in NUMBERED:
+            await job.read(name.format(3))
+        await cluster.sleep(training_s)
+        await job.makedirs("run/step_4")
+        await write(job, NUMBERED[:written], 4)
+        await cluster.sleep(1)
+        node.power_off()
+        await cluster.sleep(3 * LEASE_S)
+        assert await tree_of(cluster.nodes[0]) == before
+        assert not any("step_4" in name for name in await cluster.nodes[0].listdir("run"))
+
+    run(story)
+
+
 @pytest.mark.parametrize(("last", "pause_s"), [(30, 70), (40, 2)])
 def test_a_job_that_deletes_first_survives_its_lesson(last, pause_s):
     names = LAYOUTS["unknown directories"][:2]
@@ -205,6 +228,25 @@ def test_a_lost_database_beside_fixed_names_breaks_no_save():
         assert await trainer.read(FIXED[0]) == data("", 4)
 
     run(story)
+
+
+@pytest.mark.parametrize("last", [2, 4])
+def test_a_killed_conversion_takes_no_checkpoint_away(last):
+    async def story(cluster):
+        await train(cluster, job := Process(node := await cluster.add()), NUMBERED, (1, 2, 3, 4))
+        await job.exit()
+        script, keys = Process(node), [name.format(last) for name in NUMBERED]
+        for key in [name.format(last - 1) for name in NUMBERED]:
+            await script.write(key, (await script.read(key))[:-1] + b"!")
+        before = await tree_of(node)
+        await script.write(keys[0], (await script.read(keys[0]))[:-1] + b"!")
+        await script.begin(keys[1], (await script.read(keys[1]))[:99])
+        left = await tree_of(node)
+        await script.kill()
+        await cluster.sleep(2)
+        assert await tree_of(node) in (before, left)
+
+    run(story, **ALONE)
 
 
 def test_the_process_of_another_user_is_no_rank():
@@ -334,6 +376,57 @@ def test_a_save_is_whole_without_the_scores_of_an_evaluator(scores):
             await train(cluster, evaluator, ["run/step_{}/" + scores], [step])
         await write(job, NUMBERED, 4)
         assert "run/step_4" in (await node.ask("checkpoints", "run")).whole
+
+    run(story, **ALONE)
+
+
+@pytest.mark.parametrize(
+    ("name", "is_added"), [("predictions.pt", True), ("scores.json", True), ("a.pt", False)]
+)
+def test_a_save_stays_whole_while_an_evaluator_adds_to_it(name, is_added):
+    async def story(cluster):
+        evaluator, node = Process(await second_node(cluster)), cluster.nodes[0]
+        await train(cluster, Process(node), NUMBERED)
+        await evaluator.read(NUMBERED[0].format(3))
+        await evaluator.begin(key := f"run/step_3/{name}", b"")
+        await cluster.sleep(5)
+        answer = await node.ask("checkpoints", "run")
+        assert ("run/step_3" in answer.whole, key in answer.added) == (is_added, is_added)
+
+    run(story)
+
+
+def test_the_lost_scores_of_an_evaluator_are_no_part_of_the_save():
+    async def story(cluster):
+        evaluator, node = Process(await second_node(cluster)), cluster.nodes[0]
+        await train(cluster, Process(node), NUMBERED)
+        await evaluator.read(NUMBERED[0].format(3))
+        evaluator.node.cut(PEERS)
+        await evaluator.write("run/step_3/scores.json", b"1" * 900)
+        evaluator.node.power_off()
+        await cluster.sleep(3 * LEASE_S)
+        assert (await node.ask("checkpoints", "run")).added == ["run/step_3/scores.json"]
+
+    run(story)
+
+
+@pytest.mark.parametrize(
+    ("name", "is_undone"), [("run/step_{}/hyps.txt", False), (NUMBERED[1], True)]
+)
+def test_the_output_of_a_validation_may_be_open_at_the_death(name, is_undone):
+    async def story(cluster):
+        job = Process(node := await cluster.add())
+        for step in (1, 2, 3, 4):
+            await cluster.sleep(60)
+            await write(job, NUMBERED[:1], step)
+            fh = await job.begin(name.format(step), b"1" * 3000)
+            await cluster.sleep(15)
+            if step < 4:
+                node.append(fh, data(name, step) if is_undone else b"2" * 3000)
+                await job.close(fh)
+        await job.kill()
+        await cluster.sleep(2)
+        assert (NUMBERED[0].format(4) not in await tree_of(node)) == is_undone
 
     run(story, **ALONE)
 

@@ -9,7 +9,7 @@ from fs.checkpoints.judge import FileVerdict
 from fs.checkpoints.last_save import Facts, decide
 from fs.checkpoints.names import recognise
 from fs.checkpoints.records import replace
-from fs.checkpoints.writes import NODE_LOST, SECOND_NS, Writer
+from fs.checkpoints.writes import NODE_LOST, SECOND_NS, Kind, Write, Writer
 from tests.fs.checkpoints.replay import Call, Pace, Replay
 
 FAILURE = 1 << 8
@@ -47,9 +47,7 @@ def decided(
         key.removeprefix("run/"): file for save in job.saves for key, file in save.files.items()
     }
     known = {files[name]: verdict for name, verdict in (verdicts or {}).items()}
-    return decide(
-        job, Facts(known, {files[name] for name in lost.split()}, accepted_ns=accepted_ns)
-    )
+    return decide(job, Facts(known, set(map(files.get, lost.split())), accepted_ns=accepted_ns))
 
 
 def undone(decision):
@@ -180,3 +178,61 @@ def test_a_wait_between_two_files_excuses_no_kill(wait_s, status, is_undone):
 def test_data_with_the_number_of_a_save_is_no_precedent(read, is_undone):
     loaded = "run/0/model.pt", f"run/{read}"
     assert bool(decided(played("1/model.pt"), FAILURE, loaded=loaded)) == is_undone
+
+
+@pytest.mark.parametrize(
+    ("handler", "is_undone"),
+    [("step_9/model.pt step_9/optim.pt", False), ("step_9/model.pt", True), ("best.pt", True)],
+)
+def test_a_whole_save_stays_if_it_has_overtaken_another(handler, is_undone):
+    replay = played(STEP, STEP, STEP, f"step_#/model.pt... 3s {handler}")
+    assert bool(decided(replay, 143 << 8)) == is_undone
+
+
+@pytest.mark.parametrize(
+    ("gap_s", "last", "wanted"),
+    [
+        (55, "a.pt", None),
+        (55, "a.pt 55s b.pt...", "b.pt"),
+        (30, "a.pt", "a.pt"),
+        (30, "a.pt 30s b.pt...", "a.pt b.pt"),
+    ],
+)
+def test_slots_that_take_turns_are_saves_of_their_own(gap_s, last, wanted):
+    assert undone(decided(played(*[f"a.pt {gap_s}s b.pt"] * 3, last), SIGKILL)) == wanted
+
+
+@pytest.mark.parametrize(
+    ("late", "is_undone"), [("preds_#.npz", False), ("critic.pt", True), ("step_#/x.pt", True)]
+)
+def test_lost_predictions_are_no_part_of_the_save(late, is_undone):
+    replay = played(*[f"{STEP} 9s {late}"] * 3)
+    decision = decided(replay, NODE_LOST, lost=late.replace("#", "3"))
+    assert bool(decision) == is_undone
+
+
+def test_a_slow_rank_is_no_slot():
+    replay = played(*["rank_0.pt 55s 1:rank_1.pt"] * 3, "rank_0.pt")
+    assert undone(decided(replay, SIGKILL)) == "rank_0.pt"
+
+
+@pytest.mark.parametrize(("after_s", "is_undone"), [(-1, True), (1, False)])
+def test_a_parent_that_cleans_up_after_a_death_begins_no_save(after_s, is_undone):
+    replay = played("last.pt")
+    (child,) = replay.end(SIGKILL, 30).values()
+    times_ns = child.writes[0].began_ns - 1, child.ended_ns + after_s * SECOND_NS
+    removals = tuple(Write((0, 9), Kind.DELETE, "run/last.pt", ns, ns) for ns in times_ns)
+    parent = Writer((0, 9), 9, "python", 1, writes=removals)
+    child = replace(child, parent=parent.id)
+    job = job_of(child, {one.id: one for one in (child, parent)}, recognise)
+    assert bool(decide(job, Facts())) == is_undone
+
+
+@pytest.mark.parametrize(("status", "is_undone"), [(NODE_LOST, True), (0, False)])
+def test_a_finished_copy_is_no_precedent_for_its_shell(status, is_undone):
+    (child,) = played("step_2/model.pt").end(status, 1).values()
+    born_ns, loaded = child.writes[0].began_ns, ("run/step_1/model.pt", "run/step_1/optim.pt")
+    child = replace(child, parent=(0, 9), born_ns=born_ns, loaded=loaded)
+    shell = Writer((0, 9), 9, "bash", 1, ended_ns=child.ended_ns, status=NODE_LOST)
+    job = job_of(shell, {one.id: one for one in (child, shell)}, recognise)
+    assert bool(decide(job, Facts())) == is_undone
