@@ -62,7 +62,7 @@ class Reviewer:
         """Reviews a series. Raises CkptfsError, FsError."""
         await self.judge(series)
         await self._note_outlived(series)
-        self._release_if_unused(series)
+        await self._release_if_unused(series)
         await self._choose_targets(series)
         tier = series.record.ram if self._site.has_replicas else series.record.store
         await self._companions.update(series, list(filter(None, (tier.safe, tier.target))))
@@ -166,16 +166,18 @@ class Reviewer:
         )
         return self.writers(saves) if has_ended else set()
 
-    def _release_if_unused(self, series: KeptSeries) -> None:
+    async def _release_if_unused(self, series: KeptSeries) -> None:
         record, idle_ns = series.record, self._names.now_ns() - series.used_ns
         is_over = idle_ns >= PATIENCE_NS or series.used_ns <= record.accepted_ns
         is_removed = was_removed(series, self._book, self._names, is_used=_is_used(series))
         is_released = not _is_used(series) and (is_over or is_removed or series.is_released)
         if is_removed and not is_released:  # a new run has its name
-            series.removed = series.spared | {ino for ino, _ in series.kept}
+            series.removed = {ino for ino, _ in series.kept}
+            if self._store is not None:
+                series.removed |= await self._store.deleted_below(record.homes)
             series.wake(has_changed=True)
         if is_removed or (is_released and not series.is_released):
-            series.record = replace(record, ram=TierRecord(), store=TierRecord())
+            series.record = replace(series.record, ram=TierRecord(), store=TierRecord())
             series.history.adopt([], 0)
         series.is_released = is_released
 

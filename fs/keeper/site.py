@@ -163,6 +163,9 @@ class StoreSide(Protocol):
     async def reassign(self, file: SavedFile, ino: InodeNumber) -> None:
         """Gives the objects of a version to a new inode, except those that are being replaced or deleted."""
 
+    async def deleted_below(self, directories: Iterable[str]) -> set[InodeNumber]:
+        """Returns the inodes without a name that still have an object below some directories."""
+
     def forget(self, name: str) -> None:
         """Forgets a series whose directories were removed."""
 

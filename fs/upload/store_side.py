@@ -113,6 +113,11 @@ class SafeStore(StoreTargets):
     def forget(self, name: str) -> None:
         self._schedule.forget(name)
 
+    async def deleted_below(self, directories: Iterable[str]) -> set[InodeNumber]:
+        nodes = {each.ino for key in directories if key for each in self._objects.below(key)}
+        keys_of = self._transfer.paths.current_keys
+        return {self._node_ids.ino(node) async for node in in_slices(nodes) if not keys_of(node)}
+
     async def on_change(self, series: KeptSeries, inos: Collection[InodeNumber]) -> None:
         series.is_recording, ids = True, self._node_ids
         async for batch in in_batches(list(inos)):
