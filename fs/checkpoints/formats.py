@@ -10,7 +10,7 @@ Invariants:
 Checks by format:
 - torch.save (`.pt`, `.pth`, `.ckpt`, `.bin`): the zip directory lists every tensor that `data.pkl` refers to. Files
   from before torch 1.6 are long enough for their tensors.
-- safetensors, HDF5 (`.h5`): the size of the file matches its header.
+- safetensors, HDF5 (`.h5`), numpy.save: the size of the file matches its header.
 - `.metadata` of torch.distributed.checkpoint: the pickle is complete, and the files that it refers to exist. `.distcp`:
   the file ends like a tensor written by torch.save.
 - `.json`: the file parses, and the files in the `weight_map` of a Hugging Face index exist.
@@ -23,6 +23,7 @@ from __future__ import annotations
 import codecs
 import contextlib
 import io
+import math
 import pickletools
 import posixpath
 import re
@@ -46,6 +47,7 @@ TORCH_SUFFIXES = (".pt", ".pth", ".pth.tar")
 _OTHER_SUFFIXES = ".distcp .safetensors .json .h5 .hdf5 .keras .ckpt .bin .pkl .pickle .npz"
 SUFFIXES = (*TORCH_SUFFIXES, *_OTHER_SUFFIXES.split())
 ZIP_MAGIC, ZIP_END, HDF5_MAGIC = b"PK\x03\x04", b"PK\x05\x06", b"\x89HDF\r\n\x1a\n"
+NUMPY_MAGIC, MAX_ARRAYS = b"\x93NUMPY", 64
 OLD_TORCH_MAGIC = b"\x8a\nl\xfc\x9cF\xf9 j\xa8P\x19."  # a pickled number, after protocol and frame
 START_BYTES = 24
 ZIP_TAIL_BYTES = 22 + (1 << 16)  # end record with the longest possible comment
@@ -55,15 +57,18 @@ _MAX_NAME_BYTES = 255
 _SAFETENSORS_START = re.compile(rb'.{4}\0{4}\{"[ -~]{8}', re.DOTALL)
 _PICKLE_START = re.compile(rb"\x80[\2-\5]")
 _PICKLED_OBJECT = re.compile(rb"\x80[\2-\5](?:\x95|[]}]q|c[_a-z]{2}|.?\Z)")
-# gzip, bzip2, xz, zstd, lz4, zlib, numpy.save, and torch.save with pickle_protocol=1
+# gzip, bzip2, xz, zstd, lz4, zlib, and torch.save with pickle_protocol=1
 _FOREIGN_START = re.compile(
-    rb"\x1f\x8b\x08|BZh|\xfd7zXZ|\(\xb5/\xfd|\x04\x22M\x18|x[\x01^\x9c\xda]|\x93NUMPY|L1195470371"
+    rb"\x1f\x8b\x08|BZh|\xfd7zXZ|\(\xb5/\xfd|\x04\x22M\x18|x[\x01^\x9c\xda]|L1195470371"
 )
 # torch.save writes these records also if pickling fails
 _TORCH_BOOKKEEPING = re.compile(rb"[^/]*/(?:version|byteorder|\.\w+|\.data/[a-z_]+)")
 _MAP_ITEM = re.compile(rb'"(?:[^"\\]++|\\.)*+"(?:\s*+:\s*+("(?:[^"\\]++|\\.)*+"))?')
 _JSON_START = re.compile(rb'[\[\s]*\{\s*"')
 _TENSOR_END = re.compile(rb'"data_offsets"\s*:\s*\[\s*\d+\s*,\s*(\d{1,20})')
+_ARRAY_HEADER = re.compile(
+    rb"\{'descr': '[<>|][biufc](\d{1,2})', 'fortran_order': \w+, 'shape': \(([\d, ]{0,256})\)"
+)
 # by version: the size of an address, the flags of a writer, and the end of the file
 _HDF5_SUPERBLOCKS = {0: "<13xB6xB19xQ", 1: "<13xB6xB23xQ", 2: "<9xBxB16xQ", 3: "<9xBxB16xQ"}
 _ELEMENT_BYTES = {
@@ -74,6 +79,7 @@ _ELEMENT_BYTES = {
 }
 DCP, DCP_SHARD, SAFETENSORS, INDEX, JSON = "DCP", "DCP shard", "safetensors", "index", "JSON"
 TORCH, OLD_TORCH, ZIP, PICKLE, HDF5 = "torch zip", "old torch file", "zip", "pickle", "HDF5"
+NUMPY = "numpy array"
 
 
 class Format(NamedTuple):
@@ -156,6 +162,8 @@ def _kind_by_contents(name: str, start: bytes) -> str:
         return TORCH if name.endswith((*TORCH_SUFFIXES, ".ckpt", ".bin")) else ZIP
     if start.startswith(HDF5_MAGIC):
         return HDF5
+    if start.startswith(NUMPY_MAGIC):
+        return NUMPY
     if start[:1] == PROTO and OLD_TORCH_MAGIC in start:
         return OLD_TORCH
     # raw tensors and tokens can begin with the same two bytes as a pickle
@@ -435,6 +443,23 @@ def _hdf5(size: int, read: Read) -> None:
         raise _Damaged(f"its header says {end} bytes, but the file has {size}: it was not closed")
 
 
+def _numpy(size: int, read: Read) -> None:
+    """Checks arrays of numbers. A job may save several into one file."""
+    end = 0
+    for _ in range(MAX_ARRAYS):
+        start = read(end, min(512, size - end))
+        header = _ARRAY_HEADER.match(start, 10)
+        if header is None or not start.startswith(NUMPY_MAGIC + b"\1"):
+            raise _Unknown
+        elements = math.prod(map(int, re.findall(rb"\d+", header[2])))
+        end += 10 + int.from_bytes(start[8:10], "little") + elements * int(header[1])
+        if end > size:
+            raise _Damaged(f"its array ends at {end}, but the file has {size} bytes")
+        if end == size:
+            break
+    raise _Unknown  # more arrays might follow
+
+
 # JSON
 
 
@@ -493,4 +518,5 @@ _CHECKS: dict[str, Callable[[int, Read], Iterable[str] | None]] = {
     ZIP: _zip,
     PICKLE: _pickle,
     HDF5: _hdf5,
+    NUMPY: _numpy,
 }

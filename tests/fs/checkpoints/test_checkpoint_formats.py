@@ -10,6 +10,7 @@ import random
 import tracemalloc
 import zipfile
 
+import numpy as np
 import pytest
 
 from fs.checkpoints.completeness import unfinished
@@ -195,6 +196,29 @@ def test_only_cut_files_of_known_formats_are_torn(name):
     assert [length for length in range(9, len(data)) if not torn(name, data[:length])] == []
     for unknown in (b"x", bytes(100), b"step 5", *(rng.randbytes(99) for _ in range(1000))):
         assert not torn(name, unknown), unknown
+
+
+def saved_arrays(*arrays):
+    file = io.BytesIO()
+    for array in arrays:
+        np.save(file, array)
+    return file.getvalue()
+
+
+@pytest.mark.parametrize("name", ["optim.npy", "optim.pt", "state"])
+@pytest.mark.parametrize("dtype", ["f2", ">f8", "u1", "c16", "?"])
+@pytest.mark.parametrize("shape", [(), (7,), (3, 0), (2, 3, 4)])
+def test_an_array_of_numpy_is_torn_if_numbers_are_missing(name, dtype, shape):
+    array = np.ones(shape, dtype)
+    for data in (saved_arrays(array), saved_arrays(np.ones(5), array.T)):
+        assert not torn(name, data) and not problem(name, data)
+        assert not torn(name, data + b"checksum")
+        assert all(torn(name, data[:-lack]) for lack in range(1, array.nbytes + 1))
+
+
+def test_other_arrays_of_numpy_are_not_judged():
+    for array in (np.array([{"a": 1}]), np.array(["text"]), np.zeros(3, "i4,f8")):
+        assert not torn("a.npy", saved_arrays(array)[:-1])
 
 
 def test_an_empty_marker_is_not_torn():
