@@ -20,7 +20,7 @@ from dataclasses import dataclass
 
 from fs.checkpoints.completeness import covers, objection
 from fs.checkpoints.learning import is_named_like_data
-from fs.checkpoints.names import has_temporary
+from fs.checkpoints.names import has_temporary, is_staged
 from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.records import SMALL_BYTES, replace
 from fs.checkpoints.writes import SECOND_NS, GroupOf, Kind, Write, WriterId, role_in_job
@@ -92,9 +92,7 @@ def _under_final_names(writes: Iterable[Write]) -> list[Write]:
 
     def is_unfinished(write: Write) -> bool:
         is_random = roles[write.role] == 1 and shapes[_shape_of(write.key)] > 1
-        return has_temporary(write.key) or (
-            not write.source and (write.role in staged or is_random)
-        )
+        return is_staged(write.key) or (not write.source and (write.role in staged or is_random))
 
     return [
         write for write in placed.values() if write.kind is Kind.MOVE or not is_unfinished(write)
@@ -109,7 +107,8 @@ def _shape_of(key: str) -> tuple[str, str, int]:
 
 def _is_staging(move: Write, moved: Sequence[Write]) -> bool:
     """Returns whether a rename finishes a save. That of last.pt to previous.pt begins the next one."""
-    if not moved or has_temporary(move.source):
+    leaves_temporary = has_temporary(move.source) and not has_temporary(move.key)
+    if not moved or leaves_temporary or is_staged(move.source):
         return bool(moved)
     if is_tracker(move.source.rstrip("/")) and len(move.source) < len(move.key):
         return False

@@ -24,7 +24,7 @@ from fs.checkpoints.completeness import covers, has_final_marker, objection
 from fs.checkpoints.jobs import WritingJob
 from fs.checkpoints.judge import FileVerdict
 from fs.checkpoints.learning import is_named_like_data
-from fs.checkpoints.names import has_temporary, is_report, recognise
+from fs.checkpoints.names import has_temporary, is_report, is_staged, recognise
 from fs.checkpoints.records import SMALL_BYTES, may_hold_weights
 from fs.checkpoints.writes import NODE_LOST, SECOND_NS, GroupOf, Kind, Write, role_in_job
 
@@ -329,7 +329,8 @@ class _Case:
         lengths_ns = (DUE_SAVES * precedent.length_ns for precedent in self.precedents)
         limit_ns, busy_ns = max([limit_ns, *lengths_ns]), self.save.ended_ns
         writes = (write for writer in self.job.writers for write in writer.writes)
-        staged = [one for one in writes if one.size > SMALL_BYTES and has_temporary(one.key)]
+        is_unfinished = is_staged if any(map(has_temporary, self.save.files)) else has_temporary
+        staged = [one for one in writes if one.size > SMALL_BYTES and is_unfinished(one.key)]
         busy_ns = max(
             [busy_ns, *(one.ended_ns for one in staged if one.began_ns <= busy_ns + limit_ns)]
         )

@@ -25,9 +25,9 @@ from fs.checkpoints.completeness import role_of
 from fs.checkpoints.names import (
     Group,
     Lessons,
-    has_temporary,
     is_best,
     is_log,
+    is_staged,
     readings,
     recognise,
     series_of_stems,
@@ -132,7 +132,7 @@ class SeriesLearner:
 
     def observe(self, file: SavedFile, known: Lessons) -> list[str]:
         """Returns the lessons that a file shows: series, and stems that the job rotates. Some may be known."""
-        if file.key.endswith("/") or has_temporary(file.key) or not file.mtime_ns:
+        if file.key.endswith("/") or is_staged(file.key) or not file.mtime_ns:
             return []
         # a log belongs to no checkpoint, but tells about the directories above it
         key = posixpath.dirname(file.key) + "/" if is_log(file.key) else file.key

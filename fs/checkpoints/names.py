@@ -7,7 +7,7 @@ Invariants:
   their names: side by side (netG_epoch_5.pth, netD_epoch_5.pth) or in one directory for each rank.
 - A directory that holds another step number is a run. Otherwise the outermost numbered directory is the checkpoint.
 - Each seed or fold in a name (fold0_epoch_5.pt) has a series of its own, as if it were a directory.
-- Logs, samples and temporary names belong to no checkpoint.
+- Logs, samples and names that await a rename belong to no checkpoint.
 - A name that may be a run (sft_epoch3, snap7) is no checkpoint until the job has shown otherwise: see `Lessons`.
 """
 
@@ -92,6 +92,7 @@ _TEXT_LOG = re.compile(
 _RUN_NAME = re.compile(r"[a-z]\w*[-_](?:[-\w]|\.\d)+", re.IGNORECASE)
 _PLAIN_ENGLISH = _words("temp|part|partial")
 _STAGED = _words("checkpoint|ckpt|model|weights|variables|state|save|best|last|latest|dir")
+_BARE_STEP = re.compile(r"\d+[-_.].*|[._]?te?mp[-_.]\d+", re.IGNORECASE)
 _TEMPORARY = re.compile(
     r"(?:.*[-_.])?tmp(?:[-_.].*)?|.*[-_.](?:part|partial|incomplete)(?:\.[a-z]+)*"
     r"|.*\.(?:temp|partial|incomplete)[-_.].*|.*\.(?:tmp|tempstate)[0-9a-f]+"
@@ -256,6 +257,26 @@ def has_temporary(key: str) -> bool:
     return any(is_temporary(part) for part in key.rstrip("/").split("/"))
 
 
+def is_staged(key: str) -> bool:
+    """Returns whether a key awaits its final name: last.pt.tmp or model.tmp/a.pt, but not tmp/last.pt."""
+    return len(_final_names(key)) <= key.rstrip("/").count("/")
+
+
+def _final_names(key: str) -> list[str]:
+    """Returns the names in a key above the first one that will be renamed. Users also keep whole runs in tmp/."""
+    names = key.rstrip("/").split("/")
+    for position, name in enumerate(names):
+        if not is_temporary(name):
+            continue
+        above, below = names[:position], names[position + 1 :]
+        if not (below or key.endswith("/")) or _NUMBERED.search(name) or _BARE_STEP.fullmatch(name):
+            return above
+        is_like_save = "." in name or _STAGED.search(name) or any(map(_NUMBERED.search, above))
+        if is_like_save and not any(map(_NUMBERED.search, below)):
+            return above
+    return names
+
+
 def is_log(key: str) -> bool:
     """Returns whether a file is named like a text log, a table of metrics, or a file of TensorBoard or wandb."""
     name = key.rpartition("/")[2]
@@ -320,13 +341,11 @@ def _is_excluded(key: str) -> bool:
 
 @functools.lru_cache(NAMES_CACHED)
 def _parts(key: str) -> tuple[_Part, ...]:
-    """Returns the names in a key that may be checkpoints, up to the first temporary one."""
+    """Returns the names in a key that may be checkpoints, up to the first staged one."""
     parts = []
     names = key.rstrip("/").split("/")
-    for position, name in enumerate(names):
-        if is_temporary(name):
-            break
-        if _DIGITS.search(name):
+    for position, name in enumerate(_final_names(key)):
+        if _DIGITS.search(name) and not is_temporary(name):
             is_directory = position < len(names) - 1 or key.endswith("/")
             part = _Part("/".join(names[:position]), name, is_directory)
             if not _is_output(part, key):

@@ -371,7 +371,7 @@ class _Undo:
             is_checkpoint = scene.group_of(key) is not None
             if key in scene.now and all(
                 file.key in self._aside
-                or has_temporary(file.key)
+                or has_temporary(file.key.removeprefix(key))
                 or self._was_left_open(file)
                 or (
                     is_checkpoint

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 
+from fs.checkpoints.names import has_temporary
 from fs.checkpoints.records import SavedFile, too_many_files
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
 from fs.keeper.site import Names
@@ -110,7 +111,10 @@ class Advice:
         is_new_run = save.listing.has_replaced(before.checkpoint.directories)
         if is_new_run and not history.habit.deletes_first:
             return ""
-        key = before.checkpoint.largest().key
+        largest = before.checkpoint.largest()
+        key, now = largest.key, self._names.find(largest.key)
+        if has_temporary(key) and (now is None or now.ino != largest.ino):
+            return ""  # the job only prepares its saves here
         place = self._book.locate(key)
         path = place.group.entry if place is not None and place.group is not None else key
         return (

@@ -27,6 +27,7 @@ from fs.checkpoints.names import (
     has_weights_suffix,
     is_best,
     is_log,
+    is_staged,
     recognise,
 )
 from fs.checkpoints.records import (
@@ -187,7 +188,7 @@ class SeriesBook:
                 return None  # the job cannot load it under this name
             name = self.notes.joined.get(group.series, group.series)
             return SeriesPlace(name, directory_of(group.entry), group)
-        if key.endswith("/") or has_temporary(key) or is_log(key):
+        if key.endswith("/") or is_staged(key) or is_log(key):
             return None
         home = directory_of(key)
         is_best_file = is_best(posixpath.basename(key))

@@ -9,7 +9,7 @@ Invariant: a checkpoint loses its companions when its job has saved twice withou
 from __future__ import annotations
 
 from fs.checkpoints.bursts import Burst, saves_of
-from fs.checkpoints.names import has_temporary, is_best
+from fs.checkpoints.names import is_best, is_staged
 from fs.checkpoints.records import SavedFile, WholeSave, replace
 from fs.checkpoints.writes import Kind, Write, Writer
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
@@ -55,7 +55,7 @@ class Companions:
             series.record = replace(series.record, companions=companions)
 
     def _is_beyond(self, series: KeptSeries, write: Write) -> bool:
-        if write.key in series.trackers or has_temporary(write.key) or is_best(write.key):
+        if write.key in series.trackers or is_staged(write.key) or is_best(write.key):
             return False
         place = self._book.locate(write.key)
         return place is not None and place.series != series.record.name

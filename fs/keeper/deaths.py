@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable
 
 from fs.checkpoints.jobs import WritingJob, job_of
-from fs.checkpoints.names import has_temporary
+from fs.checkpoints.names import has_temporary, is_staged
 from fs.checkpoints.records import EVERY_ARENA, NO_TIME, Ending, SeriesRecord, replace
 from fs.checkpoints.save import Save
 from fs.checkpoints.writes import NODE_LOST, SECOND_NS, GroupOf, Kind, Writer, WriterId, role_in_job
@@ -203,7 +203,7 @@ def unknown_homes(family: list[Writer], group_of: GroupOf) -> set[str]:
     homes = set()
     for role, alike in keys.items():
         key = max(alike)
-        if "#" in role and alike - rewritten and not (group_of(key) or has_temporary(key)):
+        if "#" in role and alike - rewritten and not (group_of(key) or is_staged(key)):
             depth = role.rpartition("#")[0].count("/")
             start = posixpath.commonprefix(list(alike)) if len(alike) > 1 else key
             homes.add(directory_of("/".join(start.split("/")[: depth + 1]) + "#"))

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from fs.cache.eviction_policy import EvictionClass
 from fs.cache.open_files import OpenFiles
 from fs.checkpoints.aside import is_aside
-from fs.checkpoints.names import has_temporary, is_log
+from fs.checkpoints.names import has_temporary, is_log, is_staged
 from fs.keeper.book import SeriesBook
 from fs.metadata.database import Index
 from fs.metadata.logs import upload_interval_ns
@@ -224,7 +224,7 @@ class Schedule:
         old = found.old
         if old is None or found.forced or found.checkpoint or found.old_names or not old.size:
             return False
-        if has_temporary(found.key):
+        if is_staged(found.key):
             return False
         attr, keys = self._index.current_attr(old.ino), self._paths.current_keys(old.ino)
         if attr is None or attr.version == old.version or any(map(self._objects.get, keys)):
@@ -234,7 +234,7 @@ class Schedule:
             return False  # it is in the way of another file
         return any(
             self.place(key)[1] is None
-            and not (is_aside(key) or has_temporary(key) or self.is_excluded(key, attr.ino))
+            and not (is_aside(key) or is_staged(key) or self.is_excluded(key, attr.ino))
             for key in keys
         )
 

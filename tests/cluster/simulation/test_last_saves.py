@@ -9,7 +9,9 @@ from mount.node.warnings import keeper_warnings
 from tests.cluster.simulation.ledger import tree_of
 from tests.cluster.simulation.test_first_looks import look
 from tests.cluster.simulation.test_job_deaths import FIXED, NUMBERED, contents
+from tests.support.nodes.store_faults import FaultPlan
 from tests.support.tiers import mostly_long
+from tests.support.virtual import processes
 from tests.support.virtual.cluster import LEASE_S, run
 from tests.support.virtual.network import PEERS
 from tests.support.virtual.writer import Process
@@ -28,6 +30,9 @@ LAYOUTS = {
     "unknown directories": ("run/{}/model.pt", "run/{}/optim.pt", "run/{}/done.json"),
     "unknown files": ("run/foo_{}.ubj", "run/bar_{}.ubj"),
     "last and best": ("run/last.pt", "run/best.pt"),
+    "fixed names below tmp": ("run/tmp-test/model.pt", "run/tmp-test/optim.pt"),
+    "numbered below tmp": ("run/tmp_ckpt/step_{}/a.pt", "run/tmp_ckpt/step_{}/b.pt"),
+    "unknown names below tmp": ("run/tmp/{}/model.pt", "run/tmp/{}/optim.pt"),
 }
 
 
@@ -79,7 +84,8 @@ def test_all_of_a_save_is_undone_whatever_its_names(layout, place):
             await cluster.sleep(5)
         reason = f"process 4711 (python) was killed by SIGKILL while {names[-1].format(4)} was open"
         assert reason in keeper_warnings(node.parts, "")[0]
-        await node.ask("undo", "run" if layout != "two fixed directories" else "run/actor")
+        is_below = layout == "two fixed directories" or layout.endswith("below tmp")
+        await node.ask("undo", "/".join(names[0].split("/")[: 1 + is_below]))
         await cluster.sleep(2)
         assert await node.read(names[0].format(4)) == data(names[0], 4)
 
@@ -292,6 +298,29 @@ def test_a_save_that_was_renamed_to_a_backup_returns(backup, written):
     run(story, **ALONE)
 
 
+@pytest.mark.parametrize("end", ["kill", "loss"])
+@pytest.mark.parametrize("staged", ["run/tmp", "run/tmp/step_{}"])
+def test_a_death_in_a_staging_directory_changes_no_save(staged, end):
+    async def story(cluster):
+        job = Process(await second_node(cluster))
+        for step in (1, 2, 3):
+            await write(job, [f"{staged}/a.pt", f"{staged}/b.pt"], step)
+            await cluster.sleep(3)
+            await job.rename(staged.format(step), f"run/step_{step}")
+            await cluster.sleep(5)
+        before = await tree_of(job.node)
+        await write(job, [f"{staged}/a.pt"], 4)
+        await job.begin(f"{staged}/b.pt".format(4), b"\1" * 99)
+        await cluster.sleep(2)
+        await job.kill() if end == "kill" else job.node.power_off()
+        await cluster.sleep(3 * LEASE_S)
+        after = await tree_of(cluster.nodes[0])
+        assert {key: after[key] for key in before} == before
+        assert not keeper_warnings(cluster.nodes[0].parts, "")
+
+    run(story)
+
+
 @pytest.mark.parametrize(("names", "text"), [(FIXED, b""), (FIXED, b'{"step'), (NUMBERED, b"")])
 def test_an_exception_in_the_step_file_undoes_the_save(names, text):
     async def story(cluster):
@@ -441,6 +470,26 @@ def test_a_removed_run_stays_away_on_the_next_mount(then):
         if then == "another run":
             await write(Process(node), NUMBERED[:1], 1)
         await cluster.sleep(10)
+        wanted = await tree_of(node)
+        node.power_off()
+        await cluster.sleep(300)
+        assert await tree_of(await cluster.add()) == wanted
+
+    run(story, **ALONE)
+
+
+@pytest.mark.parametrize("pause_s", [0, 0.1, 0.5])
+def test_a_job_that_starts_over_leaves_no_object_of_its_removed_run(pause_s):
+    async def story(cluster):
+        job, names = Process(node := await cluster.add()), ["run/step_{}.pt"]
+        await train(cluster, job, names, (5, 6, 7))
+        cluster.store.plan = FaultPlan(lambda call, when: processes.block_on(cluster.sleep, 0.5))
+        await job.remove("run/step_5.pt")
+        await cluster.sleep(0.1)  # the other deletions wait for this one
+        await job.remove("run")
+        await cluster.sleep(pause_s)
+        await job.write("run/step_1.pt", contents(1))  # another model
+        await cluster.sleep(20)
         wanted = await tree_of(node)
         node.power_off()
         await cluster.sleep(300)

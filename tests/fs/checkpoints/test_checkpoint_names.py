@@ -12,6 +12,7 @@ from fs.checkpoints.names import (
     guess,
     has_temporary,
     is_log,
+    is_staged,
     newest_first,
     recognise,
     series_by_stem,
@@ -105,6 +106,10 @@ TEMPORARY = [
     "step_100.pt.tmp.1234",
     ".tmp_step_5/a",
     "a/step_5.incomplete/b",
+    "tmp/run/step_5.tmp/a",
+    "tmp_100/a",
+    "tmp-checkpoint-500/global_step500/a",
+    "run/model.tmp/a",
 ]
 
 
@@ -125,6 +130,16 @@ def test_other_names_are_not_checkpoints(key: str) -> None:
 def test_temporary_names_are_not_checkpoints(key: str) -> None:
     assert recognise(key) is None
     assert has_temporary(key)
+    assert is_staged(key)
+
+
+@pytest.mark.parametrize("run", ["tmp", "alice/tmp/sft", "tmp_trainer", "tmp-run2", "debug_temp"])
+def test_a_run_may_lie_in_a_temporary_directory(run: str) -> None:
+    found = recognise(f"{run}/checkpoint-500/model.pt")
+    assert found is not None
+    assert found.series == f"{run}/checkpoint-#"
+    assert not any(is_staged(f"{run}/{name}") for name in ("", "last.pt", "100/model.pt"))
+    assert all(is_staged(f"{run}/{name}") for name in ("last.pt.tmp", "step_5/tmp/model.pt"))
 
 
 def test_a_temporary_file_belongs_to_its_checkpoint_directory() -> None:
