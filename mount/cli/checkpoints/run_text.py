@@ -82,7 +82,7 @@ def advice(status: RunStatus, run: RunDir, path: str, *, uploads_fail: bool) -> 
     if not status.has_store:
         yield "to keep saves when memory is lost, mount with --durable URL"
     elif uploads_fail and status.upload != "skipped":
-        yield f"requests to the object store fail; for the cause: ckptfs status {shlex.quote(run.mountpoint())}"
+        yield f"uploads fail; for the cause: ckptfs status {shlex.quote(run.mountpoint())}"
     elif status.upload in ("held", "skipped"):
         cause = (
             "a rule, another upload or a failover delays"
