@@ -5,7 +5,8 @@ Invariants:
   confirmed a change.
 - Before a request that changes an object is sent, its key is marked as unsure. If the answer is lost, a HEAD
   request shows whether the object has changed.
-- Checksums belong to one version of a file and are never used for another.
+- Checksums belong to one version of a file and are never used for another. Those of a cached version stay, also if
+  the upload of an earlier one ends later: nothing else would show damage to these bytes.
 - Piece tables are found by the checksum of the contents. The oldest are dropped when all exceed `PIECE_TABLES_BYTES`.
 """
 
@@ -13,6 +14,7 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 import msgspec
@@ -22,6 +24,7 @@ from fs.storage.checksums import Digests
 from fs.types import Attr
 
 UNKNOWN_MTIME_NS = -1
+MAX_OTHER_DIGESTS = 4096
 REPLACED_NOTE, UNCHECKED_NOTE = "replaced/", "unchecked"
 
 
@@ -80,6 +83,9 @@ class ObjectTable:
     def __init__(self, index: Index) -> None:
         self._index = index
         self._db = index.db
+        self._other_digests: dict[
+            int, tuple[int, Digests]
+        ] = {}  # of a version beside the cached one
 
     def get(self, key: str) -> StoredObject | None:
         return next(self._select("WHERE key=?", key), None)
@@ -235,17 +241,28 @@ class ObjectTable:
         """Returns the checksums of this version of a file, or None if unknown."""
         query = "SELECT size,block_bytes,blocks FROM digest WHERE ino=? AND version=?"
         row = self._db.execute(query, (ino, version)).fetchone()
-        return None if row is None else Digests(*row)
+        if row is not None:
+            return Digests(*row)
+        other = self._other_digests.get(ino)
+        return other[1] if other is not None and other[0] == version else None
 
     def drop_digests(self, ino: int) -> None:
+        self._other_digests.pop(ino, None)
         self._db.execute("DELETE FROM digest WHERE ino=?", (ino,))
 
     def set_digests(self, ino: int, version: int, digests: Digests) -> None:
-        """Stores the checksums of a version, replacing those of an earlier one."""
-        self._db.execute(
-            "INSERT OR REPLACE INTO digest VALUES(?,?,?,?,?)",
-            (ino, version, digests.size, digests.block_bytes, digests.blocks),
-        )
+        """Stores the checksums of a version. They replace those of another one, unless that is cached."""
+        now = self._index.attr(ino)
+        self._other_digests.pop(ino, None)
+        if now and now.cached and now.version != version and self.digests(ino, now.version):
+            self._other_digests[ino] = version, replace(digests, pieces=b"")
+            if len(self._other_digests) > MAX_OTHER_DIGESTS:
+                del self._other_digests[next(iter(self._other_digests))]
+        else:
+            self._db.execute(
+                "INSERT OR REPLACE INTO digest VALUES(?,?,?,?,?)",
+                (ino, version, digests.size, digests.block_bytes, digests.blocks),
+            )
         self.set_piece_table(digests, digests.pieces)
 
     def piece_table(self, digests: Digests) -> bytes:

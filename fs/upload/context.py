@@ -105,13 +105,10 @@ class UploadRecords(Protocol):
     """The multipart uploads that any node of a cluster can continue from the parts in the store."""
 
     async def record(self, entry: UploadEntry, attr: Attr) -> None:
-        """Adds an upload that has no parts yet. *attr*: the attributes in its metadata."""
-
-    async def forget(self, *upload_ids: str) -> None:
-        """Removes uploads."""
+        """Adds an upload with the attributes in its metadata. Without a checksum, it can only be aborted."""
 
     def has(self, upload_id: str) -> bool:
-        """Returns whether an upload is recorded."""
+        """Returns whether an upload is recorded with its checksum."""
 
     def began_with(self, upload_id: str, attr: Attr) -> bool:
         """Returns whether an upload is recorded with these attributes."""

@@ -225,12 +225,12 @@ class MultipartUpload:
             self._drop_damaged_copy(self._pin)
             return await self._attempt()
         pin, remote = self._pin, transfer.remote
-        _, upload_id, is_resumed = await self._begin(digests, part_bytes)
+        entry, upload_id, is_resumed = await self._begin(digests, part_bytes)
         sent = await self._stored_parts(upload_id, part_bytes) if is_resumed else {}
         if pin is None and transfer.commits is not None and self._is_shared(upload_id):
             # a node of 0.3.0 can leave a wrong part in the store: from now on, only confirmed parts count
             transfer.multipart_table.record_parts(self.entry_id, sent)
-            await transfer.commits.uploads.forget(upload_id)
+            await transfer.commits.uploads.record(entry._replace(whole=b""), attr)
 
         async def send(number: int) -> None:
             offset = (number - 1) * part_bytes

@@ -29,7 +29,7 @@ import trio
 
 from fs.cache.pins import Pin
 from fs.checkpoints.aside import is_aside
-from fs.checkpoints.names import is_log, is_staged
+from fs.checkpoints.names import has_temporary, is_log
 from fs.checkpoints.pointers import is_tracker, may_point
 from fs.errors import FsError
 from fs.keeper.book import KeptSeries
@@ -403,7 +403,7 @@ class Round:
             async for found in in_slices(reversed(newest)):
                 key, number = found.key, found.number
                 is_known = key in queued or key in self._snapshot
-                if found.new is None or is_known or is_staged(key):
+                if found.new is None or is_known or has_temporary(key):
                     continue
                 attr = found.new.attr
                 if (attr.ino, attr.version) not in sent and self._is_large(found):

@@ -4,6 +4,8 @@ Invariants:
 - The elected node begins and completes each multipart upload, so this node makes no object visible.
 - Only parts of the ordered contents reach the store (fs.storage.body). So the parts that it lists are not sent again.
 - A poll is answered without waiting for the store. An order ends when no poll has named it for `EXPIRY_S`.
+- While this node is elected, it sends no part for its predecessor.
+  With SSE-KMS, a part that is sent again gets another ETag.
 - One file at a time gets most requests, and each other file gets one. So files end one after the other, and the next
   order arrives before the link is idle.
 """
@@ -46,7 +48,7 @@ from replicator.uploads.order_messages import (
 T = TypeVar("T")
 log = logging.getLogger("ckptfs.upload")
 
-EXPIRY_S = 30.0
+EXPIRY_S, ELECTED_POLL_S = 30.0, 1.0
 HASH_WAIT_S = 0.005  # enough for checksums that are known already, which saves a poll
 StartTask = Callable[[Callable[[], Awaitable[None]]], None]
 
@@ -79,7 +81,9 @@ class FileUploader:
         store: ObjectStore,
         caller: StoreCaller,
         start_task: StartTask,
+        is_elected: Callable[[], bool],
     ) -> None:
+        self._is_elected = is_elected
         self._versions = versions
         self._store = store
         self._caller = caller
@@ -220,6 +224,8 @@ class FileUploader:
             order.ino, order.version, order.whole, order.key, order.upload_id, number,
             order.part_bytes,
         )  # fmt: skip
+        while self._is_elected():  # noqa: ASYNC110 (the order expires meanwhile)
+            await trio.sleep(ELECTED_POLL_S)
         async with self._caller.pace.part():
             answer = await self._versions.upload_part(part)
         if answer.etag is None:

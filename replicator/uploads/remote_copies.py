@@ -98,26 +98,27 @@ class RemoteCopies:
         report = await self._delegate(order, attr, on_progress, is_here=is_here)
         if report is not None and report.outcome is Outcome.DONE:
             return report.etags, report.piece_table
-        if report is None and not is_here and self._has_only_other_copy(attr):
+        if report is None and not is_here and self._has_late_copy(attr):
             raise VersionLost("its sender fails; the next round uploads the copy of this node")
-        if report is None or is_here:  # the store may refuse only the other node
+        # the store may refuse only the nodes that take orders
+        if report is None or is_here or self._find_without_orders(attr.ino, attr.version):
             return None
         raise self._caller.postpone(entry.key, "uploading", report.problem)
 
-    def _has_only_other_copy(self, attr: Attr) -> bool:
-        """Returns whether one node takes the orders for a version, and a replica has arrived here since."""
+    def _has_late_copy(self, attr: Attr) -> bool:
+        """Returns whether other nodes take the orders for a version, and a replica has arrived here since."""
         now = self._index.attr(attr.ino)
         if now is None or not now.cached or now.version != attr.version:
             return False
         senders = self._senders(attr, is_here=False)
-        return len(senders) == 1 and self.uploads_files(senders[0])
+        return bool(senders) and self.uploads_files(senders[0])
 
     async def _delegate(
         self, order: FileOrder, attr: Attr, on_progress: Callable[[int], None], *, is_here: bool
     ) -> OrderReport | None:
         def nodes() -> list[str | None]:
             senders = self._senders(attr, is_here=is_here)
-            if order.upload_id and not is_here and self._has_only_other_copy(attr):
+            if order.upload_id and not is_here and self._has_late_copy(attr):
                 senders.append("")
             return [node if self.uploads_files(node) else None for node in senders]
 
@@ -224,7 +225,8 @@ class RemoteCopies:
     def put_part(self, part: RemotePart) -> str:
         """Asks a node that has the file to upload a part of it. Returns the ETag. Runs in a thread."""
         try:
-            found = self._find_from_thread(part.ino, part.version)
+            found = trio.from_thread.run_sync(self._find_without_orders, part.ino, part.version)
+            found = found or self._find_from_thread(part.ino, part.version)
         except ObjectMissing as error:
             raise ObjectChanged(str(error)) from None
         with self._asking(found):
@@ -242,6 +244,14 @@ class RemoteCopies:
     def _find(self, ino: int, version: int) -> StoredObject | None:
         """Returns the best replica of a version, or None."""
         return next(self._copies(ino, version), None)
+
+    def _find_without_orders(self, ino: int, version: int) -> StoredObject | None:
+        """Returns a replica on a working node of 0.3.0. The nodes that take orders have had their turn."""
+        for copy in self._copies(ino, version):
+            node = PeerKey.parse(copy.key).node
+            if not (self.uploads_files(node) or self._peers.is_failing(node)):
+                return copy
+        return None
 
     def _copies(self, ino: int, version: int) -> Iterator[StoredObject]:
         """Returns the replicas of a version, the best first. Some appear twice."""

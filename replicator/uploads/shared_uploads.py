@@ -3,8 +3,9 @@
 Invariants:
 - An upload is recorded before its first part is sent.
 - Each part that the store lists for a recorded upload has the right contents (fs.storage.body). Nodes of 0.3.0 check a
-  part only after they have sent it, so the record is deleted before such a node sends one.
-- Otherwise a record stays until its entry has left the table of unfinished uploads.
+  part only after they have sent it, so the record loses its checksum before such a node sends one. A successor can then
+  only abort the upload.
+- A record stays until its entry has left the table of unfinished uploads.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ class SharedUploads:
         self._table = transfer.multipart_table
         self._node_ids = transfer.index.node_ids
         self._commit = commit
-        self._attributes: dict[str, tuple[int, int, int, int]] = {}  # by upload ID
+        self._attributes: dict[str, tuple[int, int, int, int] | None] = {}  # by upload ID
 
     async def take_over(self, kvs: list[Kv]) -> None:
         """Adds the uploads of earlier terms to the table."""
@@ -45,7 +46,7 @@ class SharedUploads:
             except BadRecord as error:
                 log.warning("%s; that upload begins again", error)
                 continue
-            self._attributes[record.upload_id] = record.attributes
+            self._attributes[record.upload_id] = record.attributes if record.whole else None
             if record.upload_id not in known:
                 file = record.key, self._node_ids.node(record.ino), record.version, record.whole
                 entry = self._table.begin(*file, record.part_bytes, None, 0)
@@ -58,24 +59,25 @@ class SharedUploads:
             if self._attributes:
                 ended = sorted(self._attributes.keys() - self._table.upload_ids())
                 async for upload_ids in in_parts(ended, MAX_KEYS):
-                    await self.forget(*upload_ids)
+                    await self._forget(*upload_ids)
 
     async def record(self, entry: UploadEntry, attr: Attr) -> None:
         assert entry.upload_id is not None
-        attributes = self._attributes[entry.upload_id] = _attributes_of(attr)
+        attributes = _attributes_of(attr)
+        self._attributes[entry.upload_id] = attributes if entry.whole else None
         record = UploadRecord(
             entry.key, entry.upload_id, self._node_ids.ino(entry.ino), entry.version, entry.whole,
             entry.part_bytes, attributes,
         )  # fmt: skip
         await self._commit.write({_key_of(entry.upload_id): encode(record)})
 
-    async def forget(self, *upload_ids: str) -> None:
+    async def _forget(self, *upload_ids: str) -> None:
         await self._commit.write(dict.fromkeys(map(_key_of, upload_ids)))
         for upload_id in upload_ids:
             self._attributes.pop(upload_id, None)
 
     def has(self, upload_id: str) -> bool:
-        return upload_id in self._attributes
+        return self._attributes.get(upload_id) is not None
 
     def began_with(self, upload_id: str, attr: Attr) -> bool:
         return self._attributes.get(upload_id) == _attributes_of(attr)

@@ -161,7 +161,11 @@ class ClusterReplicas:
             None
             if uploads is None
             else FileUploader(
-                self.peer_server, transfer.store, transfer.caller, names.background.start_soon
+                self.peer_server,
+                transfer.store,
+                transfer.caller,
+                names.background.start_soon,
+                names.election.knows_files,
             )
         )
 

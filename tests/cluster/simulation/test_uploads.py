@@ -1,6 +1,7 @@
 """The nodes that have large files upload them on the elected node's orders, also through failures."""
 
 import collections
+import itertools
 import os
 import random
 
@@ -17,6 +18,7 @@ from tests.support.nodes.store_faults import FaultPlan
 from tests.support.virtual import processes
 from tests.support.virtual.cluster import LEASE_S, run
 from tests.support.virtual.network import ETCD, PEERS, STORE
+from tests.support.virtual.writer import Process
 
 PART_BYTES, PARTS, PART_S, TRANSFERS = 8 << 10, 30, 1.0, 2
 IN_FLIGHT = TRANSFERS + 1
@@ -337,20 +339,103 @@ def test_a_refused_part_holds_back_its_pointer_until_it_passes():
     play(story, replicas=0)
 
 
-def test_a_node_that_takes_no_orders_continues_part_by_part(monkeypatch):
+@pytest.fixture
+def c_takes_no_orders(monkeypatch):
     def record(*args, uploads_files, **fields):
         return NodeRecord(*args, uploads_files=processes.current.get().host.name != "c", **fields)
 
     monkeypatch.setattr("mount.node.cluster.presence.NodeRecord", record)
 
+
+def test_a_node_that_takes_no_orders_continues_part_by_part(c_takes_no_orders):
     async def story(site):
-        _, b, _ = await site.add("abc")
+        a, b, _ = await site.add("abc")
         await b.write("model", DATA)
         await site.until_parts(PARTS // 2)
         b.kill()
         await site.cluster.until(lambda: site.parts["c"])
-        assert not any(key.startswith(UPLOADS) for key in site.cluster.etcd.model.keys)
+        (upload,) = site.store.uploads()
+        assert not a.parts.cluster.names.leader.uploads.has(upload.upload_id)
         await site.until_stored("model")
         assert site.parts.total() <= PARTS + IN_FLIGHT
+
+    play(story)
+
+
+@pytest.mark.parametrize("fault", ["cut", "refused"])
+def test_a_node_that_takes_no_orders_replaces_a_writer_without_the_store(c_takes_no_orders, fault):
+    async def story(site):
+        _, b, _ = await site.add("abc")
+        if fault == "cut":
+            b.cut(STORE)
+        else:
+            site.errors["b"] = StoreRefused("ExpiredToken")
+        await b.write("model", DATA)
+        await site.until_stored("model")
+        assert site.parts == {"c": PARTS}
+
+    play(story)
+
+
+def test_a_successor_aborts_the_upload_of_a_node_that_takes_no_orders(c_takes_no_orders):
+    async def story(site):
+        a, _, c = await site.add("abc")
+        await c.write("model", DATA)
+        await site.until_parts(PARTS // 2)
+        a.power_off()
+        await site.until_stored("model")
+        assert site.done["start"].total() == 2  # its parts may be wrong
+        await site.until_tidy()
+
+    play(story, replicas=0)
+
+
+def test_the_elected_node_uploads_if_all_other_holders_miss_the_store():
+    async def story(site):
+        _, b, c = await site.add("abc")
+        b.cut(STORE)
+        c.cut(STORE)
+        await b.write("run/model", DATA)
+        await site.until_stored("run/model")
+
+    play(story, replicas=2, bytes_per_s=100_000)
+
+
+@pytest.mark.parametrize("end", ["kill", "leave"])
+def test_a_writer_that_is_elected_sends_no_part_twice_to_a_bucket_with_kms(end):
+    async def story(site):
+        numbers, put = itertools.count(), site.store.put_part
+
+        def put_with_new_etag(key, upload_id, number, body):
+            put(key, upload_id, number, body)
+            parts, etag = site.store._upload(key, upload_id).parts, f"kms{next(numbers)}"
+            parts[number] = type(parts[number])(parts[number].data, {}, etag, 0)
+            return etag
+
+        site.store.put_part = put_with_new_etag
+        a, b = await site.add("ab")
+        await b.write("run/model", DATA * 4)
+        await site.until_parts(PARTS)
+        if end == "leave":
+            await a._call(a.parts.leave)
+        a.kill()
+        await site.cluster.until(lambda: contents(site.store).get("run/model") == DATA * 4)
+        assert site.done["start"].total() == 1 and site.parts.total() <= 4 * PARTS + IN_FLIGHT
+
+    play(story)
+
+
+def test_a_damaged_replica_is_not_uploaded_after_the_version_before():
+    async def story(site):
+        a, b = await site.add("ab")
+        await (job := Process(b)).write("run/last.ckpt", DATA[::-1])
+        await site.until_parts(PARTS // 2)
+        await job.write("run/last.ckpt", DATA)
+        await site.cluster.sleep(3)
+        with a.parts.vfs.arena.opened((await a.stat("run/last.ckpt")).ino, os.O_WRONLY) as fd:
+            os.pwrite(fd, b"damage", 20 * PART_BYTES)
+        assert not (await b.ask("wait", timeout_s=400.0)).timed_out
+        await site.until_stored("run/last.ckpt")
+        assert not site.parts["a"]
 
     play(story)
