@@ -157,6 +157,10 @@ def _is_helper(child: Writer, parent: Writer, group_of: GroupOf) -> bool:
             return False
     elif not parent.has_died:
         return False  # a shell, whose commands have nothing in common
+    elif child.status > 0 and (
+        parent.status == NODE_LOST or parent.ended_ns - child.ended_ns > HELPER_NS
+    ):
+        return False  # the shell has outlived its death
     elif child.loaded and child.writes[-1].began_ns - child.born_ns > HELPER_NS:
         return False  # a trainer that has written its arguments at its start
     return len(saves_of(child.writes, group_of)) < 2

@@ -128,7 +128,9 @@ class Deaths:
             ):
                 if first.id not in seen and seed.id not in seen:
                     jobs.append(job := await self._job_of(first, lost_ns))
-                    seen |= {writer.id for writer in (*job.writers, *job.helpers)}
+                    # a child that has resumed may be a job of its own, whatever its parent has run before
+                    helpers = (one for one in job.helpers if not (one.loaded and one.has_died))
+                    seen |= {writer.id for writer in (*job.writers, *helpers)}
         return [job for job in jobs if job.saves]
 
     async def _job_of(self, first: Writer, lost_ns: dict[int, int]) -> WritingJob:

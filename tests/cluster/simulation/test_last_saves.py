@@ -169,6 +169,61 @@ def test_a_resumed_job_is_lost_with_its_shell(training_s, written):
     run(story)
 
 
+@pytest.mark.parametrize("status", [0, 9], ids=["ended", "killed"])
+@pytest.mark.parametrize("is_elected", [False, True])
+def test_the_earlier_jobs_of_a_lost_driver_are_no_part_of_its_last_one(status, is_elected):
+    async def story(cluster):
+        await second_node(cluster)
+        node, other = cluster.nodes if is_elected else reversed(cluster.nodes)
+        driver, old = Process(node), ["old/a.pt", "old/b.pt"]
+        await train(cluster, job := Process(node, driver), old)
+        await job.exit()
+        for written, end in (1, status), (2, 0):
+            (job := Process(node, driver)).note_load(*old)
+            await train(cluster, job, old[: written if end else 2], [4])
+            await job.exit(end)
+            await cluster.sleep(1)
+        await driver.remove("old")
+        before = await train(cluster, job := Process(node, driver), NUMBERED, (1, 2))
+        await job.exit()
+        (job := Process(node, driver)).note_load(*(name.format(2) for name in NUMBERED))
+        await job.makedirs("run/step_3")
+        await cluster.sleep(0.1)
+        node.power_off()
+        await cluster.sleep(3 * LEASE_S)
+        assert await tree_of(other) == before
+        assert not any("step_3" in name for name in await other.listdir("run"))
+
+    run(story)
+
+
+@pytest.mark.parametrize("resumes", [False, True])
+@pytest.mark.parametrize("is_elected", [False, True])
+def test_a_run_that_a_lost_driver_has_removed_stays_away(resumes, is_elected):
+    async def story(cluster):
+        await second_node(cluster)
+        node, other = cluster.nodes if is_elected else reversed(cluster.nodes)
+        await train(cluster, job := Process(node, driver := Process(node)), FIXED)
+        await job.exit()
+        (job := Process(node, driver)).note_load(*FIXED)
+        await write(job, FIXED[:1], 4)
+        await job.kill()
+        await cluster.sleep(1)
+        if resumes:
+            (job := Process(other)).note_load(*FIXED)
+            await write(job, FIXED, 4)
+            await job.exit()
+            await cluster.sleep(1)
+        for name in FIXED:
+            await driver.remove(name)
+        await cluster.sleep(1)
+        node.power_off()
+        await cluster.sleep(3 * LEASE_S)
+        assert not await tree_of(other)
+
+    run(story)
+
+
 @pytest.mark.parametrize(("last", "pause_s"), [(30, 70), (40, 2)])
 def test_a_job_that_deletes_first_survives_its_lesson(last, pause_s):
     names = LAYOUTS["unknown directories"][:2]
