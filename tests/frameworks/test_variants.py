@@ -57,13 +57,13 @@ def test_contents_decide_whether_a_file_is_cut_off(torch):
         written_by(save_package),
         written_by(compress),
         written_by(lambda file: numpy.savez(file, array)),
+        written_by(lambda file: numpy.save(file, array)),
         lib.need("safetensors.torch").save(state),
         pickle.dumps(array) + b"a checksum",
     ]
     unknown = [
         gzip.compress(saved()),
         saved(pickle_protocol=1, **legacy),
-        written_by(lambda file: numpy.save(file, array)),
     ]
     for name in NAMES:
         for number, data in enumerate(known + unknown):

@@ -30,7 +30,9 @@ class CountingUploader(FileUploader):
     """The product's uploader, except that a file only takes its time on the link."""
 
     def __init__(self, cluster, start_task) -> None:
-        super().__init__(self, None, StoreCaller(trio.CapacityLimiter(1)), start_task)
+        super().__init__(
+            self, None, StoreCaller(trio.CapacityLimiter(1)), start_task, lambda: False
+        )
         self._cluster = cluster
         self._idle_s = 0.0  # when the link has sent all that it was given
 

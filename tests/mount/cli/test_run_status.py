@@ -121,7 +121,7 @@ def test_a_failing_store_is_not_blamed_on_a_rule(make_mount, disk):
     disk.go_offline()
     for step in range(1, 5):
         save(mount, f"run/step_{step}.pt")
-    wait_until(lambda: "object store fail" in text_of(mount, "run"), "the cause")
+    wait_until(lambda: "uploads fail" in text_of(mount, "run"), "the cause")
     assert "a rule" not in text_of(mount, "run")
     disk.go_online()
 
