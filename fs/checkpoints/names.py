@@ -92,7 +92,12 @@ _TEXT_LOG = re.compile(
 _RUN_NAME = re.compile(r"[a-z]\w*[-_](?:[-\w]|\.\d)+", re.IGNORECASE)
 _PLAIN_ENGLISH = _words("temp|part|partial")
 _STAGED = _words("checkpoint|ckpt|model|weights|variables|state|save|best|last|latest|dir")
-_BARE_STEP = re.compile(r"\d+[-_.].*|[._]?te?mp[-_.]\d+", re.IGNORECASE)
+# 100.tmp, 100_tmp_4f2a and tmp_100, but no date and no 01_tmp_test
+_BARE_STEP = re.compile(
+    r"(?!\D*20\d\d(?:0[1-9]|1[0-2])(?:0[1-9]|[1-3]\d)(?!\d))"
+    r"(?:\d+(?:\..*|[-_][a-z]+(?:[-_.][-0-9a-f]+)?)|[._]?te?mp[-_.]\d+)",
+    re.IGNORECASE,
+)
 _TEMPORARY = re.compile(
     r"(?:.*[-_.])?tmp(?:[-_.].*)?|.*[-_.](?:part|partial|incomplete)(?:\.[a-z]+)*"
     r"|.*\.(?:temp|partial|incomplete)[-_.].*|.*\.(?:tmp|tempstate)[0-9a-f]+"

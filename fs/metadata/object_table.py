@@ -83,9 +83,8 @@ class ObjectTable:
     def __init__(self, index: Index) -> None:
         self._index = index
         self._db = index.db
-        self._other_digests: dict[
-            int, tuple[int, Digests]
-        ] = {}  # of a version beside the cached one
+        # of a version beside the cached one
+        self._other_digests: dict[int, tuple[int, Digests]] = {}
 
     def get(self, key: str) -> StoredObject | None:
         return next(self._select("WHERE key=?", key), None)

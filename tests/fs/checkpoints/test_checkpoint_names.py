@@ -108,6 +108,8 @@ TEMPORARY = [
     "a/step_5.incomplete/b",
     "tmp/run/step_5.tmp/a",
     "tmp_100/a",
+    "100_tmp/global_step100/a",
+    "20000000_tmp_4f2a/a",
     "tmp-checkpoint-500/global_step500/a",
     "run/model.tmp/a",
 ]
@@ -133,7 +135,11 @@ def test_temporary_names_are_not_checkpoints(key: str) -> None:
     assert is_staged(key)
 
 
-@pytest.mark.parametrize("run", ["tmp", "alice/tmp/sft", "tmp_trainer", "tmp-run2", "debug_temp"])
+RUNS = ["tmp", "alice/tmp/sft", "tmp_trainer", "tmp-run2", "debug_temp"]
+NUMBERED_RUNS = ["2026-12-28_tmp", "20261228_tmp", "tmp_20261228", "01_tmp_test", "7b-lora-tmp"]
+
+
+@pytest.mark.parametrize("run", RUNS + NUMBERED_RUNS)
 def test_a_run_may_lie_in_a_temporary_directory(run: str) -> None:
     found = recognise(f"{run}/checkpoint-500/model.pt")
     assert found is not None
