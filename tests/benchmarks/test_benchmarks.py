@@ -157,6 +157,17 @@ def test_many_names() -> None:
     assert rows["cluster: a node takes over"]["longest step"][0] > 0
 
 
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.services
+def test_between_nodes() -> None:
+    command = [sys.executable, *"-m tests.benchmarks.between_nodes --mib 56 --rounds 1".split()]
+    output = subprocess.check_output([*command, "--json"], cwd=harness.REPO_ROOT, timeout=200)
+    samples = [list(row["samples"].values()) for row in json.loads(output)["rows"]]
+    assert len(samples) == 5
+    assert all(value > 0 for ((value,),) in samples)
+
+
 @pytest.mark.mount
 def test_minimal_fs() -> None:
     with mount_baseline() as path:
