@@ -380,11 +380,7 @@ class _Undo:
                 for file in scene.below.get(key, ())
             ):
                 entries[key] = scene.now[key]
-        return [
-            one
-            for key, one in sorted(entries.items())
-            if entries.keys().isdisjoint(_directories_above(key))
-        ]
+        return outermost(entries)
 
     def _was_left_open(self, file: SavedFile) -> bool:
         last = self._scene.last_write(file)
@@ -414,6 +410,15 @@ def directories_of(writes: Iterable[Write], group_of: GroupOf) -> set[str]:
         if write.kind is Kind.DIRECTORY:
             directories.add(write.key)
     return directories
+
+
+def outermost(entries: Mapping[str, SavedFile]) -> list[SavedFile]:
+    """Returns the entries, given by key, that do not move with a directory among them."""
+    return [
+        one
+        for key, one in sorted(entries.items())
+        if entries.keys().isdisjoint(_directories_above(key))
+    ]
 
 
 def _directories_above(key: str) -> Iterator[str]:

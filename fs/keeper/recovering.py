@@ -35,7 +35,7 @@ from fs.checkpoints.records import (
     replace,
 )
 from fs.checkpoints.recovery import Aftermath, plan_recovery
-from fs.checkpoints.undo import Kept
+from fs.checkpoints.undo import Kept, outermost
 from fs.checkpoints.writes import NODE_LOST, Kind, Writer, role_in_job
 from fs.errors import CkptfsError
 from fs.keeper.batches import BATCH_FILES, keep_if
@@ -225,7 +225,7 @@ class Recoverer:
             is_between = save.label != plan.back.label and save.saved_ns > plan.back.saved_ns
             if is_between and any(file.is_data and self._reviewer.is_lost(file) for file in files):
                 aside |= {entry.key: entry for entry in save.listing.entries}
-        return replace(plan, aside=tuple(aside.values()))
+        return replace(plan, aside=tuple(outermost(aside)))
 
     async def _is_certain(self, series: KeptSeries, plan: Restoration, deadline_s: float) -> bool:
         """Returns True at once if a plan relies on no object in doubt, and otherwise False after a pause."""
