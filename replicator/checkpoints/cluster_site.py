@@ -214,7 +214,17 @@ class ClusterSite:
 
     def writers(self) -> Iterable[OpenWriter]:
         known = self.losses.known.keys() | self._live.keys()
-        return [writer for arena in self._marks.keys() & known for writer in self._marks[arena]]
+        marks = (writer for arena in self._marks.keys() & known for writer in self._marks[arena])
+        return list(dict.fromkeys((*marks, *self._rewriting())))
+
+    def _rewriting(self) -> list[OpenWriter]:
+        """Returns the writers of this node whose truncations its index shows, perhaps before their marks."""
+        own, paths = self._own, set[str]()
+        for attr in filter(None, map(own.index.attr, own.open_files.writing_inodes())):
+            record = self._metadata.cache.published(own.index.node_ids.ino(attr.ino))
+            if record is not None and record.version < attr.version:
+                paths.update(own.paths.keys(attr.ino))
+        return [writer for writer in own.writers() if writer.key in paths] if paths else []
 
     def endings(self, arena: int) -> list[Ending]:
         if arena not in self.losses.known and arena not in self._live:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from functools import partial
 
 import trio
 
 from fs.checkpoints.bursts import saves_of
 from fs.checkpoints.names import is_best
-from fs.checkpoints.records import WholeSave
+from fs.checkpoints.records import SavedFile, WholeSave
 from fs.checkpoints.save import Save
 from fs.checkpoints.saves import SaveHistory
 from fs.keeper.book import KeptSeries
@@ -135,8 +136,14 @@ async def whole_saves(node: Node, request: CheckpointsRequest, job: Job) -> Chec
 
 
 async def _kept_saves(node: Node, series: KeptSeries, saves: list[Save]) -> KeptSaves:
-    def describe(save: WholeSave | None) -> KeptSave:
-        return KeptSave(save.largest().key, save.saved_ns) if save and save.files else KeptSave()
+    def is_uploaded(file: SavedFile) -> bool:
+        ino, uploads = node.core.index.node_ids.node(file.ino), node.uploads
+        return uploads is not None and not uploads.schedule.is_excluded(file.key, ino)
+
+    def describe(kept: WholeSave | None, is_wanted: Callable[[SavedFile], bool]) -> KeptSave:
+        if kept is None or not kept.files or any(map(is_wanted, _late_files(saves, kept))):
+            return KeptSave()
+        return KeptSave(kept.largest().key, kept.saved_ns)
 
     record, last = series.record, saves[-1]
     unwritten = (_unwritten(series.history) or _unwritten_by_job(node, last))[:MAX_LISTED]
@@ -148,8 +155,20 @@ async def _kept_saves(node: Node, series: KeptSeries, saves: list[Save]) -> Kept
     replicated = KeptSave()
     with trio.move_on_after(HOLDERS_S):
         if await _is_on_two_nodes(node, record.ram.safe):
-            replicated = describe(record.ram.safe)
-    return KeptSaves(newest.key, replicated, describe(record.store.safe), lengths_s, unwritten)
+            replicated = describe(record.ram.safe, lambda file: True)
+    stored = describe(record.store.safe, is_uploaded)
+    return KeptSaves(newest.key, replicated, stored, lengths_s, unwritten)
+
+
+def _late_files(saves: list[Save], kept: WholeSave) -> Iterator[SavedFile]:
+    """Yields the weights that a save has added to *kept*, which then holds only its early ranks."""
+    then, carried = {file.id for file in kept.files}, set(kept.carried)
+    for save in saves:
+        files = [file for file in save.data() if not is_best(file.key)]
+        is_same = any(file.id in then and file.key not in carried for file in files)
+        if is_same and save.label == kept.label:
+            others = {*save.results(), *save.additions()}
+            yield from (file for file in files if file.id not in then and file.key not in others)
 
 
 def _unwritten(history: SaveHistory) -> list[str]:

@@ -13,6 +13,7 @@ from tests.support.nodes.store_faults import FaultPlan
 from tests.support.tiers import mostly_long
 from tests.support.virtual import processes
 from tests.support.virtual.cluster import LEASE_S, run
+from tests.support.virtual.commands import status_of
 from tests.support.virtual.network import PEERS
 from tests.support.virtual.writer import Process
 
@@ -240,6 +241,53 @@ def test_a_job_that_deletes_first_survives_its_lesson(last, pause_s):
         assert await tree_of(job.node) == before
 
     run(story, **ALONE)
+
+
+def test_ranks_with_unlike_files_leave_their_directory_together():
+    async def story(cluster):
+        node, names = await second_node(cluster), ("c.bin", "b.bin", "a.pt")
+        ranks = [Process(node) for _ in names]
+        for step in (1, 2, 3):
+            if step == 3:
+                before = await tree_of(node)
+                cluster.network.bytes_per_s = 1000  # only small files get a copy
+            for rank, name in zip(ranks, names, strict=True):
+                size = 70_000 if name == "c.bin" else 200_000
+                await rank.write(f"run/step_{step}/{name}", cluster.rng.randbytes(size))
+                await cluster.sleep(3)
+            await ranks[-1].write("run/latest", b"step_%d" % step)
+            await cluster.sleep(100 if step < 3 else 1)
+        node.power_off()
+        await cluster.sleep(3 * LEASE_S)
+        assert await tree_of(cluster.nodes[0]) == before
+
+    run(story)
+
+
+@pytest.mark.parametrize("folder", ["run/step_{}", "run"])
+def test_a_file_that_gets_its_size_and_name_before_its_close_is_saved_once(folder):
+    """safetensors does that. The elected node sees its own truncations before they are published."""
+
+    async def story(cluster):
+        await cluster.add()
+        node = await cluster.elected()
+        for step in (1, 2, 3):
+            await node.makedirs(home := folder.format(step))
+            await node.write(f"{home}/optimizer.pt", contents(step))
+            fh = await node.open(f"{home}/.tmpAb12Cd", os.O_EXCL)
+            node.append(fh, contents(step))
+            await node.truncate(f"{home}/.tmpAb12Cd", len(contents(step)))
+            await cluster.sleep(0.01)
+            node.append(fh, b"")
+            await node.rename(f"{home}/.tmpAb12Cd", f"{home}/model.bin")
+            await cluster.sleep(0.04)
+            await node.close_file(fh)
+            await cluster.sleep(100)
+        assert len((await status_of(node, "run")).save_s) == 3
+        (series,) = node.parts.keeper.book.series.values()
+        assert all(len(save.written) == 2 for save in series.history.saves)
+
+    run(story)
 
 
 def test_a_file_of_the_save_before_stays_no_companion():

@@ -265,3 +265,19 @@ def test_a_run_gets_its_own_warnings_only():
             assert sorted(text.partition(":")[0] for text in warnings) == named
 
     run(story, has_store=True, cluster="", rules=[{"path": "**", "persist": "every 10th"}])
+
+
+@pytest.mark.parametrize("folder", ["run/step_1", "run"])
+def test_the_early_ranks_of_a_first_save_do_not_stand_for_it(folder):
+    async def story(cluster):
+        node = await cluster.add()
+        await node.write(f"{folder}/rank_0.pt", cluster.rng.randbytes(SIZE))
+        await cluster.sleep(100)
+        assert (await status_of(node, "run")).in_store
+        node.cut(STORE)
+        await node.write(f"{folder}/rank_1.pt", cluster.rng.randbytes(SIZE))
+        await cluster.sleep(5)
+        status = await status_of(node, "run")
+        assert (status.in_store, status.survives_node) == (None, None)
+
+    run(story, has_store=True, cluster="")

@@ -299,6 +299,12 @@ class Node:
 
         await self._call(chmod)
 
+    async def truncate(self, path: str, size: int) -> None:
+        async def truncate() -> None:
+            await self._vfs.setattr((await self._find(path)).ino, Change(size=size), ROOT)
+
+        await self._call(truncate)
+
     async def rename(self, old: str, new: str, op: Op = ROOT) -> None:
         async def rename() -> None:
             await self._vfs.rename(await self._place(old), await self._place(new), 0, op)
