@@ -275,8 +275,8 @@ class Etcd:
         self._certificates = certificates
         self.load_certificate()
         self._failover = _Failover(endpoints, None if is_pinned else certificates)
-        # GIVE_UP_S has time for one silent member, but five members keep their quorum with two
-        self._give_up_s = give_up_s + REQUEST_S * max(0, (len(endpoints) - 1) // 2 - 1)
+        # after an election, a request may still meet each silent member that the quorum can spare
+        self._give_up_s = give_up_s + REQUEST_S * ((len(endpoints) - 1) // 2)
         self._limiter = trio.CapacityLimiter(REQUESTS_AT_ONCE)
         self.requests = self.transactions = self.sent_bytes = 0
         self.watched_bytes = 0  # received by watches

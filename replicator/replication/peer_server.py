@@ -29,7 +29,7 @@ import os
 import socket
 import stat
 from collections import Counter, OrderedDict
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Container, Iterator
 from dataclasses import replace
 
 import msgspec
@@ -126,6 +126,7 @@ class PeerServer:
         self._hashing: dict[tuple[int, int], trio.Event] = {}
         self._links = trio.CapacityLimiter(MAX_LINKS)
         self._idle: OrderedDict[Link, trio.CancelScope] = OrderedDict()
+        self._sending: dict[trio.CancelScope, str] = {}  # the receivers of files
         self._unauthenticated: dict[trio.CancelScope, str] = {}  # addresses, the oldest first
         self._refusal_logged_s = -math.inf
         self.sent_bytes = 0
@@ -462,13 +463,30 @@ class PeerServer:
         end = offset + count
         while offset < end:
             piece = await self._limit_rate(min(end - offset, PIECE_BYTES))
-            with self._before_uploads(link, ino, piece):
+            with self._before_uploads(link, ino, piece), self._while_member(link.peer):
                 await link.send_file(fd, offset, piece)
             offset += piece
             self._count_sent(ino, piece)
         if count >= COPY_BYTES and self._is_urgent(link, ino, count):
             rest_bytes = os.fstat(fd).st_size - self.sent_bytes_of(ino)
             self._priority.note_request(ino, count, expects_more=rest_bytes >= COPY_BYTES)
+
+    @contextlib.contextmanager
+    def _while_member(self, node: str) -> Iterator[None]:
+        with trio.CancelScope() as scope:
+            self._sending[scope] = node
+            try:
+                yield
+            finally:
+                del self._sending[scope]
+        if scope.cancelled_caught:
+            raise EOFError(f"node {node} has left the cluster")
+
+    def members_changed(self, members: Container[str]) -> None:
+        """Ends the sends to nodes that have died. Until their time limit, a deleted file would keep its memory."""
+        for scope, node in self._sending.items():
+            if node not in members:
+                scope.cancel()
 
     def _count_sent(self, ino: int, size_bytes: int) -> None:
         self.sent_bytes += size_bytes

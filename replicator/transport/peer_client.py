@@ -496,6 +496,10 @@ class PeerClient:
             try:
                 return self._use(node, idle, call)
             except (OSError, ProtocolError) as error:
+                with self._lock:  # a firewall forgets them together
+                    others = self._idle.pop(node, [])
+                for other in others:
+                    other.close()
                 if isinstance(error, TimeoutError) or self._directory.address_of(node) is None:
                     raise
         on_bytes = functools.partial(self._lateness.note_bytes, node)

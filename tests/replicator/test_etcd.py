@@ -12,6 +12,7 @@ from unittest import mock
 
 import pytest
 import trio
+import trio.testing
 import urllib3
 
 from mount.cli.cluster import make_authority, make_node
@@ -349,6 +350,23 @@ def test_requests_and_watches_leave_two_silent_members(own_etcd, monkeypatch):
             nursery.cancel_scope.cancel()
 
     run(body)
+
+
+@pytest.mark.parametrize("count", [3, 5])
+def test_a_request_outlasts_an_election_and_the_silent_members(count):
+    """The first member is well, but has passed the request to the leader, whose machine has failed."""
+    client = Etcd([("127.0.0.1", port) for port in range(1, count + 1)])
+
+    async def call(endpoint, method, request, timeout_s):
+        if endpoint[1] <= 1 + count // 2:
+            await trio.sleep(timeout_s)
+            raise TimeoutError("timed out")
+        await trio.sleep(0.1)
+        return b""
+
+    with mock.patch.object(client._connections, "call", call):
+        trio.run(client.revoke, 7, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert client.requests == 2 + count // 2
 
 
 def test_watch_ends_when_its_member_has_no_leader(own_etcd, monkeypatch):

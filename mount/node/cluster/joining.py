@@ -192,7 +192,14 @@ def _listen(
     """Opens the socket for other nodes, unless an earlier worker's, which was *kept*, fits. Raises CannotListen."""
     host, port = parse_listen(text) if text else (own_address(endpoints, one_machine=loopback), 0)
     try:
-        found = socket.getaddrinfo(address_in(host), port, type=socket.SOCK_STREAM)[0]
+        try:
+            found = socket.getaddrinfo(address_in(host), port, type=socket.SOCK_STREAM)[0]
+        except (CkptfsError, OSError) as error:
+            if kept is None:
+                raise
+            # the jobs of this node do not need the network
+            log.warning("cannot find %s (%s); staying on %s", host, error, kept.getsockname()[0])
+            return kept
         address = found[4][0]
         if loopback and not ipaddress.ip_address(address).is_loopback:
             raise CannotListen(

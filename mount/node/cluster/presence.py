@@ -77,4 +77,5 @@ class Presence:
         self._replicas.holders.members_changed()
         self._replicas.copier.members_changed()
         self._names.peers.members_changed()
+        self._replicas.peer_server.members_changed(self._names.membership.members)
         self._replicas.site.members_changed()

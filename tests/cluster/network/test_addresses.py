@@ -90,3 +90,18 @@ def test_listen_takes_an_interface_or_a_subnet():
     lines = run_in(network, LISTEN, *expected).splitlines()
     for line, start in zip(lines, expected.values(), strict=True):
         assert line.startswith(start)
+
+
+RESTART = """
+import os, sys
+from mount.node.cluster.joining import _listen
+kept = _listen(sys.argv[1], [], None, loopback=False)
+assert not os.system(sys.argv[2])
+print(_listen(sys.argv[1], [], kept, loopback=False) is kept)
+"""
+
+
+@pytest.mark.parametrize("listen", ["two", "10.9.2.0/24"])
+@pytest.mark.parametrize("fault", ["link set two down", "address flush dev two", "link delete two"])
+def test_a_new_worker_starts_while_its_network_is_down(listen, fault):
+    assert run_in(TWO_NETWORKS, RESTART, listen, f"ip {fault}").strip() == "True"

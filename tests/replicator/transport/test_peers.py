@@ -18,6 +18,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import trio
@@ -255,6 +256,46 @@ def test_new_connection_replaces_an_idle_one(holder: Make, monkeypatch: pytest.M
                 assert read(peers, 0, 1000) == a.data
         for peers in many:
             peers.close()
+
+    a.serve(test)
+
+
+def test_one_failed_connection_closes_the_idle_ones(holder: Make) -> None:
+    """A firewall forgets them together, and each would take its time limit."""
+    a = holder(os.urandom(1000))
+
+    def test() -> None:
+        peers, forgotten = a.peers(), [mock.Mock(address=a.address) for _ in range(3)]
+        for connection in forgotten:
+            connection.call.side_effect = TimeoutError("timed out")
+        peers._idle["a"] = list(forgotten)
+        with pytest.raises(StoreError, match="timed out"):
+            read(peers, 0, 1000)
+        assert all(connection.close.called for connection in forgotten)
+        peers._failures.clear()
+        assert read(peers, 0, 1000) == a.data
+        peers.close()
+
+    a.serve(test)
+
+
+@pytest.mark.parametrize("is_dead", [True, False])
+def test_a_send_ends_with_the_death_of_its_receiver(holder: Make, is_dead: bool) -> None:
+    """It keeps the file open, and so the memory of a deleted one."""
+    a = holder(bytes(16 * MIB))
+
+    def test() -> None:
+        with socket.create_connection(a.address, DEADLINE_S) as taker:
+            taker.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, MIB // 4)
+            SECRET.check_server(taker)
+            taker.sendall(encode(hello("b")) + encode(Fetch(INO, FILE_VERSION, 0, 16 * MIB)))
+            got = 0
+            while got < MIB and (piece := taker.recv(MIB)):
+                got += len(piece)
+            trio.from_thread.run_sync(a.service.members_changed, {"a"} if is_dead else {"a", "b"})
+            while got < 16 * MIB and (piece := taker.recv(MIB)):
+                got += len(piece)
+            assert (got < 16 * MIB) == is_dead
 
     a.serve(test)
 
