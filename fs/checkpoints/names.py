@@ -94,8 +94,8 @@ _PLAIN_ENGLISH = _words("temp|part|partial")
 _STAGED = _words("checkpoint|ckpt|model|weights|variables|state|save|best|last|latest|dir")
 # 100.tmp, 100_tmp_4f2a and tmp_100, but no date and no 01_tmp_test
 _BARE_STEP = re.compile(
-    r"(?!\D*20\d\d(?:0[1-9]|1[0-2])(?:0[1-9]|[1-3]\d)(?!\d))"
-    r"(?:\d+(?:\..*|[-_][a-z]+(?:[-_.][-0-9a-f]+)?)|[._]?te?mp[-_.]\d+)",
+    r"(?!\D*20\d\d[-_.]?(?:0[1-9]|1[0-2])[-_.]?(?:0[1-9]|[1-3]\d)(?!\d)|0\d(?:[-_][a-z]+){2,}$)"
+    r"(?:\d+[-_.].*|[._]?te?mp[-_.]\d+)",
     re.IGNORECASE,
 )
 _TEMPORARY = re.compile(

@@ -110,6 +110,9 @@ TEMPORARY = [
     "tmp_100/a",
     "100_tmp/global_step100/a",
     "20000000_tmp_4f2a/a",
+    "100_tmp_x7kq2m_a/a",
+    "100_rank0_tmp/a",
+    "01_tmp/a",
     "tmp-checkpoint-500/global_step500/a",
     "run/model.tmp/a",
 ]
