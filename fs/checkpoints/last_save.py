@@ -20,7 +20,7 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from fs.checkpoints.bursts import Burst
-from fs.checkpoints.completeness import covers, has_final_marker, objection
+from fs.checkpoints.completeness import covers, has_final_marker, objection, rank_metadata_of
 from fs.checkpoints.jobs import WritingJob
 from fs.checkpoints.judge import FileVerdict
 from fs.checkpoints.learning import is_named_like_data
@@ -306,7 +306,7 @@ class _Case:
             file is self.save.writes[-1] and self.first_end.has_died and self.ended_within(DUE_NS)
         )
         is_last = is_last and not is_report(file.key)
-        if not file.size and min(usual_sizes, default=0) and not has_final_marker(self.sizes):
+        if not file.size and min(usual_sizes, default=0) and not self._may_be_empty(file):
             return FileVerdict(
                 "it is empty", is_proof=is_last or file.role in self.save.large_roles
             )
@@ -323,6 +323,13 @@ class _Case:
             is_last and file.size < min(usual_sizes, default=0) and file.key.endswith(".json")
         )
         return FileVerdict(verdict.problem, verdict.is_proof or is_short)
+
+    def _may_be_empty(self, file: Write) -> bool:
+        """Returns whether a marker confirms a file. DCP leaves an empty shard for a rank without tensors."""
+        directory, name = posixpath.split(file.key)
+        indexes = (".metadata", own) if (own := rank_metadata_of(name)) else ()
+        is_indexed = any(posixpath.join(directory, index) in self.sizes for index in indexes)
+        return is_indexed or has_final_marker(self.sizes)
 
     def ended_within(self, limit_ns: int) -> bool:
         """Returns whether the first end came soon after the job's last work on the save, also on a temporary file."""

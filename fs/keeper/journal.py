@@ -5,6 +5,7 @@ A row is a process ("<number>/") or one of its changes ("<number>/<serial>").
 Invariants:
 - The rows of a process are stored and sent only once it has to do with weights, so that `tar x` costs nothing.
 - Stored rows are in the index, which survives the worker. A full index fails no system call.
+- Requests can overtake each other. A row has arrived only if no request with an older value of it was still running.
 - A process keeps its last KEPT_SAVES saves, and at most MAX_WRITES changes. Processes that have ended make room first.
 """
 
@@ -16,6 +17,7 @@ import sqlite3
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import msgspec
 
@@ -33,7 +35,13 @@ MAX_KEY_LENGTH = 1024
 MAX_OPEN_KEYS = 16
 RECENT_DEATH_NS = 120 * 10**9  # the last keeper may not have handled such a one
 EntryId = tuple[int, int]  # the number of a process, and a serial
-Rows = Mapping[str, bytes | None]  # None: deleted
+
+
+class Rows(NamedTuple):
+    """The rows of one request; None: deleted. *clock*: orders it among the changes of the journal."""
+
+    values: Mapping[str, bytes | None]
+    clock: int
 
 
 @dataclass(eq=False)
@@ -56,8 +64,9 @@ class Journal:
         self._index = index
         self._on_end = on_end
         self._processes: dict[int, _Process] = {}
-        self._unsent: dict[str, None] = {}
-        self._serial = 0
+        self._unsent: dict[str, int] = {}  # the clock at which each row became unsent
+        self._clock = self._serial = 0
+        self.outdated: set[str] = set()  # rows that an older value may have replaced at the keeper
         self.has_gaps = True  # the keeper may have rows that were deleted here
 
     def load(self, *, is_new_mount: bool) -> None:
@@ -255,10 +264,9 @@ class Journal:
         if process.is_stored:
             self._store(name, None if row is None else msgspec.msgpack.encode(row))
         if process.is_shared:
-            self._unsent.pop(name, None)
-            self._unsent[name] = None
+            self._note_unsent(name)
             if len(self._unsent) > 4 * MAX_ROWS:  # etcd has been unreachable for long
-                self._unsent = {}
+                self._unsent, self.outdated = {}, set()
                 self.send_again()
                 self.has_gaps = True
 
@@ -281,29 +289,35 @@ class Journal:
 
     def unsent(self, limit: int) -> Rows:
         """Returns rows that the keeper may lack, the newest first."""
-        return {
-            name: self._value_of(name) for name in itertools.islice(reversed(self._unsent), limit)
-        }
+        names = itertools.islice(reversed(self._unsent), limit)
+        return Rows({name: self._value_of(name) for name in names}, self._clock)
 
-    def confirm(self, rows: Rows) -> None:
-        """Notes that rows have arrived. One that has changed since may have replaced its successor."""
-        for name, value in rows.items():
-            if value == self._value_of(name):
+    def settle(self, rows: Rows, *, has_arrived: bool) -> None:
+        """Notes the end of a request, also of one whose outcome is unknown."""
+        for name, value in rows.values.items():
+            if value != self._value_of(name):
+                self._note_unsent(name)
+                self.outdated.add(name)
+            elif has_arrived and self._unsent.get(name, 0) <= rows.clock:
                 self._unsent.pop(name, None)
-            else:
-                self._unsent[name] = None
+                self.outdated.discard(name)
+
+    def _note_unsent(self, name: str) -> None:
+        self._clock += 1
+        self._unsent.pop(name, None)
+        self._unsent[name] = self._clock
 
     def send_again(self) -> None:
         for number, process in self._processes.items():
-            if process.is_shared:
-                self._unsent |= {_name_of(number, serial): None for serial in (*process.writes, 0)}
+            for serial in (*process.writes, 0) if process.is_shared else ():
+                self._note_unsent(_name_of(number, serial))
 
     def remove_strays(self, names: Iterable[str]) -> None:
         """Sends the deletion of those rows that the keeper has, and that no longer exist."""
         for name in names:
             with contextlib.suppress(ValueError):
                 if self._value_of(name) is None:
-                    self._unsent[name] = None
+                    self._note_unsent(name)
         self.has_gaps = False
 
 

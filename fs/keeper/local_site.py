@@ -165,9 +165,9 @@ class LocalSite:
     def _read_journal(self) -> None:
         journal = self._own.journal
         rows = journal.unsent(journal.backlog)
-        for name, value in rows.items():
+        for name, value in rows.values.items():
             self._book.writers.apply(journal.arena, name, value)
-        journal.confirm(rows)
+        journal.settle(rows, has_arrived=True)
 
     def _report_endings(self, on_ending: OnEnding) -> None:
         if self._endings is not self._own.endings:

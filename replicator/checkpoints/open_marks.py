@@ -17,7 +17,7 @@ from fs.keeper.local_site import OwnFiles
 from replicator.checkpoints.keys import ENDED, WRITING, arena_key, value_of
 from replicator.etcd import RETRY_S, Etcd, EtcdError, Txn, below
 from replicator.membership import Membership
-from replicator.metadata.journal_rows import MAX_OPERATIONS, add_rows, rows_head
+from replicator.metadata.journal_rows import MAX_OPERATIONS, rows_head, send_with_rows
 
 POLL_S = 0.05
 MAX_MARKS = 1000
@@ -69,11 +69,9 @@ class OpenMarks:
                 txn = txn.put(key, pack(value)) if value else txn.delete(key)
                 self._published.pop(kind, None)
             journal = self._own.journal
-            if changed or journal.backlog > MAX_BACKLOG:
+            if changed or journal.outdated or journal.backlog > MAX_BACKLOG:
                 await self._send_backlog(lease)
-                rows = add_rows(txn, journal, MAX_OPERATIONS)
-                await self._etcd.txn(txn)
-                journal.confirm(rows)
+                await send_with_rows(self._etcd, txn, journal, MAX_OPERATIONS)
                 self._published |= changed
 
     async def _send_backlog(self, lease: int) -> None:
@@ -86,9 +84,7 @@ class OpenMarks:
             self._journal_lease = lease
             journal.send_again()
         while journal.backlog > MAX_OPERATIONS:
-            rows = add_rows(txn := Txn(), journal, MAX_OPERATIONS)
-            await self._etcd.txn(txn)
-            journal.confirm(rows)
+            await send_with_rows(self._etcd, Txn(), journal, MAX_OPERATIONS)
 
     async def read(self) -> list[OpenWriter]:
         """Returns the files that are open for writing on all nodes, also on those that have just died.

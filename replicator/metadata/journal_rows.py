@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from fs.keeper.journal import Journal, Rows
-from replicator.etcd import Txn
+from fs.keeper.journal import Journal
+from replicator.etcd import Etcd, Txn, TxnResult
 
 WRITERS = b"journal/"  # the election follows all keys that begin with "writer"
 MAX_OPERATIONS = 120  # etcd accepts 128 in a transaction
@@ -13,12 +13,16 @@ def rows_head(arena: int) -> bytes:
     return WRITERS + b"%05x/" % arena
 
 
-def add_rows(txn: Txn, journal: Journal, limit: int) -> Rows:
-    """Adds up to *limit* unsent rows. Confirm them to the journal if the transaction succeeds."""
+async def send_with_rows(etcd: Etcd, txn: Txn, journal: Journal, limit: int) -> TxnResult:
+    """Executes a transaction together with up to *limit* unsent rows. Raises EtcdError."""
     rows, head = journal.unsent(max(0, limit)), rows_head(journal.arena)
-    for name, value in rows.items():
+    for name, value in rows.values.items():
         if value is None:
             txn.delete(head + name.encode())
         else:
             txn.put(head + name.encode(), value)
-    return rows
+    result = None
+    try:
+        return (result := await etcd.txn(txn))
+    finally:
+        journal.settle(rows, has_arrived=result is not None and result.succeeded)

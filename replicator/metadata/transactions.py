@@ -27,7 +27,7 @@ from fs.metadata.catalog import no_fault
 from fs.threads import in_slices
 from fs.types import Fault, InodeNumber, Op
 from replicator.etcd import PAGE_KEYS, Etcd, Txn, TxnResult, Unavailable, below
-from replicator.metadata.journal_rows import MAX_OPERATIONS, add_rows
+from replicator.metadata.journal_rows import MAX_OPERATIONS, send_with_rows
 from replicator.metadata.records import Found, Known, Unknown, View, encode, is_head
 from replicator.schema import OpRecord, decode, epoch_key, ops_head
 
@@ -273,13 +273,13 @@ class Transactions:
         for key in needed:
             self._get(txn, key, on_failure=True)
         room = min(ROWS_PER_CHANGE, MAX_OPERATIONS - len(view.writes) - len(view.cleared))
-        rows = {} if self._journal is None else add_rows(txn, self._journal, room)
         self._fault("cluster:before_txn")
-        result = await self._etcd.txn(txn)
+        if self._journal is None:
+            result = await self._etcd.txn(txn)
+        else:
+            result = await send_with_rows(self._etcd, txn, self._journal, room)
         self._fault("cluster:after_txn")
         if result.succeeded:
-            if self._journal is not None:
-                self._journal.confirm(rows)
             self._slot_revisions[slot] = result.revision
             learner.applied(view, result.revision, op)
             self._fault("cluster:applied")

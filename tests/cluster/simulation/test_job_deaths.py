@@ -1,11 +1,12 @@
 """What follows the end of a writer, on the virtual clock: a recovery only on proof, and only of the broken save."""
 
 import pytest
+import trio
 
 from mount.node.warnings import keeper_warnings
 from tests.cluster.simulation.ledger import tree_of
 from tests.support.virtual.cluster import LEASE_S, run
-from tests.support.virtual.network import PEERS
+from tests.support.virtual.network import PEERS, VirtualEtcd
 from tests.support.virtual.writer import Process
 
 pytestmark = pytest.mark.slow
@@ -392,5 +393,38 @@ def test_status_suggests_a_rollback_only_for_an_unfinished_save(change):
         if warnings:
             await job.node.ask("bring_back", FIXED[0])
             assert await tree_soon(cluster) == before
+
+    run(story)
+
+
+@pytest.mark.parametrize("answer_s", [0, 0.02], ids=["answered in order", "answered late"])
+@pytest.mark.parametrize("is_lost", [False, True], ids=["exit", "node lost"])
+def test_a_whole_save_stays_if_the_record_of_a_close_is_overtaken(monkeypatch, is_lost, answer_s):
+    execute, close_is_executed = VirtualEtcd.txn, trio.Event()
+
+    async def txn(etcd, request):
+        text = repr(vars(request))
+        if "other" in text and "journal/" in text:
+            await close_is_executed.wait()
+        result = await execute(etcd, request)
+        if "step_4/b.pt" in text and "other" not in text and not close_is_executed.is_set():
+            close_is_executed.set()
+            await trio.sleep(answer_s)
+        return result
+
+    async def story(cluster):
+        job, _ = await start(cluster, NUMBERED)
+        await job.write("run/step_4/a.pt", contents(4))
+        fh = await job.begin("run/step_4/b.pt", contents(4))
+        monkeypatch.setattr(VirtualEtcd, "txn", txn)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(job.node.makedirs, "other")  # it takes the entry of the open along
+            await trio.sleep(0.02)
+            await job.close(fh)
+        await cluster.sleep(1)
+        whole = await tree_of(cluster.nodes[0])
+        job.node.power_off() if is_lost else await job.exit()
+        await cluster.sleep(3 * LEASE_S)
+        assert await tree_of(cluster.nodes[0]) == whole
 
     run(story)

@@ -115,6 +115,19 @@ def test_a_format_is_proof_only_if_it_is_new_and_recent():
     assert not decided(replay, SIGKILL, verdicts=last | {"step_2/optim.pt": CUT})
 
 
+@pytest.mark.parametrize(
+    ("index", "is_undone"),
+    [("model/.metadata", False), ("model/__1.metadata", False), ("optim/.metadata", True)],
+)
+def test_an_index_confirms_an_empty_shard(index, is_undone):
+    save = f"step_#/model/__0_0.distcp step_#/model/__1_0.distcp step_#/{index} step_#/rng.pt"
+    replay = played(save, save, save)
+    writes = replay.end(0, 1)[0, 0].writes
+    emptied = (replace(one, size=0) if "3/model/__1_0" in one.key else one for one in writes)
+    decision = decided(played(save, save, save), 0, writes=tuple(emptied))
+    assert bool(decision) == is_undone
+
+
 def test_a_random_name_is_no_new_kind_of_save():
     first = "tmpk2x_qz7w>model.pt tmpw9rjj0ly>optim.pt"
     replay = played(first, "tmpzzq1m_ou>model.pt tmphh4ypwn_")
