@@ -4,6 +4,7 @@ Invariants:
 - Random reads download only the blocks they need. For sequential reads, a growing number of blocks is fetched
   ahead. Each block is downloaded once, however many readers wait for it. A reader that stops waiting does not
   cancel the download.
+- The file with the fewest running downloads is next, so a file on a slow node does not keep all requests.
 """
 
 from __future__ import annotations
@@ -38,9 +39,7 @@ class DownloadQueue:
         self._files = files
         self._downloader = downloader
         self._concurrency = downloader.concurrency
-        self._queue: dict[
-            tuple[PartialFile, int], None
-        ] = {}  # blocks to fetch ahead, in this order
+        self._queue: dict[PartialFile, dict[int, None]] = {}  # blocks to fetch ahead, in this order
         self._running_requests = 0
         self.nursery: trio.Nursery | None = None
         self.fetched_bytes = 0
@@ -68,20 +67,24 @@ class DownloadQueue:
     def fetch_ahead(self, file: PartialFile, blocks: Iterable[int]) -> None:
         for block in blocks:
             if not file.valid[block] and block not in file.downloads:
-                self._queue[file, block] = None
+                self._queue.setdefault(file, {})[block] = None
         self._start_queued()
 
     def stop_readahead(self, file: PartialFile) -> None:
-        self._queue = {each: None for each in self._queue if each[0] is not file}
+        self._queue.pop(file, None)
 
     def _start_queued(self) -> None:
         while self._queue and self._running_requests < self._concurrency:
+            file = min(self._queue, key=lambda each: len(each.downloads))
             with contextlib.suppress(FsError):  # its download has just failed
-                self.start_download(*next(iter(self._queue)))
+                self.start_download(file, next(iter(self._queue[file])))
 
     def start_download(self, file: PartialFile, block: int) -> None:
         """Starts to download a block, unless that is running. Raises the error of a download that just failed."""
-        self._queue.pop((file, block), None)
+        queued = self._queue.get(file, {})
+        queued.pop(block, None)
+        if file.is_closed or not queued:
+            self.stop_readahead(file)
         if file.is_closed or file.valid[block] or block in file.downloads:
             return
         failed_s, failure = file.failed.get(block, (0.0, None))

@@ -19,7 +19,7 @@ import trio
 
 from fs.cache.block_download import ArenaRoom, BlockDownloader
 from fs.cache.download_queue import DownloadQueue
-from fs.cache.hedged_request import CopyRequest, RequestSlots
+from fs.cache.hedged_request import CopyRequest, RequestSlots, SlotsBySource
 from fs.cache.open_files import OpenFiles
 from fs.cache.options import CacheOptions, CacheOwner
 from fs.cache.partial_file import PartialFile, PartialFiles
@@ -93,7 +93,7 @@ class Fetcher:
         self.await_block, self.drop = self._files.await_block, self._files.drop
         self.drop_on_disk, self.missing_bytes = self._files.drop_on_disk, self._files.missing_bytes
         self.drop_idle_on_disk = self._files.drop_idle_on_disk
-        self._slots = RequestSlots(downloader.concurrency)
+        self._slots = SlotsBySource(downloader.concurrency)
         # another node answers only when it has hashed the file
         self._checksum_slots = BySize(lambda size: RequestSlots(downloader.concurrency))
         self._peek_slots = RequestSlots(PEEKS)

@@ -11,6 +11,7 @@ Invariants:
 from __future__ import annotations
 
 import threading
+import weakref
 from collections.abc import Awaitable, Callable, Collection
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
@@ -18,6 +19,7 @@ import trio
 
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import StoreError
+from fs.storage.piece_tables import REPLICA_PREFIX
 from fs.threads import run_in_thread
 
 T = TypeVar("T")
@@ -31,6 +33,24 @@ class RequestSlots:
     def __init__(self, count: int) -> None:
         self.requests = trio.CapacityLimiter(count)
         self.threads = trio.CapacityLimiter(count * THREADS_PER_SLOT)
+
+    def of(self, found: StoredObject) -> trio.CapacityLimiter:
+        """Returns the slots for a request to a copy."""
+        return self.requests
+
+
+class SlotsBySource(RequestSlots):
+    """Gives each node as many slots as the store, so that no request waits for those to a slow node."""
+
+    def __init__(self, count: int) -> None:
+        super().__init__(count)
+        self._of_nodes = weakref.WeakValueDictionary[str, trio.CapacityLimiter]()
+
+    def of(self, found: StoredObject) -> trio.CapacityLimiter:
+        if not found.key.startswith(REPLICA_PREFIX):
+            return self.requests
+        node, count = found.key.rsplit("/", 2)[0], self.requests.total_tokens
+        return self._of_nodes.setdefault(node, trio.CapacityLimiter(count))
 
 
 class CopyRequest(NamedTuple, Generic[T]):
@@ -89,7 +109,7 @@ class HedgedRequest(Generic[T]):
 
     async def run(self, first: StoredObject, *, may_hedge: bool) -> CopyAnswer[T] | Failure:
         """Returns the first answer, or the last failure. Raises other errors of the request than StoreError."""
-        async with self._slots.requests, trio.open_nursery() as nursery:
+        async with self._slots.of(first), trio.open_nursery() as nursery:
             # the copy may have become late during the wait for a slot
             if may_hedge and self._chooser.is_late(first):
                 first = self._chooser.better_copy([first], [first]) or first

@@ -163,7 +163,7 @@ DESCRIPTIONS = {
         "rules": "which files to upload and replicate: see the table below",
         "part_size": "size of a multipart-upload part; `5MiB` to `64MiB`",
         "transfers": (
-            "parallel uploads of this node, and parallel downloads, also from other nodes; 1 to 64. "
+            "parallel uploads of this node, and parallel downloads from the store and from each other node; 1 to 64. "
             "On larger nodes, the default is one for each core and GiB of RAM that the mount may use, up to 32"
         ),
         "full_wait_s": "how long a write waits for free memory before it fails with ENOSPC; 0 to 86400",

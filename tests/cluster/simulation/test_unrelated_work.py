@@ -11,7 +11,8 @@ from fs.storage.checksums import hash_file
 from fs.types import FH_INO_MASK
 from tests.cluster.simulation.test_fsync_queue import save
 from tests.support.virtual.cluster import run
-from tests.support.virtual.processes import block_on
+from tests.support.virtual.network import ServerEnd
+from tests.support.virtual.processes import block_on, current
 
 LARGE, SMALL = bytes(9 << 20), b"x" * (1 << 20)
 HUGE_BYTES = 33 << 20
@@ -91,6 +92,28 @@ def test_large_file_passes_the_copies_of_far_larger_ones():
         assert not (await writer.ask("wait", "other", until="replicated", timeout_s=3.0)).timed_out
 
     run(story)
+
+
+def test_copies_and_reads_pass_those_from_a_slow_node(monkeypatch):
+    send_file, size = ServerEnd.send_file, 5 * len(LARGE)
+
+    async def story(cluster):
+        holder, slow, fast = [await cluster.add() for _ in range(3)]
+
+        async def send_slowly(*args):
+            await trio.sleep(8 if current.get() is slow.worker else 0)
+            await send_file(*args)
+
+        monkeypatch.setattr(ServerEnd, "send_file", send_slowly)
+        await write_holes(slow, "run", "a", size)
+        cluster.nursery.start_soon(holder.ask, "prefetch", "run")
+        await cluster.sleep(1)
+        await write_holes(fast, "other", "ab", size)
+        with trio.fail_after(4):
+            await holder.ask("prefetch", "other/a")
+            assert await holder.read("other/b") == bytes(size)
+
+    run(story, replicas=0, transfers=2)
 
 
 def test_deleted_shards_are_not_hashed_to_their_end():
