@@ -86,10 +86,10 @@ def test_the_files_of_a_vanished_disk_get_new_copies(nodes, add, tmp_path):
 @pytest.mark.long
 def test_an_overwritten_checkpoint_comes_back_from_the_disk(nodes, add, tmp_path):
     a, b, _ = (add(name, size="16MiB") for name in "abc")
-    save_all([a, b], 1, 4 * MIB)
+    save_all([b, a], 1, 4 * MIB)
     wait(b, "replicated")
     wait_until(lambda: len(files_on(tmp_path / "b")) >= len(JOBS), "files on the disk")
-    save_all([a, b], 2, 4 * MIB)
+    save_all([b, a], 2, 4 * MIB)
     wait(b, "replicated")
     save_all([b, a], 3, 4 * MIB, finishes=False)
     b.kill_supervisor()
