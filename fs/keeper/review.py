@@ -179,6 +179,7 @@ class Reviewer:
         if is_removed or (is_released and not series.is_released):
             series.record = replace(series.record, ram=TierRecord(), store=TierRecord())
             series.history.adopt([], 0)
+            series.stored = None  # also a record without checkpoints must be deleted
         series.is_released = is_released
 
     # targets

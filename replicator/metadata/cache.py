@@ -98,6 +98,7 @@ class RecordCache:
         self._removed_ns: OrderedDict[bytes, int] = OrderedDict()
         # The revisions at which the inbox has reported deletions. The watch of names can be later.
         self._deleted_at: OrderedDict[InodeNumber, int] = OrderedDict()
+        self._followed_revision = 0
         query = "SELECT ifnull(max(updated),0),ifnull(max(as_of),0) FROM record"
         self._updates: int
         self._seen_revision: int
@@ -327,8 +328,13 @@ class RecordCache:
             self._db.execute("DELETE FROM record WHERE key=?", (key,))
         if not record.links:
             self._deleted_at[record.ino] = revision
-            if len(self._deleted_at) > _MAX_REMOVED:
-                self._deleted_at.popitem(last=False)
+            self.note_followed(self._followed_revision)
+
+    def note_followed(self, revision: int) -> None:
+        """Notes how far the watch of names is (0: none runs). Deletions that it has yet to report are not forgotten."""
+        self._followed_revision, deleted_at = revision, self._deleted_at
+        while len(deleted_at) > _MAX_REMOVED and not 0 < revision < next(iter(deleted_at.values())):
+            deleted_at.popitem(last=False)
 
     def forget(self, ino: InodeNumber) -> None:
         """Forgets an inode that was deleted."""

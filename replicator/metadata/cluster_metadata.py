@@ -237,6 +237,7 @@ class ClusterMetadata:
             self.knows_names = False
             self._following = None
             self.cache.absent_at = 0
+            self.cache.note_followed(0)
 
     def _note_changed_files(self, events: list[Found]) -> None:
         if self._changed_files is None or len(self._changed_files) > MAX_CHANGED_FILES:
@@ -254,6 +255,7 @@ class ClusterMetadata:
 
     def _note_followed(self, revision: int) -> None:
         self._followed_revision = revision
+        self.cache.note_followed(revision)
         self._has_followed.set()
         self._has_followed = trio.Event()
 

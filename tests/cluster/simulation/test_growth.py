@@ -3,10 +3,12 @@
 from types import SimpleNamespace
 
 import pytest
+import trio
 
 from mount.daemon import worker
+from replicator.gathering import Gathering
 from replicator.metadata.records import Found, name_key
-from tests.cluster.simulation.growth import BURST, DATA, LAYOUTS, measure
+from tests.cluster.simulation.growth import BURST, DATA, LAYOUTS, REST_S, measure
 from tests.support.virtual.cluster import run
 from tests.support.virtual.writer import Process
 
@@ -18,6 +20,27 @@ def test_nothing_grows_with_the_number_of_saves(has_store):
 
 def test_nothing_grows_if_deletions_overtake_the_copies():
     assert measure("files", 10, 120, pause_s=0, bytes_per_s=2e6).grown == {}
+
+
+def test_no_inode_stays_if_many_deletions_overtake_the_watch_of_names(monkeypatch):
+    async def gather(gathering, arrived, poll):
+        await trio.sleep(5 if arrived[0].key.startswith(b"name/") else 0)
+
+    async def story(cluster):
+        holder, writer = await cluster.add(), await cluster.add()
+        await cluster.sleep(20)
+        inos = []
+        for name in "abcdefgh":
+            await writer.write(name, DATA)
+            inos.append((await writer.stat(name)).ino)
+            await writer.remove(name)
+        await cluster.sleep(REST_S)
+        assert holder.is_elected
+        assert not any(map(holder.parts.vfs.index.attr, inos))
+
+    monkeypatch.setattr(Gathering, "gather", gather)
+    monkeypatch.setattr("replicator.metadata.cache._MAX_REMOVED", 2)
+    run(story, has_store=True)
 
 
 def test_nothing_grows_if_replacements_overtake_the_uploads():

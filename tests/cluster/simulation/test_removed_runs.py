@@ -62,8 +62,6 @@ def test_nothing_stays_of_removed_runs(options, monkeypatch):
             await cluster.sleep(PATIENCE_NS / 1e9 + 150)
             sizes.append(take_census(cluster))
         early, late = sizes
-        for node in nodes:  # the four fields of a poll that is just running
-            late[f"{node.name}: Etcd._ask_linearizable.body"] -= 4
         return {name: (early[name], size) for name, size in late.items() if size > early[name] + 3}
 
     limits = {"fs.keeper.local_site.MAX_ENDINGS": 1, "fs.checkpoints.learning.MAX_DIRECTORIES": 1}

@@ -30,6 +30,7 @@ _LruCache = type(functools.lru_cache(len))
 # the metrics get a histogram of a fixed size for each kind of request, at its first use
 _FOREIGN = "tests.", "typing", "sqlite3", "fs.storage.request_metrics"
 _SHARED = type, types.ModuleType, types.CodeType, logging.Logger
+_REQUESTS = "Etcd.get_range", "Etcd._ask_linearizable"  # a poll may just be running
 _OF_TASKS = trio.lowlevel.Task, trio.Nursery, trio.CancelScope  # tasks are counted apart
 
 
@@ -73,6 +74,8 @@ def _tasks(node: Node) -> Iterator[trio.lowlevel.Task]:
 def _task_variables(node: Node) -> Iterator[tuple[str, Any]]:
     for task in _tasks(node):
         for frame, _ in task.iter_await_frames():
+            if frame.f_code.co_qualname in _REQUESTS:
+                break
             if frame.f_globals["__name__"].startswith(PACKAGES):
                 for name, value in list(frame.f_locals.items()):
                     yield f"{frame.f_code.co_qualname}.{name}", value
