@@ -9,6 +9,7 @@ Invariants:
 from __future__ import annotations
 
 import grp
+import ipaddress
 import itertools
 import os
 import pwd
@@ -73,10 +74,18 @@ def parse_listen(text: str) -> tuple[str, int]:
     """Parses the setting `listen` into a host, interface or subnet, and a port or 0. Raises ConfigError."""
     match = re.fullmatch(r"\[?([0-9A-Fa-f:.]+)\]?(/\d+)\]?(?::(\d{1,5}))?", text)
     if match is not None and (port := int(match[3] or 0)) <= 65535:
-        return match[1] + match[2], port
-    return parse_address(
-        "listen", text, 0, "write HOST[:PORT]; HOST may be an interface or a subnet"
-    )
+        host = match[1] + match[2]
+    else:
+        form = "write HOST[:PORT]; HOST may be an interface or a subnet"
+        host, port = parse_address("listen", text, 0, form)
+    if "/" in host:
+        try:
+            ipaddress.ip_network(host, strict=False)
+        except ValueError:
+            raise ConfigError(
+                f"listen: {host!r} is not a subnet: write it like 10.2.0.0/24"
+            ) from None
+    return host, port
 
 
 def check_node(node: str, domain: dict[str, str]) -> None:

@@ -60,12 +60,7 @@ def address_in(network: str) -> str:
     if "/" not in network and network not in dict(socket.if_nameindex()).values():
         return network
     connected = [(name, address) for name, address in _addresses() if _flags(name) & _IFF_RUNNING]
-    try:
-        subnet = ip_network(network, strict=False) if "/" in network else None
-    except ValueError:
-        raise CkptfsError(
-            f"listen: {network!r} is not a subnet: write it like 10.2.0.0/24"
-        ) from None
+    subnet = ip_network(network, strict=False) if "/" in network else None
     for name, address in connected:
         if name == network or (subnet is not None and ip_address(address) in subnet):
             return address

@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from mount.config.settings import ConfigError, parse_listen
 from tests.support.harness import REPO_ROOT
 from tests.support.waiting import DEADLINE_S
 
@@ -90,6 +91,12 @@ def test_listen_takes_an_interface_or_a_subnet():
     lines = run_in(network, LISTEN, *expected).splitlines()
     for line, start in zip(lines, expected.values(), strict=True):
         assert line.startswith(start)
+
+
+@pytest.mark.parametrize("text", ["10.9.2.0/33", "10.9.2/24:9470", "ib0/24", "[fd00::/129]"])
+def test_a_malformed_subnet_is_a_fault_of_usage(text):
+    with pytest.raises(ConfigError, match="is not a subnet"):
+        parse_listen(text)
 
 
 RESTART = """
