@@ -358,6 +358,8 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
         if self.cluster:
             parse_cluster(self.cluster)
         check_node(self.node, self.domain)
+        if self.listen:
+            parse_listen(self.listen)
         self.join_address()
         self.etcd_quota_bytes()
         if self.token_file[:1] not in ("", "/"):  # the value may be the token itself

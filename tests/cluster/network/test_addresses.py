@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from mount.config.settings import ConfigError, parse_listen
+from mount.config.settings import ConfigError, Settings
 from tests.support.harness import REPO_ROOT
 from tests.support.waiting import DEADLINE_S
 
@@ -96,7 +96,7 @@ def test_listen_takes_an_interface_or_a_subnet():
 @pytest.mark.parametrize("text", ["10.9.2.0/33", "10.9.2/24:9470", "ib0/24", "[fd00::/129]"])
 def test_a_malformed_subnet_is_a_fault_of_usage(text):
     with pytest.raises(ConfigError, match="is not a subnet"):
-        parse_listen(text)
+        Settings(listen=text)
 
 
 RESTART = """
