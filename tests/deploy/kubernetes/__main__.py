@@ -208,11 +208,17 @@ def read_disk(job: Training) -> None:
     job.continues("read the file on the disk through another daemon")
 
 
+def images_on_nodes() -> list[str]:
+    on_node = pods("-n ckptfs -l app=ckptfs") + pods("-n ckptfs -l app=ckptfs-csi")
+    return [pod["spec"]["containers"][0]["image"] for pod in on_node]
+
+
 def upgrade(job: Training) -> None:
     helm("upgrade", image=NEXT_IMAGE)
     wait_for_rollout()
-    on_node = pods("-n ckptfs -l app=ckptfs") + pods("-n ckptfs -l app=ckptfs-csi")
-    assert [pod["spec"]["containers"][0]["image"] for pod in on_node] == [NEXT_IMAGE] * 4
+    wait_until(
+        lambda: images_on_nodes() == [NEXT_IMAGE] * 4, "only upgraded pods", 2, limit_s=TIMEOUT_S
+    )
     job.continues("upgraded daemons, plugins and etcd")
 
 
