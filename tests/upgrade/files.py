@@ -48,6 +48,22 @@ def change(top: Path) -> None:
     shutil.rmtree(top / "hollow")
 
 
+def train(top: Path) -> None:
+    """Saves twice, under numbered and fixed names, and edits a file in place."""
+    write(top / "job/table", 300)
+    for step in (1, 2):
+        write(top / f"job/step_{step}/model.pt", 70_000 + step)
+        write(top / "job/last.pt", 80_000 + step)
+    with open(top / "job/table", "r+b") as file:
+        file.write(b"edited")
+    os.utime(top / "job/table", ns=(10**18, 10**18))
+
+
+def export(top: Path) -> None:
+    """Writes a file that is uploaded in parts."""
+    write(top / "export/weights", (10 << 20) + 3)
+
+
 def describe(top: Path, *, from_store: bool = False) -> dict[str, tuple]:
     """Describes all files. *from_store*: without xattrs and numbers of links, which objects do not have."""
     tree = {}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import subprocess
 import sys
 import tempfile
 from pathlib import Path
@@ -14,17 +15,19 @@ from tests.support.services.etcd import EtcdCluster
 from tests.support.services.fault_proxy import FaultProxy
 from tests.support.services.rgw import Rgw
 from tests.support.waiting import wait_until
-from tests.upgrade.files import change, describe, fill
+from tests.upgrade.files import change, describe, export, fill, train
 from tests.upgrade.interface import list_interface
 from tests.upgrade.site import RECORDINGS, Site
 
 
 @contextlib.contextmanager
-def failing_uploads(site: Site):
+def failing_uploads(
+    site: Site, operations: tuple[str, ...] = ("put_object", "copy_object", "delete_object")
+):
     with FaultProxy(site.rgw.port) as proxy:
         proxy.inject(
             s3_faults.slow_down(),
-            operation=("put_object", "copy_object", "delete_object"),
+            operation=operations,
             when=lambda request: not request.key.endswith("/owner"),
             times=None,
         )
@@ -106,6 +109,22 @@ def offline(site: Site) -> None:
     site.etcd.members[0].again()
 
 
+def job(site: Site) -> None:
+    """A job has saved on node b and ended. The store does not complete a multipart upload."""
+    script = (
+        f"import pathlib, sys, {train.__module__} as files; files.train(pathlib.Path(sys.argv[1]))"
+    )
+    with failing_uploads(site, ("complete_multipart_upload",)):
+        a, b = (site.mount(name, "cluster", "s3") for name in "ab")
+        subprocess.run([sys.executable, "-c", script, b.path], check=True)
+        b.run("wait")
+        export(b.path)
+        b.run("wait", "--until", "replicated")
+        wait_until(lambda: any(key.startswith(b"_upload/") for key in [*site.keys()]), "the upload")
+        for mount in (b, a):
+            mount.run("umount", "--no-drain", check=False)
+
+
 def main() -> None:
     release, command = sys.argv[1:]
     folder = RECORDINGS / release
@@ -120,7 +139,7 @@ def main() -> None:
         def new_site():
             return contextlib.closing(Site(rgw, etcd, Path(tempfile.mkdtemp(dir=base)), (command,)))
 
-        for scenario in (killed, disk, s3, directory, pending, cluster, offline):
+        for scenario in (killed, disk, s3, directory, pending, cluster, offline, job):
             if (path := folder / f"{scenario.__name__}.xz").exists():
                 continue
             with new_site() as site:

@@ -134,8 +134,7 @@ class Site:
 
     def restore(self, release: str, scenario: str) -> None:
         """Restores a recording."""
-        data = lzma.decompress((RECORDINGS / release / f"{scenario}.xz").read_bytes())
-        recording = msgspec.msgpack.decode(data)
+        recording = read_recording(release, scenario)
         self.name, s3 = recording["name"], self.rgw.owner
         s3.create_bucket(Bucket=self.name)
         for key in self._object_keys():
@@ -171,6 +170,11 @@ class Site:
         for mount in self.mounts.values():
             mount.abort()
             mount.close()
+
+
+def read_recording(release: str, scenario: str) -> dict:
+    data = lzma.decompress((RECORDINGS / release / f"{scenario}.xz").read_bytes())
+    return msgspec.msgpack.decode(data)
 
 
 def _read_files(top: Path, *patterns: str) -> list[tuple]:

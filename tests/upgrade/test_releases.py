@@ -9,13 +9,17 @@ import pytest
 from tests.support.local_disk import is_on_disk
 from tests.support.tiers import mostly_long
 from tests.support.waiting import wait_until
-from tests.upgrade.files import change, describe, expected, fill, write
+from tests.upgrade.files import change, describe, expected, export, fill, train, write
 from tests.upgrade.installing import PREVIOUS
 from tests.upgrade.interface import list_interface
 from tests.upgrade.site import RECORDINGS, RELEASES
 
 OLDEST = "fc23c88"  # only its data is converted
 each_release = pytest.mark.parametrize("release", mostly_long(RELEASES, OLDEST, PREVIOUS))
+
+
+def releases_with(scenario: str) -> list[str]:
+    return sorted(path.parent.name for path in RECORDINGS.glob(f"*/{scenario}.xz"))
 
 
 def save(top):
@@ -31,9 +35,7 @@ def test_arena_of_a_killed_mount(site, release):
     assert describe(mount.path) == expected(fill, change, save)
 
 
-@pytest.mark.parametrize(
-    "release", sorted(path.parent.name for path in RECORDINGS.glob("*/disk.xz"))
-)
+@pytest.mark.parametrize("release", mostly_long(releases_with("disk"), PREVIOUS))
 def test_local_disk_of_a_killed_mount(site, release):
     site.restore(release, "disk")
     mount = site.mount("a", "disk")
@@ -89,6 +91,20 @@ def test_replicas_and_offline_changes(site, release):
     wait_until(lambda: not late.status()["cluster"]["waiting"], "the offline changes")
     for mount in site.mounts.values():
         assert describe(mount.path) == expected(fill, change, save)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", releases_with("job"))
+def test_cluster_with_a_job_and_an_expired_upload(site, release):
+    site.restore(release, "job")
+    with ThreadPoolExecutor() as pool:
+        a, b = pool.map(lambda name: site.mount(name, "cluster", "s3"), "ab")
+    b.run("wait")
+    assert describe(a.path) == describe(b.path) == expected(train, export)
+    for mount in (a, b):
+        mount.umount()
+    alone = site.mount("c", "s3")
+    assert describe(alone.path, from_store=True) == expected(train, export, from_store=True)
 
 
 def test_nothing_that_a_release_offered_is_missing(site):
