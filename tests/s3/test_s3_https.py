@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from fs.storage.base import StoreError, StoreRefused, TransferDamaged
+from fs.storage.s3 import authorities, boto3_client
 from fs.storage.s3.store import S3Store
 from tests.s3.bucket import DATA, META, MIB, PART, Bucket
 from tests.s3.cases import SHORT_S, filled
@@ -72,6 +73,37 @@ def test_unknown_certificate_is_refused(
         with pytest.raises(StoreRefused, match=r"(?i)certificate.*ca_bundle"):
             call()
     assert secure.requests == []
+
+
+@pytest.fixture
+def public_bundle(monkeypatch: pytest.MonkeyPatch) -> str:
+    """The authorities of botocore. No variable names others."""
+    for name in ("AWS_CA_BUNDLE", "REQUESTS_CA_BUNDLE", "SSL_CERT_FILE"):
+        monkeypatch.delenv(name, raising=False)
+    return boto3_client.get_cert_path(True)
+
+
+@pytest.mark.parametrize("variable", ["AWS_CA_BUNDLE", "REQUESTS_CA_BUNDLE", "SSL_CERT_FILE"])
+def test_machine_is_trusted_unless_a_bundle_is_chosen(
+    make_secure, public_bundle, tmp_path, monkeypatch, variable
+):
+    bundles = str(tmp_path / "missing"), write_bundle(tmp_path)
+    monkeypatch.setattr(authorities, "MACHINE_BUNDLES", bundles)
+    make_secure(ca_bundle="").check()
+    monkeypatch.setenv(variable, public_bundle)
+    with pytest.raises(StoreRefused, match="CERTIFICATE_VERIFY_FAILED"):
+        make_secure(ca_bundle="").check()
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_authorities_of_botocore_stay_trusted(
+    make_secure, public_bundle, tmp_path, monkeypatch, is_damaged
+):
+    text = Path(public_bundle).read_text()
+    (tmp_path / "machine.pem").write_text(text.replace("\nMII", "\nAAA") if is_damaged else text)
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "machine.pem"))
+    monkeypatch.setattr(boto3_client, "get_cert_path", lambda _: write_bundle(tmp_path))
+    make_secure(ca_bundle="").check()
 
 
 def test_unsupported_checksums_error_names_the_option(

@@ -33,6 +33,7 @@ import botocore.exceptions as boto_errors
 import botocore.loaders
 import botocore.session
 from botocore.config import Config
+from botocore.httpsession import get_cert_path
 from botocore.parsers import ResponseParserError
 from urllib3.exceptions import HTTPError
 
@@ -44,6 +45,7 @@ from fs.storage.base import (
     TransferDamaged,
     UploadMissing,
 )
+from fs.storage.s3.authorities import with_machine_authorities
 from fs.storage.s3.body_checks import MIN_UNSIGNED_BYTES, BodyCheck, after_refusal, crc32_of, md5_of
 from fs.storage.s3.error_codes import (
     SKEWED,
@@ -444,6 +446,13 @@ def _session(options: S3Options) -> Any:
     for name, value in ("profile", options.profile), ("region", options.region):
         if value:
             session.set_config_variable(name, value)
+    has_chosen_bundle = (
+        options.ca_bundle
+        or session.get_config_variable("ca_bundle") is not None
+        or "REQUESTS_CA_BUNDLE" in os.environ
+    )
+    if not has_chosen_bundle and not options.endpoint_url.startswith("http://"):
+        session.set_config_variable("ca_bundle", with_machine_authorities(get_cert_path(True)))
     return session
 
 

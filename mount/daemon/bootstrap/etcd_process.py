@@ -67,14 +67,27 @@ class EtcdProgram(NamedTuple):
 
 
 def find_etcd() -> EtcdProgram:
-    """Returns the program in PATH, or beside Python. Raises CkptfsError if there is none, or it is too old."""
-    # a conda environment has it beside Python, and need not be active
-    path = shutil.which("etcd") or shutil.which("etcd", path=os.path.dirname(sys.executable))
-    if path is None:
+    """Returns the newer of the programs in PATH and beside Python. Raises CkptfsError if none is usable."""
+    # the archive and a conda environment have it beside Python
+    paths = shutil.which("etcd"), shutil.which("etcd", path=os.path.dirname(sys.executable))
+    if not any(paths):
         raise CkptfsError(
             "etcd: not found in PATH, but --new-cluster and --join run it: install it with `apt-get install "
             f"etcd-server`, or without root with {_CONDA}"
         )
+    programs, errors = [], []
+    for path in dict.fromkeys(filter(None, paths)):
+        try:
+            programs.append(_examine(path))
+        except CkptfsError as error:
+            errors.append(error)
+    if not programs:
+        raise errors[0]
+    return max(programs, key=lambda program: program.version)
+
+
+def _examine(path: str) -> EtcdProgram:
+    """Returns a program with its version. Raises CkptfsError if it does not run, or is too old."""
     remedy = f"put a newer one first in PATH, for example from {_CONDA}"
     try:
         done = subprocess.run(

@@ -290,3 +290,19 @@ def test_etcd_beside_python_needs_no_active_environment(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path / "empty"))
     monkeypatch.setattr("sys.executable", str(tmp_path / "python"))
     assert find_etcd().path == str(tmp_path / "etcd")
+
+
+@pytest.mark.parametrize(
+    ("in_path", "expected"),
+    [("3.5.9", (3, 5, 9)), ("3.4.9", (3, 4, 16)), ("3.3.25", (3, 4, 16)), ("", (3, 4, 16))],
+)
+def test_etcd_in_path_is_preferred_only_if_newer(
+    fake_etcd, tmp_path, monkeypatch, in_path, expected
+):
+    bundled = tmp_path / "libexec/etcd"
+    bundled.parent.mkdir()
+    bundled.write_text("#!/bin/sh\necho etcd Version: 3.4.16\n")
+    bundled.chmod(0o755)
+    fake_etcd(in_path)
+    monkeypatch.setattr("sys.executable", str(bundled.with_name("python3")))
+    assert find_etcd().version == expected
