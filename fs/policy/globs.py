@@ -1,4 +1,8 @@
-"""Translates the wildcards in the path of a rule to a regular expression. Pure."""
+"""Translates the wildcards in the path of a rule to a regular expression. Pure.
+
+Invariant: the time of a match grows only in proportion to the number of wildcards. Text between two of them matches at
+its first place, in an atomic group: the next wildcard can skip whatever lies before a later place.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +10,10 @@ import fnmatch
 import re
 
 MAX_ALTERNATIVES = 1024
+MAX_FORKS = 4  # each doubles the size of the expression
 WILDCARD = re.compile(r"\*\*/|\*\*|\*|\?")
 _WILDCARD_OR_CLASS = re.compile(rf"{WILDCARD.pattern}|\[[!^]?+\]?+(?:\[:\w+:\]|[^\]/])*+\]")
-_MATCHES = {"**/": "(?:.*/)?", "**": ".*", "*": "[^/]*", "?": "[^/]"}
+_DEEP = {"**/": "(?:.*?/)??", "**": ".*?"}
 _NAMED_CLASSES = {
     "[:digit:]": "0-9",
     "[:xdigit:]": "0-9A-Fa-f",
@@ -52,13 +57,46 @@ def _choices(text: str) -> list[str]:
 
 
 def translate(pattern: str, *, with_classes: bool) -> str:
-    """Returns the regular expression for a pattern. Without *with_classes*, brackets match themselves."""
-    regex, position = "", 0
+    """Returns the regular expression for a pattern. Raises ValueError.
+
+    Without *with_classes*, brackets match themselves.
+    """
+    spellings: list[list[str]] = [[]]
+    for token in _tokens(pattern, with_classes=with_classes):
+        for tokens in list(spellings):
+            if token == "**/" and tokens and not tokens[-1].endswith("/"):
+                # inside a name, it cannot skip any text: a**/b is ab, or a** and /b
+                spellings.append([*tokens, "**", "/"])
+            else:
+                tokens.append(token)
+        if len(spellings) > 1 << MAX_FORKS:
+            raise ValueError(f"more than {MAX_FORKS} names end in '**': write 'name*/**/' instead")
+    return "|".join(map(_translate_tokens, spellings))
+
+
+def _tokens(pattern: str, *, with_classes: bool) -> list[str]:
+    """Splits a pattern into its stars, and the regular expressions of all else."""
+    tokens, position = [], 0
     for match in (_WILDCARD_OR_CLASS if with_classes else WILDCARD).finditer(pattern):
-        regex += re.escape(pattern[position : match.start()])
-        regex += _MATCHES.get(match[0]) or _translate_class(match[0])
+        tokens.append(re.escape(pattern[position : match.start()]))
+        is_class = match[0].startswith("[")
+        tokens.append(_translate_class(match[0]) if is_class else match[0].replace("?", "[^/]"))
         position = match.end()
-    return regex + re.escape(pattern[position:])
+    return list(filter(None, [*tokens, re.escape(pattern[position:])]))
+
+
+def _translate_tokens(tokens: list[str]) -> str:
+    regex = since_deep = since_star = ""
+    for token in tokens:
+        if token in _DEEP:
+            regex += f"(?>{since_deep}{since_star})"
+            since_deep, since_star = _DEEP[token], ""
+        elif token == "*":
+            since_deep += f"(?>{since_star})"
+            since_star = "[^/]*?"
+        else:
+            since_star += token
+    return regex + since_deep + since_star
 
 
 def _translate_class(text: str) -> str:

@@ -146,12 +146,15 @@ def _alternatives(path: str) -> list[str]:
 @functools.lru_cache(maxsize=4096)
 def _regex_of(path: str, *, is_literal: bool = False) -> re.Pattern[str]:
     """Compiles a path. *is_literal*: brackets and braces match only themselves."""
-    patterns = [globs.translate(_from_top(path), with_classes=False)]
+    spellings = [(_from_top(path), False)]
     for choice in [] if is_literal else _alternatives(path):
         top = _from_top(choice.replace("//", "/"))
         # text from macOS has accents as separate characters
-        for spelling in (top, unicodedata.normalize("NFC", top)):
-            patterns.append(globs.translate(spelling, with_classes=True))
+        spellings += [(top, True), (unicodedata.normalize("NFC", top), True)]
+    try:
+        patterns = [globs.translate(text, with_classes=classes) for text, classes in spellings]
+    except ValueError as error:
+        raise InvalidRule(f"path {path!r}: {error}") from None
     return re.compile(f"(?:{'|'.join(dict.fromkeys(patterns))})(?:/.*)?", re.DOTALL)
 
 

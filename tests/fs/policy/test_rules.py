@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import random
+import re
 
 import msgspec
 import pytest
@@ -143,3 +144,34 @@ def test_retain_values_are_parsed() -> None:
 def test_invalid_rules_are_rejected(values: dict[str, object], message: str) -> None:
     with pytest.raises((msgspec.ValidationError, InvalidRule), match=message):
         msgspec.convert(values, Rule)
+
+
+def test_wildcards_match_as_with_full_backtracking():
+    plain = {"**/": "(?:.*/)?", "**": ".*", "*": "[^/]*", "?": "[^/]"}
+    chance, matched = random.Random(1), 0
+    for _ in range(1500):
+        pattern = "".join(chance.choices([*"aab/", *plain], k=chance.randint(1, 8)))
+        model = re.sub(r"\*\*/|\*\*|\*|\?", lambda match: plain[match[0]], pattern.rstrip("/"))
+        with contextlib.suppress(InvalidRule):
+            policy = Policy([Rule(f"/{pattern}")])
+            for _ in range(30):
+                key = "".join(
+                    chance.choices(["a", "b", "a/", "b/"], k=chance.randint(1, 7))
+                ).rstrip("/")
+                expected = re.fullmatch(f"{model}(?:/.*)?", key) is not None
+                assert (policy.rule_for(key) is policy.rules[0]) == expected, (pattern, key)
+                matched += expected
+    assert matched > 1000
+
+
+@pytest.mark.parametrize("part", ["*a", "**a", "*?", "*[ab]", "**/*a*/", "**/", "***"])
+def test_forty_wildcards_get_an_answer(part):
+    policy, key = Policy([Rule(part * 40 + "x")]), ("a" * 60 + "/") * 60
+    key += "" if part.endswith("/") else "a" * 200
+    assert policy.rule_for(key + "x") is policy.rules[0]
+    assert policy.rule_for(key + "y") is not policy.rules[0]
+
+
+def test_many_names_that_end_in_two_stars_are_refused():
+    with pytest.raises(InvalidRule, match="more than 4 names end in"):
+        Rule("a**/" * 40 + "x")
