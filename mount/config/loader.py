@@ -18,9 +18,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from fs.policy.durations import duration_warning
 from fs.policy.rules import InvalidRule, Rule
 from fs.storage.options import InvalidStoreOption, S3Options
+from mount.config.near_misses import near_misses
 from mount.config.settings import DESCRIPTIONS, ConfigError, Settings, parse_domains
 from mount.config.spellings import from_working_directory, is_duration, normalise, type_of
 from mount.config.toml_file import is_read_once, read_toml
@@ -128,9 +128,7 @@ def load_with_overrides(path: Path | None, given: list[GivenValue]) -> LoadedSet
     warnings = [
         f"{each.origin}: {each.key}: {warning}"
         for each in (*in_file, *given)
-        if is_duration(each.key)
-        and isinstance(each.value, str)
-        and (warning := duration_warning(each.value))
+        for warning in near_misses(each.key, each.value)
     ]
     # a reload uses these values again, in another directory
     given = [

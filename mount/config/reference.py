@@ -49,7 +49,8 @@ Two more variables: `CKPTFS_RUN_DIR` is the directory for the internal files of 
 
 ## Writing values
 
-Files, variables, flags and fstab options accept the same spellings. Spaces around a value do not count.
+Files, variables, flags and fstab options accept the same spellings. Spaces around a value do not count. `$USER` and
+other placeholders are not expanded, and get a warning. So do `?region=` and a host name in a store.
 
 | kind | examples | note |
 | --- | --- | --- |
@@ -59,7 +60,7 @@ Files, variables, flags and fstab options accept the same spellings. Spaces arou
 | etcd | `etcds://a:2379,b:2379/prod`, `https://a:2379,https://b:2379/prod` | `http://` is `etcd://` |
 | mode | `1777`, `"1777"`, `0755`, `0o755` | always octal |
 | choice | `info`, `INFO` | |
-| switch | `true`, `"yes"`, `"on"`, `1` | |
+| switch | `true`, `"yes"`, `"on"`, `1` | `metrics` also takes `"on"` and `"off"` |
 
 A file is UTF-8, or UTF-16 with a byte order mark, with any line ends. Its limits are 1 MiB, 120 KiB of values, 16
 levels of nesting and 1000 rules.

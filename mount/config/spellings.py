@@ -23,8 +23,9 @@ from mount.config.settings import MIN_PART_BYTES, ConfigError, Settings, parse_d
 
 BOOLEANS = dict.fromkeys(("1", "true", "yes", "on"), True)
 BOOLEANS |= dict.fromkeys(("0", "false", "no", "off"), False)
+NOTHING = ("off", "no", "false", "none", "null", "disable", "disabled")
 _TABLES = {"": Settings, "s3": S3Options, "rules": Rule}
-_VERBATIM = ("preemption_command", "rules.group")
+VERBATIM = ("preemption_command", "rules.group")
 _PATHS = ("tls", "s3.ca_bundle", "token_file", "state_dir", "disk")
 _ETCD_SCHEMES = {"http": "etcd", "https": "etcds", "etcd": "etcd", "etcds": "etcds"}
 _type_hints = functools.cache(typing.get_type_hints)  # a millisecond for each call
@@ -59,7 +60,9 @@ def normalise(key: str, value: Any) -> Any:
         )
         if is_size or key in ("name", "node", "owner", "mode") or type_of(key) is bool:
             value = str(value)
-    if not isinstance(value, str) or key in _VERBATIM:
+    if key == "metrics" and isinstance(value, bool):
+        value = str(value)
+    if not isinstance(value, str) or key in VERBATIM:
         return value
     text = value.strip().strip("\ufeff\u200b").strip()
     with contextlib.suppress(ValueError, ConfigError):
@@ -114,13 +117,20 @@ def _cluster_url(text: str) -> str:
     return f"{schemes.pop()}://" + ",".join(rest.rstrip("/") for _, _, rest in endpoints)
 
 
+def _metrics_address(text: str) -> str:
+    address = re.sub(r"(?i)^http://(?=\w|\[)|(?<=\w)/(metrics/?)?$", "", text)
+    if address.lower() in ("on", "yes", "true", "enable", "enabled"):
+        return Settings().metrics
+    return "" if address.lower() in NOTHING else address
+
+
 _CONVERSIONS: dict[str, Callable[[str], object]] = {
     "durable": _store_url,
     "cluster": _cluster_url,
     "domain": lambda text: parse_domains((text,)) or {},
     "mode": lambda text: re.sub(r"^0o|^0(?=\d{4})", "", text),
     **dict.fromkeys(_PATHS, os.path.expanduser),
-    "metrics": lambda text: re.sub(r"(?i)^http://(?=\w|\[)|(?<=\w)/(metrics/?)?$", "", text),
+    "metrics": _metrics_address,
     "log_level": lambda text: re.sub("^warn$", "warning", text.lower()),
     "rules.path": lambda text: re.sub(r"^~(?=/)", lambda _: os.path.expanduser("~"), text),
     "s3.endpoint_url": _lower_scheme,

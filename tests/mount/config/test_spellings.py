@@ -53,6 +53,9 @@ def load(tmp_path):
         ("read_only", "Yes ", True),
         ("domain", "Rack = R1, zone=a,", {"rack": "R1", "zone": "a"}),
         ("metrics", "http://localhost:1/metrics", "localhost:1"),
+        ("metrics", "Off", ""),
+        ("metrics", "none", ""),
+        ("metrics", "true", "127.0.0.1:9469"),
         ("preemption_command", "test -e A\\ ", "test -e A\\ "),
     ],
 )
@@ -265,3 +268,27 @@ def test_fstab_options_reach_the_kernel():
             os.unlink(program)
     finally:
         mount.close()
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "named"),
+    [
+        ("durable", "s3://bucket/$USER/run", "$USER"),
+        ("durable", "file:///scratch/${SLURM_JOB_ID}", "${SLURM_JOB_ID}"),
+        ("durable", "s3://bucket/run-%j", "%j"),
+        ("durable", "s3://bucket/{run}", "{run}"),
+        ("durable", "s3://bucket/run?region=us-west-2", "?region="),
+        ("durable", "s3://bucket.s3.amazonaws.com/run", "bucket.s3.amazonaws.com"),
+        ("durable", "s3://storage.googleapis.com/bucket", "storage.googleapis.com"),
+        ("durable", "s3://10.0.0.7/bucket", "10.0.0.7"),
+        ("disk", "/nvme/$(whoami)", "$(whoami)"),
+        ("listen", "$POD_IP", "$POD_IP"),
+        ("listen", "off", "off"),
+        ("durable", "s3://my.bucket/lr=0.1/50%a1/us$/run#2", None),
+        ("preemption_command", "test -e $HOME/stop", None),
+    ],
+)
+def test_near_misses_stay_valid_and_get_a_warning(load, key, value, named):
+    for loaded in (load(f'{key} = "{value}"'), load_all(None, {key: value}, None, {})):
+        assert getattr(loaded.settings, key) == value
+        assert [text.split("'")[1] for text in loaded.warnings] == ([named] if named else [])
