@@ -60,7 +60,7 @@ class Facts(NamedTuple):
 
 
 class Proof(NamedTuple):
-    """*text*: completes "the process ended ...", and names the file *key*."""
+    """*text*: names the file *key*. Unless that is lost, it completes "the process ended ..."."""
 
     key: str
     text: str
@@ -89,7 +89,9 @@ def _apply_rules(case: _Case) -> Decision | None:
         return None
     for rule in RULES if case.has_precedent else [has_lost_file, has_torn_file]:
         if (proof := rule(case)) and (writes := _scope(case, rule, proof)):
-            reason = f"{case.first_end.describe_end()} {proof.text}"
+            reason = proof.text  # the end of a process is not why a file is lost
+            if rule is not has_lost_file:
+                reason = f"{case.first_end.describe_end()} {reason}"
             return Decision(case.save, writes, rule.__name__, proof.key, reason)
     return None
 
@@ -104,10 +106,10 @@ def running_saves(job: WritingJob) -> list[Burst]:
 
 
 def has_lost_file(case: _Case) -> Proof | None:
-    """The node died before 5/model.pt had a copy. The marker 5/done goes with it."""
+    """All nodes that had 5/model.pt are lost. The marker 5/done goes with it."""
     for file in case.save.files.values():
         if file in case.facts.lost:
-            return Proof(file.key, f"before {file.key} had a copy")
+            return Proof(file.key, f"no copy of {file.key} is left")
     return None
 
 

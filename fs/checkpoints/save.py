@@ -89,6 +89,14 @@ class Save:
         times = (self.began_ns.get(key, file.mtime_ns) for key, file in self.written.items())
         return min(times, default=self.saved_ns)
 
+    @property
+    def length_ns(self) -> int | None:
+        """How long it took. None: an earlier keeper has seen its start, or its files were given older times."""
+        length_ns = self.last_ns - self.first_ns
+        if not self.began_ns or length_ns < -SAME_WRITE_NS:
+            return None
+        return max(0, length_ns)  # the start of a short save can be noticed after its end
+
     def data(self) -> list[SavedFile]:
         return [file for file in self.written.values() if file.is_data]
 

@@ -147,9 +147,8 @@ async def _kept_saves(node: Node, series: KeptSeries, saves: list[Save]) -> Kept
 
     record, last = series.record, saves[-1]
     unwritten = (_unwritten(series.history) or _unwritten_by_job(node, last))[:MAX_LISTED]
-    # the start of a save that an earlier keeper has seen is unknown
-    observed = [save for save in saves if save.is_complete and save.began_ns][-TIMED_SAVES:]
-    lengths_s = [(save.last_ns - save.first_ns) / 1e9 for save in observed]
+    lengths_ns = (save.length_ns for save in saves if save.is_complete)
+    lengths_s = [length / 1e9 for length in lengths_ns if length is not None][-TIMED_SAVES:]
     files = last.data() or last.written.values()
     newest = max(files, key=lambda file: file.size)
     replicated = KeptSave()

@@ -102,6 +102,11 @@ def test_a_lost_file_undoes_a_save_that_the_job_outlived():
     replay = played(*["#/model.pt #/done.json"] * 3)
     assert undone(decided(replay, NODE_LOST, 50, lost="3/model.pt")) == "3/model.pt 3/done.json"
     assert not decided(replay, NODE_LOST, 50)
+    for status in (0, NODE_LOST):
+        assert (
+            decided(replay, status, 50, lost="3/model.pt").reason
+            == "no copy of run/3/model.pt is left"
+        )
 
 
 def test_a_whole_file_may_be_left_open():

@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 import os
 import time
+from types import SimpleNamespace
 
 import msgspec
 import pytest
 
+from fs.checkpoints.save import Save
 from mount.cli.checkpoints.finder import safety_of
 from mount.cli.checkpoints.ls import _kept_in
 from mount.protocol.answers import FileReport
@@ -70,6 +72,12 @@ def test_uploaded_run_is_safe_and_shows_the_time_of_saves(mount):
     assert "at risk nothing" in shown and "saves took" in shown
     assert names_of(run) == ["step_2"] * 3
     assert run["save_s"][-1] >= 0.25
+
+
+@pytest.mark.parametrize(("ended_s", "length_ns"), [(102, 2 * 10**9), (99.9, 0), (1, None)])
+def test_no_save_takes_a_negative_time(ended_s, length_ns):
+    times = SimpleNamespace(began_ns={"a.pt": 10**11}, first_ns=10**11, last_ns=int(ended_s * 1e9))
+    assert Save.length_ns.fget(times) == length_ns
 
 
 def test_stored_save_counts_after_the_job_has_deleted_it(mount):
