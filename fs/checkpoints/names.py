@@ -49,6 +49,8 @@ _RANK_NUMBER = re.compile(
 )
 _NAMED_RANK = re.compile(rf"(?:{_RANK_NUMBER.pattern})\d*", re.IGNORECASE)
 _BEST = _words("best")
+# avg_loss=0.3 and avg_reward_21.5 are metrics
+_AVERAGE = _words(r"(?:avg|averaged?|swa|soup|merged)(?![a-z_-]*(?:=|loss|acc|reward|\d+\.\d))")
 _JOB = re.compile(r"(?<![a-z])(?:seed|fold|trial|run|exp)[-_=]?\d+", re.IGNORECASE)
 _SETTING = re.compile(
     r"(?<![a-z])(?:warmup|decay|acc?um[a-z]*|max|num|total)[-_]?(?:step|iter|epoch|batch)",
@@ -296,6 +298,11 @@ def is_log(key: str) -> bool:
 def is_best(key: str) -> bool:
     """Returns whether the last name in a key marks the best save (best.pt, model_best.pth, best_model/)."""
     return _BEST.search(key.rstrip("/").rpartition("/")[2]) is not None
+
+
+def is_average(key: str) -> bool:
+    """Returns whether the last name in a key marks a blend of several saves (epoch-30-avg-9.pt, swa_model/)."""
+    return _AVERAGE.search(key.rstrip("/").rpartition("/")[2]) is not None
 
 
 def is_report(key: str) -> bool:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 import msgspec
 
 from fs.errors import CkptfsError
+from fs.storage.object_metadata import name_of_part
 from mount.protocol import client
 from mount.protocol.answers import FileReport, Notice
 from mount.protocol.requests import AnswerT, LsRequest, PathRequest, Request
@@ -69,3 +70,8 @@ def ask_about(
         )
     except CkptfsError as error:
         raise client.with_user_path(path, error) from error
+
+
+def path_of(key: str) -> str:
+    """Returns the path of a key in an answer, relative to the mount."""
+    return os.fsdecode(b"/".join(map(name_of_part, key.split("/"))))

@@ -19,7 +19,7 @@ import msgspec
 
 from fs.errors import CkptfsError
 from mount import lifecycle
-from mount.cli.calls import ask_worker
+from mount.cli.calls import ask_worker, path_of
 from mount.cli.output import (
     Duration,
     count_text,
@@ -150,15 +150,19 @@ def certs(directory: Path, names: tuple[str, ...], days: int) -> None:
 
 @click.command(short_help="List files that would be lost with some nodes.")
 @mountpoint_or_only
-@click.option("--lose", required=True, help="Names of the nodes, separated by commas.")
+@click.option(
+    "--lose", "lists", multiple=True, required=True, help="Names of the nodes, separated by commas."
+)
 @json_option
-def whatif(mountpoint: str, lose: str, as_json: bool) -> int:
+def whatif(mountpoint: str, lists: tuple[str, ...], as_json: bool) -> int:
     """List the files that would be lost if some nodes failed now, all at once. Exit status 6: at least one.
 
     Example: ckptfs whatif /ckpt --lose a,b
     """
-    request = WhatifRequest(lose.split(","))
+    lose = ",".join(lists)
+    request = WhatifRequest([name.strip() for name in lose.split(",")])
     lost = ask_worker(run_dir.find_live(mountpoint), request)
+    lost.paths = list(map(path_of, lost.paths))
     if as_json:
         print_json(msgspec.structs.asdict(lost))
     elif not lost.files:

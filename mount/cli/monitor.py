@@ -18,6 +18,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import click
+import msgspec
 from rich.console import Console
 from rich.live import Live
 from rich.text import Text
@@ -38,6 +39,7 @@ from mount.cli.output import (
     short,
     size_text,
     table_lines,
+    unicode_text,
     wrapped,
 )
 from mount.cli.status import NODE_COLUMNS, Lines, node_rows, report_lines, report_of
@@ -293,7 +295,8 @@ def access_log(mountpoint: str, for_s: float | None, slower_s: float | None, as_
         for access in notice.accesses:
             if access.took_s >= (slower_s or 0.0):
                 if as_json:
-                    print_json(access, indent=None)
+                    text = unicode_text(os.fsdecode(access.path))  # of a rename: "old -> new"
+                    print_json(msgspec.structs.asdict(access) | {"path": text}, indent=None)
                 else:
                     say(_access_line(access))
         if notice.missed:

@@ -62,13 +62,13 @@ class Duration(_Parameter):
 
 
 class CommandGroup(click.Group):
-    """A command group that suggests the closest name for a mistyped command."""
+    """A command group that suggests the closest name for a mistyped command, and warns of repeated options."""
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         try:
-            return super().resolve_command(ctx, args)
+            name, command, rest = super().resolve_command(ctx, args)
         except click.UsageError as error:
             import difflib  # only needed here
 
@@ -77,6 +77,24 @@ class CommandGroup(click.Group):
                 raise
             text = f"{error.message.rstrip('.')} (did you mean {close[0]!r}?)"
             raise click.UsageError(text, ctx) from error
+        if command is not None and not ctx.resilient_parsing:
+            warn_of_repeats(command, rest, ctx)
+        return name, command, rest
+
+
+def warn_of_repeats(
+    command: click.Command, arguments: Sequence[str], parent: click.Context | None
+) -> None:
+    """Warns of options that take one value, and have got several. Scripts may rely on the last one winning."""
+    context = click.Context(command, parent, resilient_parsing=True, **command.context_settings)
+    _, _, given = command.make_parser(context).parse_args(list(arguments))
+    for option in dict.fromkeys(given):
+        takes_one = isinstance(option, click.Option) and not (option.multiple or option.is_flag)
+        if takes_one and (count := given.count(option)) > 1:
+            name = max(option.opts, key=len)
+            say_warnings(
+                [f"{name} is given {count} times, and only its last value counts: give it once"]
+            )
 
 
 # texts
@@ -142,9 +160,14 @@ def outage_text(outage: dict[str, Any]) -> str:
     )
 
 
+def unicode_text(text: str) -> str:
+    """Escapes the bytes of a name that are not UTF-8."""
+    return text.encode("utf-8", "backslashreplace").decode()
+
+
 def plain_text(text: str) -> str:
     """Escapes unprintable characters and invalid Unicode."""
-    text = text.encode("utf-8", "backslashreplace").decode()
+    text = unicode_text(text)
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
 
 
@@ -216,6 +239,14 @@ def say(text: str, colour: str = "", *, err: bool = False) -> None:
     click.echo(coloured(plain_text(text), colour), err=err)
 
 
+def print_path(path: str) -> None:
+    """Prints a path for a script, byte for byte. Only a terminal gets it escaped."""
+    if sys.stdout.isatty():
+        say(path)
+    else:
+        click.echo(os.fsencode(path))
+
+
 def say_wrapped(text: str, colour: str = "", *, err: bool = False) -> None:
     """Prints a sentence, in several lines if the terminal is too narrow."""
     for line in wrapped(text, terminal_columns(err=err)):
@@ -255,7 +286,7 @@ def say_some(
 
 
 def print_json(value: object, *, indent: int | None = 2) -> None:
-    """Prints JSON on stdout. In file names (bytes), invalid UTF-8 is escaped."""
+    """Prints JSON on stdout. `os.fsencode` gives the exact bytes of a path in it."""
     if context := click.get_current_context(silent=True):
         add_old_keys(context.command.name or "", context.params, value)
     click.echo(json.dumps(value, indent=indent, default=_to_json))
@@ -263,7 +294,7 @@ def print_json(value: object, *, indent: int | None = 2) -> None:
 
 def _to_json(value: Any) -> Any:
     if isinstance(value, bytes):
-        return os.fsdecode(value).encode("utf-8", "backslashreplace").decode()
+        return os.fsdecode(value)
     return msgspec.structs.asdict(value)
 
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from mount.cli.calls import path_of
 from mount.cli.output import age_text, size_text
 from mount.protocol.answers import UnsavedReport
 
@@ -13,7 +14,7 @@ from mount.protocol.answers import UnsavedReport
 def unsaved_row(report: UnsavedReport) -> dict[str, Any]:
     """Converts a report for JSON."""
     fields = msgspec.structs.asdict(report)
-    return {"path": fields.pop("key")} | fields
+    return {"path": path_of(fields.pop("key"))} | fields
 
 
 def unsaved_line(report: UnsavedReport) -> str:

@@ -7,12 +7,13 @@ from pathlib import Path
 
 import click
 
+from mount.cli.output import CommandGroup
 from mount.config.settings import parse_address
 
 PORT = 9200
 
 
-@click.group(short_help="Serve clients of other checkpoint stores.")
+@click.group(cls=CommandGroup, short_help="Serve clients of other checkpoint stores.")
 def gateway() -> None:
     """Serve clients of other checkpoint stores, and convert the checkpoints that they save.
 

@@ -20,6 +20,7 @@ import msgspec
 import trio
 
 from fs.checkpoints.names import ASIDE
+from fs.storage.object_metadata import key_part
 from fs.threads import in_slices
 from fs.types import NO_INODE, ROOT_NUMBER, InodeNumber
 from replicator.etcd import EtcdError, Kv, Txn, below
@@ -98,7 +99,7 @@ def _path(inodes: dict[InodeNumber, tuple[Place, Record]], place: Place) -> str:
     while place[0] not in (NO_INODE, ROOT_NUMBER) and place[0] in inodes and len(parts) < 100:
         place, _ = inodes[place[0]]
         parts.append(place[1])
-    return b"/".join(reversed(parts)).decode(errors="replace")
+    return "/".join(map(key_part, reversed(parts)))
 
 
 async def summarize(

@@ -21,7 +21,16 @@ from typing import NamedTuple
 
 from fs.checkpoints.completeness import has_final_marker, missing_tracker, objection, shortfall
 from fs.checkpoints.judge import FileVerdict, Objection, is_examined, judge
-from fs.checkpoints.names import ASIDE, Group, has_weights_suffix, is_rank_directory, newest_first
+from fs.checkpoints.names import (
+    ASIDE,
+    Group,
+    has_weights_suffix,
+    is_average,
+    is_best,
+    is_rank_directory,
+    jobs_in,
+    newest_first,
+)
 from fs.checkpoints.pointers import (
     MAX_TRACKER_BYTES,
     earlier_save,
@@ -34,6 +43,7 @@ from fs.errors import CkptfsError
 from mount.cli.calls import entries
 from mount.cli.checkpoints.contents import CannotRead, Contents
 from mount.cli.checkpoints.mount_view import MountView, key_of
+from mount.cli.checkpoints.other_saves import SAVE_SHARE
 from mount.protocol.answers import FileReport
 from mount.protocol.errors import CommandError, Denied, NoSuchFile
 from mount.system.run_dir import RunDir
@@ -42,10 +52,15 @@ Files = Mapping[str, FileReport]  # by path relative to the mount
 
 LISTERS = 8  # directories listed at once
 RUN_DIRECTORIES = 16  # listed at most to find the newest checkpoint of a run
+MAX_DEPTH = 64  # levels below a directory; the time of a listing grows with its depth
 OFFLINE = "this node cannot use etcd, so other nodes may have newer files"
 # least safe first
 TIERS = ("memory", "remote", "replicated", "durable")
 STORE_STATES = ("", "skipped", "held", "local", "uploading", "durable")
+
+
+class TooDeep(Denied):
+    """A directory lies too deep to be listed. Like a private one, it leaves its checkpoint unknown."""
 
 
 class Safety(NamedTuple):
@@ -150,6 +165,10 @@ class CheckpointEntries(NamedTuple):
         return max(entry.mtime_ns for entry in self.members.values())
 
     @property
+    def is_average(self) -> bool:
+        return all(map(is_average, self.members))
+
+    @property
     def is_directory(self) -> bool:
         """Whether it is one directory, and not the part of one rank."""
         kinds = [entry.kind for entry in self.members.values()]
@@ -203,11 +222,14 @@ class Directory:
         self._candidates = self._assemble(listed)
         self.steps = {candidate.group.numbers for candidate in self._candidates}
         self._earlier = _predecessors(self._candidates)
+        self._put_exports_last()
 
     # names
 
     def _list(self, directory: str) -> Files:
         if directory not in self._listings:
+            if self._is_too_deep(directory):
+                raise TooDeep(f"it has more than {MAX_DEPTH} levels of directories: move them away")
             prefix, listing = _prefix(directory), {}
             for entry in entries(self._run, directory, is_brief=directory != self.relative):
                 listing[prefix + os.fsdecode(entry.name)] = entry
@@ -216,7 +238,12 @@ class Directory:
             self._listings[directory] = listing
         return self._listings[directory]
 
-    def files_below(self, directory: str) -> Iterator[tuple[str, FileReport]]:
+    def _is_too_deep(self, directory: str) -> bool:
+        return directory.removeprefix(_prefix(self.relative)).count("/") > MAX_DEPTH
+
+    def files_below(
+        self, directory: str, *, with_directories: bool = False
+    ) -> Iterator[tuple[str, FileReport]]:
         """Yields the files below a directory, unless it was just removed. Raises Denied."""
         waiting = [directory]
         while waiting:
@@ -224,7 +251,7 @@ class Directory:
                 for path, entry in self._list(waiting.pop()).items():
                     if entry.kind == "directory":
                         waiting.append(path)
-                    elif entry.kind == "file":
+                    if entry.kind == "file" or (with_directories and entry.kind == "directory"):
                         yield path, entry
 
     def survey(
@@ -244,7 +271,9 @@ class Directory:
         for listing in waiting:
             for path in sorted(listing.keys() - excluded, key=lambda one: -listing[one].mtime_ns):
                 below, is_cut = self._listings.get(path), False
-                may_list = len(waiting) < max_directories and left > 1
+                may_list = (
+                    len(waiting) < max_directories and left > 1 and not self._is_too_deep(path)
+                )
                 if below is None and listing[path].kind == "directory" and may_list:
                     below = self._list_some(path, left // 2)  # a data set leaves room for the rest
                     is_cut = len(below or ()) == left // 2
@@ -310,6 +339,55 @@ class Directory:
                     candidate.names.append(path.removeprefix(prefix))
         times = {candidate.group: candidate.mtime_ns for candidate in by_name.values()}
         return [by_name[group.name] for group in newest_first(times)]
+
+    def _put_exports_last(self) -> None:
+        """Moves the checkpoints that were made from the job's saves, its longest series, behind these."""
+        series: dict[str, list[CheckpointEntries]] = {}
+        for candidate in reversed(self._candidates):
+            if not (candidate.is_average or is_best(candidate.group.label)):
+                series.setdefault(candidate.group.series, []).append(candidate)
+        if not series:
+            return
+        saves = max(series.values(), key=len)
+        steps, exports = {save.group.numbers: save for save in saves}, set()
+        for candidate in self._candidates:
+            if not candidate.is_average and candidate.group.series == saves[-1].group.series:
+                continue  # it may be incomplete, so the order behind it matters too
+            if not self._is_export(candidate, saves[-1], steps.get(candidate.group.numbers)):
+                break
+            exports.add(candidate.group)
+        self._candidates.sort(key=lambda candidate: candidate.group in exports)
+
+    def _is_export(
+        self,
+        candidate: CheckpointEntries,
+        newest: CheckpointEntries,
+        same_step: CheckpointEntries | None,
+    ) -> bool:
+        """Compares a checkpoint with two saves of the job."""
+        if jobs_in(candidate.group.series) != jobs_in(newest.group.series):
+            return False  # fold1_epoch_3.pt beside fold0_epoch_9.pt
+        if candidate.is_average:
+            # iter-3000-avg-3.pt after checkpoint-4000.pt, but not merged_step_900.pt after step_0.pt
+            is_behind = candidate.group.numbers <= newest.group.numbers
+            return is_behind or self._is_smaller(candidate, newest)
+        # iter-3000-blend.pt lacks the optimizer of checkpoint-3000.pt
+        is_later = candidate.mtime_ns >= newest.mtime_ns
+        return is_later and same_step is not None and self._is_smaller(candidate, same_step)
+
+    def _is_smaller(self, candidate: CheckpointEntries, save: CheckpointEntries) -> bool:
+        try:
+            own, usual = (safety_of(self._all_files(one).values()) for one in (candidate, save))
+        except Denied:
+            return False
+        return own.size_bytes < SAVE_SHARE * usual.size_bytes
+
+    def _names_to_load(self, candidate: CheckpointEntries) -> list[str]:
+        """Leaves out epoch-30-avg-9.pt beside epoch-30.pt, unless the job writes an average with each save."""
+        earlier = self._earlier[candidate.group.name]
+        if earlier and all(any(map(is_average, save.names)) for save in earlier):
+            return sorted(candidate.names, key=is_average)
+        return [name for name in candidate.names if not is_average(name)] or candidate.names
 
     def _group_of(self, path: str, entry: FileReport) -> Group | None:
         if entry.kind not in ("file", "directory"):
@@ -385,7 +463,7 @@ class Directory:
     def examine(self, candidate: CheckpointEntries) -> Checkpoint:
         """Finds out whether a checkpoint is complete, and how safe it is."""
         directory = self._run.local_path(self.relative)
-        paths = tuple(_join(directory, name) for name in candidate.names)
+        paths = tuple(_join(directory, name) for name in self._names_to_load(candidate))
         try:
             files = self._files_of(candidate)
         except Denied as error:
@@ -540,10 +618,10 @@ class Directory:
 
 def _predecessors(candidates: list[CheckpointEntries]) -> dict[str, list[CheckpointEntries]]:
     """Returns, by the name of each checkpoint, the two before it in its series, the older first."""
-    last: dict[tuple[str, bool], list[CheckpointEntries]] = {}
+    last: dict[tuple[str, bool, bool], list[CheckpointEntries]] = {}
     earlier = {}
     for candidate in reversed(candidates):
-        series = candidate.group.series, candidate.is_directory
+        series = candidate.group.series, candidate.is_directory, candidate.is_average
         earlier[candidate.group.name] = before = last.get(series, [])
         last[series] = [*before[-1:], candidate]
     return earlier

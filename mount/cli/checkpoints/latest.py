@@ -28,6 +28,7 @@ from mount.cli.output import (
     count_text,
     json_option,
     print_json,
+    print_path,
     quiet_option,
     say,
     say_error,
@@ -127,7 +128,8 @@ def latest(
         }
         print_json(report | found.safety._asdict() | {"numbers": found.numbers, "linked": changed})
     elif quiet:
-        click.echo("\n".join(found.paths))
+        for path in found.paths:
+            print_path(path)
     else:
         more = f" and {len(found.paths) - 1} more" if len(found.paths) > 1 else ""
         files, size = count_text(found.safety.files, "file"), size_text(found.safety.size_bytes)

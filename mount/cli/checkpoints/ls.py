@@ -29,6 +29,7 @@ from mount.cli.output import (
     say_warnings,
     say_wrapped,
     size_text,
+    unicode_text,
 )
 from mount.protocol import client
 from mount.protocol.answers import FileReport
@@ -37,9 +38,8 @@ from mount.protocol.requests import RetainedRequest
 from mount.system import run_dir
 from mount.system.run_dir import NoSuchMount, RunDir
 
-MAX_ADDED = (
-    5000  # files listed at most, in directories that are not checkpoints, to add up their sizes
-)
+# entries listed at most, in directories that are not checkpoints, to add up their sizes
+MAX_ADDED = 5000
 MAX_STEPS = 100  # the table does not add up a run with more directories: each costs requests
 MAX_RUNS = 100  # the directories that have changed last, whose newest checkpoints are shown
 PROBLEMS_LISTED = 5
@@ -61,8 +61,8 @@ class ListRow(NamedTuple):
 
     complete: None if the format is unknown
     entry: None for a checkpoint that consists of several files in this directory
-    safety: None for entries without contents, and for directories that have more than `MAX_ADDED` files or cannot be
-        read
+    safety: None for entries without contents, and for directories that have more than `MAX_ADDED` entries, are too
+        deep or cannot be read
     place: for a checkpoint, its paths, the numbers in its name, and how many checkpoints are newer
     newest: the newest checkpoint below a directory that is none itself, relative to that
     """
@@ -236,10 +236,11 @@ def _rows_of(
             safety: Safety | None = None
             if adds_all or not newest or directory.directories_seen(path) <= MAX_STEPS:
                 with contextlib.suppress(Denied):
-                    files = [
-                        each for _, each in itertools.islice(directory.files_below(path), left)
-                    ]
-                    left -= len(files)
+                    files, tree = [], directory.files_below(path, with_directories=True)
+                    for _, below in itertools.islice(tree, left):
+                        left -= 1
+                        if below.kind == "file":
+                            files.append(below)
                     safety = safety_of(files) if left else None
             yield ListRow([name], safety, entry=entry, newest=newest.removeprefix(path + "/"))
         else:
@@ -347,7 +348,8 @@ def _json_row(row: ListRow) -> dict[str, Any]:
         **entry,
         **safety,
         **(row.place or {}),
-        "name": os.fsencode(row.name),
+        "name": unicode_text(row.name),
+        "names": row.names,
         "checkpoint": row.is_checkpoint,
         "complete": row.complete,
         "problem": row.problem,

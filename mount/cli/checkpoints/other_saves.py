@@ -11,7 +11,14 @@ from collections import Counter
 from collections.abc import Container, Mapping
 
 from fs.checkpoints.frameworks import FINAL_MARKERS
-from fs.checkpoints.names import has_weights_suffix, is_best, is_log, is_temporary, recognise
+from fs.checkpoints.names import (
+    has_weights_suffix,
+    is_average,
+    is_best,
+    is_log,
+    is_temporary,
+    recognise,
+)
 from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.records import SMALL_BYTES
 from mount.protocol.answers import FileReport
@@ -77,19 +84,27 @@ def later_saves(checkpoint: Files, steps: Container[tuple[int, ...]], others: Fi
     """Returns the files among *others* that may hold a later state than a numbered checkpoint, the newest first.
 
     After step_100.pt, these are last.ckpt, an equally large state.pt, and resumed/step_200.pt. They are not best.pt,
-    model.onnx, weights without their optimizer, eval/embeddings.pt, or ema/step_100.pt, which has one of the
+    avg.pt, model.onnx, weights without their optimizer, eval/embeddings.pt, or ema/step_100.pt, which has one of the
     *steps* of the run.
     """
     if not checkpoint:
         return []
     total_bytes = sum(entry.size_bytes for entry in checkpoint.values())
     since_ns = saved_ns(checkpoint) + TWIN_NS + total_bytes * TWIN_NS_PER_BYTE
+    is_blend = all(is_average(path.partition("/")[0]) for path in checkpoint)
     later = {}
     for path, entry in others.items():
         group = recognise(path)
         is_known_step = group is not None and group.numbers in steps
         is_side_copy = is_known_step or any(map(is_best, path.split("/")))
-        if entry.mtime_ns > since_ns and holds_data(path, entry) and not is_side_copy:
+        is_side_copy |= not is_blend and any(map(is_average, path.split("/")))
+        # an earlier last.pt has the optimizer that iter-3000-avg-3.pt lacks
+        is_source = is_blend and is_tracker(path) and total_bytes < SAVE_SHARE * entry.size_bytes
+        if (
+            (is_source or entry.mtime_ns > since_ns)
+            and holds_data(path, entry)
+            and not is_side_copy
+        ):
             later[path] = entry
     (_, suffix), usual_bytes = _sizes_by_kind(checkpoint).most_common(1)[0]
     sizes, names, saves = _sizes_by_kind(later), set(map(posixpath.basename, checkpoint)), []

@@ -26,8 +26,8 @@ from fs.checkpoints.names import (
 )
 from fs.checkpoints.pointers import MAX_TRACKER_BYTES, is_tracker, may_point, mentions, retarget
 from fs.errors import CkptfsError
-from fs.storage.object_metadata import name_of_part
 from mount.cli.calls import ask_worker
+from mount.cli.calls import path_of as path_of
 from mount.cli.checkpoints.finder import Directory
 from mount.cli.checkpoints.mount_tree import MountTree
 from mount.cli.checkpoints.mount_view import MountView, key_of
@@ -292,11 +292,6 @@ class RollbackPlanner:
 
     def _kind(self, path: str) -> int:
         return stat.S_IFMT(self._tree.status(path).st_mode)
-
-
-def path_of(key: str) -> str:
-    """Returns the path of a key, relative to the mount."""
-    return os.fsdecode(b"/".join(map(name_of_part, key.split("/"))))
 
 
 def _suffix(path: str) -> str:

@@ -31,6 +31,8 @@ def test_draining_a_node_loses_no_files(nodes: NodeMaker) -> None:
     assert one.cli("whatif", str(one.path), "--lose", "c").stdout.endswith(
         "no file would be lost\n"
     )
+    both = one.cli("whatif", str(one.path), "--lose", "a", "--lose", "c", check=False)
+    assert (both.returncode, both.stdout) == (6, result.stdout.replace("without a", "without a,c"))
     unknown = one.cli("whatif", str(one.path), "--lose", "nobody", check=False)
     assert "no such node: nobody" in unknown.stderr
     one.cli("drain", str(one.path), "--timeout", DEADLINE)

@@ -44,6 +44,16 @@ RUNS = {
     "step_1.pt interrupted.pt": "!interrupted.pt",
     "step_1/model.pt final/model.pt step_1/results.json:text": "!final/model.pt",
     "step_1.pt resumed/step_2.pt": "!resumed/step_2.pt",
+    "checkpoint-3.pt checkpoint-4.pt iter-3-avg-3.pt": "checkpoint-4.pt",
+    "epoch-3.pt epoch-4.pt epoch-4-avg-2.pt:third": "epoch-4.pt",
+    "step_3/model.pt step_4/model.pt swa_step_5/model.pt:third": "step_4",
+    "checkpoint-3.pt checkpoint-4.pt iter-3-blend.pt:third": "checkpoint-4.pt",
+    "step_1.pt avg_last.pt averaged/checkpoint.pt": "step_1.pt",
+    "last.pt iter-3-avg-3.pt:third": "last.pt",
+    "step_0.pt last.pt fed_avg_step_1.pt fed_avg_step_2.pt": "fed_avg_step_2.pt",
+    "step=9.ckpt epoch=2-avg_loss=0.3.ckpt": "epoch=2-avg_loss=0.3.ckpt",
+    "checkpoint-3.pt checkpoint-4.pt iter-3.pt": "iter-3.pt",
+    "step_300.pt step_400.pt lora_epoch_1.pt:third": "lora_epoch_1.pt",
     "step_1.pt best.pt model.onnx weights.pt:third ema/step_1.pt mlflow.db": "step_1.pt",
 }
 

@@ -1,0 +1,93 @@
+"""Commands forget no option, alter no path, and do not follow a tree to any depth."""
+
+import json
+import os
+from unittest import mock
+
+import click
+import pytest
+
+from mount.cli import main
+from mount.cli.checkpoints import finder
+from mount.launcher.fstab import mount_helper
+from tests.support.harness import Mount
+
+
+@pytest.fixture(scope="module")
+def mount(tmp_path_factory):
+    mount = Mount.start(extra_args=("--durable", str(tmp_path_factory.mktemp("store"))))
+    os.setxattr(mount.path, "user.ckptfs.persist", b"never")
+    yield mount
+    mount.close()
+
+
+@pytest.fixture
+def ckptfs(mount, monkeypatch, capsysbinary):
+    monkeypatch.setenv("CKPTFS_RUN_DIR", str(mount.run_dir))
+
+    def output(*arguments, status=0):
+        assert main.run(main.cli, list(map(str, arguments))) == status
+        return capsysbinary.readouterr().out
+
+    return output
+
+
+def test_each_repeated_option_is_a_list_or_gets_a_warning(capsys):
+    groups, checked = [main.cli], 0
+    for group in groups:
+        context = click.Context(group)
+        for name in group.list_commands(context):
+            command = group.get_command(context, name)
+            if isinstance(command, click.Group):
+                groups.append(command)
+            for option in command.params:
+                if isinstance(option, click.Option) and not option.is_flag:
+                    once = [name, flag := max(option.opts, key=len), "1"]
+                    group.resolve_command(context, [*once, "--", flag, "2"])
+                    assert not capsys.readouterr().err
+                    group.resolve_command(context, [*once, flag, "2"])
+                    assert (
+                        f"{flag} is given 2 times" in capsys.readouterr().err
+                    ) != option.multiple
+                    checked += 1
+    assert checked > 50
+
+
+def test_repeated_option_in_fstab_gets_a_warning(capsys):
+    assert "/b" in mount_helper.translate(["ckptfs", "/ckpt", "-o", "rw,disk=/a,disk=/b,ro"])
+    (line,) = capsys.readouterr().err.splitlines()
+    assert "'disk' is repeated" in line
+
+
+@pytest.mark.mount
+@pytest.mark.parametrize("name", [b"run\x1b[31m", b"caf\xe9", "a\n\\ ü\uf7e9".encode()])
+def test_scripts_get_paths_byte_for_byte(mount, ckptfs, name):
+    run = mount.path / os.fsdecode(name)
+    run.mkdir()
+    (save := run / "step_1.bin").write_bytes(b"x" * 100_000)
+    assert ckptfs("latest", "-q", run) == bytes(save) + b"\n"
+    assert json.loads(ckptfs("latest", "--json", run))["path"] == str(save)
+    rows = json.loads(ckptfs("ls", "--json", mount.path))["entries"]
+    assert [run.name] in [row["names"] for row in rows]
+    rows = json.loads(ckptfs("unsaved", "--json", run))["unsaved"]
+    assert save in [mount.path / row["path"] for row in rows]
+    assert json.dumps(str(save)).encode() in ckptfs("verify", "--all", "--json", run)
+
+
+@pytest.mark.mount
+@pytest.mark.parametrize(("name", "status"), [("data", 1), ("step_1", 7)])
+def test_deep_tree_is_not_followed(mount, ckptfs, name, status):
+    run = mount.path / f"deep{status}"
+    (run / name / ("d/" * 3 * finder.MAX_DEPTH)).mkdir(parents=True)
+    with mock.patch.object(finder, "entries", wraps=finder.entries) as listed:
+        (row,) = json.loads(ckptfs("ls", "--json", run))["entries"]
+        answer = json.loads(ckptfs("latest", "--json", run, status=status))
+    assert (
+        max(call.args[1].split("/").count("d") for call in listed.call_args_list)
+        == finder.MAX_DEPTH
+    )
+    assert not row["complete"]
+    if row["checkpoint"]:
+        assert "levels of directories" in answer["error"]
+    else:
+        assert "files" not in row and "cannot be searched" in answer["doubt"]
