@@ -52,6 +52,8 @@ _KEY_AT = {
     "complete": 0,
     "copy": 1,
     "delete": 0,
+    "append": 0,
+    "set_times": 0,
 }  # position of the key that a call changes
 
 
@@ -154,6 +156,15 @@ def _decode(data: bytes) -> Owner | None:
         return None
 
 
+def release_ended(store: ObjectStore, owner_id: str) -> None:
+    """Releases the claim of an owner whose mounts have all ended, if it still has one. Raises StoreError."""
+    data, info = store.read(OWNER_KEY, OWNER_BYTES)
+    owner = _decode(data)
+    if owner is not None and owner.id == owner_id and not owner.released:
+        record = msgspec.structs.replace(owner, released=True)
+        store.put(OWNER_KEY, msgspec.json.encode(record), {}, info.etag)
+
+
 class Ownership:
     """Claims an object store for one owner and renews the claim.
 
@@ -178,6 +189,8 @@ class Ownership:
         self._refusal = self._replaced = ""
         self._failure: StoreError | None = None
         self._has_searched_all = False
+        # a release waits for a renewal, and a second release for the first: the process exits after it
+        self._writing = trio.Lock()
         self._free_prefixes: set[str] = set()  # directories without a live owner of their own
 
     def claim(self) -> None:
@@ -294,7 +307,8 @@ class Ownership:
                 continue
             wait_s = RENEW_S
             try:
-                await run_in_thread(self.claim, abandon_on_cancel=True)
+                async with self._writing:
+                    await run_in_thread(self.claim, abandon_on_cancel=True)
                 self._failure = None
             except Owned as error:
                 self._valid_until_s = float("-inf")
@@ -308,11 +322,11 @@ class Ownership:
 
     async def release(self) -> None:
         """Releases the claim, so that another mount can take the store at once."""
-        if time.monotonic() >= self._valid_until_s:
-            return
         try:
             with trio.move_on_after(RELEASE_TIMEOUT_S):
-                await run_in_thread(self._release, abandon_on_cancel=True)
+                async with self._writing:
+                    if time.monotonic() < self._valid_until_s:
+                        await run_in_thread(self._release, abandon_on_cancel=True)
         except (StoreError, Owned) as error:
             log.warning(
                 "cannot release the claim on %s: %s; other mounts must wait until it expires",

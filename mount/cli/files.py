@@ -308,15 +308,15 @@ def _run(
     verb, files, size = SUMMARY_FIELDS[command]
     with ProgressBar(command, quiet=quiet or as_json) as bar:
         for path in _with_link_targets(paths):
-            mountpoint = os.fsencode(run_dir.find_by_path(path)[0].mountpoint())
+            run = run_dir.find_by_path(path)[0]
             answer = ask_about(path, request, bar.on_notice)
             for each in answer.results:
-                each.path = os.path.join(mountpoint, each.path)
+                each.path = os.fsencode(run.local_path(os.fsdecode(each.path)))
             results += answer.results
             if source:
                 run, relative = run_dir.find_by_path(path)
                 if problem := unfinished_save(run, relative):
-                    whole = os.path.join(mountpoint, os.fsencode(relative))
+                    whole = os.fsencode(run.local_path(relative))
                     results.append(FileResult(whole, "incomplete", problem))
             if isinstance(answer, EvictAnswer):
                 counts.update(

@@ -239,6 +239,7 @@ def report_of(
             report["arena"] = {"path": str(run.arena), "used_bytes": usage.used}
         return report
     report |= msgspec.to_builtins(supervisor) | {"arena": {"path": supervisor.arena}}
+    report["mountpoint"] = run.mountpoint()  # as this process sees it
     try:
         report |= ask_worker(run, request or StatusRequest(), patience_s=client.CLIENT_S).status
     except CkptfsError as error:

@@ -429,6 +429,11 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
             )
         return deepest
 
+    @property
+    def store_directory(self) -> str:
+        """The path of a directory store; otherwise empty."""
+        return self.durable.removeprefix("file://") if self.durable.startswith("file:") else ""
+
     def at(self, mountpoint: str) -> Settings:
         """Makes the paths of rules relative to *mountpoint*.
 
@@ -439,6 +444,8 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
             path = rule.path
             if path.startswith("/"):
                 inside = path_below(mountpoint, path)
+                if inside is None and self.store_directory:  # a job may see the mount there
+                    inside = path_below(os.path.realpath(self.store_directory), path)
                 if inside is None:
                     raise ConfigError(
                         f"rule {number}: path {path!r} is not below the mountpoint {mountpoint}: write it as "

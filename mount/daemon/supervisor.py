@@ -38,7 +38,7 @@ from mount.daemon.supervision.agent_process import AgentProcess
 from mount.daemon.supervision.refusal import RequestRefusal
 from mount.daemon.supervision.restarts import Restarts
 from mount.daemon.supervision.shutdown import Shutdown
-from mount.daemon.supervision.signals import STOP_SIGNALS, SignalPipe
+from mount.daemon.supervision.signals import DISCONNECT_SIGNAL, STOP_SIGNALS, SignalPipe
 from mount.daemon.supervision.start_report import StartReport
 from mount.daemon.supervision.store_link import StoreLink
 from mount.daemon.supervision.systemd import Notifier
@@ -83,6 +83,7 @@ class Supervisor:
         self.shutdown = Shutdown(self.name, self.target, self.systemd, self.store)
         self.signals = SignalPipe()
         self.device_fd = -1
+        self.device_number = ""  # of the filesystem
         self.port_fd: int | None = None
         self.refusal: RequestRefusal | None = None  # while there has been no worker for a long time
         self.lane = ""
@@ -126,6 +127,8 @@ class Supervisor:
                     read_only=self.config["read_only"],
                     noexec=self.config["noexec"],
                 )
+            if (info := mounts.info_at(self.target)) is not None:
+                self.device_number = info.device
         except (StartRefused, OSError) as error:
             self.start_report.fail(_error_text(error), getattr(error, "code", ""))
             self.pool.kill_all()
@@ -190,6 +193,7 @@ class Supervisor:
             "name": self.name,
             "mountpoint": self.target,
             "arena": str(self.run_dir / "arena"),
+            "device": self.device_number,
             "lane": self.lane,
             "supervisor_pid": os.getpid(),
             "worker_pid": self.pool.active.pid
@@ -414,6 +418,8 @@ class Supervisor:
     def _handle_signals(self, numbers: set[int]) -> None:
         if signal.SIGHUP in numbers:
             self._begin_restart()
+        if DISCONNECT_SIGNAL in numbers:
+            self.shutdown.disconnect()
         if numbers & STOP_SIGNALS:
             must_wait = self._has_copies() or self.store.is_needed
             if self.mounted and not self.shutdown.is_draining and must_wait:

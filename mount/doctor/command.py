@@ -35,9 +35,8 @@ from mount.doctor import probe
 from mount.doctor.disk import check_disk
 from mount.doctor.etcd import check_etcd
 from mount.doctor.findings import DoctorFinding, fail, ok, warn
-from mount.system import disk_dir, fuse_device, logind, memory, mounts, run_dir
+from mount.system import disk_dir, fuse_device, logind, memory, mounts, namespaces, run_dir
 
-CAP_SYS_ADMIN_BIT = 21
 HOST_PID_NAMESPACE = 0xEFFFFFFC  # its inode number
 HELPERS = ("/sbin/mount.fuse.ckptfs", "/usr/sbin/mount.fuse.ckptfs")
 NEEDED_MODULES = ("pyfuse3", "trio", "msgspec", "xxhash")
@@ -51,9 +50,7 @@ def _read_text(path: str | Path) -> str:
 
 
 def _may_mount() -> bool:
-    return os.getuid() == 0 and doctor_rules.has_capability(
-        _read_text("/proc/self/status"), CAP_SYS_ADMIN_BIT
-    )
+    return os.getuid() == 0 and namespaces.may_mount()
 
 
 def check_kernel() -> list[DoctorFinding]:
@@ -63,12 +60,11 @@ def check_kernel() -> list[DoctorFinding]:
 def check_device() -> list[DoctorFinding]:
     name = "/dev/fuse"
     if not os.path.exists(fuse_device.DEVICE):
-        advice = "modprobe fuse; in a container, pass the device: docker run --device /dev/fuse"
-        return [fail(name, "missing", advice)]
+        return [fail(name, "missing", fuse_device.MISSING_REMEDY)]
     try:
         os.close(os.open(fuse_device.DEVICE, os.O_RDWR | os.O_CLOEXEC))
     except OSError as error:
-        advice = "check its mode (usually 0666) and the container's device rules"
+        advice = "ask the administrator to check its mode (usually 0666) and the container's device rules"
         return [fail(name, f"cannot be opened: {error.strerror}", advice)]
     return [ok(name, "can be opened")]
 
@@ -87,9 +83,9 @@ def check_passthrough() -> list[DoctorFinding]:
 
 
 def check_privileges() -> list[DoctorFinding]:
-    fusermount = shutil.which("fusermount3")
+    refusal = None if namespaces.may_mount() else namespaces.try_entering()
     return doctor_rules.judge_privileges(
-        os.getuid(), _may_mount(), fusermount, _read_text(doctor_rules.FUSE_CONF)
+        os.getuid(), namespaces.why_no_mount(), refusal, _read_text(doctor_rules.FUSE_CONF)
     )
 
 

@@ -16,6 +16,7 @@ import msgspec
 
 from mount.cli.output import size_text
 from mount.system import memory
+from mount.system.namespaces import NamespaceRefused
 
 PASSTHROUGH_KERNEL = (6, 9)
 # before it, huge=within_size ignores the size that a write gives the file
@@ -54,12 +55,6 @@ def parse_release(release: str) -> tuple[int, int]:
     """Returns the major and minor version of a kernel release, or (0, 0)."""
     match = re.match(r"(\d+)\.(\d+)", release)
     return (int(match[1]), int(match[2])) if match else (0, 0)
-
-
-def has_capability(status: str, bit: int) -> bool:
-    """Returns whether a capability is effective, from the text of /proc/PID/status."""
-    match = re.search(r"^CapEff:\s*([0-9a-fA-F]+)$", status, re.MULTILINE)
-    return bool(match and int(match[1], 16) >> bit & 1)
 
 
 def in_first_user_namespace(uid_map: str) -> bool:
@@ -106,24 +101,30 @@ def judge_passthrough(version: tuple[int, int], admin: bool, error: str | None) 
 
 
 def judge_privileges(
-    uid: int, may_mount: bool, fusermount: str | None, conf: str
+    uid: int, obstacle: str, refusal: NamespaceRefused | None, conf: str
 ) -> list[DoctorFinding]:
-    """Judges whether the user can mount: root directly, others through fusermount3 and its /etc/fuse.conf."""
+    """Judges whether the user can mount: root directly, others through fusermount3 and its /etc/fuse.conf.
+
+    *obstacle*: why neither works. `ckptfs run` then needs a user namespace; *refusal*: why it gets none.
+    """
     name = "privileges"
-    if uid == 0 and may_mount:
-        return [ok(name, "root, with CAP_SYS_ADMIN")]
+    if obstacle:
+        other = "fusermount3 (package fuse3) outside of a container"
+        if uid == 0:
+            other = "--cap-add SYS_ADMIN (Kubernetes: securityContext.capabilities.add)"
+        if refusal is not None:
+            advice = f"{refusal.remedy}; or mount with {other}"
+            return [fail(name, f"cannot mount: {obstacle}, and {refusal.cause}", advice)]
+        found = f"{obstacle}: only `ckptfs run` can mount, in a user namespace and the plain lane"
+        return [warn(name, found, f"`ckptfs mount` needs {other}")]
     if uid == 0:
-        advice = (
-            "start the container with --cap-add SYS_ADMIN (Kubernetes: securityContext.capabilities.add), or mount on "
-            "the host and share the directory"
-        )
-        return [fail(name, "root without CAP_SYS_ADMIN cannot mount", advice)]
-    if fusermount is None:
-        advice = "install the package fuse3, or mount as root"
-        return [fail(name, f"uid {uid}, and fusermount3 is not installed", advice)]
-    found = f"uid {uid} can mount through {fusermount}, but only in the slower plain lane"
+        return [ok(name, "root, with CAP_SYS_ADMIN")]
+    found = f"uid {uid} can mount, but only in the slower plain lane"
     advice = "mount as root for passthrough and a tmpfs of its own instead of /dev/shm"
     findings = [warn(name, found, advice)]
+    if refusal is not None:
+        found = f"{refusal.cause}, so `ckptfs run` cannot mount on the store itself"
+        findings.append(warn("namespaces", found, refusal.remedy))
     if any(line.strip() == "user_allow_other" for line in conf.splitlines()):
         return [*findings, ok("fuse.conf", f"{FUSE_CONF} has user_allow_other")]
     found = (

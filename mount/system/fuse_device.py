@@ -1,4 +1,4 @@
-"""Mounts and unmounts the FUSE filesystem: with mount(2) as root, otherwise with fusermount3.
+"""Mounts and unmounts the FUSE filesystem: with mount(2) where that is allowed, otherwise with fusermount3.
 
 Invariant: another mount on top of ours is never unmounted.
 """
@@ -13,10 +13,14 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-from mount.system import mounts
+from mount.system import mounts, namespaces
 
 DEVICE = "/dev/fuse"
 FUSE_CONF = "/etc/fuse.conf"
+MISSING_REMEDY = (
+    "ask the administrator to load the module (modprobe fuse), or give the container the device (docker run --device "
+    "/dev/fuse; apptainer --bind /dev/fuse; srun --container-mounts /dev/fuse)"
+)
 SOURCE_PREFIX = "ckptfs:"
 FUSERMOUNT_TIMEOUT_S = 30.0
 MS_RDONLY, MS_NOEXEC = 1, 8
@@ -29,22 +33,28 @@ def source_of(name: str) -> str:
     return f"{SOURCE_PREFIX}{name}"
 
 
+def _needs_helper() -> bool:
+    return os.getuid() != 0 and not namespaces.may_mount()
+
+
 def open_and_mount(name: str, target: str, *, read_only: bool = False, noexec: bool = False) -> int:
     """Mounts, and returns a non-blocking descriptor of /dev/fuse. Raises OSError."""
-    if os.getuid() != 0:
+    if _needs_helper():
         return _mount_with_fusermount(name, target, read_only=read_only, noexec=noexec)
     fd = os.open(DEVICE, os.O_RDWR | os.O_CLOEXEC | os.O_NONBLOCK)
     try:
-        data = (
-            f"fd={fd},rootmode=40000,user_id=0,group_id={os.getgid()},allow_other,{COMMON_OPTIONS}"
-        )
+        data = f"fd={fd},rootmode=40000,user_id={os.getuid()},group_id={os.getgid()},allow_other,{COMMON_OPTIONS}"
         flags = mounts.MS_NOSUID | mounts.MS_NODEV
         flags |= (MS_RDONLY if read_only else 0) | (MS_NOEXEC if noexec else 0)
         mounts.mount(source_of(name), target, mounts.FUSE_TYPE, flags, data)
     except OSError as error:
         os.close(fd)
-        if error.errno == errno.EPERM:
+        if error.errno == errno.EPERM or (
+            error.errno == errno.EACCES and os.access(target, os.X_OK)
+        ):
             why = "permission denied: root lacks CAP_SYS_ADMIN; in a container, add this capability"
+            if namespaces.may_mount():
+                why = "a security module or seccomp forbids FUSE mounts here; ask the administrator to allow them"
             raise OSError(errno.EPERM, why, target) from error
         raise
     return fd
@@ -96,7 +106,7 @@ def _fusermount(target: str, *options: str, **process: Any) -> None:
 
 def unmount(target: str, *, detach: bool = False) -> None:
     """Unmounts. Raises OSError; EBUSY if the mount is in use, unless *detach* is set."""
-    if os.getuid() == 0:
+    if not _needs_helper():
         mounts.umount(target, mounts.MNT_DETACH if detach else 0)
     else:
         _fusermount(target, "-u", *(["-z"] if detach else []))
@@ -123,7 +133,7 @@ def keep_one_dead(target: str) -> bool:
     The dead mount stays until the new one is ready: otherwise applications could write to the directory below it, and
     the new mount would hide their files. `clear_dead` removes it afterwards.
     """
-    if os.getuid() != 0:
+    if _needs_helper():
         clear_dead(target)  # fusermount3 cannot mount over a dead mount
         return False
     while _is_ours_and_dead(target):

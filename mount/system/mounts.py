@@ -94,9 +94,14 @@ def mount_at(target: str) -> MountEntry | None:
     return found[-1] if found else None
 
 
+def info_at(target: str) -> MountInfo | None:
+    """Like `mount_at`, from mountinfo."""
+    return next((info for info in reversed(mount_infos()) if info.target == target), None)
+
+
 def mount(source: str, target: str, kind: str, flags: int, data: str) -> None:
     """Calls mount(2). Raises OSError."""
-    arguments = (source.encode(), os.fsencode(target), kind.encode(), flags, data.encode())
+    arguments = (os.fsencode(source), os.fsencode(target), kind.encode(), flags, data.encode())
     if libc.mount(*arguments):
         code = ctypes.get_errno()
         raise OSError(code, f"mount of {kind}: {os.strerror(code)}", target)
@@ -114,10 +119,9 @@ def set_read_ahead(target: str, kib: int) -> None:
 
     Uses /sys/class/bdi, because the FUSE protocol (INIT) can only lower the default of 128 KiB.
     """
-    device = next((info.device for info in reversed(mount_infos()) if info.target == target), None)
-    if device is None:
+    if (info := info_at(target)) is None:
         raise OSError(errno.ENOENT, "not mounted", target)
-    with open(f"/sys/class/bdi/{device}/read_ahead_kb", "w", encoding="ascii") as setting:
+    with open(f"/sys/class/bdi/{info.device}/read_ahead_kb", "w", encoding="ascii") as setting:
         setting.write(str(kib))
 
 

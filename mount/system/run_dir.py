@@ -12,6 +12,7 @@ Invariants:
 - The mount table does not prove which run directory a mount has, because every user can mount with any source. So the
   mount must belong to this user or to root. Its run directory must have the same owner, be directly below this owner's
   base directory, and name this mountpoint. It must have a supervisor exactly if the mount answers.
+  In a container, paths and user numbers differ: there the running supervisor must name the mount's device number.
 - Nobody can manage the mount of another user, not even root: this user could replace the files that the command uses.
 """
 
@@ -33,7 +34,7 @@ from typing import Literal
 import msgspec
 
 from fs.errors import CkptfsError
-from mount.system import logind, mounts
+from mount.system import logind, mounts, namespaces
 from mount.system.exit_status import EXIT_NO_MOUNT
 from mount.system.fuse_device import SOURCE_PREFIX, source_of
 from mount.system.unix_socket import short_address
@@ -63,6 +64,12 @@ class SupervisorState(msgspec.Struct):
     worker_pid: int | None
     standby_pid: int | None
     worker_restarts: int
+
+
+class _Device(msgspec.Struct):
+    """A further part of state.json."""
+
+    device: str
 
 
 def base_dir() -> Path:
@@ -262,12 +269,11 @@ class RunDir:
         return "dead" if self.is_mounted_as(mounts.mount_at(target)) else "unmounted"
 
 
-class PodVolume(RunDir):
-    """A mount as a pod sees it: one of its directories, and a socket of `ckptfs csi` for some commands."""
+class BindMount(RunDir):
+    """A running mount, or one of its directories, at another path or in a container."""
 
     def __init__(self, name: str, base: Path, volume: mounts.MountInfo) -> None:
         super().__init__(name, base)
-        self.control = base / f"{name}{COMMANDS_SUFFIX}"
         self.top = volume.root.strip("/") or "."
         self._target = volume.target
 
@@ -277,6 +283,20 @@ class PodVolume(RunDir):
 
     def mountpoint(self) -> str:
         return self._target
+
+    def require_own(self) -> RunDir:
+        super().require_own()
+        raise CkptfsError(
+            f"{self._target}: a bind mount; for this command, write the mount's name {self.name}, where it was started"
+        )
+
+
+class PodVolume(BindMount):
+    """A mount as a pod sees it: one of its directories, and a socket of `ckptfs csi` for some commands."""
+
+    def __init__(self, name: str, base: Path, volume: mounts.MountInfo) -> None:
+        super().__init__(name, base, volume)
+        self.control = base / f"{name}{COMMANDS_SUFFIX}"
 
     def is_live(self) -> bool:
         return True  # the plugin waits for a daemon, and reports if none starts
@@ -323,7 +343,9 @@ def all_mounts() -> tuple[list[RunDir], list[str]]:
             except CkptfsError:
                 others.append(entry.target)
             else:
-                runs.setdefault(run.path, run)
+                known = runs.get(run.path)
+                if known is None or mounts.mount_at(known.mountpoint()) is None:
+                    runs[run.path] = run
     return list(runs.values()), others
 
 
@@ -397,24 +419,45 @@ def _find(path: str) -> tuple[RunDir, str]:
 
 def _find_run_dir(entry: mounts.MountEntry) -> RunDir:
     """Finds the run directory of a mount. Raises CkptfsError if none matches (see the invariants above)."""
-    if entry.owner not in (0, os.getuid()):
-        raise _other_user_error(entry.target, entry.owner)
-    name = entry.source.removeprefix(SOURCE_PREFIX)
-    if is_valid_name(name):
+    name, info = entry.source.removeprefix(SOURCE_PREFIX), mounts.info_at(entry.target)
+    is_trusted = entry.owner in (0, os.getuid())
+    if is_valid_name(name) and info is not None:
         for base in (base_dir(), _default_base(entry.owner)):
             run = RunDir(name, base)
-            if run.is_mounted_as(entry):
+            if is_trusted and info.root == "/" and run.is_mounted_as(entry):
                 return run
-            if entry.owner == 0 and os.path.exists(path := base / f"{name}{COMMANDS_SUFFIX}"):
-                infos = [info for info in mounts.mount_infos() if info.target == entry.target]
-                if infos and path.is_socket():
-                    return PodVolume(name, base, infos[-1])
-        if logind.may_delete(base_dir(), entry.owner) and not (base_dir() / name).exists():
-            raise CkptfsError(
-                f"{entry.target}: mounted with another CKPTFS_RUN_DIR, or its files are lost: {logind.CAUSE}; if so, "
-                f"unmount with `fusermount3 -u`, and {logind.REMEDY}"
-            )
+            commands = base / f"{name}{COMMANDS_SUFFIX}"
+            if entry.owner == 0 and os.path.exists(commands) and commands.is_socket():
+                return PodVolume(name, base, info)
+            if _serves(run, entry.owner, info.device):
+                return BindMount(name, base, info)
+    if not is_trusted and entry.owner != namespaces.true_identity().uid:
+        raise _other_user_error(entry.target, entry.owner)
+    remedy = f"in a container, also bind {os.environ.get('CKPTFS_RUN_DIR') or _default_base(entry.owner)} into it"
+    if logind.may_delete(base_dir(), entry.owner) and not os.path.exists(base_dir() / name):
+        raise CkptfsError(
+            f"{entry.target}: mounted with another CKPTFS_RUN_DIR ({remedy}), or its files are lost: {logind.CAUSE}; "
+            f"if so, unmount with `fusermount3 -u`, and {logind.REMEDY}"
+        )
     raise CkptfsError(
-        f"{entry.target}: mounted with another CKPTFS_RUN_DIR, or a bind mount: set the same CKPTFS_RUN_DIR, and use "
-        "the original mountpoint; in a pod, add the volume for commands (docs/kubernetes.md)"
+        f"{entry.target}: mounted with another CKPTFS_RUN_DIR: set the same one; {remedy}; in a pod, add the volume "
+        "for commands (docs/kubernetes.md)"
     )
+
+
+def _serves(run: RunDir, owner: int, device: str) -> bool:
+    """Returns whether a supervisor of this user or of root serves *device*, which *owner* has mounted."""
+    try:
+        uids = {os.getuid()}
+        if owner == 0:
+            uids |= {
+                0,
+                os.stat("/proc/version").st_uid,
+            }  # the number of the host's root in this namespace
+        paths = run.path.parent, run.path
+        if not any(all(_is_directory_of(uid, path) for path in paths) for uid in uids):
+            return False
+        state = msgspec.json.decode((run.path / "state.json").read_bytes(), type=_Device)
+        return state.device == device and run.is_live()
+    except (OSError, msgspec.DecodeError):
+        return False

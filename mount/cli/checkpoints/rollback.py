@@ -115,6 +115,10 @@ class _RollbackCommand:
                 f"{run.mountpoint()}: mounted read-only; roll back where the job saves"
             )
         status = ask_worker(run, StatusRequest()).status
+        if run.top != ".":
+            raise CkptfsError(
+                f"{run.mountpoint()}: only a part of the mount; roll back where all of it is mounted"
+            )
         self._has_store = bool(status["durable"])
         self._recoveries = (status.get("checkpoints") or {}).get("last_recoveries", [])
         self._has_keeper = self._has_store or bool(status["cluster"])

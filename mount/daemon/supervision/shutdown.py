@@ -93,6 +93,10 @@ class Shutdown:
             self._stop_until_s = max(self._grace_until_s, now_s + MIN_DETACHED_S)
         self.unmount()
 
+    def disconnect(self) -> None:
+        """Lets the supervisor of a detached mount exit soon, also if the mount is still in use."""
+        self._stop_until_s = time.monotonic() + MIN_DETACHED_S
+
     def abort(self, timeout_s: float) -> None:
         """Unmounts after a failed start. The supervisor exits after *timeout_s* at the latest."""
         self._stop_until_s = time.monotonic() + timeout_s

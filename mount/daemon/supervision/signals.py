@@ -7,6 +7,8 @@ import os
 import signal
 
 STOP_SIGNALS = frozenset({signal.SIGTERM, signal.SIGINT})
+# After an unmount: end, although the mount is still in use. Schedulers send SIGUSR1 and SIGUSR2 to whole jobs.
+DISCONNECT_SIGNAL = signal.SIGRTMAX
 
 
 class SignalPipe:
@@ -15,7 +17,13 @@ class SignalPipe:
     def __init__(self) -> None:
         self.fd, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGCHLD):
+        for number in (
+            signal.SIGTERM,
+            signal.SIGINT,
+            signal.SIGHUP,
+            signal.SIGCHLD,
+            DISCONNECT_SIGNAL,
+        ):
             signal.signal(number, lambda *_: None)  # arrives through the wakeup pipe
         # also delivers signals that arrived since `ckptfs mount` started
         signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)

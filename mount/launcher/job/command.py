@@ -6,22 +6,26 @@ import contextlib
 import os
 import socket
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 import click
 
 from fs.errors import CkptfsError
+from fs.storage.base import ObjectStore
 from fs.syscalls import memfd_create
 from mount.cli.output import count_text, say_error, say_some, say_warnings
 from mount.cli.unsaved import unsaved_line
 from mount.config import loader, toml_file
-from mount.config.settings import ConfigError, parse_domains
+from mount.config.settings import ConfigError, Settings, parse_domains
 from mount.launcher.job import ending, places, processes
-from mount.launcher.job.claim import JobClaim
+from mount.launcher.job.boards import board_in_home, board_in_store
+from mount.launcher.job.claim import JobClaim, had_cluster
 from mount.launcher.job.job_mount import JobMount
-from mount.launcher.job.meeting import Meeting
-from mount.launcher.job.slurm import SlurmStep
+from mount.launcher.job.meeting import Meeting, gather
+from mount.launcher.job.step import MAX_NODES, JobStep, find_step
 from mount.launcher.job.team import Team
+from mount.launcher.job.view import JobView
 from mount.system import logind
 from mount.system.exit_status import EXIT_NOT_DURABLE
 from mount.system.run_dir import RunDir
@@ -50,7 +54,23 @@ class _UntilDashes(click.Command):
 @click.option(
     "--mountpoint",
     type=click.Path(path_type=Path),
-    help="Where to mount (default: /tmp/ckptfs-UID/NAME, the same for each job with this --durable).",
+    help="Where COMMAND sees the mount; may be the directory of --durable (default: /tmp/ckptfs-UID/NAME, the same "
+    "for each job with this --durable).",
+)
+@click.option(
+    "--over", type=click.Path(), metavar="DIR", help="Short for --durable DIR --mountpoint DIR."
+)
+@click.option(
+    "--nodes",
+    type=click.IntRange(1, MAX_NODES),
+    metavar="COUNT",
+    help="Number of nodes that share the store (default: from the launcher).",
+)
+@click.option(
+    "--node-rank",
+    type=click.IntRange(0),
+    metavar="RANK",
+    help="Number of this node, from 0 (default: from the launcher).",
 )
 @click.option(
     "--kill-on-bad-exit",
@@ -61,15 +81,19 @@ class _UntilDashes(click.Command):
 @click.pass_context
 def run(
     context: click.Context,
+    *,
     mountpoint: Path | None,
+    over: str | None,
+    nodes: int | None,
+    node_rank: int | None,
     kill_on_bad_exit: bool,
     options: tuple[str, ...],
 ) -> int:
     """Mount, run COMMAND with the path in CKPTFS_DIR, upload the remaining files, and free the memory. Needs no root.
 
-    It takes the options of `ckptfs mount`, except those that choose a cluster. Under `srun --ntasks-per-node=1`, the
-    nodes of the step form one. Signals go to COMMAND. Files that are not uploaded, because of a rule or without
-    --durable, are erased at the end.
+    It takes the options of `ckptfs mount`, except those that choose a cluster. Start it once on each node: under
+    Slurm, Kubeflow, torchrun, SkyPilot and mpirun, the nodes meet in the store and form one. Signals go to COMMAND.
+    Files that are not uploaded, because of a rule or without --durable, are erased at the end.
 
     Exit status: that of COMMAND, or 6 if the upload failed. The files then stay in RAM, unless the message says that
     another program has deleted them.
@@ -78,32 +102,44 @@ def run(
     """
     if not (command := context.meta["command"]):
         raise click.UsageError("no command: write it after --")
+    if over is not None:
+        if mountpoint or any(option.partition("=")[0] == "--durable" for option in options):
+            raise click.UsageError("--over replaces --durable and --mountpoint: remove them")
+        if not os.path.isdir(over):
+            raise click.UsageError(f"--over {over}: not a directory; create it, or use --durable")
+        mountpoint, options = Path(over), (*options, "--durable", os.path.realpath(over))
     loaded, options = _load_settings(context, options)
-    settings, step = loaded.settings, SlurmStep.of(os.environ, socket.gethostname())
+    settings, step = loaded.settings, find_step(os.environ, socket.gethostname(), nodes, node_rank)
+    if (nodes or 1) > 1 and not settings.durable:
+        raise click.UsageError("--nodes needs --durable: the nodes meet in the store")
     is_first = step is None or step.rank == 0
     if is_first:
         say_warnings(_warnings(loaded, step))
+    view = JobView(_covered_store(settings, mountpoint))
+    view.prepare_daemons()
     processes.block_signals()
     private = RunDir(places.job_name(settings, step))
     if is_first and logind.deletes_at_logout(private.path, os.getuid()):
         say_warnings([f"{logind.CAUSE}, also during a job; {logind.REMEDY}"])
+    if view.covered is not None:
+        mountpoint = places.hidden_mountpoint(private)
     path = Path(os.path.realpath(mountpoint or places.default_mountpoint(private.name)))
-    claims = is_first and settings.durable and not settings.read_only
-    claim = JobClaim(step, settings, private.name) if step and claims else None
+    store, claim, team = _open_store(settings), None, None
+    if step and step.step and is_first and store:
+        claim = JobClaim(step, store, board_in_store(store, settings.store_directory))
     mount = JobMount(private, path, loaded, options, claim)
-    is_cluster = step is not None and step.nodes > 1 and not settings.read_only
-    team = Team(Meeting(step), mount) if step and is_cluster else None
     with contextlib.ExitStack() as stack:
-        if team is not None:
-            stack.callback(team.close)
         lock_fd = stack.enter_context(places.reserved(private))
         mount.require_free_name()
+        if step and (meeting := _meet(step, settings, store)):
+            team = Team(meeting, mount)
+            stack.callback(team.close)
         stack.enter_context(processes.guarded(ending.__name__, private.name, lock_fd))
         _start(mount, team)
-        status = _run_command(command, mount, team if kill_on_bad_exit else None)
+        status = _run_command(command, mount, view, team if kill_on_bad_exit else None)
         if status and team is not None:
             team.fail()
-        return status if _finish(mount, team) else EXIT_NOT_DURABLE
+        return status if _finish(mount, team, store) else EXIT_NOT_DURABLE
 
 
 def _load_settings(
@@ -139,13 +175,45 @@ def _copy_in_memory(data: bytes) -> Path:
     return path
 
 
-def _warnings(loaded: loader.LoadedSettings, step: SlurmStep | None) -> list[str]:
+def _warnings(loaded: loader.LoadedSettings, step: JobStep | None) -> list[str]:
     warnings = list(loaded.warnings)
     if not loaded.settings.durable:
         warnings.append("all files are erased when the command ends; to keep them, pass --durable")
     if step is not None and step.idle_nodes:
         warnings.append("only this node of the job gets the mount; start `ckptfs run` with srun")
     return warnings
+
+
+def _covered_store(settings: Settings, mountpoint: Path | None) -> Path | None:
+    """Returns the real path of the mountpoint if it is the store."""
+    if mountpoint is None or not settings.store_directory:
+        return None
+    real = os.path.realpath(mountpoint)
+    return Path(real) if real == os.path.realpath(settings.store_directory) else None
+
+
+def _open_store(settings: Settings) -> ObjectStore | None:
+    """Returns the store if the job writes to it."""
+    from fs.storage.options import S3Options, open_store  # slow to import
+
+    if not settings.durable or settings.read_only:
+        return None
+    return open_store(settings.durable, S3Options(**settings.s3))
+
+
+def _meet(step: JobStep, settings: Settings, store: ObjectStore | None) -> Meeting | None:
+    """Waits for the other nodes. Returns None if this one mounts alone. Raises CkptfsError."""
+    boards = [board_in_store(store, settings.store_directory)] if store else []
+    if step.step:  # the nodes of a Slurm step need no common store
+        boards.append(board_in_home(step.key))
+    if step.nodes == 1 or settings.read_only or not boards:
+        return None
+    if (meeting := gather(step, boards, partial(had_cluster, store))) is None:
+        remedy = f"pass --nodes 1 if each node has its own store, or --nodes {step.nodes} to wait for all"
+        say_warnings(
+            [f"{settings.durable}: no other node has come, so this one mounts alone; {remedy}"]
+        )
+    return meeting
 
 
 def _start(mount: JobMount, team: Team | None) -> None:
@@ -162,10 +230,16 @@ def _start(mount: JobMount, team: Team | None) -> None:
         raise
 
 
-def _run_command(arguments: Sequence[str], mount: JobMount, watched: Team | None) -> int:
+def _run_command(
+    arguments: Sequence[str], mount: JobMount, view: JobView, watched: Team | None
+) -> int:
     """Returns the exit status of the command. Stops it if it fails on another node of *watched*."""
     try:
-        command = processes.UserCommand(arguments, {VARIABLE: str(mount.path)})
+        command = processes.UserCommand(
+            arguments,
+            {VARIABLE: str(view.covered or mount.path)},
+            partial(view.prepare_command, mount.path),
+        )
     except processes.JobError as error:
         say_error(str(error))
         return error.exit_status
@@ -180,7 +254,7 @@ def _run_command(arguments: Sequence[str], mount: JobMount, watched: Team | None
     return status
 
 
-def _finish(mount: JobMount, team: Team | None) -> bool:
+def _finish(mount: JobMount, team: Team | None, store: ObjectStore | None) -> bool:
     """Uploads and unmounts. Returns whether the object store has the files."""
     if team is not None:
         team.await_commands()
@@ -205,8 +279,9 @@ def _finish(mount: JobMount, team: Team | None) -> bool:
         say_some([unsaved_line(report) for report in left])
     if team is not None:
         team.await_uploads()
+    is_last = team is None or team.is_last()
     try:
-        mount.close(erase=not problem)
+        mount.close(erase=not problem, owned=store if is_last and not problem else None)
     except (CkptfsError, OSError) as error:
         say_warnings([f"cannot clean up {mount.path}: {error}"])
     return not problem

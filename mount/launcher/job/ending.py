@@ -73,7 +73,12 @@ def unmount(run: RunDir) -> None:
     if run.state() != "unmounted":
         with contextlib.chdir(os.getcwd()) if _has_directory() else contextlib.nullcontext():
             lifecycle.umount(
-                run.mountpoint(), timeout_s=EXIT_S, force=True, discard=False, check_pending=False
+                run.mountpoint(),
+                timeout_s=EXIT_S,
+                force=True,
+                discard=False,
+                check_pending=False,
+                disconnect=True,
             )
 
 

@@ -14,12 +14,13 @@ from pathlib import Path
 from typing import Any
 
 from fs.errors import STORE_CHANGED, STORE_OWNED
+from fs.storage.base import ObjectStore
 from mount.cli.output import say, say_warnings
 from mount.config import active
 from mount.config.loader import LoadedSettings
 from mount.config.settings import JOIN_ADVICE, ConfigError
 from mount.launcher.job import ending
-from mount.launcher.job.claim import JobClaim
+from mount.launcher.job.claim import JobClaim, release
 from mount.launcher.job.meeting import pauses
 from mount.launcher.job.places import state_directory
 from mount.launcher.job.processes import JobError, pause_start, run_ckptfs
@@ -144,6 +145,13 @@ class JobMount:
         except ValueError:
             return status or 1, {}
 
+    def revoke_token(self) -> None:
+        """Lets no further node join. Raises JobError after a signal."""
+        if run_ckptfs(["token", str(self.path), "--revoke"], self._env)[0]:
+            say_warnings(
+                [f"the job's token is still valid; run: ckptfs token {self.run.name} --revoke"]
+            )
+
     @property
     def is_mounted(self) -> bool:
         """Whether `mount` has succeeded."""
@@ -162,14 +170,16 @@ class JobMount:
         if self._is_new_directory:
             self.path.rmdir()
 
-    def close(self, *, erase: bool) -> None:
-        """Unmounts. Raises CkptfsError."""
+    def close(self, *, erase: bool, owned: ObjectStore | None = None) -> None:
+        """Unmounts. *owned*: the store, if no other node of the job uses it any more. Raises CkptfsError."""
         if self._busy_fd is not None:
             os.close(self._busy_fd)
         ending.unmount(self.run)
+        if owned is not None:
+            release(owned, self.run)
         if erase or not self.run.has_data():
             ending.erase(self.run)
-        if erase and self._claim is not None:
+        if erase and self.is_mounted and self._claim is not None:
             self._claim.forget()
         if self._is_new_directory:
             with contextlib.suppress(OSError):

@@ -18,21 +18,21 @@ from pathlib import Path
 from fs.errors import CkptfsError
 from mount.config.settings import Settings
 from mount.launcher.job.processes import pause_start
-from mount.launcher.job.slurm import SlurmStep
+from mount.launcher.job.step import JobStep
 from mount.lifecycle import MountBusy
 from mount.system.run_dir import RunDir
 
 LOCK_POLL_S = 0.1
 
 
-def job_name(settings: Settings, step: SlurmStep | None) -> str:
+def job_name(settings: Settings, step: JobStep | None) -> str:
     """Returns the name of the mount."""
     if settings.name:
         return settings.name
     if settings.durable and not settings.read_only:
         store = f"{settings.s3.get('endpoint_url') or ''} {settings.durable.rstrip('/')}"
         return f"job-{hashlib.sha256(os.fsencode(store)).hexdigest()[:12]}"
-    return f"job-{os.getpid()}" if step is None else f"job-{step.job}-{step.step}"
+    return f"job-{step.job}-{step.step}" if step is not None and step.step else f"job-{os.getpid()}"
 
 
 def default_mountpoint(name: str) -> Path:
@@ -43,7 +43,8 @@ def default_mountpoint(name: str) -> Path:
 
 def remove_default_mountpoint(run: RunDir) -> None:
     """Removes the empty directory of a mount, unless the user has chosen it."""
-    if Path(run.mountpoint()).parent == _top().resolve():
+    path = Path(run.mountpoint())
+    if path.parent == _top().resolve() or path == hidden_mountpoint(run):
         with contextlib.suppress(OSError):
             os.rmdir(run.mountpoint())
 
@@ -75,6 +76,22 @@ def state_directory(run: RunDir) -> Path:
     return _beside(run, "state")
 
 
+def hidden_mountpoint(run: RunDir) -> Path:
+    """Returns where the daemons see a mount that covers its store for the command."""
+    return _beside(run, "mount")
+
+
+@contextlib.contextmanager
+def token_file(run: RunDir) -> Iterator[Path]:
+    """Yields a path in a private directory, for this node's copy of the token."""
+    path = _beside(run, "token")
+    path.unlink(missing_ok=True)
+    try:
+        yield path
+    finally:
+        path.unlink(missing_ok=True)
+
+
 @contextlib.contextmanager
 def reserved(run: RunDir) -> Iterator[int]:
     """Reserves the name of a mount. Yields a lock for the process that unmounts if this one is killed.
@@ -90,7 +107,7 @@ def reserved(run: RunDir) -> Iterator[int]:
         if (running_fd := _lock(running)) is None:
             raise MountBusy(
                 f"{run.name}: another `ckptfs run` on this node has the same object store or name; "
-                "wait until it ends, or choose another --durable"
+                "start one on each node, wait until it ends, or choose another --durable"
             )
         stack.callback(_unlock, running, running_fd)
         while (ending_fd := _lock(ending)) is None:

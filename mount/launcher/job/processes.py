@@ -10,15 +10,18 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import shutil
 import signal
 import subprocess
+import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
 from fs.errors import CkptfsError
 from fs.syscalls import PR_SET_PDEATHSIG, libc, memfd_create
+from mount.cli.output import say_error
 from mount.system import isolated
 
 STOPPING = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT})
@@ -58,6 +61,15 @@ def is_interrupted(seconds: float) -> bool:
 def _prepare_child(blocked: frozenset[signal.Signals], on_orphaned: signal.Signals) -> None:
     libc.prctl(PR_SET_PDEATHSIG, int(on_orphaned))
     signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+
+
+def _prepare_command(prepare: Callable[[], None]) -> None:
+    try:
+        prepare()
+    except (CkptfsError, OSError) as error:  # subprocess would drop its text
+        say_error(f"cannot give the command its mount: {error}; try another --mountpoint")
+        os._exit(EXIT_NOT_EXECUTABLE)
+    _prepare_child(frozenset(), signal.SIGKILL)
 
 
 def run_ckptfs(arguments: Sequence[str], env: dict[str, str]) -> tuple[int, str]:
@@ -104,17 +116,22 @@ def guarded(module: str, argument: str, lock_fd: int) -> Iterator[None]:
 
 
 class UserCommand:
-    """Starts the job's command with more *variables*. Raises JobError."""
+    """Starts the job's command with more *variables*. Its process first calls *prepare*. Raises JobError."""
 
-    def __init__(self, arguments: Sequence[str], variables: dict[str, str]) -> None:
+    def __init__(
+        self,
+        arguments: Sequence[str],
+        variables: dict[str, str],
+        prepare: Callable[[], None] = lambda: None,
+    ) -> None:
         pause_start(0)
         self._is_stopping = False
         try:
             self._process = subprocess.Popen(
                 arguments,
-                env=os.environ | {"PATH": _callers_path()} | variables,
+                env=os.environ | {"PATH": _with_ckptfs(_callers_path())} | variables,
                 close_fds=False,  # MPI launchers pass descriptors
-                preexec_fn=partial(_prepare_child, frozenset(), signal.SIGKILL),
+                preexec_fn=partial(_prepare_command, prepare),
             )
         except OSError as error:
             status = EXIT_NOT_FOUND if error.errno == errno.ENOENT else EXIT_NOT_EXECUTABLE
@@ -142,6 +159,14 @@ class UserCommand:
         if not was_stopping:
             self._process.terminate()
         return not was_stopping
+
+
+def _with_ckptfs(path: str) -> str:
+    """Appends this installation to a PATH without ckptfs, such as that of a container's image."""
+    own = os.path.join(sys.prefix, "bin")
+    if shutil.which("ckptfs", path=path) or not shutil.which("ckptfs", path=own):
+        return path
+    return f"{path}:{own}"
 
 
 def _callers_path() -> str:

@@ -11,18 +11,21 @@ from __future__ import annotations
 import contextlib
 import math
 import time
+from pathlib import Path
 
 from fs.errors import CkptfsError
 from mount.cli.calls import ask_worker
 from mount.launcher.job.ending import EXIT_S, drain_once
 from mount.launcher.job.job_mount import JobMount
-from mount.launcher.job.meeting import Meeting, Stage, pauses
+from mount.launcher.job.meeting import NOTICE_S, Meeting, Stage, WaitNotice, listed, pauses
+from mount.launcher.job.places import token_file
 from mount.launcher.job.processes import is_interrupted, pause_start
 from mount.protocol.requests import NodesRequest
 
 START_S = 3600.0  # the first node may have to import a large bucket
 OUTAGE_LEASES = 6  # without etcd for this long, a node cannot tell whether others are alive
 MARGIN_S = 60.0
+SLOW_MOUNT_S = 30.0
 
 
 class Team:
@@ -37,37 +40,44 @@ class Team:
     def start(self) -> None:
         """Returns when all nodes have mounted. Raises CkptfsError, OSError."""
         meeting, mount = self._meeting, self._mount
-        meeting.gather()
         mount.clear(in_cluster=True)
-        options = [
-            "--node",
-            meeting.node,
-            "--token-file",
-            str(meeting.token),
-            *mount.node_options(),
-        ]
         if meeting.is_first:
-            meeting.write("address", mount.mount("--new-cluster", *options)["join"])
-            meeting.mark(Stage.MOUNTED)
+            with token_file(mount.run) as path:
+                meeting.invite(self._mount_node(path, "--new-cluster"), path.read_text())
+        notice, late = WaitNotice(SLOW_MOUNT_S), ""
         for pause_s in pauses(START_S):
-            if not mount.is_mounted and (address := meeting.read("address")):
-                mount.mount("--join", address, *options)
-                meeting.mark(Stage.MOUNTED)
-            failed = meeting.at(Stage.FAILED)
-            if (mounted := meeting.at(Stage.MOUNTED)) == meeting.nodes:
-                meeting.token.unlink(missing_ok=True)
+            meeting.refresh()
+            if not mount.is_mounted and (invitation := meeting.invitation()):
+                address, token = invitation
+                with token_file(mount.run) as path:
+                    path.write_text(token)
+                    self._mount_node(path, "--join", address)
+            if not (missing := meeting.nodes - meeting.at(Stage.MOUNTED)):
+                if meeting.is_first:
+                    meeting.tidy()
+                    if not meeting.is_private:
+                        mount.revoke_token()  # a versioned bucket keeps deleted objects
                 return
-            if failed:
+            if failed := meeting.at(Stage.FAILED) & missing or meeting.at(Stage.LEFT):
                 raise CkptfsError(f"node {min(failed)} could not start; see its message")
+            late = listed("node", [meeting.first] if meeting.first in missing else sorted(missing))
+            notice.update(f"{late} to mount")
             pause_start(pause_s)
-        late = min(meeting.nodes - mounted)
-        raise CkptfsError(f"node {late} has not mounted within {START_S:.0f} s; see its output")
+        raise CkptfsError(f"waited {START_S:.0f} s for {late} to mount; see the output there")
+
+    def _mount_node(self, token: Path, *how: str) -> str:
+        """Returns the address at which other nodes can join."""
+        options = ["--node", self._meeting.node, "--token-file", str(token)]
+        result = self._mount.mount(*how, *options, *self._mount.node_options())
+        self._meeting.mark(Stage.MOUNTED)
+        return str(result["join"])
 
     def fail(self) -> None:
         """Tells the others that this node could not start, or that its command has failed."""
         self._meeting.mark(Stage.FAILED)
 
     def failed_nodes(self) -> set[str]:
+        self._meeting.refresh()
         return self._meeting.at(Stage.FAILED)
 
     def await_commands(self) -> None:
@@ -82,8 +92,15 @@ class Team:
         self._await(Stage.UPLOADED, self._mount.settings.umount_drain_s + MARGIN_S)
         if self._meeting.is_first:
             for pause_s in pauses(EXIT_S + MARGIN_S):
-                if not self._behind(Stage.LEFT) or is_interrupted(pause_s):
+                self._meeting.refresh()
+                if not (behind := self._behind(Stage.LEFT)) or is_interrupted(pause_s):
                     break
+                if not self._meeting.is_reachable:
+                    self._note_dead(behind)
+
+    def is_last(self) -> bool:
+        """Returns whether all other nodes have said that they have unmounted."""
+        return self._meeting.nodes - self._meeting.at(Stage.LEFT) == {self._meeting.node}
 
     def close(self) -> None:
         self._meeting.close(self._gone)
@@ -93,13 +110,28 @@ class Team:
         return meeting.nodes - {meeting.node} - self._gone - meeting.at(stage)
 
     def _await(self, stage: Stage, timeout_s: float) -> None:
-        is_marked = False
+        meeting, notice = self._meeting, WaitNotice(NOTICE_S)
+        meeting.mark(stage)
+        reached_s = time.monotonic()
         for pause_s in pauses(timeout_s):
-            is_marked = is_marked or self._meeting.mark(stage)
-            behind = self._behind(stage) - self._meeting.at(Stage.LEFT)
+            behind = self._behind(stage) - meeting.at(Stage.LEFT)
+            if meeting.is_reachable:
+                reached_s = time.monotonic()
+            elif time.monotonic() - reached_s > self._mount.settings.lease_s:
+                behind -= self._leaving_nodes()
             if not behind or not self._mount.run.is_live() or is_interrupted(pause_s):
                 return
+            notice.update(f"{listed('node', sorted(behind))} to finish")
             self._note_dead(behind)
+            meeting.refresh()
+
+    def _leaving_nodes(self) -> set[str]:
+        """Tells the others through etcd that this node leaves, and returns all such nodes. Needs no store."""
+        drain_once(self._mount.run)
+        with contextlib.suppress(CkptfsError):
+            nodes = ask_worker(self._mount.run, NodesRequest()).status["nodes"]
+            return {name for name, node in nodes.items() if node["leaving"]}
+        return set()
 
     def _note_dead(self, nodes: set[str]) -> None:
         members, limit_s = set[str](), OUTAGE_LEASES * self._mount.settings.lease_s

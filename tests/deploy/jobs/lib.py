@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import signal
 from pathlib import Path
 
@@ -31,7 +32,8 @@ class Task:
 
     @property
     def output(self) -> str:
-        return self._output.read_text()
+        """Without the notices that a node waits, which depend on the machine's speed."""
+        return re.sub(r"ckptfs: waiting for .*\n", "", self._output.read_text())
 
     def wait(self) -> int:
         return self.process.wait(PROGRAM_S)
@@ -65,6 +67,7 @@ class JobSite:
     def __init__(self, base: Path) -> None:
         self.base = base
         self.store, self.home, self.config = base / "store", base / "home", base / "job.toml"
+        self.board = self.store / f".ckptfs-tier/jobs-{os.getuid()}"
         self.store.mkdir()
         self.home.mkdir()
         self.config.touch()
@@ -112,8 +115,9 @@ class JobSite:
         (self.base / name).touch()
 
     def leftovers(self) -> list[object]:
-        """Returns the mounts, processes and files that jobs have left on the nodes and in the home."""
+        """Returns the mounts, processes and files that jobs have left on the nodes, in the home and on the board."""
         left: list[object] = [path for path in self.home.rglob("*") if path.is_file()]
+        left += self.board.glob("*")
         for node in self.nodes.values():
             left += [*harness.mounts_under(node.base), *node.pids()]
             left += [path for path in node.run_dir.rglob("*") if path.is_file()]

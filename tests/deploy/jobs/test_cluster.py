@@ -11,7 +11,7 @@ import stat
 import pytest
 
 from mount.config.settings import ConfigError
-from mount.launcher.job.slurm import SlurmStep
+from mount.launcher.job.step import JobStep, find_step
 from tests.deploy.jobs.test_alone import HOURLY, SAVE
 from tests.support.waiting import wait_until
 
@@ -26,10 +26,9 @@ def test_node_that_ends_early_serves_the_others(site):
     late = """await ended; cat "$CKPTFS_DIR/step_2/w.pt"; ln -s step_2 "$CKPTFS_DIR/newest" """
     scripts = {"a": SAVE.format(1) + SAVE.format(2) + "exit 9", "b": late, "c": "true"}
     a, b, c = site.start_step(scripts, "--replicas", "0")
-    wait_until(lambda: len(list(site.home.rglob("ended.*"))) == 2, "the end of two commands")
-    (meeting,) = site.home.glob(".local/state/ckptfs/jobs/*/0.0")
-    assert stat.S_IMODE(meeting.stat().st_mode) == 0o700
-    assert not (meeting / "token").exists()
+    wait_until(lambda: len(list(site.board.glob("ended.*"))) == 2, "the end of two commands")
+    assert stat.S_IMODE(site.board.stat().st_mode) == 0o700
+    assert not list(site.board.glob("invitation.*"))
     site.flag("ended")
     assert (a.wait(), b.succeeds(), c.succeeds()) == (9, "2\n", "")
     assert (site.store / "step_2/w.pt").exists()
@@ -57,16 +56,16 @@ def test_requeued_cluster_resumes_after_sigkill(site):
     kept = {name: list(node.run_dir.glob("job-*")) for name, node in site.nodes.items()}
     for name, task in (("a", a), ("b", b)):
         assert f"ckptfs umount {kept[name][0].name} --discard --force" in task.output
-    assert [path for path in site.home.rglob("*") if path.is_file()] == []
+    assert not site.board.exists()
 
 
 @with_etcd
 def test_no_command_starts_if_one_node_cannot_mount(site):
-    stale = site.home / ".local/state/ckptfs/jobs/slurm-7/0.0"
-    for directory in (stale.parents[1], stale.parent, stale):
-        directory.mkdir(0o700, parents=True)
-    for name in ("welcome", "address", "hello.0.a", "hello.0.b", "mounted.a", "mounted.b"):
-        (stale / name).write_text("hello.0.a hello.0.b")
+    site.board.mkdir(0o700, parents=True)
+    key = JobStep("slurm-7", "0", 0, 2, 0, "a").key
+    hellos = f"hello.{key}.0.0.a", f"hello.{key}.1.0.b"
+    for name in (f"welcome.{key}", "invitation.0", *hellos, "mounted.0.a", "mounted.0.b"):
+        (site.board / name).write_text(" ".join(hellos))
     site.start("true", "--help", node="b").succeeds()
     (site.nodes["b"].path / "file").touch()
     a, b = site.start_step({"a": "echo started", "b": "echo started"})
@@ -91,7 +90,7 @@ def test_variables_of_slurm_give_a_step_or_one_error():
     for _ in range(3000):
         environ = {f"SLURM_{name}": rng.choice(values) for name in rng.sample(names, 6)}
         try:
-            step = SlurmStep.of(environ, "host")
+            step = find_step(environ, "host")
         except ConfigError:
             continue
         if step is not None:
@@ -103,6 +102,6 @@ def test_variables_of_slurm_give_a_step_or_one_error():
 
 def test_batch_script_is_alone_and_tasks_cannot_share_a_node():
     batch = {"SLURM_JOB_ID": "7", "SLURM_NNODES": "4", "SLURM_NTASKS": "32", "SLURM_PROCID": "0"}
-    assert SlurmStep.of(batch, "h") == SlurmStep("slurm-7", "batch", 0, 1, 0, "h", idle_nodes=3)
+    assert find_step(batch, "h") == JobStep("slurm-7", "batch", 0, 1, 0, "h", idle_nodes=3)
     with pytest.raises(ConfigError, match="--ntasks-per-node=1"):
-        SlurmStep.of(batch | {"SLURM_STEP_ID": "0"}, "h")
+        find_step(batch | {"SLURM_STEP_ID": "0"}, "h")

@@ -15,6 +15,7 @@ from mount.doctor import command
 from mount.doctor import findings as doctor_rules
 from mount.doctor.command import check_mountpoint
 from mount.doctor.findings import DoctorFinding
+from mount.system import namespaces
 from mount.system.memory import CgroupLimit
 from tests.support.harness import REPO_ROOT
 from tests.support.waiting import DEADLINE_S
@@ -44,12 +45,28 @@ def test_kernel(release, expected):
     assert level(doctor_rules.judge_kernel(release)) == expected
 
 
-def test_capability_is_read_from_the_effective_set():
-    status = "CapPrm:\t000001ffffffffff\nCapEff:\t{}\nCapBnd:\t000001ffffffffff\n"
-    assert doctor_rules.has_capability(status.format("000001ffffffffff"), 21)
-    assert doctor_rules.has_capability(status.format("0000000000200000"), 21)
-    assert not doctor_rules.has_capability(status.format("000001ffffdfffff"), 21)
-    assert not doctor_rules.has_capability("", 21)
+def test_capability_is_read_from_the_effective_set(tmp_path):
+    status = "CapPrm:\t000001ffffffffff\nCapEff:\t{:016x}\nCapBnd:\t000001ffffffffff\n"
+    assert not namespaces.may_mount(tmp_path)
+    (tmp_path / "self").mkdir()
+    for effective, expected in ((0x1FFFFFFFFFF, True), (0x200000, True), (0x1FFFFDFFFFF, False)):
+        (tmp_path / "self/status").write_text(status.format(effective))
+        assert namespaces.may_mount(tmp_path) == expected
+
+
+@pytest.mark.parametrize(
+    ("path", "text", "wish"),
+    [
+        ("sys/kernel/unprivileged_userns_clone", "0", "unprivileged_userns_clone=1"),
+        ("sys/kernel/apparmor_restrict_unprivileged_userns", "1", "AppArmor profile"),
+        ("sys/kernel/apparmor_restrict_unprivileged_userns", "0", "to allow user namespaces"),
+        ("self/status", "Name:\tsh\nSeccomp:\t2", "unshare(2)"),
+    ],
+)
+def test_refused_namespace_names_the_setting(tmp_path, path, text, wish):
+    (tmp_path / path).parent.mkdir(parents=True)
+    (tmp_path / path).write_text(text + "\n")
+    assert wish in namespaces.explain_refusal(errno.EPERM, tmp_path).remedy
 
 
 def test_root_of_a_container_is_not_in_the_first_user_namespace():
@@ -69,20 +86,20 @@ def test_passthrough():
 
 
 def test_privileges():
-    (root,) = doctor_rules.judge_privileges(0, True, None, "")
+    refusal = namespaces.explain_refusal(errno.ENOSPC)
+    (contained,) = doctor_rules.judge_privileges(1000, "no helper", None, "")
+    assert level(contained) == "warn" and "ckptfs run" in contained.found
+    assert doctor_rules.judge_privileges(1000, "", refusal, "")[1].advice == refusal.remedy
+    (root,) = doctor_rules.judge_privileges(0, "", None, "")
     assert level(root) == "ok"
-    (powerless,) = doctor_rules.judge_privileges(0, False, "/usr/bin/fusermount3", "")
+    (powerless,) = doctor_rules.judge_privileges(0, "no capability", refusal, "")
     assert level(powerless) == "fail"
-    (helpless,) = doctor_rules.judge_privileges(1000, False, None, "user_allow_other\n")
+    (helpless,) = doctor_rules.judge_privileges(1000, "no helper", refusal, "user_allow_other\n")
     assert level(helpless) == "fail"
     assert "fuse3" in helpless.advice
-    allowed = doctor_rules.judge_privileges(
-        1000, False, "/usr/bin/fusermount3", "user_allow_other\n"
-    )
+    allowed = doctor_rules.judge_privileges(1000, "", None, "user_allow_other\n")
     assert [level(finding) for finding in allowed] == ["warn", "ok"]
-    commented = doctor_rules.judge_privileges(
-        1000, False, "/usr/bin/fusermount3", "#user_allow_other\n"
-    )
+    commented = doctor_rules.judge_privileges(1000, "", None, "#user_allow_other\n")
     assert [level(finding) for finding in commented] == ["warn", "warn"]
 
 
