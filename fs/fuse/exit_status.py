@@ -1,7 +1,8 @@
 """Gets the exit status of processes that are not children of this one.
 
 /proc has a status only until the parent collects it, and a shell or srun does that at once. Since Linux 6.15 a pidfd
-keeps it. Earlier kernels report it through the process connector, but only in the namespaces of the host.
+keeps it. Earlier kernels report it through the process connector, but only in the namespaces of the host. Without
+both, fs.fuse.exits reads /proc while the process exits.
 
 Invariant: a status is that of wait(2), or None if it is unknown. It is never guessed.
 """
@@ -12,20 +13,23 @@ import contextlib
 import ctypes
 import errno
 import fcntl
+import logging
 import os
 import re
 import secrets
 import socket
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import trio
 
 from fs.syscalls import SOCKET_BUFFER_BYTES, pidfd_open
 
+log = logging.getLogger("ckptfs.fuse")
+
 EVENT_WAIT_S = 1.0  # the connector reports an exit a moment after the pidfd does
-READ_PAUSE_S = 0.05  # limits the wake-ups on a machine that starts many processes
 UNSEEN = "a job that crashes inside a save may not resume"
+RUN_REMEDY = "start the job with `ckptfs run`"
 OUTSIDE_REMEDY = "give ckptfs the PID namespace of the host (docker run --pid=host, or hostPID)"
 
 _PF_EXITING = 4
@@ -37,13 +41,16 @@ _SO_ATTACH_FILTER, _SO_RCVBUFFORCE = 26, 33
 _ACK, _EXIT = 0, 0x80000000  # kinds of events
 _REQUEST = struct.Struct("=IH10xII4xIH2xI")  # size, type, index, value, ack, size of data, data
 _EVENT = struct.Struct("=28xI4xI12xIII")  # ack, kind, thread (of _ACK: errno), process, status
-_KIND_OFFSET = 36
+_KIND_OFFSET, _THREAD_OFFSET, _PROCESS_OFFSET, _STATUS_OFFSET = 36, 52, 56, 60
+_LOAD, _JUMP, _JUMP_IF_EQUAL, _KEEP_BYTES = 0x20, 0x05, 0x15, 0x06  # of classic BPF
+_MAX_JUMP = 255
+_Step = tuple[int, int, int, int]  # the instruction, its jumps if true and if false, its operand
 
 
 class ExitStatuses:
     """The statuses of watched processes. `run` must be running.
 
-    *obstacle*: why most statuses will be unknown, and the remedy; None if the kernel reports them.
+    *obstacle*: why the kernel reports no statuses, and the remedy; None if it does.
     """
 
     def __init__(self) -> None:
@@ -60,6 +67,7 @@ class ExitStatuses:
         """Begins to watch a process that still runs."""
         self._read_events()  # they may be about an earlier process with this number
         self._reported[pid] = None
+        self._choose_events()
 
     def forget(self, pid: int) -> None:
         self._reported.pop(pid, None)
@@ -78,15 +86,29 @@ class ExitStatuses:
         return status if reported is None else reported
 
     async def run(self) -> None:
-        """Keeps the exits of other processes from filling the connector's queue."""
+        """Empties the connector's queue."""
         while self._connector is not None:
             await trio.lowlevel.wait_readable(self._connector)
             self._read_events()
-            await trio.sleep(READ_PAUSE_S)
 
     def close(self) -> None:
         if self._connector is not None:
             self._connector.close()
+
+    def _choose_events(self) -> None:
+        """Asks for one event for each process. Without root, the queue holds about 500, and each thread sends one."""
+        if self._connector is None:
+            return
+        # a process can outlive its main thread, and then die with another one, whose status is not 0
+        headless = [pid for pid, status in self._reported.items() if status == 0]
+        steps = _keep_any(_THREAD_OFFSET, list(self._reported))
+        steps += [(_LOAD, 0, 0, _STATUS_OFFSET), (_JUMP_IF_EQUAL, 0, 1, 0), (_KEEP_BYTES, 0, 0, 0)]
+        try:
+            _filter_exits(self._connector, steps + _keep_any(_PROCESS_OFFSET, headless))
+        except OSError as error:
+            log.warning("cannot filter process events: %s; raise net.core.optmem_max", error)
+            with contextlib.suppress(OSError):
+                _filter_exits(self._connector, [(_KEEP_BYTES, 0, 0, _EVENT.size)])
 
     def _read_events(self) -> None:
         if self._connector is None:
@@ -95,6 +117,8 @@ class ExitStatuses:
             # A thread that ends alone has status 0. Those that end with their process have its status.
             if kind == _EXIT and pid in self._reported and (thread == pid or status):
                 self._reported[pid] = status
+                if not status:
+                    self._choose_events()
 
 
 def status_while_exiting(thread: int) -> int | None:
@@ -136,14 +160,14 @@ def _status_from_pidfd(pidfd: int) -> int | None:
 
 
 def _open_connector() -> socket.socket:
-    """Returns a socket that receives the exits of all threads. Raises OSError."""
+    """Returns a socket for the exits that `_filter_exits` chooses. Raises OSError."""
     connector = socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_CONNECTOR)
     try:
         connector.setblocking(False)
         for option in (socket.SO_RCVBUF, _SO_RCVBUFFORCE):
             with contextlib.suppress(PermissionError):
                 connector.setsockopt(socket.SOL_SOCKET, option, SOCKET_BUFFER_BYTES)
-        _drop_other_events(connector)
+        _filter_exits(connector, [])
         connector.bind((0, _CN_PROC))
         _subscribe(connector)
     except OSError:
@@ -152,15 +176,25 @@ def _open_connector() -> socket.socket:
     return connector
 
 
-def _drop_other_events(connector: socket.socket) -> None:
-    """Lets the kernel drop forks, execs and the like, with a filter in classic BPF."""
-    load, jump_if_equal, keep_bytes = 0x20, 0x15, 0x06
+def _keep_any(offset: int, pids: Sequence[int]) -> list[_Step]:
+    """Returns the steps that keep an event if its field at *offset* is one of *pids*."""
+    steps = [(_LOAD, 0, 0, offset)]
+    for start in range(0, len(pids), _MAX_JUMP):
+        part = pids[start : start + _MAX_JUMP]
+        for position, pid in enumerate(part):
+            steps.append((_JUMP_IF_EQUAL, len(part) - position, 0, socket.htonl(pid)))
+        steps += [(_JUMP, 0, 0, 1), (_KEEP_BYTES, 0, 0, _EVENT.size)]
+    return steps
+
+
+def _filter_exits(connector: socket.socket, keeping: list[_Step]) -> None:
+    """Lets the kernel drop all events but confirmations, and the exits that some steps keep. Raises OSError."""
     steps = [
-        (load, 0, 0, _KIND_OFFSET),
-        (jump_if_equal, 2, 0, socket.htonl(_EXIT)),
-        (jump_if_equal, 1, 0, _ACK),
-        (keep_bytes, 0, 0, 0),
-        (keep_bytes, 0, 0, _EVENT.size),
+        *_keep_any(_KIND_OFFSET, [_ACK]),
+        (_JUMP_IF_EQUAL, 1, 0, socket.htonl(_EXIT)),
+        (_KEEP_BYTES, 0, 0, 0),
+        *keeping,
+        (_KEEP_BYTES, 0, 0, 0),
     ]
     code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step in steps))
     program = struct.pack("HP", len(steps), ctypes.addressof(code))
@@ -189,7 +223,10 @@ def _queued_events(connector: socket.socket) -> Iterator[tuple[int, ...]]:
         except OSError as error:
             if error.errno != errno.ENOBUFS:
                 raise
-            continue  # the queue was full: the statuses that it dropped stay unknown
+            log.warning(
+                "the kernel has dropped process events, so %s: raise net.core.rmem_max", UNSEEN
+            )
+            continue
         if sender == 0 and len(event) == _EVENT.size:  # 0 is the kernel
             yield _EVENT.unpack(event)
 
@@ -199,17 +236,17 @@ def _explain(error: OSError) -> tuple[str, str]:
     if error.errno == errno.EPERM:
         return (
             "this kernel reports exit statuses only to root",
-            "mount as root with CAP_NET_ADMIN, or use Linux 6.6 or later",
+            f"{RUN_REMEDY}, mount as root with CAP_NET_ADMIN, or use Linux 6.6 or later",
         )
     if error.errno == errno.ECONNREFUSED:
         return (
             "this kernel reports no exit statuses into a container",
             (
-                "give ckptfs the namespaces of the host (docker run --pid=host --network host, or hostPID and "
-                "hostNetwork), or use Linux 6.15 or later"
+                f"{RUN_REMEDY}, give ckptfs the namespaces of the host (docker run --pid=host --network host, "
+                "or hostPID and hostNetwork), or use Linux 6.15 or later"
             ),
         )
     return (
         f"this kernel reports no exit statuses (process connector: {error.strerror})",
-        "use a kernel with CONFIG_PROC_EVENTS and allow netlink sockets, or use Linux 6.15 or later",
+        f"{RUN_REMEDY}, use a kernel with CONFIG_PROC_EVENTS and allow netlink sockets, or use Linux 6.15 or later",
     )

@@ -1,5 +1,8 @@
 """Finds the processes behind requests for the journal of writers (fs.keeper.journal), and watches how they end.
 
+Where the kernel reports no statuses, /proc shows one while the process exits. It is read when the process closes a file
+or the tether (fs.fuse.tether), and by polling: a trainer needs longer to free its memory than one pause.
+
 Invariants:
 - A process has died if a signal or a status other than 0 has ended it. An unknown status is no death.
 - A process that cannot be watched (another PID namespace, Linux before 5.3, too many writers) has no record.
@@ -7,6 +10,7 @@ Invariants:
 
 from __future__ import annotations
 
+import logging
 import os
 import select
 import time
@@ -14,6 +18,7 @@ from dataclasses import dataclass
 
 import trio
 
+from fs.fuse import protocol, tether
 from fs.fuse.exit_status import (
     OUTSIDE_REMEDY,
     UNSEEN,
@@ -25,17 +30,29 @@ from fs.keeper.recording import OpenEntries
 from fs.syscalls import pidfd_open
 from fs.types import FH_INO_MASK, FH_WRITABLE
 
+log = logging.getLogger("ckptfs.fuse")
+
 MAX_PROCESSES = 256
 ANCESTORS = 3  # python, sh -c, cp
+POLL_S, IDLE_POLL_S = 0.005, 0.05  # an idle rank can die while others save
+ACTIVE_S = 60.0  # after a writer's last request; see fs.checkpoints.last_save.EXIT_NS
+POLLED_AT_ONCE = 16  # more processes get longer pauses
 
 
 @dataclass
 class _Watched:
-    """A process. *number*: in the journal. *status*: as it showed when its death closed a file."""
+    """A process. *number*: in the journal. *status*: as /proc has shown it while the process exited."""
 
     pidfd: int
     number: int
-    status: int = 0
+    status: int | None = None
+
+    def look_at(self, thread: int) -> int | None:
+        """Notes and returns the status of one of its threads, if that is exiting."""
+        status = status_while_exiting(thread)
+        if status is not None:
+            self.status = self.status or status
+        return status
 
 
 class ExitWatcher:
@@ -47,7 +64,9 @@ class ExitWatcher:
         self._writers: dict[int, _Watched] = {}  # by pid, the least recent first
         self._epoll = select.epoll()
         self._statuses = ExitStatuses()
-        self._has_outside_writers = False
+        self._has_outside_writers = self._has_tether = False
+        self._active_s = time.monotonic()
+        self._activity = trio.Event()
         for writer in self._journal.running():  # under an earlier worker
             is_same = abs(self._born_ns(writer.pid) - writer.born_ns) < 10**9
             if not (is_same and self._watch(writer.pid, writer.id[1])):
@@ -55,13 +74,27 @@ class ExitWatcher:
 
     def warnings(self) -> list[str]:
         """Returns why deaths go unnoticed, with the remedy."""
-        if self._statuses.obstacle is not None:
+        if self._statuses.obstacle is not None and not self._has_tether:
             cause, remedy = self._statuses.obstacle
         elif self._has_outside_writers:
             cause, remedy = "writers run outside the PID namespace of ckptfs", OUTSIDE_REMEDY
         else:
             return []
         return [f"{cause}, so {UNSEEN}: {remedy}"]
+
+    def answer_tether(self, request: memoryview) -> bytes | None:
+        """Returns the reply to a request for the tether; None for any other request."""
+        reply = tether.answer(request, is_needed=self._statuses.obstacle is not None)
+        if reply is not None:
+            opcode, thread = (
+                protocol.REQUEST_HEADER.unpack_from(request)[1],
+                protocol.pid_of(request),
+            )
+            if opcode in (protocol.FLUSH, protocol.RELEASE):
+                self._has_tether = opcode == protocol.FLUSH
+            if opcode == protocol.FLUSH and (writer := self._writers.get(self._pid_of(thread))):
+                writer.look_at(thread)
+        return reply
 
     def note_open(self, thread: int) -> None:
         """Notes that a thread (0: unknown) has opened a file for writing."""
@@ -70,6 +103,7 @@ class ExitWatcher:
     def writer_of(self, thread: int) -> int:
         """Returns the number of a thread's process in the journal; 0 if it cannot be watched."""
         pid = self._pid_of(thread)
+        self._note_activity()
         if pid in self._writers:
             self._writers[pid] = self._writers.pop(pid)
             return self._writers[pid].number
@@ -106,15 +140,38 @@ class ExitWatcher:
         number = self._entries.writer_of(fh & FH_INO_MASK) if fh & FH_WRITABLE else 0
         writer = self._writers.get(self._pid_of(thread)) if number else None
         if writer is not None and writer.number == number:
-            status = status_while_exiting(thread) or 0
-            writer.status = writer.status or status
+            status = writer.look_at(thread)
+            self._note_activity()
             self._entries.note_close(fh & FH_INO_MASK, is_by_death=bool(status))
             if self._journal.has_saved(number):
                 self._journal.note_handlers(number, _handled_signals(thread))
 
+    def _note_activity(self) -> None:
+        self._active_s = time.monotonic()
+        self._activity.set()
+
+    async def _poll(self) -> None:
+        """Reads the statuses of the processes that have saved, before their parents can collect them."""
+        while True:
+            savers = [
+                pid
+                for pid, writer in self._writers.items()
+                if self._journal.has_saved(writer.number)
+            ]
+            for pid in savers:
+                self._writers[pid].look_at(pid)
+            share = max(1, len(savers) / POLLED_AT_ONCE)
+            # a request may make a saver of its process only when it ends
+            if time.monotonic() - self._active_s < (ACTIVE_S if savers else 1.0):
+                await trio.sleep(POLL_S * share)
+                continue
+            self._activity = trio.Event()
+            with trio.move_on_after(IDLE_POLL_S * share if self._writers else ACTIVE_S):
+                await self._activity.wait()
+
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._statuses.run)
+            nursery.start_soon(self._poll if self._statuses.obstacle else self._statuses.run)
             while True:
                 await trio.lowlevel.wait_readable(self._epoll.fileno())
                 ended = {pidfd for pidfd, _ in self._epoll.poll(0)}
@@ -126,7 +183,9 @@ class ExitWatcher:
         status = await self._statuses.collect(pid, writer.pidfd)
         if self._writers.get(pid) is writer:  # a new writer may have displaced it meanwhile
             self._forget(pid)
-        self._journal.end(writer.number, status or writer.status)
+        if status is None and writer.status is None and self._journal.has_saved(writer.number):
+            log.info("the exit status of process %d is unknown, so its last save stays", pid)
+        self._journal.end(writer.number, status or writer.status or 0)
 
     def _pid_of(self, thread: int) -> int:
         return thread if not thread or thread in self._writers else process_of(thread)

@@ -11,9 +11,10 @@ import pytest
 import trio
 
 from fs.fuse import exit_status
-from fs.fuse.exits import ExitWatcher
+from fs.fuse.exits import MAX_PROCESSES, ExitWatcher
 from fs.syscalls import libc, pidfd_open
 from mount.doctor.command import HOST_PID_NAMESPACE, check_job_crashes
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount  # for root
 CLONE_NEWNET = 0x40000000
@@ -56,12 +57,46 @@ def test_status_is_known_after_the_parent_collected_it(request, kernel):
         assert [finding.level for finding in check_job_crashes()] == ["ok"]
 
 
-def test_full_queue_gives_no_wrong_status(before_6_15, monkeypatch):
+@pytest.fixture
+def short_queue(before_6_15, monkeypatch):
+    """Statuses from a queue that holds about 20 events; unknown ones on a machine without the connector."""
     monkeypatch.setattr(exit_status, "SOCKET_BUFFER_BYTES", 8192)
-    monkeypatch.setattr(exit_status, "EVENT_WAIT_S", 0.01)
     with contextlib.closing(exit_status.ExitStatuses()) as statuses:
-        crashes = "for n in $(seq 100); do (exit 1); done; true"
-        assert status_of(statuses, "pass", crashes) in (None, 0)
+        yield statuses
+
+
+def test_threads_and_strangers_do_not_fill_the_queue(short_queue, caplog):
+    for pid in range(1 << 22, (1 << 22) + MAX_PROCESSES):  # no process has these
+        short_queue.watch(pid)
+    end = "[thread(time.sleep, (600,)) for _ in range(200)]; os.kill(os.getpid(), 9)"
+    status = status_of(short_queue, end, "for n in $(seq 100); do (exit 1); done; true")
+    assert (status, caplog.text) == (None if short_queue.obstacle else 9, "")
+
+
+def test_process_dies_after_its_main_thread_has_ended(short_queue):
+    end = "thread(lambda: os._exit(3 + len(os.read(0, 1))), ()); import ctypes; ctypes.CDLL(None).pthread_exit(0)"
+    with subprocess.Popen([sys.executable, "-Sc", START + end], 0, stdin=subprocess.PIPE) as job:
+        short_queue.watch(job.pid)
+        job.stdin.write(b"x")
+
+        def has_ended():
+            short_queue._read_events()
+            return short_queue.obstacle or short_queue._reported[job.pid] == 0
+
+        wait_until(has_ended, "the end of the main thread")
+    assert trio.run(short_queue.collect, job.pid, 0) == (None if short_queue.obstacle else 3 << 8)
+
+
+def test_full_queue_gives_no_wrong_status(short_queue, monkeypatch, caplog):
+    monkeypatch.setattr(exit_status, "EVENT_WAIT_S", 0.01)
+    with contextlib.ExitStack() as stack:
+        jobs = [
+            stack.enter_context(subprocess.Popen("cat", stdin=subprocess.PIPE)) for _ in range(60)
+        ]
+        for job in jobs:
+            short_queue.watch(job.pid)
+    assert {trio.run(short_queue.collect, job.pid, 0) for job in jobs} <= {None, 0}
+    assert short_queue.obstacle or "dropped process events" in caplog.text
 
 
 def test_old_kernel_in_a_container_is_reported(before_6_15):
@@ -75,3 +110,26 @@ def test_old_kernel_in_a_container_is_reported(before_6_15):
     assert status is None
     assert finding.level == "warn" and "Linux 6.15" in finding.advice
     assert warning == f"{finding.found}: {finding.advice}"
+
+
+@pytest.mark.parametrize("status", [0, 3, None])
+def test_polling_keeps_a_status_that_proc_has_shown(before_6_15, monkeypatch, caplog, status):
+    """The main loop does not run, as if the parent always were faster. None: the polling is too late as well."""
+    monkeypatch.setattr(exit_status, "_open_connector", MagicMock(side_effect=PermissionError))
+    caplog.set_level("INFO")
+    watcher = ExitWatcher(entries := MagicMock())
+
+    async def poll():
+        with trio.move_on_after(0.01):
+            await watcher._poll()
+
+    script = f"read _; exit {1 if status is None else status}"
+    with subprocess.Popen(script, shell=True, stdin=subprocess.PIPE) as job:
+        number = watcher.writer_of(job.pid)
+        job.stdin.close()
+        os.waitid(os.P_PID, job.pid, os.WEXITED | os.WNOWAIT)
+        if status is not None:
+            trio.run(poll)
+    trio.run(watcher._report, job.pid, watcher._writers[job.pid])
+    entries.journal.end.assert_called_once_with(number, (status or 0) << 8)
+    assert ("is unknown" in caplog.text) == (status is None)
