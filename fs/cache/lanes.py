@@ -30,6 +30,9 @@ class PlainWriters:
         self._reasons: dict[int, PlainReason] = {}
         self._total: Counter[PlainReason] = Counter()
 
+    def __contains__(self, ino: int) -> bool:
+        return ino in self._reasons
+
     def add(self, ino: int, reason: PlainReason) -> None:
         if ino not in self._reasons:
             self._reasons[ino] = reason

@@ -10,6 +10,7 @@ Invariants:
 - An inode without links stays until its last open is closed.
 - A version that started with a truncation is unfinished until its writer flushes, calls fsync or is released. The
   application has not yet saved it.
+- Children that have only inherited a descriptor (*heirs*) are no writers until the file changes (fs.fuse.inherited).
 """
 
 from __future__ import annotations
@@ -20,16 +21,25 @@ import time
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from fs.cache.arena import Arena, data_name
 from fs.cache.lanes import PlainWriters
 from fs.cache.pins import Pins
 from fs.errors import FsError
 from fs.metadata.logs import GrowingLogs
-from fs.types import FH_INO_MASK, FH_WRITABLE, Attr
+from fs.syscalls import is_open_for_writing
+from fs.types import BLOCK_BYTES, FH_INO_MASK, FH_WRITABLE, Attr
 
 USED_KEPT = 1 << 16  # inodes whose last use is remembered
 LOADED_KEPT = 128
+
+
+class Stamp(NamedTuple):
+    """Changes with each write(2) to a file."""
+
+    size: int
+    mtime_ns: int
 
 
 @dataclass(slots=True)
@@ -46,6 +56,9 @@ class _Opens:
     changed: bool = False
     writer_flags: int = 0
     syncs: int = 0
+    was_mapped: bool = False
+    inherited_as: Stamp | None = None
+    given_mtime: tuple[int, int] = (-1, -1)  # by utimens(2), and that of the last write before
 
 
 _NOT_OPEN = _Opens()  # never changed
@@ -76,6 +89,7 @@ class OpenFiles:
         self.logs = GrowingLogs()
         self.plain_writers = PlainWriters()
         self.outside: set[int] = set()  # open through an earlier mount (fs.posix.unclosed)
+        self.mapped: set[int] = set()  # released by the kernel, but mapped (fs.posix.mappings)
         self.checked: list[
             int
         ] = []  # one entry for each open that waits for fs.integrity.disk_check
@@ -107,8 +121,10 @@ class OpenFiles:
                 self.loaded.append(ino)
             opens.readers += 1
             return
-        if not opens.writers:
+        if not self.has_writers(ino):
             opens.writing_since_s, opens.writer_flags = time.monotonic(), 0
+            opens.was_mapped = False
+        self.end_inheritance(ino)
         opens.writer_flags |= flags
         opens.writers += 1
         opens.mappable |= flags & os.O_ACCMODE == os.O_RDWR
@@ -124,6 +140,8 @@ class OpenFiles:
         if is_writer:
             opens.writers = left = max(0, opens.writers - 1)
             since_s = opens.writing_since_s
+            if not left:
+                self.end_inheritance(ino)
         else:
             opens.readers = left = max(0, opens.readers - 1)
             since_s = opens.reading_since_s
@@ -149,7 +167,7 @@ class OpenFiles:
     def writing_for_s(self, ino: int) -> float | None:
         """Returns for how many seconds the file has been open for writing. None: it is not, or that is unknown."""
         opens = self._opens.get(ino, _NOT_OPEN)
-        if not opens.writers or not opens.writing_since_s:
+        if not self.has_writers(ino) or not opens.writing_since_s:
             return None
         return time.monotonic() - opens.writing_since_s
 
@@ -165,10 +183,78 @@ class OpenFiles:
         return set(self._opens)
 
     def writing_inodes(self) -> list[int]:
-        return [ino for ino, opens in self._opens.items() if opens.writers]
+        return [
+            ino for ino, opens in self._opens.items() if opens.writers and self.has_writers(ino)
+        ]
 
     def has_writers(self, ino: int) -> bool:
-        return ino in self._opens and self._opens[ino].writers > 0
+        opens = self._opens.get(ino, _NOT_OPEN)
+        if opens.inherited_as is None:
+            return opens.writers > 0
+        return self.stamp(ino) != opens.inherited_as
+
+    def count_writers(self, ino: int) -> int:
+        """Returns the number of opens for writing, with those that only heirs have."""
+        return self._opens.get(ino, _NOT_OPEN).writers
+
+    def stamp(self, ino: int) -> Stamp | None:
+        """Returns the size of an open file, and the time of its last write. None: it has no backing file."""
+        try:
+            status = self.arena.stat(ino)
+        except FileNotFoundError:
+            return None
+        given_ns, written_ns = self._opens.get(ino, _NOT_OPEN).given_mtime
+        return Stamp(
+            status.st_size, written_ns if status.st_mtime_ns == given_ns else status.st_mtime_ns
+        )
+
+    def set_times(self, ino: int, atime_ns: int, mtime_ns: int) -> None:
+        """Sets the times of a backing file, and leaves its stamp as it is."""
+        if self.count_writers(ino) and (before := self.stamp(ino)) is not None:
+            self._opens[ino].given_mtime = mtime_ns, before.mtime_ns
+        self.arena.set_times(ino, atime_ns, mtime_ns)
+
+    def leave_to_heirs(self, recorded: Attr) -> None:
+        """Notes that only heirs have a file open for writing, unless it differs from its *recorded* version."""
+        ino, stamp = recorded.ino, self.stamp(recorded.ino)
+        if self.count_writers(ino) and not self.has_unsaved_bytes(recorded):
+            self._listener.on_last_close(ino, self.writing_for_s(ino), is_writer=True)
+            self._opens[ino].inherited_as = stamp
+
+    def notice_heirs(self, ino: int) -> None:
+        """Makes heirs writers again if they have changed a file, and with it the versions that share its memory."""
+        opens = self._opens.get(ino, _NOT_OPEN)
+        if opens.inherited_as is not None and self.has_writers(ino):
+            opens.inherited_as, opens.writing_since_s = None, time.monotonic()
+            self.pins.after_write(ino)
+
+    def end_inheritance(self, ino: int) -> None:
+        self.notice_heirs(ino)
+        if ino in self._opens:
+            self._opens[ino].inherited_as = None
+
+    def has_holes(self, ino: int) -> bool:
+        try:
+            status = self.arena.stat(ino)
+        except FileNotFoundError:
+            return False
+        return status.st_blocks * BLOCK_BYTES < status.st_size
+
+    def is_writable_anywhere(self, ino: int) -> bool:
+        """Returns whether any process has the backing file open or mapped for writing."""
+        try:
+            with self.arena.opened(ino, os.O_RDONLY) as fd:
+                return is_open_for_writing(fd)
+        except FileNotFoundError:
+            return False
+
+    def note_mapping(self, ino: int) -> None:
+        if ino in self._opens:
+            self._opens[ino].was_mapped = True
+
+    def was_mapped(self, ino: int) -> bool:
+        """Returns whether a mapping of the current writers has been seen."""
+        return ino in self.mapped or self._opens.get(ino, _NOT_OPEN).was_mapped
 
     def writer_flags(self, ino: int) -> int:
         """Returns the union of the open(2) flags of a file's writers, without those under an earlier worker."""
@@ -207,6 +293,7 @@ class OpenFiles:
         opens = self._opens.get(ino)
         if opens is None:
             return False
+        self.notice_heirs(ino)
         changed, opens.changed, opens.unfinished = opens.changed, False, False
         return changed
 

@@ -100,7 +100,7 @@ class HeldVersions:
         if version not in self._backing:
             return None
         try:
-            return self._places.open(self._path(version), os.O_RDWR)
+            return self._places.open(self._path(version), os.O_RDONLY)
         except FileNotFoundError:  # it is on a disk that has failed
             return None
 
@@ -267,7 +267,8 @@ class Pin:
         if self._pins.count(self.attr.ino) > 1:
             return  # the upload of another name may not have read the part yet
         if self.is_deleted and not self.is_lost and self._pins.arena.places.is_in_ram(self.fd):
-            self._pins.arena.punch(self.fd, offset, length)
+            with contextlib.suppress(OSError), open(f"/proc/self/fd/{self.fd}", "r+b", 0) as file:
+                self._pins.arena.punch(file.fileno(), offset, length)
 
     def share(self) -> Pin:
         """Adds a user, who must call `close` as well."""
@@ -303,7 +304,7 @@ class Pins:
     def pin(self, attr: Attr, *, has_writers: bool) -> Pin | None:
         """Pins the current version of a file. None if the contents have changed since, or no descriptor is left."""
         try:
-            fd = self.arena.open(attr.ino)  # writable, so that its memory can be freed
+            fd = self.arena.open(attr.ino, os.O_RDONLY)
         except OSError:
             return None
         pin = Pin(self, attr, fd)
@@ -349,6 +350,13 @@ class Pins:
             else:
                 pin.is_lost = True
 
+    def after_write(self, ino: int) -> None:
+        """Gives up the versions of a file that was overwritten in place without notice."""
+        self.arena.note_change(ino)
+        self.held.drop_file(ino)
+        for pin in self._by_ino.get(ino, ()):
+            pin.is_lost |= not (pin.is_copy or pin.is_deleted)
+
     def before_truncate(self, ino: int, *, is_open: bool) -> None:
         """Saves pinned contents before a file is truncated to length 0. A closed file begins anew in RAM."""
         if not (ino in self._by_ino or self.held.of_file(ino) or self.arena.is_on_disk(ino)):
@@ -389,7 +397,8 @@ class Pins:
         self.held.note_move(old.st_ino)
         for pin in (pin for pins in self._by_ino.values() for pin in pins):
             if os.path.samestat(os.fstat(pin.fd), old):
-                self.arena.reclaimer.replace(pin.fd, fd)
+                with open(f"/proc/self/fd/{fd}", "rb", 0) as read_only:
+                    self.arena.reclaimer.replace(pin.fd, read_only.fileno())
 
     def deleted_bytes(self) -> int:
         """Returns how much memory only pins and retired versions use."""

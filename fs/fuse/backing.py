@@ -80,7 +80,8 @@ class BackingFiles:
         if not self.passthrough or not may_use_passthrough:
             self.fd(ino)
             return 0
-        with self.arena.opened(ino) as fd:
+        # The kernel opens the file again with the flags of each program. See fs.posix.mappings.
+        with self.arena.opened(ino, os.O_RDONLY) as fd:
             try:
                 return self._register(fd)
             except OSError as error:
@@ -93,7 +94,8 @@ class BackingFiles:
         """Returns a descriptor of the backing file that stays open until the last release."""
         fd = self._fds.get(ino)
         if fd is None:
-            fd = self._fds[ino] = self.arena.open(ino)
+            flags = os.O_RDONLY if self._table.backing_id(ino) else os.O_RDWR
+            fd = self._fds[ino] = self.arena.open(ino, flags)
         return fd
 
     def follow_move(self, ino: int, fd: int) -> None:

@@ -39,6 +39,7 @@ from fs.fuse.callers import is_dying
 from fs.fuse.copy_threads import CopyThreads, is_large
 from fs.fuse.data_requests import DataRequests
 from fs.fuse.exits import ExitWatcher
+from fs.fuse.inherited import InheritedFiles
 from fs.fuse.lock_requests import LockRequests
 from fs.fuse.loop_share import LoopShare
 from fs.fuse.pending_calls import PendingCalls, PendingRequest
@@ -75,6 +76,7 @@ class Session:
     when the file is opened again.
     *charges*: denies passthrough to writers with a tight memory limit.
     *exits*: watches the writers, or None if nobody needs to know how they end.
+    *inherited*: follows the openers of files, or None if no copy waits for their end.
     *plain_writers*: records why writers get no passthrough.
     *locks*: executes flock(2), or None to leave it to the kernel. The first worker of a mount decides that in INIT.
     """
@@ -94,6 +96,7 @@ class Session:
         nodes: NodeIds | None,
         charges: ChargePolicy | None = None,
         exits: ExitWatcher | None = None,
+        inherited: InheritedFiles | None = None,
         plain_writers: PlainWriters | None = None,
         locks: FileLocks | None = None,
     ) -> None:
@@ -101,6 +104,7 @@ class Session:
         self._nodes = nodes
         self._charges = charges
         self._exits = exits
+        self._inherited = inherited
         self._plain_writers = plain_writers or PlainWriters()
         self.serving = trio.Event()
         self.resends_done = trio.Event()  # all requests that the kernel resent have been read
@@ -253,6 +257,8 @@ class Session:
             nursery.start_soon(self._answer_dying_callers)
             if self._exits is not None:
                 nursery.start_soon(self._exits.run)
+            if self._inherited is not None:
+                nursery.start_soon(self._inherited.run)
             task_status.started()
             while True:  # notifications and late replies
                 await trio.lowlevel.wait_readable(self.ours)
@@ -400,6 +406,8 @@ class Session:
         pid = protocol.pid_of(request)
         if opcode == protocol.FLUSH and self._exits is not None:
             self._exits.note_flush(pid, protocol.fh_of(request))
+        if opcode == protocol.FLUSH and self._inherited is not None:
+            self._inherited.note_flush(pid, protocol.fh_of(request))
         protocol.number_request(request, unique | protocol.RESENT_UNIQUE if resent else unique)
         if opcode == protocol.TMPFILE:
             opcode, request = protocol.CREATE, memoryview(protocol.tmpfile_as_create(request))
@@ -517,6 +525,8 @@ class Session:
         self._note_lane(parsed.fh, backing_id, why_plain)
         if parsed.fh & FH_WRITABLE and self._exits is not None:
             self._exits.note_open(pending.pid)
+        if parsed.fh & FH_WRITABLE and self._inherited is not None:
+            self._inherited.note_open(pending.pid, parsed.fh & FH_INO_MASK)
         # with passthrough, file contents can change without the kernel's cached pages being updated
         keep_cache = not self._backings.passthrough and self._nodes is None
         protocol.patch_open_reply(reply, parsed, pending.access, backing_id, keep_cache=keep_cache)
@@ -544,7 +554,9 @@ class Session:
 
     def _note_lane(self, fh: int, backing_id: int, reason: PlainReason | None) -> None:
         """Records a writer in the plain lane. Without a *reason*, an earlier open or worker has chosen the lane."""
-        if fh & FH_WRITABLE and not backing_id:
+        if backing_id:
+            self._plain_writers.discard(fh & FH_INO_MASK)
+        elif fh & FH_WRITABLE:
             inherited: PlainReason = (
                 "already_open" if self._backings.passthrough else "no_passthrough"
             )

@@ -112,6 +112,8 @@ class StableFile:
                 return True
             if self.attr.ino in self._open_files.outside:
                 return True
+            if self._open_files.count_writers(now.ino) and self._open_files.may_be_mapped(now.ino):
+                return True  # a child can map the descriptor that it has inherited
             # For a file that is open in this mount, the kernel itself has a writable descriptor.
             return not self._open_files.is_open(self.attr.ino) and is_open_for_writing(fd)
 

@@ -102,6 +102,9 @@ class Journal:
     def __contains__(self, number: int) -> bool:
         return number in self._processes
 
+    def writer(self, number: int) -> Writer:
+        return self._processes[number].writer
+
     def running(self) -> list[Writer]:
         return [one.writer for one in self._processes.values() if not one.writer.ended_ns]
 

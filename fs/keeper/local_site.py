@@ -68,6 +68,11 @@ class OwnFiles:
             OpenWriter(key, self.arena, ns) for node, ns in since_ns.items() for key in keys(node)
         ]
 
+    def mapped_keys(self) -> list[str]:
+        """Returns the names of the files that are being written through a mapping."""
+        nodes = filter(self.open_files.was_mapped, self.open_files.writing_inodes())
+        return sorted(key for node in nodes for key in self.paths.keys(node))
+
     def note_leaving(self) -> None:
         """Notes that the node leaves in order, which is no death of its writers."""
         self._add(Ending(self.arena, self.open_files.arena.now_ns(), has_died=False))
@@ -95,7 +100,11 @@ class OwnFiles:
     def reader(self, version: VersionId) -> Callable[[int, int], bytes] | None:
         node = self.node_of(version)
         try:
-            fd = self.held.open(version) if node is None else self.open_files.arena.open(node)
+            fd = (
+                self.held.open(version)
+                if node is None
+                else self.open_files.arena.open(node, os.O_RDONLY)
+            )
         except OSError:
             return None
         return None if fd is None else _Descriptor(fd).read

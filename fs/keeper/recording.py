@@ -15,12 +15,12 @@ from fs.cache.open_files import OpenFiles
 from fs.checkpoints.aside import is_aside
 from fs.checkpoints.names import is_log
 from fs.checkpoints.records import may_hold_weights, replace
-from fs.checkpoints.writes import SECOND_NS, Kind, Write
+from fs.checkpoints.writes import SECOND_NS, Kind, Write, Writer
 from fs.keeper.journal import EntryId, Journal
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
 from fs.posix.vfs import Vfs
-from fs.types import FH_INO_MASK, FH_WRITABLE, NO_INODE, Attr, Change, Op
+from fs.types import FH_WRITABLE, NO_INODE, Attr, Change, Op
 
 Place = tuple[int, bytes]
 RECENT_ENTRIES = 16
@@ -51,7 +51,7 @@ class OpenEntries:
     def begin(self, node: int, write: Write) -> None:
         if self.writer_of(node) == write.writer[1] and self.reopen(node, write.writer[1]):
             return  # it truncates the file that it has just opened
-        self.note_close(node, is_by_death=False)
+        self._end(node, is_by_death=False)
         self._entries[node] = self.journal.add(write)
 
     def reopen(self, node: int, writer: int) -> bool:
@@ -74,6 +74,14 @@ class OpenEntries:
 
     def note_close(self, node: int, *, is_by_death: bool) -> None:
         """Notes that a descriptor is being closed. Another one may still write."""
+        # torch.from_file sizes a file, closes it, and then fills it through a mapping
+        if is_by_death or not self._is_unfilled(node):
+            self._end(node, is_by_death=is_by_death)
+
+    def _is_unfilled(self, node: int) -> bool:
+        return self._open_files.may_be_mapped(node) and self._open_files.has_holes(node)
+
+    def _end(self, node: int, *, is_by_death: bool) -> None:
         entry, attr = self._entries.get(node), self._index.attr(node)
         write = entry and self.journal.get(entry)
         if entry is None or write is None or attr is None:
@@ -88,14 +96,16 @@ class OpenEntries:
         if is_by_death:
             del self._entries[node]
 
-    def note_release(self, node: int) -> None:
-        """Notes the end of an open. A mapping, or another process, may have written since the close."""
-        if node not in self._entries or self._open_files.has_writers(node):
+    def note_release(self, node: int, has_died: Callable[[Writer], bool]) -> None:
+        """Notes that the last writer is done. A mapping, or another process, may have written since the close."""
+        if node not in self._entries:
             return
-        write, attr = self.journal.get(self._entries[node]), self._index.attr(node)
-        if write and attr and (write.is_open or attr.mtime_ns > write.ended_ns):
-            self.note_close(node, is_by_death=False)
-        del self._entries[node]
+        write, stamp = self.journal.get(self._entries[node]), self._open_files.stamp(node)
+        if write and stamp and (write.is_open or stamp.mtime_ns > write.ended_ns):
+            writer = self.journal.writer(write.writer[1])
+            is_torn = write.is_open and self._is_unfilled(node) and has_died(writer)
+            self._end(node, is_by_death=is_torn)
+        self._entries.pop(node, None)
 
 
 class RecordingVfs:
@@ -224,10 +234,6 @@ class RecordingVfs:
         if change.mtime_ns is not None:
             self._entries.note_time(ino, self._writer_of(op), change.mtime_ns)
         return await self._vfs.setattr(ino, change, op)
-
-    async def release(self, fh: int) -> None:
-        await self._vfs.release(fh)
-        self._entries.note_release(fh & FH_INO_MASK)
 
     def _key_of(self, node: int) -> str | None:
         return next(iter(self._paths.current_keys(node)), None)

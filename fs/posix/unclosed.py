@@ -21,7 +21,7 @@ from fs.cache.open_files import OpenFiles
 from fs.checkpoints.names import is_log
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
-from fs.syscalls import is_open_for_writing
+from fs.posix.mappings import Mappings
 from fs.types import FH_WRITABLE, Attr
 
 log = logging.getLogger("ckptfs.files")
@@ -58,16 +58,19 @@ class UnclosedFiles:
         self._failed: list[int] = []  # file handles
         self.outside = open_files.outside  # each counts as one reader
         self._written_outside: set[int] = set()  # each also counts as one writer
+        self.mappings = Mappings(index, open_files, handles.release)
 
     async def run(self) -> None:
         """Completes versions until cancelled."""
-        while True:
-            await trio.sleep(POLL_S)
-            try:
-                await self.catch_up()
-                await self.flush_logs(after_s=LOG_INTERVAL_S)
-            except Exception:
-                log.exception("cannot record the changes of open files; retrying")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.mappings.run)
+            while True:
+                await trio.sleep(POLL_S)
+                try:
+                    await self.catch_up()
+                    await self.flush_logs(after_s=LOG_INTERVAL_S)
+                except Exception:
+                    log.exception("cannot record the changes of open files; retrying")
 
     # logs
 
@@ -120,23 +123,17 @@ class UnclosedFiles:
         """Finds the open logs of a dead worker, and the files that are open through an earlier mount."""
         for ino in filter(self.is_log, self._open_files.writing_inodes()):
             self._open_files.logs.add(ino)
+        self.mappings.recover()
         row = self._index.db.execute("SELECT value FROM note WHERE key=?", (NOTE,)).fetchone()
         inos = recorded = [] if row is None else msgspec.json.decode(row[0], type=list[int])
         if fresh_mount:
             files = (attr.ino for attr in self._index.regular_files() if attr.cached and attr.nlink)
-            inos = list(filter(self._is_open_anywhere, files))
+            inos = list(filter(self._open_files.is_writable_anywhere, files))
         for ino in inos:
             self._open_files.note_open(ino, os.O_RDONLY)
             self.outside.add(ino)
         if inos != recorded:
             self._save()
-
-    def _is_open_anywhere(self, ino: int) -> bool:
-        try:
-            with self._open_files.arena.opened(ino, os.O_RDONLY) as fd:
-                return is_open_for_writing(fd)
-        except FileNotFoundError:
-            return False
 
     def _save(self) -> None:
         with self._index.transaction():
@@ -145,6 +142,7 @@ class UnclosedFiles:
 
     async def catch_up(self) -> None:
         """Records writes and closes that the vfs has missed. Call it before the state of a file is reported."""
+        await self.mappings.catch_up()
         watched = list(self.outside)
         for ino in watched:
             self._check_outside(ino)
@@ -160,7 +158,8 @@ class UnclosedFiles:
             self._save()
 
     def _check_outside(self, ino: int) -> None:
-        is_open = self._is_open_anywhere(ino)  # first, so that no write follows the comparison
+        # first, so that no write follows the comparison
+        is_open = self._open_files.is_writable_anywhere(ino)
         attr, open_files = self._index.attr(ino), self._open_files
         if (
             attr is not None

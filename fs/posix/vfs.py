@@ -89,6 +89,9 @@ class CopyChecks(Protocol):
     async def check_contents(self, attr: Attr, flags: int) -> None:
         """Checks a file of a cluster, or on the local disk, before an open that keeps its contents."""
 
+    def note_written(self, ino: int) -> None:
+        """Notes that the last writer of a file is done. Its last version may follow."""
+
 
 class Vfs:
     """The filesystem of one node. Errors are FsError with the errno of the system call.
@@ -381,7 +384,7 @@ class Vfs:
         atime_ns = attr.atime_ns if change.atime_ns is None else change.atime_ns
         mtime_ns = attr.mtime_ns if change.mtime_ns is None else change.mtime_ns
         if stat.S_ISREG(attr.mode) and attr.cached:
-            self.arena.set_times(attr.ino, atime_ns, mtime_ns)
+            self.open_files.set_times(attr.ino, atime_ns, mtime_ns)
         return attr._replace(atime_ns=atime_ns, mtime_ns=mtime_ns)
 
     # names
@@ -668,19 +671,49 @@ class Vfs:
             await self._copies.wait_fsync(ino)
 
     async def release(self, fh: int) -> None:
-        """Ends one open, after all its descriptors and mappings are closed."""
-        ino = fh & FH_INO_MASK
+        """Ends one open, after all its descriptors are closed. A mapping that remains takes its place."""
+        ino, mappings = fh & FH_INO_MASK, self.unclosed.mappings
         if fh & FH_WRITABLE and ino not in self.locked_by_writer:
+            was_last = self.open_files.count_writers(ino) == 1
             try:
-                is_in_ram = not self.arena.is_on_disk(ino)
-                if is_in_ram or await self.open_files.sync_at_release(self.index.attr(ino)):
-                    await self._finish_version(ino, mapped=self.open_files.may_be_mapped(ino))
-                await self._finish_truncation(ino)
+                is_mapped = mappings.remains(ino)
+                if was_last and not is_mapped:
+                    self._on_written(ino)
+                await self._finish_open(ino, is_mapped=is_mapped)
+                # other writers may have come and gone meanwhile
+                is_mapped |= mappings.remains(ino) if was_last else mappings.may_remain(ino)
             except Exception:
                 self.unclosed.release_later(fh)
                 raise
-        if self.open_files.note_release(fh):
+            if is_mapped:
+                mappings.add(ino)
+                return
+        is_closed = self.open_files.note_release(fh)
+        if fh & FH_WRITABLE and not self.open_files.count_writers(ino):
+            mappings.forget(ino)
+            self._on_written(ino)
+        if is_closed:
             self._handle_last_close(ino)
+
+    def _on_written(self, ino: int) -> None:
+        if self._copies is not None:
+            self._copies.note_written(ino)
+
+    async def finish_writing(self, ino: int) -> None:
+        """Records the last version of a file whose release does not come yet (fs.fuse.inherited)."""
+        await self.wait_finished(ino)
+        if self.open_files.count_writers(ino):
+            self._on_written(ino)
+            await self._finish_open(ino, is_mapped=False)
+
+    async def _finish_open(self, ino: int, *, is_mapped: bool) -> None:
+        """Records the changes of a writer. *is_mapped*: stores get their version later, when the mapping ends."""
+        is_in_ram = not self.arena.is_on_disk(ino)
+        if is_in_ram or await self.open_files.sync_at_release(self.index.attr(ino)):
+            await self._finish_version(
+                ino, mapped=not is_mapped and self.open_files.may_be_mapped(ino)
+            )
+        await self._finish_truncation(ino)
 
     async def _finish_truncation(self, ino: int) -> None:
         """Starts a new version if the file was truncated during its last writer's close."""

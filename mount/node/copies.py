@@ -318,6 +318,9 @@ class Copies(CacheOwner):
         elif self._uploads is not None:
             await self._uploads.durability.persist(key)
 
+    def note_written(self, ino: int) -> None:
+        self._kernel.note_written(ino)
+
     async def wait_fsync(self, ino: int) -> None:
         if self._uploads is not None and self._uploads.schedule.waits_for_durable(ino):
             await self._until_durable(self._uploads, ino)

@@ -31,5 +31,7 @@ class Core:
         self.paths = ObjectKeys(index)
         self.objects = ObjectTable(index)
         self.own_files = OwnFiles(index, self.open_files, self.paths, arena_number)
-        self.kernel = Kernel(resources, self.open_files, self.own_files.entries)
+        self.kernel = Kernel(
+            resources, self.open_files, self.own_files.entries, cycles.vfs.stand_in()
+        )
         self.tree = FileTree(index, self.paths, cycles.vfs.stand_in(), self.kernel.forget_name)

@@ -82,18 +82,22 @@ class Keeping:
         return own.writers()
 
     async def open_elsewhere(self, path: str) -> list[str]:
-        """Returns the files of checkpoints at or below a path that other nodes have marked as open for writing."""
+        """Returns the files at or below a path that other nodes are writing: those of checkpoints, and mapped ones."""
         below, policy = f"{path}/".lstrip("/"), self._core.resources.policy
-        return [
+        keys = [
             each.key
             for each in await self.writers()
             if each.arena != self._core.own_files.arena
             and f"{each.key}/".startswith(below)
             and not is_log(each.key)
-            and (
-                has_weights_suffix(each.key)
-                or recognise(each.key, policy.rule_for(each.key).pattern)
-            )
+        ]
+        mapped = await self._cluster.mapped_keys() if keys and self._cluster else set()
+        return [
+            key
+            for key in keys
+            if key in mapped
+            or has_weights_suffix(key)
+            or recognise(key, policy.rule_for(key).pattern)
         ]
 
     async def ask(self, request: Request[AnswerT], timeout_s: float) -> AnswerT | None:

@@ -8,14 +8,18 @@ import trio
 
 from fs.cache.manager import CacheManager
 from fs.cache.open_files import OpenFiles
+from fs.checkpoints.writes import Writer
 from fs.fuse.backing import BackingFiles
-from fs.fuse.exits import ExitWatcher
+from fs.fuse.exit_status import status_while_exiting
+from fs.fuse.exits import ExitWatcher, process_of
+from fs.fuse.inherited import InheritedFiles
 from fs.fuse.pending_calls import PendingCalls
 from fs.fuse.request_stats import RequestStats
 from fs.fuse.session import Session
 from fs.fuse.takeover import OpenTable, SuspendedRequests
 from fs.keeper.recording import OpenEntries
 from fs.posix.locks import FileLocks
+from fs.posix.vfs import Vfs
 from fs.types import Op
 from mount.node.charges import JobCharges
 from mount.node.resources import Resources
@@ -29,13 +33,23 @@ class _Mounted(NamedTuple):
     session: Session
 
 
+def _has_died(writer: Writer) -> bool:
+    """Returns whether a process has died, or may have: the journal learns that after its mappings have ended."""
+    if writer.ended_ns:
+        return writer.has_died
+    return bool(status_while_exiting(writer.pid)) or not process_of(writer.pid)
+
+
 class Kernel:
     """The kernel, as the parts see it. Before `connect`, it has no open files and no caches.
 
     *entries* and their journal learn how writers end, if the mount keeps checkpoints.
     """
 
-    def __init__(self, resources: Resources, open_files: OpenFiles, entries: OpenEntries) -> None:
+    def __init__(
+        self, resources: Resources, open_files: OpenFiles, entries: OpenEntries, vfs: Vfs
+    ) -> None:
+        self._vfs = vfs
         self._entries = entries
         self.calls = PendingCalls()
         self._resources = resources
@@ -65,6 +79,7 @@ class Kernel:
             nodes=index.node_ids if is_shared else None,
             charges=None if resources.settings.ignore_job_limits else JobCharges(resources.arena),
             exits=self._exits,
+            inherited=None if self._exits is None else InheritedFiles(self._vfs),
             plain_writers=self._open_files.plain_writers,
             locks=locks,
         )
@@ -83,6 +98,10 @@ class Kernel:
         """Returns the number of the process behind a request in the journal of writers; 0 if it is not watched."""
         return 0 if self._exits is None else self._exits.writer_of(self.calls.pid_of(op.op_id))
 
+    def note_written(self, ino: int) -> None:
+        """Tells the journal of writers that the last writer of a file is done."""
+        self._entries.note_release(ino, _has_died)
+
     def warnings(self) -> list[str]:
         """Returns why the deaths of writers go unnoticed."""
         return [] if self._exits is None else self._exits.warnings()
@@ -100,6 +119,8 @@ class Kernel:
 
     def uses_passthrough(self, ino: int) -> bool | None:
         """Returns whether the kernel writes to a file directly. None: the file is not open."""
+        if ino in self._open_files.mapped:
+            return True
         return None if self._mounted is None else self._mounted.backings.uses_passthrough(ino)
 
     def follow_move(self, ino: int, fd: int) -> None:

@@ -14,7 +14,7 @@ import trio
 
 from fs.checkpoints.records import OpenWriter, pack
 from fs.keeper.local_site import OwnFiles
-from replicator.checkpoints.keys import ENDED, WRITING, arena_key, value_of
+from replicator.checkpoints.keys import ENDED, MAPPED, WRITING, arena_key, value_of
 from replicator.etcd import RETRY_S, Etcd, EtcdError, Txn, below
 from replicator.membership import Membership
 from replicator.metadata.journal_rows import MAX_OPERATIONS, rows_head, send_with_rows
@@ -58,6 +58,7 @@ class OpenMarks:
     async def _publish(self, marks: list[OpenWriter]) -> None:
         async with self._publishing:
             values: dict[bytes, Sequence[object]] = {WRITING: marks, ENDED: self._own.endings}
+            values[MAPPED] = self._own.mapped_keys()[:MAX_MARKS] if marks else []
             txn, lease = Txn(), self._membership.lease
             changed = {
                 kind: (value, lease)
@@ -66,7 +67,11 @@ class OpenMarks:
             }
             for kind, (value, _) in changed.items():
                 key = arena_key(kind, self._own.arena)
-                txn = txn.put(key, pack(value)) if value else txn.delete(key)
+                txn = (
+                    txn.put(key, pack(value), lease if kind == MAPPED else 0)
+                    if value
+                    else txn.delete(key)
+                )
                 self._published.pop(kind, None)
             journal = self._own.journal
             if changed or journal.outdated or journal.backlog > MAX_BACKLOG:
@@ -85,6 +90,11 @@ class OpenMarks:
             journal.send_again()
         while journal.backlog > MAX_OPERATIONS:
             await send_with_rows(self._etcd, Txn(), journal, MAX_OPERATIONS)
+
+    async def read_mapped(self) -> set[str]:
+        """Returns the keys of those marked files that are being written through a mapping. Raises EtcdError."""
+        kvs, _ = await self._etcd.get_range(*below(MAPPED))
+        return {key for kv in kvs for key in value_of(list[str], kv) or ()}
 
     async def read(self) -> list[OpenWriter]:
         """Returns the files that are open for writing on all nodes, also on those that have just died.

@@ -435,7 +435,7 @@ class Inodes(ChangeRecorder):
             is_written = self.open_files.has_writers(local.ino)
             if local.cached and record.mtime_ns != local.mtime_ns and not is_written:
                 with contextlib.suppress(FileNotFoundError):  # reads report it
-                    self.open_files.arena.set_times(attr.ino, attr.atime_ns, attr.mtime_ns)
+                    self.open_files.set_times(attr.ino, attr.atime_ns, attr.mtime_ns)
         self.change_attr(local, attr)
         self._set_xattrs(local.ino, record)
 

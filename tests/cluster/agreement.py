@@ -106,7 +106,10 @@ def _find_leftovers(
             others[key] = int(key.split(b"/")[1], 16)
         elif kind == b"object":
             objects.append(object_of(key)[1])
-        elif kind not in b"node inbox writer keeper hold held writing ended journal vacant".split():
+        elif (
+            kind
+            not in b"node inbox writer keeper hold held writing mapped ended journal vacant".split()
+        ):
             return [f"unknown key in etcd: {kv.key!r}"]
     left = [
         f"key of a deleted inode in etcd: {key!r}"
