@@ -381,6 +381,10 @@ class Session:
             self._backings.send(protocol.error_reply(unique, errno.ENOSYS))
             self._mark_answered(unique)
             return False
+        if self._exits is not None and (reply := self._exits.answer_tether(request)):
+            self._backings.send(reply)
+            self._mark_answered(unique)
+            return False
         if opcode in protocol.LOCAL:
             self._serve(opcode, unique, request)
             return False
