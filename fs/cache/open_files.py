@@ -57,6 +57,7 @@ class _Opens:
     writer_flags: int = 0
     syncs: int = 0
     was_mapped: bool = False
+    was_shared_memory: bool = False
     inherited_as: Stamp | None = None
     given_mtime: tuple[int, int] = (-1, -1)  # by utimens(2), and that of the last write before
 
@@ -90,6 +91,7 @@ class OpenFiles:
         self.plain_writers = PlainWriters()
         self.outside: set[int] = set()  # open through an earlier mount (fs.posix.unclosed)
         self.mapped: set[int] = set()  # released by the kernel, but mapped (fs.posix.mappings)
+        self.shared_memory: set[int] = set()  # in use by a database (fs.posix.shared_memory)
         self.checked: list[
             int
         ] = []  # one entry for each open that waits for fs.integrity.disk_check
@@ -254,7 +256,8 @@ class OpenFiles:
 
     def was_mapped(self, ino: int) -> bool:
         """Returns whether a mapping of the current writers has been seen."""
-        return ino in self.mapped or self._opens.get(ino, _NOT_OPEN).was_mapped
+        is_seen = ino in self.mapped or self._opens.get(ino, _NOT_OPEN).was_mapped
+        return is_seen and ino not in self.shared_memory
 
     def writer_flags(self, ino: int) -> int:
         """Returns the union of the open(2) flags of a file's writers, without those under an earlier worker."""
@@ -277,10 +280,17 @@ class OpenFiles:
         """Returns whether a shared writable mapping may have changed the contents without changing the mtime."""
         return self._opens.get(ino, _NOT_OPEN).mappable
 
-    def assume_not_mapped(self, ino: int) -> None:
-        """Records that the current writers change nothing without changing size or mtime."""
+    def note_shared_memory(self, ino: int) -> None:
+        self.shared_memory.add(ino)
         if ino in self._opens:
-            self._opens[ino].mappable = False
+            self._opens[ino].was_shared_memory = True
+
+    def was_shared_memory(self, ino: int) -> bool:
+        return self._opens.get(ino, _NOT_OPEN).was_shared_memory
+
+    def may_hide_stores(self, ino: int) -> bool:
+        """Returns whether a mapping of the backing file itself may exist. The plain lane sees stores as writes."""
+        return self.may_be_mapped(ino) and (ino in self.mapped or ino not in self.plain_writers)
 
     def note_truncate(self, ino: int) -> None:
         """Records a truncation. If the file is open for writing, the new contents are expected to follow."""

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 
 from fs.checkpoints.names import ASIDE
 
-RECOVERY, ROLLBACK = "recovery", "rollback"
+RECOVERY, ROLLBACK, CONFLICT = "recovery", "rollback", "conflict"
 _TIME = "%Y-%m-%dT%H.%M.%S.%fZ"
 
 
@@ -25,7 +25,9 @@ def folder_time_ns(key: str) -> int:
         at = datetime.strptime(text, _TIME).replace(tzinfo=UTC)
     except ValueError:
         return 0
-    return int(at.timestamp() * 1e9) if kind in (f"{RECOVERY}/", f"{ROLLBACK}/") else 0
+    return (
+        int(at.timestamp() * 1e9) if kind in (f"{RECOVERY}/", f"{ROLLBACK}/", f"{CONFLICT}/") else 0
+    )
 
 
 def is_aside(key: str) -> bool:

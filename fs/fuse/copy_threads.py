@@ -245,6 +245,8 @@ class CopyThreads:
         except OSError:
             must_pause = True  # the event loop gets the same error
         else:
+            if protocol.REQUEST_HEADER.unpack_from(request)[1] in protocol.LOCAL:
+                protocol.restore_handles(request)
             opcode, unique, fh, offset, size = protocol.TRANSFER.unpack_from(request)
             if _may_execute(opcode, unique, request) and not self._backings.stats.listeners:
                 copier.permit = self._permits.take(opcode, fh, offset, size)

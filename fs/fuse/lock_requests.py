@@ -1,9 +1,10 @@
-"""Answers SETLK and SETLKW, which the kernel sends for flock(2) on regular files if INIT has asked for them.
+"""Answers GETLK, SETLK and SETLKW, which the kernel sends for flock(2) and fcntl(2) if INIT has asked for them.
 
-pyfuse3 has no handler for them. The kernel keeps the locks of fcntl(2), and those on directories, to itself.
+pyfuse3 has no handler for them. The kernel keeps the locks on directories to itself.
 
 Invariants:
-- Each request has its own task, so waiters use none of those that serve other requests.
+- Each request that may wait has its own task, so waiters use none of those that serve other requests.
+- The kernel sends no unlock at a close. A FLUSH ends the locks of its process, and a RELEASE those of its open file.
 - Executing a request twice has the same result, so a new worker can repeat it.
 - EINTR follows a signal. The kernel then runs the handler, and repeats the call if that has SA_RESTART.
 - When a lock with newer contents returns, the kernel has no pages of the old ones, and appends at the new end.
@@ -16,18 +17,31 @@ import errno
 import fcntl
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from functools import partial
 
 import trio
 
 from fs.fuse import protocol
 from fs.fuse.backing import BackingFiles
 from fs.fuse.callers import is_dying
-from fs.posix.locks import Claim, FileLocks, LockCall, Signals
+from fs.posix.lock_queue import Claim, Signals
+from fs.posix.lock_ranges import LAST_BYTE, Range
+from fs.posix.locks import FileLocks, LockCall
+from fs.posix.record_locks import RangeCall
 from fs.threads import run_in_thread
 from fs.types import FH_INO_MASK
 
 log = logging.getLogger("ckptfs.locks")
+
+Execute = Callable[[Signals], Awaitable[bytes | None]]  # returns the body of the reply
+
+
+def _range_of(lock: protocol.LockRequest) -> Range:
+    is_write, node = lock.kind == fcntl.F_WRLCK, lock.fh & FH_INO_MASK
+    return Range(
+        lock.owner, lock.first, lock.last, is_write, node, lock.opening, lock.pid, lock.uid
+    )
 
 
 class LockRequests:
@@ -44,6 +58,8 @@ class LockRequests:
         self._on_answered = on_answered
         self._replayed_pids: dict[int, int] = {}
         self._closing: dict[int, Claim] = {}  # by the number of the RELEASE
+        self._releasing: dict[int, tuple[int, int]] = {}  # the same for fcntl: node id and opening
+        self._records = locks.records
         self._nursery: trio.Nursery
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -52,46 +68,109 @@ class LockRequests:
             task_status.started()
             await self._locks.run()
 
-    def serve(self, unique: int, request: memoryview, *, is_replayed: bool, is_busy: bool) -> None:
-        """Starts a request. *is_replayed*: a dead worker has read it, and maybe its INTERRUPT too.
+    def serve(self, unique: int, request: memoryview, *, is_replayed: bool, is_busy: bool) -> bool:
+        """Answers a request, or starts its task and returns False.
 
-        *is_busy*: other requests are unanswered.
+        *is_replayed*: a dead worker has read it, and maybe its INTERRUPT too. *is_busy*: other requests are unanswered.
         """
-        self._running[unique] = Signals()
-        self.starting += 1
+        lock = protocol.parse_lock(request)
+        is_repeated = is_replayed or bool(unique & protocol.RESENT_UNIQUE)
+        if lock.is_flock:
+            self._start(unique, partial(self._flock, unique, lock, is_repeated, is_busy))
+        elif is_repeated or not self._try_at_once(lock):
+            self._start(unique, partial(self._fcntl, lock, is_repeated))
+        else:
+            self._backings.send(protocol.reply(unique))
+            self._on_answered(unique)
+            return True
         if is_replayed:
             self._replayed_pids[unique] = protocol.pid_of(request)
-        is_repeated = is_replayed or bool(unique & protocol.RESENT_UNIQUE)
-        self._nursery.start_soon(
-            self._answer, unique, protocol.parse_lock(request), is_repeated, is_busy
-        )
+        return False
 
-    async def _answer(
-        self, unique: int, request: protocol.LockRequest, is_repeated: bool, is_busy: bool
-    ) -> None:
-        self.starting -= 1
-        code = 0
+    def _try_at_once(self, lock: protocol.LockRequest) -> bool:
+        if lock.opcode == protocol.GETLK:
+            return False
+        try_call = (
+            self._records.try_unlock if lock.kind == fcntl.F_UNLCK else self._records.try_lock
+        )
         try:
-            if request.kind == fcntl.F_UNLCK:
-                await self._locks.unlock(request.owner)
-            else:
-                call = LockCall(
-                    request.owner, request.fh, request.uid, unique & ~protocol.RESENT_UNIQUE,
-                    request.kind == fcntl.F_WRLCK, request.may_wait, is_busy,
-                )  # fmt: skip
-                if await self._locks.lock(call, self._running[unique]) or is_repeated:
-                    await self._tell_kernel(request.fh & FH_INO_MASK)
+            return try_call(_range_of(lock))
+        except OSError:
+            return False  # its task reports the error
+
+    def serve_flush(self, unique: int, request: memoryview) -> bool:
+        """Starts a task for a FLUSH if its process has locks on the file. Returns whether it did."""
+        fh, owner = protocol.fh_of(request), protocol.lock_owner_of_flush(request)
+        if not self._records.note_close(fh & FH_INO_MASK, protocol.opening_of(request), owner):
+            return False
+        whole = Range(owner, 0, LAST_BYTE, False, fh & FH_INO_MASK)
+        self._start(
+            unique,
+            lambda signals: self._records.close(
+                fh, RangeCall(whole, False, signals, self._tell_kernel)
+            ),
+        )
+        return True
+
+    def _start(self, unique: int, execute: Execute) -> None:
+        self._running[unique] = Signals()
+        self.starting += 1
+        self._nursery.start_soon(self._answer, unique, execute)
+
+    async def _answer(self, unique: int, execute: Execute) -> None:
+        self.starting -= 1
+        code, body = 0, None
+        try:
+            body = await execute(self._running[unique])
         except OSError as error:
             code = errno.EIO if error.errno in (None, errno.ENOENT) else error.errno
         except Exception:
-            log.exception("flock failed; the application gets EIO")
+            log.exception("a lock failed; the application gets EIO")
             code = errno.EIO
         if code != errno.EAGAIN:  # a lock that is taken is no failure
             self._backings.stats.failed(code)
-        self._backings.send(protocol.error_reply(unique, code))
+        self._backings.send(
+            protocol.reply(unique, body) if body else protocol.error_reply(unique, code)
+        )
         self._on_answered(unique)
         del self._running[unique]
         self._replayed_pids.pop(unique, None)
+
+    async def _flock(
+        self,
+        unique: int,
+        lock: protocol.LockRequest,
+        is_repeated: bool,
+        is_busy: bool,
+        signals: Signals,
+    ) -> None:
+        if lock.kind == fcntl.F_UNLCK:
+            await self._locks.unlock(lock.owner)
+            return
+        call = LockCall(
+            lock.owner, lock.fh, lock.uid, unique & ~protocol.RESENT_UNIQUE,
+            lock.kind == fcntl.F_WRLCK, lock.opcode == protocol.SETLKW, is_busy,
+        )  # fmt: skip
+        if await self._locks.lock(call, signals) or is_repeated:
+            await self._tell_kernel(lock.fh & FH_INO_MASK)
+
+    async def _fcntl(
+        self, lock: protocol.LockRequest, is_repeated: bool, signals: Signals
+    ) -> bytes | None:
+        call = RangeCall(
+            _range_of(lock), lock.opcode == protocol.SETLKW, signals, self._tell_kernel
+        )
+        if lock.opcode == protocol.GETLK:
+            held = await self._records.test(call)
+            if held is None:
+                return protocol.pack_lock(0, 0, fcntl.F_UNLCK, 0)
+            kind = fcntl.F_WRLCK if held.is_write else fcntl.F_RDLCK
+            return protocol.pack_lock(held.first, held.last, kind, held.pid)
+        await (self._records.unlock if lock.kind == fcntl.F_UNLCK else self._records.lock)(call)
+        if is_repeated:
+            for node in self._records.open_nodes(call.range.node):
+                await self._tell_kernel(node)
+        return None
 
     async def _tell_kernel(self, node: int) -> None:
         """Drops the pages of a file whose contents were replaced, and raises its size in the kernel."""
@@ -129,6 +208,9 @@ class LockRequests:
     # the last close of an open file
 
     def begin_release(self, unique: int, request: memoryview) -> None:
+        opened = protocol.fh_of(request) & FH_INO_MASK, protocol.opening_of(request)
+        if self._records.begin_release(*opened):
+            self._releasing[unique] = opened
         owner = protocol.lock_owner_of_release(request)
         if owner is not None:
             claim = self._locks.begin_close(owner, unique & ~protocol.RESENT_UNIQUE)
@@ -136,6 +218,10 @@ class LockRequests:
                 self._closing[unique] = claim
 
     def end_release(self, unique: int) -> None:
-        """Ends the lock of a file whose release has published it."""
+        """Ends the locks of a file whose release has published it."""
+        if unique in self._releasing and (
+            right := self._records.end_release(*self._releasing.pop(unique))
+        ):
+            self._nursery.start_soon(right.give_up)
         if unique in self._closing:
             self._nursery.start_soon(self._locks.end_close, self._closing.pop(unique))

@@ -1,7 +1,8 @@
 """Parses and builds raw FUSE messages. Pure.
 
 Invariant: messages are forwarded unchanged, except for:
-- the INIT reply: accepts passthrough, request sizes and, in a cluster, flock
+- the INIT reply: accepts passthrough, request sizes and, in a cluster, locks
+- file handles in a cluster: the kernel gets one for each open, because the locks of an open file end with it
 - the offset of an appending WRITE, after a lock has made the file shorter
 - OPEN and CREATE replies: get the backing id and the open mode
 - the pid field of requests: gets the number of the request, by which a worker recognises a resent one
@@ -19,15 +20,15 @@ from collections.abc import Callable, Iterator
 from mmap import PAGESIZE, mmap
 from typing import NamedTuple
 
-from fs.types import InodeNumber
+from fs.types import FH_CACHED, FH_INO_MASK, FH_WRITABLE, InodeNumber
 
 Buffer = bytes | bytearray | memoryview
 
 # opcodes
 LOOKUP, FORGET, GETATTR, SETATTR = 1, 2, 3, 4
 SYMLINK, MKNOD, MKDIR, LINK = 6, 8, 9, 13
-OPEN, READ, WRITE, RELEASE, FLUSH = 14, 15, 16, 18, 25
-INIT, SETLK, SETLKW, CREATE, INTERRUPT = 26, 32, 33, 35, 36
+OPEN, READ, WRITE, RELEASE, FSYNC, FLUSH = 14, 15, 16, 18, 20, 25
+INIT, GETLK, SETLK, SETLKW, CREATE, INTERRUPT = 26, 31, 32, 33, 35, 36
 BATCH_FORGET, FALLOCATE, READDIRPLUS, LSEEK, COPY_FILE_RANGE, TMPFILE = 42, 43, 44, 46, 47, 51
 LAST_OPCODE = TMPFILE  # the kernel has a fallback for each later one, such as GETATTR for STATX
 NOT_SAVED = 0  # no opcode of the kernel; see fs.fuse.takeover
@@ -35,7 +36,7 @@ NOT_SAVED = 0  # no opcode of the kernel; see fs.fuse.takeover
 IGNORED = frozenset({FORGET, BATCH_FORGET, INTERRUPT})
 LOCAL = frozenset({READ, WRITE, FALLOCATE, LSEEK, COPY_FILE_RANGE})
 CHANGES_CONTENTS = frozenset({SETATTR, WRITE, FALLOCATE, COPY_FILE_RANGE})
-LOCKS = frozenset({SETLK, SETLKW})
+LOCKS = frozenset({GETLK, SETLK, SETLKW})
 
 REQUEST_HEADER = struct.Struct("<IIQQ")  # len opcode unique nodeid
 REPLY_HEADER = struct.Struct("<IiQ")  # len error unique
@@ -49,7 +50,7 @@ NOTIFY_INVAL_INODE, NOTIFY_INVAL_ENTRY, NOTIFY_STORE, NOTIFY_RESEND = 2, 3, 4, 7
 # INIT flags; those from bit 32 on lie in flags2
 _BIG_WRITES, _AUTO_INVAL_DATA, _MAX_PAGES = 1 << 5, 1 << 12, 1 << 22
 _HANDLE_KILLPRIV_V2, _INIT_EXT = 1 << 28, 1 << 30
-_FLOCK_LOCKS, _WRITEBACK_CACHE = 1 << 10, 1 << 16
+_POSIX_LOCKS, _FLOCK_LOCKS, _WRITEBACK_CACHE = 1 << 1, 1 << 10, 1 << 16
 _PASSTHROUGH2, _HAS_RESEND2 = 1 << 5, 1 << 7
 _INIT_OUT = struct.Struct("<IIIIHHIIHHII")
 
@@ -71,7 +72,8 @@ MAX_READDIR_BYTES = 128 << 10  # fits into the socket buffer of a process withou
 NAMELESS = b"/tmp\0"  # marks an O_TMPFILE for the worker; no real name contains a slash
 
 _O_ACCMODE, _O_WRONLY, _O_APPEND = 3, 1, 0o2000
-_RELEASE_FLOCK_UNLOCK = 1 << 1
+_RELEASE_FLOCK_UNLOCK, _LK_FLOCK = 1 << 1, 1
+_FH_NUMBERED = 1 << 63  # the handle has the number of its open in place of the node id
 
 
 class KernelFeatures(NamedTuple):
@@ -89,16 +91,16 @@ def parse_kernel_features(init_request: bytes) -> KernelFeatures:
 
 
 def patch_init_reply(
-    reply: Buffer, features: KernelFeatures, *, passthrough: bool, flock: bool = False
+    reply: Buffer, features: KernelFeatures, *, passthrough: bool, locks: bool = False
 ) -> None:
-    """Accepts 1 MiB requests and the duty to clear suid bits; accepts passthrough, resend and flock if wanted."""
+    """Accepts 1 MiB requests and the duty to clear suid bits; accepts passthrough, resend and locks if wanted."""
     fields = list(_INIT_OUT.unpack_from(reply, REPLY_HEADER_BYTES))
     flags, flags2 = fields[3], fields[10]
     flags |= _BIG_WRITES | _MAX_PAGES | _HANDLE_KILLPRIV_V2
     # file contents do not change without the kernel, so it need not drop its pages when the mtime changes
     flags &= ~(_AUTO_INVAL_DATA | _WRITEBACK_CACHE)
-    if flock:
-        flags |= _FLOCK_LOCKS
+    if locks:
+        flags |= _POSIX_LOCKS | _FLOCK_LOCKS
     if passthrough or features.resend:
         flags |= _INIT_EXT
         fields[1] = max(fields[1], 40)
@@ -152,6 +154,33 @@ def patch_open_reply(
     _OPEN_OUT.pack_into(reply, parsed.offset, parsed.fh, flags, backing_id)
 
 
+def number_open(reply: Buffer, parsed: OpenReply, unique: int) -> None:
+    """Gives an open a handle of its own, and asks for a FLUSH at each close, which ends the locks of a process."""
+    fh, flags, backing_id = _OPEN_OUT.unpack_from(reply, parsed.offset)
+    fh = _FH_NUMBERED | fh & ~FH_INO_MASK | unique & FH_INO_MASK
+    _OPEN_OUT.pack_into(reply, parsed.offset, fh, flags & ~FOPEN_NOFLUSH, backing_id)
+
+
+def _handle_at(request: Buffer, offset: int, node_offset: int) -> int:
+    fh: int = _U64.unpack_from(request, offset)[0]
+    if fh & _FH_NUMBERED:
+        fh = fh & (FH_CACHED | FH_WRITABLE) | _U64.unpack_from(request, node_offset)[0]
+    return fh
+
+
+def restore_handles(request: Buffer) -> None:
+    """Undoes `number_open` in a request whose body begins with a file handle."""
+    start = REQUEST_HEADER_BYTES
+    _U64.pack_into(request, start, fh_of(request))
+    if _U32.unpack_from(request, 4)[0] == COPY_FILE_RANGE:
+        _U64.pack_into(request, start + 24, _handle_at(request, start + 24, start + 16))
+
+
+def opening_of(request: Buffer) -> int:
+    """Returns the number that `number_open` has given to the open file of a request."""
+    return int(_U64.unpack_from(request, REQUEST_HEADER_BYTES)[0]) & FH_INO_MASK
+
+
 def open_access(request: Buffer) -> int:
     """Returns the access mode (O_ACCMODE bits) of an OPEN, CREATE or TMPFILE request."""
     return int(struct.unpack_from("<I", request, REQUEST_HEADER_BYTES)[0]) & _O_ACCMODE
@@ -159,7 +188,7 @@ def open_access(request: Buffer) -> int:
 
 def fh_of(request: Buffer) -> int:
     """Returns the file handle in a RELEASE, FLUSH, READ, WRITE, FALLOCATE or LSEEK request."""
-    return int(struct.unpack_from("<Q", request, REQUEST_HEADER_BYTES)[0])
+    return _handle_at(request, REQUEST_HEADER_BYTES, 16)
 
 
 def pid_of(request: Buffer) -> int:
@@ -168,19 +197,36 @@ def pid_of(request: Buffer) -> int:
 
 
 class LockRequest(NamedTuple):
-    """A SETLK or SETLKW request. *owner* identifies the open file. *kind*: F_RDLCK, F_WRLCK or F_UNLCK."""
+    """A GETLK, SETLK or SETLKW request. *owner*: a process or an open file. *kind*: F_RDLCK, F_WRLCK or F_UNLCK."""
 
-    fh: int
-    owner: int
-    kind: int
+    opcode: int
     uid: int
-    may_wait: bool
+    fh: int
+    opening: int
+    owner: int
+    first: int
+    last: int
+    kind: int
+    pid: int
+    is_flock: bool
 
 
 def parse_lock(request: Buffer) -> LockRequest:
     opcode, uid = struct.unpack_from("<4xI16xI", request)
-    fh, owner, kind = struct.unpack_from("<QQ16xI", request, REQUEST_HEADER_BYTES)
-    return LockRequest(fh, owner, kind, uid, opcode == SETLKW)
+    owner, first, last, kind, pid, flags = struct.unpack_from(
+        "<8xQQQIII", request, REQUEST_HEADER_BYTES
+    )
+    fh, opening, is_flock = fh_of(request), opening_of(request), bool(flags & _LK_FLOCK)
+    return LockRequest(opcode, uid, fh, opening, owner, first, last, kind, pid, is_flock)
+
+
+def pack_lock(first: int, last: int, kind: int, pid: int) -> bytes:
+    """Returns the body of the reply to GETLK."""
+    return struct.pack("<QQII", first, last, kind, pid)
+
+
+def lock_owner_of_flush(request: Buffer) -> int:
+    return int(_U64.unpack_from(request, REQUEST_HEADER_BYTES + 16)[0])
 
 
 def lock_owner_of_release(request: Buffer) -> int | None:

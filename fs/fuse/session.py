@@ -78,7 +78,7 @@ class Session:
     *exits*: watches the writers, or None if nobody needs to know how they end.
     *inherited*: follows the openers of files, or None if no copy waits for their end.
     *plain_writers*: records why writers get no passthrough.
-    *locks*: executes flock(2), or None to leave it to the kernel. The first worker of a mount decides that in INIT.
+    *locks*: executes file locks, or None to leave them to the kernel. The first worker of a mount decides that in INIT.
     """
 
     def __init__(
@@ -386,13 +386,41 @@ class Session:
             self._mark_answered(unique)
             return False
         if opcode in protocol.LOCAL:
+            if self._locks is not None:
+                protocol.restore_handles(request)
             self._serve(opcode, unique, request)
             return False
         if opcode in protocol.LOCKS and self._locks is not None:
             is_busy = bool(self._pending or self._data.blocked)
-            self._locks.serve(unique, request, is_replayed=resent, is_busy=is_busy)
-            self._note_blocked(unique)
+            if not self._locks.serve(unique, request, is_replayed=resent, is_busy=is_busy):
+                self._note_blocked(unique)
             return False
+        if opcode == protocol.FLUSH and self._serve_flush(unique, request):
+            return False
+        self._pass_to_libfuse(opcode, unique, request, resent=resent)
+        return True
+
+    def _serve_flush(self, unique: int, request: memoryview) -> bool:
+        """Notes the close of a descriptor. Returns False if libfuse has to answer it."""
+        pid, fh = protocol.pid_of(request), protocol.fh_of(request)
+        if self._exits is not None:
+            self._exits.note_flush(pid, fh)
+        if self._inherited is not None:
+            self._inherited.note_flush(pid, fh)
+        if self._locks is None:
+            return False
+        if self._locks.serve_flush(unique, request):
+            self._note_blocked(unique)
+        elif fh & FH_WRITABLE:
+            return False
+        else:
+            self._backings.send(protocol.reply(unique))
+            self._mark_answered(unique)
+        return True
+
+    def _pass_to_libfuse(
+        self, opcode: int, unique: int, request: memoryview, *, resent: bool
+    ) -> None:
         access = fh = self._large_series = 0
         if opcode == protocol.INIT:
             self._table.init_request = bytes(request)
@@ -408,16 +436,14 @@ class Session:
         elif opcode in (protocol.OPEN, protocol.CREATE, protocol.TMPFILE):
             access = protocol.open_access(request)
         pid = protocol.pid_of(request)
-        if opcode == protocol.FLUSH and self._exits is not None:
-            self._exits.note_flush(pid, protocol.fh_of(request))
-        if opcode == protocol.FLUSH and self._inherited is not None:
-            self._inherited.note_flush(pid, protocol.fh_of(request))
         protocol.number_request(request, unique | protocol.RESENT_UNIQUE if resent else unique)
         if opcode == protocol.TMPFILE:
             opcode, request = protocol.CREATE, memoryview(protocol.tmpfile_as_create(request))
+        elif opcode in (protocol.FLUSH, protocol.FSYNC, protocol.RELEASE):
+            request = memoryview(bytearray(request))  # the next worker needs the number of the open
+            protocol.restore_handles(request)
         self._pending[unique] = PendingRequest(opcode, access, fh, pid)
         self._stage(request)
-        return True
 
     def _refuse(self, unique: int, code: int) -> None:
         self._backings.send_error(unique, code)
@@ -486,16 +512,16 @@ class Session:
         elif pending.opcode in (protocol.OPEN, protocol.CREATE) and not error:
             self._grant(pending, unique, reply)
         elif pending.opcode == protocol.RELEASE:
-            self._confirm_release(pending.fh, unique, reply)
             if self._locks is not None:
                 self._locks.end_release(unique)
+            self._confirm_release(pending.fh, unique, reply)
         elif pending.opcode == protocol.READDIRPLUS and not error:
             protocol.omit_attributes(reply)
             self._backings.send(reply)
         elif pending.opcode == protocol.INIT and not error:
             passthrough = self._passthrough and self._features.passthrough
-            flock = self._locks is not None
-            protocol.patch_init_reply(reply, self._features, passthrough=passthrough, flock=flock)
+            locks = self._table.has_record_locks = self._locks is not None
+            protocol.patch_init_reply(reply, self._features, passthrough=passthrough, locks=locks)
             self._backings.send(reply)
             self._probe()
             self.serving.set()
@@ -534,6 +560,8 @@ class Session:
         # with passthrough, file contents can change without the kernel's cached pages being updated
         keep_cache = not self._backings.passthrough and self._nodes is None
         protocol.patch_open_reply(reply, parsed, pending.access, backing_id, keep_cache=keep_cache)
+        if self._table.has_record_locks:
+            protocol.number_open(reply, parsed, unique)
         self._table.add_open(parsed.fh, backing_id, reply)
         if not self._backings.send(reply):  # unmounted: the application never got the handle
             self._cancel_open(parsed.fh)
@@ -594,7 +622,8 @@ class Session:
 
     def _take_over_slot(self, slot: ThreadSlot) -> None:
         """Answers or saves the request of a dead worker's thread. The thread may have answered it."""
-        opcode, unique, fh, _, size = protocol.TRANSFER.unpack_from(slot.request)
+        opcode, unique, _, _, size = protocol.TRANSFER.unpack_from(slot.request)
+        fh = protocol.fh_of(slot.request)
         if slot.is_written:
             self._backings.send(protocol.write_reply(unique, size))
         elif opcode != protocol.READ or self._table.backing_id(fh & FH_INO_MASK) is not None:

@@ -63,15 +63,20 @@ class OwnFiles:
             known = self._since_ns.get(node, now)
             since_ns[node] = known if not open_ns or abs(known - now) < CLOCK_ERROR_NS else now
         self._since_ns = since_ns
-        keys = self.paths.keys
+        keys = self._written_keys
         return [
             OpenWriter(key, self.arena, ns) for node, ns in since_ns.items() for key in keys(node)
         ]
 
+    def _written_keys(self, node: int) -> list[str]:
+        """Returns the names of a file. A mapping of a version that another node has replaced may still be merged."""
+        is_mapped = self.open_files.was_mapped(node)
+        return self.paths.current_keys(node) if is_mapped else self.paths.keys(node)
+
     def mapped_keys(self) -> list[str]:
         """Returns the names of the files that are being written through a mapping."""
         nodes = filter(self.open_files.was_mapped, self.open_files.writing_inodes())
-        return sorted(key for node in nodes for key in self.paths.keys(node))
+        return sorted(key for node in nodes for key in self._written_keys(node))
 
     def note_leaving(self) -> None:
         """Notes that the node leaves in order, which is no death of its writers."""

@@ -22,6 +22,7 @@ from fs.errors import FsError
 from fs.keeper.book import directory_of
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys, paths_above
+from fs.posix.locked_files import overwrite
 from fs.posix.vfs import Vfs
 from fs.storage.object_metadata import key_part, name_of_part
 from fs.threads import for_each, in_slices, let_others_run, run_in_thread
@@ -271,6 +272,29 @@ class FileTree:
         finally:
             await vfs.release(fh)
         await self._set_owner(attr, file.mode, op)
+
+    async def copy_aside(self, folder: str, key: str, source: Attr) -> None:
+        """Copies a file in the arena to its *key* below *folder*. Raises OSError."""
+        vfs, op = self._vfs, Op(source.uid, source.gid)
+        await vfs.lookup(ROOT_INO, ASIDE.encode())  # only the elected node knows all names
+        await self._reserve_aside()
+        await self._make_aside(folder, directory_of(key))
+        place = await self._place(folder + key)
+        fh, attr = await vfs.create(*place, 0o600, os.O_WRONLY, op)
+        try:
+            await vfs.make_room(attr.ino, source.size)
+            with (
+                vfs.arena.changing(attr.ino),
+                vfs.arena.opened(source.ino, os.O_RDONLY) as source_fd,
+                vfs.arena.opened(attr.ino) as fd,
+            ):
+                await run_in_thread(overwrite, source_fd, fd, source.size)
+            await vfs.setattr(attr.ino, Change(mode=source.mode & 0o777, gid=source.gid), _OP)
+        except OSError:
+            await vfs.unlink(*place, _OP)
+            raise
+        finally:
+            await vfs.release(fh)
 
     async def remove_tree(self, directory: str) -> None:
         vfs, attr = self._vfs, await self._walk(directory)

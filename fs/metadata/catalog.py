@@ -105,6 +105,13 @@ class Catalog(Protocol):
     async def entries(self, parent: int, after_cookie: int, limit: int) -> list[DirEntry]: ...
 
 
+class Overtaken(FsError):
+    """Another node has published a file since its writers on this node have read it."""
+
+    def __init__(self) -> None:
+        super().__init__(errno.ESTALE, "another node has changed the file since it was opened")
+
+
 class SharedCatalog(Catalog, Protocol):
     """A catalog whose names and files other nodes change too.
 
@@ -115,6 +122,10 @@ class SharedCatalog(Catalog, Protocol):
 
     async def create(self, parent: int, name: bytes, new: Attr, inserted: Inserted, op: Op) -> Attr:
         """Creates a regular file that other nodes see after its first close."""
+        ...
+
+    async def set_contents(self, attr: Attr) -> None:
+        """Like `set_attr` with a new version, but raises Overtaken instead of deciding a conflict."""
         ...
 
     def next_version(self, version: int) -> int:

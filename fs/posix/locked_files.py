@@ -1,4 +1,4 @@
-"""The contents of files under flock(2): a lock shows the newest version, and its end publishes the changes.
+"""The contents of locked files: a lock shows the newest version, and its end publishes the changes.
 
 A descriptor keeps its backing file, and with passthrough the kernel reads that directly. If another node has written
 since the open, the newest version has another node id (replicator.metadata.inodes), and is copied over the old one.
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import errno
 import os
+from collections import OrderedDict
 from typing import Protocol
 from weakref import WeakValueDictionary
 
@@ -22,10 +23,12 @@ from fs.errors import FsError
 from fs.posix.vfs import Vfs
 from fs.syscalls import copy_file_range
 from fs.threads import run_in_thread
-from fs.types import FH_INO_MASK, FH_WRITABLE, Attr
+from fs.types import FH_INO_MASK, FH_WRITABLE, Attr, InodeNumber
 
 SMALL_BYTES = 1 << 20  # copied and compared in the event loop
 ATTEMPTS = 10  # then a writer that takes no lock keeps replacing the file
+MAX_REMEMBERED = 4096  # files that were locked
+TICK_S, TICKS = 0.001, 10  # before Linux 6.13, the clock of files moves every 1 to 10 ms
 NOTE = "half_copied/"
 
 
@@ -38,11 +41,14 @@ class SharedFiles(Protocol):
     async def read_record(self, node: int) -> None:
         """Finds out the newest version of a file."""
 
+    async def is_newest(self, node: int) -> bool:
+        """Returns whether no other node has published another version, or another file of that name."""
+
     def is_truncated(self, node: int) -> bool:
         """Returns whether a file was truncated here, and not published since."""
 
-    def forget_truncation(self, node: int) -> None:
-        """Notes that a file has a published version again. Call it inside a transaction."""
+    def note_copy(self, source: Attr, node: int) -> None:
+        """Notes that a file has the published version *source* now. Call it inside a transaction."""
 
 
 class LockedFiles:
@@ -57,6 +63,13 @@ class LockedFiles:
         self._busy: WeakValueDictionary[int, trio.Lock] = WeakValueDictionary()
         # small files under an exclusive lock: mtime and checksum when it began
         self._seen: dict[int, tuple[int, int]] = {}
+        self.locked_before: OrderedDict[InodeNumber, None] = OrderedDict()
+
+    def note_locked(self, ino: InodeNumber) -> None:
+        self.locked_before[ino] = None
+        self.locked_before.move_to_end(ino)
+        if len(self.locked_before) > MAX_REMEMBERED:
+            self.locked_before.popitem(last=False)
 
     def recover(self) -> None:
         """Finds the copies that a dead worker has begun. The kernel repeats their requests."""
@@ -79,7 +92,25 @@ class LockedFiles:
                     await self._vfs.prepare_overwrite(node, is_newest=True)
                 if (seen := self._look(node)) is not None:
                     self._seen[node] = seen
+                else:
+                    await self._wait_for_tick(node)
         return is_replaced
+
+    async def _wait_for_tick(self, node: int) -> None:
+        """Returns when a write would change the mtime of a file."""
+        attr = self._index.attr(node)
+        for _ in range(TICKS):
+            if attr is None or not attr.size or self._arena.now_ns() != attr.mtime_ns:
+                return
+            await trio.sleep(TICK_S)
+
+    def has_changes(self, node: int) -> bool:
+        """Returns whether `publish` has anything to do."""
+        self.notice_stores(node)
+        attr = self._index.attr(node)
+        if attr is None or self._vfs.is_finishing(node) or self._open_files.has_unsaved_bytes(attr):
+            return True
+        return not self._vfs.catalog.is_published(attr)
 
     async def publish(self, fh: int) -> None:
         """Publishes the changes that were made through a descriptor. Raises FsError."""
@@ -100,11 +131,14 @@ class LockedFiles:
     def notice_stores(self, fh: int) -> None:
         """Gives a small file a new mtime if only its bytes have changed: by a mapping, or within one clock tick."""
         node = fh & FH_INO_MASK
-        seen = self._seen.pop(node, None)
+        seen = self._seen.get(node)
         now = None if seen is None else self._look(node)
         if seen is not None and now is not None and now[0] == seen[0] and now != seen:
             mtime_ns = max(self._arena.now_ns(), seen[0] + 1)
             self._arena.set_times(node, self._arena.stat(node).st_atime_ns, mtime_ns)
+            now = mtime_ns, now[1]
+        if now is not None:
+            self._seen[node] = now
 
     def _look(self, node: int) -> tuple[int, int] | None:
         try:
@@ -116,6 +150,15 @@ class LockedFiles:
         return status.st_mtime_ns, xxhash.xxh3_128_intdigest(self._arena.read(node, SMALL_BYTES))
 
     # newer versions
+
+    def open_nodes(self, ino: InodeNumber) -> set[int]:
+        node_ids = self._index.node_ids
+        return set(filter(self._open_files.is_open, {node_ids.node(ino), *node_ids.older(ino)}))
+
+    def outdated(self, ino: InodeNumber) -> set[int]:
+        """Returns the open node ids of a file that `begin` would give newer contents."""
+        older = filter(self._open_files.is_open, self._index.node_ids.older(ino))
+        return set(filter(self._newer, older))
 
     def _newer(self, node: int) -> Attr | None:
         """Returns the version that is to replace the contents of a node id, or None."""
@@ -153,6 +196,8 @@ class LockedFiles:
                 # a close without the lock may have made another version
                 await self._shared.read_record(node)
                 now = self._index.current_attr(node)
+                if now is not None and not now.nlink:
+                    break  # the last owner of the lock has deleted or replaced the file
                 if error.errno != errno.ESTALE and (now is None or now.version == newer.version):
                     raise
         else:
@@ -177,21 +222,21 @@ class LockedFiles:
             self._vfs.require_backing_file(node)
             with (
                 self._arena.changing(node),
-                self._arena.opened(source.ino) as newest,
+                self._arena.opened(source.ino, os.O_RDONLY) as newest,
                 self._arena.opened(node) as own,
             ):
                 if max(source.size, os.fstat(own).st_size) <= SMALL_BYTES:
-                    _overwrite(newest, own, source.size)
+                    overwrite(newest, own, source.size)
                 else:
                     with trio.CancelScope(shield=True):
-                        await run_in_thread(_overwrite, newest, own, source.size)
+                        await run_in_thread(overwrite, newest, own, source.size)
             self._arena.set_times(node, source.atime_ns, source.mtime_ns)
             self._open_files.note_flush(node)
             self._open_files.logs.forget_versions(node)
             attr = self._open_files.observe(self._vfs.getattr(node))
             with self._index.transaction():
                 self._index.set_attr(attr._replace(version=source.version))
-                self._shared.forget_truncation(node)
+                self._shared.note_copy(source, node)
                 self._unmark(node)
         except OSError:
             self._vfs.half_copied[node] = True
@@ -202,7 +247,7 @@ class LockedFiles:
         self._vfs.half_copied.pop(node, None)
 
 
-def _overwrite(source: int, target: int, size: int) -> None:
+def overwrite(source: int, target: int, size: int) -> None:
     done = 0
     while done < size and (count := copy_file_range(source, target, size - done, done, done)):
         done += count

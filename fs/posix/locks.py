@@ -15,13 +15,12 @@ import contextlib
 import errno
 import itertools
 import logging
-import math
 import os
 import uuid
-from collections import Counter, OrderedDict
-from collections.abc import Callable, Collection, Iterator
+from collections import ChainMap, Counter
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -29,57 +28,25 @@ import trio
 
 from fs.cache.replica_reader import Unreadable
 from fs.errors import FsError
+from fs.posix.lock_queue import (
+    DOWNLOAD_AFTER_SIGNAL_S,
+    MAX_PER_USER,
+    PATIENCE_S,
+    Claim,
+    LockQueue,
+    Signals,
+    poll_delay_s,
+)
+from fs.posix.lock_rights import Rights
 from fs.posix.locked_files import LockedFiles, SharedFiles
+from fs.posix.record_locks import RecordLocks
 from fs.posix.vfs import Vfs
 from fs.types import FH_INO_MASK, InodeNumber, Op
 
 log = logging.getLogger("ckptfs.locks")
 
-MAX_PER_USER = 8192  # locks and waiters on one node
-PATIENCE_S = 0.5  # also how long a shared lock lets exclusive waiters go first
-POLL_S, IDLE_POLL_S, MAX_POLL_S = 0.004, 0.25, 2.0
-DOWNLOAD_AFTER_SIGNAL_S = 5.0
 OPEN_WAIT_S = 10.0
-MAX_REMEMBERED = 4096  # files that were locked
 NOTE = "flock/"
-
-
-class Claim(msgspec.Struct, eq=False):
-    """A lock, or the wish for one. *request*: the kernel's number. *token*: names it in the queue."""
-
-    owner: int
-    fh: int
-    ino: int
-    uid: int
-    request: int
-    is_exclusive: bool
-    token: str
-    is_granted: bool = False
-
-    @property
-    def number(self) -> InodeNumber:
-        return InodeNumber(self.ino)
-
-    def conflicts(self, other: Claim) -> bool:
-        return self.is_exclusive or other.is_exclusive
-
-
-class LockQueue(Protocol):
-    """Orders the claims of all nodes. No method fails because of an outage."""
-
-    async def run(self, claims: Collection[Claim]) -> None:
-        """Keeps this node's entries equal to *claims*, which changes, until cancelled."""
-
-    async def count_ahead(self, claim: Claim, *, may_overtake: bool) -> int:
-        """Enters a claim, and returns how many it has to wait for. After 0, this node knows the newest version.
-
-        *may_overtake*: a shared claim joins other shared locks, although exclusive claims wait. Raises FsError.
-        """
-
-    async def downgrade(self, claim: Claim) -> None:
-        """Enters that a granted claim has become shared."""
-
-    async def remove(self, claim: Claim) -> None: ...
 
 
 class LockCall(NamedTuple):
@@ -95,28 +62,6 @@ class LockCall(NamedTuple):
     is_exclusive: bool
     may_wait: bool
     is_busy: bool = False
-
-
-class Signals:
-    """Tells a call that its process has received a signal, or that it has waited until *deadline_s*."""
-
-    def __init__(self, deadline_s: float = math.inf) -> None:
-        self._at_s = deadline_s
-        self._scope = trio.CancelScope()
-        self._after_s = 0.0
-
-    def deliver(self) -> None:
-        self._at_s = min(self._at_s, trio.current_time())
-        self._scope.deadline = self._at_s + self._after_s
-
-    @contextlib.contextmanager
-    def interruptible(self, after_s: float = 0.0) -> Iterator[None]:
-        """Ends the block with FsError EINTR, *after_s* after a signal."""
-        self._after_s = after_s
-        with trio.CancelScope(deadline=self._at_s + after_s) as self._scope:
-            yield
-        if self._scope.cancelled_caught:
-            raise FsError(errno.EINTR)
 
 
 @dataclass(eq=False)
@@ -136,13 +81,8 @@ class _File:
         self.changed = trio.Event()
 
 
-def poll_delay_s(ahead: int, unchanged_s: float) -> float:
-    """Returns when to ask the queue again. The first waiter of a queue that moves asks most often."""
-    return min(MAX_POLL_S, max(1, ahead) * min(IDLE_POLL_S, max(POLL_S, unchanged_s / 10)))
-
-
 class FileLocks:
-    """The locks of this node. Call `recover` after that of the vfs, and then `run`.
+    """The locks of this node, also of fcntl(2) (*records*). Call `recover` after that of the vfs, and then `run`.
 
     *has_descriptors* returns whether the kernel has a node id open.
     """
@@ -152,6 +92,8 @@ class FileLocks:
     ) -> None:
         self._has_descriptors = has_descriptors
         self.contents = LockedFiles(vfs, files)
+        self.rights = Rights(queue)
+        self.records = RecordLocks(vfs, self.rights, files, self.contents)
         self._shared = files
         self._vfs = vfs
         self._index = vfs.index
@@ -160,12 +102,14 @@ class FileLocks:
         self._claims: dict[Claim, _File] = {}
         self._by_owner: dict[int, Claim] = {}
         self._per_user: Counter[int] = Counter()
-        self._locked: OrderedDict[InodeNumber, None] = OrderedDict()
         self._own_owners = itertools.count(-1, -1)  # those of the kernel are not negative
 
     def recover(self, *, fresh_mount: bool) -> None:
         """Takes over the locks of a dead worker. A new mount has none."""
         self.contents.recover()
+        if fresh_mount:
+            self.records.forget_all()
+        self.records.recover()
         query = "SELECT value FROM note WHERE key GLOB ?"
         for (value,) in self._index.db.execute(query, (NOTE + "*",)).fetchall():
             claim = msgspec.msgpack.decode(value, type=Claim)
@@ -176,7 +120,9 @@ class FileLocks:
                 self._grant(claim, self._file(claim.number))
 
     async def run(self) -> None:
-        await self._queue.run(self._claims)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.rights.run)
+            await self._queue.run(ChainMap[Claim, Any](self._claims, self.rights.claims))
 
     def _file(self, ino: InodeNumber) -> _File:
         return self._files.setdefault(ino, _File())
@@ -197,7 +143,7 @@ class FileLocks:
             else:
                 break
         try:
-            self._remember(claim.number)
+            self.contents.note_locked(claim.number)
             if claim.is_exclusive and not call.is_exclusive:
                 await self._downgrade(claim)
             with signals.interruptible(DOWNLOAD_AFTER_SIGNAL_S):
@@ -206,12 +152,6 @@ class FileLocks:
             if claim.request == call.request:
                 await self._end(claim)
             raise
-
-    def _remember(self, ino: InodeNumber) -> None:
-        self._locked[ino] = None
-        self._locked.move_to_end(ino)
-        if len(self._locked) > MAX_REMEMBERED:
-            self._locked.popitem(last=False)
 
     async def _acquire(self, call: LockCall, signals: Signals) -> None:
         """Returns when the owner has a lock. Another thread can have taken it."""
@@ -305,16 +245,17 @@ class FileLocks:
             with contextlib.suppress(FsError):  # the file may be readable nevertheless
                 await self._acquire(LockCall(owner, node, op.uid, 0, False, True), signals)
             try:
-                if node in self._vfs.half_copied or not self.contents.is_cached(node):
-                    if self._has_descriptors(node) and not self._was_locked(node):
-                        raise FsError(errno.ESTALE)  # without locks, they never see two versions
-                    await self.contents.begin(node, is_exclusive=False)
-                return await self._vfs.open(node, flags, op)
+                async with self.records.pausing_writers(node, signals):
+                    if node in self._vfs.half_copied or not self.contents.is_cached(node):
+                        if self._has_descriptors(node) and not self._was_locked(node):
+                            raise FsError(errno.ESTALE)  # without locks, they see one version
+                        await self.contents.begin(node, is_exclusive=False)
+                    return await self._vfs.open(node, flags, op)
             finally:
                 await self.unlock(owner)
 
     def _was_locked(self, node: int) -> bool:
-        return self._index.node_ids.ino(node) in self._locked
+        return self._index.node_ids.ino(node) in self.contents.locked_before
 
     async def _was_overwritten(self, node: int, flags: int, error: FsError) -> bool:
         """Returns whether an open has failed because the file has a newer version."""

@@ -55,12 +55,10 @@ class Mappings:
     def may_remain(self, ino: int) -> bool:
         """Returns whether the release that runs is the last one, and the kernel would not wait for a mapping."""
         open_files = self._open_files
-        if open_files.count_writers(ino) != 1 or not open_files.may_be_mapped(ino):
+        if open_files.count_writers(ino) != 1 or not open_files.may_hide_stores(ino):
             return False
         current = self._index.current_attr(ino)
-        if current is None or not current.nlink:
-            return False
-        return ino in self._noted or ino not in open_files.plain_writers
+        return current is not None and current.nlink > 0
 
     def remains(self, ino: int) -> bool:
         """Returns whether a mapping outlives the release that runs."""

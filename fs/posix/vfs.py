@@ -32,11 +32,12 @@ from fs.cache.manager import CacheManager
 from fs.cache.open_files import OpenFiles, with_backing_status
 from fs.cache.reclaimer import LARGE_BYTES
 from fs.errors import FsError, not_found
-from fs.metadata.catalog import Catalog, SharedCatalog, no_fault
+from fs.metadata.catalog import Catalog, Overtaken, SharedCatalog, no_fault
 from fs.metadata.database import Index
 from fs.metadata.logs import SMALL_LOG_BYTES
 from fs.posix.names import KeyChecks, require_length, require_rename_flags, require_unreserved
 from fs.posix.orphans import Orphans
+from fs.posix.shared_memory import may_be_database
 from fs.posix.unclosed import UnclosedFiles
 from fs.posix.xattrs import PREFIX as VIRTUAL_XATTRS
 from fs.posix.xattrs import VirtualXattrs
@@ -88,6 +89,12 @@ class CopyChecks(Protocol):
 
     async def check_contents(self, attr: Attr, flags: int) -> None:
         """Checks a file of a cluster, or on the local disk, before an open that keeps its contents."""
+
+    async def share(self, ino: int) -> None:
+        """Gives a new file the inode number by which all nodes know it."""
+
+    async def reconcile(self, ino: int) -> None:
+        """Publishes an edit that another node has overtaken."""
 
     def note_written(self, ino: int) -> None:
         """Notes that the last writer of a file is done. Its last version may follow."""
@@ -557,8 +564,11 @@ class Vfs:
         if writable:
             self.unclosed.note_writer(attr, flags)
         self.open_files.note_open(attr.ino, flags)
+        if self._copies is not None and may_be_database(name, flags):
+            with contextlib.suppress(FsError):  # its first lock or close tries again
+                await self._copies.share(attr.ino)
         fh = await self._writable_handle(attr.ino) if writable else attr.ino | FH_CACHED
-        return fh, self._current(self.index.attr(attr.ino) or attr)
+        return fh, self.with_links(self._current(self.index.attr(attr.ino) or attr))
 
     async def open(self, ino: int, flags: int, op: Op) -> int:
         """Opens a regular file and returns the handle.
@@ -665,8 +675,11 @@ class Vfs:
             await self._check_written(ino)
             # stores through a mapping do not change the mtime, but must be replicated or uploaded too
             mapped = self._copies is not None and self.open_files.may_be_mapped(ino)
+            before = self.index.attr(ino)
             with self.open_files.syncing(ino):
                 await self._finish_version(ino, mapped=mapped)
+            if self.index.attr(ino) != before:
+                ino = self.index.node_ids.current(ino)  # it may have been merged
         if self._copies is not None:
             await self._copies.wait_fsync(ino)
 
@@ -733,7 +746,7 @@ class Vfs:
         """Gives the contents a new version if they have changed. *mapped*: they may have, without a new mtime."""
         noticed = self.open_files.note_flush(ino)
         recorded = self.index.attr(ino)
-        if recorded is None or ino in self.half_copied:
+        if recorded is None or ino in self.half_copied or ino in self.open_files.shared_memory:
             return
         try:
             attr = self.open_files.observe(recorded)
@@ -755,8 +768,8 @@ class Vfs:
         attr = attr._replace(version=self._next_version(recorded))
         self._finishing[finished := trio.Event()] = ino
         try:
-            await self.catalog.set_attr(attr)
-        except FsError:
+            await self._record_version(attr)
+        except OSError:
             if changed:
                 self.open_files.note_change(ino)  # the next flush or the release tries again
             raise
@@ -765,7 +778,28 @@ class Vfs:
             finished.set()
         self.open_files.note_new_version(attr)
 
+    async def _record_version(self, attr: Attr) -> None:
+        if self.shared is None or self._copies is None:
+            await self.catalog.set_attr(attr)
+            return
+        with contextlib.suppress(Overtaken):
+            await self.shared.set_contents(attr)
+            return
+        await self._copies.reconcile(attr.ino)
+
+    async def make_room(self, ino: int, size_bytes: int) -> None:
+        """Waits until the worker can fill an empty file. Raises FsError ENOSPC."""
+        if self._cache is not None and size_bytes:
+            admission = self._cache.admission
+            deadline_s = trio.current_time() + admission.full_wait_s
+            has_room = admission.try_reserve(ino, size_bytes)
+            if not (has_room or await admission.wait_for_space(ino, size_bytes, deadline_s)):
+                raise FsError(errno.ENOSPC, f"no room for {size_bytes} bytes")
+
     # open files under a lock (fs.posix.locked_files)
+
+    def is_finishing(self, ino: int) -> bool:
+        return ino in self._finishing.values()
 
     async def wait_finished(self, ino: int) -> None:
         """Returns when no new version of a file is being recorded."""

@@ -318,6 +318,14 @@ class Copies(CacheOwner):
         elif self._uploads is not None:
             await self._uploads.durability.persist(key)
 
+    async def share(self, ino: int) -> None:
+        if self._cluster is not None:
+            await self._cluster.files.share(ino)
+
+    async def reconcile(self, ino: int) -> None:
+        assert self._cluster is not None
+        await self._cluster.merger.reconcile(ino)
+
     def note_written(self, ino: int) -> None:
         self._kernel.note_written(ino)
 

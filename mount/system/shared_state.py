@@ -3,6 +3,8 @@
 # Version of all that a worker takes over: its arguments, its messages, and the files of fs.fuse.takeover.
 # An argument or a message that the other side may ignore or omit needs no new version.
 SHARED_FORMAT = 1
+# The same on a mount whose kernel sends the locks of fcntl(2), and has a file handle for each open.
+SHARED_FORMAT_WITH_LOCKS = 2
 # in the run directory
 PORT_FILE = "metrics.port"  # the port of /metrics, which the next worker reuses
 AGENT_FILE = "agent.json"  # the status of mount.daemon.bootstrap.agent; stays after an unmount

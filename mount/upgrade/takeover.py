@@ -12,7 +12,7 @@ from pathlib import Path
 from fs.errors import CkptfsError
 from fs.metadata.database import SCHEMA_VERSION, read_version
 from mount import VERSION
-from mount.system.shared_state import SHARED_FORMAT
+from mount.system.shared_state import SHARED_FORMAT, SHARED_FORMAT_WITH_LOCKS
 
 FORMATS_FILE = "index/formats.json"
 # a mount of 0.1.0 does not write the file
@@ -32,7 +32,10 @@ def _own_formats(in_cluster: bool) -> dict[str, int]:
 def record_formats(run_dir: Path, *, in_cluster: bool) -> None:
     """Records the formats of a new mount for its later workers."""
     with contextlib.suppress(OSError):  # a full index must stay mountable
-        (run_dir / FORMATS_FILE).write_text(json.dumps(_own_formats(in_cluster)))
+        formats = _own_formats(in_cluster)
+        if in_cluster:
+            formats["shared state"] = SHARED_FORMAT_WITH_LOCKS
+        (run_dir / FORMATS_FILE).write_text(json.dumps(formats))
 
 
 def require_same_formats(run_dir: Path, *, in_cluster: bool) -> None:
@@ -41,6 +44,8 @@ def require_same_formats(run_dir: Path, *, in_cluster: bool) -> None:
     with contextlib.suppress(FileNotFoundError, ValueError):
         used |= json.loads((run_dir / FORMATS_FILE).read_bytes())
     used["index"] = read_version(run_dir / "index/index.sqlite")
+    if in_cluster and used["shared state"] == SHARED_FORMAT_WITH_LOCKS:
+        used["shared state"] = SHARED_FORMAT  # this worker serves both
     for name, own in _own_formats(in_cluster).items():
         if used[name] not in (own, None):
             raise CkptfsError(

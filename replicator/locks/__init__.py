@@ -1,1 +1,1 @@
-"""flock(2) between nodes: the queue in etcd, and the identity of locked files."""
+"""Locks between nodes: the queue in etcd, and the identity of locked files."""

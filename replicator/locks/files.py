@@ -45,13 +45,26 @@ class ClusterFiles:
     def is_truncated(self, node: int) -> bool:
         return node in self._inodes.ahead()
 
-    def forget_truncation(self, node: int) -> None:
+    def note_copy(self, source: Attr, node: int) -> None:
+        self._inodes.bases.note_copy(source, node)
         self._inodes.note_published(node)
 
     async def read_record(self, node: int) -> None:
         if not self._catalog.is_offline:
             with self._catalog.access.noticing_outage():
                 await self._catalog.read_inode(self._inodes.ino(node))
+
+    async def is_newest(self, node: int) -> bool:
+        if not self._inodes.is_unpublished(node):
+            await self.read_record(node)
+            return self._index.node_ids.current(node) == node
+        for place in self._index.names(node):
+            if not self._catalog.is_offline:
+                await self._read_name(place)
+            other = self._inodes.cache.name(place)
+            if other is not None and other.size:
+                return False
+        return True
 
     async def share(self, node: int) -> None:
         if not self._inodes.is_unpublished(node):

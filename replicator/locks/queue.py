@@ -1,10 +1,13 @@
-"""Orders the locks of all nodes in etcd. Implements fs.posix.locks.LockQueue.
+"""Orders the locks of all nodes in etcd. Implements fs.posix.lock_queue.LockQueue.
 
     _lock/<ino>/<x or s>/<arena>/<token>      an exclusive or a shared claim: Entry
     _locker/<arena>/<ino>/<x or s>/<token>    the same, so that a node finds its own
 
+The scope of a claim follows its <ino>.
+
 Invariants:
 - Claims are served in the order of their revisions. A granted claim that is written again keeps its place (`is_first`).
+- An exclusive claim that waits for a node's shared one goes behind the upgrade of that node, unless it is one itself.
 - Both keys end with the node's lease. A token is used once, so a request that arrives late removes no other claim.
 - One transaction enters a claim, reads the claims that it conflicts with, and reads the record of the file.
 - `run` compares this node's keys with its claims. That repairs them after a new worker or lease, an outage, a loss of
@@ -14,23 +17,24 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import logging
 import math
 from collections import OrderedDict
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 import msgspec
 import trio
 
 from fs.errors import FsError
-from fs.posix.locks import Claim
+from fs.posix.lock_queue import Claim
 from fs.types import InodeNumber
 from replicator.etcd import EtcdError, Kv, Txn, TxnResult, Unavailable, below
 from replicator.membership import Membership
 from replicator.metadata.cluster_metadata import ClusterMetadata
-from replicator.metadata.records import Found, name_key
+from replicator.metadata.records import Found, Place, name_key
 from replicator.schema import decode, encode
 
 log = logging.getLogger("ckptfs.locks")
@@ -83,6 +87,12 @@ def _rank(kv: Kv) -> int:
     return 0 if decode(Entry, kv.key, kv.value or b"").is_first else kv.revision
 
 
+def _arenas(kvs: Iterable[Kv], *, is_exclusive: bool) -> set[bytes]:
+    """Returns the arenas that have a claim of one kind."""
+    names = (_Name(*kv.key.split(b"/")[-4:]) for kv in kvs)
+    return {name.arena for name in names if name.kind == _KINDS[is_exclusive]}
+
+
 class EtcdLockQueue:
     """The claims of this node. Without an answer of etcd, a contended lock fails after *timeout_s*."""
 
@@ -103,7 +113,9 @@ class EtcdLockQueue:
 
     def _name(self, claim: Claim) -> _Name:
         kind = _KINDS[claim.is_exclusive]
-        return _Name(b"%x" % claim.ino, kind, self._arena, claim.token.encode())
+        return _Name(
+            b"%x%s" % (claim.ino, claim.scope.encode()), kind, self._arena, claim.token.encode()
+        )
 
     # waiting
 
@@ -127,44 +139,66 @@ class EtcdLockQueue:
             if name.token not in self._entered:
                 self._entered.add(name.token)
                 name.put(txn.require_absent(name.key), Entry(await self._lease()))
-            for on_failure in (False, True):
-                txn.get(name.key, on_failure=on_failure)
-                head = name.head(b"" if claim.is_exclusive else _KINDS[True])
-                txn.get(*below(head), on_failure=on_failure)
-                for place in places:
-                    txn.get(name_key(place), on_failure=on_failure)
-            result = await self._send(txn)
+            result = await self._send(self._with_reads(txn, claim, places))
             if result is None or not result.found[0]:  # the lease has ended
                 self._entered.discard(name.token)
                 continue
             rank = _rank(result.found[0][0])
-            ahead = [
-                kv
-                for kv in result.found[1]
-                if kv.key != name.key and _rank(kv) <= rank and not self._is_left_over(kv.key)
-            ]
+            rivals = self._rivals(claim, result)
+            ahead = [kv for kv in rivals if _rank(kv) <= rank]
             self._note_contention(ino, any(not self._is_own(kv.key) for kv in ahead))
             if not ahead:
                 break
-            if claim.is_exclusive or not may_overtake or not await self._overtake(name, ahead):
+            readers = _arenas(ahead, is_exclusive=False) if claim.scope else set()
+            upgrading = readers & _arenas(ahead, is_exclusive=True)
+            if claim.is_upgrade and upgrading:
+                raise FsError(errno.EDEADLK)
+            if not claim.is_upgrade and readers & _arenas(rivals, is_exclusive=True) - upgrading:
+                await self._send(name.put(Txn(), Entry(await self._lease())))
+            if claim.is_exclusive or not may_overtake or not await self._overtake(claim, ahead):
                 return len(ahead)
             may_overtake = False
+        await self._learn_record(ino, places, result)
+        return 0
+
+    def _with_reads(self, txn: Txn, claim: Claim, places: list[Place]) -> Txn:
+        """Adds reads of a claim, of those that it conflicts with, and of the record of its file."""
+        name = self._name(claim)
+        for on_failure in (False, True):
+            txn.get(name.key, on_failure=on_failure)
+            head = name.head(b"" if claim.is_exclusive else _KINDS[True])
+            txn.get(*below(head), on_failure=on_failure)
+            for place in places:
+                txn.get(name_key(place), on_failure=on_failure)
+        return txn
+
+    def _rivals(self, claim: Claim, result: TxnResult) -> list[Kv]:
+        is_ignored, own = self._is_own if claim.scope else self._is_left_over, self._name(claim).key
+        return [kv for kv in result.found[1] if kv.key != own and not is_ignored(kv.key)]
+
+    async def _learn_record(self, ino: InodeNumber, places: list[Place], result: TxnResult) -> None:
         for place, kvs in zip(places, result.found[2:], strict=True):
             kv = kvs[0] if kvs else Kv(name_key(place), None, 0)
             self._inodes.learn([Found.of(kv, result.revision)])
         is_there = any(place in self._inodes.cache.places(ino) for place in places)
         if not is_there and not self._inodes.is_unpublished(self._inodes.node(ino)):
             await self._catalog.read_inode(ino)  # it was renamed or deleted
-        return 0
 
-    async def _overtake(self, name: _Name, exclusive: list[Kv]) -> bool:
+    async def _overtake(self, claim: Claim, exclusive: list[Kv]) -> bool:
         """Moves a shared claim to the front if a shared lock is held. Returns whether it did."""
-        first = min(map(_rank, exclusive))
+        name, first = self._name(claim), min(exclusive, key=_rank)
         shared, _ = await self._etcd.get_range(*below(name.head(_KINDS[False])))
-        held = next((kv for kv in shared if _rank(kv) < first), None)
+        if claim.scope:  # a node keeps its shared claim when its upgrade is granted
+            writers = _arenas(exclusive, is_exclusive=True) | {self._arena}
+            shared = [kv for kv in shared if not _arenas([kv], is_exclusive=False) & writers]
+        held = next((kv for kv in shared if _rank(kv) < _rank(first)), None)
         if held is None:
             return False
-        txn = Txn().require_revision(held.key, held.revision)
+        txn = (
+            Txn()
+            .require_revision(held.key, held.revision)
+            .require_revision(first.key, first.revision)
+        )
         result = await self._send(name.put(txn, Entry(await self._lease(), is_first=True)))
         return result is not None and result.succeeded
 
@@ -209,7 +243,7 @@ class EtcdLockQueue:
         seen_s, asked_s = self._contended.get(ino, (-math.inf, -math.inf))
         if now_s > asked_s + CONTENDED_S:
             if not self._has_warned:
-                log.warning("etcd is unreachable; until it is back, flock excludes only this node")
+                log.warning("etcd is unreachable; until it is back, locks exclude only this node")
             self._has_warned = True
             return 0
         self._contended[ino] = seen_s, now_s
@@ -219,6 +253,18 @@ class EtcdLockQueue:
         return 1
 
     # granted claims
+
+    async def is_disputed(self, claim: Claim) -> bool:
+        places = self._inodes.cache.places(claim.number)[:1]
+        async with self._limiter:
+            if not self._catalog.is_offline:
+                with contextlib.suppress(EtcdError), self._catalog.access.noticing_outage():
+                    result = await self._etcd.txn(self._with_reads(Txn(), claim, places))
+                    await self._learn_record(claim.number, places, result)
+                    rivals = self._rivals(claim, result)
+                    self._note_contention(claim.number, bool(rivals))
+                    return bool(rivals) or not result.found[0]
+        return False
 
     async def downgrade(self, claim: Claim) -> None:
         name = self._name(claim)

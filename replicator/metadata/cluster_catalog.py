@@ -100,7 +100,7 @@ class ClusterCatalog:
             access, reader, transactions, namespace, inodes, local, holders, has_lapsed
         )
         self.next_version, self.save_version = writer.next_version, writer.save_version
-        self.is_published = writer.is_published
+        self.is_published, self.edits = writer.is_published, writer.edits
         self.hold_for_readers = inodes.readers.hold
 
     @property
@@ -295,6 +295,9 @@ class ClusterCatalog:
 
     async def set_attr(self, attr: Attr) -> None:
         await self._writer.set_attr(attr)
+
+    async def set_contents(self, attr: Attr) -> None:
+        await self._writer.set_attr(attr, yields=True)
 
     @_unless_executed
     async def set_xattr(

@@ -9,12 +9,13 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import os
+from collections.abc import Iterator
 
-from fs.metadata.object_table import ObjectTable
 from fs.storage.checksums import hash_file
 from fs.threads import run_in_thread
-from fs.types import Attr
+from fs.types import Attr, InodeNumber
 from replicator.metadata.inodes import Inodes
 from replicator.metadata.origins import Origin
 from replicator.metadata.records import Place, Record, name_key, place_of
@@ -34,6 +35,7 @@ class Edits:
         self._index = inodes.index
         self._open_files = inodes.open_files
         self._bases: dict[int, Attr] = {}  # of files whose truncation has changed the index
+        self._unions: dict[InodeNumber, int] = {}
         self._forget_refusals()
 
     def note_truncation(self, before: Attr) -> None:
@@ -79,24 +81,58 @@ class Edits:
             return False  # another descriptor of the same backing file was first
         return bool(published.size or base.size) and not has_same_bytes(base, published)
 
-    async def was_only_read(self, recorded: Attr) -> bool:
-        """Returns whether a file has the published bytes of another node, although a mapping could have changed them.
+    def is_overtaken(self, recorded: Attr, size: int, published: Record) -> bool:
+        """Returns whether the writers of a file, which has *size* now, should be merged with a published version."""
+        node, base = recorded.ino, self.base_of(recorded)
+        if base is None:
+            # rank 0 empties and sizes a file, and keeps it open while the other ranks fill their parts
+            is_shared = size == recorded.size > 0 or (
+                recorded.size and Origin.EDITED in published.origin
+            )
+            if not is_shared or node in self._open_files.logs or node in self._inodes.ahead():
+                return False
+        if self._unions.get(published.ino, node) != node:
+            return True
+        return self.is_outdated(base or recorded, published)
 
-        A new version would give the next connection on that node another backing file than the open ones have.
-        """
-        node, version = recorded.ino, recorded.version
-        if arena_of(version) == self._inodes.me.arena or not recorded.cached:
-            return False
-        published = self._inodes.cache.published(self._inodes.ino(node))
-        known = ObjectTable(self._index).digests(node, version)
-        if known is None or published is None or published.version != version:
-            return False
+    @contextlib.contextmanager
+    def publishing_union(self, node: int) -> Iterator[None]:
+        """Keeps the other node ids of a file from taking the version of *node* for one of their own."""
+        self._unions[number := self._inodes.ino(node)] = node
+        try:
+            yield
+        finally:
+            del self._unions[number]
+
+    def is_foreign(self, recorded: Attr) -> bool:
+        """Returns whether a file has the newest version, and another node has written that."""
+        published = self._inodes.cache.published(self._inodes.ino(recorded.ino))
+        is_newest = published is not None and published.version == recorded.version
+        return is_newest and arena_of(recorded.version) != self._inodes.me.arena
+
+    async def has_stores(self, recorded: Attr) -> bool | None:
+        """Returns whether a mapping has changed a file that has the size and mtime of its version. None: unknown."""
+        node = recorded.ino
+        is_own = recorded.nlink and not self.is_foreign(recorded)
+        if not recorded.size or (is_own and not self._open_files.may_hide_stores(node)):
+            return None
+        known = await self._inodes.bases.of(recorded) if recorded.cached else []
+        if not known:
+            return None
         try:
             with self._open_files.arena.opened(node, os.O_RDONLY) as fd:
                 digests, _ = await run_in_thread(hash_file, fd, recorded.size)
         except (OSError, EOFError):
-            return False
-        return digests.blocks == known.blocks
+            return None
+        return digests.blocks != known[0].blocks
+
+    def touch(self, attr: Attr) -> Attr:
+        """Moves the mtime of a file whose bytes have changed without it: nodes tell versions apart by it."""
+        now = self._open_files.observe(attr)
+        # the stamp differs if the program has written since, or has set this mtime itself
+        if self._open_files.stamp(attr.ino) == (attr.size, attr.mtime_ns):
+            self._open_files.arena.set_times(attr.ino, now.atime_ns, now.mtime_ns + 1)
+        return self._open_files.observe(attr)
 
     def origin_of(self, old: Record, before: Attr, now: Attr, *, is_edit: bool) -> Origin:
         """Returns the origin of the contents *now*, which replace *old*. *before*: as the index has them."""

@@ -11,8 +11,8 @@ from functools import partial
 from typing import Protocol
 
 from fs.errors import FsError, exists
-from fs.metadata.catalog import LocalCatalog
-from fs.types import NO_INODE, Attr, InodeNumber, Op
+from fs.metadata.catalog import LocalCatalog, Overtaken
+from fs.types import BLOCK_BYTES, NO_INODE, Attr, InodeNumber, Op
 from replicator.metadata.changes import Namespace
 from replicator.metadata.edits import Edits, has_same_bytes
 from replicator.metadata.inodes import Inodes
@@ -84,13 +84,16 @@ class InodeWriter:
         self._local = local
         self._holders = holders
         self._has_lapsed = has_lapsed
-        self._edits = Edits(inodes)
+        self.edits = self._edits = Edits(inodes)
 
     def next_version(self, version: int) -> int:
         return next_version(self._arena_number, version)
 
-    async def set_attr(self, attr: Attr) -> None:
-        """Replaces an inode's attributes. A new version of a file becomes visible to all nodes."""
+    async def set_attr(self, attr: Attr, *, yields: bool = False) -> None:
+        """Replaces an inode's attributes. A new version of a file becomes visible to all nodes.
+
+        *yields*: raise Overtaken instead of replacing the changes of another node, unless etcd is unreachable.
+        """
         recorded = self._index.attr(attr.ino)
         if recorded is not None and (place := self._edits.refused_at(recorded)) is not None:
             if self._open_files.is_syncing(attr.ino):
@@ -98,11 +101,13 @@ class InodeWriter:
                 raise OutdatedEdit
             return
         try:
-            await self._set_attr(attr)
+            await self._set_attr(attr, yields=yields)
         except OutdatedEdit:
             await self._refuse(attr.ino)
             raise
         self._edits.note_published(attr.ino)
+        if yields and attr.size > attr.blocks * BLOCK_BYTES and self._index.names(attr.ino):
+            self.save_version(attr)  # other ranks open a sized file while its creator fills it
 
     async def _refuse(self, node: int) -> None:
         """Lets the descriptors of an outdated file publish nothing any more."""
@@ -136,7 +141,7 @@ class InodeWriter:
         attr = self._index.lookup(*place)
         return attr is not None and self._open_files.has_writers(attr.ino)
 
-    async def _set_attr(self, attr: Attr) -> None:
+    async def _set_attr(self, attr: Attr, *, yields: bool) -> None:
         node = attr.ino
         before = now = self._index.attr(node)
         if before is None or now is None:
@@ -149,6 +154,15 @@ class InodeWriter:
                 await self._transactions.require_claim()
             now = self._index.attr(node) or before
         is_unchanged = has_same_bytes(self._edits.base_of(before) or before, attr)
+        if is_written and is_unchanged and not self._open_files.is_unfinished(node):
+            has_stores = await self._edits.has_stores(before)
+            if has_stores:
+                attr, is_unchanged = self._edits.touch(attr), False
+            elif (
+                has_stores is False and attr.mode == before.mode and self._edits.is_foreign(before)
+            ):
+                # a new version would give the next connection on that node another backing file than the open ones
+                return
         ino = self._inodes.ino(node)
         is_sent = now.version == self._inodes.recovered.get(ino) and (
             (now.size, now.mtime_ns) == (attr.size, attr.mtime_ns)
@@ -165,12 +179,9 @@ class InodeWriter:
                     await self._reader.read_inode(ino)
             return
         is_unfinished = is_written and self._open_files.is_unfinished(node)
-        is_closed_again = is_written and is_unchanged and not is_unfinished
-        if is_closed_again and attr.mode == before.mode and await self._edits.was_only_read(before):
-            return
         is_unpublished = self._inodes.is_unpublished(node)
         if is_unpublished and is_written and not is_unfinished and before.nlink:
-            await self.publish(attr)
+            await self.publish(attr, yields=yields)
         elif is_unpublished or self._is_deleted(node):
             with self._index.transaction():
                 if not is_unpublished:
@@ -189,7 +200,9 @@ class InodeWriter:
             if not is_written and attr.atime_ns != now.atime_ns:
                 with self._index.transaction():  # records have no atime, so it stays on this node
                     self._index.set_attr(now._replace(atime_ns=attr.atime_ns))
-            await self._update(before, attr, is_written=is_written, is_unchanged=is_unchanged)
+            await self._update(
+                before, attr, is_written=is_written, is_unchanged=is_unchanged, yields=yields
+            )
 
     def _is_deleted(self, node: int) -> bool:
         """Returns whether an inode has no name left in etcd."""
@@ -205,7 +218,13 @@ class InodeWriter:
             return False
         return node not in self._open_files.logs and self._has_lapsed(open_s)
 
-    async def publish(self, attr: Attr, place: Place | None = None, op: Op = NO_OP) -> None:
+    def _yield_to(self, node: int, published: Record) -> None:
+        if not self._access.is_offline and not self._is_fenced(node, published):
+            raise Overtaken
+
+    async def publish(
+        self, attr: Attr, place: Place | None = None, op: Op = NO_OP, *, yields: bool = False
+    ) -> None:
         """Publishes a file that only this node knows. *place*: its first name, which must be free."""
         node, now_ns = attr.ino, self._open_files.arena.now_ns()
         at = place or self._index.names(node)[0]
@@ -230,7 +249,10 @@ class InodeWriter:
             if node in self._open_files.logs:
                 mark = CONFLICT_MARK if is_conflict else LOG_MARK
             # on one machine, both creators would have opened the same file
-            is_outdated = is_conflict and mark is None and self._edits.is_opened_to_edit(node)
+            is_edit = mark is None and self._edits.is_opened_to_edit(node)
+            if yields and is_edit and other and other.is_file and other.ino != record.ino:
+                self._yield_to(node, other)
+            is_outdated = is_conflict and is_edit
             if is_outdated and self._open_files.is_syncing(node):
                 raise OutdatedEdit
             new = replace(record, size=now.size, mtime_ns=now.mtime_ns, target=mark)
@@ -247,7 +269,13 @@ class InodeWriter:
             self._inodes.lost_lines.report_changes(record.ino, TWO_EDITORS)
 
     async def _update(
-        self, before: Attr, attr: Attr, *, is_written: bool, is_unchanged: bool
+        self,
+        before: Attr,
+        attr: Attr,
+        *,
+        is_written: bool,
+        is_unchanged: bool,
+        yields: bool = False,
     ) -> None:
         """Changes attributes in etcd where *attr* differs from *before*; with a new version also the contents."""
         node, ino = attr.ino, self._inodes.ino(attr.ino)
@@ -288,6 +316,13 @@ class InodeWriter:
                 )
                 is_outdated = bool(base and old and self._edits.is_outdated(base, old))
                 is_outdated &= not is_unchanged
+                if (
+                    yields
+                    and old
+                    and not (is_unchanged or is_dropped)
+                    and self._edits.is_overtaken(before, attr.size, old)
+                ):
+                    self._yield_to(node, old)
                 if is_outdated and self._open_files.is_syncing(node):
                     raise OutdatedEdit
                 if is_dropped or (is_unchanged and is_newer):

@@ -25,6 +25,7 @@ from fs.cache.open_files import OpenFiles
 from fs.metadata.catalog import ChangeRecorder
 from fs.metadata.database import Index
 from fs.types import ROOT_INO, ROOT_NUMBER, Attr, InodeNumber, Op
+from replicator.metadata.bases import Bases
 from replicator.metadata.cache import RecordCache
 from replicator.metadata.kept_versions import KeptVersions
 from replicator.metadata.lost_lines import LostLines
@@ -90,6 +91,7 @@ class Inodes(ChangeRecorder):
         uploads: InodeListener | None = None,
     ) -> None:
         self.kept = kept
+        self.bases = Bases(index, kept)
         self.readers = RemoteReaders(index, open_files, kept)
         self.previous_logs = PreviousCopies(open_files.arena)
         self.superseding = Superseding(index, open_files, self.previous_logs)
@@ -415,6 +417,12 @@ class Inodes(ChangeRecorder):
                 self.change_attr(local, here)
                 self.note_published(node)
                 local = here
+            elif node in self.open_files.shared_memory:
+                pass  # all processes of this node must map the same backing file
+            elif here is not None and is_newer and self._is_empty_again(local, record):
+                if not here.size:
+                    self.open_files.set_times(node, here.atime_ns, record.mtime_ns)
+                self.change_attr(local, local := local._replace(version=record.version))
             elif here is not None and record.awaits(self.me.arena, local.version):
                 # replicator.fallback.upkeep publishes the changes that only this node has
                 self._db.execute("INSERT OR REPLACE INTO ahead VALUES(?,?)", (node, record.version))
@@ -422,6 +430,12 @@ class Inodes(ChangeRecorder):
                 return self._replace_version(node, local, record)
         self._set_attributes(local, record)
         return node
+
+    def _is_empty_again(self, local: Attr, record: Record) -> bool:
+        """Returns whether another node has only closed an empty file, whose writers here can keep their node id."""
+        if local.size or record.size or record.is_fallback:
+            return False
+        return self.open_files.has_writers(local.ino) and local.ino not in self.ahead()
 
     def _set_attributes(self, local: Attr, record: Record) -> None:
         attr = local._replace(
@@ -491,8 +505,8 @@ class Inodes(ChangeRecorder):
             self.note_published(node)
             self._dropped.append(node)
             return node
-        if not is_written:
-            self.open_files.assume_not_mapped(node)
+        if self.open_files.count_writers(node):
+            self.bases.keep(node)
         new = self.index.next_ino()
         self._node_ids.replace(record.ino, new)
         for place in self.index.names(node):
@@ -517,6 +531,8 @@ class Inodes(ChangeRecorder):
         for place in self.index.names(current):
             self.index.point_dentry(*place, node)
         self._node_ids.set_current(node, ino)
+        if self.open_files.count_writers(current):
+            self.bases.keep(current)
         for each, nlink in ((node, links), (current, 0)):
             attr = self.index.attr(each)
             if attr is not None:

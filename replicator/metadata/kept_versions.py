@@ -2,12 +2,14 @@
 
 A reader opens a version, and asks for its bytes a moment later. If the file is rewritten in between, the bytes of a
 small file are still here. A larger one fails with ESTALE or EIO, unless it was closed again without a change.
+A sparse file counts as small if little of it is filled.
 
 Invariant: bounded memory. Only the last MAX_KEPT small versions are kept.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 from collections import OrderedDict, deque
 from typing import NamedTuple
@@ -15,10 +17,12 @@ from typing import NamedTuple
 from fs.cache.arena import Arena
 from fs.metadata.node_ids import NodeIds
 from fs.syscalls import memfd_create
-from fs.types import Attr, InodeNumber
+from fs.types import BLOCK_BYTES, Attr, InodeNumber
 
+PAGE_BYTES = 4096
 MAX_KEPT = 256
 MAX_BYTES = 64 << 10
+MAX_SCANNED_BYTES = 4 << 20  # a header and a last byte take a huge page each
 MAX_UNCHANGED = 4096
 MAX_ALIKE = 8  # closes of one file whose transactions run at the same time
 
@@ -30,6 +34,23 @@ class _Kept(NamedTuple):
     first: int
     last: int
     fd: int
+
+
+def _filled_pages(fd: int) -> dict[int, bytes] | None:
+    """Returns the pages of a file that are not all zeros, by offset. None if there are too many."""
+    pages: dict[int, bytes] = {}
+    offset = 0
+    for _ in range(MAX_SCANNED_BYTES // PAGE_BYTES + 1):
+        try:
+            offset = os.lseek(fd, offset, os.SEEK_DATA)
+        except OSError as error:
+            return pages if error.errno == errno.ENXIO else None
+        if (page := os.pread(fd, PAGE_BYTES, offset)) != bytes(len(page)):
+            pages[offset] = page
+        if len(pages) * PAGE_BYTES > MAX_BYTES:
+            break
+        offset += PAGE_BYTES
+    return None
 
 
 class KeptVersions:
@@ -58,15 +79,24 @@ class KeptVersions:
         """Keeps a version that is about to be overwritten, if it is small."""
         number = self._number_of(attr.ino)
         first = self._alike(attr)[0]
-        if not 0 < attr.size <= MAX_BYTES or self._find(attr.ino, attr.version):
+        is_sparse = attr.blocks * BLOCK_BYTES <= min(attr.size - 1, MAX_SCANNED_BYTES)
+        is_small = attr.size <= MAX_BYTES or (is_sparse and not self._arena.is_on_disk(attr.ino))
+        if not attr.size or not is_small or self._find(attr.ino, attr.version):
             return
         try:
-            with open(self._arena.open(attr.ino, os.O_RDONLY), "rb") as file:
-                data = file.read(attr.size)
+            with self._arena.opened(attr.ino, os.O_RDONLY) as fd:
+                parts = (
+                    {0: os.pread(fd, attr.size, 0)} if attr.size <= MAX_BYTES else _filled_pages(fd)
+                )
         except FileNotFoundError:
             return
+        if parts is None:
+            return
         copy = memfd_create("version")
-        os.write(copy, data)
+        for offset, data in parts.items():
+            os.pwrite(copy, data, offset)
+        if attr.size > MAX_BYTES:
+            os.ftruncate(copy, attr.size)
         self._kept.append(_Kept(number, first, attr.version, copy))
         if len(self._kept) > MAX_KEPT:
             os.close(self._kept.popleft().fd)

@@ -22,7 +22,7 @@ TWO_WRITERS = (
 )
 TWO_EDITORS = (
     "two nodes changed it in place, and the later version replaced the other; "
-    "open it on one node at a time, or take flock(2)"
+    "look for that below .ckptfs-aside, and lock the file or open it on one node at a time"
 )
 REFUSED_EDIT = (
     "another node changed it while it was open here, so fsync failed with ESTALE; "

@@ -32,6 +32,7 @@ from replicator.etcd import Etcd, EtcdError, Txn
 from replicator.etcd_space import EtcdSpace
 from replicator.joining import restore_cluster
 from replicator.locks.files import ClusterFiles
+from replicator.locks.merging import Merger
 from replicator.locks.queue import EtcdLockQueue
 from replicator.metadata.restoring import Restorer
 from replicator.uploads.file_orders import FileOrders
@@ -94,10 +95,16 @@ class ClusterMember:
         self.keeper_records = KeeperRecords(access.etcd, has_store=uploads is not None)
 
     def build_locks(self, vfs: Vfs) -> FileLocks:
-        """Builds flock(2) between nodes."""
+        """Builds the locks between nodes, and `merger`, which takes turns in their queue."""
         metadata, timeout_s = self.names.metadata, self._core.settings.read_timeout_s
         queue = EtcdLockQueue(metadata, self.names.membership, timeout_s)
-        return FileLocks(vfs, queue, ClusterFiles(metadata), self._core.kernel.is_open)
+        self.files = files = ClusterFiles(metadata)
+        arenas = self.replicas.locations.arenas
+        locks = FileLocks(vfs, queue, files, self._core.kernel.is_open)
+        self.merger = Merger(
+            vfs, metadata, files, locks.rights, self._core.tree, lambda arena: arena in arenas()
+        )
+        return locks
 
     async def mapped_keys(self) -> set[str]:
         """Returns the files that are being written through a mapping on all nodes, as far as etcd answers."""

@@ -103,10 +103,8 @@ def test_a_lock_follows_its_file_not_its_name(paths, opened):
     fcntl.flock(opened(there), EX | NB)
 
 
-def test_fcntl_locks_and_directories_stay_local(paths, opened):
-    paths[0].write_bytes(b"x")
+def test_locks_on_directories_stay_local(paths, opened):
     for path in paths:
-        fcntl.lockf(opened(path), EX | NB)
         fcntl.flock(opened(path.parent, os.O_RDONLY), EX | NB)
     assert outcome(fcntl.flock, opened(paths[0].parent, os.O_RDONLY), EX | NB) == "EAGAIN"
 

@@ -27,7 +27,7 @@ input()
 
 
 def connect(path):
-    return contextlib.closing(sqlite3.connect(path, isolation_level=None))
+    return contextlib.closing(sqlite3.connect(path, isolation_level=None, uri=True))
 
 
 def create(path, mode="delete"):
@@ -45,7 +45,7 @@ def steps(path):
 def test_sqlite_loses_no_commit_to_an_outdated_connection(nodes):
     one, two = nodes.add("a"), nodes.add("b")
     create(one.path / "db")
-    with connect(one.path / "db") as first, connect(two.path / "db") as second:
+    with connect(one.path / "db") as first, connect(f"file:{two.path}/db?nolock=1") as second:
         for step in (2, 3):
             first.execute("insert into steps values (?)", (step,))
             with pytest.raises(sqlite3.OperationalError, match="disk I/O error"):

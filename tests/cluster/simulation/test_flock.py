@@ -251,7 +251,7 @@ def test_a_copy_that_has_failed_is_never_published(monkeypatch):
         (file,) = await open_on(a)
         await b.write("f", b"newer")
         with monkeypatch.context() as patch:
-            patch.setattr(locked_files, "_overwrite", fail_halfway)
+            patch.setattr(locked_files, "overwrite", fail_halfway)
             assert await file.lock() == "ENOSPC"
         assert not keys_of_locks(cluster)
         with pytest.raises(OSError, match="only a part"):

@@ -1,0 +1,311 @@
+"""Several nodes write one file: under locks of fcntl(2), or each its own slice. Node b has the plain lane."""
+
+import contextlib
+import fcntl
+import multiprocessing
+import os
+import signal
+import sqlite3
+import struct
+import subprocess
+import sys
+
+import pytest
+
+from tests.cluster.conftest import NodeMaker
+from tests.cluster.namespace.test_flock import BOTH_WAYS, EX, NB, SH, UN, opened  # noqa: F401
+from tests.cluster.replication.test_databases import create, steps
+from tests.fs.posix.lib import end_children, in_child, outcome, spawn
+from tests.support.waiting import DEADLINE_S, wait_until
+from tests.support.workloads.bare_mapping import bare_mapping
+
+# ruff: noqa: F811
+LOCK = struct.Struct("hhqqi4x")
+
+
+@pytest.fixture(scope="module")
+def cluster(_etcd):
+    with contextlib.closing(NodeMaker(_etcd)) as maker:
+        maker.add("a")
+        maker.add("b", lane="plain")
+        maker.add("c")
+        yield maker
+
+
+@pytest.fixture
+def paths(etcd, cluster, request):
+    """The same new name on all nodes."""
+    yield [mount.path / request.node.name for mount in cluster.mounts]
+    end_children()
+    cluster.show_logs()
+
+
+def ofd(fd, kind=fcntl.F_WRLCK, command=fcntl.F_OFD_SETLK):
+    return LOCK.unpack(fcntl.fcntl(fd, command, LOCK.pack(kind, 0, 0, 0, 0)))[0]
+
+
+def try_lock(path, kind=EX):
+    """Returns None if another process gets the lock without waiting, else the name of the errno."""
+    return in_child(lambda: outcome(fcntl.lockf, os.open(path, os.O_RDWR), kind | NB))
+
+
+def together(action, paths):
+    """Calls action(path, rank, barrier) in one process for each path."""
+    barrier = multiprocessing.Barrier(len(paths), timeout=DEADLINE_S)
+    ranks = [
+        spawn(lambda rank=rank: action(paths[rank], rank, barrier)) for rank in range(len(paths))
+    ]
+    return [rank.result() for rank in ranks]
+
+
+def aside(path):
+    return [
+        copy.read_bytes()
+        for folder in path.parent.glob(".ckptfs-aside/*")
+        if (copy := folder / path.name).exists()
+    ]
+
+
+# locks
+
+
+def test_fcntl_excludes_other_nodes_and_survives_the_worker(cluster, paths, opened):
+    here, there, third = paths
+    fd = opened(here)
+    fcntl.lockf(fd, EX)
+    cluster.mounts[0].wait_new_worker(cluster.mounts[0].kill_worker())
+    assert [try_lock(path, SH) for path in (here, there)] == ["EAGAIN"] * 2
+    assert ofd(opened(there), fcntl.F_RDLCK, fcntl.F_OFD_GETLK) == fcntl.F_WRLCK
+    fcntl.flock(opened(third), EX | NB)
+    fcntl.lockf(fd, SH)
+    assert [try_lock(there, kind) for kind in (SH, EX)] == [None, "EAGAIN"]
+    os.close(os.open(here, os.O_RDONLY))
+    assert try_lock(there) is None
+
+
+def test_an_ofd_lock_ends_with_its_open_file(paths, opened):
+    here, there, _ = paths
+    other, fd = opened(here), os.open(here, os.O_RDWR)
+    ofd(fd)
+    os.write(fd, b"data")
+    copy = os.dup(fd)
+    os.close(fd)
+    os.close(os.open(here, os.O_RDWR))
+    assert outcome(ofd, other) == "EAGAIN"
+    os.close(copy)
+    ofd(other, fcntl.F_RDLCK)
+    ofd(reader := opened(there), fcntl.F_RDLCK, fcntl.F_OFD_SETLKW)
+    assert os.read(reader, 9) == b"data"
+
+
+def test_a_signal_ends_the_wait_for_a_range(paths, opened):
+    fcntl.lockf(opened(paths[0]), EX)
+
+    def until_signal(path, rank, barrier):
+        fd = os.open(path, os.O_RDWR)
+        signal.signal(signal.SIGALRM, signal.default_int_handler)
+        with pytest.raises(KeyboardInterrupt):
+            signal.setitimer(signal.ITIMER_REAL, 0.2)
+            fcntl.lockf(fd, EX)
+
+    together(until_signal, paths[:2])
+
+
+@BOTH_WAYS
+def test_a_range_lock_shows_what_was_written_without_one(paths, opened, order):
+    here, there = paths[:2][::order]
+    there.write_bytes(b"old")
+    fd = opened(here, os.O_RDONLY)
+    for data in (b"new", os.urandom(3 << 20), b"", b"short"):
+        there.write_bytes(data)
+        fcntl.lockf(fd, SH)
+        assert os.pread(fd, 4 << 20, 0) == data
+        fcntl.lockf(fd, UN)
+
+
+@pytest.mark.parametrize("kills", [0, pytest.param(6, marks=pytest.mark.long)])
+def test_counters_under_range_locks_lose_no_update(cluster, paths, kills):
+    times = 10 + 15 * kills
+
+    def count(path, rank, barrier):
+        fd, offset = os.open(path, os.O_RDWR | os.O_CREAT), 8 * (rank % 2)
+        barrier.wait()
+        for _ in range(times):
+            fcntl.lockf(fd, EX, 8, offset)
+            value = int.from_bytes(os.pread(fd, 8, offset))
+            os.pwrite(fd, (value + 1).to_bytes(8), offset)
+            if rank < 3:
+                fcntl.lockf(fd, UN, 8, offset)
+            else:
+                os.close(fd)
+                fd = os.open(path, os.O_RDWR)
+
+    job = spawn(lambda: together(count, paths * 2))
+    for kill in range(kills):
+        mount = cluster.mounts[kill % 3]
+        mount.wait_new_worker(mount.kill_worker())
+    job.result()
+    assert [path.read_bytes() for path in paths] == [(3 * times).to_bytes(8) * 2] * 3
+
+
+def connect(path, timeout_s=DEADLINE_S):
+    return contextlib.closing(sqlite3.connect(path, timeout_s, isolation_level=None))
+
+
+@pytest.mark.parametrize(
+    "pragma",
+    [
+        "journal_mode=delete",
+        *(
+            pytest.param(one, marks=pytest.mark.long)
+            for one in ("journal_mode=persist", "journal_mode=truncate", "synchronous=off")
+        ),
+    ],
+)
+def test_sqlite_keeps_every_commit_of_all_nodes(paths, pragma):
+    def insert(path, rank, barrier):
+        barrier.wait()
+        for _ in range(3):
+            with connect(path) as database:
+                database.execute(f"pragma {pragma}")
+                database.execute("create table if not exists steps (step, padding)")
+                for _ in range(3):
+                    database.execute(
+                        "insert into steps select count(*), randomblob(9000) from steps"
+                    )
+
+    together(insert, [*paths, paths[0]])
+    with connect(paths[1]) as database:
+        assert database.execute("pragma integrity_check").fetchall() == [("ok",)]
+        assert [step for (step,) in database.execute("select step from steps")] == list(range(36))
+
+
+@BOTH_WAYS
+def test_connections_of_one_process_share_their_locks(paths, order):
+    here, there = paths[:2][::order]
+    create(here)
+    with connect(here) as old, connect(there) as other:
+        other.execute("insert into steps values (2)")
+        with connect(here) as new:
+            new.execute("begin")
+            assert new.execute("select count(*) from steps").fetchall() == [(2,)]
+            assert old.execute("select count(*) from steps").fetchall() == [(2,)]
+            new.execute("commit")
+            for step, database in enumerate((old, new, other, old), 3):
+                database.execute("insert into steps values (?)", (step,))
+    assert steps(there) == [1, 2, 3, 4, 5, 6]
+
+
+@BOTH_WAYS
+def test_sqlite_in_wal_mode_has_one_writing_node(paths, order):
+    here, there = paths[:2][::order]
+    create(here, "wal")
+
+    def assert_refused(database):
+        with pytest.raises(sqlite3.OperationalError, match="locked"):
+            database.execute("insert into steps values (0)")
+
+    with connect(paths[2], 0) as early:
+        assert early.execute("select * from steps").fetchall() == [(1,)]
+        with connect(here) as writer:
+            writer.execute("insert into steps values (2)")
+            assert steps(there) == [1, 2]
+            with connect(there, 0) as second:
+                assert_refused(second)
+            writer.execute("insert into steps values (3)")
+            job = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).executescript(sys.argv[2])"
+            subprocess.run(
+                [sys.executable, "-c", job, here, "insert into steps values (4)"], check=True
+            )
+            writer.execute("insert into steps values (5)")
+        assert_refused(early)
+    with connect(there) as writer:
+        writer.execute("insert into steps values (6)")
+    assert [steps(path) for path in paths] == [[1, 2, 3, 4, 5, 6]] * 3
+
+
+# slices
+
+SIZES = (5, 3_000_001, 4096, 70_000, 1, 6_000_000, 333, 1 << 20)
+HEADER = b"header"
+
+
+@pytest.mark.parametrize("how", ["pwrite", "fsync", "mapping", "create"])
+def test_slices_of_eight_ranks_are_all_kept(paths, how):
+    parts = [HEADER, *map(os.urandom, SIZES)]
+    whole = b"".join(parts)
+    if how != "create":
+        with open(paths[0], "wb") as file:
+            file.write(HEADER)
+            file.truncate(len(whole))
+
+    def fill(path, rank, barrier):
+        offset, part = sum(map(len, parts[: rank + 1])), parts[rank + 1]
+        if how == "mapping":
+            with bare_mapping(path, len(whole)) as mapping:
+                assert mapping.tobytes().rstrip(b"\0") == HEADER  # stores now change no mtime
+                barrier.wait()
+                mapping[offset : offset + len(part)] = part
+            return
+        with open(os.open(path, os.O_WRONLY | os.O_CREAT), "wb", 0) as file:
+            barrier.wait()
+            if how == "create" and not rank:
+                file.write(HEADER)
+            file.seek(offset)
+            file.write(part[:3])
+            if how == "fsync":
+                os.fsync(file.fileno())
+            file.write(part[3:])
+
+    together(fill, (paths * 3)[:8])
+    if how == "mapping":  # munmap does not wait
+        wait_until(lambda: outcome(paths[0].read_bytes) == whole, "all slices")
+    assert [path.read_bytes() == whole for path in paths] == [True] * 3
+    assert not aside(paths[0])
+
+
+@BOTH_WAYS
+def test_a_rank_joins_a_file_that_its_creator_is_filling(paths, order):
+    here, there = paths[:2][::order]
+    with open(here, "wb", 0) as creator:
+        creator.truncate(2 << 20)
+        os.close(os.dup(creator.fileno()))  # as numpy.memmap does
+        creator.write(b"a" * (1 << 20))
+        with open(there, "r+b") as other:
+            os.pwrite(other.fileno(), b"b" * (1 << 20), 1 << 20)
+    assert paths[2].read_bytes() == b"a" * (1 << 20) + b"b" * (1 << 20)
+
+
+@pytest.mark.parametrize("late", [b"ab2\0", b"a\0\0002"], ids=["same bytes", "cleared"])
+@pytest.mark.parametrize("syncs", [False, True], ids=["close", "fsync"])
+def test_the_loser_of_a_conflict_is_kept_aside(paths, late, syncs):
+    paths[0].write_bytes(b"ab\0\0")
+    with open(paths[1], "r+b", 0) as second:
+        with open(paths[0], "r+b") as first:
+            first.write(b"ab1")
+        second.write(late)
+        if syncs:
+            assert outcome(os.fsync, second.fileno()) == "ESTALE"
+    winner, loser = (b"ab1\0", late) if syncs else (late, b"ab1\0")
+    assert (paths[2].read_bytes(), aside(paths[2])) == (winner, [loser])
+
+
+def test_an_idle_creator_replaces_nothing(paths):
+    with open(paths[0], "ab"):
+        paths[1].write_bytes(b"data")
+    assert [path.read_bytes() for path in paths] == [b"data"] * 3
+    assert not aside(paths[0])
+
+
+def test_wait_sees_a_mapping_on_another_node(cluster, paths):
+    other = cluster.mounts[2]
+
+    def waits():
+        command = "wait", "--until", "replicated", "--timeout", "0s", str(paths[2])
+        return "open for writing" in other.cli(*command, check=False).stderr
+
+    with bare_mapping(paths[1], 4) as mapping:
+        wait_until(waits, "the mark")
+        mapping[:] = b"data"
+    other.cli("wait", "--until", "replicated", str(paths[2]))
+    assert paths[2].read_bytes() == b"data"
