@@ -168,12 +168,13 @@ def _handle_at(request: Buffer, offset: int, node_offset: int) -> int:
     return fh
 
 
-def restore_handles(request: Buffer) -> None:
+def restore_handles(request: memoryview) -> None:
     """Undoes `number_open` in a request whose body begins with a file handle."""
     start = REQUEST_HEADER_BYTES
-    _U64.pack_into(request, start, fh_of(request))
+    # not pack_into, which clears the field first: the next worker may read it
+    request[start : start + 8] = _U64.pack(fh_of(request))
     if _U32.unpack_from(request, 4)[0] == COPY_FILE_RANGE:
-        _U64.pack_into(request, start + 24, _handle_at(request, start + 24, start + 16))
+        request[start + 24 : start + 32] = _U64.pack(_handle_at(request, start + 24, start + 16))
 
 
 def opening_of(request: Buffer) -> int:

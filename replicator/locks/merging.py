@@ -113,7 +113,9 @@ class Merger:
             right = Right(self._rights, number, SCOPE, lambda: Need.WRITE)
             try:
                 with trio.move_on_after(WAIT_S), contextlib.suppress(FsError):
-                    while delay_s := await right.ask(Need.WRITE, patience_s=math.inf):  # noqa: ASYNC110
+                    while self._is_live(self._inodes.me.arena):  # a claim needs a lease
+                        if not (delay_s := await right.ask(Need.WRITE, patience_s=math.inf)):
+                            break
                         await trio.sleep(delay_s)
                 yield
             finally:

@@ -46,7 +46,14 @@ def measure(path, mode, statement, at_once):
 
 
 def start_node(stack, lab, commit, name, lane):
-    options = "--cluster", f"{lab.etcd.url}/{commit}", "--node", name, "--insecure-loopback"
+    options = (
+        "--cluster",
+        f"{lab.etcd.url}/{commit}",
+        "--node",
+        name,
+        "--tls",
+        str(lab.certificates / name),
+    )
     prefix = "env", f"PYTHONPATH={code_of(commit)}"
     mount = harness.Mount.start(lane=lane, extra_args=options, prefix=prefix)
     return stack.enter_context(contextlib.closing(mount))

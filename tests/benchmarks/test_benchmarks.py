@@ -160,6 +160,15 @@ def test_many_names() -> None:
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.services
+def test_databases() -> None:
+    command = [sys.executable, *"-m tests.benchmarks.databases --rounds 1 --json".split()]
+    rows = json.loads(subprocess.check_output(command, cwd=harness.REPO_ROOT, timeout=200))["rows"]
+    assert [len(row["samples"]) for row in rows] == [2] * 5
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.services
 def test_between_nodes() -> None:
     command = [sys.executable, *"-m tests.benchmarks.between_nodes --mib 56 --rounds 1".split()]
     output = subprocess.check_output([*command, "--json"], cwd=harness.REPO_ROOT, timeout=200)

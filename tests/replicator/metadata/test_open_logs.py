@@ -109,12 +109,12 @@ async def test_failed_last_close_is_repeated(cluster, one, two):
 
     fh = await one.open_file("model.pt")
     append(one, fh, b"weights")
-    one.catalog.set_attr = refuse
+    one.catalog.set_contents = refuse
     with pytest.raises(FsError):
         await one.vfs.release(fh)
     await run_for_half_a_minute(one)
     assert one.open_files.writing_inodes()
-    del one.catalog.set_attr
+    del one.catalog.set_contents
     await run_for_half_a_minute(one)
     assert not one.open_files.open_inodes()
     assert await two.read_file("model.pt") == b"weights"
