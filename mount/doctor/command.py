@@ -24,6 +24,7 @@ from mount.cli.output import (
     optional_mountpoint,
     print_json,
     say,
+    say_warnings,
     size_text,
     terminal_columns,
     wrapped,
@@ -329,9 +330,9 @@ def doctor(
     """
     given = None
     if config_path or durable or read_only or any(s3.values()):
-        given = loader.load_all(
-            config_path, {"durable": durable, "read_only": read_only}, s3
-        ).settings
+        loaded = loader.load_all(config_path, {"durable": durable, "read_only": read_only}, s3)
+        say_warnings(loaded.warnings)
+        given = loaded.settings
         if not (given.durable or config_path):
             raise click.UsageError("name the object store to try: --durable URL")
     findings = run_checks(mountpoint) + check_stores(given, mountpoint)

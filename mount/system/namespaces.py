@@ -11,6 +11,7 @@ import contextlib
 import ctypes
 import errno
 import os
+import pwd
 import shutil
 import stat
 from pathlib import Path
@@ -21,7 +22,7 @@ from fs.syscalls import libc
 from mount.system import mounts
 
 _CLONE_NEWNS, _CLONE_NEWUSER = 0x20000, 0x10000000
-_MS_MOVE, _MS_REC, _MS_SLAVE = 0x2000, 0x4000, 0x80000
+_MS_BIND, _MS_REC, _MS_SLAVE = 0x1000, 0x4000, 0x80000
 _CAP_SYS_ADMIN = 21
 _CAPABILITY_VERSION = 0x20080522
 _PR_CAP_AMBIENT, _RAISE = 47, 2
@@ -81,6 +82,10 @@ def why_no_mount() -> str:
         return "fusermount3 (package fuse3) is not installed"
     if _status("NoNewPrivs") or _only_id("uid") is not None:
         return "fusermount3 gets no privileges in this container"
+    try:
+        pwd.getpwuid(os.getuid())
+    except KeyError:
+        return f"fusermount3 refuses uid {os.getuid()}, which has no name"
     with contextlib.suppress(OSError):
         os.getxattr(helper, "security.capability")
         return ""
@@ -123,7 +128,9 @@ def _copy_mounts() -> None:
 def move_privately(source: str, target: str) -> None:
     """Moves a mount, for this process and its children only. Needs `may_mount`. Raises OSError."""
     _copy_mounts()
-    mounts.mount(source, target, mounts.FUSE_TYPE, _MS_MOVE, "")
+    # after MS_MOVE, the mount table could list it before a mount that it covers
+    mounts.mount(source, target, mounts.FUSE_TYPE, _MS_BIND, "")
+    mounts.umount(source, mounts.MNT_DETACH)
 
 
 def _set_capabilities(mask: int) -> None:

@@ -285,10 +285,9 @@ class BindMount(RunDir):
         return self._target
 
     def require_own(self) -> RunDir:
+        """Returns the mount itself, whose settings refer to its own mountpoint."""
         super().require_own()
-        raise CkptfsError(
-            f"{self._target}: a bind mount; for this command, write the mount's name {self.name}, where it was started"
-        )
+        return RunDir(self.name, self.path.parent)
 
 
 class PodVolume(BindMount):
@@ -433,7 +432,8 @@ def _find_run_dir(entry: mounts.MountEntry) -> RunDir:
                 return BindMount(name, base, info)
     if not is_trusted and entry.owner != namespaces.true_identity().uid:
         raise _other_user_error(entry.target, entry.owner)
-    remedy = f"in a container, also bind {os.environ.get('CKPTFS_RUN_DIR') or _default_base(entry.owner)} into it"
+    default = _default_base(0) if entry.owner == 0 else "/dev/shm (Apptainer: /dev)"
+    remedy = f"in a container, also bind {os.environ.get('CKPTFS_RUN_DIR') or default} into it"
     if logind.may_delete(base_dir(), entry.owner) and not os.path.exists(base_dir() / name):
         raise CkptfsError(
             f"{entry.target}: mounted with another CKPTFS_RUN_DIR ({remedy}), or its files are lost: {logind.CAUSE}; "

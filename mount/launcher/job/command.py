@@ -12,9 +12,10 @@ from pathlib import Path
 import click
 
 from fs.errors import CkptfsError
+from fs.fuse import tether
 from fs.storage.base import ObjectStore
 from fs.syscalls import memfd_create
-from mount.cli.output import count_text, say_error, say_some, say_warnings
+from mount.cli.output import count_text, say_error, say_some, say_warnings, warn_of_repeats
 from mount.cli.unsaved import unsaved_line
 from mount.config import loader, toml_file
 from mount.config.settings import ConfigError, Settings, parse_domains
@@ -102,6 +103,7 @@ def run(
     """
     if not (command := context.meta["command"]):
         raise click.UsageError("no command: write it after --")
+    processes.leave_fakeroot()
     if over is not None:
         if mountpoint or any(option.partition("=")[0] == "--durable" for option in options):
             raise click.UsageError("--over replaces --durable and --mountpoint: remove them")
@@ -131,12 +133,13 @@ def run(
     with contextlib.ExitStack() as stack:
         lock_fd = stack.enter_context(places.reserved(private))
         mount.require_free_name()
-        if step and (meeting := _meet(step, settings, store)):
+        if step and (meeting := _meet(step, mount, store)):
             team = Team(meeting, mount)
             stack.callback(team.close)
         stack.enter_context(processes.guarded(ending.__name__, private.name, lock_fd))
         _start(mount, team)
         status = _run_command(command, mount, view, team if kill_on_bad_exit else None)
+        view.close()
         if status and team is not None:
             team.fail()
         return status if _finish(mount, team, store) else EXIT_NOT_DURABLE
@@ -152,6 +155,7 @@ def _load_settings(
         if (name := option.partition("=")[0]) in NOT_FOR_JOBS:
             raise click.UsageError(f"{name} is an option of `ckptfs mount` only")
     flags = mount.mount.make_context("mount", ["/", *options], context.parent).params
+    warn_of_repeats(mount.mount, options, context.parent)
     s3 = {name: flags[name] for name in mount.S3_FLAGS}
     given = {key: flags[key] for key in flags.keys() & loader.variables().keys()}
     given["domain"] = parse_domains(flags["domain"])
@@ -201,14 +205,19 @@ def _open_store(settings: Settings) -> ObjectStore | None:
     return open_store(settings.durable, S3Options(**settings.s3))
 
 
-def _meet(step: JobStep, settings: Settings, store: ObjectStore | None) -> Meeting | None:
+def _meet(step: JobStep, mount: JobMount, store: ObjectStore | None) -> Meeting | None:
     """Waits for the other nodes. Returns None if this one mounts alone. Raises CkptfsError."""
+    settings = mount.settings
     boards = [board_in_store(store, settings.store_directory)] if store else []
     if step.step:  # the nodes of a Slurm step need no common store
         boards.append(board_in_home(step.key))
     if step.nodes == 1 or settings.read_only or not boards:
         return None
-    if (meeting := gather(step, boards, partial(had_cluster, store))) is None:
+    may_be_late = step.may_be_alone and (
+        "KUBERNETES_SERVICE_HOST" in os.environ  # pods start minutes apart
+        or (not mount.is_always_cluster and had_cluster(store))
+    )
+    if (meeting := gather(step, boards, may_be_late=may_be_late)) is None:
         remedy = f"pass --nodes 1 if each node has its own store, or --nodes {step.nodes} to wait for all"
         say_warnings(
             [f"{settings.durable}: no other node has come, so this one mounts alone; {remedy}"]
@@ -235,11 +244,12 @@ def _run_command(
 ) -> int:
     """Returns the exit status of the command. Stops it if it fails on another node of *watched*."""
     try:
-        command = processes.UserCommand(
-            arguments,
-            {VARIABLE: str(view.covered or mount.path)},
-            partial(view.prepare_command, mount.path),
-        )
+        with tether.inherited(mount.path):
+            command = processes.UserCommand(
+                arguments,
+                {VARIABLE: str(view.covered or mount.path)},
+                partial(view.prepare_command, mount.path),
+            )
     except processes.JobError as error:
         say_error(str(error))
         return error.exit_status

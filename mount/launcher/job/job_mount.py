@@ -87,15 +87,19 @@ class JobMount:
             text = "an earlier start has left files that may not be uploaded; the job resumes from the object store"
             say_warnings([f"{text}; to free their memory: ckptfs umount {name} --discard --force"])
 
-    def mount_alone(self) -> None:
-        """Mounts for a job on one node. With settings for a cluster, the node is a cluster by itself."""
-        is_cluster = not self.settings.read_only and (
+    @property
+    def is_always_cluster(self) -> bool:
+        """Whether it has settings for a cluster. A single node is then a cluster by itself."""
+        return not self.settings.read_only and (
             any(key == "cluster" for key, _ in self.settings.missing())
             or self.settings.port is not None
             or bool(self.settings.etcd_quota)
         )
-        self.clear(in_cluster=is_cluster)
-        self.mount(*(["--new-cluster", *self.node_options()] if is_cluster else []))
+
+    def mount_alone(self) -> None:
+        """Mounts for a job on one node."""
+        self.clear(in_cluster=self.is_always_cluster)
+        self.mount(*(["--new-cluster", *self.node_options()] if self.is_always_cluster else []))
 
     def node_options(self) -> list[str]:
         """Returns the options of a node that shares its machine with those of other jobs."""

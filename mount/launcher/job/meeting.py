@@ -16,11 +16,12 @@ from __future__ import annotations
 
 import contextlib
 import enum
+import math
 import re
 import secrets
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from fs.errors import CkptfsError
 from fs.storage.base import StoreRefused
@@ -86,7 +87,7 @@ class Meeting:
         self._names: set[str] = set()
         self._unsent: set[str] = set()
         self.is_private = board.is_private
-        self.is_reachable = True
+        self._failing_since_s = math.inf
         self.is_first = step.rank == 0
         self.node = step.node
         self.first = hellos[0]["node"]
@@ -99,9 +100,14 @@ class Meeting:
                 self._board.write(name)
                 self._unsent.remove(name)
             self._names |= self._board.names()
-            self.is_reachable = True
+            self._failing_since_s = math.inf
         except ERRORS:
-            self.is_reachable = False
+            self._failing_since_s = min(self._failing_since_s, time.monotonic())
+
+    @property
+    def outage_s(self) -> float:
+        """For how long the board has failed; 0 if it works."""
+        return max(0.0, time.monotonic() - self._failing_since_s)
 
     def mark(self, stage: Stage) -> None:
         """Tells the other nodes about this node's progress. After an error, `refresh` tries again."""
@@ -213,17 +219,14 @@ class _Arrival:
             self._board.close()
 
 
-def gather(
-    step: JobStep, boards: Sequence[Board], had_cluster: Callable[[], bool]
-) -> Meeting | None:
+def gather(step: JobStep, boards: Sequence[Board], *, may_be_late: bool = False) -> Meeting | None:
     """Waits for all nodes at the first board, and soon also at the second. Raises CkptfsError.
 
-    Returns None if the step `may_be_alone`, and no other node comes. *had_cluster*: whether a cluster was the store's
-    last owner; the others are then probably late.
+    Returns None if the step `may_be_alone`, and no other node comes. *may_be_late*: wait longer for that.
     """
     arrivals = [_Arrival(board, step) for board in boards]
     main, notice, began_s = arrivals[0], WaitNotice(FIRST_NOTICE_S), time.monotonic()
-    patience_s = ALONE_S if step.may_be_alone and not had_cluster() else GATHER_S
+    patience_s = ALONE_S if step.may_be_alone and not may_be_late else GATHER_S
     may_be_alone = step.may_be_alone
     try:
         for pause_s in pauses(GATHER_S):
@@ -239,7 +242,8 @@ def gather(
             may_be_alone = may_be_alone and not main.has_company
             if may_be_alone and waited_s > patience_s:
                 break
-            notice.update(main.awaited())
+            hint = "; if each node has its own store, pass --nodes 1" if may_be_alone else ""
+            notice.update(main.awaited() + hint)
             pause_start(pause_s)
     finally:
         for arrival in arrivals:

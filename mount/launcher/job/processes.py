@@ -29,6 +29,7 @@ WARNING = frozenset({signal.SIGUSR1, signal.SIGUSR2})  # Slurm sends these befor
 SI_KERNEL = 0x80
 EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, EXIT_SIGNAL = 126, 127, 128  # as in shells
 POLL_S = 0.02
+SAVED_PRELOAD = "_CKPTFS_PRELOAD"
 
 
 class JobError(CkptfsError):
@@ -37,6 +38,15 @@ class JobError(CkptfsError):
     def __init__(self, text: str, exit_status: int) -> None:
         super().__init__(text)
         self.exit_status = exit_status
+
+
+def leave_fakeroot() -> None:
+    """Starts this program again if libfakeroot falsifies users and modes, as in `apptainer --fakeroot`."""
+    libraries = os.environ.get("LD_PRELOAD", "").replace(":", " ").split()
+    others = [library for library in libraries if "libfakeroot" not in library]
+    if others != libraries:
+        changes = {"LD_PRELOAD": ":".join(others), SAVED_PRELOAD: os.environ["LD_PRELOAD"]}
+        os.execve(sys.executable, sys.orig_argv, os.environ | changes | {"PATH": _callers_path()})
 
 
 def block_signals() -> None:
@@ -126,10 +136,13 @@ class UserCommand:
     ) -> None:
         pause_start(0)
         self._is_stopping = False
+        env = os.environ | {"PATH": _with_ckptfs(_callers_path())} | variables
+        if SAVED_PRELOAD in env:
+            env["LD_PRELOAD"] = env.pop(SAVED_PRELOAD)
         try:
             self._process = subprocess.Popen(
                 arguments,
-                env=os.environ | {"PATH": _with_ckptfs(_callers_path())} | variables,
+                env=env,
                 close_fds=False,  # MPI launchers pass descriptors
                 preexec_fn=partial(_prepare_command, prepare),
             )

@@ -99,7 +99,7 @@ def _of_variables(environ: Mapping[str, str], host: str) -> JobStep | None:
 
 
 def _node_name(host: str, rank: int) -> str:
-    return _UNSAFE.sub("_", f"{host[:_HOST_CHARACTERS]}-{rank}")
+    return _UNSAFE.sub("_", f"{host[:_HOST_CHARACTERS]}-{rank}").lstrip("._-")
 
 
 def _of_slurm(environ: Mapping[str, str], host: str) -> JobStep | None:

@@ -36,6 +36,7 @@ class Team:
         self._mount = mount
         self._missing_since_s: dict[str, float] = {}
         self._gone: set[str] = set()
+        self._leaving: set[str] = set()
 
     def start(self) -> None:
         """Returns when all nodes have mounted. Raises CkptfsError, OSError."""
@@ -95,7 +96,7 @@ class Team:
                 self._meeting.refresh()
                 if not (behind := self._behind(Stage.LEFT)) or is_interrupted(pause_s):
                     break
-                if not self._meeting.is_reachable:
+                if self._meeting.outage_s:
                     self._note_dead(behind)
 
     def is_last(self) -> bool:
@@ -112,26 +113,21 @@ class Team:
     def _await(self, stage: Stage, timeout_s: float) -> None:
         meeting, notice = self._meeting, WaitNotice(NOTICE_S)
         meeting.mark(stage)
-        reached_s = time.monotonic()
         for pause_s in pauses(timeout_s):
             behind = self._behind(stage) - meeting.at(Stage.LEFT)
-            if meeting.is_reachable:
-                reached_s = time.monotonic()
-            elif time.monotonic() - reached_s > self._mount.settings.lease_s:
-                behind -= self._leaving_nodes()
             if not behind or not self._mount.run.is_live() or is_interrupted(pause_s):
                 return
             notice.update(f"{listed('node', sorted(behind))} to finish")
             self._note_dead(behind)
+            # Without the store, a node whose command has ended says through etcd that it leaves. Others that wait
+            # only for such nodes answer in the same way.
+            is_cut_off = meeting.outage_s > self._mount.settings.lease_s
+            are_leaving = behind <= self._leaving
+            if is_cut_off or (are_leaving and stage is Stage.ENDED):
+                drain_once(self._mount.run)
+            if is_cut_off and are_leaving:
+                return
             meeting.refresh()
-
-    def _leaving_nodes(self) -> set[str]:
-        """Tells the others through etcd that this node leaves, and returns all such nodes. Needs no store."""
-        drain_once(self._mount.run)
-        with contextlib.suppress(CkptfsError):
-            nodes = ask_worker(self._mount.run, NodesRequest()).status["nodes"]
-            return {name for name, node in nodes.items() if node["leaving"]}
-        return set()
 
     def _note_dead(self, nodes: set[str]) -> None:
         members, limit_s = set[str](), OUTAGE_LEASES * self._mount.settings.lease_s
@@ -139,6 +135,7 @@ class Team:
             status = ask_worker(self._mount.run, NodesRequest()).status
             if status["etcd"] != "unreachable":
                 members, limit_s = set(status["members"]), self._mount.settings.lease_s
+                self._leaving = {name for name, node in status["nodes"].items() if node["leaving"]}
         now_s, before = time.monotonic(), self._missing_since_s
         self._missing_since_s = {node: before.get(node, now_s) for node in nodes - members}
         self._gone |= {

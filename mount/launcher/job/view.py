@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import socket
 from pathlib import Path
 
 from fs.errors import CkptfsError
@@ -23,6 +24,9 @@ class JobView:
         self.covered = covered
         self._identity = namespaces.own_identity()
         self._has_entered = False
+        # An unread descriptor keeps the command's mount namespace, also if the command leaves it. Otherwise its open
+        # files lose their paths, and Apptainer does not find its installation.
+        self._sender, self._holder = socket.socketpair()
 
     def prepare_daemons(self) -> None:
         """Moves this process into a user namespace if the job needs one. Raises CkptfsError, OSError."""
@@ -54,3 +58,9 @@ class JobView:
             namespaces.enter(self._identity)
         elif self._has_entered:
             namespaces.drop_capabilities()
+        socket.send_fds(self._sender, [b"n"], [os.open("/proc/self/ns/mnt", os.O_RDONLY)])
+
+    def close(self) -> None:
+        """Lets the namespace of the ended command go, with its copy of the mount."""
+        self._sender.close()
+        self._holder.close()

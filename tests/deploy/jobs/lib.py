@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import re
 import signal
@@ -78,11 +79,16 @@ class JobSite:
         if node not in self.nodes:
             self.nodes[node] = Mount.prepare()
         machine = self.nodes[node]
-        env = {key: value for key, value in machine.env.items() if not key.startswith("SLURM")}
+        env = {
+            key: value
+            for key, value in machine.env.items()
+            if not key.startswith(("SLURM", "KUBERNETES"))
+        }
         env |= {"HOME": str(self.home), "SHARED": str(self.base)}
         env |= {name: str(value) for name, value in variables.items()}
         helpers = 'set -e; await() { until [ -e "$SHARED/$1" ]; do sleep 0.05; done; }\n'
-        common = ["--size", "256MiB", "--config", str(self.config), "--durable", str(self.store)]
+        common = ["--size", "256MiB", "--config", str(self.config)]
+        common += [] if "--durable" in options else ["--durable", str(self.store)]
         arguments = [*common, *options, "--", "sh", "-c", helpers + script]
         output = self.base / f"output-{len(self.tasks)}"
         self.tasks.append(Task(machine, output, arguments, env))
@@ -110,6 +116,31 @@ class JobSite:
             )
             for rank, (node, script) in enumerate(scripts.items())
         ]
+
+    def start_ranks(
+        self, scripts: dict[str, str], *options: str, **variables: object
+    ) -> list[Task]:
+        """Starts a script on each node, without a shared home. "{}" in options and variables stands for the rank."""
+        for node in scripts.keys() - self.nodes.keys():
+            self.nodes[node] = Mount.prepare()
+        return [
+            self.start(
+                script,
+                *(
+                    ()
+                    if "--mountpoint" in options
+                    else ("--mountpoint", str(self.nodes[node].path))
+                ),
+                *(option.format(rank) for option in options),
+                node=node,
+                HOME=self.home / node,
+                **{name: str(value).format(rank) for name, value in variables.items()},
+            )
+            for rank, (node, script) in enumerate(scripts.items())
+        ]
+
+    def is_released(self) -> bool:
+        return json.loads((self.store / ".ckptfs-tier/owner").read_bytes())["released"]
 
     def flag(self, name: str) -> None:
         (self.base / name).touch()

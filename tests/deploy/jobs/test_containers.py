@@ -1,0 +1,142 @@
+"""A user without root runs jobs on the path of their store, inside of containers and around them.
+
+The containers are namespaces as Enroot makes them: one user, one group, and no_new_privs.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import sysconfig
+
+import pytest
+
+from tests.support.harness import REPO_ROOT, Mount
+from tests.support.waiting import PROGRAM_S
+
+pytestmark = pytest.mark.mount
+
+UID, PROJECT = 4001, 4100
+CONTAINER = "unshare --user --map-current-user --mount setpriv --no-new-privs"
+MAPPED_ROOT = "unshare --user --map-root-user --mount setpriv --no-new-privs"
+RUN = "ckptfs run --size 64MiB"
+SAVE = """mkdir step_1; echo 1 > step_1/w.pt; ckptfs wait step_1 > /dev/null
+    python3 -c 'import ckptfs; print(*ckptfs.checkpoints("."))'
+"""
+
+
+class Account:
+    """A user with an installation of ckptfs. The checkout and its Python may be closed to users."""
+
+    def __init__(self, base):
+        self.base, self.store = base, base / "store"
+        python = "python{}.{}".format(*sys.version_info)
+        package = base / f"env/lib/{python}/site-packages/ckptfs"
+        for path in (package, "env/bin", "source", "libraries", "store", "other"):
+            (base / path).mkdir(parents=True)
+        program = shutil.which(python, path="/usr/bin:/usr/local/bin") or os.path.realpath(
+            sys.executable
+        )
+        (base / "env/bin/python3").symlink_to(program)
+        (base / "env/pyvenv.cfg").write_text(f"home = {os.path.dirname(program)}\n")
+        shutil.copy(REPO_ROOT / "mount/launcher/ckptfs", base / "env/bin")
+        (base / "env/bin/ckptfs").chmod(0o755)
+        (package.parent / "libraries.pth").write_text(f"{base}/libraries\n")
+        for name in (
+            "fs",
+            "replicator",
+            "mount",
+            "mount/launcher/__init__.py",
+            "mount/launcher/api.py",
+        ):
+            (package / os.path.basename(name)).symlink_to(base / "source" / name)
+        for name in ("store", "mnt"):
+            os.chown(base / name, UID, UID)
+
+    def run(self, line, job="", status=0):
+        """Runs a line of the shell in the store, and returns the output. $JOB runs the script *job*."""
+        (self.base / "job").write_text(job)
+        machine = f"""mount -t tmpfs none /dev/shm; mount -t tmpfs none /run
+            mknod -m 666 /run/fuse c 10 229; mount --bind /run/fuse /dev/fuse
+            echo user:x:{UID}:{UID}::/:/bin/sh > /run/passwd; mount --bind /run/passwd /etc/passwd
+            mount --bind -r "$1" source; mount --bind -r "$2" libraries
+            mount --bind store store; cd store
+            setpriv --reuid {UID} --regid {UID} --groups {PROJECT} sh -ec "$3" """
+        # all processes and mounts end with the PID namespace
+        isolated = "unshare --mount --pid --kill-child --mount-proc sh -ec".split()
+        done = subprocess.run(
+            [*isolated, machine, "sh", REPO_ROOT, sysconfig.get_path("purelib"), line],
+            env={"PATH": f"{self.base}/env/bin:/usr/bin:/bin", "JOB": f"sh -e {self.base}/job"},
+            cwd=self.base,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=PROGRAM_S,
+            check=False,
+        )
+        assert done.returncode == status, done.stdout
+        return done.stdout
+
+
+@pytest.fixture
+def account(_nothing_left):
+    node = Mount.prepare()
+    yield Account(node.base)
+    node.close()
+
+
+@pytest.mark.parametrize(
+    "container", [CONTAINER, pytest.param("", marks=pytest.mark.long)], ids=["container", "host"]
+)
+def test_job_keeps_the_path_of_its_store(account, container):
+    store = account.store
+    (account.base / "rules.toml").write_text(
+        f'[[rules]]\npath = "{store}/scratch"\npersist = "never"\n'
+    )
+    facts = "cat old; echo $CKPTFS_DIR; id -u; grep CapPrm /proc/self/status; echo x > scratch\n"
+    line = f"echo old > old; {container} {RUN} --config ../rules.toml --over . -- $JOB; find /dev/shm -type f"
+    output = account.run(line, facts + SAVE + "ckptfs ls | grep -q step_1; sleep 600 &")
+    assert output.split() == ["old", str(store), str(UID), "CapPrm:", "0" * 16, f"{store}/step_1"]
+    assert sorted(os.listdir(store)) == [".ckptfs-tier", "old", "step_1"]
+    assert json.loads((store / ".ckptfs-tier/owner").read_bytes())["released"]
+
+
+def test_mapped_root_is_the_same_user(account):
+    change = "id -u; stat -c %u last.pt; echo x >> last.pt; ckptfs wait . > /dev/null"
+    line = f"umask 077; touch last.pt; {MAPPED_ROOT} {RUN} --over . -- $JOB; {RUN} --over . -- $JOB"
+    assert account.run(line, change).split() == ["0", "0", str(UID), str(UID)]
+    assert (account.store / "last.pt").read_text() == "x\nx\n"
+
+
+def test_commands_work_in_a_container_at_another_path(account):
+    job = f"""mkdir ../mnt/run; mount --bind ../mnt/run ../other; cd ../other; {SAVE}
+        ckptfs config show . > /dev/null; ckptfs umount . 2>&1 | grep -q 'a bind mount'
+        mount -t tmpfs none /dev/shm; ckptfs wait . 2>&1 | grep -q 'bind /dev/shm'"""
+    output = account.run(f'{RUN} --durable "$PWD" --mountpoint ../mnt -- {MAPPED_ROOT} $JOB', job)
+    assert output == f"{account.base}/other/step_1\n"
+    assert (account.store / "run/step_1/w.pt").exists()
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not shutil.which("fakeroot"), reason="needs fakeroot")
+def test_command_keeps_fakeroot_and_finds_ckptfs(account):
+    line = f"PATH=/usr/bin:/bin; {MAPPED_ROOT} fakeroot ../env/bin/{RUN} --over . -- $JOB"
+    assert "libfakeroot" in account.run(line, "touch w.pt; ckptfs wait .; echo $LD_PRELOAD")
+    assert (account.store / "w.pt").stat().st_uid == UID
+
+
+def test_open_files_keep_their_paths_in_a_nested_container(account):
+    job = f"exec 3> /dev/shm/file; exec {CONTAINER} readlink /proc/self/fd/3"
+    assert account.run(f"{RUN} --over . -- $JOB", job) == "/dev/shm/file\n"
+
+
+def test_site_without_namespaces_is_explained(account):
+    forbid = f"echo 1 > /proc/sys/user/max_user_namespaces; exec unshare --map-user={UID} --map-group={UID}"
+    for command in ("ckptfs doctor", f"{RUN} --over . -- true"):
+        output = account.run(f"{MAPPED_ROOT} $JOB", f"{forbid} {command}", status=1)
+        assert "ask the administrator to raise the sysctls user.max_user_namespaces" in output
+    assert output.count("\n") == 1
+    assert os.listdir(account.store) == []
