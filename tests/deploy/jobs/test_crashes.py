@@ -1,0 +1,53 @@
+"""`ckptfs run` sees each death on a kernel that reports no exit statuses."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.harness import Mount, kill_pid
+from tests.support.tiers import only_long
+from tests.support.waiting import PROGRAM_S
+
+pytestmark = pytest.mark.mount
+CKPTFS = Path(sys.executable).with_name("ckptfs")
+# an old version, and a namespace without the process connector
+OLD_KERNEL = "setarch", "--uname-2.6", "unshare", "--net"
+# A subshell ends too quickly for polling, and its parent collects it at once.
+SCRIPT = """
+    sleep 600 >/dev/null 2>&1 & echo $! > "$SHARED/stray"
+    cd "$CKPTFS_DIR"
+    save() { mkdir -p $1; for name in $2; do printf %100000s > $1/$name.pt; done; }
+    train() { save $1/step_1 "a b"; save $1/step_2 "a b"; "$0" wait -q $1; save $1/step_3 a; sleep 0.02; }
+    eval "$1" >&2
+    (train healthy; exit 0)
+    (train failed; exit 3)
+    (train killed; kill -9 $BASHPID)
+    while [ -e failed/step_3 -o -e killed/step_3 ]; do sleep 0.1; done
+    "$0" status --json
+"""
+
+
+@pytest.mark.parametrize("before", ["", only_long('"$0" restart "$CKPTFS_DIR"')])
+def test_deaths_are_seen_without_help_of_the_kernel(site, before):
+    node = site.nodes["a"] = Mount.prepare()
+    run = CKPTFS, "run", "--size", "256MiB", "--durable", site.store, "--mountpoint", node.path
+    try:
+        done = subprocess.run(
+            [*OLD_KERNEL, *run, "--", "bash", "-c", SCRIPT, CKPTFS, before],
+            env=node.env | {"SHARED": str(site.base), "HOME": str(site.home)},
+            capture_output=True,
+            text=True,
+            timeout=PROGRAM_S,
+            check=False,
+        )
+        assert done.returncode == 0 and "warning" not in done.stderr, done.stderr
+        # a process that outlives the job has the tether too, and keeps nothing alive
+        assert set(site.leftovers()) <= {int((site.base / "stray").read_text())}
+    finally:
+        kill_pid(int((site.base / "stray").read_text()), 9)
+    assert "may not resume" not in str(json.loads(done.stdout))
+    assert [path.parent.name for path in site.store.glob("*/step_3")] == ["healthy"]
+    assert not list(site.store.glob("*tether*"))
