@@ -41,7 +41,7 @@ _DESCRIPTOR = re.compile(rb"flags:\s+(\d+)\nmnt_id:\s+(\d+)\nino:\s+(\d+)")
 _SHARED_MAPPING = re.compile(rb" rw.s \w+ (\w+):(\w+) (\d+)")
 
 
-class _File(msgspec.Struct):
+class _Openers(msgspec.Struct):
     """A file that is open for writing. *closed_as*: at the last close by an opener. *due_s*: the next look at it."""
 
     openers: set[int]
@@ -65,18 +65,18 @@ class InheritedFiles:
         self._open_files = vfs.open_files
         self._opened = trio.Event()
         self._saved = vfs.index.note(NOTE) or msgspec.msgpack.encode({})
-        known = msgspec.msgpack.decode(self._saved, type=dict[int, _File])
-        self._files: dict[int, _File] = {}
+        known = msgspec.msgpack.decode(self._saved, type=dict[int, _Openers])
+        self._files: dict[int, _Openers] = {}
         for ino in self._open_files.writing_inodes():
             is_known = ino in known and known[ino].writers == self._open_files.count_writers(ino)
-            self._files[ino] = known[ino] if is_known else _File({UNKNOWN})
+            self._files[ino] = known[ino] if is_known else _Openers({UNKNOWN})
             self._files[ino].due_s = -math.inf
 
     def note_open(self, thread: int, ino: int) -> None:
         """Notes that a thread (0: unknown) has opened a file for writing."""
         openers = self._files[ino].openers if ino in self._files else set()
         openers.add(process_of(thread) if len(openers) < MAX_OPENERS else UNKNOWN)
-        self._files[ino] = _File(openers)
+        self._files[ino] = _Openers(openers)
         self._open_files.end_inheritance(ino)
         self._opened.set()
 
@@ -85,7 +85,7 @@ class InheritedFiles:
         file = self._files.get(ino) if fh & FH_WRITABLE else None
         if file is not None and (thread in file.openers or process_of(thread) in file.openers):
             due_s = trio.current_time() + POLL_S
-            self._files[ino] = _File(file.openers, 0, self._open_files.stamp(ino), due_s)
+            self._files[ino] = _Openers(file.openers, 0, self._open_files.stamp(ino), due_s)
 
     async def run(self) -> None:
         while True:
@@ -109,7 +109,7 @@ class InheritedFiles:
                 self._vfs.index.set_note(NOTE, note)
                 self._saved = note
 
-    async def _examine(self, files: dict[int, _File]) -> None:
+    async def _examine(self, files: dict[int, _Openers]) -> None:
         openers = {pid for file in files.values() for pid in file.openers}
         holdings = await run_in_thread(_holdings_by_process, openers, abandon_on_cancel=True)
         mapped_anywhere = None
@@ -133,7 +133,7 @@ class InheritedFiles:
             else:
                 await self._finish(ino, file)
 
-    def _is_as_closed(self, ino: int, file: _File) -> bool:
+    def _is_as_closed(self, ino: int, file: _Openers) -> bool:
         """Returns whether a file has contents, and nothing has happened to it since an opener closed it."""
         open_files = self._open_files
         if self._files.get(ino) is not file or not open_files.has_writers(ino):
@@ -143,7 +143,7 @@ class InheritedFiles:
         now = open_files.stamp(ino)
         return now is not None and now.size > 0 and now == file.closed_as
 
-    async def _finish(self, ino: int, file: _File) -> None:
+    async def _finish(self, ino: int, file: _Openers) -> None:
         try:
             await self._vfs.finish_writing(ino)
         except OSError as error:

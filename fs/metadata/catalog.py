@@ -105,7 +105,7 @@ class Catalog(Protocol):
     async def entries(self, parent: int, after_cookie: int, limit: int) -> list[DirEntry]: ...
 
 
-class Overtaken(FsError):
+class EditOvertaken(FsError):
     """Another node has published a file since its writers on this node have read it."""
 
     def __init__(self) -> None:
@@ -125,7 +125,7 @@ class SharedCatalog(Catalog, Protocol):
         ...
 
     async def set_contents(self, attr: Attr) -> None:
-        """Like `set_attr` with a new version, but raises Overtaken instead of deciding a conflict."""
+        """Like `set_attr` with a new version, but raises EditOvertaken instead of deciding a conflict."""
         ...
 
     def next_version(self, version: int) -> int:

@@ -107,7 +107,8 @@ class Right:
 
     def note_use(self) -> None:
         self.used_s = trio.current_time()
-        self._rights.watch(self)
+        if self.granted or self._asking.locked():
+            self._rights.watch(self)
 
     async def ask(
         self,

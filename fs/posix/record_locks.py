@@ -54,12 +54,13 @@ class _Saved(msgspec.Struct):
     is_memory: bool
 
 
-class _File:
+class _LockedFile:
     """The locks of one file. *is_memory*: see fs.posix.shared_memory."""
 
     def __init__(self, number: InodeNumber, rights: Rights, *, is_memory: bool) -> None:
         self.number = number
         self.is_memory = is_memory
+        self.database: _LockedFile | None = None  # of NAME-shm
         self.ranges: list[Range] = []
         self.right = Right(rights, number, RANGES, self._need)
         self.log_right = Right(rights, number, LOG_WRITER, self._need_of_log)
@@ -97,10 +98,10 @@ class RecordLocks:
         self._rights = rights
         self._shared = shared
         self._contents = contents
-        self._files: WeakValueDictionary[InodeNumber, _File] = WeakValueDictionary()
-        self._locked: dict[InodeNumber, _File] = {}
+        self._files: WeakValueDictionary[InodeNumber, _LockedFile] = WeakValueDictionary()
+        self._locked: dict[InodeNumber, _LockedFile] = {}
         self._per_user: Counter[int] = Counter()
-        self._waiting: dict[RangeCall, _File] = {}
+        self._waiting: dict[RangeCall, _LockedFile] = {}
 
     def recover(self) -> None:
         """Takes over the locks of a dead worker, as far as their files are still open."""
@@ -110,7 +111,9 @@ class RecordLocks:
                 InodeNumber(int(key.removeprefix(NOTE))),
                 msgspec.msgpack.decode(value, type=_Saved),
             )
-            file = self._files[number] = _File(number, self._rights, is_memory=saved.is_memory)
+            file = self._files[number] = _LockedFile(
+                number, self._rights, is_memory=saved.is_memory
+            )
             ranges = [lock for lock in saved.ranges if self._vfs.open_files.is_open(lock.node)]
             for claim in saved.claims if ranges else ():
                 (file.right if claim.scope == RANGES else file.log_right).adopt(claim)
@@ -120,7 +123,7 @@ class RecordLocks:
         """Forgets the locks of an earlier mount."""
         self._index.db.execute("DELETE FROM note WHERE key GLOB ?", (NOTE + "*",))
 
-    async def _file(self, node: int) -> _File:
+    async def _file(self, node: int) -> _LockedFile:
         """Returns the locks of a file, which all nodes know afterwards. Raises FsError."""
         if (file := self._locked.get(self._number_of(node))) is not None:
             return file
@@ -131,7 +134,7 @@ class RecordLocks:
         number = self._number_of(node)
         file = self._files.get(number)
         if file is None or (file.is_memory != is_memory and not file.ranges):
-            file = self._files[number] = _File(number, self._rights, is_memory=is_memory)
+            file = self._files[number] = _LockedFile(number, self._rights, is_memory=is_memory)
         return file
 
     def _names(self, node: int) -> list[tuple[InodeNumber, bytes]]:
@@ -156,7 +159,7 @@ class RecordLocks:
         self._add(file, wanted)
         return True
 
-    def _is_prepared(self, file: _File, wanted: Range) -> bool:
+    def _is_prepared(self, file: _LockedFile, wanted: Range) -> bool:
         if not file.right.is_undisputed or not file.right.covers(_need_of(wanted)):
             return False
         if file.refreshing.locked() or self._covers_contents(wanted):
@@ -170,7 +173,7 @@ class RecordLocks:
         attr = self._index.attr(wanted.node)
         return attr is None or wanted.first <= attr.size
 
-    def _has_changes(self, file: _File, ending: Range) -> bool:
+    def _has_changes(self, file: _LockedFile, ending: Range) -> bool:
         """Returns whether the end of an owner's write locks in a range needs `_publish`."""
         nodes = file.written_under(ending)
         return bool(nodes) and (
@@ -219,7 +222,7 @@ class RecordLocks:
             self._contents.end(wanted.node)  # another thread has closed the file meanwhile
         await file.right.offer()
 
-    def _undo(self, file: _File, wanted: Range, before: list[Range]) -> None:
+    def _undo(self, file: _LockedFile, wanted: Range, before: list[Range]) -> None:
         """Takes a lock back. A write lock that has become a read lock stays one: others may have joined it."""
         ranges = without(file.ranges, wanted)
         for lock in filter(wanted.overlaps, before):
@@ -229,7 +232,7 @@ class RecordLocks:
         self._set(file, ranges)
         file.right.note_use()
 
-    async def _wait(self, file: _File, call: RangeCall, patience_s: float) -> None:
+    async def _wait(self, file: _LockedFile, call: RangeCall, patience_s: float) -> None:
         """Returns when a lock can be added."""
         wanted = call.range
         self._require_room(wanted.uid)
@@ -257,7 +260,7 @@ class RecordLocks:
             del self._waiting[call]
             self._per_user[wanted.uid] -= 1
 
-    def _wait_s(self, file: _File, call: RangeCall, blocker: Range) -> float:
+    def _wait_s(self, file: _LockedFile, call: RangeCall, blocker: Range) -> float:
         """Returns how long a call may wait for a lock of this node. Raises FsError EAGAIN or EDEADLK."""
         if not call.may_wait:
             left_s = file.closing_until_s.get(blocker.opening, -math.inf) - trio.current_time()
@@ -274,7 +277,7 @@ class RecordLocks:
                 raise FsError(errno.EDEADLK)
         return math.inf
 
-    async def _refresh(self, file: _File, call: RangeCall, *, is_locking: bool) -> None:
+    async def _refresh(self, file: _LockedFile, call: RangeCall, *, is_locking: bool) -> None:
         """Shows the newest contents to the caller, and to descriptors without a lock.
 
         The connections of SQLite in one process rely on each other's locks.
@@ -330,7 +333,7 @@ class RecordLocks:
 
     # SQLite in WAL mode
 
-    def _database_of(self, node: int) -> _File | None:
+    def _database_of(self, node: int) -> _LockedFile | None:
         """Returns the locked file NAME, if the node id is that of NAME-shm."""
         for directory, name in self._names(node):
             if name.endswith(SQLITE_MEMORY):
@@ -338,7 +341,7 @@ class RecordLocks:
                 return None if attr is None else self._locked.get(self._number_of(attr.ino))
         return None
 
-    def _open_log(self, database: _File) -> int | None:
+    def _open_log(self, database: _LockedFile) -> int | None:
         """Returns the node id of NAME-wal, if a version of it is open."""
         for directory, name in self._names(self._index.node_ids.node(database.number)):
             attr = self._index.lookup(directory, name + SQLITE_LOG)
@@ -346,13 +349,15 @@ class RecordLocks:
                 return attr.ino
         return None
 
-    def _lacks_log_right(self, memory: _File, wanted: Range) -> _File | None:
+    def _lacks_log_right(self, memory: _LockedFile, wanted: Range) -> _LockedFile | None:
         """Returns the database if a lock would let SQLite write to it, and this node may not do that yet."""
-        database = self._database_of(wanted.node) if begins_writing(wanted, memory.ranges) else None
+        if not begins_writing(wanted, memory.ranges):
+            return None
+        database = memory.database = memory.database or self._database_of(wanted.node)
         is_ready = database and database.log_right.granted and not database.refreshing.locked()
         return None if is_ready else database
 
-    async def _claim_log(self, database: _File) -> None:
+    async def _claim_log(self, database: _LockedFile) -> None:
         """Makes this node the only writer of a database. Raises FsError EAGAIN."""
         async with database.refreshing:
             if database.log_right.granted:
@@ -368,7 +373,7 @@ class RecordLocks:
                 raise
             self._set(database, database.ranges)
 
-    async def _require_newest_log(self, database: _File) -> None:
+    async def _require_newest_log(self, database: _LockedFile) -> None:
         """Raises FsError EAGAIN if another node has written since a connection on this node has begun."""
         if (node := self._open_log(database)) is not None:
             is_newest = await self._shared.is_newest(node)
@@ -389,7 +394,7 @@ class RecordLocks:
                 await file.right.offer()
                 await file.log_right.give_up()
 
-    async def _publish(self, file: _File, call: RangeCall) -> None:
+    async def _publish(self, file: _LockedFile, call: RangeCall) -> None:
         nodes = file.written_under(call.range)
         for node in nodes:
             await self._contents.publish(node | FH_WRITABLE)
@@ -440,19 +445,19 @@ class RecordLocks:
         if self._per_user[uid] >= MAX_PER_USER:
             raise FsError(errno.ENOLCK, f"user {uid} has {MAX_PER_USER} locks on this node")
 
-    def _add(self, file: _File, wanted: Range) -> None:
+    def _add(self, file: _LockedFile, wanted: Range) -> None:
         self._require_room(wanted.uid)
         self._set(file, including(file.ranges, wanted), may_fail=True)
         file.right.note_use()
 
-    def _remove(self, file: _File, freed: Range) -> None:
+    def _remove(self, file: _LockedFile, freed: Range) -> None:
         ranges = without(file.ranges, freed)
         if len(ranges) > len(file.ranges):
             self._require_room(freed.uid)
         self._set(file, ranges)
         file.right.note_use()
 
-    def _set(self, file: _File, ranges: list[Range], *, may_fail: bool = False) -> None:
+    def _set(self, file: _LockedFile, ranges: list[Range], *, may_fail: bool = False) -> None:
         try:
             self._save(file, ranges)
         except sqlite3.OperationalError as error:
@@ -476,10 +481,11 @@ class RecordLocks:
             self._locked[file.number] = file
         elif self._locked.pop(file.number, None) and file.log_right.granted:
             self._rights.watch(file.log_right)
-        file.changed.set()
-        file.changed = trio.Event()
+        if self._waiting:
+            file.changed.set()
+            file.changed = trio.Event()
 
-    def _save(self, file: _File, ranges: list[Range]) -> None:
+    def _save(self, file: _LockedFile, ranges: list[Range]) -> None:
         key = f"{NOTE}{file.number}"
         if ranges:
             claims = [*file.right.granted.values(), *file.log_right.granted.values()]

@@ -32,7 +32,7 @@ from fs.cache.manager import CacheManager
 from fs.cache.open_files import OpenFiles, with_backing_status
 from fs.cache.reclaimer import LARGE_BYTES
 from fs.errors import FsError, not_found
-from fs.metadata.catalog import Catalog, Overtaken, SharedCatalog, no_fault
+from fs.metadata.catalog import Catalog, EditOvertaken, SharedCatalog, no_fault
 from fs.metadata.database import Index
 from fs.metadata.logs import SMALL_LOG_BYTES
 from fs.posix.names import KeyChecks, require_length, require_rename_flags, require_unreserved
@@ -782,7 +782,7 @@ class Vfs:
         if self.shared is None or self._copies is None:
             await self.catalog.set_attr(attr)
             return
-        with contextlib.suppress(Overtaken):
+        with contextlib.suppress(EditOvertaken):
             await self.shared.set_contents(attr)
             return
         await self._copies.reconcile(attr.ino)

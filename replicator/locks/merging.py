@@ -23,7 +23,7 @@ from fs.cache.arena import data_name
 from fs.checkpoints.aside import CONFLICT, folder_name
 from fs.errors import FsError
 from fs.keeper.tree import FileTree
-from fs.metadata.catalog import Overtaken
+from fs.metadata.catalog import EditOvertaken
 from fs.metadata.paths import ObjectKeys
 from fs.posix.lock_rights import Need, Right, Rights
 from fs.posix.slices import merge
@@ -131,7 +131,7 @@ class Merger:
     async def _try(self, node: int) -> bool:
         """Returns False if the newest version has changed meanwhile, or is changing."""
         await self._files.read_record(node)
-        with contextlib.suppress(Overtaken):  # another descriptor may have settled the matter
+        with contextlib.suppress(EditOvertaken):  # another descriptor may have settled the matter
             await self._catalog.set_contents(self._next_version(node))
             return True
         recorded, newest = self._index.attr(node), self._index.current_attr(node)
@@ -153,7 +153,7 @@ class Merger:
             try:
                 if not bases or not await self._merge(base, bases, newest.ino):
                     await self._end_conflict(node, newest.ino)
-            except Overtaken:
+            except EditOvertaken:
                 return False
         return True
 

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Protocol
 
 from fs.errors import FsError, exists
-from fs.metadata.catalog import LocalCatalog, Overtaken
+from fs.metadata.catalog import EditOvertaken, LocalCatalog
 from fs.types import BLOCK_BYTES, NO_INODE, Attr, InodeNumber, Op
 from replicator.metadata.changes import Namespace
 from replicator.metadata.edits import Edits, has_same_bytes
@@ -92,7 +92,7 @@ class InodeWriter:
     async def set_attr(self, attr: Attr, *, yields: bool = False) -> None:
         """Replaces an inode's attributes. A new version of a file becomes visible to all nodes.
 
-        *yields*: raise Overtaken instead of replacing the changes of another node, unless etcd is unreachable.
+        *yields*: raise EditOvertaken instead of replacing the changes of another node, unless etcd is unreachable.
         """
         recorded = self._index.attr(attr.ino)
         if recorded is not None and (place := self._edits.refused_at(recorded)) is not None:
@@ -220,7 +220,7 @@ class InodeWriter:
 
     def _yield_to(self, node: int, published: Record) -> None:
         if not self._access.is_offline and not self._is_fenced(node, published):
-            raise Overtaken
+            raise EditOvertaken
 
     async def publish(
         self, attr: Attr, place: Place | None = None, op: Op = NO_OP, *, yields: bool = False
