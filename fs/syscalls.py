@@ -18,6 +18,11 @@ PR_SET_PDEATHSIG = 1  # of prctl(2)
 _SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33
 _MFD_CLOEXEC = 1
 _SYS_PIDFD_OPEN, _SYS_OPENAT2 = 434, 437  # on all architectures
+# glibc has functions for these from 2.27 on
+_SYSCALL_NUMBERS = {
+    "x86_64": {"memfd_create": 319, "copy_file_range": 326},
+    "aarch64": {"memfd_create": 279, "copy_file_range": 285},
+}.get(os.uname().machine, {})
 _RESOLVE_CACHED = 0x20
 _COPY_BYTES = 8 << 20
 
@@ -104,6 +109,8 @@ def is_open_for_writing(fd: int) -> bool:
 
 def _call(name: str, result_type: type, *arguments: object) -> int:
     function = getattr(libc, name, None)
+    if function is None and name in _SYSCALL_NUMBERS:
+        return _call("syscall", ctypes.c_long, ctypes.c_long(_SYSCALL_NUMBERS[name]), *arguments)
     if function is None:
         raise OSError(errno.ENOSYS, f"libc has no {name}; ckptfs needs glibc 2.27 or later")
     function.restype = result_type
