@@ -17,6 +17,7 @@ from __future__ import annotations
 import stat
 
 from fs.storage.base import ListedObject, ObjectInfo, ObjectStore, Page
+from fs.storage.local_ids import local_gid, local_uid
 from fs.storage.object_metadata import (
     FILE,
     SYMLINK,
@@ -103,8 +104,8 @@ def attr_from_metadata(before: Attr, info: ObjectInfo, target: bytes | None) -> 
     meta = parse_metadata(info.meta, info.size)
     at_ns = info.modified_ns if meta.mtime_ns is None else meta.mtime_ns
     attr = before._replace(
-        uid=before.uid if meta.uid is None or meta.uid > MAX_ID else meta.uid,
-        gid=before.gid if meta.gid is None or meta.gid > MAX_ID else meta.gid,
+        uid=before.uid if meta.uid is None or meta.uid > MAX_ID else local_uid(meta.uid),
+        gid=before.gid if meta.gid is None or meta.gid > MAX_ID else local_gid(meta.gid),
         atime_ns=at_ns,
         mtime_ns=at_ns,
         ctime_ns=at_ns,

@@ -16,8 +16,8 @@ from __future__ import annotations
 
 import io
 import os
-from collections.abc import Mapping
-from typing import NamedTuple, Protocol
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple, Protocol, cast
 
 from fs.errors import CkptfsError
 
@@ -72,6 +72,10 @@ def require_etag(name: str, etag: str, expect: str | None) -> None:
     """Raises KeyTaken unless the object *name* has the expected ETag (None: any)."""
     if expect not in (None, etag):
         raise KeyTaken(f"{name} has the ETag {etag or '(none)'}, not {expect or '(none)'}")
+
+
+class CannotAppend(ObjectChanged):
+    """The object is not the beginning of the new contents, or cannot be changed in place."""
 
 
 class TransferDamaged(StoreError):
@@ -244,6 +248,31 @@ class ObjectStore(Protocol):
     def delete(self, key: str, expect: str | None = None) -> None:
         """Deletes an object, if it exists."""
         ...
+
+
+class PlainDirectory(Protocol):
+    """The further methods of a store whose objects are the files of a directory."""
+
+    def append(self, key: str, tail: bytes, meta: Meta, expect: str | None) -> str:
+        """Extends a file in place, if it has the checksums in *meta* then. Returns its ETag. Raises CannotAppend."""
+        ...
+
+    def set_times(self, key: str, times_ns: Mapping[str, int]) -> None:
+        """Sets the modification times of directories at or above a key, as far as they exist."""
+        ...
+
+    def status(self, prefix: str) -> os.stat_result | None:
+        """Returns the status of a directory ("": the top); None if it does not exist."""
+        ...
+
+    def keys_in(self, prefix: str) -> Sequence[str]:
+        """Returns the keys of a directory's entries, without looking at the files."""
+        ...
+
+
+def as_directory(store: ObjectStore) -> PlainDirectory | None:
+    """Returns a store, which may be wrapped, if it is a directory."""
+    return cast("PlainDirectory", store) if hasattr(store, "keys_in") else None
 
 
 class RangeReader(Protocol):

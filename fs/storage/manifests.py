@@ -17,7 +17,8 @@ import msgspec
 
 from fs.checkpoints.records import MAX_RECORD_BYTES, Habit, SavedFile, series_id
 from fs.storage.base import MANIFESTS, SPARE, ObjectMissing, ObjectStore, StoreRefused
-from fs.storage.object_metadata import is_usable_part
+from fs.storage.local_ids import local_gid, local_uid
+from fs.storage.object_metadata import PREFIX, is_usable_part
 from fs.types import InodeNumber
 
 T = TypeVar("T")
@@ -54,7 +55,7 @@ class ListedFile(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def as_file(self, ino: InodeNumber) -> SavedFile:
         mode = self.mode if stat.S_ISDIR(self.mode) else self.mode & ~(stat.S_ISUID | stat.S_ISGID)
-        attributes = self.mtime_ns, mode, self.uid, self.gid
+        attributes = self.mtime_ns, mode, local_uid(self.uid), local_gid(self.gid)
         return SavedFile(self.path, ino, self.generation, self.size, *attributes, self.text)
 
 
@@ -121,12 +122,14 @@ def read_record(store: ObjectStore, key: str, kind: type[T]) -> T | None:
         raise StoreRefused(f"cannot read {store.url(key)}: {text}") from None
 
 
-def write_record(store: ObjectStore, key: str, record: object) -> None:
-    """Writes a record, or deletes it (None). Blocks. Raises StoreError."""
+def write_record(store: ObjectStore, key: str, record: object, mode: int = 0) -> None:
+    """Writes a record, or deletes it (None). *mode*: of its file in a directory. Blocks. Raises StoreError."""
     if record is None:
         store.delete(key)
     else:
-        store.put(key, msgspec.json.encode(record), {})
+        store.put(
+            key, msgspec.json.encode(record), {PREFIX + "mode": f"{mode:04o}"} if mode else {}
+        )
 
 
 def list_unfinished(store: ObjectStore) -> list[str]:

@@ -24,6 +24,7 @@ STORE_FORMAT = 1  # of object metadata and of the hidden objects; the owner reco
 PREFIX = "ckptfs-"
 _PRIVATE = 0xF700
 TARGET_IN_META_BYTES = 512  # longer symlink targets are only in the body
+ALL_READERS = stat.S_IRGRP | stat.S_IROTH
 
 FILE, DIRECTORY, SYMLINK = "file", "directory", "symlink"
 _KIND_MODES = {FILE: stat.S_IFREG, DIRECTORY: stat.S_IFDIR, SYMLINK: stat.S_IFLNK}
@@ -98,6 +99,14 @@ def metadata_of(attr: Attr, digests: Digests | None, target: bytes | None = None
         meta["target"] = quote(target, safe="/")
     fields = {PREFIX + name: value for name, value in meta.items()}
     return fields if digests is None else fields | digests_as_metadata(digests)
+
+
+def readers_of(mode: int, *, has_group: bool) -> int:
+    """Returns the read bits of a group and of all others, if they may read a file. *has_group*: it is the file's."""
+    bits = mode & mode << 2 if stat.S_ISDIR(mode) else mode
+    if has_group:
+        return bits & ALL_READERS
+    return ALL_READERS if bits & ALL_READERS == ALL_READERS else 0
 
 
 def foreign_metadata(meta: Mapping[str, str]) -> dict[str, str]:

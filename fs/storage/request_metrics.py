@@ -46,9 +46,9 @@ class Histogram:
 
 
 _CALLS = frozenset(
-    "check put start put_part complete abort parts read_into read head list copy delete".split()
+    "check put start put_part complete abort parts read_into read head list copy delete append".split()
 )
-_BODY_AT = {"put": 1, "put_part": 3}  # position of the argument that is uploaded
+_BODY_AT = {"put": 1, "append": 1, "put_part": 3}  # position of the argument that is uploaded
 FAILED = ("refused", "failed")
 STALE_S = 120.0  # longer than any wait between two retries
 BOUNDS_S = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)

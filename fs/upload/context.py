@@ -73,8 +73,8 @@ class RemoteFiles(Protocol):
         """Makes other nodes hold these versions until the block ends, even if the files are deleted."""
         ...
 
-    async def read(self, attr: Attr) -> bytes:
-        """Returns the contents of a small file. Raises FsError."""
+    async def read(self, attr: Attr, offset: int = 0) -> bytes:
+        """Returns the contents of a small file, or the end of a large one, which is not verified. Raises FsError."""
         ...
 
     async def digests(self, key: str, attr: Attr) -> Digests:
@@ -139,11 +139,15 @@ DAMAGED_COPY = (
 
 @dataclass(frozen=True)
 class TransferSizes:
-    """Sizes and limits of uploads. *part_bytes* grows for files that would have too many parts."""
+    """Sizes and limits of uploads. *part_bytes* grows for files that would have too many parts.
+
+    *file_part_bytes*: a larger size for parts that are sent from a file, and so need no buffer.
+    """
 
     part_bytes: int = 16 << 20
     single_put_bytes: int = 8 << 20
     uploads: int = 4
+    file_part_bytes: int = 0
 
 
 @dataclass

@@ -22,6 +22,7 @@ from collections.abc import AsyncIterator, Collection, Iterator
 from typing import NamedTuple
 
 from fs.checkpoints.aside import is_aside
+from fs.checkpoints.names import is_log
 from fs.keeper.book import SeriesBook
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable, StoredObject
@@ -182,6 +183,8 @@ class Differences:
         self.changes: Counter[str] = Counter()  # how often each unit has changed
         self.pointers: dict[str, Difference] = {}
         self.forced: set[str] = set()  # files that a user wants uploaded
+        self.logs: set[str] = set()  # with new lines, outside of checkpoints
+        self.touched: set[str] = set()  # directories that differ only in their time
         self.decisions: dict[str, UploadDecision] = {}  # of differences that are not uploaded now
         self.saving: Counter[str] = Counter()  # files with new contents, by checkpoint
         self._savers: dict[str, Counter[int]] = {}  # the same without directories, by owner
@@ -212,7 +215,7 @@ class Differences:
         for table in (
             self._queue, self._moved, self._scanned, self._unit_of, self._keys_of, self.units,
             self.changes, self.pointers, self.forced, self.decisions, self.saving, self._savers,
-            self.displaced, self._deleting,
+            self.displaced, self._deleting, self.logs, self.touched,
         ):  # fmt: skip
             table.clear()
         self._counts, self._skipped, self._bytes = PathCounts(), PathCounts(), PathCounts()
@@ -387,6 +390,8 @@ class Differences:
         if (attr is None and old is None) or (
             is_same and attr is not None and old is not None and old.has_attributes_of(attr)
         ):
+            if attr is not None and old is not None and attr.mtime_ns != old.mtime_ns:
+                self.touched.add(key)
             self._remove(key)
             return False
         before = self.at(key)
@@ -443,6 +448,8 @@ class Differences:
             self.pointers[found.key] = found
         if found.forced and found.new is not None:
             self.forced.add(found.key)
+        if found.has_new_contents and not found.checkpoint and is_log(found.key):
+            self.logs.add(found.key)
         self._count(found, 1)
         name, new = found.checkpoint, found.new
         if new is not None and (found.old is None or found.old.ino != new.attr.ino):
@@ -501,6 +508,7 @@ class Differences:
         if not self.units[found.unit]:
             del self.units[found.unit]
         self.forced.discard(key)
+        self.logs.discard(key)
         self.pointers.pop(key, None)
         self.displaced.pop(key, None)
         self._count(found, -1)

@@ -172,7 +172,8 @@ class MultipartUpload:
 
     async def _attempt(self) -> CompletedParts:
         """Uploads the parts that the store does not have yet. Raises VersionLost, UploadMissing."""
-        part_bytes = part_bytes_for(self._transfer, self.size)
+        transfer = self._transfer
+        part_bytes = max(part_bytes_for(transfer, self.size), transfer.sizes.file_part_bytes)
         return await self._delegate(part_bytes) or await self._send_each_part(part_bytes)
 
     async def _delegate(self, part_bytes: int) -> CompletedParts | None:

@@ -21,16 +21,19 @@ from weakref import WeakValueDictionary
 
 import trio
 
+from fs.checkpoints.names import is_log
 from fs.errors import FsError
 from fs.metadata.object_table import UNKNOWN_MTIME_NS, StoredObject
 from fs.storage.base import (
     SPARE,
+    CannotAppend,
     KeyTaken,
     ObjectChanged,
     ObjectInfo,
     ObjectMissing,
     StoreRefused,
     UploadMissing,
+    as_directory,
 )
 from fs.storage.checksums import MIN_BLOCK_BYTES, Digests, digest
 from fs.storage.object_metadata import foreign_metadata, metadata_of, parse_metadata
@@ -38,6 +41,7 @@ from fs.storage.retry import KeyRefused
 from fs.types import Attr
 from fs.upload.context import DAMAGED_COPY, TransferContext
 from fs.upload.differences import Differences, Version
+from fs.upload.directory_times import copy_times
 from fs.upload.multipart import CompletedParts, begin_upload
 from fs.upload.proof import GuardedChange, KnownObject, head_or_none, is_from_ckptfs
 from fs.upload.reupload import Reupload
@@ -46,6 +50,7 @@ from fs.upload.stored_tables import update_table
 log = logging.getLogger("ckptfs.upload")
 
 PERMISSION_POLL_S = 0.1
+MAX_APPEND_BYTES = 64 << 20
 Check = Callable[[], None]
 
 
@@ -66,6 +71,7 @@ class ObjectWriter:
         self._locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
         self._copies: set[int] = set()
         self._reuploads: set[Reupload] = set()
+        self._rewritten: set[str] = set()  # logs whose next version replaces the object
         self.written_objects = 0
         self.written_bytes = 0
 
@@ -84,8 +90,47 @@ class ObjectWriter:
             target = data
         meta = metadata_of(attr, digests, target)
         wanted = StoredObject.of_version(key, attr, version.names)
-        request = partial(transfer.store.put, key, data, meta)
+        directory, offset = as_directory(transfer.store), self.append_offset(key, attr)
+
+        def request(expect: str | None) -> str:
+            if directory is not None and offset is not None and expect:
+                with contextlib.suppress(CannotAppend):
+                    return directory.append(key, data[offset:], meta, expect)
+            return transfer.store.put(key, data, meta, expect)
+
         await self._change(key, wanted, "uploading", request, check, digests)
+
+    def append_offset(self, key: str, attr: Attr) -> int | None:
+        """Returns the size of a log's object, if the store may need only the bytes after it."""
+        transfer = self._transfer
+        if as_directory(transfer.store) is None or key in self._rewritten or not is_log(key):
+            return None
+        old, number_of = transfer.objects.get(key), transfer.index.node_ids.ino
+        if old is None or not stat.S_ISREG(attr.mode) or number_of(old.ino) != number_of(attr.ino):
+            return None
+        return old.size if 0 <= attr.size - old.size <= MAX_APPEND_BYTES else None
+
+    async def append(
+        self, key: str, version: Version, tail: bytes, digests: Digests, check: Check
+    ) -> None:
+        """Uploads the end of a large log. After CannotAppend, the log has no `append_offset`."""
+        directory, attr = as_directory(self._transfer.store), version.attr
+        assert directory is not None
+        wanted = StoredObject.of_version(key, attr, version.names)
+
+        def request(expect: str | None) -> str:
+            if not expect:
+                raise CannotAppend(f"{key} was deleted in the store")
+            return directory.append(key, tail, metadata_of(attr, digests), expect)
+
+        try:
+            if self._transfer.is_damaged(attr, digests):
+                raise CannotAppend(DAMAGED_COPY)
+            await self._change(key, wanted, "appending to", request, check, digests)
+        except CannotAppend as error:
+            log.info("%s; uploading all of the log", error)
+            self._rewritten.add(key)
+            raise
 
     async def _intact_contents(self, key: str, attr: Attr, data: bytes) -> tuple[bytes, Digests]:
         """Returns *data* or, if they are damaged, those of another node, with their checksums. Raises KeyRefused."""
@@ -221,7 +266,7 @@ class ObjectWriter:
     async def delete(self, key: str, check: Check) -> None:
         """Deletes an object."""
         found = self._transfer.objects.get(key)
-        if found is not None and not found.etag:
+        if found is not None and not found.etag and as_directory(self._transfer.store) is None:
             self._record(key, None)  # a directory without an object of its own
             return
 
@@ -272,6 +317,8 @@ class ObjectWriter:
                 wanted = wanted._replace(etag=etag, at_ns=wanted.at_ns or transfer.now_ns())
                 digests = digests or transfer.objects.digests(wanted.ino, wanted.version)
             await update_table(transfer, key, wanted, digests)
+            await copy_times(transfer, key)
+            self._rewritten.discard(key)
             before = self._record(key, wanted, entry_id)
             self.written_objects += 1
             self.written_bytes += 0 if wanted is None else wanted.size

@@ -7,13 +7,14 @@ Invariants:
 - A snapshot is published as a whole, even if the files change meanwhile. If contents are lost, the rest is planned
   again without them. After an error or a crash, the next round starts from a new snapshot.
 - An object that is the only copy of something still needed is copied to a spare key before it is replaced or deleted.
-- A file that a user or fsync(2) waits for does not wait for a round, if no pointer can name it.
+- A file that a user or fsync(2) waits for does not wait for a round, if no pointer can name it. Nor does a log in a
+  directory store.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from functools import partial
 from typing import NamedTuple, TypeVar
 
@@ -23,15 +24,16 @@ from fs.keeper.keeper import Keeper
 from fs.keeper.site import Names, Site
 from fs.metadata.paths import paths_above
 from fs.policy.series import UploadAction, UploadDecision
-from fs.storage.base import SPARE
+from fs.storage.base import SPARE, as_directory
 from fs.threads import in_slices
 from fs.upload.context import TransferContext
 from fs.upload.differences import Difference
+from fs.upload.directory_times import copy_times
 from fs.upload.multipart import AbandonedUploads, MultipartUpload
 from fs.upload.multipart_table import UploadEntry
 from fs.upload.object_writer import ObjectWriter
 from fs.upload.plan import PathSet
-from fs.upload.round import Round
+from fs.upload.round import Round, Sending
 from fs.upload.running_uploads import RunningUploads
 from fs.upload.scheduler import Schedule
 from fs.upload.store_side import SafeStore
@@ -43,6 +45,7 @@ SETTLE_S = 0.02  # changes that come together are published together
 REVIEW_S = 1.0  # rules depend on the time
 REVIEWS_PER_S = 2000  # differences that wait, and are planned again
 URGENT_UPLOADS = 4
+LOG_PATIENCE_S = 10.0  # with a round that is busy with a checkpoint
 
 
 class UploadProgress(NamedTuple):
@@ -71,10 +74,13 @@ class Publisher:
         self.safe = SafeStore(transfer, schedule, names, self.reconsider)
         self.keeper = Keeper(schedule.book, names, site, self.safe)
         self.claimed: dict[str, trio.Event] = {}  # keys that are uploaded beside a round
+        self.sending: dict[tuple[int, int], Sending] = {}  # versions, in a directory store
+        self._is_directory = as_directory(transfer.store) is not None
         self.extra_steps = trio.Semaphore(int(transfer.caller.limiter.total_tokens) - 1)
         self.uploads = RunningUploads(transfer, self._start_task)
         self._abandoned = AbandonedUploads(transfer, self._is_wanted)
-        self._rounds: set[str] = set()
+        self._is_touching = False
+        self._rounds: dict[str, float] = {}  # unit -> when its round began
         self._oldest_ns: dict[str, int | None] = {}  # unit -> since when its oldest change waits
         self._reviews: dict[str, tuple[int, float]] = {}  # unit -> its changes so far, next review
         self._wakeup = trio.Event()
@@ -126,6 +132,7 @@ class Publisher:
 
     async def run(self) -> None:
         """Publishes until cancelled."""
+        self._is_touching = False
         self._rounds.clear()
         self.uploads.clear()
         self.claimed.clear()
@@ -140,6 +147,7 @@ class Publisher:
                 self.nursery.start_soon(self._sweep)
                 self.nursery.start_soon(self._end_early_uploads)
                 self.nursery.start_soon(self._follow_keeper)
+                self.nursery.start_soon(self._copy_times)
                 await self._loop()
         finally:
             self.nursery = None
@@ -154,11 +162,24 @@ class Publisher:
             await self.schedule.book.progress.next.wait()
             self.report_progress()
 
+    async def _copy_times(self) -> None:
+        """Passes on the times that programs set on directories, as `cp -a` does at its end."""
+        touched = self.differences.touched
+        while self._is_directory:
+            await self.wait_until(lambda: bool(touched) and self.transfer.may_commit())
+            self._is_touching = True
+            while touched:
+                await self._guarded(partial(copy_times, self.transfer, touched.pop()))
+            self._is_touching = False
+            self.report_progress()
+
     def is_idle(self) -> bool:
         """Returns whether the store has everything that the rules allow."""
         differences = self.differences
         if not all(map(self.transfer.holds, differences.retention.being_read)):
             return False  # a spare object is about to be deleted
+        if self._is_touching or (self._is_directory and differences.touched):
+            return False
         is_uploaded = differences.is_current and differences.count() == differences.count_skipped()
         if is_uploaded and self.transfer.caller.troubles:
             return not self.safe.units()  # a mark of an unfinished series is not worth waiting for
@@ -169,6 +190,8 @@ class Publisher:
             await self._guarded(self.differences.update)
             await self._guarded(self._start_rounds)
             self._forget_reviews()
+            if not self._is_directory:
+                self.differences.touched.clear()
             self.report_progress()
             with trio.move_on_after(REVIEW_S):
                 await self._wakeup.wait()
@@ -330,9 +353,9 @@ class Publisher:
         )
         await self._start_urgent(self.nursery)
         unsure = map(self.differences.unit_of, self.transfer.objects.unsure())
-        for unit in {*self.differences.units, *unsure, *self.safe.units()} - self._rounds:
+        for unit in {*self.differences.units, *unsure, *self.safe.units()} - self._rounds.keys():
             if self._is_due(unit):
-                self._rounds.add(unit)
+                self._rounds[unit] = trio.current_time()
                 self.nursery.start_soon(self._run_round, unit)
 
     async def _run_round(self, unit: str) -> None:
@@ -341,7 +364,7 @@ class Publisher:
         try:
             has_changed = await self._guarded(Round(self, unit).run)
         finally:
-            self._rounds.discard(unit)
+            self._rounds.pop(unit, None)
             if unit not in self.differences.units:
                 self._oldest_ns.pop(unit, None)
         if has_changed:
@@ -357,7 +380,7 @@ class Publisher:
     async def _start_urgent(self, nursery: trio.Nursery) -> None:
         """Uploads files that a user or fsync(2) waits for, beside the rounds."""
         named: set[str] | None = None
-        async for key in in_slices(list(self.differences.forced)):
+        async for key in in_slices([*self.differences.forced, *self._delayed_logs()]):
             if len(self.claimed) >= URGENT_UPLOADS:
                 return
             found = self.differences.at(key)
@@ -375,6 +398,18 @@ class Publisher:
             if may_upload:
                 self.claimed[key] = trio.Event()
                 nursery.start_soon(self._upload_now, found)
+
+    def _delayed_logs(self) -> Iterator[str]:
+        """Yields the logs that are due, but wait for a long round."""
+        early_s, now_ns = trio.current_time() - LOG_PATIENCE_S, self.transfer.now_ns()
+        slow = {unit for unit, began_s in self._rounds.items() if began_s < early_s}
+        for key in self.differences.logs if self._is_directory and slow else ():
+            found = self.differences.at(key)
+            if found is None or found.unit not in slow:
+                continue
+            is_recent = found.old is not None and now_ns - found.old.at_ns < LOG_PATIENCE_S * 1e9
+            if not is_recent and self.schedule.decide(found, now_ns).action is UploadAction.UPLOAD:
+                yield key
 
     async def _upload_now(self, found: Difference) -> None:
         try:

@@ -9,6 +9,7 @@ Invariants:
 - In a cluster, the parts of files that are closed after the snapshot are sent early, for the next round. Otherwise the
   nodes that end a save late would be idle until this one ends. Parts belong to one key, so this leaves out temporary
   names, and new names of the files of this round: the store copies those.
+- A directory store gets the contents of a version once. Its other names become hard links.
 - Displaced objects leave first (fs.upload.displacer). The files that take their paths wait for that.
 """
 
@@ -23,7 +24,7 @@ import resource
 import stat
 from collections import Counter
 from collections.abc import Mapping
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import trio
 
@@ -37,7 +38,14 @@ from fs.keeper.keeper import Keeper
 from fs.metadata.object_table import StoredObject
 from fs.metadata.paths import paths_above
 from fs.policy.series import UploadAction, UploadDecision
-from fs.storage.base import SPARE, ObjectChanged, ObjectMissing, StoreError, UploadMissing
+from fs.storage.base import (
+    SPARE,
+    ObjectChanged,
+    ObjectMissing,
+    StoreError,
+    UploadMissing,
+    as_directory,
+)
 from fs.storage.checksums import hash_file
 from fs.storage.manifests import spare_key
 from fs.storage.retry import KeyRefused
@@ -72,6 +80,13 @@ _PATH_TAKEN = UploadDecision(
 _ONLY_COPY = UploadDecision(UploadAction.HOLD, "it is the only copy of a file that was moved")
 
 
+class Sending(NamedTuple):
+    """The key under which a round sends a version, and the end of that round."""
+
+    key: str
+    ended: trio.Event
+
+
 class RoundOwner(Protocol):
     """The state that all rounds share. fs.upload.publisher describes the methods."""
 
@@ -82,6 +97,7 @@ class RoundOwner(Protocol):
     safe: SafeStore
     uploads: RunningUploads
     claimed: dict[str, trio.Event]
+    sending: dict[tuple[int, int], Sending]
     extra_steps: trio.Semaphore
 
     @property
@@ -120,6 +136,9 @@ class Round:
         self._series: set[KeptSeries] = set()  # that get new objects
         self._began_s = trio.current_time()
         self._is_alone = False
+        self._is_directory = as_directory(publisher.transfer.store) is not None
+        self._sent: list[tuple[int, int]] = []  # its entries in `sending`
+        self._ended = trio.Event()
         self._has_changed = False
         self._refused_pointer = ""  # why the store does not delete one
         self._blocking: set[str] = set()  # keys that are deleted before new objects appear
@@ -197,6 +216,7 @@ class Round:
                 await self._put(found)
 
     def _close(self) -> None:
+        self._end_sending()
         self._publisher.schedule.uploading -= self._checkpoints
         for upload in self._uploads.values():
             self._publisher.uploads.end(upload)
@@ -339,16 +359,51 @@ class Round:
         if found.new is None or not found.has_new_contents or not stat.S_ISREG(found.new.attr.mode):
             return False
         transfer, attr = self._transfer, found.new.attr
+        if (
+            found.key not in self._uploads
+            and self._writer.append_offset(found.key, attr) is not None
+        ):
+            return False
         is_large = attr.size > transfer.sizes.single_put_bytes or found.key in self._uploads
         if not is_large and attr.size > MAX_RELAYED_BYTES and found.key not in self._pins:
             is_large = transfer.can_delegate(attr, is_here=False)
         return is_large and self._find_copy(attr) is None
+
+    async def _first_names(self, uploads: list[Difference]) -> list[Difference]:
+        """Returns one name of each version to send. Waits for rounds that send one under another name."""
+        sending, first = self._publisher.sending, dict[tuple[int, int], Difference]()
+        self._end_sending()  # so no two rounds wait for each other
+        async for found in in_slices(uploads):
+            if found.new and found.size and not self._find_copy(found.new.attr):
+                first.setdefault((found.new.attr.ino, found.new.attr.version), found)
+        while rivals := [
+            sending[version]
+            for version in first.keys() & sending.keys()
+            if sending[version].key != first[version].key
+        ]:
+            if self._is_alone:  # that round may be waiting for this key
+                await trio.sleep(RETRY_S)
+                raise SnapshotOutdated
+            await rivals[0].ended.wait()
+        self._sent = list(first.keys() - sending.keys())
+        sending.update(
+            (version, Sending(first[version].key, self._ended)) for version in self._sent
+        )
+        return list(first.values())
+
+    def _end_sending(self) -> None:
+        while self._sent:
+            del self._publisher.sending[self._sent.pop()]
+        self._ended.set()
+        self._ended = trio.Event()
 
     async def _send_parts(self, uploads: list[Difference]) -> dict[str, UploadDecision]:
         """Uploads the parts of large files, from all nodes at once. Returns the files whose contents were lost."""
         transfer, running = self._transfer, self._publisher.uploads
         lost: dict[str, UploadDecision] = {}
         waits: dict[str, trio.CancelScope] = {}
+        if self._is_directory:
+            uploads = await self._first_names(uploads)
         left = {
             found.key: found.new.attr
             async for found in in_slices(uploads)
@@ -408,6 +463,8 @@ class Round:
                 attr = found.new.attr
                 if (attr.ino, attr.version) not in sent and self._is_large(found):
                     queued.add(key)
+                    if self._is_directory and attr.nlink > 1:
+                        continue  # the next round chooses one of its names
                     sender = self._transfer.sender_of(attr, is_here=bool(attr.cached))
                     queues.add(sender, attr.size, functools.partial(self._send_early, key))
 
@@ -497,6 +554,8 @@ class Round:
         now = self._objects.get(key)
         if now is not None and now.has_contents_of(attr) and now.has_attributes_of(attr):
             return  # it was uploaded beside this round
+        if await self._is_overtaken(found):
+            return
         if self._transfer.is_path_taken(key):
             self._publisher.differences.decide(found, _PATH_TAKEN)
             return
@@ -513,6 +572,8 @@ class Round:
         try:
             if new.text is not None:
                 await self._writer.put(key, new, new.text, check)
+            elif self._is_directory and key.endswith("/") and (old := self._renamed_from(found)):
+                await self._copy(key, new, old, check)  # with its ACLs
             elif not stat.S_ISREG(attr.mode):
                 target = self._transfer.index.target(attr.ino) if stat.S_ISLNK(attr.mode) else b""
                 await self._writer.put(key, new, target or b"", check)
@@ -522,7 +583,11 @@ class Round:
                 await self._copy(key, new, source, check)
                 self._to_copy[attr.ino, attr.version] -= 1
             elif key in self._uploads or attr.size > self._transfer.sizes.single_put_bytes:
-                await self._complete(found, new, check)
+                offset = None if key in self._uploads else self._writer.append_offset(key, attr)
+                if offset is None:
+                    await self._complete(found, new, check)
+                else:
+                    await self._append(key, new, offset, check)
             else:
                 await self._writer.put(key, new, await self._read(key, attr), check)
         except (ObjectMissing, ObjectChanged, UploadMissing) as error:
@@ -530,6 +595,37 @@ class Round:
         self._has_changed = True
         self._publisher.report_progress()
         self._transfer.stored()
+
+    async def _is_overtaken(self, found: Difference) -> bool:
+        """Returns whether a later version of a log was uploaded beside this round, which goes on without it."""
+        if not self._is_directory or self._is_alone or found.checkpoint or not is_log(found.key):
+            return False
+        if (claimed := self._publisher.claimed.get(found.key)) is not None:
+            await claimed.wait()
+        return self._objects.get(found.key) not in (None, found.old)
+
+    def _renamed_from(self, found: Difference) -> StoredObject | None:
+        """Returns the object of a directory under its previous name."""
+        old = self._find_copy(found.new.attr) if found.new and found.has_new_contents else None
+        return old if old is not None and old.etag else None
+
+    async def _append(self, key: str, new: Version, offset: int, check: Check) -> None:
+        transfer, attr, pin = self._transfer, new.attr, self._pins.get(key)
+        try:
+            if pin is not None:
+                limiter = transfer.hashing.of(attr.size)
+                digests, _ = await run_in_thread(hash_file, pin.fd, attr.size, limiter=limiter)
+                tail = await run_in_thread(os.pread, pin.fd, attr.size - offset, offset)
+            elif transfer.remote is not None:
+                digests = await transfer.remote.digests(key, attr)
+                tail = await transfer.remote.read(attr, offset) if offset < attr.size else b""
+            else:
+                raise SnapshotOutdated
+        except (FsError, EOFError) as error:
+            raise SnapshotOutdated from error
+        if pin is not None and pin.is_lost:
+            raise SnapshotOutdated
+        await self._writer.append(key, new, tail, digests, check)
 
     async def _copy(self, key: str, new: Version, source: StoredObject, check: Check) -> None:
         try:

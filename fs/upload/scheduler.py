@@ -30,6 +30,7 @@ from fs.upload.differences import Difference, Differences
 
 REMOVAL_NS = 10**9  # a checkpoint that has lost a file since then is probably being removed
 UNKNOWN_REMOVAL_NS = 5 * 10**9  # until then, a numbered directory may follow its deleted file
+APPEND_INTERVAL_NS = 20 * 10**9  # users follow a log in the store
 TEMPORARY_NS = 600 * 10**9  # how long a file with a temporary name waits for its final one
 
 
@@ -37,6 +38,7 @@ class Schedule:
     """Applies the rules of *policy* to the differences between *index* and *objects*.
 
     *draining*: nothing is delayed. *has_memory_pressure*: memory is short, and only durable files can be evicted.
+    *is_directory*: the store is one, and takes only the new bytes of a log.
     """
 
     def __init__(
@@ -47,11 +49,14 @@ class Schedule:
         paths: ObjectKeys,
         policy: Policy,
         settle_s: float = 60.0,
+        *,
+        is_directory: bool = False,
     ) -> None:
         grouping = Grouping(objects, paths, policy)
         pointers = PointerFiles(index, paths, open_files.arena, grouping)
         self.book = SeriesBook(grouping, settle_s)
         self.differences = Differences(index, objects, paths, self.book, pointers)
+        self._is_directory = is_directory
         self.policy = policy
         self.draining = False
         self.awaited: list[str] = []  # paths for which `ckptfs wait` is running
@@ -266,6 +271,8 @@ class Schedule:
         is_awaited = any(path in self.awaited for path in paths_above(found.key))
         rule_ns = numbered.persist.every_ns if numbered.persist.mode is PersistMode.INTERVAL else 0
         interval_ns = upload_interval_ns(found.size, rule_ns)
+        if self._is_directory:
+            interval_ns = min(interval_ns, APPEND_INTERVAL_NS)
         left_ns = min(interval_ns, numbered.max_age_ns or interval_ns) - max(0, age_ns)
         if left_ns <= 0 or is_awaited or self.draining or self.has_memory_pressure:
             return UPLOAD

@@ -27,12 +27,14 @@ from fs.keeper.habits import MAX_LESSONS
 from fs.keeper.site import Names
 from fs.metadata.bucket_entries import MAX_VERSION
 from fs.metadata.object_table import StoredObject
+from fs.metadata.paths import paths_above
 from fs.storage import manifests
-from fs.storage.base import ObjectMissing, StoreRefused
+from fs.storage.base import ObjectMissing, StoreRefused, as_directory
+from fs.storage.local_ids import local_uid
 from fs.storage.manifests import LESSONS_KEY, ListedFile, Manifest, manifest_key, unfinished_key
-from fs.storage.object_metadata import parse_metadata
+from fs.storage.object_metadata import ALL_READERS, parse_metadata, readers_of
 from fs.threads import in_slices, run_in_thread
-from fs.types import NO_INODE, InodeNumber
+from fs.types import NO_INODE, ROOT_INO, InodeNumber
 from fs.upload.context import TransferContext
 from fs.upload.scheduler import Schedule
 from fs.upload.targets import StoreTargets
@@ -146,9 +148,23 @@ class SafeStore(StoreTargets):
         read = partial(manifests.read_record, self._transfer.store, key, Manifest)
         return await self._call(key, "reading", read)
 
+    def _mode_of(self, manifest: Manifest) -> int:
+        """Returns the mode of a manifest in a directory. It shows names and texts only to their readers."""
+        named = (*manifest.homes, *map(directory_of, manifest.rotated))
+        paths = {path for key in named for path in paths_above(key) if path}
+        texts = [file for file in (*manifest.files, *manifest.pointers) if file.text]
+        files: list[SavedFile | ListedFile] = [*texts, *manifest.directories]
+        files += filter(None, map(self._names.find, paths))
+        bits, top = ALL_READERS, self._transfer.index.attr(ROOT_INO)
+        for file in files:
+            bits &= readers_of(file.mode, has_group=top is not None and file.gid == top.gid)
+        return 0o600 | bits
+
     async def _write(self, key: str, manifest: Manifest | None) -> bool:
+        mode = self._mode_of(manifest) if manifest and as_directory(self._transfer.store) else 0
+
         def write() -> bool:
-            manifests.write_record(self._transfer.store, key, manifest)
+            manifests.write_record(self._transfer.store, key, manifest, mode)
             self.problem = ""
             return True
 
@@ -373,7 +389,9 @@ class SafeStore(StoreTargets):
     def _as_directory(self, listed: ListedFile) -> SavedFile:
         """Returns a directory with its inode, or with 0 if it is missing or belongs to another user now."""
         now = self._names.find(listed.path)
-        return listed.as_file(now.ino if now is not None and now.uid == listed.uid else NO_INODE)
+        return listed.as_file(
+            now.ino if now is not None and now.uid == local_uid(listed.uid) else NO_INODE
+        )
 
     def _as_stored(self, file: ListedFile) -> SavedFile:
         """Returns a file with the inode of its object, or with 0."""

@@ -50,6 +50,7 @@ from mount.monitoring.metrics_server import MetricsServer
 from mount.node.builder import build_worker, import_stages
 from mount.node.node import Node
 from mount.node.opening import open_resources, settings_in
+from mount.node.store import root_like_store
 from mount.upgrade.takeover import record_formats, require_same_formats
 
 log = logging.getLogger("ckptfs.worker")
@@ -164,7 +165,10 @@ async def _serve(
         except CkptfsError as error:
             link.send(type="failed", error=str(error))
             os._exit(1)
-        await _set_root(vfs, arguments["root"] if resources.fresh else {})
+        if resources.fresh:
+            await _set_root(
+                vfs, await root_like_store(node.store, vfs.getattr(ROOT_INO), arguments["root"])
+            )
         nursery.start_soon(ControlServer(node).serve, control)
         nursery.start_soon(MetricsServer(node, run_dir).serve)
         nursery.start_soon(_report_serving, session, link)

@@ -10,6 +10,7 @@ import trio
 from fs.integrity.object_check import ObjectCheck
 from fs.metadata.object_table import StoredObject
 from fs.posix.names import KeyChecks
+from fs.storage.base import as_directory
 from fs.storage.retry import StoreCaller
 from fs.types import Attr
 from fs.upload.context import TransferContext, TransferSizes
@@ -25,6 +26,7 @@ from mount.node.cycles import Cycles
 
 log = logging.getLogger("ckptfs.tier")
 
+DIRECTORY_PART_BYTES = 256 << 20  # each part costs an fsync
 OUTAGE_S = 1.0  # if all requests fail for this long, the store counts as unreachable
 
 
@@ -47,8 +49,12 @@ class Uploads:
             core.paths,
             resources.policy,
             settings.settle_s,
+            is_directory=as_directory(store) is not None,
         )
         self.differences = self.schedule.differences
+        sizes = TransferSizes(part_bytes=settings.part_bytes())
+        if as_directory(store) is not None and sizes == TransferSizes():
+            sizes = TransferSizes(file_part_bytes=DIRECTORY_PART_BYTES)
         self.transfer = TransferContext(
             core.index,
             core.open_files,
@@ -58,7 +64,7 @@ class Uploads:
             claim.store,
             StoreCaller(trio.CapacityLimiter(settings.transfers)),
             resources.fault,
-            TransferSizes(part_bytes=settings.part_bytes()),
+            sizes,
             stored=cache.manager.evictor.wake,
             is_failing=lambda: store.failing() is not None,
             holds=cache.manager.fetcher.holds,

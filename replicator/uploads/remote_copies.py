@@ -142,23 +142,23 @@ class RemoteCopies:
         ino = self._index.node_ids.ino
         return self._site.uploading([(ino(attr.ino), attr.version) for attr in attrs])
 
-    async def read(self, attr: Attr) -> bytes:
-        """Returns the contents of a small file. Raises FsError."""
-        buffer = bytearray(attr.size)
+    async def read(self, attr: Attr, offset: int = 0) -> bytes:
+        """Returns the contents of a small file, or the end of a large one. Raises FsError."""
+        buffer = bytearray(attr.size - offset)
         if (found := self._find(attr.ino, attr.version)) is None:
             raise FsError(errno.EIO, f"no node has version {attr.version}")
 
         def read() -> None:
             key = PeerKey.parse(found.key)
-            if attr.size <= SMALL_FILE_BYTES:
+            if attr.size <= SMALL_FILE_BYTES and not offset:
                 (data,) = self._peers.fetch_small(key.node, [(key.ino, key.version)])
                 if data is not None and len(data) == attr.size:
                     buffer[:] = data
                     return
             with self._asking(found):
                 expected = self._peers.describe(key)
-                self._peers.read_into(found.key, 0, memoryview(buffer), found.etag)
-            is_comparable = (expected.size, expected.block_count) == (attr.size, 1)
+                self._peers.read_into(found.key, offset, memoryview(buffer), found.etag)
+            is_comparable = (expected.size, expected.block_count) == (len(buffer), 1)
             if is_comparable and expected.whole != digest(buffer):
                 error = TransferDamaged("a node has sent a damaged copy")
                 # the next attempt avoids that node, which repairs its copy

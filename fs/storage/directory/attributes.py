@@ -2,10 +2,11 @@
 
 Invariants:
 - Attributes are valid only while the file has the size and modification time that they name. If another program writes
-  to the file or replaces it, the file is a new object without metadata. Copies that keep times and extended attributes
+  to the file or replaces it, the file is a new, *plain* object. Copies that keep times and extended attributes
   (`cp -a`, `rsync -aX`) keep the metadata.
 - They are in the extended attribute `user.ckptfs.meta`. Where the filesystem has none, or too little space for them,
   they are in a sidecar file below the hidden directory, named after a hash of the key.
+- Mode and group of the file itself come before those in its attributes: a user may have changed them in the store.
 """
 
 from __future__ import annotations
@@ -13,133 +14,261 @@ from __future__ import annotations
 import contextlib
 import errno
 import hashlib
-import json
 import os
 import secrets
 import stat
-from typing import NamedTuple
+
+import msgspec
 
 from fs.storage.base import HIDDEN, ObjectInfo
+from fs.storage.directory.permissions import if_permitted, stored_mode
+from fs.storage.directory.tree import MISSING, Tree, descriptor, is_hidden, is_record
+from fs.storage.local_ids import is_real_root, local_gid
+from fs.storage.object_metadata import PREFIX, SYMLINK, parse_metadata
 
 XATTR = b"user.ckptfs.meta"
 MAX_RECORD_BYTES = 1 << 20
+PLAIN_DIRECTORY = "plain-directory"  # its ETag, which must not change with its entries
+APPEND_NS = 600 * 10**9  # a write that is later than this is no part of an append
+_NO_USERS = 0, 65534  # root, also where NFS squashes it
 _CANNOT_STORE = frozenset(
-    (errno.ENOTSUP, errno.ENOSPC, errno.E2BIG, errno.ERANGE, errno.EPERM, errno.ENOSYS)
+    (
+        errno.ENOTSUP,
+        errno.ENOSPC,
+        errno.E2BIG,
+        errno.ERANGE,
+        errno.EPERM,
+        errno.EACCES,
+        errno.ENOSYS,
+    )
 )
-_MISSING = frozenset((errno.ENODATA, errno.ENOTSUP, errno.ENOSYS, errno.EPERM))
+_MISSING = frozenset((errno.ENODATA, errno.ENOTSUP, errno.ENOSYS, errno.EPERM, errno.EACCES))
+_GROWING = "growing"
 
 
-class ObjectAttributes(NamedTuple):
+class ObjectAttributes(msgspec.Struct, frozen=True, omit_defaults=True):
     """ETag and metadata of one object, and the file that they belong to.
 
-    *mtimes_ns*: modification time of the file; two while it is being changed; none for a directory.
+    - *mtimes_ns*: modification time of the file; two while it is being changed; none for a directory.
+    - *implicit*: the inode of a directory that exists only for its files, and is no object.
+    - *growing*: during an append, the next size and when it began. The object is still the first *size* bytes.
+    - *replaces*: inode and attributes of the previous file, if size and time do not tell the two apart.
     """
 
     etag: str
     meta: dict[str, str]
-    size: int = 0
-    mtimes_ns: tuple[int, ...] = ()
+    size: int
+    mtimes_ns: tuple[int, ...]
+    implicit: int | None = None
+    growing: tuple[int, int] | None = None
+    replaces: tuple[int, ObjectAttributes | None] | None = None
 
-    def belongs_to(self, found: os.stat_result) -> bool:
+    def belongs_to(self, status: os.stat_result) -> bool:
         """Returns whether these are the attributes of the file or directory with this status."""
-        if stat.S_ISDIR(found.st_mode):
-            return not self.mtimes_ns
-        return self.size == found.st_size and found.st_mtime_ns in self.mtimes_ns
+        if stat.S_ISDIR(status.st_mode):
+            return not self.mtimes_ns and self.implicit in (None, status.st_ino)
+        if self.growing is not None:
+            size, began_ns = self.growing
+            return self.size <= status.st_size <= size and status.st_mtime_ns < began_ns + APPEND_NS
+        return self.size == status.st_size and status.st_mtime_ns in self.mtimes_ns
 
 
-def object_info(key: str, found: os.stat_result, attributes: ObjectAttributes | None) -> ObjectInfo:
-    """Describes an object. Without attributes, it was written by another program."""
-    size = 0 if stat.S_ISDIR(found.st_mode) else found.st_size
-    if attributes is None:
-        etag = f"{size:x}-{found.st_mtime_ns:x}-{found.st_ino:x}"
-        return ObjectInfo(key, size, etag, found.st_mtime_ns, {})
-    return ObjectInfo(key, size, attributes.etag, found.st_mtime_ns, attributes.meta)
+def is_plain(etag: str) -> bool:
+    """Returns whether an ETag is that of contents that another program has written."""
+    return "-" in etag
+
+
+def has_grown(before: str, now: str) -> bool:
+    """Returns whether two ETags are those of one plain file that has become longer."""
+    old, new = before.split("-"), now.split("-")
+    try:
+        return len(old) == len(new) == 3 and old[2] == new[2] and int(old[0], 16) < int(new[0], 16)
+    except ValueError:
+        return False
+
+
+def target_tag(target: bytes) -> str:
+    """Returns the beginning of a symlink's ETag. Size and time do not tell `step_2` from `step_3`."""
+    return hashlib.sha256(target).hexdigest()[:16]
+
+
+def object_info(
+    key: str, status: os.stat_result, attributes: ObjectAttributes | None
+) -> ObjectInfo | None:
+    """Describes a file or directory; None if it is not the object *key*."""
+    is_directory = key.endswith("/")
+    if stat.S_IFMT(status.st_mode) != (stat.S_IFDIR if is_directory else stat.S_IFREG):
+        return None
+    if is_directory and (is_hidden(key) or (attributes and attributes.implicit is not None)):
+        return None
+    if attributes is not None:
+        meta = _corrected(attributes.meta, status)
+        return ObjectInfo(key, attributes.size, attributes.etag, status.st_mtime_ns, meta)
+    if is_directory:
+        return ObjectInfo(key, 0, PLAIN_DIRECTORY, status.st_mtime_ns, _plain_meta(status))
+    etag = f"{status.st_size:x}-{status.st_mtime_ns:x}-{status.st_ino:x}"
+    return ObjectInfo(key, status.st_size, etag, status.st_mtime_ns, _plain_meta(status))
+
+
+def link_info(
+    key: str, status: os.stat_result, attributes: ObjectAttributes | None, target: bytes
+) -> ObjectInfo:
+    """Describes a symlink. Its target is its contents."""
+    tag = target_tag(target)
+    if attributes is not None and attributes.etag.startswith(tag):
+        return ObjectInfo(key, len(target), attributes.etag, status.st_mtime_ns, attributes.meta)
+    meta = _plain_meta(status) | {PREFIX + "kind": SYMLINK}
+    return ObjectInfo(key, len(target), f"{tag}-link", status.st_mtime_ns, meta)
+
+
+def _mode_text(status: os.stat_result) -> str:
+    return f"{status.st_mode & (0o3777 if stat.S_ISDIR(status.st_mode) else 0o777):04o}"
+
+
+def _plain_meta(status: os.stat_result) -> dict[str, str]:
+    """Returns the metadata of a plain object. Without an owner, it belongs to the owner of the mount."""
+    meta = {PREFIX + "mode": _mode_text(status)}
+    is_private = not status.st_mode & stat.S_IROTH
+    if is_real_root() and (is_private or status.st_uid not in _NO_USERS):
+        meta[PREFIX + "uid"] = str(status.st_uid)
+    if is_private or status.st_gid not in _NO_USERS:
+        meta[PREFIX + "gid"] = str(local_gid(status.st_gid))
+    return meta
+
+
+def _corrected(recorded: dict[str, str], status: os.stat_result) -> dict[str, str]:
+    """Returns recorded metadata with the changes that were made in the store."""
+    meta, parsed = dict(recorded), parse_metadata(recorded, -1)
+    is_directory = stat.S_ISDIR(status.st_mode)
+    mode = stat.S_IMODE(status.st_mode)
+    if parsed.mode is not None and stored_mode(parsed.mode, is_directory=is_directory) != mode:
+        meta[PREFIX + "mode"] = _mode_text(status)
+    # squashed root can set neither owner nor group
+    if parsed.gid is not None and (parsed.uid == status.st_uid or not is_real_root()):
+        meta[PREFIX + "gid"] = str(local_gid(status.st_gid))
+    if is_directory and parsed.mtime_ns is not None:
+        meta[PREFIX + "mtime-ns"] = str(status.st_mtime_ns)
+    return meta
+
+
+def version_of(status: os.stat_result) -> str:
+    """Returns the part of a sidecar's name that tells the files of one key apart."""
+    is_directory = stat.S_ISDIR(status.st_mode)
+    return "directory" if is_directory else f"{status.st_size:x}-{status.st_mtime_ns:x}"
 
 
 class AttributeTable:
-    """Reads and writes the attributes of the objects below *root*."""
+    """Reads and writes the attributes of the objects in *tree*. A *target* is a descriptor, or a path."""
 
-    def __init__(self, root: bytes, *, use_xattrs: bool = True) -> None:
-        self._sidecars = os.path.join(root, HIDDEN.encode(), b"meta")
+    def __init__(self, tree: Tree, *, use_xattrs: bool = True) -> None:
+        self._tree = tree
         self._use_xattrs = use_xattrs
 
     def save(self, target: int | bytes, key: str, attributes: ObjectAttributes) -> None:
-        """Stores the attributes of *target* (a descriptor or path), which is or becomes the object *key*."""
-        data = json.dumps(attributes._asdict(), separators=(",", ":")).encode()
-        if self._use_xattrs:
-            try:
-                os.setxattr(target, XATTR, data)
-                return
-            except OSError as error:
-                if error.errno not in _CANNOT_STORE:
+        """Stores the attributes of an open file, or of the symlink at a path, which is or becomes the object *key*."""
+        if isinstance(target, int) and self._use_xattrs and _set_xattr(target, attributes):
+            return
+        status = os.stat(target, follow_symlinks=isinstance(target, int))
+        versions = [f"{attributes.size:x}-{mtime_ns:x}" for mtime_ns in attributes.mtimes_ns]
+        with self._tree.hidden("meta/") as folder:
+            for version in [_GROWING] if attributes.growing else versions or [version_of(status)]:
+                path = folder + _sidecar(key, version)
+                temporary = path + b"." + secrets.token_hex(8).encode()
+                try:
+                    with open(temporary, "xb") as file:
+                        self._tree.share(file.fileno(), 0o600 | self._tree.readers(key, status))
+                        file.write(msgspec.json.encode(attributes))
+                        file.flush()
+                        # directories and the store's own records can do without their attributes
+                        if versions and not is_record(key):
+                            os.fsync(file.fileno())
+                    os.replace(temporary, path)
+                except OSError:
+                    with contextlib.suppress(OSError):
+                        os.unlink(temporary)
                     raise
-                with contextlib.suppress(OSError):  # an old value would hide the sidecar file
-                    os.removexattr(target, XATTR)
-        # not os.makedirs, which sets the mode of the last directory only
-        for path in (os.path.dirname(self._sidecars), self._sidecars):
-            with contextlib.suppress(FileExistsError):
-                os.mkdir(path, 0o700)
-        for mtime_ns in attributes.mtimes_ns or (None,):
-            path = self._sidecar(key, attributes.size, mtime_ns)
-            temporary = path + b"." + secrets.token_hex(8).encode()
-            with open(temporary, "wb") as file:
-                file.write(data)
-                file.flush()
-                os.fsync(file.fileno())
-            os.replace(temporary, path)
 
-    def load(self, target: int | bytes, key: str, found: os.stat_result) -> ObjectAttributes | None:
+    def load(
+        self, target: int | bytes, key: str, status: os.stat_result
+    ) -> ObjectAttributes | None:
         """Returns the attributes of *target*; None if it has none, or was changed by another program."""
-        data, has_xattrs = None, False
-        if self._use_xattrs:
+        data, needs_sidecar = None, stat.S_ISREG(status.st_mode)
+        if self._use_xattrs and not stat.S_ISLNK(status.st_mode):
             try:
-                data = os.getxattr(target, XATTR)
+                data = os.getxattr(target, XATTR, follow_symlinks=isinstance(target, int))
             except OSError as error:
                 if error.errno not in _MISSING:
                     raise
-                has_xattrs = error.errno == errno.ENODATA
-        if data is None:
-            is_directory = stat.S_ISDIR(found.st_mode)
-            version = (0, None) if is_directory else (found.st_size, found.st_mtime_ns)
-            try:
-                with open(self._sidecar(key, *version), "rb") as file:
-                    data = file.read(MAX_RECORD_BYTES)
-            except FileNotFoundError:
-                return None
-            except PermissionError:  # a read-only mount of another user
-                if has_xattrs:
-                    return None
-                raise
-        attributes = _parse(data)
-        return attributes if attributes is not None and attributes.belongs_to(found) else None
-
-    def forget(self, key: str, size: int = 0, mtime_ns: int | None = None) -> None:
-        """Removes the sidecar file of one version of a file, or (without a time) of a directory."""
-        with contextlib.suppress(FileNotFoundError):
-            os.unlink(self._sidecar(key, size, mtime_ns))
-
-    def strip(self, path: bytes) -> None:
-        """Removes the extended attribute of a directory that continues to exist."""
+                needs_sidecar &= error.errno not in (errno.ENODATA, errno.EACCES)
         try:
-            os.removexattr(path, XATTR)
-        except OSError as error:
-            if error.errno not in _MISSING:
+            data = data or self._read(key, version_of(status)) or self._read(key, _GROWING)
+        except PermissionError:  # a read-only mount of another user
+            if needs_sidecar and not os.access(self._sidecars, os.X_OK):
                 raise
-
-    def _sidecar(self, key: str, size: int, mtime_ns: int | None) -> bytes:
-        name = hashlib.sha256(key.encode(errors="surrogatepass")).hexdigest()[:40]
-        version = "directory" if mtime_ns is None else f"{size:x}-{mtime_ns:x}"
-        return os.path.join(self._sidecars, f"{name}-{version}".encode())
-
-
-def _parse(data: bytes) -> ObjectAttributes | None:
-    try:
-        fields = json.loads(data)
-        meta = fields["meta"]
-        if not all(isinstance(text, str) for text in (fields["etag"], *meta, *meta.values())):
+        try:
+            attributes = msgspec.json.decode(data or b"null", type=ObjectAttributes | None)
+        except (ValueError, msgspec.DecodeError, RecursionError):
             return None
-        return ObjectAttributes(
-            fields["etag"], dict(meta), int(fields["size"]), tuple(map(int, fields["mtimes_ns"]))
-        )
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError, OverflowError):
-        return None
+        if attributes and attributes.replaces and attributes.replaces[0] == status.st_ino:
+            attributes = attributes.replaces[1]
+        return attributes if attributes is not None and attributes.belongs_to(status) else None
+
+    def describe(self, path: bytes, key: str) -> ObjectInfo | None:
+        """Describes the entry at a path without opening it; None if it is not the object *key*."""
+        try:
+            status = os.lstat(path)
+            for _ in range(3):
+                attributes = self.load(path, key, status)
+                before, status = status, os.lstat(path)
+                if (before.st_ino, version_of(before)) == (status.st_ino, version_of(status)):
+                    break  # else the file was replaced meanwhile
+            if stat.S_ISLNK(before.st_mode) and not key.endswith("/"):
+                return link_info(key, before, attributes, os.readlink(path))
+        except MISSING:
+            return None
+        return object_info(key, before, attributes)
+
+    def forget(self, key: str, *versions: str) -> None:
+        """Removes the sidecar files of versions of a key, and that of an append."""
+        with contextlib.suppress(*MISSING), self._tree.directory(f"{HIDDEN}/meta/") as folder:
+            for version in (*versions, _GROWING):
+                with contextlib.suppress(FileNotFoundError):
+                    os.unlink(folder + _sidecar(key, version))
+
+    @property
+    def _sidecars(self) -> bytes:
+        return os.path.join(self._tree.root, HIDDEN.encode(), b"meta/")
+
+    def _read(self, key: str, version: str) -> bytes:
+        try:
+            with descriptor(self._sidecars + _sidecar(key, version)) as fd:
+                return os.read(fd, min(os.fstat(fd).st_size, MAX_RECORD_BYTES))
+        except OSError as error:
+            if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
+                raise
+            return b""
+
+
+def _sidecar(key: str, version: str) -> bytes:
+    name = hashlib.sha256(key.encode(errors="surrogatepass")).hexdigest()[:40]
+    return f"{name}-{version}".encode()
+
+
+def _set_xattr(fd: int, attributes: ObjectAttributes) -> bool:
+    """Returns False if the file cannot have the attribute."""
+    data = msgspec.json.encode(msgspec.structs.replace(attributes, replaces=None))
+    mode = stat.S_IMODE(os.fstat(fd).st_mode)
+    with contextlib.ExitStack() as stack:
+        if not mode & stat.S_IWUSR:
+            with if_permitted():
+                os.fchmod(fd, mode | stat.S_IWUSR)
+                stack.callback(os.fchmod, fd, mode)
+        try:
+            os.setxattr(fd, XATTR, data)
+        except OSError as error:
+            if error.errno not in _CANNOT_STORE:
+                raise
+            with contextlib.suppress(OSError):  # an old value would hide the sidecar file
+                os.removexattr(fd, XATTR)
+            return False
+    return True

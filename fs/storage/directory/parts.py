@@ -3,7 +3,7 @@
 Invariants:
 - Each part is written at its offset, so completing an upload copies nothing.
 - A part counts only after its bytes are synced to disk.
-- An upload appears and disappears in one step, by a rename.
+- An upload exists while `about` can be read. If a crash loses that file, the upload begins again.
 
 An upload is a directory with `about` (JSON), `data` (the temporary file) and one empty file NUMBER-SIZE-ETAG for each
 part in `data`. Several nodes may add parts at the same time.
@@ -16,11 +16,14 @@ import os
 import re
 import secrets
 import shutil
+import stat
 import time
+from collections.abc import Iterator
 
 import msgspec
 
 from fs.storage.base import (
+    HIDDEN,
     Body,
     BodyReader,
     Meta,
@@ -29,9 +32,12 @@ from fs.storage.base import (
     UploadedPart,
     UploadMissing,
 )
-from fs.storage.directory.atomic_files import sync_directory, write_all
+from fs.storage.directory.atomic_files import write_all
 from fs.storage.directory.attributes import MAX_RECORD_BYTES
+from fs.storage.directory.directories import Directories
+from fs.storage.directory.tree import MISSING, Tree, descriptor
 
+_UPLOADS = f"{HIDDEN}/uploads/"
 _UPLOAD_ID = re.compile(r"[0-9a-f]{32}")
 _PART = re.compile(rb"(\d+)-(\d+)-([0-9a-f]{32})")
 
@@ -44,106 +50,126 @@ class _UploadInfo(msgspec.Struct):
 
 
 class MultipartFiles:
-    """The uploads in *directory*, which is created when needed. *temporary* must exist on the same filesystem.
+    """The uploads in *tree*. All methods raise OSError, and UploadMissing if there is no such upload."""
 
-    All methods raise OSError, and UploadMissing if there is no such upload.
-    """
-
-    def __init__(self, directory: bytes, temporary: bytes) -> None:
-        self._directory = directory
-        self._temporary = temporary
+    def __init__(self, tree: Tree, directories: Directories) -> None:
+        self._tree = tree
+        self._directories = directories
 
     def start(self, key: str, meta: Meta, part_bytes: int) -> str:
         """Starts an upload. Returns its ID."""
         upload_id = secrets.token_hex(16)
-        with contextlib.suppress(FileExistsError):
-            os.mkdir(self._directory, 0o700)
-        new = os.path.join(self._temporary, upload_id.encode())
-        os.mkdir(new, 0o700)
+        with self._tree.hidden("uploads/") as folder:
+            self._directories.make_staging(key, folder + upload_id.encode())
         info = msgspec.json.encode(_UploadInfo(key, dict(meta), part_bytes, time.time_ns()))
-        for name, content in ((b"about", info), (b"data", b"")):
-            with open(os.path.join(new, name), "xb") as file:
-                file.write(content)
-                file.flush()
-                os.fsync(file.fileno())
-        os.rename(new, os.path.join(self._directory, upload_id.encode()))
-        sync_directory(self._directory)
+        try:
+            with self._tree.directory(f"{_UPLOADS}{upload_id}/") as upload:
+                for name, content in ((b"data", b""), (b"about", info)):
+                    with open(upload + name, "xb") as file:
+                        file.write(content)
+        except OSError:
+            self.remove(key, upload_id)
+            raise
         return upload_id
 
     def put_part(self, key: str, upload_id: str, number: int, body: Body | bytes) -> str:
         """Writes a part into the temporary file. Returns its ETag."""
-        upload, info = self._find(key, upload_id)
         reader = BodyReader(body)
         size, etag = len(reader), secrets.token_hex(16)
-        if number < 1 or size > info.part_bytes:
-            raise StoreRefused(
-                f"part {number} has {size} bytes; the upload was started with parts of {info.part_bytes}"
-            )
-        for part in _list_parts(upload):
-            if part.number == number:  # an earlier attempt, which is overwritten now
-                os.unlink(_part_path(upload, part))
-        fd = os.open(os.path.join(upload, b"data"), os.O_WRONLY | os.O_CLOEXEC)
-        try:
-            write_all(fd, reader, (number - 1) * info.part_bytes)
-            os.fdatasync(fd)
-        finally:
-            os.close(fd)
-        with open(_part_path(upload, UploadedPart(number, size, etag)), "xb"):
-            return etag
+        with self._find(key, upload_id) as (upload, info):
+            if number < 1 or size > info.part_bytes:
+                raise StoreRefused(
+                    f"part {number} has {size} bytes; the upload was started with parts of {info.part_bytes}"
+                )
+            for part in _list_parts(upload):
+                if part.number == number:  # an earlier attempt, which is overwritten now
+                    os.unlink(_part_path(upload, part))
+            with _data_of(upload, os.O_WRONLY) as fd:
+                write_all(fd, reader, (number - 1) * info.part_bytes)
+                os.fdatasync(fd)
+            with open(_part_path(upload, UploadedPart(number, size, etag)), "xb"):
+                return etag
 
     def parts(self, key: str, upload_id: str) -> list[UploadedPart]:
         """Returns the parts that have been written."""
-        return _list_parts(self._find(key, upload_id)[0])
+        with self._find(key, upload_id) as (upload, _):
+            return _list_parts(upload)
 
-    def check_parts(
+    @contextlib.contextmanager
+    def whole_file(
         self, key: str, upload_id: str, parts: list[tuple[int, str]]
-    ) -> tuple[bytes, Meta]:
-        """Checks that *parts* are a whole file. Returns the path of the temporary file, and the object's metadata."""
-        upload, info = self._find(key, upload_id)
-        sizes = {(part.number, part.etag): part.size for part in _list_parts(upload)}
-        found = [sizes.get(part, -1) for part in parts]
-        is_in_order = [number for number, _ in parts] == list(range(1, len(parts) + 1))
-        if not parts or -1 in found or not is_in_order or set(found[:-1]) - {info.part_bytes}:
-            raise UploadMissing(f"upload {upload_id} does not have exactly the parts to complete")
-        data = os.path.join(upload, b"data")
-        os.chmod(data, 0o600)  # an earlier attempt may have made it read-only
-        os.truncate(data, sum(found))
-        return data, info.meta
+    ) -> Iterator[tuple[int, bytes, Meta]]:
+        """Checks that *parts* are a whole file. Yields its descriptor, its path, and the object's metadata."""
+        with self._find(key, upload_id) as (upload, info):
+            sizes = {(part.number, part.etag): part.size for part in _list_parts(upload)}
+            found = [sizes.get(part, -1) for part in parts]
+            is_in_order = [number for number, _ in parts] == list(range(1, len(parts) + 1))
+            if not parts or -1 in found or not is_in_order or set(found[:-1]) - {info.part_bytes}:
+                raise UploadMissing(
+                    f"upload {upload_id} does not have exactly the parts to complete"
+                )
+            # an earlier attempt may have made it read-only
+            with _data_of(upload, os.O_RDONLY) as fd:
+                if os.fstat(fd).st_size != sum(found):
+                    with _data_of(upload, os.O_WRONLY) as writable:
+                        os.ftruncate(writable, sum(found))
+                        os.fsync(writable)
+                yield fd, upload + b"data", info.meta
 
     def remove(self, key: str, upload_id: str) -> None:
-        """Removes an upload, if it exists."""
-        removed = os.path.join(self._temporary, b"removed-" + secrets.token_hex(8).encode())
-        try:
-            os.rename(self._find(key, upload_id)[0], removed)
-        except (UploadMissing, FileNotFoundError):
+        """Removes an upload, or its remains."""
+        if not _UPLOAD_ID.fullmatch(upload_id):
             return
-        shutil.rmtree(removed, ignore_errors=True)
+        prefix = f"{_UPLOADS}{upload_id}/"
+        with contextlib.suppress(*MISSING), self._tree.entry(prefix) as path:
+            with self._tree.directory(prefix) as upload:
+                info = _read_info(upload)
+            if info is None or info.key == key:
+                with self._tree.hidden("tmp/") as folder:
+                    removed = folder + b"removed-" + secrets.token_hex(8).encode()
+                    os.rename(path, removed)
+                    shutil.rmtree(removed, ignore_errors=True)
 
     def pending(self, key: str) -> list[PendingUpload]:
-        """Returns the uploads to a key."""
+        """Returns the uploads to a key. Those of other users are private."""
         found = []
-        with contextlib.suppress(FileNotFoundError):
-            for name in os.listdir(self._directory):
-                with contextlib.suppress(UploadMissing):
-                    info = self._read_info(os.fsdecode(name))
-                    if info.key == key:
-                        found.append(PendingUpload(os.fsdecode(name), info.started_ns))
+        with contextlib.suppress(*MISSING), self._tree.directory(_UPLOADS) as folder:
+            for upload_id in map(os.fsdecode, os.listdir(folder)):
+                with (
+                    contextlib.suppress(UploadMissing, PermissionError),
+                    self._find(key, upload_id) as (_, info),
+                ):
+                    found.append(PendingUpload(upload_id, info.started_ns))
         return found
 
-    def _read_info(self, upload_id: str) -> _UploadInfo:
-        path = os.path.join(self._directory, os.fsencode(upload_id), b"about")
-        try:
-            with open(path, "rb") as file:
-                return msgspec.json.decode(file.read(MAX_RECORD_BYTES), type=_UploadInfo)
-        except (FileNotFoundError, NotADirectoryError, msgspec.DecodeError, RecursionError):
-            raise UploadMissing(f"there is no upload {upload_id}") from None
+    @contextlib.contextmanager
+    def _find(self, key: str, upload_id: str) -> Iterator[tuple[bytes, _UploadInfo]]:
+        with contextlib.ExitStack() as stack:
+            info = None
+            if _UPLOAD_ID.fullmatch(upload_id):
+                with contextlib.suppress(*MISSING):
+                    upload = stack.enter_context(self._tree.directory(f"{_UPLOADS}{upload_id}/"))
+                    info = _read_info(upload)
+            if info is None or info.key != key:
+                raise UploadMissing(f"there is no upload {upload_id} of {key}")
+            yield upload, info
 
-    def _find(self, key: str, upload_id: str) -> tuple[bytes, _UploadInfo]:
-        if _UPLOAD_ID.fullmatch(upload_id):
-            info = self._read_info(upload_id)
-            if info.key == key:
-                return os.path.join(self._directory, upload_id.encode()), info
-        raise UploadMissing(f"there is no upload {upload_id} of {key}")
+
+def _read_info(upload: bytes) -> _UploadInfo | None:
+    try:
+        with descriptor(upload + b"about") as fd:
+            return msgspec.json.decode(os.read(fd, MAX_RECORD_BYTES), type=_UploadInfo)
+    except (FileNotFoundError, msgspec.DecodeError, RecursionError):
+        return None
+
+
+@contextlib.contextmanager
+def _data_of(upload: bytes, flags: int) -> Iterator[int]:
+    with descriptor(upload + b"data", flags) as fd:
+        status = os.fstat(fd)
+        if not stat.S_ISREG(status.st_mode) or status.st_nlink > 1:
+            raise UploadMissing("another program has replaced the file of the upload")
+        yield fd
 
 
 def _part_path(upload: bytes, part: UploadedPart) -> bytes:

@@ -1,11 +1,11 @@
 """Object store in a directory: plain files under the same relative paths.
 
 Invariants:
-- A file appears whole: it is written under a temporary name, synced and renamed. After that, its contents never change,
-  so a reader keeps the version that it opened.
+- A file appears whole: it is written under a temporary name, synced and renamed. After that, its bytes never change,
+  so a reader keeps the version that it opened. Only a log grows in place (fs.storage.directory.appending).
 - Files have the same names (also names that are not UTF-8), modes, owners and times as in the mount. ETag and metadata
   are kept with the file (fs.storage.directory.attributes) and disappear with it.
-- A directory is an object only if it was stored as one. All others are created and removed together with their files.
+- A copy with the same modification time is a hard link, so a rename writes no contents.
 - If the disk below the directory is unmounted, every call fails: nothing is written to the empty mountpoint, and no
   object is reported as missing.
 """
@@ -15,12 +15,14 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
+from fs.checkpoints.names import is_log
 from fs.storage.base import (
     OWNER_BYTES,
     OWNER_KEY,
+    SPARE,
     Body,
     BodyReader,
     Limits,
@@ -36,17 +38,16 @@ from fs.storage.base import (
     UploadMissing,
     require_etag,
 )
-from fs.storage.directory.atomic_files import (
-    PATH_MAX_BYTES,
-    AtomicFiles,
-    copy_all,
-    os_error,
-    write_all,
-)
-from fs.storage.directory.attributes import AttributeTable
+from fs.storage.directory.appending import append_in_place
+from fs.storage.directory.atomic_files import AtomicFiles, copy_all, has_time, write_all
+from fs.storage.directory.attributes import AttributeTable, has_grown
+from fs.storage.directory.directories import Directories
 from fs.storage.directory.listing import DirectoryListing
 from fs.storage.directory.parts import MultipartFiles
-from fs.storage.object_metadata import foreign_metadata
+from fs.storage.directory.permissions import copy_acls
+from fs.storage.directory.shared_syncs import SharedSyncs
+from fs.storage.directory.tree import MISSING, PATH_MAX_BYTES, Tree, descriptor, os_error, parent_of
+from fs.storage.object_metadata import foreign_metadata, is_symlink
 
 
 class DirectoryStore:
@@ -59,12 +60,13 @@ class DirectoryStore:
 
     def __init__(self, path: str, *, use_xattrs: bool = True) -> None:
         self._root = os.fsencode(path.rstrip("/"))
-        attributes = AttributeTable(self._root, use_xattrs=use_xattrs)
-        self._files = AtomicFiles(self._root, attributes)
-        self._uploads = MultipartFiles(
-            os.path.join(self._files.hidden, b"uploads"), self._files.temporary
-        )
-        self._listing = DirectoryListing(self._root, attributes)
+        self._tree = tree = Tree(self._root)
+        self._attributes = attributes = AttributeTable(tree, use_xattrs=use_xattrs)
+        self._directories = Directories(tree, attributes)
+        self._files = AtomicFiles(tree, attributes, self._directories)
+        self._uploads = MultipartFiles(tree, self._directories)
+        self._syncs = SharedSyncs()
+        self._listing = DirectoryListing(tree, attributes)
         self.limits = Limits(
             min_part_bytes=1,
             max_parts=10_000,
@@ -74,7 +76,7 @@ class DirectoryStore:
             cheap_heads=True,
         )
         with contextlib.suppress(StoreRefused):
-            self._files.check_root()
+            self._tree.check_root()
 
     def describe(self) -> str:
         return "file://" + os.fsdecode(self._root)
@@ -86,7 +88,7 @@ class DirectoryStore:
         """Raises StoreError unless the directory can be listed. Removes old temporary files of crashed processes."""
         with self._errors("opening", ""):
             os.listdir(self._root)
-            self._files.sweep()
+            self._directories.sweep()
 
     def owners_above(self) -> dict[str, bytes]:
         records = {}
@@ -104,11 +106,22 @@ class DirectoryStore:
 
     def put(self, key: str, body: Body | bytes, meta: Meta, expect: str | None = None) -> str:
         with self._errors("storing", key):
-            if key.endswith("/"):
-                return self._files.put_directory(key, len(body), meta, expect)
-            with self._files.new_file() as (fd, temporary):
-                write_all(fd, BodyReader(body), 0)
-                return self._files.publish(fd, temporary, key, meta, expect)
+            return self._put(key, body, meta, expect)
+
+    def _put(self, key: str, body: Body | bytes, meta: Meta, expect: str | None) -> str:
+        if key.endswith("/"):
+            if len(body):
+                raise StoreRefused("a directory cannot have contents")
+            return self._directories.put(key, meta, expect)
+        target = body if is_symlink(meta) and isinstance(body, bytes) else b""
+        if etag := self._files.put_symlink(key, target, meta, expect):
+            return etag
+        with self._files.new_file(key, meta) as (fd, temporary):
+            write_all(fd, BodyReader(body), 0)
+            etag = self._files.finish(fd, temporary, key, meta)
+            os.fsync(fd)
+            self._files.publish(temporary, key, expect)
+            return etag
 
     def head(self, key: str) -> ObjectInfo:
         with self._errors("reading the metadata of", key), self._files.opened(key) as (_, info):
@@ -125,35 +138,84 @@ class DirectoryStore:
     def read_into(self, key: str, offset: int, buffer: memoryview, etag: str | None) -> None:
         if len(buffer):
             with self._errors("reading", key), self._files.opened(key) as (fd, info):
-                _expect(info.etag, etag)
+                # Slurm keeps appending to its output while the job reads it
+                if not (etag and has_grown(etag, info.etag) and is_log(key)):
+                    _expect(info.etag, etag)
                 _fill(fd, offset, buffer.cast("B"))
 
     def delete(self, key: str, expect: str | None = None) -> None:
         with self._errors("deleting", key):
-            self._files.delete(key, expect)
+            (self._directories if key.endswith("/") else self._files).delete(key, expect)
 
     def copy(
         self, source: str, key: str, meta: Meta, etag: str | None, expect: str | None = None
     ) -> str:
         with self._errors("copying", source), self._files.opened(source) as (fd, info):
             _expect(info.etag, etag)
+            self._tree.check_key(key)
             meta = {**foreign_metadata(info.meta), **meta}
-            if key.endswith("/"):
-                return self._files.put_directory(key, info.size, meta, expect)
-            if key == source:
-                require_etag("the file", info.etag, expect)
-                self._files.replace_metadata(fd, key, meta, info.etag)
+            if source.endswith("/") and key.endswith("/"):
+                return self._directories.put(key, meta, expect, fd)
+            if key.endswith("/") or is_symlink(meta) or is_symlink(info.meta):
+                return self._put(key, os.pread(fd, info.size, 0), meta, expect)
+            if self._copy_in_place(fd, info, key, meta, expect):
                 return info.etag
-            with self._files.new_file() as (target, temporary):
+            with self._files.new_file(key, meta) as (target, temporary):
                 copy_all(fd, target, info.size)
-                return self._files.publish(target, temporary, key, meta, expect)
+                copy_acls(fd, target)
+                etag = self._files.finish(target, temporary, key, meta)
+                os.fsync(target)
+                self._files.publish(temporary, key, expect, source)
+                return etag
+
+    def _copy_in_place(
+        self, fd: int, source: ObjectInfo, key: str, meta: Meta, expect: str | None
+    ) -> bool:
+        """Copies without writing the contents. Returns False if that is impossible."""
+        status = os.fstat(fd)
+        if status.st_size != source.size:
+            return False  # an append was interrupted
+        if key.startswith(SPARE) and is_log(source.key):
+            return False  # with a second name, the log could not grow
+        if key != source.key:
+            return has_time(source, meta) and self._files.link(fd, source, key, meta, expect)
+        if status.st_nlink > 1 and not has_time(source, meta):
+            return False
+        require_etag("the file", source.etag, expect)
+        self._files.replace_metadata(fd, source, meta)
+        return True
+
+    # fs.storage.base.PlainDirectory
+
+    def append(self, key: str, tail: bytes, meta: Meta, expect: str | None) -> str:
+        with self._errors("appending to", key):
+            self._directories.require(key, expect)
+            with self._tree.entry(key) as path:
+                return append_in_place(self._attributes, path, key, tail, meta)
+
+    def set_times(self, key: str, times_ns: Mapping[str, int]) -> None:
+        with self._errors("setting the times of the directories of", key):
+            for prefix, mtime_ns in times_ns.items():
+                self._directories.set_time(prefix, mtime_ns)
+
+    def status(self, prefix: str) -> os.stat_result | None:
+        with (
+            self._errors("reading", prefix),
+            contextlib.suppress(*MISSING),
+            self._tree.directory(prefix) as path,
+            descriptor(path + b".", os.O_DIRECTORY) as fd,  # this makes NFS ask its server
+        ):
+            return os.fstat(fd)
+        return None
+
+    def keys_in(self, prefix: str) -> Sequence[str]:
+        with self._errors("listing", prefix):
+            return self._listing.keys_in(prefix)
 
     # multipart uploads
 
     def start(self, key: str, meta: Meta, part_bytes: int) -> str:
         with self._errors("starting the upload of", key):
-            self._files.path(key)
-            self._files.make_hidden()
             return self._uploads.start(key, meta, part_bytes)
 
     def put_part(self, key: str, upload_id: str, number: int, body: Body | bytes) -> str:
@@ -164,18 +226,18 @@ class DirectoryStore:
         self, key: str, upload_id: str, parts: list[tuple[int, str]], expect: str | None = None
     ) -> str:
         with self._errors("completing the upload of", key, upload_id):
-            temporary, meta = self._uploads.check_parts(key, upload_id, parts)
-            fd = os.open(temporary, os.O_RDWR | os.O_CLOEXEC)
-            try:
-                etag = self._files.publish(fd, temporary, key, meta, expect)
-            finally:
-                os.close(fd)
+            with (
+                self._syncs.expecting(parent_of(key)) as sync,
+                self._uploads.whole_file(key, upload_id, parts) as (fd, temporary, meta),
+            ):
+                # the parts are synced, and the attributes become durable with the name
+                etag = self._files.finish(fd, temporary, key, meta)
+                self._files.publish(temporary, key, expect, sync=sync)
             self._uploads.remove(key, upload_id)
             return etag
 
     def abort(self, key: str, upload_id: str) -> None:
         with self._errors("aborting the upload of", key):
-            self._files.make_hidden()
             self._uploads.remove(key, upload_id)
 
     def uploads(self, key: str) -> list[PendingUpload]:
@@ -190,7 +252,6 @@ class DirectoryStore:
         self, prefix: str, *, deep: bool = False, token: str | None = None, after: str = ""
     ) -> Page:
         with self._errors("listing", prefix):
-            self._files.path(prefix or "/")
             return self._listing.page(prefix, self.page_size, deep=deep, token=token or after)
 
     @contextlib.contextmanager
@@ -198,10 +259,11 @@ class DirectoryStore:
         """Converts all errors to StoreError, with the action and the object in the message."""
         action = f"{action} {self.url(key)}"
         try:
-            self._files.check_root()
+            self._tree.check_root()
+            self._tree.check_key(key or "/")
             yield
         except (OSError, StoreError) as error:
-            self._files.check_root()  # its disk may just have been unmounted
+            self._tree.check_root()  # its disk may just have been unmounted
             if isinstance(error, StoreError):
                 raise type(error)(f"{action}: {error}") from error.__cause__
             if upload_id and isinstance(error, FileNotFoundError):

@@ -67,9 +67,11 @@ def leader_of(mount: Mount) -> str:
 def objects(store: Path) -> dict[str, bytes]:
     """Returns the contents of all objects by key."""
     return {
-        str(path.relative_to(store)): path.read_bytes()
+        str(path.relative_to(store)): bytes(path.readlink())
+        if path.is_symlink()
+        else path.read_bytes()
         for path in store.rglob("*")
-        if path.is_file() and ".ckptfs" not in str(path.relative_to(store))
+        if (path.is_symlink() or path.is_file()) and ".ckptfs" not in str(path.relative_to(store))
     }
 
 
@@ -566,8 +568,8 @@ def test_new_cluster_imports_existing_objects(nodes: NodeMaker, store: Path) -> 
         assert found.pop("others/deep/file")[2] == b"of others"
         assert found == before
         wait_durable(mount)
-    # no file was uploaded again; only two directories had no objects yet
-    assert durable_of(mount)["written_objects"] == 2
+    # nothing was uploaded again
+    assert durable_of(mount)["written_objects"] == 0
     (mount.path / "run/latest").write_bytes(b"2")
     (mount.path / "run/step-1/model").unlink()
     (mount.path / "others").rename(mount.path / "ours")

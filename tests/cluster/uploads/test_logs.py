@@ -39,5 +39,6 @@ def test_growing_log_is_uploaded_with_pauses(nodes, store):
         logger.result()
         wait_until(is_paused, "the pause")
         assert path.read_bytes().startswith((store / name).read_bytes())
-        mount.cli("wait", str(path), "--timeout", DEADLINE)
-        assert path.read_bytes() == (store / name).read_bytes()
+        with open(store / name, "rb") as followed:
+            mount.cli("wait", str(path), "--timeout", DEADLINE)
+            assert path.read_bytes() == followed.read() == (store / name).read_bytes()

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from fs.storage.base import ObjectMissing, StoreError, StoreRefused, UploadMissing
-from fs.storage.directory import atomic_files, attributes, parts
+from fs.storage.directory import attributes, directories, parts, tree
 from fs.storage.directory.attributes import HIDDEN
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.object_metadata import metadata_of
@@ -122,8 +122,9 @@ def test_symlinks_are_not_followed(store: DirectoryStore, root: Path) -> None:
     (root / "link").symlink_to(root.parent / "elsewhere")
     (root / "file").symlink_to(root.parent / "elsewhere/file")
     os.mkfifo(root / "fifo")
-    assert listed(store, deep=True) == ([], [])
-    for key in ("file", "fifo", "link/"):
+    assert listed(store, deep=True) == (["file", "link"], [])
+    assert read(store, "file") == bytes(root.parent / "elsewhere/file")
+    for key in ("link/file", "fifo", "link/"):
         with pytest.raises(ObjectMissing):
             store.head(key)
     with pytest.raises(StoreRefused, match="not a directory"):
@@ -156,11 +157,12 @@ def test_files_of_other_programs_are_objects(store: DirectoryStore, root: Path) 
     (root / "dir/deep").mkdir(parents=True)
     (root / "dir/file").write_bytes(b"theirs")
     (root / "empty").mkdir()
+    (root / "dir/file").chmod(0o654)
     info = store.head("dir/file")
-    assert (info.size, info.meta) == (6, {})
+    assert (info.size, info.meta["ckptfs-mode"]) == (6, "0654")
     assert read(store, "dir/file") == b"theirs"
     assert listed(store) == ([], ["dir/", "empty/"])  # also the empty directory
-    assert listed(store, deep=True)[0] == ["dir/file"]
+    assert listed(store, deep=True)[0] == ["dir/", "dir/deep/", "dir/file", "empty/"]
     (root / "dir/file").write_bytes(b"longer")
     os.utime(root / "dir/file", ns=(1, 1))
     assert store.head("dir/file").etag != info.etag
@@ -179,7 +181,7 @@ def test_file_changed_by_another_program_loses_metadata(store: DirectoryStore, r
         else:
             os.utime(root / "file", ns=(1, 1))
         info = store.head("file")
-        assert info.meta == {} and info.etag != etag, change
+        assert "ckptfs-a" not in info.meta and info.etag != etag, change
         assert store.list("").objects[0].etag == info.etag
 
 
@@ -231,7 +233,7 @@ def test_damaged_metadata_are_ignored(root: Path) -> None:
     store.put("file", b"x", {"ckptfs-a": "b"})
     for damage in (b"", b"{", b"[]", b'{"etag":1}', b"\xff"):
         os.setxattr(root / "file", attributes.XATTR, damage)
-        assert store.head("file").meta == {}
+        assert "ckptfs-a" not in store.head("file").meta
 
 
 def test_only_a_whole_file_can_be_completed(root: Path) -> None:
@@ -286,7 +288,7 @@ def test_old_temporary_files_are_removed(root: Path, monkeypatch: pytest.MonkeyP
     (root / HIDDEN / "tmp" / "dead-upload").mkdir()
     store.check()
     assert len(leftovers(root)) == 1
-    monkeypatch.setattr(atomic_files.time, "time", lambda: time.time_ns() / 1e9 + 2 * 86400)
+    monkeypatch.setattr(directories.time, "time", lambda: time.time_ns() / 1e9 + 2 * 86400)
     store.check()
     assert list((root / HIDDEN / "tmp").iterdir()) == []
     assert read(store, "file") == b"x"
@@ -385,10 +387,10 @@ def test_disk_errors_are_temporary_or_permanent() -> None:
     temporary = [errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.EMFILE]
     permanent = [errno.EACCES, errno.EPERM, errno.EROFS, errno.ENAMETOOLONG]
     for code in temporary:
-        error = atomic_files.os_error(OSError(code, os.strerror(code)), "storing x")
+        error = tree.os_error(OSError(code, os.strerror(code)), "storing x")
         assert type(error) is StoreError and os.strerror(code) in str(error)
     for code in permanent:
-        assert type(atomic_files.os_error(OSError(code, "x"), "storing x")) is StoreRefused
+        assert type(tree.os_error(OSError(code, "x"), "storing x")) is StoreRefused
 
 
 def test_listing_continues_after_changes(store: DirectoryStore, root: Path) -> None:

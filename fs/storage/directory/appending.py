@@ -1,0 +1,87 @@
+"""Extends a log in place, so that `tail -f` sees its new lines.
+
+Invariants:
+- Checksums prove beforehand that the file and the new bytes together are the new version. No byte is overwritten.
+- Until the new bytes are synced, also after a crash, the attributes describe the old version as the file's beginning.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import time
+
+import xxhash
+
+from fs.storage.base import PIECE_BYTES, BodyReader, CannotAppend, Meta, ObjectInfo
+from fs.storage.checksums import Digests
+from fs.storage.directory.atomic_files import apply_changes, write_all
+from fs.storage.directory.attributes import (
+    AttributeTable,
+    ObjectAttributes,
+    object_info,
+    version_of,
+)
+from fs.storage.directory.permissions import if_permitted
+from fs.storage.directory.tree import descriptor
+from fs.storage.object_metadata import parse_metadata
+
+
+def append_in_place(table: AttributeTable, path: bytes, key: str, tail: bytes, meta: Meta) -> str:
+    """Appends *tail* to the object *key* at *path*. Returns its ETag. Raises CannotAppend, OSError."""
+    with contextlib.ExitStack() as stack:
+        try:
+            fd = stack.enter_context(descriptor(path, os.O_RDWR | os.O_APPEND))
+        except OSError as error:
+            raise CannotAppend(error.strerror or "cannot open the file") from error
+        status = os.fstat(fd)
+        recorded = table.load(fd, key, status)
+        old = object_info(key, status, recorded)
+        if old is None or status.st_nlink != 1:
+            raise CannotAppend("the file is a link")
+        if recorded is not None and recorded.meta == meta and not recorded.growing:
+            os.fsync(fd)
+            return old.etag  # an earlier attempt has failed only at its end
+        size = old.size + len(tail)
+        wanted = parse_metadata(dict(meta), size)
+        # an interrupted attempt has left these bytes
+        written = os.pread(fd, min(status.st_size - old.size, len(tail) + 1), old.size)
+        if not (
+            tail.startswith(written) and wanted.digests and _becomes(fd, old, tail, wanted.digests)
+        ):
+            raise CannotAppend("the file is not the beginning of the new version")
+        old_meta, times = (recorded or old).meta, (status.st_mtime_ns,)
+        growing = size, max(time.time_ns(), status.st_mtime_ns, wanted.mtime_ns or 0)
+        table.save(fd, key, ObjectAttributes(old.etag, old_meta, old.size, times, growing=growing))
+        apply_changes(fd, old_meta, meta)
+        write_all(fd, BodyReader(tail[len(written) :]), status.st_size)
+        os.fdatasync(fd)
+        if wanted.mtime_ns is not None:
+            with if_permitted():
+                os.utime(fd, ns=(wanted.mtime_ns, wanted.mtime_ns))
+        after, etag = os.fstat(fd), secrets.token_hex(16)
+        if after.st_size != size:
+            raise CannotAppend("another program writes to the file too")
+        table.save(fd, key, ObjectAttributes(etag, dict(meta), size, (after.st_mtime_ns,)))
+        os.fsync(fd)
+        table.forget(key, *{version_of(status)} - {version_of(after)})
+        return etag
+
+
+def _becomes(fd: int, old: ObjectInfo, tail: bytes, wanted: Digests) -> bool:
+    """Returns whether an object and *tail* have the *wanted* checksums. Reads only the blocks that are unknown."""
+    known = parse_metadata(old.meta, old.size).digests
+    for number in range(wanted.block_count):
+        start, length = wanted.extent(number)
+        if known is not None and known.extent(number) == (start, length):
+            checksum = known.block(number)
+        else:
+            state, end = xxhash.xxh3_128(), min(start + length, old.size)
+            for offset in range(start, end, PIECE_BYTES):
+                state.update(os.pread(fd, min(PIECE_BYTES, end - offset), offset))
+            state.update(tail[max(0, start - old.size) : max(0, start + length - old.size)])
+            checksum = state.digest()
+        if checksum != wanted.block(number):
+            return False
+    return True

@@ -1,0 +1,234 @@
+"""Creates, changes and removes the directories of a directory store.
+
+Invariants:
+- A directory is an object, unless it is marked as implicit: the store has created it for a file, or was to delete it
+  while it had files. Only such a directory is removed together with its last file.
+- Only empty directories are removed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import secrets
+import shutil
+import stat
+import threading
+import time
+from collections.abc import Callable, Iterator
+
+from fs.storage.base import ABSENT, HIDDEN, Meta, StoreRefused, require_etag
+from fs.storage.directory import permissions
+from fs.storage.directory.attributes import AttributeTable, ObjectAttributes, version_of
+from fs.storage.directory.permissions import DEFAULT_ACL, if_permitted, inherit_alike, read_acl
+from fs.storage.directory.tree import (
+    MISSING,
+    Tree,
+    descriptor,
+    is_hidden,
+    is_record,
+    parent_of,
+    path_of,
+    sync_parent,
+)
+from fs.storage.nested_stores import prefixes_above
+from fs.storage.object_metadata import parse_metadata
+
+STALE_S = 24 * 3600.0
+STAGING = f"{HIDDEN}.new-"  # begins the name of a staging directory outside of the hidden folder
+
+
+class Directories:
+    """The directories of *tree*. `lock` is held while names change. All methods raise OSError and StoreRefused."""
+
+    def __init__(self, tree: Tree, attributes: AttributeTable) -> None:
+        self.lock = threading.Lock()
+        self._tree = tree
+        self._attributes = attributes
+
+    def require(self, key: str, expect: str | None) -> None:
+        """Raises KeyTaken unless a key has the expected ETag."""
+        if expect is not None:
+            info = None
+            with contextlib.suppress(*MISSING), self._tree.entry(key) as path:
+                info = self._attributes.describe(path, key)
+            require_etag("the file", ABSENT if info is None else info.etag, expect)
+
+    def make_implicit(self, path: bytes, key: str) -> None:
+        """Creates a directory for the files below it."""
+        if is_hidden(key):
+            self._tree.make_hidden(path, key)
+            return
+        os.mkdir(path, 0o777 if read_acl(os.path.dirname(path), DEFAULT_ACL) else 0o775)
+        self._mark_implicit(path, key)
+        sync_parent(path)
+
+    def _mark_implicit(self, path: bytes, key: str) -> None:
+        with descriptor(path, os.O_DIRECTORY) as fd:
+            self._attributes.save(fd, key, ObjectAttributes(ABSENT, {}, 0, (), os.fstat(fd).st_ino))
+
+    def put(self, key: str, meta: Meta, expect: str | None, model: int | None = None) -> str:
+        """Creates a directory as an object, or replaces its metadata. Returns its ETag.
+
+        *model*: the same directory under its old name, which has its ACLs.
+        """
+        wanted, etag = parse_metadata(dict(meta), 0), secrets.token_hex(16)
+        with self.lock:
+            self.require(key, expect)
+            if model is not None:
+                self._make_like(model, key)
+            with (
+                self._tree.directory(key, self.make_implicit) as path,
+                descriptor(path + b".", os.O_DIRECTORY) as fd,
+            ):
+                before = os.fstat(fd)
+                recorded = self._attributes.load(fd, key, before)
+                is_like_model = True
+                if model is not None:
+                    permissions.set_mode(fd, os.fstat(model).st_mode)
+                    is_like_model = permissions.copy_acls(model, fd)
+                permissions.set_owner(fd, wanted)
+                if wanted.mode is not None and not is_like_model:
+                    permissions.set_mode(fd, wanted.mode & ~stat.S_IRWXG)
+                elif wanted.mode is not None and not _follows_acl(fd, wanted.mode, recorded):
+                    permissions.set_mode(fd, wanted.mode)
+                self._attributes.save(fd, key, ObjectAttributes(etag, dict(meta), 0, ()))
+                if _access(os.fstat(fd)) != _access(before):
+                    os.fsync(fd)
+        if wanted.mtime_ns is not None:
+            self.set_time(key, wanted.mtime_ns)
+        return etag
+
+    def _make_like(self, model: int, key: str) -> None:
+        """Creates a missing directory with the group and the default ACL of an open one."""
+        with if_permitted(), self._tree.entry(key, self.make_implicit) as path:
+            if not os.path.lexists(path) and not inherit_alike(
+                path_of(model), os.path.dirname(path)
+            ):
+                _make_heir(
+                    path_of(model), path, stat.S_IMODE(os.fstat(model).st_mode) | stat.S_IRWXU
+                )
+                self._mark_implicit(path, key)
+                sync_parent(path)
+
+    def set_time(self, key: str, mtime_ns: int) -> None:
+        """Sets the modification time of a directory, if it exists."""
+        with contextlib.suppress(*MISSING), if_permitted(), self._tree.directory(key) as path:
+            status = os.stat(path)
+            if status.st_mtime_ns not in (mtime_ns, mtime_ns - mtime_ns % 10**9):
+                os.utime(path, ns=(status.st_atime_ns, mtime_ns))
+
+    def delete(self, key: str, expect: str | None) -> None:
+        """Removes a directory, now or with its last file."""
+        with self.lock, contextlib.suppress(*MISSING), self._tree.entry(key) as path:
+            if self._attributes.describe(path, key) is None:
+                return
+            self.require(key, expect)
+            if self._remove_empty(path, key):
+                self.prune(path, key)
+            else:
+                self._mark_implicit(path, key)
+
+    def _remove_empty(self, path: bytes, key: str) -> bool:
+        status = os.lstat(path)
+        try:
+            os.rmdir(path)
+        except OSError as error:
+            if error.errno not in (errno.ENOTEMPTY, errno.EEXIST):
+                raise
+            return False
+        self._attributes.forget(key, version_of(status))
+        return True
+
+    def _remove_implicit(self, path: bytes, key: str) -> bool:
+        with contextlib.suppress(OSError):
+            return self._attributes.describe(path, key) is None and self._remove_empty(path, key)
+        return False
+
+    def make_way(self, path: bytes, key: str) -> None:
+        """Removes an empty, implicit directory at the path of the file *key*. Raises StoreRefused for any other."""
+        if not self._remove_implicit(path, key + "/"):
+            raise StoreRefused(
+                f"directory {key}/ exists, and a file cannot have the same name: remove one of the two"
+            )
+
+    def prune(self, path: bytes, key: str) -> None:
+        """Removes the empty, implicit directories above a removed entry, and makes all that durable."""
+        with contextlib.ExitStack() as stack:
+            for prefix in reversed(prefixes_above(parent_of(key))):
+                above = stack.enter_context(self._tree.entry(prefix))
+                if not self._remove_implicit(above, prefix):
+                    break
+                path = above
+            if not is_record(key):  # a record that returns is only checked once more
+                sync_parent(path)
+
+    # unfinished files
+
+    def make_staging(self, key: str, path: bytes) -> None:
+        """Creates a private directory at a hidden *path*, whose files inherit the same group and ACL as *key* would."""
+        for prefix in reversed(["", *prefixes_above(parent_of(key))]):
+            with contextlib.suppress(*MISSING), self._tree.directory(prefix) as home:
+                if inherit_alike(home, os.path.dirname(path)):
+                    break
+                with self.lock:
+                    _make_heir(home, path, 0o700)
+                return
+        os.mkdir(path, 0o700)
+
+    @contextlib.contextmanager
+    def staged(self, key: str) -> Iterator[bytes]:
+        """Yields a free path for the next file of a key. A file that is still there at the end is removed."""
+        name = secrets.token_hex(16)
+        with self._tree.hidden("tmp/") as folder, contextlib.ExitStack() as stack:
+            path = folder + name.encode()
+            if not is_record(key):
+                self.make_staging(key, path)
+                stack.callback(_try, os.rmdir, path)
+                path = stack.enter_context(self._tree.entry(f"{HIDDEN}/tmp/{name}/{name}"))
+            stack.callback(_try, os.unlink, path)
+            yield path
+
+    def sweep(self) -> None:
+        """Removes temporary files that crashes left behind."""
+        with (
+            contextlib.suppress(*MISSING, PermissionError),
+            self._tree.directory(f"{HIDDEN}/tmp/") as folder,
+            os.scandir(folder) as entries,
+        ):
+            for entry in entries:
+                with contextlib.suppress(OSError):
+                    if entry.stat(follow_symlinks=False).st_ctime < time.time() - STALE_S:
+                        if entry.is_dir(follow_symlinks=False):
+                            shutil.rmtree(entry.path)
+                        else:
+                            os.unlink(entry.path)
+
+
+def _make_heir(model: bytes, path: bytes, mode: int) -> None:
+    """Creates a directory that inherits from *model*. Nothing else passes on IDs that this container does not know."""
+    inside = model + (STAGING + secrets.token_hex(8)).encode()
+    os.mkdir(inside, mode)
+    try:
+        os.rename(inside, path)
+    except OSError:
+        os.rmdir(inside)
+        raise
+
+
+def _try(remove: Callable[[bytes], None], path: bytes) -> None:
+    with contextlib.suppress(OSError):
+        remove(path)
+
+
+def _access(status: os.stat_result) -> tuple[int, int, int]:
+    return status.st_mode, status.st_uid, status.st_gid
+
+
+def _follows_acl(fd: int, mode: int, recorded: ObjectAttributes | None) -> bool:
+    """Returns whether a directory keeps the mode that a default ACL has given it."""
+    if recorded is None or not read_acl(fd, DEFAULT_ACL):
+        return False
+    is_unchanged = parse_metadata(recorded.meta, 0).mode in (None, mode)
+    return is_unchanged and permissions.is_from_umask(mode, is_directory=True)

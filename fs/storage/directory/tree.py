@@ -1,0 +1,222 @@
+"""Finds the directories of a directory store, in which other users may write too.
+
+Invariants:
+- No symlink below the root is followed. A directory is opened name by name, and is then used through its descriptor.
+- Nothing is written if the root directory was replaced, for example because its disk was unmounted.
+- Root's hidden folder is private. That of a user is as open as the root directory, so that colleagues can copy and
+  continue the run. A hidden file is then no more readable than the file that it describes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import stat
+from collections.abc import Callable, Iterator
+
+from fs.storage.base import (
+    HIDDEN,
+    MANIFESTS,
+    OWNER_KEY,
+    PIECE_TABLES,
+    PROBES,
+    SPARE,
+    StoreError,
+    StoreRefused,
+)
+from fs.storage.directory.permissions import if_permitted, set_mode
+from fs.storage.local_ids import is_real_root
+from fs.storage.nested_stores import prefixes_above
+from fs.storage.object_metadata import (
+    ALL_READERS,
+    is_usable_part,
+    key_part,
+    name_of_part,
+    readers_of,
+)
+
+PATH_MAX_BYTES = 4095
+HIDDEN_OBJECTS = OWNER_KEY, SPARE, MANIFESTS, PIECE_TABLES, PROBES
+MISSING = FileNotFoundError, NotADirectoryError
+# These errors last until a person corrects them. Others are temporary: full disk, I/O error, stale handle, timeout.
+_REFUSED = frozenset(
+    (
+        errno.EACCES,
+        errno.EPERM,
+        errno.EROFS,
+        errno.ENAMETOOLONG,
+        errno.ELOOP,
+        errno.EINVAL,
+        errno.EFBIG,
+    )
+)
+_STEP = os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW
+
+Make = Callable[[bytes, str], None]  # creates a directory, given its path and its key
+
+
+class Tree:
+    """The directories below *root*, which must exist. All methods raise OSError and StoreRefused."""
+
+    def __init__(self, root: bytes) -> None:
+        self.root = root
+        self._root_ino: int | None = None
+
+    def check_key(self, key: str) -> None:
+        """Raises StoreRefused if no file can have a key."""
+        parts = key.removesuffix("/").split("/") if key != "/" else []
+        for part in parts:
+            if not is_usable_part(part) or key_part(name_of_part(part)) != part:
+                raise StoreRefused(f"{part!r} cannot be the name of a file")
+        if parts and parts[0] == HIDDEN and not key.startswith(HIDDEN_OBJECTS):
+            raise StoreRefused(f"{HIDDEN} is reserved for the store itself")
+        if len(os.path.join(self.root, *map(name_of_part, parts))) > PATH_MAX_BYTES:
+            raise StoreRefused("the path is too long")
+
+    def check_root(self) -> None:
+        """Raises StoreRefused if the root directory is missing or was replaced."""
+        try:
+            ino = os.stat(self.root).st_ino
+        except MISSING as error:
+            raise StoreRefused(
+                f"directory {os.fsdecode(self.root)} does not exist: create it, or mount its disk"
+            ) from error
+        except OSError as error:
+            raise os_error(error, f"reading {os.fsdecode(self.root)}") from error
+        if self._root_ino is None:
+            self._root_ino = ino
+        if self._root_ino != ino:
+            raise StoreRefused(
+                f"directory {os.fsdecode(self.root)} was replaced: is its disk still mounted?"
+                " (if you replaced it on purpose, mount ckptfs again)"
+            )
+
+    @contextlib.contextmanager
+    def directory(self, prefix: str, make: Make | None = None) -> Iterator[bytes]:
+        """Yields a path, ending in "/", that leads to a directory even if somebody renames or replaces it.
+
+        *make* creates the missing directories. Without it, one of `MISSING` is raised.
+        """
+        fd = os.open(self.root, os.O_PATH | os.O_DIRECTORY)
+        try:
+            for key in prefixes_above(prefix):
+                parent_fd, fd = fd, _enter(fd, key, make)
+                os.close(parent_fd)
+            yield path_of(fd)
+        except OSError as error:
+            if error.errno == errno.ESTALE:  # only a whole path makes NFS look up all names again
+                with contextlib.suppress(OSError):
+                    os.close(os.open(os.path.join(self.root, name_of_part(prefix)), os.O_DIRECTORY))
+            raise
+        finally:
+            os.close(fd)
+
+    @contextlib.contextmanager
+    def entry(self, key: str, make: Make | None = None) -> Iterator[bytes]:
+        """Like `directory`, for the path of a key. Its last name may be a symlink."""
+        with self.directory(parent_of(key), make) as parent:
+            yield parent + last_name(key)
+
+    def hidden(self, folder: str) -> contextlib.AbstractContextManager[bytes]:
+        """Like `directory`, for a directory in the hidden folder, which is created."""
+        return self.directory(f"{HIDDEN}/{folder}", self.make_hidden)
+
+    def make_hidden(self, path: bytes, key: str) -> None:
+        """Creates a directory of the hidden folder."""
+        os.mkdir(path, 0o700)
+        if not is_real_root():
+            top = os.stat(self.root).st_mode
+            with descriptor(path, os.O_DIRECTORY) as fd:
+                self.share(fd, top & (0o2755 if top & stat.S_ISVTX else 0o2775))
+
+    def share(self, fd: int, mode: int) -> None:
+        """Sets the mode of a hidden file. Its bits for the group are meant for the group of the root directory."""
+        gid = os.stat(self.root).st_gid
+        if os.fstat(fd).st_gid != gid:
+            with if_permitted():
+                os.fchown(fd, -1, gid)
+            if os.fstat(fd).st_gid != gid:
+                mode = mode & ~stat.S_IRWXG | (mode & stat.S_IRWXO) << 3
+        set_mode(fd, mode)
+
+    def readers(self, key: str, *files: os.stat_result) -> int:
+        """Returns the read bits of those who may read the existing directories above a key, and *files*."""
+        statuses = list(files)
+        with contextlib.suppress(*MISSING):
+            for prefix in prefixes_above(parent_of(key)):
+                with self.directory(prefix) as path:
+                    statuses.append(os.stat(path))
+        bits, gid = ALL_READERS, os.stat(self.root).st_gid
+        for status in statuses:
+            bits &= readers_of(status.st_mode, has_group=status.st_gid == gid)
+        return bits
+
+
+def _enter(parent_fd: int, key: str, make: Make | None) -> int:
+    name = last_name(key)
+    try:
+        return os.open(name, _STEP, dir_fd=parent_fd)
+    except MISSING as error:
+        if make is None:
+            raise
+        if isinstance(error, NotADirectoryError):
+            raise StoreRefused(
+                f"{key[:-1]} exists and is not a directory: remove it, or choose another name"
+            ) from error
+    with contextlib.suppress(FileExistsError):
+        make(path_of(parent_fd) + name, key)
+    return os.open(name, _STEP, dir_fd=parent_fd)
+
+
+def path_of(fd: int) -> bytes:
+    """Returns a path of an open directory."""
+    return b"/proc/self/fd/%d/" % fd
+
+
+def parent_of(key: str) -> str:
+    """Returns the key of the directory that contains a key; "" for the root."""
+    return key[: key.removesuffix("/").rfind("/") + 1]
+
+
+def last_name(key: str) -> bytes:
+    """Returns the name of a key in its directory."""
+    return name_of_part(key.removesuffix("/").rpartition("/")[2])
+
+
+def is_hidden(key: str) -> bool:
+    """Returns whether a key belongs to the store itself."""
+    return key.startswith(HIDDEN + "/")
+
+
+def is_record(key: str) -> bool:
+    """Returns whether a key is hidden, and no copy of a user's file."""
+    return is_hidden(key) and not key.startswith(SPARE)
+
+
+@contextlib.contextmanager
+def descriptor(path: bytes, flags: int = os.O_RDONLY, mode: int = 0o600) -> Iterator[int]:
+    """Opens a file. Neither follows a symlink nor waits for a pipe."""
+    fd = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, mode)
+    try:
+        yield fd
+    finally:
+        os.close(fd)
+
+
+def sync_parent(path: bytes) -> None:
+    """Makes the creation or the removal of a name durable."""
+    with descriptor(os.path.dirname(path) + b"/.", os.O_DIRECTORY) as fd:
+        try:
+            os.fsync(fd)
+        except OSError as error:
+            if (
+                error.errno != errno.EINVAL
+            ):  # some filesystems, such as CIFS, cannot sync directories
+                raise
+
+
+def os_error(error: OSError, action: str) -> StoreError:
+    """Converts an OSError. *action*: the operation and its object, for the message."""
+    kind = StoreRefused if error.errno in _REFUSED else StoreError
+    return kind(f"{action}: {error.strerror or error}")
