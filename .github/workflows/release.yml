@@ -14,22 +14,17 @@ jobs:
 
   build:
     needs: tests
-    strategy:
-      matrix:
-        include:
-          - { distribution: debian, version: "12" }
-          - { distribution: debian, version: "13" }
-          - { distribution: ubuntu, version: "24.04" }
     runs-on: ubuntu-24.04
-    container: ${{ matrix.distribution }}:${{ matrix.version }}
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+      - run: sudo apt-get update && sudo apt-get install -y binutils rpm
       - run: ./examples/deploy/release.sh
       - uses: actions/upload-artifact@v6
         with:
-          name: ckptfs-${{ matrix.distribution }}${{ matrix.version }}
+          name: ckptfs-x86_64
           path: dist
           if-no-files-found: error

@@ -1,19 +1,21 @@
 #!/usr/bin/env bash
-# Builds a release for nodes with the distribution (Debian or Ubuntu) and the architecture of this machine:
+# Builds a release for any Linux with glibc 2.17 or later and the architecture of this machine:
 #
 #     ./examples/deploy/release.sh
 #
-#   dist/ckptfs_VERSION-DISTRIBUTION_ARCHITECTURE.deb   the command, its libraries, the systemd unit, the mount helper
-#   dist/wheels                                         the same for pip; they need no compiler and no network
-#   dist/sources                                        the source of pyfuse3, which is under the LGPL
+#   dist/ckptfs-VERSION-ARCHITECTURE.tar.gz   the command with its own Python, libfuse and etcd; runs from any directory
+#   dist/ckptfs_*.deb, dist/ckptfs-*.rpm      the same, with the systemd unit, the mount helper and shell completion
+#   dist/wheels                               ckptfs alone, for pip
 #   dist/SHA256SUMS
 #
-# Replaces these files. The libraries have the versions of requirements-test.lock. As root, installs missing build tools.
+# Replaces these files. Needs a network, micromamba and binutils; for the packages, dpkg-deb and rpmbuild. As root,
+# installs missing tools with apt. The libraries from PyPI have the versions of requirements-test.lock.
 set -euo pipefail
-shopt -s inherit_errexit
+shopt -s inherit_errexit 2>/dev/null || true # bash 4.4
 
-say() { printf -- '-- %s\n' "$*"; }
+say() { printf -- '-- %3d s  %s\n' "$SECONDS" "$*"; }
 die() { printf 'release.sh: %s\n' "$*" >&2; exit 1; }
+has() { command -v "$1" >/dev/null; }
 
 case ${1:-} in
     '') ;;
@@ -23,140 +25,174 @@ esac
 
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 umask 022
-# An active environment, such as conda's, must not supply the compiler, libfuse or a library.
-export PATH=/usr/sbin:/usr/bin:/sbin:/bin PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore
-unset CC CFLAGS CPPFLAGS LDFLAGS LD_LIBRARY_PATH PKG_CONFIG_PATH PYTHONHOME PYTHONPATH
+export PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore
+glibc=2.17 wheel_platform=manylinux2014_$(uname -m)
+python=3.13
+conda_packages=("python=$python" pyfuse3=3.4.1 libfuse3=3.18 etcd=3.4.16 pip)
+micromamba=${MAMBA_EXE:-micromamba}
 prefix=/usr/lib/ckptfs
-without_package="install with conda instead (docs/deployment.md)"
+summary="filesystem for training checkpoints"
+description=" ckptfs saves at the speed of RAM, and copies each file to another node and to
+ an object store, so that a job can resume when its node dies."
 
 install_build_tools() {
-    local package missing=()
-    command -v dpkg-deb >/dev/null || die "this machine is not Debian or Ubuntu; $without_package"
-    for package in ca-certificates gcc libc6-dev libfuse3-dev patchelf pkg-config python3-dev python3-venv; do
-        [[ $(dpkg-query -Wf '${db:Status-Status}' "$package" 2>/dev/null) == installed* ]] || missing+=("$package")
-    done
-    ((${#missing[@]})) || return 0
-    [[ $EUID == 0 ]] || die "build tools are missing; as root, run: apt-get install ${missing[*]}"
-    say "installing ${missing[*]}"
-    apt-get update -qq
-    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+    has "$micromamba" || die "micromamba is not in PATH; install it, which needs no root: https://mamba.readthedocs.io"
+    if [[ $EUID == 0 ]] && has apt-get && ! { has objdump && has rpmbuild; }; then
+        say "installing binutils and rpm"
+        apt-get update -qq
+        DEBIAN_FRONTEND=noninteractive quietly apt-get install -y --no-install-recommends binutils rpm
+    fi
+    has objdump || die "objdump is not in PATH; install binutils"
 }
 
-check_python() {
-    [[ ! -x /usr/bin/python3 ]] || python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||
-        die "this distribution has $(python3 --version), and ckptfs needs 3.11; $without_package"
+# Runs a command, and shows its output only if it fails.
+quietly() {
+    "$@" >"$work/log" 2>&1 || { cat "$work/log" >&2; die "this step has failed, see above"; }
 }
 
-# Runs a module of the build tools, and shows its output only if it fails.
-tool() {
-    "$work/tools/bin/python" -Im "$@" >"$work/log" 2>&1 || { cat "$work/log" >&2; die "$1 has failed, see above"; }
+conda_python() { "$work/conda/bin/python" -I "$@"; }
+
+download_programs() {
+    # OpenSSL reads its configuration below the prefix. Any user of a node could create a temporary directory again.
+    CONDA_OVERRIDE_GLIBC=$glibc quietly "$micromamba" create -y -p "$work/conda" --relocate-prefix $prefix \
+        --no-pyc --override-channels -c conda-forge "${conda_packages[@]}"
 }
 
-build_wheels() {
-    local pinned=(-c requirements-test.lock) wheel
-    python3 -m venv "$work/tools"
-    # later versions of auditwheel refuse the patchelf of Debian 12
-    tool pip install "${pinned[@]}" auditwheel==6.4.2 wheel
+install_libraries() {
+    local install=(conda_python -m pip install --no-compile --target "$tree/lib/python$python/site-packages")
     mkdir "$work/source" # a build in the checkout would include stale files of earlier builds
     cp -r pyproject.toml setup.py README.md LICENSE fs replicator mount "$work/source"
-    tool pip download "${pinned[@]}" --no-deps --no-binary=pyfuse3 -d "$dist/sources" pyfuse3
-    tool pip wheel --no-cache-dir --no-deps -w "$work/plain" "$dist"/sources/pyfuse3-*
-    wheel=$(bundle_libfuse "$work"/plain/*.whl)
-    tool pip wheel "${pinned[@]}" -w "$dist/wheels" "$wheel" "$work/source"
+    quietly conda_python -m pip wheel --no-deps -w "$dist/wheels" "$work/source"
+    quietly "${install[@]}" --no-deps "$dist"/wheels/*.whl
+    conda_python -c 'import sys, tomllib; print(*tomllib.load(sys.stdin.buffer)["project"]["dependencies"], sep="\n")' \
+        <pyproject.toml | grep -v ^pyfuse3 >"$work/requirements"
+    quietly "${install[@]}" --platform "$wheel_platform" --only-binary :all: -c requirements-test.lock -r "$work/requirements"
 }
 
-# Prints the path of a wheel like $1 that also contains libfuse and its licence.
-bundle_libfuse() {
-    local licenses
-    tool auditwheel repair --strip -w "$work/repaired" "$1"
-    tool wheel unpack -d "$work/unpacked" "$work"/repaired/*.whl
-    licenses=$(echo "$work"/unpacked/*/*.dist-info)/licenses/libfuse
-    mkdir -p "$licenses" "$work/bundled"
-    cp /usr/share/common-licenses/LGPL-2.1 "$licenses"
-    {
-        dpkg-query -Wf 'libfuse is unchanged. Its source: apt-get source ${source:Package}=${source:Version}\n\n' libfuse3-dev
-        cat /usr/share/doc/libfuse3-dev/copyright
-    } >"$licenses/copyright"
-    tool wheel pack -d "$work/bundled" "$work"/unpacked/*
-    echo "$work"/bundled/*.whl
+build_archive() {
+    mkdir "$tree/share"
+    cp examples/deploy/systemd/ckpt.toml "$dist"/wheels/*.whl "$tree/share"
+    # Python cannot save compiled modules in a read-only directory. With hashes, they stay valid in a copy.
+    quietly conda_python -m compileall -q --invalidation-mode checked-hash -s "$tree" -p $prefix "$tree/lib"
+    chmod -R u+w,go=u-w "$tree"
+    quietly "$tree/bin/ckptfs" --version
+    tar -C "$work" --owner 0 --group 0 -czf "$dist/$archive" ckptfs
 }
 
-# Prints the licences of all that is installed in the directory $1.
-print_licenses() {
-    local info files file
-    echo "ckptfs is under the Apache License 2.0. This package also contains the libraries below, under their own licences."
-    for info in "$1"/*.dist-info; do
-        files=$(find "$info" -type f -regextype egrep -iregex '.*\.dist-info/(licen[cs]e|copying|notice).*' | sort)
-        [[ -n $files ]] || die "${info##*/} has no licence file, so it cannot be bundled"
-        while read -r file; do
-            printf '\n==== %s ====\n\n' "${file#"$1"/}"
-            cat "$file"
-        done <<<"$files"
-    done
-}
-
-build_deb() {
-    local root=$work/root python distribution
-    python=$(readlink -f /usr/bin/python3)
-    # shellcheck disable=SC1091
-    distribution=$(source /etc/os-release && echo "${ID//[^a-z]/}${VERSION_ID:-}")
-
-    # A virtual environment without pip, and without a path of this build.
-    mkdir -p "$root"/{DEBIAN,etc/ckptfs,usr/{bin,sbin,lib/systemd/system,share/doc/ckptfs}} "$root$prefix/bin"
-    ln -s "$python" "$root$prefix/bin/python3"
-    printf 'home = /usr/bin\ninclude-system-site-packages = false\n' >"$root$prefix/pyvenv.cfg"
-    tool pip --python "$root$prefix/bin/python3" install --no-index --no-compile "$dist"/wheels/*.whl
-    find "$root$prefix/bin" -type f ! -name '*ckptfs' -delete
-    rm "$root$prefix"/lib/*/site-packages/*.dist-info/direct_url.json
-    # dpkg would leave behind the files that Python compiles on a node
-    tool compileall -q -s "$root" -p / "$root$prefix/lib"
-
+# Creates the files of both packages in $root, and their scripts in $scripts.
+arrange_package() {
+    local share=$root/usr/share
+    mkdir -p "$root"/{etc/ckptfs,usr/{bin,sbin,lib/systemd/system}} "$scripts" \
+        "$share"/{doc/ckptfs,bash-completion/completions,fish/vendor_completions.d}
+    tar -C "$root${prefix%/*}" -xf "$dist/$archive"
+    mv "$root$prefix/share" "$share/ckptfs"
+    mv "$root$prefix/LICENSES" "$share/doc/ckptfs/copyright"
+    ln -s ../libexec/{python3,etcd,mount.fuse.ckptfs} "$root$prefix/bin" # mounts of release 0.4.0 use these paths
     ln -s "$prefix/bin/ckptfs" "$root/usr/bin"
     ln -s "$prefix/bin/mount.fuse.ckptfs" "$root/usr/sbin"
     sed 's,=/usr/local/bin/ckptfs,=/usr/bin/ckptfs,' examples/deploy/systemd/ckptfs@.service \
         >"$root/usr/lib/systemd/system/ckptfs@.service"
-    install -Dm 644 -t "$root/usr/share/ckptfs" examples/deploy/systemd/ckpt.toml "$dist"/wheels/ckptfs-*.whl
-    print_licenses "$root$prefix"/lib/*/site-packages >"$root/usr/share/doc/ckptfs/copyright"
+    "$tree/bin/ckptfs" completion bash >"$share/bash-completion/completions/ckptfs"
+    "$tree/bin/ckptfs" completion fish >"$share/fish/vendor_completions.d/ckptfs.fish"
+    "$tree/bin/ckptfs" completion zsh >"$work/_ckptfs"
+    install -t "$scripts" examples/deploy/debian/{postinst,prerm,postrm}
+    sed -i "s,@VERSION@,$deb_version,; s,@PYTHON@,python$python," "$scripts"/*
+}
 
-    install -t "$root/DEBIAN" examples/deploy/debian/{postinst,prerm,postrm}
-    sed -i "s,@VERSION@,$version-$distribution,; s,@PYTHON@,$python," "$root"/DEBIAN/*
-    cp "$root"/DEBIAN/{prerm,preinst}
-    install -Dm 644 examples/deploy/systemd/needrestart.conf "$root/etc/needrestart/conf.d/ckptfs.conf"
-    echo /etc/needrestart/conf.d/ckptfs.conf >"$root/DEBIAN/conffiles"
-    (cd "$root" && find usr -type f -exec md5sum {} + >DEBIAN/md5sums)
-    cat >"$root/DEBIAN/control" <<CONTROL
+build_deb() {
+    local deb=$work/deb
+    cp -al "$root" "$deb"
+    cp -r "$scripts" "$deb/DEBIAN"
+    install -Dm 644 "$work/_ckptfs" "$deb/usr/share/zsh/vendor-completions/_ckptfs"
+    install -Dm 644 examples/deploy/systemd/needrestart.conf "$deb/etc/needrestart/conf.d/ckptfs.conf"
+    echo /etc/needrestart/conf.d/ckptfs.conf >"$deb/DEBIAN/conffiles"
+    (cd "$deb" && find usr -type f -exec md5sum {} + >DEBIAN/md5sums)
+    # apt does not autoremove a suggested package. Our etcd could not read the data of a newer one.
+    cat >"$deb/DEBIAN/control" <<CONTROL
 Package: ckptfs
-Version: $version-$distribution
+Version: $deb_version
 Architecture: $(dpkg --print-architecture)
 Maintainer: The ckptfs project
 Section: utils
 Priority: optional
-Installed-Size: $(du -sk "$root" | cut -f 1)
-Depends: ${python##*/}, fuse3, libc6 (>= $(getconf GNU_LIBC_VERSION | cut -d ' ' -f 2)), libgcc-s1
-Recommends: etcd-server (>= 3.4), e2fsprogs
-Description: filesystem for training checkpoints
- ckptfs saves at the speed of RAM, and copies each file to another node and to
- an object store, so that a job can resume when its node dies.
+Installed-Size: $(du -sk "$deb" | cut -f 1)
+Depends: fuse3, libc6 (>= $glibc)
+Recommends: e2fsprogs
+Suggests: etcd-server
+Description: $summary
+$description
 CONTROL
-    dpkg-deb --root-owner-group -Zxz -z1 --build "$root" "$dist" >/dev/null
+    quietly dpkg-deb --root-owner-group -Zgzip -z3 --build "$deb" "$dist"
 }
 
-check_python
-install_build_tools
-check_python # it may be new
-version=$(python3 -Bc 'import mount; print(mount.VERSION)')
+# Its scripts are those of the .deb. rpm passes them the number of versions that are installed afterwards.
+build_rpm() {
+    cat >"$work/ckptfs.spec" <<SPEC
+%global __os_install_post %{nil}
+%global debug_package %{nil}
+%global _build_id_links none
+%global _binary_payload w3.gzdio
+Name: ckptfs
+Version: $version
+Release: 1
+Summary: $summary
+License: Apache-2.0
+AutoReqProv: no
+Requires: fuse3, glibc >= $glibc
+%description
+$description
+%install
+cp -al "$root/." "%{buildroot}"
+install -Dm 644 "$work/_ckptfs" "%{buildroot}/usr/share/zsh/site-functions/_ckptfs"
+%post -p /bin/bash
+if [[ \$1 == 1 ]]; then set -- configure; else set -- configure 0; fi
+$(sed s/%/%%/g "$scripts/postinst")
+%preun -p /bin/bash
+if [[ \$1 == 0 ]]; then set -- remove; else exit 0; fi
+$(sed s/%/%%/g "$scripts/prerm")
+%postun -p /bin/bash
+if [[ \$1 == 0 ]]; then set -- remove; else exit 0; fi
+$(sed s/%/%%/g "$scripts/postrm")
+%files
+%dir /etc/ckptfs
+$prefix
+/usr/bin/ckptfs
+/usr/sbin/mount.fuse.ckptfs
+/usr/lib/systemd/system/ckptfs@.service
+/usr/share/ckptfs
+/usr/share/doc/ckptfs
+/usr/share/bash-completion/completions/ckptfs
+/usr/share/fish/vendor_completions.d/ckptfs.fish
+/usr/share/zsh/site-functions/_ckptfs
+SPEC
+    quietly rpmbuild -bb --define "_topdir $work/rpm" --dbpath "$work/rpm/db" "$work/ckptfs.spec"
+    mv "$work"/rpm/RPMS/*/*.rpm "$dist"
+}
+
+version=$(sed -n 's/^VERSION = "\([^"]*\)".*/\1/p' mount/__init__.py)
 [[ ${GITHUB_REF:-} != refs/tags/v* || $GITHUB_REF == "refs/tags/v$version" ]] ||
     die "the tag ${GITHUB_REF##*/} is not version $version of mount/__init__.py; correct one of them"
 if ! mkdir -p dist 2>/dev/null || [[ ! -w dist ]]; then die "cannot write to $PWD/dist; build in a copy that you own"; fi
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-dist=$work/dist
+dist=$work/dist tree=$work/ckptfs root=$work/root scripts=$work/scripts
+archive=ckptfs-$version-$(uname -m).tar.gz deb_version=$version+glibc$glibc
 
-say "building the wheels"
-build_wheels
-say "building the package"
-build_deb
-(cd "$dist" && sha256sum -- *.deb wheels/* sources/* >SHA256SUMS)
-rm -rf dist/{ckptfs_*.deb,wheels,sources}
+install_build_tools
+say "1/6 downloading Python, libfuse and etcd from conda-forge"
+download_programs
+say "2/6 installing ckptfs, and its libraries from PyPI"
+install_libraries
+say "3/6 checking that each binary runs with glibc $glibc"
+quietly conda_python examples/deploy/bundle.py "$tree" $glibc
+say "4/6 building the archive"
+build_archive
+arrange_package
+say "5/6 building the .deb"
+if has dpkg-deb; then build_deb; else say "    left out: dpkg-deb is not in PATH"; fi
+say "6/6 building the .rpm"
+if has rpmbuild; then build_rpm; else say "    left out: rpmbuild is not in PATH"; fi
+(cd "$dist" && sha256sum -- ckptfs* wheels/* >SHA256SUMS)
+rm -rf dist/{ckptfs_*.deb,ckptfs-*.rpm,ckptfs-*-"$(uname -m)".tar.gz,wheels,sources}
 mv "$dist"/* dist
-say "done; on each node, as root: apt-get install $(echo "$PWD"/dist/ckptfs_*.deb)"
+say "done; to install DIRECTORY/ckptfs/bin/ckptfs: tar -C DIRECTORY -xf $PWD/dist/$archive"

@@ -28,7 +28,7 @@ def run(module: str) -> None:
     if sys.version_info < (3, 11):
         sys.exit(
             f"ckptfs: the command is not installed for {sys.executable}, because it needs Python 3.11 or later; "
-            "install it as a .deb or with conda, and run that `ckptfs` from PATH"
+            "install its archive or package, and run that `ckptfs` from PATH"
         )
     gc.set_threshold(GC_THRESHOLD)
     try:
@@ -46,7 +46,7 @@ def explain_missing(error: ModuleNotFoundError) -> str:
     """Returns why a library that pip has installed may be missing here, and the remedy."""
     return (
         f"{error.name} is not installed for {sys.executable}: `--no-deps` leaves it out, and `pip install --user` and "
-        "PYTHONPATH are ignored; put a complete ckptfs in PATH: from its .deb, pipx or a virtual environment"
+        "PYTHONPATH are ignored; put a complete ckptfs in PATH: from its archive, pipx or a virtual environment"
     )
 
 

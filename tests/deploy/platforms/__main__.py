@@ -106,6 +106,12 @@ def on_cgroup_2() -> bool:
     return virtual_machine.run_tests(virtual_machine.LINUX_6_12, tests, compiler)
 
 
+def on_nfs() -> bool:
+    machine, compiler = virtual_machine.LINUX_6_1_WITH_NFS, conda_python(virtual_machine.PYTHON)
+    tests = ["--tb=short", "-s", "tests/deploy/platforms/nfs.py"]
+    return virtual_machine.run_tests(machine, tests, compiler, has_archive=True)
+
+
 def check_workflows() -> bool:
     environment = downloads.cached("actionlint", lambda into: downloads.conda(into, "actionlint"))
     show_versions(environment, "actionlint")
@@ -115,12 +121,15 @@ def check_workflows() -> bool:
 
 PARTS: dict[str, Callable[[], bool]] = {
     "workflows": check_workflows,
+    "archive": partial(run_module, "archive"),
     "release": partial(run_module, "release"),
     "minio": partial(on_store, "minio", "minio-server"),
     "seaweedfs": partial(on_store, "seaweedfs", "seaweedfs"),
     "etcd": on_newest_etcd,
     "etcd3.4": on_oldest_etcd,
     "slurm": partial(run_module, "slurm"),
+    "apptainer": partial(run_module, "apptainer"),
+    "nfs": on_nfs,
     "installation": partial(run_module, "installation"),
     "python3.12": partial(on_python, "3.12"),
     "python3.13": partial(on_python, "3.13"),

@@ -22,7 +22,7 @@ def cached(name: str, fill: Callable[[Path], object], inputs: str = "") -> Path:
     """Returns a directory of the cache. *fill* creates it, unless an earlier run has done so with the same *inputs*."""
     directory, stamp = CACHE / name, CACHE / f"{name}.done"
     if not (stamp.exists() and stamp.read_text() == inputs and directory.exists()):
-        print(f"downloading {name} into {CACHE}", flush=True)
+        print(f"preparing {name} in {CACHE}", flush=True)
         CACHE.mkdir(parents=True, exist_ok=True)
         stamp.unlink(missing_ok=True)
         shutil.rmtree(directory, ignore_errors=True)
@@ -75,10 +75,14 @@ def debian(directory: Path, suite: str, architecture: str, *packages: str, only:
             subprocess.run(["dpkg-deb", "--extract", package, directory], check=True)
 
 
-def debootstrap(directory: Path, suite: str) -> None:
-    """Creates the smallest root of Debian that has apt."""
-    command = ["debootstrap", "--variant=minbase", suite, directory, _mirror()]
-    subprocess.run(["unshare", "--mount", *command], stdout=subprocess.DEVNULL, check=True)
+def bare_debian(suite: str) -> Path:
+    """Returns the smallest root of Debian that has apt."""
+
+    def create(directory: Path) -> None:
+        command = ["debootstrap", "--variant=minbase", suite, directory, _mirror()]
+        subprocess.run(["unshare", "--mount", *command], stdout=subprocess.DEVNULL, check=True)
+
+    return cached(f"{suite}-root", create)
 
 
 def _mirror() -> str:

@@ -6,6 +6,7 @@ Run it with `python -m`, as root. Only the installations use the network.
 from __future__ import annotations
 
 import os
+import pwd
 import re
 import shutil
 import subprocess
@@ -13,13 +14,13 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.deploy.platforms.slurm import ISOLATION, NAMESPACES, USER
+from tests.deploy.platforms.building import SOURCES, TIMEOUT_S
+from tests.deploy.platforms.slurm import ISOLATION, NAMESPACES
 from tests.support.harness import REPO_ROOT
 
 ENVIRONMENT = "examples/deploy/environment.yml"
-SOURCES = ("pyproject.toml", "setup.py", "README.md", "LICENSE", "fs", "replicator", "mount")
 COMPILER = re.compile(r"(.*-)?(g?cc|[cg]\+\+|clang.*|c89|c99|cpp|as|ld.*|pkg-?conf.*)(-[\d.]+)?")
-TIMEOUT_S = 1200
+USER = pwd.getpwnam("nobody")
 AS_USER = ("setpriv", f"--reuid={USER.pw_uid}", f"--regid={USER.pw_gid}", "--clear-groups")
 # The node gets a /dev/fuse with the usual mode, which a container may lack.
 NODE = """mount -t tmpfs tmpfs /dev/shm; mknod -m 666 /dev/shm/fuse c 10 229; mount --bind /dev/shm/fuse /dev/fuse

@@ -1,4 +1,4 @@
-"""Builds a release, and installs it into a bare root of this machine's Debian, which has no compiler.
+"""Builds a release, and installs its packages into a bare root of this machine's Debian, which has no Python.
 
 Run it with `python -m`, as root. Only the build and apt use the network. Each test has its own overlay of the root, in
 namespaces that end with the run. Jobs with torch run outside of the root, and share /mnt with it.
@@ -6,14 +6,16 @@ namespaces that end with the run. Jobs with torch run outside of the root, and s
 
 from __future__ import annotations
 
+import contextlib
+import json
 import os
 import platform
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
-import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -21,17 +23,19 @@ from types import SimpleNamespace
 import pytest
 
 from mount import VERSION
-from tests.deploy.platforms import downloads
-from tests.deploy.platforms.installation import SOURCES, TIMEOUT_S
-from tests.deploy.platforms.slurm import ISOLATION, NAMESPACES
+from tests.deploy.platforms import building, downloads
+from tests.deploy.platforms.building import TIMEOUT_S
+from tests.deploy.platforms.slurm import run_isolated
 from tests.support.harness import REPO_ROOT
 from tests.support.waiting import wait_until
+from tests.upgrade.installing import NO_HISTORY, has_history
 from tests.upgrade.test_restart import job
 
 ROOT_VARIABLE = "CKPTFS_TEST_ROOT"
 NEXT_VERSION = f"{VERSION}.1"
+RELEASE_0_4 = "7d7467ce"  # its package used the Python and the etcd of the distribution
 ENV = {"PATH": "/usr/local/bin:/usr/sbin:/usr/bin", "DEBIAN_FRONTEND": "noninteractive"}
-# $1: the root with the package
+# $1: the lower root
 OVERLAY = """mkdir upper work root
 mount -t overlay -o "lowerdir=$1,upperdir=$PWD/upper,workdir=$PWD/work" overlay root
 mount -t proc proc root/proc; mount -t tmpfs -o mode=755 run root/run; mount -t tmpfs shm root/dev/shm
@@ -69,15 +73,22 @@ class Root:
         return done.stdout
 
 
+@contextlib.contextmanager
+def overlay(lower: Path | str, directory: Path) -> Iterator[Root]:
+    subprocess.run(["sh", "-ec", OVERLAY, "-", lower], cwd=directory, check=True)
+    yield Root(directory / "root")
+    subprocess.run(["umount", "--lazy", directory / "root", "/mnt"], check=True)
+
+
 @pytest.fixture
 def root(tmp_path: Path) -> Iterator[Root]:
-    subprocess.run(["sh", "-ec", OVERLAY, "-", os.environ[ROOT_VARIABLE]], cwd=tmp_path, check=True)
-    yield Root(tmp_path / "root")
-    subprocess.run(["umount", "--lazy", tmp_path / "root", "/mnt"], check=True)
+    with overlay(os.environ[ROOT_VARIABLE], tmp_path) as root:
+        yield root
 
 
-def test_job_resumes_after_its_crash_and_that_of_its_node(root, tmp_path):
-    root.run("command -v cc || command -v gcc", fails=True)
+def run_quickstart(root: Root, tmp_path: Path) -> None:
+    """Kills a job of three nodes in a save, and later its node. It must reach the loss of an undisturbed run."""
+    root.run("command -v cc || command -v python3 || command -v etcd", fails=True)
     root.run("ckptfs doctor")
     command = tmp_path / "bin/ckptfs"
     command.parent.mkdir()
@@ -87,8 +98,21 @@ def test_job_resumes_after_its_crash_and_that_of_its_node(root, tmp_path):
     subprocess.run([REPO_ROOT / "examples/quickstart.sh"], env=env, check=True)
 
 
-def test_package_is_upgraded_under_a_job(root):
+def test_job_resumes_after_its_crash_and_that_of_its_node(root, tmp_path):
+    run_quickstart(root, tmp_path)
+
+
+def install_release_0_4(root: Root) -> None:
+    if not has_history():
+        pytest.skip(NO_HISTORY)
+    root.run("apt-get install -y --allow-downgrades /previous/*.deb etcd-server")
+
+
+@pytest.mark.parametrize("installed", ["0.4.0", "checkout"])
+def test_package_is_upgraded_under_a_job(root, installed):
     root.run(REPACK)
+    if installed == "0.4.0":
+        install_release_0_4(root)
     created = root.run(
         f"mkdir /mnt/a /mnt/b /store; ckptfs mount /mnt/a --new-cluster --node a --durable /store {NODE}"
     )
@@ -110,13 +134,56 @@ def test_package_is_upgraded_under_a_job(root):
     root.run("for node in b a; do ckptfs umount /mnt/$node --force --discard; done")
 
 
+def test_mount_of_0_4_replaces_workers_after_an_upgrade(root):
+    install_release_0_4(root)
+    root.run("mkdir /ckpt /store; ckptfs mount /ckpt --size 64MiB --durable /store")
+    root.run("apt-get install -y /dist/*.deb; head -c 20M /dev/urandom > /model")
+    for step in range(3):
+        root.run(f"cp /model /ckpt/{step}; ckptfs wait /ckpt/{step}; cmp /model /store/{step}")
+        os.kill(json.loads(root.run("ckptfs status /ckpt --json"))["worker_pid"], signal.SIGKILL)
+    root.run("dpkg -i /dist/*.deb; ckptfs restart /ckpt; ckptfs umount /ckpt --discard")
+    install_release_0_4(root)
+    assert root.run("dpkg --verify ckptfs") == ""
+    assert "weights" in root.run(ONE_JOB).splitlines()
+    root.run("dpkg -i /dist/*.deb; dpkg --purge ckptfs; test ! -e /usr/lib/ckptfs")
+
+
+def install_rpm(root: Root) -> None:
+    # rpm does not know the packages of dpkg
+    root.run("""apt-get purge -y ckptfs; apt-get install -y --no-install-recommends rpm
+        rpm --install --nodeps /dist/*.rpm""")
+
+
+def test_rpm_is_replaced_but_not_removed_under_a_job(root):
+    install_rpm(root)
+    root.run("mkdir /mnt/a; mount -t fuse.ckptfs ckptfs /mnt/a -o size=64MiB")
+    mount = SimpleNamespace(path=Path("/mnt/a"))
+    with job(mount, mount, "run"):
+        assert "while a mount uses it" in root.run("rpm --erase ckptfs", fails=True)
+        root.run(
+            re.search("ckptfs restart .*", root.run("rpm --reinstall --nodeps /dist/*.rpm"))[0]
+        )
+    root.run("ckptfs umount /mnt/a --discard; rpm --verify --nodeps ckptfs; rpm --erase ckptfs")
+    assert root.run("find /etc /usr -path '*ckptfs*'") == ""
+
+
+@pytest.mark.parametrize("package", ["deb", "rpm"])
+def test_shells_complete_commands(root, package):
+    if package == "rpm":
+        install_rpm(root)
+    tab = """source /usr/share/bash-completion/completions/ckptfs; COMP_WORDS=(ckptfs doc) COMP_CWORD=1
+        _ckptfs_completion ckptfs; echo $COMPREPLY"""
+    assert root.run(f"bash -c '{tab}'") == "doctor\n"
+    root.run(
+        "cd /usr/share; grep zsh_complete zsh/*/_ckptfs; grep fish_complete fish/*/ckptfs.fish"
+    )
+
+
 def test_package_is_removed_only_without_a_mount(root):
     root.run(
         "mkdir /ckpt; mount -t fuse.ckptfs ckptfs /ckpt -o size=64MiB; echo weights > /ckpt/model"
     )
     assert "while a mount uses it" in root.run("apt-get remove -y ckptfs", fails=True)
-    other_python = "ln -sfr /usr/bin/python3.?? /usr/lib/ckptfs/bin/python3; dpkg -i /dist/*.deb"
-    assert "cannot change the Python" in root.run(other_python, fails=True)
     root.run("ckptfs restart /ckpt; grep weights /ckpt/model; ckptfs umount /ckpt")
     root.run("cp /usr/share/ckptfs/ckpt.toml /etc/ckptfs")
     subprocess.run(["systemctl", f"--root={root.path}", "enable", "ckptfs@ckpt"], check=True)
@@ -160,14 +227,6 @@ def test_needrestart_leaves_only_our_unit_alone(root):
     assert root.run(f"perl -e '{program}' ckptfs@a.service etcd.service") == "ckptfs@a.service 0"
 
 
-def test_wheels_need_no_compiler_network_or_libfuse(root):
-    root.run("""apt-get purge -y ckptfs; apt-get install -y --no-install-recommends python3-venv
-        rm /usr/lib/*/libfuse3.so*; cd /dist; sha256sum --check SHA256SUMS
-        python3 -m venv /opt/ckptfs; /opt/ckptfs/bin/pip install --no-index --find-links wheels ckptfs
-        ln -s /opt/ckptfs/bin/ckptfs /usr/local/bin""")
-    assert "weights" in root.run(ONE_JOB).splitlines()
-
-
 def test_job_with_python_3_10_imports_ckptfs(root):
     active = "export PATH=/training/bin:$PATH\n"
     root.run(active + "python -m pip install --no-deps /usr/share/ckptfs/ckptfs-*.whl")
@@ -183,27 +242,16 @@ def test_job_with_python_3_10_imports_ckptfs(root):
 def test_all_that_is_bundled_has_its_licence(root):
     text = (root.path / "usr/share/doc/ckptfs/copyright").read_text()
     names = set(re.findall(r"^==== (\w+)-", text, re.M))
-    assert names == {wheel.name.split("-")[0] for wheel in root.path.glob("dist/wheels/*")}
-    assert "libfuse/LGPL-2.1" in text
-    libraries = []
-    for path in root.path.glob("dist/wheels/*"):
-        with zipfile.ZipFile(path) as wheel:
-            libraries += re.findall(r"\.libs/(\w+)", " ".join(wheel.namelist()))
-    assert libraries == ["libfuse3"]
-
-
-def build_release(checkout: Path) -> Path:
-    sources = (*SOURCES, "requirements-test.lock", "examples/deploy")
-    copy = ["rsync", "-aR", "--exclude=__pycache__", *sources, checkout]
-    subprocess.run(copy, cwd=REPO_ROOT, check=True)
-    subprocess.run([checkout / "examples/deploy/release.sh"], check=True, timeout=TIMEOUT_S)
-    return checkout / "dist"
+    libraries = root.path.glob("usr/lib/ckptfs/lib/*/site-packages/*.dist-info")
+    assert names > {library.name.split("-")[0] for library in libraries} > {"pyfuse3"}
+    assert names > {"python", "etcd", "libfuse3", "openssl", "libgcc"}
+    assert "GNU LESSER GENERAL PUBLIC LICENSE" in text.split("==== libfuse3")[1].split("\n==== ")[0]
 
 
 def install_package(dist: Path, path: Path) -> None:
-    """Creates the root. It also gets the release in /dist, and Python 3.10 in /training."""
+    """Creates the root. It also gets the release in /dist, 0.4.0 in /previous, and Python 3.10 in /training."""
     suite = platform.freedesktop_os_release()["VERSION_CODENAME"]
-    bare = downloads.cached(f"{suite}-root", lambda into: downloads.debootstrap(into, suite))
+    bare = downloads.bare_debian(suite)
     python = downloads.cached(
         "python3.10", lambda into: downloads.conda(into, "python=3.10", "pip")
     )
@@ -216,16 +264,20 @@ def install_package(dist: Path, path: Path) -> None:
         path
     ).run("""printf '#!/bin/sh\nexit 101' > /usr/sbin/policy-rc.d; chmod +x /usr/sbin/policy-rc.d
         echo force-unsafe-io > /etc/dpkg/dpkg.cfg.d/no-fsync
-        apt-get update; apt-get install -y ./dist/ckptfs_*.deb
-        apt-get install -y --download-only --no-install-recommends python3-venv""")
+        cd /dist; sha256sum --check SHA256SUMS; apt-get update; apt-get install -y ./ckptfs_*.deb
+        apt-get install -y --download-only --no-install-recommends rpm""")
+    if has_history():
+        shutil.copytree(building.release(RELEASE_0_4), path / "previous")
+        Root(path).run(
+            "apt-get install -y --download-only --allow-downgrades /previous/*.deb etcd-server"
+        )
 
 
 def main() -> int:
     with tempfile.TemporaryDirectory() as base:
-        install_package(build_release(Path(base, "checkout")), Path(base, "root"))
-        tests = [sys.executable, "-m", "pytest", "-q", __file__, *sys.argv[1:]]
-        env = os.environ | {ROOT_VARIABLE: f"{base}/root"}
-        return subprocess.call([*NAMESPACES, "sh", "-c", ISOLATION, "-", *tests], env=env)
+        install_package(building.release(), Path(base, "root"))
+        os.environ[ROOT_VARIABLE] = f"{base}/root"
+        return run_isolated(__file__)
 
 
 if __name__ == "__main__":

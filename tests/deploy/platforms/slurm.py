@@ -1,13 +1,14 @@
-"""`ckptfs run` under a real Slurm with three nodes, as a user other than root.
+"""`ckptfs run` from the archive, under a real Slurm with three nodes, as a user other than root.
 
-Each node has its own network, host name, /tmp/ckptfs-UID and /dev/shm. Run it with `python -m`: it then has new PID,
+Each node has its own network, host name, /tmp and /dev/shm. Run it with `python -m`: it then has new PID,
 network and mount namespaces, so that no process and no mount can stay behind.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
-import pwd
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -16,12 +17,13 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.network.net import Net
-from tests.mount.test_lifecycle import readable_python
+from tests.deploy.platforms import building
 from tests.support import harness
 from tests.support.waiting import NEVER_S, PROGRAM_S, wait_until
 
 NODES = "abc"
-USER = pwd.getpwnam("nobody")
+# Not nobody: in a user namespace, the files of all other users have that owner.
+USER, PROJECT = 42000, 42001
 CONFIGURATION = """
 ClusterName=test
 SlurmctldHost={host}({net.hub})
@@ -48,9 +50,9 @@ ISOLATION = """set -e; ip link set lo up; umount -acil -t fuse.ckptfs
 mount -t tmpfs -o mode=755 tmpfs /run; mkdir -m 1777 /run/tmp
 TMPDIR=/run/tmp "$@"; exit
 """
-NODE_SETUP = """set -e; hostname "$1"; ip route add default via "$2"
+NODE_SETUP = """set -e; hostname "$1"
 mount -t tmpfs tmpfs /dev/shm
-mount -t tmpfs -o mode=700,uid=$3 tmpfs "/tmp/ckptfs-$3"
+mount -t tmpfs tmpfs /tmp; mount --bind "$2" /etc/hosts
 mknod -m 666 /dev/shm/fuse c 10 229; mount --bind /dev/shm/fuse /dev/fuse
 exec slurmd -D -N "$1"
 """
@@ -74,15 +76,27 @@ class Slurm:
     """munged, slurmctld and a slurmd for each node, with all files below *base*."""
 
     def __init__(self, base: Path) -> None:
-        self.home = base / "home"
+        self.shared = base / "fsx"
+        self.shared.mkdir()
+        subprocess.run(
+            ["mount", "--make-shared", "-t", "tmpfs", "-o", "mode=755", "fsx", self.shared],
+            check=True,
+        )
+        self.home = self.shared / "me"
         self.home.mkdir()
-        os.chown(self.home, USER.pw_uid, USER.pw_gid)
+        os.chown(self.home, USER, PROJECT)
+        self.home.chmod(0o2750)
+        accounts = {
+            "passwd": f"me:x:{USER}:{USER}::{self.home}:/bin/sh\n",
+            "group": f"me:x:{USER}:\nproject:x:{PROJECT}:me\n",
+        }
+        for name, lines in accounts.items():
+            (base / name).write_text(lines + Path("/etc", name).read_text())
+            subprocess.run(["mount", "--bind", base / name, f"/etc/{name}"], check=True)
         self._base = base
         self._net = Net(NODES)
         self._daemons: list[subprocess.Popen[bytes]] = []
-        python, libraries = readable_python(base)
-        subprocess.run([python, "-m", "compileall", "-q", libraries], check=False)
-        self.ckptfs = f"{python} -I {libraries}/mount/system/isolated.py mount.cli.main"
+        self.share(building.unpack_archive(base), "ckptfs")
         self._env = {
             "PATH": "/usr/local/bin:/usr/bin:/usr/sbin",
             "SLURM_CONF": f"{base}/slurm.conf",
@@ -103,19 +117,63 @@ class Slurm:
         self._daemon("munged", "-F", *(f"--{flag}={munge / name}" for flag, name in files.items()))
         wait_until((munge / "socket").exists, "the start of munged")
         self._daemon("slurmctld", "-D")
-        Path(f"/tmp/ckptfs-{USER.pw_uid}").mkdir(exist_ok=True)
+        # torch waits for DNS unless it also finds the IPv6 form of an address
+        hosts = "".join(
+            f"{address} {name}\n::ffff:{address} {name}6\n" for name, address in net.address.items()
+        )
+        (base / "hosts").write_text(f"127.0.0.1 localhost\n{hosts}")
         for name in NODES:
-            setup = ("sh", "-c", NODE_SETUP, "-", name, net.hub, str(USER.pw_uid))
-            self._daemon(*net.prefix(name), "unshare", "--mount", "--uts", *setup)
+            route = ("ip", "route", "add", "default", "via", net.hub)
+            subprocess.run([*net.prefix(name), *route], check=True)
+            self._start_node(name)
         idle = ("sinfo", "-h", "-o", "%D %t")
         wait_until(lambda: self.run(*idle).stdout == "3 idle\n", "idle nodes", 0.5)
+
+    def share(self, directory: Path, name: str) -> None:
+        """Shows a directory to all nodes. It is read-only on those that start later."""
+        (self.shared / name).mkdir()
+        subprocess.run(["mount", "-o", "bind,ro", directory, self.shared / name], check=True)
+
+    def _start_node(self, name: str) -> None:
+        namespaces = ("unshare", "--mount", "--uts", "--propagation=slave")
+        setup = ("sh", "-c", NODE_SETUP, "-", name, f"{self._base}/hosts")
+        self._daemon(*self._net.prefix(name), *namespaces, *setup)
+
+    def processes(self, node: str) -> list[int]:
+        namespace = Path(self._net.namespace_file(node)).name
+        return list(map(int, subprocess.check_output(["ip", "netns", "pids", namespace]).split()))
+
+    def replace_node(self, name: str) -> None:
+        """Cuts the power of a node, so that Slurm requeues its job. Then starts it with empty memory."""
+        self._net.cut(name)
+        while pids := self.processes(name):
+            for number in (signal.SIGSTOP, signal.SIGKILL):
+                for pid in pids:
+                    with contextlib.suppress(ProcessLookupError):
+                        os.kill(pid, number)
+        update = ("scontrol", "update", f"NodeName={name}")
+        self.run(*update, "State=DOWN", "Reason=power", as_root=True)
+        wait_until(
+            lambda: self.run("squeue", "-ho", "%T").stdout == "PENDING\n",
+            "the requeue",
+            0.5,
+            limit_s=NEVER_S,
+        )
+        self._net.heal(name)
+        self._start_node(name)
+        self.run(*update, "State=RESUME", as_root=True)
+
+    def submit(self, line: str) -> Job:
+        """Submits a batch job for all nodes."""
+        options = ("--parsable", "-N3", "--requeue", "--open-mode=append")
+        return Job(self, self.run("sbatch", *options, "--wrap", line).stdout.strip())
 
     def _daemon(self, *command: str) -> None:
         with open(self._base / "daemons.log", "ab") as log:
             self._daemons.append(subprocess.Popen(command, env=self._env, stdout=log, stderr=log))
 
     def run(self, *command: str, as_root: bool = False) -> subprocess.CompletedProcess[str]:
-        user = {} if as_root else {"user": USER.pw_uid, "group": USER.pw_gid, "extra_groups": []}
+        user = {} if as_root else {"user": USER, "group": USER, "extra_groups": [PROJECT]}
         return subprocess.run(
             command,
             env=self._env,
@@ -130,11 +188,13 @@ class Slurm:
     def job_line(self, store: Path) -> str:
         """Returns the start of a command line with a mount of a new store."""
         self.run("mkdir", str(store))
-        return f"--ntasks-per-node=1 {self.ckptfs} run --size 256MiB --durable {store} --"
+        return f"--ntasks-per-node=1 {self.shared}/ckptfs/bin/ckptfs run --size 256MiB --durable {store} --"
 
     def leftovers(self) -> str:
         """Returns the files and mounts of jobs on the nodes and in the home."""
-        find = "find /dev/shm .local -type f; grep ckptfs:job /proc/mounts; true"
+        find = (
+            "find /dev/shm .local */.ckptfs-tier/jobs-* -type f; grep ckptfs:job /proc/mounts; true"
+        )
         done = self.run("srun", "-N3", "sh", "-c", find)
         assert done.returncode == 0, done.stderr
         return done.stdout
@@ -144,8 +204,51 @@ class Slurm:
             daemon.kill()
             daemon.wait()
         self._net.close()
-        Path(f"/tmp/ckptfs-{USER.pw_uid}").rmdir()
+        subprocess.run(["umount", "--lazy", self.shared], check=True)
         print((self._base / "daemons.log").read_text()[-5000:])
+
+
+class Job:
+    """A batch job. Its output goes to that of the test."""
+
+    def __init__(self, slurm: Slurm, job_id: str) -> None:
+        self.id = job_id
+        self._slurm = slurm
+        self._printed = 0
+
+    def lines(self, start: str) -> list[str]:
+        output = self._slurm.home / f"slurm-{self.id}.out"
+        text = output.read_text() if output.exists() else ""
+        print(text[self._printed :], end="")
+        self._printed = len(text)
+        return [line for line in text.splitlines() if line.startswith(start)]
+
+    def _state(self) -> str:
+        state = self._slurm.run("squeue", "-h", "-t", "all", "-j", self.id, "-o", "%T")
+        self.lines("")
+        return state.stdout.strip()
+
+    def _has_ended(self) -> bool:
+        return self._state() in ("COMPLETED", "FAILED")
+
+    def wait_for_lines(self, start: str, count: int) -> None:
+        wait_until(
+            lambda: len(self.lines(start)) >= count or self._has_ended(),
+            start,
+            0.2,
+            limit_s=NEVER_S,
+        )
+        assert len(self.lines(start)) >= count
+
+    def start_again(self) -> None:
+        """Waits until it is requeued, and skips Slurm's pause of two minutes."""
+        wait_until(lambda: self._state() == "PENDING", "the requeue", 0.5)
+        self._slurm.run("scontrol", "update", f"JobId={self.id}", "StartTime=now", as_root=True)
+
+    def wait_for_end(self) -> str:
+        """Returns its last state."""
+        wait_until(self._has_ended, "the end of the job", 0.5, limit_s=NEVER_S)
+        return self._state()
 
 
 @pytest.fixture(scope="module")
@@ -168,48 +271,37 @@ def test_nodes_share_files_and_return_the_status(slurm: Slurm) -> None:
         until [ -s "$CKPTFS_DIR/a" -a -s "$CKPTFS_DIR/b" ]; do sleep 0.1; done
         cat "$CKPTFS_DIR"/?; exit 7"""
     done = slurm.run("srun", "-N3", *slurm.job_line(store).split(), "sh", "-c", script)
-    assert (done.returncode, done.stdout) == (7, "nobody\n" * 3), done.stderr
+    assert (done.returncode, done.stdout) == (7, "me\n" * 3), done.stderr
     assert sorted(path.name for path in store.glob("?")) == list(NODES)
     assert slurm.leftovers() == ""
 
 
 @pytest.mark.parametrize(("ending", "step"), [("graceful", 2), ("killed", 1)])
 def test_requeued_job_resumes(slurm: Slurm, ending: str, step: int) -> None:
-    store, output = slurm.home / ending, slurm.home / f"{ending}.out"
+    store = slurm.home / ending
     (slurm.home / "train.sh").write_text(TRAIN)
-    line = f"srun {slurm.job_line(store)} sh train.sh {ending} {step}"
-    options = ("--parsable", "-N3", "--requeue", "--open-mode=append", "-o", str(output))
-    job = slurm.run("sbatch", *options, "--wrap", line).stdout.strip()
-
-    def lines(start: str) -> list[str]:
-        text = output.read_text() if output.exists() else ""
-        return [line for line in text.splitlines() if line.startswith(start)]
-
-    def state() -> str:
-        return slurm.run("squeue", "-h", "-t", "all", "-j", job, "-o", "%T").stdout.strip()
-
-    try:
-        wait_until(lambda: len(lines("ready")) == 3, "the start of the job")
-        slurm.run("scancel", "--signal=USR1", job)
-        wait_until(lambda: len(lines("warned")) >= 3, "the signal")
-        wait_until(lambda: len(list(store.glob("step_1/*.pt"))) == 3, "the upload")
-        slurm.run("scontrol", "requeue", job, as_root=True)
-        wait_until(lambda: state() == "PENDING", "the requeue", 0.5)
-        slurm.run("scontrol", "update", f"JobId={job}", "StartTime=now", as_root=True)
-        wait_until(
-            lambda: state() in ("COMPLETED", "FAILED"), "the end of the job", 0.5, limit_s=NEVER_S
-        )
-    finally:
-        print(*lines(""), sep="\n")
-    assert state() == "COMPLETED"
-    path = lines("ready")[0].removeprefix("ready in ")
-    assert lines("resumed") == [f"resumed {step} {step} {step} in {path}"] * 3
+    job = slurm.submit(f"srun {slurm.job_line(store)} sh train.sh {ending} {step}")
+    job.wait_for_lines("ready", 3)
+    slurm.run("scancel", "--signal=USR1", job.id)
+    job.wait_for_lines("warned", 3)
+    wait_until(lambda: len(list(store.glob("step_1/*.pt"))) == 3, "the upload")
+    slurm.run("scontrol", "requeue", job.id, as_root=True)
+    job.start_again()
+    assert job.wait_for_end() == "COMPLETED"
+    path = job.lines("ready")[0].removeprefix("ready in ")
+    assert job.lines("resumed") == [f"resumed {step} {step} {step} in {path}"] * 3
     assert len(list(store.glob("step_3/*.pt"))) == 3
     left = slurm.leftovers().splitlines()
     assert [path for path in left if ending != "killed" or ".aside-" not in path] == []
 
 
+def run_isolated(file: str) -> int:
+    """Runs the tests of a file in namespaces without a network, and returns pytest's status."""
+    tests = [sys.executable, "-m", "pytest", "-q", file, *sys.argv[1:]]
+    return subprocess.call([*NAMESPACES, "sh", "-c", ISOLATION, "-", *tests])
+
+
 if __name__ == "__main__":
     subprocess.run(["slurmd", "--version"], check=True)
-    tests = [sys.executable, "-m", "pytest", "-q", __file__, *sys.argv[1:]]
-    sys.exit(subprocess.call([*NAMESPACES, "sh", "-c", ISOLATION, "-", *tests]))
+    building.release()
+    sys.exit(run_isolated(__file__))

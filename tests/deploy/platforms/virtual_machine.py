@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.deploy.platforms import downloads
+from tests.deploy.platforms import building, downloads
 from tests.support.harness import REPO_ROOT
 
 PYTHON = "3.13"
@@ -31,7 +31,7 @@ busybox mount -t tmpfs tmp /tmp
 busybox mount -t cgroup2 cgroup /sys/fs/cgroup && echo +memory > /sys/fs/cgroup/cgroup.subtree_control
 ln -s /proc/self/fd /dev/fd
 busybox ip link set lo up
-for module in /modules/*; do [ ! -e "$module" ] || busybox insmod "$module"; done
+for module in {modules}; do for file in /modules/$module.ko*; do [ ! -e $file ] || busybox insmod $file; done; done
 platform="Linux $(uname -rm), pages of $(python3 -Sc 'import mmap; print(mmap.PAGESIZE)') bytes"
 echo "$platform"
 cd /repo
@@ -50,10 +50,16 @@ class Machine(NamedTuple):
     qemu_options: str
     console: str
     expected: str
+    packages: str = ""
+    modules: str = "fuse"  # in the order of their dependencies
 
 
 LINUX_6_1 = Machine(
     "bookworm", "amd64", "linux-image-amd64", "x86_64", "-cpu Nehalem", "ttyS0", "Linux 6.1."
+)
+LINUX_6_1_WITH_NFS = LINUX_6_1._replace(
+    packages="nfs-kernel-server fuse3",
+    modules="fuse sunrpc grace lockd nfs_acl auth_rpcgss nfsd netfs fscache nfs dns_resolver nfsv4",
 )
 LINUX_6_12 = Machine(
     "trixie", "amd64", "linux-image-amd64", "x86_64", "-cpu Nehalem", "ttyS0", "Linux 6.12."
@@ -63,10 +69,12 @@ PAGES_16K = Machine(
 )  # fmt: skip
 
 
-def run_tests(machine: Machine, arguments: Sequence[str], compiler: Path) -> bool:
+def run_tests(
+    machine: Machine, arguments: Sequence[str], compiler: Path, *, has_archive: bool = False
+) -> bool:
     """Boots, runs pytest, and returns whether it passed. *compiler*: the guest's version of Python, for this host."""
     system = downloads.cached(
-        f"{machine.suite}-{machine.kernel}",
+        "-".join([machine.suite, machine.kernel, *machine.packages.split()]),
         functools.partial(_build_system, machine, compiler),
         str(downloads.libraries()),
     )
@@ -75,9 +83,13 @@ def run_tests(machine: Machine, arguments: Sequence[str], compiler: Path) -> boo
         shutil.copytree(
             REPO_ROOT, root / "repo", ignore=shutil.ignore_patterns(".*", "__pycache__", "dist")
         )
+        if has_archive:
+            building.unpack_archive(root / "repo")
         words = shlex.join(["--color=no", "--assert=plain", *arguments])
         (root / "init").write_text(
-            INIT.format(arguments=words, expected=machine.expected, passed=PASSED)
+            INIT.format(
+                arguments=words, expected=machine.expected, modules=machine.modules, passed=PASSED
+            )
         )
         (root / "init").chmod(0o755)
         shutil.copy(system / "initrd", initrd)
@@ -105,17 +117,17 @@ def _build_system(machine: Machine, compiler: Path, system: Path) -> None:
     root, kernel = system / "root", system / "package"
     system.mkdir()
     downloads.debian(kernel, machine.suite, machine.architecture, machine.kernel, only="linux-*")
-    downloads.debian(
-        root, "trixie", machine.architecture, "python3-pyfuse3", "coreutils", "dash", "busybox"
-    )
+    packages = f"python3-pyfuse3 coreutils dash busybox {machine.packages}".split()
+    downloads.debian(root, "trixie", machine.architecture, *packages)
     for name in ("proc", "sys", "dev", "tmp", "run", "modules"):
         (root / name).mkdir(exist_ok=True)
-    for name in ("bin", "lib", "lib64"):
+    for name in ("bin", "sbin", "lib", "lib64"):
         (root / name).symlink_to(f"usr/{name}")
     (root / "etc/passwd").write_text("root:x:0:0::/tmp:/bin/sh\n")
     shutil.copy(next(kernel.glob("boot/vmlinuz*")), system / "kernel")
-    for module in kernel.rglob("fuse.ko*"):
-        shutil.copy(module, root / "modules")
+    for name in machine.modules.split():
+        for module in kernel.rglob(f"{name}.ko*"):
+            shutil.copy(module, root / "modules")
     wheels = [name for name in downloads.libraries() if not name.startswith("pyfuse3")]
     options = [f"--platform=manylinux{tag}_{machine.cpu}" for tag in ("2014", "_2_28")]
     options += [f"--python-version={PYTHON}", "--only-binary=:all:", "--no-compile"]
@@ -129,7 +141,9 @@ def _build_system(machine: Machine, compiler: Path, system: Path) -> None:
 
 def _append(root: Path, initrd: Path, compiler: Path) -> None:
     """Appends a tree to an initramfs. Compiles its modules first, which would take minutes in the guest."""
-    subprocess.run([compiler, "-m", "compileall", "-qq", "-e", root, root], check=False)
+    subprocess.run(
+        [compiler, "-m", "compileall", "-qq", "-x", "/repo/ckptfs/", "-e", root, root], check=False
+    )
     with initrd.open("ab") as file:
         subprocess.run(
             "find . | cpio -o -H newc --quiet", shell=True, cwd=root, stdout=file, check=True
