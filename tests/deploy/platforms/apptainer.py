@@ -114,8 +114,9 @@ def test_job_resumes_after_a_rank_is_killed_in_a_save(slurm, training, is_around
     training.check_resumed(training.submit("b", is_around=is_around))
 
 
-def test_job_resumes_after_slurm_ends_it_in_a_save(slurm, training):
-    job = training.submit("b")
+@pytest.mark.parametrize("is_around", [False, True], ids=["inside", "around"])
+def test_job_resumes_after_slurm_ends_it_in_a_save(slurm, training, is_around):
+    job = training.submit("b", is_around=is_around)
     training.wait_for_stall(job)
     slurm.run("scontrol", "requeue", job.id, as_root=True)
     job.start_again()
