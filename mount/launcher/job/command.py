@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
+import time
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -266,6 +267,7 @@ def _run_command(
 
 def _finish(mount: JobMount, team: Team | None, store: ObjectStore | None) -> bool:
     """Uploads and unmounts. Returns whether the object store has the files."""
+    time.sleep(ending.POLL_S)  # the worker learns how the last writers have ended
     if team is not None:
         team.await_commands()
     if mount.is_deleted():

@@ -19,7 +19,7 @@ from mount.config import active
 from mount.launcher.job.places import remove_default_mountpoint, state_directory
 from mount.launcher.job.processes import is_interrupted
 from mount.protocol.answers import UnsavedReport
-from mount.protocol.requests import DrainRequest, UnsavedRequest
+from mount.protocol.requests import CheckpointsRequest, DrainRequest, UnsavedRequest
 from mount.system.run_dir import RunDir
 
 DRAIN_S = 2.0  # of one request; then signals and the other nodes are checked
@@ -37,6 +37,11 @@ def drain_once(run: RunDir) -> None:
 def upload_rest(run: RunDir, timeout_s: float) -> list[UnsavedReport]:
     """Uploads until the store has the files of all nodes. Returns those that it lacks. Raises CkptfsError."""
     began_s = time.monotonic()
+    drain_once(run)
+    with contextlib.suppress(
+        CkptfsError
+    ):  # waits for a recovery, whose changes the store needs too
+        ask_worker(run, CheckpointsRequest(b"", timeout_s))
     while True:
         left: list[UnsavedReport] = []
         problem = None

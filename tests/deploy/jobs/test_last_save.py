@@ -7,6 +7,7 @@ import re
 import shutil
 import signal
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,27 @@ from mount.launcher.job import processes
 from tests.support.waiting import PROGRAM_S, wait_until
 
 SCRIPT = Path(__file__).parents[3] / "examples/deploy/slurm/job.sh"
+CRASH = """import json, os, sys, time
+head = json.dumps({"w": {"dtype": "U8", "shape": [2 << 20], "data_offsets": [0, 2 << 20]}}).encode()
+for step in range(1, 5):
+    for name in ("model", "optimizer"):
+        with open(f"{sys.argv[1]}/{name}.safetensors", "wb") as file:
+            file.write(len(head).to_bytes(8, "little") + head + bytes([step]) * (2 << 20))
+        if step == 4:
+            os.kill(os.getpid(), 9)
+    time.sleep(4)
+"""
+
+
+@pytest.mark.mount
+@pytest.mark.long
+@pytest.mark.parametrize("others", ["", pytest.param("bc", marks=pytest.mark.services)])
+def test_crash_that_ends_the_command_is_recovered(site, others):
+    (site.base / "job.py").write_text(CRASH)
+    script = f'{sys.executable} "$SHARED/job.py" "$CKPTFS_DIR" || true'
+    for task in site.start_step(dict.fromkeys(others, "true") | {"a": script}):
+        task.succeeds()
+    assert [path.read_bytes()[-1] for path in site.store.glob("*.safetensors")] == [3, 3]
 
 
 @pytest.mark.mount
