@@ -147,6 +147,9 @@ class StoreActivity(Protocol):
     def is_changing(self, key: str) -> bool:
         """Returns whether a change of a key is in progress, which makes the store's answer meaningless."""
 
+    def is_followed(self, stored: StoredObject) -> bool:
+        """Returns whether the mount follows when another program changes or deletes an object."""
+
     def refusals(self) -> int:
         """Returns how many requests the store has refused so far."""
 
@@ -192,6 +195,8 @@ class ObjectCheck:
         elif isinstance(answer, ObjectInfo) and has_same_contents(self._objects, found, answer):
             self._lost.pop(found.key, None)
             self._records.renew(found._replace(etag=answer.etag))
+        elif isinstance(answer, ObjectInfo | ObjectMissing) and self._activity.is_followed(found):
+            return  # a user has removed STOP, which must not return
         elif is_updated_by_its_owner(self._objects, found, answer):
             self._outdated[found.key] = found
         elif isinstance(answer, ObjectInfo | ObjectMissing):

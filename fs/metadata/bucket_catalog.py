@@ -13,7 +13,7 @@ Invariants:
 - Attributes are shown only when they are known, because the kernel caches them.
 - Names that were renamed or removed here do not reappear. Their objects are known until the store has deleted them, and
   the names are remembered until their directory is listed.
-- Only this node changes objects below the prefix, so the catalog reads each one only once.
+- The catalog reads each object only once. fs.upload.arrivals reports the changes of other programs.
 
 The kernel locks the directory during most operations. Calls from the control socket are not protected by such a lock.
 """
@@ -23,18 +23,20 @@ from __future__ import annotations
 import errno
 import logging
 import stat
+import time
 from collections.abc import Iterable
 from typing import Protocol
 
 import trio
 
 from fs.errors import FsError, not_found
+from fs.metadata.bucket_entries import listed_object
 from fs.metadata.bucket_listing import BucketListing
 from fs.metadata.bucket_state import BucketState
 from fs.metadata.catalog import Inserted, LocalCatalog, Place
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys
-from fs.storage.base import ObjectStore
+from fs.storage.base import ObjectInfo, ObjectStore, as_directory
 from fs.storage.single_flight import RetryingClient
 from fs.types import RENAME_EXCHANGE, ROOT_INO, Attr, DirEntry, Op
 
@@ -124,6 +126,22 @@ class BucketCatalog:
         """Shows a deleted file or directory again, whose objects the store still has."""
         self._state.restore(parent, name)
 
+    def denies(self, parent: int, name: bytes) -> bool:
+        """Returns whether a lookup would miss a name without asking the store."""
+        return self._index.child(parent, name) is None and self._is_resolved(parent, name)
+
+    def add(self, parent: int, name: bytes, info: ObjectInfo, target: bytes | None) -> bool:
+        """Shows an object that another program has added, unless its name exists or was removed here."""
+        if self._index.child(parent, name) is not None:
+            return False
+        self._state.insert(parent, [(name, listed_object(info.key, info))])
+        if (attr := self._index.child(parent, name)) is None:
+            return False
+        self._state.set_metadata(attr.ino, info, target)
+        with self._index.transaction():
+            self._index.touch_directory(parent, time.time_ns())
+        return True
+
     # the methods of Catalog
 
     async def lookup(self, parent: int, name: bytes, request: int = 0) -> Attr | None:
@@ -142,7 +160,11 @@ class BucketCatalog:
                 raise not_found("the object store does not answer whether this name exists")
             self._read_ahead(parent, name)
             await self._resolve(parent, name)
-        return await self._local.lookup(parent, name)
+        found = await self._local.lookup(parent, name)
+        if found is None and request and self._needs_listing(parent) and as_directory(self._store):
+            # the next worker could not know that the kernel has cached this, if the file appears
+            raise not_found()
+        return found
 
     def _read_ahead(self, parent: int, name: bytes) -> None:
         """If a program looks up one entry after another, starts to read the metadata of the next ones."""

@@ -261,8 +261,8 @@ class PlainDirectory(Protocol):
         """Sets the modification times of directories at or above a key, as far as they exist."""
         ...
 
-    def status(self, prefix: str) -> os.stat_result | None:
-        """Returns the status of a directory ("": the top); None if it does not exist."""
+    def status(self, key: str) -> os.stat_result | None:
+        """Returns the status of a file or directory ("": the top); None if it does not exist."""
         ...
 
     def keys_in(self, prefix: str) -> Sequence[str]:

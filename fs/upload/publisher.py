@@ -147,7 +147,8 @@ class Publisher:
                 self.nursery.start_soon(self._sweep)
                 self.nursery.start_soon(self._end_early_uploads)
                 self.nursery.start_soon(self._follow_keeper)
-                self.nursery.start_soon(self._copy_times)
+                if self._is_directory:
+                    self.nursery.start_soon(self._copy_times)
                 await self._loop()
         finally:
             self.nursery = None
@@ -165,7 +166,7 @@ class Publisher:
     async def _copy_times(self) -> None:
         """Passes on the times that programs set on directories, as `cp -a` does at its end."""
         touched = self.differences.touched
-        while self._is_directory:
+        while True:
             await self.wait_until(lambda: bool(touched) and self.transfer.may_commit())
             self._is_touching = True
             while touched:

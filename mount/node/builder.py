@@ -36,3 +36,4 @@ def import_stages(settings: dict[str, Any]) -> None:
     preload_store(settings["durable"])
     if settings["cluster"]:
         importlib.import_module("mount.node.cluster.member")
+        importlib.import_module("replicator.uploads.cluster_arrivals")

@@ -22,13 +22,17 @@ from fs.metadata.catalog import Catalog, LocalCatalog
 from fs.metadata.following_catalog import FollowingCatalog
 from fs.posix.vfs import Vfs
 from fs.posix.xattrs import VirtualXattrs
+from fs.storage.base import as_directory
 from fs.threads import run_in_thread
+from fs.upload.arrivals import Arrivals
+from fs.upload.store_watch import StoreWatch
 from mount.node.cache import Cache
 from mount.node.coordinator import Coordinator
 from mount.node.copies import Copies
 from mount.node.core import Core
 from mount.node.cycles import Cycles
 from mount.node.keeping import Keeping
+from mount.node.local_arrivals import LocalArrivals
 from mount.node.resources import Resources
 from mount.node.store import read_owner
 from mount.node.uploads import Uploads
@@ -49,7 +53,7 @@ class Node:
     """The parts of a worker. Call `recover`, then `core.kernel.connect`, then `start`.
 
     - `cache`: None if files have no copies elsewhere, and there is no local disk.
-    - `store`: the object store, or None. `uploads`: None without one, and on a read-only mount.
+    - `store`: the object store, or None. `uploads`, `arrivals`: None without one, and on a read-only mount.
     - `bucket`: the catalog of a single mount with an object store.
     - `keeper`: None if the mount keeps no checkpoints. In a cluster, it runs only on the elected node.
     - `locks`: None without a cluster, where the kernel executes flock(2). The session runs them.
@@ -87,6 +91,23 @@ class Node:
             self.verifier = Verifier(files, self.copies)
         self.vfs = self._build_vfs()
         self.locks = None if self.cluster is None else self.cluster.build_locks(self.vfs)
+        self.arrivals = self._build_arrivals()
+
+    def _build_arrivals(self) -> Arrivals | None:
+        if self.uploads is None or self.cache is None:
+            return None
+        publisher = self.uploads.publisher
+        if self.bucket is not None:
+            fetcher = self.cache.manager.fetcher
+            return Arrivals(publisher, LocalArrivals(self.core, self.bucket, self.vfs, fetcher))
+        from replicator.uploads.cluster_arrivals import (
+            ClusterArrivals,
+        )  # only a cluster loads etcd's client
+
+        names = self.require_cluster().names
+        assert names.leader is not None
+        etcd, catch_up = names.metadata.etcd, names.metadata.catch_up
+        return Arrivals(publisher, ClusterArrivals(etcd, names.leader, publisher, catch_up))
 
     def _build_bucket(self, cycles: Cycles) -> BucketCatalog | FollowingCatalog | None:
         core, uploads, fault = self.core, self.uploads, self.core.resources.fault
@@ -171,6 +192,12 @@ class Node:
                     await self.keeping.delay_mount()
             elif (store := self.store) is not None and not self.core.resources.fresh:
                 nursery.start_soon(lambda: run_in_thread(read_owner, store, abandon_on_cancel=True))
+        if (
+            self.uploads
+            and self.arrivals
+            and (directory := as_directory(self.uploads.transfer.store))
+        ):
+            nursery.start_soon(StoreWatch(directory, self.uploads.transfer, self.arrivals).run)
 
     async def leave(self) -> None:
         """Leaves the cluster and releases the object store."""

@@ -7,10 +7,12 @@ import time
 
 import trio
 
+from fs.checkpoints.names import has_weights_suffix
 from fs.integrity.object_check import ObjectCheck
 from fs.metadata.object_table import StoredObject
 from fs.posix.names import KeyChecks
 from fs.storage.base import as_directory
+from fs.storage.directory.attributes import is_plain
 from fs.storage.retry import StoreCaller
 from fs.types import Attr
 from fs.upload.context import TransferContext, TransferSizes
@@ -132,6 +134,14 @@ class Uploads:
 
     def is_changing(self, key: str) -> bool:
         return self.differences.is_changing(key)
+
+    def is_followed(self, stored: StoredObject) -> bool:
+        if as_directory(self.transfer.store) is None or not is_plain(stored.etag):
+            return False
+        # a missing part of a checkpoint must not count as durable, not even until the next poll
+        version = self._core.index.version_id(stored.ino, stored.version)
+        is_saved = self.schedule.place(stored.key)[1] is not None or has_weights_suffix(stored.key)
+        return not (is_saved or self.schedule.book.is_kept(version))
 
     def refusals(self) -> int:
         return self.metered_store.refusals

@@ -132,7 +132,12 @@ class RetainedRequest(PathRequest[answers.RetainedAnswer], tag="retained"):
 
 
 class RestoreRequest(PathRequest[answers.RestoreAnswer], tag="restore"):
-    """Restores a deleted path, or its missing files, and the missing directories above it."""
+    """Restores a deleted path, or its missing files, and the missing directories above it.
+
+    *imports*: also objects that another program has added. No rule retains those when their files are deleted.
+    """
+
+    imports: bool = False
 
 
 class CheckpointsRequest(PathRequest[answers.CheckpointsAnswer], tag="checkpoints"):

@@ -269,22 +269,25 @@ class Importer:
                 self._directories[parts] = record.ino
 
     def _add(self, txn: Txn, each: _Found) -> None:
-        attr, parent = each.attr, self._directories[each.parts[:-1]]
-        place = parent, each.parts[-1]
-        record = records.Record(
-            InodeNumber(attr.ino), attr.mode, attr.uid, attr.gid, ctime_ns=attr.mtime_ns, mtime_ns=attr.mtime_ns,
-            version=attr.version, size=attr.size, target=each.target,
-        )  # fmt: skip
-        name = records.name_key(place)
-        txn.require_absent(name).put(name, records.encode(record))
-        txn.put(records.where_key(record.ino), records.encode([place]))
-        if record.is_dir:
-            txn.put(records.time_key(record.ino), records.encode(attr.mtime_ns))
-            txn.put(records.sub_key(parent, record.ino), records.encode(1))
+        put_name(txn, (self._directories[each.parts[:-1]], each.parts[-1]), each.attr, each.target)
         for key, value in each.object_records():
             txn.put(key, value)
             if old := self._old_records.get(records.object_of(key)[1]):
                 txn.delete(old)
+
+
+def put_name(txn: Txn, place: records.Place, attr: Attr, target: bytes | None) -> None:
+    """Adds a new inode, whose contents only the store has, under a name that must be free."""
+    record = records.Record(
+        InodeNumber(attr.ino), attr.mode, attr.uid, attr.gid, ctime_ns=attr.mtime_ns, mtime_ns=attr.mtime_ns,
+        version=attr.version, size=attr.size, target=target,
+    )  # fmt: skip
+    name = records.name_key(place)
+    txn.require_absent(name).put(name, records.encode(record))
+    txn.put(records.where_key(record.ino), records.encode([place]))
+    if record.is_dir:
+        txn.put(records.time_key(record.ino), records.encode(attr.mtime_ns))
+        txn.put(records.sub_key(place[0], record.ino), records.encode(1))
 
 
 def _depth(found: _Found) -> int:

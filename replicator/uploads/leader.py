@@ -327,10 +327,14 @@ class Leader:
         """Writes to etcd which objects of a unit are about to change. No *keys*: the changes are complete."""
         await self.write_keys({unsure_key(unit): msgspec.json.encode(keys) if keys else None})
 
+    def transaction(self) -> Txn:
+        """Returns a transaction that succeeds only while this node publishes."""
+        return Txn().require_value(WRITER_KEY, self._me)
+
     async def write_keys(self, changes: Changes) -> None:
         """Writes or deletes (None) keys as the publishing node, and retries until etcd answers."""
         while True:
-            txn = Txn().require_value(WRITER_KEY, self._me)
+            txn = self.transaction()
             for name, value in changes.items():
                 if value is None:
                     txn.delete(name)

@@ -73,6 +73,11 @@ class ObjectAttributes(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.size == status.st_size and status.st_mtime_ns in self.mtimes_ns
 
 
+def plain_etag(status: os.stat_result) -> str:
+    """Returns the ETag of a file without attributes."""
+    return f"{status.st_size:x}-{status.st_mtime_ns:x}-{status.st_ino:x}"
+
+
 def is_plain(etag: str) -> bool:
     """Returns whether an ETag is that of contents that another program has written."""
     return "-" in etag
@@ -106,8 +111,9 @@ def object_info(
         return ObjectInfo(key, attributes.size, attributes.etag, status.st_mtime_ns, meta)
     if is_directory:
         return ObjectInfo(key, 0, PLAIN_DIRECTORY, status.st_mtime_ns, _plain_meta(status))
-    etag = f"{status.st_size:x}-{status.st_mtime_ns:x}-{status.st_ino:x}"
-    return ObjectInfo(key, status.st_size, etag, status.st_mtime_ns, _plain_meta(status))
+    return ObjectInfo(
+        key, status.st_size, plain_etag(status), status.st_mtime_ns, _plain_meta(status)
+    )
 
 
 def link_info(

@@ -151,8 +151,15 @@ class DirectoryStore:
         self, source: str, key: str, meta: Meta, etag: str | None, expect: str | None = None
     ) -> str:
         with self._errors("copying", source), self._files.opened(source) as (fd, info):
-            _expect(info.etag, etag)
             self._tree.check_key(key)
+            is_growing = etag and has_grown(etag, info.etag) and is_log(source)
+            if (
+                is_growing
+                and not key.startswith(SPARE)
+                and self._files.link(fd, info, key, meta, expect)
+            ):
+                return info.etag  # the job has renamed Slurm's output
+            _expect(info.etag, etag)
             meta = {**foreign_metadata(info.meta), **meta}
             if source.endswith("/") and key.endswith("/"):
                 return self._directories.put(key, meta, expect, fd)
@@ -198,14 +205,19 @@ class DirectoryStore:
             for prefix, mtime_ns in times_ns.items():
                 self._directories.set_time(prefix, mtime_ns)
 
-    def status(self, prefix: str) -> os.stat_result | None:
+    def status(self, key: str) -> os.stat_result | None:
         with (
-            self._errors("reading", prefix),
+            self._errors("reading", key),
             contextlib.suppress(*MISSING),
-            self._tree.directory(prefix) as path,
-            descriptor(path + b".", os.O_DIRECTORY) as fd,  # this makes NFS ask its server
+            self._tree.entry(key) as path,
         ):
-            return os.fstat(fd)
+            status = os.lstat(path)
+            if stat.S_ISDIR(status.st_mode) != (key[-1:] in ("", "/")):
+                return None
+            if not (stat.S_ISDIR(status.st_mode) or stat.S_ISREG(status.st_mode)):
+                return status
+            with descriptor(path) as fd:  # this makes NFS ask its server
+                return os.fstat(fd)
         return None
 
     def keys_in(self, prefix: str) -> Sequence[str]:

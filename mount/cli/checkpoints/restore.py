@@ -54,7 +54,7 @@ def restore(path: str, new_path: str | None, as_json: bool) -> None:
         with ProgressBar("restoring", quiet=as_json) as bar:
             answer = ask_about(
                 path,
-                RestoreRequest(),
+                RestoreRequest(imports=new_path is None),
                 lambda _: bar.show_step("reading the names in the object store"),
             )
         for restored in (*created, path):

@@ -1,6 +1,6 @@
 """The publisher's answers about checkpoints that only the object store has.
 
-Invariant: only checkpoints that a rule retains are restored. Others may be about to be deleted from the store.
+Invariant: a deleted checkpoint is restored only if a rule retains it. Others may be about to leave the store.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from fs.threads import in_slices
 from fs.types import PROVISIONAL, RENAME_NOREPLACE, ROOT_INO, Attr, Change, Op
 from mount.node.job import Job
 from mount.node.node import Node
-from mount.node.owners import has_own_objects, require_own_objects, require_reachable
+from mount.node.owners import has_own_objects, require_own, require_own_objects, require_reachable
 from mount.node.paths import key_of
 from mount.protocol.answers import RestoreAnswer, RetainedAnswer, RetainedReport
 from mount.protocol.permissions import caller
@@ -49,10 +49,25 @@ async def restore(node: Node, request: RestoreRequest, job: Job) -> RestoreAnswe
     """Restores a deleted path, or its missing files, and the missing directories above it."""
     publishing = None if node.cluster is None else node.cluster.publishing
     async with contextlib.nullcontext() if publishing is None else publishing.restoring:
-        return await _restore(node, key_of(request.path))
+        return await _restore(node, key_of(request.path), imports=request.imports)
 
 
-async def _restore(node: Node, key: str) -> RestoreAnswer:
+async def _import(node: Node, key: str, *, imports: bool) -> RestoreAnswer:
+    """Imports the objects at and below a path that another program has added."""
+    assert node.arrivals is not None
+    keys = await node.arrivals.unknown_at(key) if key else []
+    if not keys and node.core.paths.find(key) is not None:
+        raise CkptfsError("exists already")
+    if not keys:
+        raise CkptfsError("neither the mount nor the object store has it")
+    require_own(os.getuid())
+    if not imports:
+        raise CkptfsError("another program has added it to the store; restore it without --to")
+    sizes = await node.arrivals.add_all(keys)
+    return RestoreAnswer(len(sizes), sum(sizes))
+
+
+async def _restore(node: Node, key: str, *, imports: bool) -> RestoreAnswer:
     uploads = node.require_uploads()
     transfer, differences = uploads.transfer, uploads.differences
     require_reachable(node.vfs.index, key)
@@ -60,10 +75,8 @@ async def _restore(node: Node, key: str) -> RestoreAnswer:
     has_path = transfer.paths.find(key) is not None
     found = in_slices(transfer.objects.at_or_below(key))
     objects = [each async for each in found if transfer.paths.find(each.key) is None]
-    if has_path and not objects:
-        raise CkptfsError("exists already")
     if not key or not objects:
-        raise CkptfsError("neither the mount nor the object store has it")
+        return await _import(node, key, imports=imports)
     require_own_objects(node.vfs.index, objects)
     if differences.count(key):
         raise CkptfsError("it is being changed in the object store; try again")

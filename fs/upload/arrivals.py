@@ -1,0 +1,193 @@
+"""Brings the files that other programs put into the store into the mount.
+
+Invariants:
+- Nothing here changes the store.
+- A name is added only if the mount has neither the name nor a record of its object. So no deleted file returns.
+- A file is updated or removed only while its contents are another program's, and the mount has not changed it.
+- The key is claimed meanwhile, so that no round takes a half-recorded change for a difference.
+"""
+
+from __future__ import annotations
+
+import stat
+from typing import NamedTuple, Protocol
+
+import trio
+
+from fs.errors import CkptfsError
+from fs.metadata.bucket_entries import (
+    attr_from_listing,
+    attr_from_metadata,
+    listed_directory,
+    listed_object,
+    path_of_key,
+    read_object,
+)
+from fs.metadata.object_table import StoredObject
+from fs.storage.base import HIDDEN, ObjectInfo, ObjectMissing
+from fs.storage.directory.tree import last_name, parent_of
+from fs.storage.nested_stores import prefixes_above
+from fs.threads import in_slices, run_in_thread
+from fs.types import ROOT_INO, Attr
+from fs.upload.publisher import Publisher
+
+
+class Arrival(NamedTuple):
+    """An object, and the attributes and the symlink target of its file."""
+
+    info: ObjectInfo
+    attr: Attr
+    target: bytes | None
+
+    def record(self, ino: int, version: int) -> StoredObject:
+        """Returns its row in the table of objects."""
+        row = StoredObject.of_version(self.info.key, self.attr._replace(ino=ino, version=version))
+        return row._replace(etag=self.info.etag, at_ns=self.info.modified_ns)
+
+
+class MountNames(Protocol):
+    """The names of one mount or of a cluster. A change returns False if a program was faster. Raises CkptfsError."""
+
+    def denies(self, parent: int, name: bytes) -> bool:
+        """Returns whether a lookup would miss a name without asking the store."""
+
+    async def add(self, parent: int, name: bytes, new: Arrival) -> bool:
+        """Creates a name, and the record of its object."""
+
+    async def update(self, parent: int, name: bytes, old: Attr, new: Arrival) -> bool:
+        """Gives a regular file a new version, which only the store has."""
+
+    async def remove(self, parent: int, name: bytes, old: Attr) -> bool:
+        """Removes a file or an empty directory."""
+
+
+class Arrivals:
+    """Changes *names* on the node that publishes. All methods raise CkptfsError."""
+
+    def __init__(self, publisher: Publisher, names: MountNames) -> None:
+        self._publisher = publisher
+        self._transfer = publisher.transfer
+        self._objects = publisher.transfer.objects
+        self._names = names
+
+    def _directory_of(self, key: str) -> Attr | None:
+        prefix = parent_of(key)
+        attr = self._transfer.paths.find(prefix) if prefix else self._transfer.index.attr(ROOT_INO)
+        return attr if attr and stat.S_ISDIR(attr.mode) else None
+
+    def is_unknown(self, key: str) -> bool:
+        """Returns whether the mount has the directory of a key, but knows neither its name nor its object."""
+        path = key.removesuffix("/")
+        if (
+            self._objects.get(path)
+            or self._objects.has_below(path + "/")
+            or last_name(key) == HIDDEN.encode()
+        ):
+            return False
+        directory = self._directory_of(key)
+        if directory is None or self._transfer.paths.find(path) is not None:
+            return False
+        return self._names.denies(directory.ino, last_name(key))
+
+    async def unknown_at(self, path: str) -> list[str]:
+        """Returns the keys at and below a path that the store has, and that have neither a name nor a record."""
+        keys = await run_in_thread(self._keys_at, path, abandon_on_cancel=True)
+        find = self._transfer.paths.find
+        return [key async for key in in_slices(keys) if not (self._objects.get(key) or find(key))]
+
+    async def add_all(self, keys: list[str]) -> list[int]:
+        """Adds objects and their directories. Returns the sizes of the files."""
+        sizes, find = [], self._transfer.paths.find
+        for key in keys:
+            for step in (*prefixes_above(key), key):
+                if find(step) is None and not await self.follow(step, None) and find(step) is None:
+                    raise CkptfsError(
+                        f"{step} was deleted in the mount, or is being changed; try again"
+                    )
+            if not key.endswith("/") and (attr := find(key)) is not None:
+                sizes.append(attr.size)
+        return sizes
+
+    def _keys_at(self, path: str) -> list[str]:
+        store = self._transfer.store
+        page = store.list(path + "/", deep=True)
+        keys = [listed.key for listed in page.objects]
+        while page.next_token is not None:
+            page = store.list(path + "/", deep=True, token=page.next_token)
+            keys += [listed.key for listed in page.objects]
+        if not keys and self._read(path) is not None:
+            keys = [path]
+        return [key for key in keys if path_of_key(key) and HIDDEN not in key.split("/")]
+
+    def _read(self, key: str) -> tuple[ObjectInfo, bytes | None] | None:
+        store = self._transfer.store
+        try:
+            return read_object(store, key)
+        except ObjectMissing:
+            if key.endswith("/") and store.list(key, deep=True).objects:
+                return ObjectInfo(*listed_directory(key)[:3], self._transfer.now_ns(), {}), None
+            return None
+
+    async def follow(self, key: str, row: StoredObject | None) -> bool:
+        """Makes a name match its object. *row*: its record, if it has one. Returns False if that has to wait."""
+        publisher = self._publisher
+        await publisher.differences.update()
+        if key in publisher.claimed or publisher.differences.is_changing(key):
+            return False
+        claim = publisher.claimed[key] = trio.Event()
+        try:
+            answer = await run_in_thread(self._read, key, abandon_on_cancel=True)
+            await publisher.differences.update()
+            directory, root = self._directory_of(key), self._transfer.index.attr(ROOT_INO)
+            if directory is None or root is None or not self._is_at_rest(key, row):
+                return False
+            new = None
+            if answer is not None:
+                info, target = answer
+                listed = attr_from_listing(listed_object(key, info), (root.uid, root.gid), 0)
+                new = Arrival(info, attr_from_metadata(listed, info, target), target)
+            if row is not None:
+                return await self._change(directory.ino, row, new)
+            if new is None or self._transfer.paths.find(key) is not None:
+                return False
+            return await self._names.add(directory.ino, last_name(key), new)
+        finally:
+            if publisher.claimed.get(key) is claim:  # else a new term has begun
+                del publisher.claimed[key]
+            claim.set()
+            publisher.review(key)
+
+    def _is_at_rest(self, key: str, row: StoredObject | None) -> bool:
+        publisher = self._publisher
+        if publisher.schedule.book.restoring or not self._transfer.may_commit():
+            return False
+        for prefix in prefixes_above(parent_of(key)):
+            above = publisher.differences.at(prefix)
+            if above is not None and above.old is not None and above.has_new_contents:
+                return False  # `mv run old; mkdir run`: the store still has the first of the two
+        return self._objects.get(key) == row and not publisher.differences.is_changing(key)
+
+    async def _change(self, parent: int, row: StoredObject, new: Arrival | None) -> bool:
+        transfer, name = self._transfer, last_name(row.key)
+        old = transfer.index.child(parent, name)
+        if old is None or not row.has_contents_of(old) or transfer.open_files.is_open(old.ino):
+            return False
+        if self._publisher.schedule.book.is_kept(transfer.index.version_id(old.ino, old.version)):
+            return False  # the keeper relies on this version; fs.integrity.object_check reports it
+        if new is not None:
+            is_same = (new.info.etag, new.attr.mode, new.attr.size) == (
+                row.etag,
+                old.mode,
+                old.size,
+            )
+            if is_same or stat.S_ISDIR(old.mode):
+                return True
+        if new is not None and stat.S_ISREG(old.mode) and stat.S_ISREG(new.attr.mode):
+            return old.nlink == 1 and await self._names.update(parent, name, old, new)
+        if not await self._names.remove(parent, name, old):
+            return False
+        with transfer.index.transaction():
+            self._objects.drop(row.key)
+            self._publisher.differences.recheck(row.ino)
+        await transfer.announce(row, None)
+        return new is None or await self._names.add(parent, name, new)

@@ -1,0 +1,53 @@
+"""Implements fs.upload.arrivals.MountNames for a single mount, whose kernel caches names and attributes."""
+
+from __future__ import annotations
+
+import stat
+import time
+
+from fs.cache.fetcher import Fetcher
+from fs.metadata.bucket_catalog import BucketCatalog
+from fs.posix.vfs import Vfs
+from fs.threads import run_in_thread
+from fs.types import Attr, Op
+from fs.upload.arrivals import Arrival
+from mount.node.core import Core
+
+
+class LocalArrivals:
+    """Changes the index before it first waits, so no program comes between the caller's checks and the change."""
+
+    def __init__(self, core: Core, bucket: BucketCatalog, vfs: Vfs, fetcher: Fetcher) -> None:
+        self._core = core
+        self._bucket = bucket
+        self._vfs = vfs
+        self._fetcher = fetcher
+
+    def denies(self, parent: int, name: bytes) -> bool:
+        return self._bucket.denies(parent, name)
+
+    async def add(self, parent: int, name: bytes, new: Arrival) -> bool:
+        is_added = self._bucket.add(parent, name, new.info, new.target)
+        await run_in_thread(self._core.kernel.forget_name, parent, name, abandon_on_cancel=True)
+        return is_added
+
+    async def update(self, parent: int, name: bytes, old: Attr, new: Arrival) -> bool:
+        core, version = self._core, old.version + 1
+        self._fetcher.drop(old.ino)
+        with core.index.transaction():
+            core.index.set_attr(new.attr._replace(ino=old.ino, version=version))
+            core.index.set_cached(old.ino, 0, 0)
+            core.objects.put(new.record(old.ino, version))
+        core.open_files.logs.discard(old.ino)
+        core.resources.arena.remove(old.ino)
+        await run_in_thread(core.kernel.forget_pages, old.ino, abandon_on_cancel=True)
+        return True
+
+    async def remove(self, parent: int, name: bytes, old: Attr) -> bool:
+        is_directory = stat.S_ISDIR(old.mode)
+        if is_directory and not self._core.index.is_empty(old.ino):
+            return False
+        remove = self._bucket.rmdir if is_directory else self._bucket.unlink
+        self._vfs.on_name_removed(await remove(parent, name, time.time_ns(), Op(0, 0)))
+        await run_in_thread(self._core.kernel.forget_name, parent, name, abandon_on_cancel=True)
+        return True
