@@ -92,6 +92,8 @@ class OpenFiles:
         self.outside: set[int] = set()  # open through an earlier mount (fs.posix.unclosed)
         self.mapped: set[int] = set()  # released by the kernel, but mapped (fs.posix.mappings)
         self.shared_memory: set[int] = set()  # in use by a database (fs.posix.shared_memory)
+        # versions that another node has open and cannot get, because writers have changed them since
+        self.missed: dict[int, int] = {}
         self.checked: list[
             int
         ] = []  # one entry for each open that waits for fs.integrity.disk_check

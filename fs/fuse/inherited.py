@@ -5,7 +5,7 @@ whether an opener still has the file, through dup(2) or a mapping.
 
 Invariants:
 - In doubt a file is still being written: if an opener is unknown or cannot be examined, if it has left the file empty
-  or with holes for its children to fill, and if they have written to it or mapped it.
+  or with holes for its children to fill, and if they have written to it, mapped it, or have it as their output.
 - No request reaches the mount while /proc is read.
 """
 
@@ -112,7 +112,7 @@ class InheritedFiles:
     async def _examine(self, files: dict[int, _Openers]) -> None:
         openers = {pid for file in files.values() for pid in file.openers}
         holdings = await run_in_thread(_holdings_by_process, openers, abandon_on_cancel=True)
-        mapped_anywhere = None
+        of_heirs: dict[bool, _Holdings] = {}
         for ino, file in files.items():
             file.due_s = math.inf
             if not file.openers <= holdings.keys():
@@ -120,10 +120,13 @@ class InheritedFiles:
             number = int(self._vfs.index.node_ids.ino(ino))
             is_open = any(number in holdings[pid].opened for pid in file.openers)
             is_mapped = any(number in holdings[pid].mapped for pid in file.openers)
-            if not is_open and not is_mapped and self._open_files.may_be_mapped(ino):
-                if mapped_anywhere is None:
-                    mapped_anywhere = await run_in_thread(_mapped_anywhere, abandon_on_cancel=True)
-                is_mapped = number in mapped_anywhere
+            if not is_open and not is_mapped:
+                may_map = self._open_files.may_be_mapped(ino)
+                if may_map not in of_heirs:
+                    of_heirs[may_map] = await run_in_thread(
+                        _holdings_of_all, may_map, abandon_on_cancel=True
+                    )
+                is_open, is_mapped = (number in numbers for numbers in of_heirs[may_map])
             if is_mapped:
                 self._open_files.note_mapping(ino)
             if is_open or not self._is_as_closed(ino, file):
@@ -159,7 +162,9 @@ def _holdings_by_process(pids: Iterable[int]) -> dict[int, _Holdings]:
     holdings = {}
     for pid in set(pids) - {UNKNOWN}:
         try:
-            holdings[pid] = _Holdings(_opened_by(pid), _mapped_by(pid))
+            holdings[pid] = _Holdings(
+                _opened_by(pid, os.listdir(f"/proc/{pid}/fdinfo")), _mapped_by(pid)
+            )
         except (OSError, ValueError):
             if not os.path.exists(f"/proc/{pid}"):
                 holdings[pid] = _Holdings(set(), set())
@@ -172,16 +177,17 @@ def _fuse_mounts(pid: int) -> dict[bytes, tuple[int, int]]:
     return {mount: (int(major), int(minor)) for mount, major, minor in rows}
 
 
-def _opened_by(pid: int) -> set[int]:
-    mounts, numbers = _fuse_mounts(pid), set()
-    for path in Path(f"/proc/{pid}/fdinfo").iterdir():
+def _opened_by(pid: int, descriptors: Iterable[str]) -> set[int]:
+    rows = []
+    for descriptor in descriptors:
         with contextlib.suppress(FileNotFoundError):
-            fields = _DESCRIPTOR.search(path.read_bytes())
+            fields = _DESCRIPTOR.search(Path(f"/proc/{pid}/fdinfo/{descriptor}").read_bytes())
             if fields is None:
                 raise ValueError("fdinfo has no inode number before Linux 5.14")
-            if int(fields[1], 8) & os.O_ACCMODE and fields[2] in mounts:
-                numbers.add(int(fields[3]))
-    return numbers
+            if int(fields[1], 8) & os.O_ACCMODE:
+                rows.append(fields)
+    mounts = _fuse_mounts(pid) if rows else {}
+    return {int(fields[3]) for fields in rows if fields[2] in mounts}
 
 
 def _mapped_by(pid: int) -> set[int]:
@@ -190,9 +196,11 @@ def _mapped_by(pid: int) -> set[int]:
     return {int(ino) for major, minor, ino in rows if (int(major, 16), int(minor, 16)) in devices}
 
 
-def _mapped_anywhere() -> set[int]:
-    numbers: set[int] = set()
-    for name in filter(str.isdigit, os.listdir("/proc")):
-        with contextlib.suppress(OSError):
-            numbers |= _mapped_by(int(name))
-    return numbers
+def _holdings_of_all(with_mappings: bool) -> _Holdings:
+    """Returns the files that any process has as its standard output or error, or has mapped."""
+    holdings = _Holdings(set(), set())
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        with contextlib.suppress(OSError, ValueError):
+            holdings.opened.update(_opened_by(pid, ("1", "2")))
+            holdings.mapped.update(_mapped_by(pid) if with_mappings else ())
+    return holdings

@@ -238,7 +238,7 @@ class FuseOps(pyfuse3.Operations):
 
     @maps_errors
     async def fsync(self, fh: int, datasync: bool) -> None:
-        await self._vfs.fsync(fh)
+        await self._changes.fsync(fh)
 
     @maps_errors
     async def release(self, fh: int) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 
 from fs.cache.open_files import OpenFiles
@@ -20,10 +21,11 @@ from fs.keeper.journal import EntryId, Journal
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
 from fs.posix.vfs import Vfs
-from fs.types import FH_WRITABLE, NO_INODE, Attr, Change, Op
+from fs.types import FH_INO_MASK, FH_WRITABLE, NO_INODE, Attr, Change, Op
 
 Place = tuple[int, bytes]
 RECENT_ENTRIES = 16
+SPARSE_ROLES = 1024
 
 
 class OpenEntries:
@@ -34,6 +36,8 @@ class OpenEntries:
         self._index = index
         self._open_files = open_files
         self._entries: dict[int, EntryId] = {}
+        self._filling: set[int] = set()  # closed with holes, and perhaps still mapped
+        self._sparse: deque[tuple[int, str]] = deque(maxlen=SPARSE_ROLES)  # by writer
 
     def take_over(self) -> None:
         """Finds the entries of the files that were opened under an earlier worker."""
@@ -77,11 +81,19 @@ class OpenEntries:
         # torch.from_file sizes a file, closes it, and then fills it through a mapping
         if is_by_death or not self._is_unfilled(node):
             self._end(node, is_by_death=is_by_death)
+        elif node in self._entries:
+            self._filling.add(node)
+
+    def note_sync(self, node: int) -> None:
+        """Notes an fsync(2). A closed file is then saved, whatever holes it has."""
+        if node in self._filling:
+            self._end(node, is_by_death=False)
 
     def _is_unfilled(self, node: int) -> bool:
         return self._open_files.may_be_mapped(node) and self._open_files.has_holes(node)
 
     def _end(self, node: int, *, is_by_death: bool) -> None:
+        self._filling.discard(node)
         entry, attr = self._entries.get(node), self._index.attr(node)
         write = entry and self.journal.get(entry)
         if entry is None or write is None or attr is None:
@@ -103,9 +115,20 @@ class OpenEntries:
         write, stamp = self.journal.get(self._entries[node]), self._open_files.stamp(node)
         if write and stamp and (write.is_open or stamp.mtime_ns > write.ended_ns):
             writer = self.journal.writer(write.writer[1])
-            is_torn = write.is_open and self._is_unfilled(node) and has_died(writer)
+            is_unfilled = write.is_open and self._is_unfilled(node)
+            is_torn = is_unfilled and has_died(writer) and not self._may_be_sparse(write)
+            if is_unfilled and not is_torn:
+                self._sparse.append((write.writer[1], write.role))
             self._end(node, is_by_death=is_torn)
         self._entries.pop(node, None)
+        self._filling.discard(node)
+
+    def _may_be_sparse(self, write: Write) -> bool:
+        """Returns whether holes may be meant to stay, as in a replay buffer that is half empty."""
+        if (write.writer[1], write.role) in self._sparse:
+            return True  # step_2/buffer.memmap had them too
+        _, last = self.journal.entries_of(write.writer[1])[-1]
+        return not last.is_open  # the job has gone on, and written step_3/meta.json
 
 
 class RecordingVfs:
@@ -234,6 +257,11 @@ class RecordingVfs:
         if change.mtime_ns is not None:
             self._entries.note_time(ino, self._writer_of(op), change.mtime_ns)
         return await self._vfs.setattr(ino, change, op)
+
+    async def fsync(self, fh: int) -> None:
+        if fh & FH_WRITABLE:
+            self._entries.note_sync(fh & FH_INO_MASK)
+        await self._vfs.fsync(fh)
 
     def _key_of(self, node: int) -> str | None:
         return next(iter(self._paths.current_keys(node)), None)

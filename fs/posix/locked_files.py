@@ -63,6 +63,7 @@ class LockedFiles:
         self._busy: WeakValueDictionary[int, trio.Lock] = WeakValueDictionary()
         # small files under an exclusive lock: mtime and checksum when it began
         self._seen: dict[int, tuple[int, int]] = {}
+        self._mappable: set[int] = set()  # larger ones are compared when they are published
         self.locked_before: OrderedDict[InodeNumber, None] = OrderedDict()
 
     def note_locked(self, ino: InodeNumber) -> None:
@@ -126,11 +127,20 @@ class LockedFiles:
     def end(self, fh: int) -> None:
         """Notes the end of an exclusive lock."""
         self._seen.pop(fh & FH_INO_MASK, None)
+        self._mappable.discard(fh & FH_INO_MASK)
         self._vfs.locked_by_writer.discard(fh & FH_INO_MASK)
+
+    def expect_stores(self, node: int) -> None:
+        """Lets the end of an exclusive lock publish a large file that only a mapping has changed."""
+        is_locked = node in self._vfs.locked_by_writer and self._open_files.may_hide_stores(node)
+        if is_locked and self._vfs.getattr(node).size > SMALL_BYTES:
+            self._mappable.add(node)
 
     def notice_stores(self, fh: int) -> None:
         """Gives a small file a new mtime if only its bytes have changed: by a mapping, or within one clock tick."""
         node = fh & FH_INO_MASK
+        if node in self._mappable:
+            self._open_files.note_change(node)
         seen = self._seen.get(node)
         now = None if seen is None else self._look(node)
         if seen is not None and now is not None and now[0] == seen[0] and now != seen:
@@ -159,6 +169,11 @@ class LockedFiles:
         """Returns the open node ids of a file that `begin` would give newer contents."""
         older = filter(self._open_files.is_open, self._index.node_ids.older(ino))
         return set(filter(self._newer, older))
+
+    def has_newest_bytes(self, node: int) -> bool:
+        """Returns whether a newer version, if any, was only closed again."""
+        own, newer = self._vfs.getattr(node), self._newer(node)
+        return newer is None or (own.size, own.mtime_ns) == (newer.size, newer.mtime_ns)
 
     def _newer(self, node: int) -> Attr | None:
         """Returns the version that is to replace the contents of a node id, or None."""

@@ -147,7 +147,9 @@ class FileLocks:
             if claim.is_exclusive and not call.is_exclusive:
                 await self._downgrade(claim)
             with signals.interruptible(DOWNLOAD_AFTER_SIGNAL_S):
-                return await self.contents.begin(claim.fh, is_exclusive=claim.is_exclusive)
+                is_replaced = await self.contents.begin(claim.fh, is_exclusive=claim.is_exclusive)
+            self.contents.expect_stores(claim.fh & FH_INO_MASK)
+            return is_replaced
         except Exception:
             if claim.request == call.request:
                 await self._end(claim)

@@ -29,7 +29,13 @@ from fs.posix.lock_queue import DOWNLOAD_AFTER_SIGNAL_S, MAX_PER_USER, PATIENCE_
 from fs.posix.lock_ranges import LAST_BYTE, Range, blocker_of, including, is_deadlock, without
 from fs.posix.lock_rights import REFUSE_S, Need, Right, Rights
 from fs.posix.locked_files import LockedFiles, SharedFiles
-from fs.posix.shared_memory import LMDB_MEMORY, SQLITE_LOG, SQLITE_MEMORY, begins_writing
+from fs.posix.shared_memory import (
+    SQLITE_LOCKS,
+    SQLITE_LOG,
+    SQLITE_MEMORY,
+    begins_writing,
+    is_of_lmdb,
+)
 from fs.posix.vfs import Vfs
 from fs.types import FH_WRITABLE, InodeNumber
 
@@ -123,12 +129,13 @@ class RecordLocks:
         """Forgets the locks of an earlier mount."""
         self._index.db.execute("DELETE FROM note WHERE key GLOB ?", (NOTE + "*",))
 
-    async def _file(self, node: int) -> _LockedFile:
+    async def _file(self, wanted: Range) -> _LockedFile:
         """Returns the locks of a file, which all nodes know afterwards. Raises FsError."""
+        node = wanted.node
         if (file := self._locked.get(self._number_of(node))) is not None:
             return file
-        names = [name for _, name in self._names(node)]
-        is_memory = LMDB_MEMORY in names or self._database_of(node) is not None
+        is_lmdb = any(is_of_lmdb(name, wanted) for _, name in self._names(node))
+        is_memory = is_lmdb or self._database_of(node) is not None
         if not is_memory:
             await self._shared.share(node)
         number = self._number_of(node)
@@ -169,9 +176,9 @@ class RecordLocks:
         return not self._has_changes(file, wanted) and not self._contents.outdated(file.number)
 
     def _covers_contents(self, wanted: Range) -> bool:
-        """Returns whether a lock protects bytes. One beyond the end, as of SQLite, concerns only those who lock too."""
+        """Returns whether a lock protects bytes. Any other concerns only programs that lock too."""
         attr = self._index.attr(wanted.node)
-        return attr is None or wanted.first <= attr.size
+        return attr is None or (wanted.first <= attr.size and wanted.first not in SQLITE_LOCKS)
 
     def _has_changes(self, file: _LockedFile, ending: Range) -> bool:
         """Returns whether the end of an owner's write locks in a range needs `_publish`."""
@@ -197,7 +204,7 @@ class RecordLocks:
     async def lock(self, call: RangeCall) -> None:
         """Takes or converts a lock. Raises FsError: EAGAIN, EDEADLK, EINTR, ENOLCK, or that of a download."""
         wanted = call.range
-        file = await self._file(wanted.node)
+        file = await self._file(wanted)
         self._contents.note_locked(file.number)
         if database := file.is_memory and self._lacks_log_right(file, wanted):
             await self._claim_log(database)
@@ -220,6 +227,8 @@ class RecordLocks:
             raise
         if wanted.is_write and wanted.node not in file.written_nodes():
             self._contents.end(wanted.node)  # another thread has closed the file meanwhile
+        elif wanted.is_write and self._covers_contents(wanted):
+            self._contents.expect_stores(wanted.node)
         await file.right.offer()
 
     def _undo(self, file: _LockedFile, wanted: Range, before: list[Range]) -> None:
@@ -298,7 +307,7 @@ class RecordLocks:
     async def test(self, call: RangeCall) -> Range | None:
         """Returns a lock that blocks a range. That of another node covers the file, and has no pid. Raises FsError."""
         wanted = call.range
-        file = await self._file(wanted.node)
+        file = await self._file(wanted)
         if blocker := blocker_of(wanted, file.ranges):
             return blocker
         if file.ranges:
@@ -315,7 +324,7 @@ class RecordLocks:
     @contextlib.asynccontextmanager
     async def pausing_writers(self, node: int, signals: Signals) -> AsyncIterator[None]:
         """Keeps other nodes from taking write locks on a file, if they let go before the deadline of *signals*."""
-        file = await self._file(node)
+        file = await self._file(Range(0, 0, LAST_BYTE, False, node))
         file.downloads += 1
         try:
             with contextlib.suppress(FsError):
@@ -379,7 +388,7 @@ class RecordLocks:
             is_newest = await self._shared.is_newest(node)
             if not is_newest or self._contents.open_nodes(self._number_of(node)) - {node}:
                 raise FsError(errno.EAGAIN)
-        if self._contents.outdated(database.number):
+        if not all(map(self._contents.has_newest_bytes, self._contents.outdated(database.number))):
             raise FsError(errno.EAGAIN)
 
     # unlocking

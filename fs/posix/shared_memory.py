@@ -13,7 +13,7 @@ from fs.posix.lock_ranges import Range
 
 SQLITE_MEMORY, SQLITE_LOG = b"-shm", b"-wal"
 _SIDECARS = SQLITE_MEMORY, SQLITE_LOG, b"-journal"
-LMDB_MEMORY = b"lock.mdb"
+SQLITE_LOCKS = range(1 << 30, (1 << 30) + 512)  # bytes of a database that hold no data
 # bytes of NAME-shm
 _WRITER, _CHECKPOINTER, _FIRST_READER, _LAST_READER = 120, 121, 123, 127
 
@@ -22,6 +22,12 @@ def may_be_database(name: bytes, flags: int) -> bool:
     """Returns whether a file is created as SQLite creates a database. It refuses one whose inode number changes."""
     is_update = flags & (os.O_ACCMODE | os.O_TRUNC | os.O_APPEND | os.O_EXCL) == os.O_RDWR
     return is_update and not name.endswith(_SIDECARS)
+
+
+def is_of_lmdb(name: bytes, first: Range) -> bool:
+    """Returns whether the first lock on a file is the one with which LMDB claims its table of readers."""
+    is_first_byte = first.is_write and first.first == first.last == 0
+    return name == b"lock.mdb" or (is_first_byte and name.endswith(b"-lock"))
 
 
 def begins_writing(wanted: Range, held: Iterable[Range]) -> bool:

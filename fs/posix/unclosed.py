@@ -2,6 +2,8 @@
 
 - A log stays open for days. It gets a version `LOG_INTERVAL_S` after a change. No other open file does: it may be half
   of a checkpoint.
+- But another node may wait for a version that writers without a lock have changed in place, while they wait for that
+  node at a barrier. Their file gets a version when they pause.
 - The kernel does not repeat a release that failed. The file counts as being written until a retry succeeds.
 - With passthrough, a descriptor from an earlier mount still writes to the backing file. Such a file is never evicted.
   After a change it counts as being written, until it is closed or unchanged for `QUIET_NS`: while a dead mount exists,
@@ -17,7 +19,7 @@ from typing import Protocol
 import msgspec
 import trio
 
-from fs.cache.open_files import OpenFiles
+from fs.cache.open_files import OpenFiles, Stamp
 from fs.checkpoints.names import is_log
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
@@ -34,6 +36,8 @@ NOTE = "outside_writers"
 
 class FileHandles(Protocol):
     """The operations of the vfs that close a file."""
+
+    locked_by_writer: set[int]
 
     async def flush(self, fh: int) -> None: ...
 
@@ -55,6 +59,7 @@ class UnclosedFiles:
         self._has_copies = has_copies
         self._paths = ObjectKeys(index)
         self._due_s: dict[tuple[int, int], float] = {}  # changed logs, by inode and version
+        self._missed_as: dict[int, Stamp | None] = {}  # at the last poll
         self._failed: list[int] = []  # file handles
         self.outside = open_files.outside  # each counts as one reader
         self._written_outside: set[int] = set()  # each also counts as one writer
@@ -69,8 +74,35 @@ class UnclosedFiles:
                 try:
                     await self.catch_up()
                     await self.flush_logs(after_s=LOG_INTERVAL_S)
+                    self._flush_missed(nursery)
                 except Exception:
                     log.exception("cannot record the changes of open files; retrying")
+
+    def _flush_missed(self, nursery: trio.Nursery) -> None:
+        missed, before = self._open_files.missed, self._missed_as
+        self._missed_as = {ino: self._open_files.stamp(ino) for ino in missed}
+        for ino, stamp in self._missed_as.items():
+            if stamp is None or not self._is_missed_edit(ino, stamp):
+                del missed[ino]
+            elif stamp == before.get(ino):
+                del missed[ino]
+                nursery.start_soon(self._try_flush, ino)
+
+    def _is_missed_edit(self, ino: int, now: Stamp) -> bool:
+        open_files, attr = self._open_files, self._index.attr(ino)
+        if attr is None or not open_files.has_writers(ino) or ino in self._handles.locked_by_writer:
+            return False
+        is_rewritten = open_files.writer_flags(ino) & os.O_TRUNC and now.size != attr.size
+        if is_rewritten or open_files.is_unfinished(ino):
+            return False
+        return self._index.version_id(ino, open_files.missed[ino]) in open_files.pins.held.read
+
+    async def _try_flush(self, ino: int) -> None:
+        try:
+            if self._open_files.has_writers(ino) and ino not in self._handles.locked_by_writer:
+                await self._handles.flush(ino | FH_WRITABLE)
+        except OSError as error:
+            log.warning("cannot publish inode %d for another node: %s", ino, error)
 
     # logs
 

@@ -601,17 +601,18 @@ class Vfs:
         if not attr.cached:
             if not writable and attr.size:
                 with self.keeping_open(ino):
-                    await self._hold_version(attr)
+                    await self.hold_version(attr)
                     self.open_files.note_open(ino, flags)
                 return ino
             if not flags & os.O_TRUNC:
                 with self.keeping_open(ino):  # another node may rewrite it meanwhile
-                    await self._hold_version(attr)
+                    await self.hold_version(attr)
                     return await self._open_contents(await self._download(ino), flags, op)
         return await self._open_contents(attr, flags, op)
 
-    async def _hold_version(self, attr: Attr) -> None:
-        if self._cache is not None and attr.size:
+    async def hold_version(self, attr: Attr) -> None:
+        """Tells the nodes that have an open file's version to keep it until it is downloaded."""
+        if self._cache is not None and attr.size and not attr.cached:
             await self._cache.fetcher.on_open(attr)
 
     async def _open_contents(self, attr: Attr, flags: int, op: Op) -> int:

@@ -130,3 +130,16 @@ class ClusterFiles:
             if new.size:  # it was truncated to that size, which the next close publishes
                 self._inodes.note_ahead(new.ino)
                 self._inodes.open_files.note_change(new.ino)
+            elif not existing.size and not self._inodes.open_files.is_open(
+                node_ids.node(existing.ino)
+            ):
+                self._adopt_empty(new, existing)
+
+    def _adopt_empty(self, new: Attr, existing: Record) -> None:
+        """Makes a new file the current version of an empty one, so that later opens share its backing file."""
+        open_files = self._inodes.open_files
+        if not open_files.observe(new).size:
+            open_files.set_times(new.ino, new.atime_ns, existing.mtime_ns)
+        joined = self._index.attr(new.ino) or new
+        self._index.set_attr(joined._replace(version=existing.version, mtime_ns=existing.mtime_ns))
+        self._inodes.make_current(new.ino, existing.links)

@@ -44,7 +44,7 @@ WAIT_S, RETRY_S = (
     300.0,
     0.2,
 )  # for the turn, and then for a version whose other writers still change it
-MAX_ASIDE, MAX_COUNTED = 8, 4096  # versions of one file; files
+MAX_ASIDE, COUNTED_S = 8, 3600.0  # versions of one file
 
 
 class Merger:
@@ -73,6 +73,7 @@ class Merger:
         self._is_live = is_live
         self._busy: WeakValueDictionary[InodeNumber, trio.Lock] = WeakValueDictionary()
         self._set_aside: Counter[InodeNumber] = Counter()
+        self._counted_since_s = -math.inf
 
     async def reconcile(self, node: int) -> None:
         """Publishes the contents of a node id. Raises FsError, and ESTALE in an fsync that conflicts."""
@@ -143,6 +144,7 @@ class Merger:
         with self._vfs.keeping_open(newest.ino):
             bases = await self._bases.of(base) if is_slice else []
             try:
+                await self._vfs.hold_version(newest)
                 await self._vfs.cached_attr(newest.ino)
             except FsError as error:
                 if bases and error.errno == errno.ENOSPC:
@@ -231,13 +233,15 @@ class Merger:
     async def _keep_aside(self, node: int) -> None:
         number = self._inodes.ino(node)
         key = next(iter(ObjectKeys(self._index).current_keys(node)), None)
-        if len(self._set_aside) > MAX_COUNTED:
-            self._set_aside.clear()
-        if key is None or self._set_aside[number] >= MAX_ASIDE:
+        if key is None:
             return
+        if trio.current_time() > self._counted_since_s + COUNTED_S:
+            self._set_aside, self._counted_since_s = Counter(), trio.current_time()
         self._set_aside[number] += 1
         folder = folder_name(self._tree.now_ns(), CONFLICT)
         try:
+            if self._set_aside[number] > MAX_ASIDE:
+                raise FsError(errno.EDQUOT, f"{MAX_ASIDE} were set aside in this hour")
             if not self._vfs.getattr(node).cached:
                 raise FsError(errno.EIO, "it cannot be read")
             await self._tree.copy_aside(folder, key, self._observe(node))

@@ -280,6 +280,8 @@ class PeerServer:
             if not attr.cached or not is_unchanged:
                 raise Refused(f"version {version} of the file is not on this node")
             if self._open_files.has_writers(ino) and self._is_changing(attr):
+                if self._index.version_id(ino, version) in self._held.read:
+                    self._open_files.missed[ino] = version
                 raise Refused("the file is being written", retry=True)
         try:
             return self._open_files.arena.open(ino, os.O_RDONLY), size

@@ -353,7 +353,10 @@ class Directory:
         for candidate in self._candidates:
             if not candidate.is_average and candidate.group.series == saves[-1].group.series:
                 continue  # it may be incomplete, so the order behind it matters too
-            if not self._is_export(candidate, saves[-1], steps.get(candidate.group.numbers)):
+            # lora_step_1 to lora_step_3 are the next stage of the job, although they are smaller
+            is_alone = len(series.get(candidate.group.series, ())) < 2
+            same_step = steps.get(candidate.group.numbers) if is_alone else None
+            if not self._is_export(candidate, saves[-1], same_step):
                 break
             exports.add(candidate.group)
         self._candidates.sort(key=lambda candidate: candidate.group in exports)

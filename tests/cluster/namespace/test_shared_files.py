@@ -2,6 +2,7 @@
 
 import contextlib
 import fcntl
+import mmap
 import multiprocessing
 import os
 import signal
@@ -148,6 +149,25 @@ def test_counters_under_range_locks_lose_no_update(cluster, paths, kills):
     assert [path.read_bytes() for path in paths] == [(3 * times).to_bytes(8) * 2] * 3
 
 
+@pytest.mark.parametrize("lock", [fcntl.lockf, fcntl.flock])
+def test_unlocking_publishes_stores_to_a_large_mapping(paths, opened, lock):
+    paths[1].write_bytes(bytes(2 << 20))
+    fds = [opened(path) for path in paths[::2]]
+    for fd in fds * 2:
+        lock(fd, EX)
+        with mmap.mmap(fd, 0) as mapping:
+            mapping[0] += 1
+            lock(fd, UN)
+    assert paths[1].read_bytes()[0] == 4
+
+
+def test_the_readers_of_lmdb_do_not_exclude_other_nodes(paths, opened):
+    for path in paths:
+        fcntl.lockf(opened(f"{path}-lock"), EX | NB, 1)
+    fcntl.lockf(opened(f"{paths[0]}-other-lock"), EX)
+    assert try_lock(f"{paths[1]}-other-lock") == "EAGAIN"
+
+
 def connect(path, timeout_s=DEADLINE_S):
     return contextlib.closing(sqlite3.connect(path, timeout_s, isolation_level=None))
 
@@ -224,6 +244,15 @@ def test_sqlite_in_wal_mode_has_one_writing_node(paths, order):
     assert [steps(path) for path in paths] == [[1, 2, 3, 4, 5, 6]] * 3
 
 
+def test_a_reader_in_wal_mode_does_not_lock_out_the_writer(paths):
+    create(paths[0], "wal")
+    with connect(paths[0], 0) as writer:
+        writer.execute("select * from steps").fetchall()
+        assert steps(paths[1]) == [1]
+        writer.execute("insert into steps values (2)")
+    assert steps(paths[1]) == [1, 2]
+
+
 # slices
 
 SIZES = (5, 3_000_001, 4096, 70_000, 1, 6_000_000, 333, 1 << 20)
@@ -274,6 +303,21 @@ def test_a_rank_joins_a_file_that_its_creator_is_filling(paths, order):
         with open(there, "r+b") as other:
             os.pwrite(other.fileno(), b"b" * (1 << 20), 1 << 20)
     assert paths[2].read_bytes() == b"a" * (1 << 20) + b"b" * (1 << 20)
+
+
+def test_a_rank_that_waits_with_an_open_file_blocks_no_other(nodes):
+    here, there = (nodes.add(name, "--replicas", "0").path / "array" for name in "ab")
+    size = 1 << 20
+    with open(here, "wb", 0) as creator:
+        creator.write(bytes(3 * size))
+        os.fsync(creator.fileno())
+        os.pwrite(creator.fileno(), b"a" * size, 0)
+        with open(there, "r+b") as other:
+            os.pwrite(other.fileno(), b"b" * size, size)
+            os.pwrite(creator.fileno(), b"c", 2 * size)
+            os.fsync(creator.fileno())
+            os.pwrite(creator.fileno(), b"c" * size, 2 * size)
+    assert there.read_bytes() == b"a" * size + b"b" * size + b"c" * size
 
 
 @pytest.mark.parametrize("late", [b"ab2\0", b"a\0\0002"], ids=["same bytes", "cleared"])

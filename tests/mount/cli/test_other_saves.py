@@ -53,6 +53,7 @@ RUNS = {
     "step_0.pt last.pt fed_avg_step_1.pt fed_avg_step_2.pt": "fed_avg_step_2.pt",
     "step=9.ckpt epoch=2-avg_loss=0.3.ckpt": "epoch=2-avg_loss=0.3.ckpt",
     "checkpoint-3.pt checkpoint-4.pt iter-3.pt": "iter-3.pt",
+    "step_1.pt step_2.pt step_3.pt lora_step_1.pt:third lora_step_2.pt:third": "lora_step_2.pt",
     "step_300.pt step_400.pt lora_epoch_1.pt:third": "lora_epoch_1.pt",
     "step_1.pt best.pt model.onnx weights.pt:third ema/step_1.pt mlflow.db": "step_1.pt",
 }

@@ -44,7 +44,8 @@ def stored(mount, path):
 @contextlib.contextmanager
 def heir(file):
     """Yields a child that has the descriptor, and writes its input there."""
-    with subprocess.Popen("cat", stdin=subprocess.PIPE, stdout=file, bufsize=0) as child:
+    command = "bash", "-c", f'read -r line && printf %s " $line" >&{file.fileno()}; read'
+    with subprocess.Popen(command, 0, stdin=subprocess.PIPE, pass_fds=[file.fileno()]) as child:
         yield child
 
 
@@ -84,8 +85,9 @@ def test_a_reader_does_not_prolong_a_mapping(mount, path):
         assert stored(mount, path) == b"data"
 
 
-@pytest.mark.parametrize("filled", [SIZE // 3, SIZE], ids=["torn", "whole"])
-def test_a_death_undoes_only_a_mapping_that_is_not_filled(mount, path, filled):
+@pytest.mark.parametrize("story", ["torn", "whole", "always sparse", "synced", "followed"])
+def test_a_death_undoes_only_a_mapping_that_is_not_filled(mount, path, story):
+    filled = SIZE if story == "whole" else SIZE // 3
     files = [path.with_name(f"step_{step}") / "weight.memmap" for step in (1, 2, 3)]
 
     def job():
@@ -93,18 +95,24 @@ def test_a_death_undoes_only_a_mapping_that_is_not_filled(mount, path, filled):
             file.parent.mkdir()
             with bare_mapping(file, SIZE) as mapping:
                 mapping[:filled] = b"\1" * filled
+                if story == "synced":
+                    with open(file, "r+b") as opened:
+                        os.fsync(opened.fileno())
+                if story == "followed":
+                    file.with_name("meta.json").write_text("{}")
                 if file == files[-1]:
                     os.kill(os.getpid(), signal.SIGKILL)
-                mapping[:] = b"\1" * SIZE
+                if story != "always sparse":
+                    mapping[:] = b"\1" * SIZE
             stored(mount, file)
 
     with pytest.raises(AssertionError, match="died"):
         spawn(job).result()
-    if filled < SIZE:
+    if story == "torn":
         wait_until(lambda: not files[-1].parent.exists(), "the recovery")
-        files.pop()
+        files, filled = files[:-1], SIZE
     mount.cli("wait", str(path.parent))
-    assert files[-1].read_bytes() == stored(mount, files[-1]) == b"\1" * SIZE
+    assert files[-1].read_bytes() == stored(mount, files[-1]) == (b"\1" * filled).ljust(SIZE, b"\0")
 
 
 @pytest.mark.parametrize("mode", ["wb", "w+b"])
@@ -118,7 +126,7 @@ def test_an_inherited_descriptor_is_no_writer_until_it_writes(mount, path, mode)
         assert stored(mount, path) == b"again"
         mount.wait_new_worker(mount.kill_worker())
         assert stored(mount, path) == b"again"
-        child.stdin.write(b" and more")
+        child.stdin.write(b"and more\n")
         wait_until(lambda: path.read_bytes() == b"again and more", "the child's write")
         wait_until_examined(path)
         assert state(path) == "writing"
@@ -127,14 +135,15 @@ def test_an_inherited_descriptor_is_no_writer_until_it_writes(mount, path, mode)
 
 def test_a_close_finishes_no_file_that_is_still_in_use(path):
     with contextlib.ExitStack() as stack:
-        names = "duplicated", "opened twice", "empty", "sized", "mapped by a child"
+        names = "duplicated", "opened twice", "empty", "sized", "mapped by a child", "output"
         files = [stack.enter_context(open(path.with_name(name), "w+b", 0)) for name in names]
-        duplicated, twice, _, sized, mapped = files
-        for file in (duplicated, twice, mapped):
+        duplicated, twice, _, sized, mapped, output = files
+        for file in (duplicated, twice, mapped, output):
             file.write(b"half")
         stack.callback(os.close, os.dup(duplicated.fileno()))
         stack.enter_context(open(twice.name, "ab"))
         sized.truncate(SIZE)
+        stack.enter_context(subprocess.Popen("cat", stdin=subprocess.PIPE, stdout=output))
         with mmap.mmap(mapped.fileno(), 4):
             child = spawn(signal.pause)
         for file in files:
