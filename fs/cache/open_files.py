@@ -57,6 +57,7 @@ class _Opens:
     writer_flags: int = 0
     syncs: int = 0
     was_mapped: bool = False
+    was_cut: bool = False
     was_shared_memory: bool = False
     inherited_as: Stamp | None = None
     given_mtime: tuple[int, int] = (-1, -1)  # by utimens(2), and that of the last write before
@@ -127,7 +128,7 @@ class OpenFiles:
             return
         if not self.has_writers(ino):
             opens.writing_since_s, opens.writer_flags = time.monotonic(), 0
-            opens.was_mapped = False
+            opens.was_mapped = opens.was_cut = False
         self.end_inheritance(ino)
         opens.writer_flags |= flags
         opens.writers += 1
@@ -281,6 +282,15 @@ class OpenFiles:
     def may_be_mapped(self, ino: int) -> bool:
         """Returns whether a shared writable mapping may have changed the contents without changing the mtime."""
         return self._opens.get(ino, _NOT_OPEN).mappable
+
+    def note_cut(self, attr: Attr) -> None:
+        """Notes a version that may have only a part of another writer's write(2), whose rest changes no mtime."""
+        is_appended = attr.ino in self.logs or self.writer_flags(attr.ino) & os.O_APPEND
+        if self.count_writers(attr.ino) > 1 and not is_appended:
+            self._opens[attr.ino].was_cut = True
+
+    def was_cut(self, ino: int) -> bool:
+        return self._opens.get(ino, _NOT_OPEN).was_cut
 
     def note_shared_memory(self, ino: int) -> None:
         self.shared_memory.add(ino)

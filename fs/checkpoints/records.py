@@ -37,6 +37,19 @@ class OpenWriter(NamedTuple):
     since_ns: int
 
 
+class Editor(NamedTuple):
+    """More about an `OpenWriter`.
+
+    *is_awaited*: it is mapped, or has changes to merge, so `wait` waits for it whatever its name is.
+    *is_loaded*: it was finished before the open, and no change has been seen. tensordict loads like that.
+    """
+
+    key: str
+    arena: int
+    is_awaited: bool
+    is_loaded: bool
+
+
 class SavedFile(msgspec.Struct, frozen=True, array_like=True):
     """One version of a file, a symlink or a directory (its key ends in "/").
 

@@ -10,6 +10,7 @@ import trio
 
 from fs.cache.open_files import OpenFiles
 from fs.checkpoints.records import (
+    Editor,
     Ending,
     OpenWriter,
     SavedFile,
@@ -69,14 +70,33 @@ class OwnFiles:
         ]
 
     def _written_keys(self, node: int) -> list[str]:
-        """Returns the names of a file. A mapping of a version that another node has replaced may still be merged."""
-        is_mapped = self.open_files.was_mapped(node)
-        return self.paths.current_keys(node) if is_mapped else self.paths.keys(node)
+        """Returns the names of a file. An edit of a version that another node has replaced may still be merged."""
+        is_rewritten = self.open_files.writer_flags(node) & os.O_TRUNC
+        is_edit = self.open_files.was_mapped(node) or not (
+            is_rewritten or node in self.open_files.logs
+        )
+        return self.paths.current_keys(node) if is_edit else self.paths.keys(node)
 
-    def mapped_keys(self) -> list[str]:
-        """Returns the names of the files that are being written through a mapping."""
-        nodes = filter(self.open_files.was_mapped, self.open_files.writing_inodes())
-        return sorted(key for node in nodes for key in self._written_keys(node))
+    def editors(self) -> list[Editor]:
+        """Returns the open files about which `writers` does not say enough."""
+        editors = []
+        for attr in filter(None, map(self.index.attr, self.open_files.writing_inodes())):
+            is_overtaken = not attr.nlink and self.open_files.has_unsaved_bytes(attr)
+            is_awaited = is_overtaken or self.open_files.was_mapped(attr.ino)
+            if (is_loaded := self._is_only_loaded(attr)) or is_awaited:
+                editors += [
+                    Editor(key, self.arena, is_awaited, is_loaded)
+                    for key in self._written_keys(attr.ino)
+                ]
+        return sorted(editors)
+
+    def _is_only_loaded(self, attr: Attr) -> bool:
+        open_files, node = self.open_files, attr.ino
+        if open_files.writer_flags(node) & (os.O_ACCMODE | os.O_TRUNC | os.O_CREAT) != os.O_RDWR:
+            return False
+        if not attr.nlink or attr.mtime_ns >= self._since_ns.get(node, 0):
+            return False
+        return not (open_files.has_unsaved_bytes(attr) or open_files.has_holes(node))
 
     def note_leaving(self) -> None:
         """Notes that the node leaves in order, which is no death of its writers."""

@@ -128,6 +128,10 @@ class SharedCatalog(Catalog, Protocol):
         """Like `set_attr` with a new version, but raises EditOvertaken instead of deciding a conflict."""
         ...
 
+    async def note_base(self, attr: Attr) -> None:
+        """Notes that a file has just got the bytes of its version, which writers may change next."""
+        ...
+
     def next_version(self, version: int) -> int:
         """Returns a new version of a file's contents, which no other node can use."""
         ...

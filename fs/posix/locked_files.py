@@ -206,6 +206,8 @@ class LockedFiles:
                     if self._newer(node) is None:
                         break
                     await self._copy(source, node)
+                    if self._vfs.shared is not None:
+                        await self._vfs.shared.note_base(self._vfs.getattr(node))
                     return True
             except FsError as error:
                 # a close without the lock may have made another version

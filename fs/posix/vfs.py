@@ -531,6 +531,8 @@ class Vfs:
             )
         with self.keeping_open(ino):
             await self._cache.fetcher.ensure_cached(ino)
+            if self.shared is not None:
+                await self.shared.note_base(self.getattr(ino))
         return self._attr_with_contents(ino)
 
     def sweep(self) -> None:
@@ -754,6 +756,7 @@ class Vfs:
         except FileNotFoundError:
             return
         changed = noticed or (attr.size, attr.mtime_ns) != (recorded.size, recorded.mtime_ns)
+        mapped |= self.open_files.was_cut(ino)
         known = recorded.version > 0  # version 0 is a file that was created but never closed
         if (
             known
@@ -765,6 +768,8 @@ class Vfs:
             return
         if changed and self.open_files.drops_privileges(ino):
             attr = self._without_privileges(attr)
+        if changed and self.shared is not None and ino not in self.locked_by_writer:
+            self.open_files.note_cut(attr)
         self.open_files.logs.note_version(recorded)
         attr = attr._replace(version=self._next_version(recorded))
         self._finishing[finished := trio.Event()] = ino

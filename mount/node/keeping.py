@@ -14,7 +14,7 @@ import trio
 
 from fs.checkpoints.aside import is_aside
 from fs.checkpoints.names import has_weights_suffix, is_log, recognise
-from fs.checkpoints.records import KeeperNotes, OpenWriter
+from fs.checkpoints.records import Editor, KeeperNotes, OpenWriter
 from fs.keeper.keeper import Keeper
 from fs.metadata.bucket_entries import path_of_key
 from mount.node.cluster.resting import RestingSeries
@@ -81,21 +81,34 @@ class Keeping:
             own.paths.invalidate()  # such a mount does not follow renames
         return own.writers()
 
+    async def editors(self) -> list[Editor]:
+        """Returns more about some of the `writers`."""
+        editors = self._core.own_files.editors()
+        if self._cluster is not None and not self._cluster.catalog.is_offline:
+            with trio.move_on_after(MARKS_S), contextlib.suppress(EtcdError):
+                editors += await self._cluster.replicas.marks.read_editors()
+        return editors
+
     async def open_elsewhere(self, path: str) -> list[str]:
-        """Returns the files at or below a path that other nodes are writing: those of checkpoints, and mapped ones."""
+        """Returns the files of checkpoints at or below a path that are being written, although their state hides it.
+
+        Their writers are on other nodes, or have an older version open.
+        """
         below, policy = f"{path}/".lstrip("/"), self._core.resources.policy
+        own, writers = self._core.own_files, await self.writers()
+        shown = {key for node in own.open_files.writing_inodes() for key in own.paths.keys(node)}
         keys = [
             each.key
-            for each in await self.writers()
-            if each.arena != self._core.own_files.arena
+            for each in writers
+            if (each.arena != own.arena or each.key not in shown)
             and f"{each.key}/".startswith(below)
             and not is_log(each.key)
         ]
-        mapped = await self._cluster.mapped_keys() if keys and self._cluster else set()
+        awaited = {each.key for each in await self.editors() if each.is_awaited} if keys else ()
         return [
             key
             for key in keys
-            if key in mapped
+            if key in awaited
             or has_weights_suffix(key)
             or recognise(key, policy.rule_for(key).pattern)
         ]

@@ -308,6 +308,7 @@ class CheckpointsAnswer(Answer):
     """Facts about checkpoints that their names do not show.
 
     writing: the keys of files that are open for writing
+    loaded: those of them that were finished before, and of which no change has been seen
     rotated, rewritten: as in fs.checkpoints.records.KeeperNotes
     rules: `path` and `group` of each rule; empty if none has a group
     whole: the key of one entry of each recent save that is complete, and has all names of its job's habit
@@ -318,6 +319,7 @@ class CheckpointsAnswer(Answer):
     """
 
     writing: list[str] = []
+    loaded: list[str] = []
     rotated: list[str] = []
     rewritten: list[str] = []
     rules: list[tuple[str, str]] = []

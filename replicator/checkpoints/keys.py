@@ -10,7 +10,7 @@
     hold/<arena>/uploads       the same for large files whose parts are being uploaded
     held/<arena>/<series id>   HoldReport: the arena's answer
     writing/<arena>            list of OpenWriter; it outlives the arena's lease
-    mapped/<arena>             the keys of those files that are written through a mapping; it ends with the lease
+    editing/<arena>            list of Editor; it ends with the lease
     ended/<arena>              list of Ending: how its last writers have ended; it outlives the lease too
     journal/<arena>/<row>      a row of its journal of writers (fs.keeper.journal), not packed; it also outlives it
     vacant/files/<node>        Vacancy: a lost node's part of the newest checkpoints
@@ -55,7 +55,7 @@ class HoldReport(msgspec.Struct, frozen=True, array_like=True):
     missing: frozenset[VersionId] = frozenset()
 
 
-MAPPED = b"mapped/"
+EDITING = b"editing/"
 
 
 def record_key(record_id: str) -> bytes:

@@ -12,15 +12,15 @@ from collections.abc import Sequence
 
 import trio
 
-from fs.checkpoints.records import OpenWriter, pack
+from fs.checkpoints.records import Editor, OpenWriter, pack
 from fs.keeper.local_site import OwnFiles
-from replicator.checkpoints.keys import ENDED, MAPPED, WRITING, arena_key, value_of
+from replicator.checkpoints.keys import EDITING, ENDED, WRITING, arena_key, value_of
 from replicator.etcd import RETRY_S, Etcd, EtcdError, Txn, below
 from replicator.membership import Membership
 from replicator.metadata.journal_rows import MAX_OPERATIONS, rows_head, send_with_rows
 
 POLL_S = 0.05
-MAX_MARKS = 1000
+MAX_MARKS, CHEAP_MARKS = 1000, 200
 MAX_BACKLOG = 1000  # rows of the journal that wait for a transaction
 
 
@@ -44,7 +44,7 @@ class OpenMarks:
                 await self._publish(marks)
             except EtcdError:
                 await trio.sleep(RETRY_S)
-            await trio.sleep(POLL_S)
+            await trio.sleep(POLL_S * (1 + len(marks) // CHEAP_MARKS))
 
     async def leave(self) -> None:
         """Tells the keeper that the end of this node's lease is no death of its writers. Raises EtcdError."""
@@ -58,7 +58,7 @@ class OpenMarks:
     async def _publish(self, marks: list[OpenWriter]) -> None:
         async with self._publishing:
             values: dict[bytes, Sequence[object]] = {WRITING: marks, ENDED: self._own.endings}
-            values[MAPPED] = self._own.mapped_keys()[:MAX_MARKS] if marks else []
+            values[EDITING] = self._own.editors()[:MAX_MARKS] if marks else []
             txn, lease = Txn(), self._membership.lease
             changed = {
                 kind: (value, lease)
@@ -68,7 +68,7 @@ class OpenMarks:
             for kind, (value, _) in changed.items():
                 key = arena_key(kind, self._own.arena)
                 txn = (
-                    txn.put(key, pack(value), lease if kind == MAPPED else 0)
+                    txn.put(key, pack(value), lease if kind == EDITING else 0)
                     if value
                     else txn.delete(key)
                 )
@@ -91,10 +91,11 @@ class OpenMarks:
         while journal.backlog > MAX_OPERATIONS:
             await send_with_rows(self._etcd, Txn(), journal, MAX_OPERATIONS)
 
-    async def read_mapped(self) -> set[str]:
-        """Returns the keys of those marked files that are being written through a mapping. Raises EtcdError."""
-        kvs, _ = await self._etcd.get_range(*below(MAPPED))
-        return {key for kv in kvs for key in value_of(list[str], kv) or ()}
+    async def read_editors(self) -> list[Editor]:
+        """Returns the editors of other live nodes. Raises EtcdError."""
+        kvs, _ = await self._etcd.get_range(*below(EDITING))
+        editors = (editor for kv in kvs for editor in value_of(list[Editor], kv) or ())
+        return [editor for editor in editors if editor.arena != self._own.arena]
 
     async def read(self) -> list[OpenWriter]:
         """Returns the files that are open for writing on all nodes, also on those that have just died.

@@ -7,11 +7,13 @@ Invariant: the checksums of a node id that has lost its name are noted in the in
 
 from __future__ import annotations
 
+import contextlib
 import os
 from dataclasses import replace
 
 import msgspec
 
+from fs.cache.arena import Arena
 from fs.metadata.database import Index
 from fs.storage.checksums import MIN_BLOCK_BYTES, Digests, hash_file
 from fs.threads import run_in_thread
@@ -26,8 +28,9 @@ _Noted = tuple[int, list[Digests]]  # the version of the node id
 class Bases:
     """The bases of the files in *index*, by node id."""
 
-    def __init__(self, index: Index, kept: KeptVersions) -> None:
+    def __init__(self, index: Index, arena: Arena, kept: KeptVersions) -> None:
         self._index = index
+        self._arena = arena
         self._kept = kept
 
     async def of(self, base: Attr) -> list[Digests]:
@@ -45,7 +48,7 @@ class Bases:
 
     def _recorded(self, base: Attr) -> list[Digests]:
         for version, known in filter(None, (self._noted(base.ino), self._computed(base.ino))):
-            if version <= base.version and self._kept.is_unchanged_since(version, base):
+            if known and version <= base.version and self._kept.is_unchanged_since(version, base):
                 return known
         return []
 
@@ -63,6 +66,17 @@ class Bases:
         noted, computed = self._noted(node), self._computed(node)
         if computed is not None and (noted is None or noted[0] < computed[0]):
             self.note(node, *computed)
+
+    async def ensure(self, attr: Attr) -> None:
+        """Notes the checksums of a node id without a name that has just got its bytes. Computes them if it must."""
+        if attr.nlink or not attr.size:
+            return
+        with contextlib.suppress(OSError, EOFError):
+            if not (known := self._recorded(attr)):
+                with self._arena.opened(attr.ino, os.O_RDONLY) as fd:
+                    known = [(await run_in_thread(hash_file, fd, attr.size))[0]]
+            with self._index.transaction():
+                self.note(attr.ino, attr.version, self._recorded(attr) or known)
 
     def note_copy(self, source: Attr, node: int) -> None:
         self.note(node, source.version, self._recorded(source))

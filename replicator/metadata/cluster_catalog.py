@@ -101,6 +101,7 @@ class ClusterCatalog:
         )
         self.next_version, self.save_version = writer.next_version, writer.save_version
         self.is_published, self.edits = writer.is_published, writer.edits
+        self.note_base = inodes.bases.ensure
         self.hold_for_readers = inodes.readers.hold
 
     @property

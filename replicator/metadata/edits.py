@@ -114,7 +114,8 @@ class Edits:
         """Returns whether a mapping has changed a file that has the size and mtime of its version. None: unknown."""
         node = recorded.ino
         is_own = recorded.nlink and not self.is_foreign(recorded)
-        if not recorded.size or (is_own and not self._open_files.may_hide_stores(node)):
+        may_differ = self._open_files.may_hide_stores(node) or self._open_files.was_cut(node)
+        if not recorded.size or (is_own and not may_differ):
             return None
         known = await self._inodes.bases.of(recorded) if recorded.cached else []
         if not known:

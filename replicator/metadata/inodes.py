@@ -91,7 +91,7 @@ class Inodes(ChangeRecorder):
         uploads: InodeListener | None = None,
     ) -> None:
         self.kept = kept
-        self.bases = Bases(index, kept)
+        self.bases = Bases(index, open_files.arena, kept)
         self.readers = RemoteReaders(index, open_files, kept)
         self.previous_logs = PreviousCopies(open_files.arena)
         self.superseding = Superseding(index, open_files, self.previous_logs)
@@ -505,8 +505,7 @@ class Inodes(ChangeRecorder):
             self.note_published(node)
             self._dropped.append(node)
             return node
-        if self.open_files.count_writers(node):
-            self.bases.keep(node)
+        self.bases.keep(node)
         new = self.index.next_ino()
         self._node_ids.replace(record.ino, new)
         for place in self.index.names(node):
@@ -531,7 +530,7 @@ class Inodes(ChangeRecorder):
         for place in self.index.names(current):
             self.index.point_dentry(*place, node)
         self._node_ids.set_current(node, ino)
-        if self.open_files.count_writers(current):
+        if self.open_files.is_open(current):
             self.bases.keep(current)
         for each, nlink in ((node, links), (current, 0)):
             attr = self.index.attr(each)

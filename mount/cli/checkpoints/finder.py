@@ -189,6 +189,7 @@ class Directory:
         relative: str,
         *,
         after_recovery: bool = False,
+        to_load: bool = False,
         reads_all: bool = False,
         on_progress: Callable[[str], None] = lambda text: None,
     ) -> None:
@@ -199,7 +200,7 @@ class Directory:
         # the files of one rank are complete only together with those of the others
         parent, name = os.path.split(relative)
         top = (parent or ".") if is_rank_directory(name) else relative
-        self._view = MountView(run, top, after_recovery=after_recovery)
+        self._view = MountView(run, top, after_recovery=after_recovery, to_load=to_load)
         self.is_offline = self._view.is_offline
         self._listings: dict[str, Files] = {}
         self._listed = 0  # entries
@@ -577,6 +578,8 @@ class Directory:
     def _problem_of_state(self, path: str, entry: FileReport) -> str:
         if entry.state == "lost":
             return "it is lost: no live node has it"
+        if key_of(path) in self._view.loaded:
+            return ""
         if entry.state == "writing" or key_of(path) in self._view.writing:
             return "it is being written"
         return ""

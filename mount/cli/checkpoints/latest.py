@@ -143,7 +143,9 @@ def _find_newest(
     """Returns the newest complete checkpoint. Raises CkptfsError, OSError."""
     run, relative = run_dir.find_by_path(os.path.realpath(directory))
     _require_directory(directory)
-    checkpoints = Directory(run, relative, after_recovery=True, on_progress=on_progress)
+    checkpoints = Directory(
+        run, relative, after_recovery=True, to_load=tier is None, on_progress=on_progress
+    )
     if checkpoints.is_offline and not quiet:
         say_remark(f"warning: {OFFLINE}")
 

@@ -23,9 +23,13 @@ class MountView:
     The user has named the directory, so its own name does not count: it may be temporary, or look like a checkpoint.
     """
 
-    def __init__(self, run: RunDir, relative: str, *, after_recovery: bool) -> None:
+    def __init__(
+        self, run: RunDir, relative: str, *, after_recovery: bool, to_load: bool = False
+    ) -> None:
         facts = _facts_of(run, relative, after_recovery=after_recovery)
-        self.writing: set[str] = set(facts.writing)
+        # a rank that has mapped a checkpoint must not send the next rank to an older one
+        self.loaded = set(facts.loaded if to_load else ())
+        self.writing: set[str] = set(facts.writing) - self.loaded
         self.whole: set[str] = set(facts.whole)
         self.is_offline = facts.is_offline
         self._added = set(facts.added)

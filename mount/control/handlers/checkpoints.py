@@ -48,6 +48,10 @@ async def do_checkpoints(node: Node, request: CheckpointsRequest, job: Job) -> C
         "whole": judged.whole if judged else [],
         "added": judged.added if judged else [],
     }
+    editors = await keeping.editors() if found["writing"] else []
+    loaders = {(each.key, each.arena) for each in editors if each.is_loaded}
+    changing = {each.key for each in writers if (each.key, each.arena) not in loaders}
+    found["loaded"] = [key for key in found["writing"] if key not in changing]
     if not caller.get().is_manager:
         found = {
             name: [key for key in keys if visible(key, index, "key") != HIDDEN]

@@ -106,12 +106,6 @@ class ClusterMember:
         )
         return locks
 
-    async def mapped_keys(self) -> set[str]:
-        """Returns the files that are being written through a mapping on all nodes, as far as etcd answers."""
-        with contextlib.suppress(EtcdError):
-            return await self.replicas.marks.read_mapped()
-        return set()
-
     async def open_writers(self) -> list[OpenWriter] | None:
         """Returns the files that are open for writing on all nodes, or None if etcd does not answer."""
         if not self.catalog.is_offline:

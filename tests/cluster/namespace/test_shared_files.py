@@ -341,6 +341,36 @@ def test_an_idle_creator_replaces_nothing(paths):
     assert not aside(paths[0])
 
 
+def test_wait_sees_a_slice_that_is_not_merged_yet(cluster, paths):
+    def waits(mount):
+        command = "wait", "--until", "replicated", "--timeout", "0s", mount.path / paths[0].name
+        return "open for writing" in mount.cli(*command, check=False).stderr
+
+    paths[0].write_bytes(bytes(2))
+    with open(paths[1], "r+b", 0) as slow:
+        os.pwrite(slow.fileno(), b"b", 1)
+        with open(paths[0], "r+b") as quick:
+            quick.write(b"a")
+        assert paths[1].read_bytes() == b"a\0"
+        wait_until(lambda: all(map(waits, cluster.mounts[:2])), "the mark")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("attempt", range(20))
+def test_ranks_that_all_create_and_size_a_file_keep_their_slices(paths, attempt):
+    parts = [bytes([rank]) * (1 << 20) for rank in range(1, 7)]
+
+    def fill(path, rank, barrier):
+        barrier.wait()
+        fd = os.open(path, os.O_RDWR | os.O_CREAT)
+        os.ftruncate(fd, 6 << 20)
+        os.pwrite(fd, parts[rank], rank << 20)
+        os.close(fd)
+
+    together(fill, paths * 2)
+    assert paths[1].read_bytes() == b"".join(parts)
+
+
 def test_wait_sees_a_mapping_on_another_node(cluster, paths):
     other = cluster.mounts[2]
 

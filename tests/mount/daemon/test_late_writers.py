@@ -76,6 +76,17 @@ def test_a_mapping_is_a_writer_until_it_ends(mount, path, is_new):
     assert "damaged" not in mount.log()
 
 
+def test_latest_names_a_save_that_is_mapped_only_to_load_it(mount, path):
+    old, new = (path.with_name(f"step_{step}") / "weight.memmap" for step in (1, 2))
+    for file in (old, new):
+        file.parent.mkdir()
+    old.write_bytes(b"\1" * SIZE)
+    stored(mount, old)
+    with bare_mapping(old, SIZE), bare_mapping(new, SIZE) as saving:
+        saving[:] = b"\2" * SIZE
+        assert mount.cli("latest", "-q", str(path.parent)).stdout == f"{old.parent}\n"
+
+
 def test_a_reader_does_not_prolong_a_mapping(mount, path):
     with contextlib.ExitStack() as stack:
         with bare_mapping(path, 4) as mapping:
