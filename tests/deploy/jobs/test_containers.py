@@ -140,3 +140,13 @@ def test_site_without_namespaces_is_explained(account):
         assert "ask the administrator to raise the sysctls user.max_user_namespaces" in output
     assert output.count("\n") == 1
     assert os.listdir(account.store) == []
+
+
+@pytest.mark.long
+def test_job_changes_files_with_the_group_of_a_project(account):
+    os.chown(account.store, UID, PROJECT)
+    account.store.chmod(0o2770)
+    line = f"mkdir old; touch old/w.pt last.pt; {CONTAINER} {RUN} --over . -- $JOB"
+    account.run(line, "rm -r old; echo x >> last.pt; echo y > new.pt")
+    groups = {path.name: path.stat().st_gid for path in account.store.glob("[!.]*")}
+    assert groups == {"last.pt": PROJECT, "new.pt": PROJECT}
