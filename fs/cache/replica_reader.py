@@ -25,6 +25,7 @@ from typing import NamedTuple, Protocol, TypeVar
 import trio
 
 from fs.cache.hedged_request import CopyRequest, Failure, HedgedRequest, RequestSlots
+from fs.checkpoints.names import is_log
 from fs.errors import FsError
 from fs.metadata.database import Index
 from fs.metadata.object_table import StoredObject
@@ -38,6 +39,7 @@ from fs.storage.base import (
     TransferDamaged,
 )
 from fs.storage.checksums import Digests
+from fs.storage.directory.attributes import has_grown
 from fs.storage.object_metadata import parse_metadata
 from fs.storage.retry import Backoff
 from fs.types import Attr
@@ -325,7 +327,8 @@ class ReplicaReader:
 
     def _head(self, found: StoredObject) -> ObjectInfo:
         info = self._store.head(found.key)
-        if info.etag != found.etag or info.size != found.size:
+        is_same = (info.etag, info.size) == (found.etag, found.size)
+        if not is_same and not (is_log(found.key) and has_grown(found.etag, info.etag)):
             raise ObjectChanged(
                 f"{self._store.url(found.key)}: has been replaced by another program"
             )

@@ -79,6 +79,7 @@ def test_growing_output_moves_with_its_directory(node):
         (node.top / "run/slurm-7.out").write_bytes(b"one")
         await node.everything()
         (node.top / "run/slurm-7.out").write_bytes(b"one two")
+        assert await node.read("run/slurm-7.out") == b"one"
         await node.rename("run", "done")
         await node.drained()
         await node.look()
