@@ -108,7 +108,7 @@ def on_cgroup_2() -> bool:
 
 def on_nfs() -> bool:
     machine, compiler = virtual_machine.LINUX_6_1_WITH_NFS, conda_python(virtual_machine.PYTHON)
-    tests = ["--tb=short", "-s", "tests/deploy/platforms/nfs.py"]
+    tests = ["--tb=short", "-sv", "tests/deploy/platforms/nfs.py"]
     return virtual_machine.run_tests(machine, tests, compiler, has_archive=True)
 
 

@@ -6,9 +6,11 @@ Runs only in the virtual machine, which has the archive in /repo/ckptfs. Its ker
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import shutil
 import signal
+import socket
 import subprocess
 from pathlib import Path
 
@@ -115,3 +117,36 @@ def test_job_resumes_after_a_death_inside_a_save(victim):
     assert model == "\4" * (2 << 20)
     info = (on_server / "step_4/model.bin").stat()
     assert (info.st_uid, info.st_gid, info.st_mode) == (USER, PROJECT, 0o100640)
+
+
+def become_node(rank: int) -> None:
+    """Gives this process its own name, memory and cache of NFS, and makes it the user."""
+    os.unshare(os.CLONE_NEWNS | os.CLONE_NEWUTS)
+    socket.sethostname(f"node{rank}")
+    mounts = """mount -t tmpfs shm /dev/shm; mount -t tmpfs tmp /tmp
+        mount -t nfs4 -o vers=4.2,nosharecache 127.0.0.1:/ /fsx"""
+    subprocess.run(["sh", "-ec", mounts], check=True)
+    os.setgroups([PROJECT])
+    os.setgid(USER)
+    os.setuid(USER)
+
+
+def test_nodes_with_their_own_caches_meet_and_upload():
+    start(USER, "mkdir", "/fsx/me/team").communicate()
+    run = (
+        "/fsx/ckptfs/bin/ckptfs run --over /fsx/me/team --size 128MiB --listen 127.0.0.1 --nodes 3"
+    )
+    save = """cd /fsx/me/team; mkdir -p step_1; yes $0 | head -c 10M > step_1/rank_$0.bin
+        until [ -e step_1/rank_$((($0 + 1) % 3)).bin ]; do sleep 0.2; done"""
+    jobs = [
+        subprocess.Popen(
+            [*run.split(), f"--node-rank={rank}", "--", "sh", "-ec", save, str(rank)],
+            env={"PATH": "/usr/bin", "HOME": "/nonexistent"},
+            preexec_fn=functools.partial(become_node, rank),
+        )
+        for rank in range(3)
+    ]
+    assert [job.wait() for job in jobs] == [0, 0, 0]
+    for rank in range(3):
+        stored = EXPORT / f"me/team/step_1/rank_{rank}.bin"
+        assert stored.read_text() == f"{rank}\n" * (5 << 20)
