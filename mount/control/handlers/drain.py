@@ -16,6 +16,7 @@ import trio
 
 from fs.metadata.object_table import StoredObject
 from fs.upload.durability import SKIPPED
+from mount.control.handlers.wait import await_news_of_deaths
 from mount.node.job import Job
 from mount.node.node import Node
 from mount.node.unreplicated import first_reports, replica_progress
@@ -31,23 +32,14 @@ log = logging.getLogger("ckptfs.drain")
 
 RETRY_S = 2.0  # during a drain, failed uploads are retried this often
 POLL_S = 0.1
-DEATH_S = 1.0  # the keeper learns of the death of a writer within this time
 
 
 async def do_drain(node: Node, request: DrainRequest, job: Job) -> DrainAnswer:
     node.require_cache()
-    await _await_news_of_deaths(node)
+    await await_news_of_deaths(node)
     if (cluster := node.cluster) is None or not cluster.handover.has_staying_nodes():
         await node.keeping.accept(b"")
     return await _drain(node, request, job)
-
-
-async def _await_news_of_deaths(node: Node) -> None:
-    """Waits after the death of a writer. Otherwise the keeper would accept its interrupted save as finished."""
-    own = node.core.own_files
-    died_ns = max((ending.at_ns for ending in own.endings if ending.has_died), default=0)
-    if 0 <= own.journal.now_ns() - died_ns < DEATH_S * 1e9:
-        await trio.sleep(DEATH_S)
 
 
 async def drain_before_exit(node: Node, timeout_s: float, *, is_first: bool) -> int:

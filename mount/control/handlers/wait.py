@@ -34,6 +34,7 @@ ASK_AGAIN_S = 2.0  # another node may publish by then
 # `wait` has this long after its timeout to list what is missing, and in all at least this long to ask the store
 OVERTIME_S, MIN_WAIT_S = 4.0, 15.0
 MANIFEST_S = 2.0
+DEATH_S = 1.0  # the keeper learns of the death of a writer within this time
 
 _Wait = Callable[[Node, WaitRequest, Job], Awaitable[WaitAnswer]]
 
@@ -53,6 +54,7 @@ async def do_wait(node: Node, request: WaitRequest, job: Job) -> WaitAnswer:
         answer = await _after_other_writers(node, wait, request, job)
         if answer.timed_out or answer.unsaved:
             return answer
+        await await_news_of_deaths(node)
         accepted = await node.keeping.accept(request.path)
         answer.has_too_many_files = accepted.has_too_many_files or _is_warned(node, request.path)
         if accepted.series and request.until == "durable":
@@ -62,6 +64,14 @@ async def do_wait(node: Node, request: WaitRequest, job: Job) -> WaitAnswer:
             )
             await wait(node, msgspec.structs.replace(request, timeout_s=left_s), job)
     return answer
+
+
+async def await_news_of_deaths(node: Node) -> None:
+    """Waits after the death of a writer. Otherwise the keeper would accept its interrupted save as finished."""
+    own = node.core.own_files
+    died_ns = max((ending.at_ns for ending in own.endings if ending.has_died), default=0)
+    if 0 <= own.journal.now_ns() - died_ns < DEATH_S * 1e9:
+        await trio.sleep(DEATH_S)
 
 
 def _unconfirmed(request: WaitRequest, reason: str) -> WaitAnswer:

@@ -9,10 +9,17 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
+import trio
+from trio.testing import MockClock
 
+from fs.checkpoints.records import Ending
+from mount.control.handlers import wait
 from mount.launcher.job import processes
+from mount.protocol.answers import AcceptAnswer, WaitAnswer
+from mount.protocol.requests import WaitRequest
 from tests.support.waiting import PROGRAM_S, wait_until
 
 SCRIPT = Path(__file__).parents[3] / "examples/deploy/slurm/job.sh"
@@ -37,6 +44,23 @@ def test_crash_that_ends_the_command_is_recovered(site, others):
     for task in site.start_step(dict.fromkeys(others, "true") | {"a": script}):
         task.succeeds()
     assert [path.read_bytes()[-1] for path in site.store.glob("*.safetensors")] == [3, 3]
+
+
+def test_wait_accepts_no_save_before_the_news_of_a_death(monkeypatch):
+    accepted_s = []
+
+    async def accept(path):
+        accepted_s.append(trio.current_time())
+        return AcceptAnswer()
+
+    node = MagicMock()
+    node.keeping.accept = accept
+    node.core.own_files.journal.now_ns.return_value = now_ns = 10**12
+    monkeypatch.setattr(wait, "_after_other_writers", AsyncMock(return_value=WaitAnswer()))
+    for has_died in (False, True):
+        node.core.own_files.endings = [Ending(1, now_ns, has_died=has_died)]
+        trio.run(wait.do_wait, node, WaitRequest(b""), None, clock=MockClock(autojump_threshold=0))
+    assert accepted_s == [0, wait.DEATH_S]
 
 
 @pytest.mark.mount
