@@ -25,13 +25,14 @@ class _Launcher(NamedTuple):
 
 
 _OPEN_MPI = _Launcher("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK", "PMIX_NAMESPACE")
+_PLAIN = _Launcher("WORLD_SIZE", "RANK")
 _LAUNCHERS = (
     _OPEN_MPI,
     _Launcher("PMI_SIZE", "PMI_RANK"),  # mpirun of MPICH and Intel MPI
     _Launcher("PET_NNODES", "PET_NODE_RANK"),  # Kubeflow sets them for torchrun
     _Launcher("SKYPILOT_NUM_NODES", "SKYPILOT_NODE_RANK", "SKYPILOT_TASK_ID"),
     _Launcher("GROUP_WORLD_SIZE", "GROUP_RANK"),  # torchrun sets them for its children
-    _Launcher("WORLD_SIZE", "RANK"),
+    _PLAIN,
 )
 
 
@@ -94,6 +95,8 @@ def _of_variables(environ: Mapping[str, str], host: str) -> JobStep | None:
         nodes, rank, job = int(count[1]), int(number[0]), environ.get(launcher.job, "")
         if nodes == 1 or rank >= nodes:
             break
+        if launcher is _PLAIN and environ.get("SLURM_JOB_NUM_NODES") == "1":
+            break  # the batch script has counted its GPUs
         return JobStep(job, "", 0, nodes, rank, _node_name(host, rank), may_be_alone=True)
     return slurm
 

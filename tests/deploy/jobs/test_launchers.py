@@ -63,6 +63,7 @@ def test_the_launcher_of_this_process_counts():
     ranks = {"WORLD_SIZE": "16", "RANK": "0"}
     assert find_step(slurm | mpirun, "h").nodes == 3
     assert find_step(slurm | ranks, "h").nodes == 2
+    assert find_step(ranks | {"SLURM_JOB_ID": "7", "SLURM_JOB_NUM_NODES": "1"}, "h").nodes == 1
     assert find_step(ranks | {"PET_NNODES": "1", "PET_NODE_RANK": "0"}, "h") is None
 
 
