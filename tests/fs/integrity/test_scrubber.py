@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import mmap
 import os
+import shutil
 import tempfile
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -221,6 +222,8 @@ def test_repair_uses_the_object_of_another_name(
         await node.link("a", "b")
         async with node.running():
             await node.drained()
+        # the two names are hard links in the store; a copy of the store separates them
+        shutil.copy2(tmp_path / "tier" / "a", tmp_path / "copy").replace(tmp_path / "tier" / "a")
         flip(tmp_path / "tier" / "a", 9)
         node.spoil(ino, 7)
         assert (await node.scrubber.scrub(ino)).outcome == "repaired"
