@@ -24,7 +24,7 @@ import trio.lowlevel
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.storage.base import ObjectInfo, ObjectMissing, ObjectStore, StoreError, StoreRefused
 from fs.threads import run_in_thread
-from fs.types import Attr
+from fs.types import PROVISIONAL, Attr
 from fs.upload.context import TransferContext
 from fs.upload.proof import KnownObject
 
@@ -206,6 +206,8 @@ class ObjectCheck:
             checked.missing.add(found.key)
             self._is_due = True
             await self._restore(found)
+        elif found.version == PROVISIONAL and isinstance(answer.__cause__, PermissionError):
+            return  # a colleague's private file, of which the mount knows only the name
         else:
             checked.unknown[found.key] = answer
 

@@ -4,6 +4,7 @@ Invariants:
 - An object is deleted only if it has the recorded ETag, or the recorded contents under another ETag.
 - A file that was saved here also replaces any other object that ckptfs wrote, because this mount owns the prefix. It
   replaces an unknown object of another program only if its name was created without asking the store.
+- A new symlink replaces any symlink. Otherwise `latest` would keep naming a checkpoint that the job deletes.
 - A version never replaces the object that has replaced it.
 """
 
@@ -25,7 +26,7 @@ from fs.storage.base import (
     StoreRefused,
 )
 from fs.storage.checksums import Digests
-from fs.storage.object_metadata import parse_metadata
+from fs.storage.object_metadata import is_symlink, parse_metadata
 
 log = logging.getLogger("ckptfs.upload")
 
@@ -70,6 +71,7 @@ class GuardedChange:
         self._key = key
         self._expect: str | None = ABSENT if old is None else old.etag
         self._deletes = wanted is None
+        self._is_link = wanted is not None and stat.S_ISLNK(wanted.mode)
         self._known = [KnownObject.of(objects, each) for each in (old, wanted) if each is not None]
         self._is_new = self._is_unchecked = False
         if wanted is not None:
@@ -80,6 +82,8 @@ class GuardedChange:
 
     def _is_ours(self, info: ObjectInfo) -> bool:
         if self._is_unchecked or (self._is_new and is_from_ckptfs(info)):
+            return True
+        if self._is_new and self._is_link and is_symlink(info.meta):
             return True
         return any(known.matches(info) for known in self._known)
 

@@ -105,7 +105,7 @@ class AtomicFiles:
         with self._directories.staged(key) as path, descriptor(path, NEW_FILE, mode) as fd:
             yield fd, path
 
-    def finish(self, fd: int, temporary: bytes, key: str, meta: Meta) -> str:
+    def finish(self, fd: int, temporary: bytes, key: str, meta: Meta, etag: str = "") -> str:
         """Sets time, owner, mode and attributes of a temporary file. Returns its ETag."""
         wanted = parse_metadata(dict(meta), -1)
         if wanted.mtime_ns is not None:
@@ -121,7 +121,14 @@ class AtomicFiles:
             has_acl = read_acl(os.path.dirname(temporary), DEFAULT_ACL)
             if not (has_acl and permissions.is_from_umask(mode, is_directory=False)):
                 permissions.set_mode(fd, mode)
-        return self._record(fd, key, meta, secrets.token_hex(16))
+            if revoked := self._revoked(key, wanted.mode):
+                permissions.set_mode(fd, os.fstat(fd).st_mode & ~revoked)
+        return self._record(fd, key, meta, etag or secrets.token_hex(16))
+
+    def _revoked(self, key: str, mode: int | None) -> int:
+        with contextlib.suppress(OSError), self._tree.entry(key) as path, descriptor(path) as old:
+            return self._attributes.revoked(old, key, mode)
+        return 0
 
     def _keep_acl(self, fd: int, key: str) -> bool:
         """Passes the ACL of an overwritten file on. Returns False if that fails."""
@@ -156,6 +163,39 @@ class AtomicFiles:
         sync: Callable[[bytes], None] = sync_parent,
     ) -> None:
         """Makes a finished file the object *key*. *source*: the key that it is a copy of."""
+        try:
+            self._rename(temporary, key, expect, source, sync)
+        except OSError as error:
+            if error.errno != errno.EXDEV:
+                raise
+            # the key is on another filesystem than the hidden folder, or has another project quota
+            with self._directories.staged_beside(key) as path:
+                self._duplicate(temporary, path, key)
+                self._rename(path, key, expect, source, sync)
+
+    def _duplicate(self, finished: bytes, path: bytes, key: str) -> None:
+        """Copies a finished file or symlink, with its ETag."""
+        status = os.lstat(finished)
+        recorded = self._attributes.load(finished, key, status)
+        if recorded is None:
+            raise StoreError("another program has changed the temporary file")
+        if stat.S_ISLNK(status.st_mode):
+            os.symlink(os.readlink(finished), path)
+            self._finish_symlink(path, key, recorded.meta, recorded.etag)
+            return
+        with descriptor(finished) as original, descriptor(path, NEW_FILE, 0o666) as fd:
+            copy_all(original, fd, status.st_size)
+            self.finish(fd, path, key, recorded.meta, recorded.etag)
+            os.fsync(fd)
+
+    def _rename(
+        self,
+        temporary: bytes,
+        key: str,
+        expect: str | None,
+        source: str,
+        sync: Callable[[bytes], None],
+    ) -> None:
         version = version_of(os.lstat(temporary))
         for attempts_left in reversed(range(PUBLISH_ATTEMPTS)):
             with contextlib.ExitStack() as stack:
@@ -210,7 +250,6 @@ class AtomicFiles:
 
     def put_symlink(self, key: str, target: bytes, meta: Meta, expect: str | None) -> str | None:
         """Stores a symlink as one. Returns its ETag; None if the filesystem cannot have it."""
-        wanted = parse_metadata(dict(meta), -1)
         if not target or b"\0" in target:
             return None
         with self._directories.staged(key) as path:
@@ -220,13 +259,17 @@ class AtomicFiles:
                 if error.errno in (errno.EPERM, errno.ENOTSUP, errno.ENOSYS, errno.ENAMETOOLONG):
                     return None
                 raise
-            permissions.set_owner(path, wanted)
-            if wanted.mtime_ns is not None:
-                with if_permitted():
-                    os.utime(path, ns=(wanted.mtime_ns, wanted.mtime_ns), follow_symlinks=False)
-            etag = self._record(path, key, meta, target_tag(target) + secrets.token_hex(8))
+            etag = self._finish_symlink(path, key, meta, target_tag(target) + secrets.token_hex(8))
             self.publish(path, key, expect)
             return etag
+
+    def _finish_symlink(self, path: bytes, key: str, meta: Meta, etag: str) -> str:
+        wanted = parse_metadata(dict(meta), -1)
+        permissions.set_owner(path, wanted)
+        if wanted.mtime_ns is not None:
+            with if_permitted():
+                os.utime(path, ns=(wanted.mtime_ns, wanted.mtime_ns), follow_symlinks=False)
+        return self._record(path, key, meta, etag)
 
     def link(self, fd: int, source: ObjectInfo, key: str, meta: Meta, expect: str | None) -> bool:
         """Gives the open file *source* another key, with the same ETag. Returns False if it has to be copied."""

@@ -219,6 +219,14 @@ class AttributeTable:
             attributes = attributes.replaces[1]
         return attributes if attributes is not None and attributes.belongs_to(status) else None
 
+    def revoked(self, fd: int, key: str, mode: int | None) -> int:
+        """Returns the rights that a user has taken from others in the store, if the mount still has the old *mode*."""
+        status = os.fstat(fd)
+        recorded = self.load(fd, key, status)
+        if mode is None or recorded is None or parse_metadata(recorded.meta, -1).mode != mode:
+            return 0
+        return mode & ~status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
+
     def describe(self, path: bytes, key: str) -> ObjectInfo | None:
         """Describes the entry at a path without opening it; None if it is not the object *key*."""
         try:

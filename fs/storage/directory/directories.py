@@ -68,10 +68,12 @@ class Directories:
         with descriptor(path, os.O_DIRECTORY) as fd:
             self._attributes.save(fd, key, ObjectAttributes(ABSENT, {}, 0, (), os.fstat(fd).st_ino))
 
-    def put(self, key: str, meta: Meta, expect: str | None, model: int | None = None) -> str:
+    def put(
+        self, key: str, meta: Meta, expect: str | None, model: int | None = None, revoked: int = 0
+    ) -> str:
         """Creates a directory as an object, or replaces its metadata. Returns its ETag.
 
-        *model*: the same directory under its old name, which has its ACLs.
+        *model*: the same directory under its old name, which has its ACLs. *revoked*: rights that it does not get.
         """
         wanted, etag = parse_metadata(dict(meta), 0), secrets.token_hex(16)
         with self.lock:
@@ -90,9 +92,9 @@ class Directories:
                     is_like_model = permissions.copy_acls(model, fd)
                 permissions.set_owner(fd, wanted)
                 if wanted.mode is not None and not is_like_model:
-                    permissions.set_mode(fd, wanted.mode & ~stat.S_IRWXG)
+                    permissions.set_mode(fd, wanted.mode & ~revoked & ~stat.S_IRWXG)
                 elif wanted.mode is not None and not _follows_acl(fd, wanted.mode, recorded):
-                    permissions.set_mode(fd, wanted.mode)
+                    permissions.set_mode(fd, wanted.mode & ~revoked)
                 self._attributes.save(fd, key, ObjectAttributes(etag, dict(meta), 0, ()))
                 if _access(os.fstat(fd)) != _access(before):
                     os.fsync(fd)
@@ -190,6 +192,19 @@ class Directories:
             stack.callback(_try, os.unlink, path)
             yield path
 
+    @contextlib.contextmanager
+    def staged_beside(self, key: str) -> Iterator[bytes]:
+        """Like `staged`, in the directory of the key."""
+        prefix = f"{parent_of(key)}{STAGING}{secrets.token_hex(8)}/"
+        with contextlib.ExitStack() as stack:
+            with self.lock:
+                folder = stack.enter_context(self._tree.entry(prefix, self.make_implicit))
+                os.mkdir(folder, 0o700)
+            stack.callback(_try, os.rmdir, folder)
+            path = stack.enter_context(self._tree.entry(prefix + "data"))
+            stack.callback(_try, os.unlink, path)
+            yield path
+
     def sweep(self) -> None:
         """Removes temporary files that crashes left behind."""
         with (
@@ -212,9 +227,11 @@ def _make_heir(model: bytes, path: bytes, mode: int) -> None:
     os.mkdir(inside, mode)
     try:
         os.rename(inside, path)
-    except OSError:
+    except OSError as error:
         os.rmdir(inside)
-        raise
+        if error.errno != errno.EXDEV:
+            raise
+        os.mkdir(path, mode)
 
 
 def _try(remove: Callable[[bytes], None], path: bytes) -> None:

@@ -39,7 +39,13 @@ from fs.storage.base import (
     require_etag,
 )
 from fs.storage.directory.appending import append_in_place
-from fs.storage.directory.atomic_files import AtomicFiles, copy_all, has_time, write_all
+from fs.storage.directory.atomic_files import (
+    AtomicFiles,
+    apply_changes,
+    copy_all,
+    has_time,
+    write_all,
+)
 from fs.storage.directory.attributes import AttributeTable, has_grown
 from fs.storage.directory.directories import Directories
 from fs.storage.directory.listing import DirectoryListing
@@ -47,7 +53,7 @@ from fs.storage.directory.parts import MultipartFiles
 from fs.storage.directory.permissions import copy_acls
 from fs.storage.directory.shared_syncs import SharedSyncs
 from fs.storage.directory.tree import MISSING, PATH_MAX_BYTES, Tree, descriptor, os_error, parent_of
-from fs.storage.object_metadata import foreign_metadata, is_symlink
+from fs.storage.object_metadata import foreign_metadata, is_symlink, parse_metadata
 
 
 class DirectoryStore:
@@ -153,6 +159,9 @@ class DirectoryStore:
         with self._errors("copying", source), self._files.opened(source) as (fd, info):
             self._tree.check_key(key)
             is_growing = etag and has_grown(etag, info.etag) and is_log(source)
+            if etag and is_growing and key == source:
+                apply_changes(fd, info.meta, meta)  # `chmod -R` includes Slurm's output
+                return etag
             if (
                 is_growing
                 and not key.startswith(SPARE)
@@ -162,7 +171,8 @@ class DirectoryStore:
             _expect(info.etag, etag)
             meta = {**foreign_metadata(info.meta), **meta}
             if source.endswith("/") and key.endswith("/"):
-                return self._directories.put(key, meta, expect, fd)
+                revoked = self._attributes.revoked(fd, source, parse_metadata(meta, 0).mode)
+                return self._directories.put(key, meta, expect, fd, revoked)
             if key.endswith("/") or is_symlink(meta) or is_symlink(info.meta):
                 return self._put(key, os.pread(fd, info.size, 0), meta, expect)
             if self._copy_in_place(fd, info, key, meta, expect):

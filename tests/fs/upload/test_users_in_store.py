@@ -1,0 +1,124 @@
+"""Users, colleagues and Slurm change a directory store while a job runs."""
+
+from __future__ import annotations
+
+import os
+import stat
+import subprocess
+
+import pytest
+
+from fs.storage.base import ABSENT, StoreRefused
+from fs.storage.directory.store import DirectoryStore
+from tests.fs.storage.test_shared_directory import FILE, LINK, NOBODY
+from tests.fs.upload.test_arrivals import WatchingNode
+
+
+@pytest.fixture
+def node(tmp_path):
+    node = WatchingNode(tmp_path)
+    yield node
+    node.close()
+
+
+@pytest.fixture
+def volume(tmp_path):
+    (path := tmp_path / "big").mkdir()
+    subprocess.run(
+        ["mount", "-t", "tmpfs", "-o", f"gid={NOBODY},mode=2775", "none", path], check=True
+    )
+    yield path
+    subprocess.run(["umount", "--lazy", path], check=True)
+
+
+@pytest.mark.mount
+@pytest.mark.parametrize("use_xattrs", [True, False])
+def test_store_spans_filesystems(volume, use_xattrs):
+    store = DirectoryStore(str(volume.parent), use_xattrs=use_xattrs)
+    store.put("top", b"1", FILE)
+    etags = {
+        "big/new/small": store.put("big/new/small", b"1", FILE, ABSENT),
+        "big/link": store.put("big/link", b"1", LINK),
+        "big/in": store.copy("top", "big/in", FILE, None),
+        "out": store.copy("big/in", "out", FILE, None),
+    }
+    upload_id = store.start("big/large", FILE, 5)
+    parts = [(1, store.put_part("big/large", upload_id, 1, b"1"))]
+    etags["big/large"] = store.complete("big/large", upload_id, parts)
+    for key, etag in etags.items():
+        data, info = store.read(key, 1)
+        assert (data, info.etag) == (b"1", etag)
+    assert sorted(path.name for path in volume.rglob("*")) == [
+        "in",
+        "large",
+        "link",
+        "new",
+        "small",
+    ]
+
+
+def test_rights_that_are_revoked_in_the_store_do_not_return(node):
+    def mode_of(name):
+        return stat.S_IMODE((node.top / name).stat().st_mode)
+
+    async def story():
+        await node.mkdir("new")
+        await node.write("result", b"1")
+        await node.drained()
+        (node.top / "new").chmod(0o700)
+        (node.top / "result").chmod(0o600)
+        for old, new in (("new", "done"), ("done", "final")):
+            await node.rename(old, new)
+            await node.write("result", new.encode())
+            await node.drained()
+            assert (mode_of(new), mode_of("result")) == (0o700, 0o600)
+        await node.chmod("result", 0o640)
+        await node.write("result", b"shared")
+        await node.drained()
+        assert mode_of("result") == 0o640
+
+    node.play(story)
+
+
+def test_job_moves_a_link_that_the_user_has_moved(node):
+    async def story():
+        await node.symlink("latest", b"two")
+        await node.drained()
+        (node.top / "latest").unlink()
+        (node.top / "latest").symlink_to("one")
+        await node.symlink("next", b"three")
+        await node.rename("next", "latest")
+        await node.drained()
+        assert os.readlink(node.top / "latest") == "three"
+
+    node.play(story)
+
+
+def test_chmod_of_growing_output_is_no_conflict(node):
+    async def story():
+        (output := node.top / "slurm-7.out").write_bytes(b"one")
+        await node.look()
+        output.write_bytes(b"one two")
+        await node.chmod(output.name, 0o660)
+        await node.drained()
+        await node.look()
+        assert await node.read(output.name) == b"one two"
+        assert stat.S_IMODE(output.stat().st_mode) == 0o660
+
+    node.play(story)
+
+
+def test_private_file_of_a_colleague_needs_no_confirmation(node, monkeypatch):
+    def refuse(key):
+        raise StoreRefused(key) from PermissionError()
+
+    async def story():
+        (node.top / "run/theirs").touch()
+        await node.names("run")
+        await node.write("ours", b"1")
+        await node.drained()
+        monkeypatch.setattr(node.store, "head", refuse)
+        rows = [node.objects.get(key) for key in ("ours", "run/theirs")]
+        assert list((await node.parts.uploads.object_check.check(rows)).unknown) == ["ours"]
+
+    node.play(story)
