@@ -170,7 +170,7 @@ DESCRIPTIONS = {
         "durable": "the object store for uploads: `s3://BUCKET/PREFIX` or a directory; empty: none",
         "s3": "connection to S3: see the table below",
         "rules": "which files to upload and replicate: see the table below",
-        "part_size": "size of a multipart-upload part; `5MiB` to `64MiB`",
+        "part_size": "size of a multipart-upload part; `5MiB` to `64MiB`; in a directory, the default means 256 MiB",
         "transfers": (
             "parallel uploads of this node, and parallel downloads from the store and from each other node; 1 to 64. "
             "On larger nodes, the default is one for each core and GiB of RAM that the mount may use, up to 32"

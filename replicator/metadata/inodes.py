@@ -368,6 +368,8 @@ class Inodes(ChangeRecorder):
                 return  # it has another name elsewhere, or the inbox says soon that it was deleted
         self.index.set_attr(attr._replace(nlink=0))
         self._freed.append(node)
+        if is_deleted:
+            self.kept.forget_sparse(node)
 
     def delete(self, ino: InodeNumber) -> None:
         """Frees an inode that was deleted in etcd."""

@@ -101,6 +101,14 @@ class KeptVersions:
         if len(self._kept) > MAX_KEPT:
             os.close(self._kept.popleft().fd)
 
+    def forget_sparse(self, ino: int) -> None:
+        """Drops the large versions of a deleted file, so that nobody goes on hashing or copying their zeros."""
+        number = self._number_of(ino)
+        for kept in [kept for kept in self._kept if kept.ino == number]:
+            if os.fstat(kept.fd).st_size > MAX_BYTES:
+                self._kept.remove(kept)
+                os.close(kept.fd)
+
     def _find(self, ino: int, version: int) -> _Kept | None:
         number, kept = self._number_of(ino), self._kept
         return next((x for x in kept if x.ino == number and x.first <= version <= x.last), None)

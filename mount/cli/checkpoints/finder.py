@@ -422,11 +422,11 @@ class Directory:
                 self._view.learn([key := key_of(path) + "/" * is_directory])
                 if self._view.group_of(key):
                     found[path] = listing[path]
-                elif is_directory:
+                elif is_directory and path != ASIDE:
                     waiting.append(path)
         # the contents of a directory with an unknown name can make it a checkpoint
         found |= {
-            path: self._listings[posixpath.dirname(path)][path]
+            path: self._listings[posixpath.dirname(path) or "."][path]
             for path in waiting[1:RUN_DIRECTORIES]
         }
         return next((min(each.members) for each in self._assemble(found)), "")

@@ -113,7 +113,9 @@ def test_a_right_ends_with_the_lease_of_its_node():
         result, waited_s = await seconds_of(fcntl(second, "write", wait=True))
         a.heal()
         assert result is None and LEASE_S / 2 < waited_s < 2 * LEASE_S
-        await cluster.sleep(LEASE_S)
+        with trio.fail_after(10 * LEASE_S):
+            while a.parts.cluster.catalog.is_offline:
+                await cluster.sleep(1)
         await fcntl(first, "unlock")
         assert await fcntl(first, "write") == "EAGAIN"
 
