@@ -101,7 +101,10 @@ class InheritedFiles:
             self._save()
             now_s = trio.current_time()
             if due := {ino: file for ino, file in self._files.items() if file.due_s <= now_s}:
-                await self._examine(due)
+                try:
+                    await self._examine(due)
+                except OSError as error:  # no descriptor is left
+                    log.debug("cannot find out who has files open: %s", error)
 
     def _save(self) -> None:
         if (note := msgspec.msgpack.encode(self._files)) != self._saved:

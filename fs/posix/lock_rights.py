@@ -187,7 +187,10 @@ class Right:
             if not may_keep or trio.current_time() > self.used_s + KEEP_S:
                 await self._shrink()
             elif self._is_spare():
-                await self._yield_if_wanted()
+                try:
+                    await self._yield_if_wanted()
+                except FsError:  # the index has no room for the file's record
+                    await self._shrink()
             if self._wishes or self._is_spare():
                 self._rights.watch(self)
 

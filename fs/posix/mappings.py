@@ -20,14 +20,15 @@ import trio
 
 from fs.cache.open_files import OpenFiles
 from fs.metadata.database import Index
-from fs.threads import for_each, in_slices
+from fs.threads import in_slices
 from fs.types import FH_WRITABLE
 
 log = logging.getLogger("ckptfs.files")
 
 NOTE = "mapped/"
 POLL_S, POLL_PER_FILE_S = 0.01, 0.0005
-AT_ONCE = 8
+AT_ONCE = 32
+CATCH_UP_S = 1.0  # a release that has to merge can take much longer
 
 
 class Mappings:
@@ -42,6 +43,8 @@ class Mappings:
         self._noted = open_files.mapped
         self._waiting: set[int] = set()  # their release has not begun
         self._added = trio.Event()
+        self._limiter = trio.CapacityLimiter(AT_ONCE)
+        self._nursery: trio.Nursery | None = None
 
     def recover(self) -> None:
         for (key,) in self._index.db.execute(
@@ -86,29 +89,45 @@ class Mappings:
 
     async def run(self) -> None:
         """Releases unmapped files until cancelled."""
-        while True:
-            if not self._waiting:
-                self._added = trio.Event()
-                await self._added.wait()
-            await trio.sleep(POLL_S + POLL_PER_FILE_S * len(self._waiting))
-            await self.catch_up()
+        async with trio.open_nursery() as self._nursery:
+            while True:
+                if not self._waiting:
+                    self._added = trio.Event()
+                    await self._added.wait()
+                await trio.sleep(POLL_S + POLL_PER_FILE_S * len(self._waiting))
+                await self._start_releases()
 
     async def catch_up(self) -> None:
-        """Releases the files that are no longer mapped."""
+        """Releases the files that are no longer mapped, and waits a moment for that."""
         if self._waiting:
-            ended = [ino async for ino in in_slices(list(self._waiting)) if self._has_ended(ino)]
-            await for_each(ended, self._end, AT_ONCE)
+            releases = await self._start_releases()
+            with trio.move_on_after(CATCH_UP_S):
+                for done in releases:
+                    await done.wait()
+
+    async def _start_releases(self) -> list[trio.Event]:
+        releases = []
+        async for ino in in_slices(list(self._waiting)):
+            if self._nursery is not None and ino in self._waiting and self._has_ended(ino):
+                self._waiting.remove(ino)
+                releases.append(done := trio.Event())
+                self._nursery.start_soon(self._end, ino, done)
+        return releases
 
     def _has_ended(self, ino: int) -> bool:
         if self._open_files.count_writers(ino) > 1:
             return False
-        return not (self.may_remain(ino) and self._open_files.is_writable_anywhere(ino))
+        try:
+            return not (self.may_remain(ino) and self._open_files.is_writable_anywhere(ino))
+        except OSError:  # no descriptor is left
+            return False
 
-    async def _end(self, ino: int) -> None:
-        if ino in self._waiting:
-            self._waiting.remove(ino)
-            with trio.CancelScope(shield=True):
-                try:
-                    await self._release(ino | FH_WRITABLE)
-                except OSError as error:
-                    log.debug("cannot close a file that was mapped, will retry: %s", error)
+    async def _end(self, ino: int, done: trio.Event) -> None:
+        try:
+            async with self._limiter:
+                await self._release(ino | FH_WRITABLE)
+        except OSError as error:
+            log.debug("cannot close a file that was mapped, will retry: %s", error)
+        except Exception:
+            log.exception("cannot close inode %d, which was mapped; retrying", ino)
+        done.set()

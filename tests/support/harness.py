@@ -33,6 +33,8 @@ from tests.mount.control.lib import request_of
 from tests.support.forking.warm_python import REPO_ROOT, Script
 from tests.support.waiting import DEADLINE_S, PROGRAM_S, wait_until
 
+# For the shell in a new mount namespace: its copies of other tests' mounts would keep those busy.
+DROP_OTHER_MOUNTS = "findmnt -rn -t fuse.ckptfs -o TARGET | xargs -r umount -lc 2> /dev/null || :"
 RUN_CKPTFS = str(REPO_ROOT / "tests/support/forking/run_ckptfs.py")
 LANES = ("passthrough", "plain")
 LANE_ARGS = {"passthrough": ("--require-passthrough",), "plain": ("--force-plain",)}

@@ -80,6 +80,7 @@ def test_files_changed_during_an_etcd_outage_block_a_drain(nodes_own_etcd: NodeM
     assert done.returncode == EXIT_NOT_DURABLE
     assert "2 files are on no other node" in done.stderr
     etcd.again()
+    wait_until(lambda: os.path.exists(two.path / "g"), "the end of the outage")
     one.cli("drain", str(one.path), "--timeout", DEADLINE)
     assert (two.path / "f").read_bytes() == b"changed"
     assert (two.path / "g").read_bytes() == b"new"

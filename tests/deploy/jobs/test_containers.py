@@ -14,7 +14,7 @@ import sysconfig
 
 import pytest
 
-from tests.support.harness import REPO_ROOT, Mount
+from tests.support.harness import DROP_OTHER_MOUNTS, REPO_ROOT, Mount
 from tests.support.waiting import PROGRAM_S
 
 pytestmark = pytest.mark.mount
@@ -59,7 +59,7 @@ class Account:
     def run(self, line, job="", status=0):
         """Runs a line of the shell in the store, and returns the output. $JOB runs the script *job*."""
         (self.base / "job").write_text(job)
-        machine = f"""mount -t tmpfs none /dev/shm; mount -t tmpfs none /run
+        machine = f"""{DROP_OTHER_MOUNTS}; mount -t tmpfs none /dev/shm; mount -t tmpfs none /run
             mknod -m 666 /run/fuse c 10 229; mount --bind /run/fuse /dev/fuse
             echo user:x:{UID}:{UID}::/:/bin/sh > /run/passwd; mount --bind /run/passwd /etc/passwd
             mount --bind -r "$1" source; mount --bind -r "$2" libraries

@@ -218,6 +218,7 @@ def test_job_releases_the_claim_if_its_worker_does_not(site, tmp_path, options):
 
 
 @with_etcd
+@pytest.mark.timed  # its mount namespaces would keep the mounts of other tests busy
 def test_cluster_on_the_path_of_its_store(site):
     a, b = site.start_ranks(EXCHANGE, *LOOPBACK, "--mountpoint", str(site.store), **KUBEFLOW)
     assert (a.succeeds(), b.succeeds()) == ("", "1\n")

@@ -12,7 +12,7 @@ import pytest
 from fs.storage.base import HIDDEN
 from fs.storage.directory.permissions import ACCESS_ACL, DEFAULT_ACL, read_acl
 from tests.mount.test_lifecycle import readable_python
-from tests.support.harness import Mount
+from tests.support.harness import DROP_OTHER_MOUNTS, Mount
 from tests.support.waiting import PROGRAM_S
 
 pytestmark = pytest.mark.mount
@@ -77,7 +77,8 @@ class UserSite:
             options = ["--size", "256MiB", "--durable", directory, "--mountpoint", mountpoint]
             words = [*ckptfs.split(), "run", *options, "--", *words]
         groups = "--clear-groups" if user == GUEST else f"--groups {PROJECT},{TEAM}"
-        enter = f"""mount --bind {ram}/fuse /dev/fuse; mount --bind {ram}/passwd /etc/passwd; umask 022
+        enter = f"""{DROP_OTHER_MOUNTS}
+            mount --bind {ram}/fuse /dev/fuse; mount --bind {ram}/passwd /etc/passwd; umask 022
             exec setpriv --reuid {user} --regid {user} {groups} "$@" """
         env = {
             "PATH": os.environ["PATH"],

@@ -10,6 +10,7 @@ import pytest
 from mount.cli import main
 from mount.cli.checkpoints import finder
 from mount.launcher.fstab import mount_helper
+from mount.system import run_dir
 from tests.support.harness import Mount
 
 
@@ -91,3 +92,14 @@ def test_deep_tree_is_not_followed(mount, ckptfs, name, status):
         assert "levels of directories" in answer["error"]
     else:
         assert "files" not in row and "cannot be searched" in answer["doubt"]
+
+
+@pytest.mark.mount
+def test_top_of_a_mount_is_searched_for_runs(make_mount):
+    mount = make_mount()
+    for run in ("run", ".ckptfs-aside"):
+        (mount.path / run).mkdir()
+        (mount.path / run / "step_1.pt").write_bytes(b"x")
+    with mock.patch.dict(os.environ, CKPTFS_RUN_DIR=str(mount.run_dir)):
+        top = finder.Directory(*run_dir.find_by_path(str(mount.path)))
+        assert top.newest_below(".") == "run/step_1.pt"
