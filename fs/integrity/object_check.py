@@ -26,7 +26,7 @@ from fs.storage.base import ObjectInfo, ObjectMissing, ObjectStore, StoreError, 
 from fs.threads import run_in_thread
 from fs.types import PROVISIONAL, Attr
 from fs.upload.context import TransferContext
-from fs.upload.proof import KnownObject
+from fs.upload.proof import KnownObject, unless_touched
 
 log = logging.getLogger("ckptfs.tier")
 
@@ -69,7 +69,7 @@ def find_changed(
         if is_unreachable.is_set():
             return StoreError(f"{store.url(found.key)}: the store does not answer")
         try:
-            return store.head(found.key)
+            return unless_touched(store, found, store.head(found.key))
         except StoreError as error:
             if not isinstance(error, ObjectMissing | StoreRefused):
                 is_unreachable.set()
@@ -147,8 +147,8 @@ class StoreActivity(Protocol):
     def is_changing(self, key: str) -> bool:
         """Returns whether a change of a key is in progress, which makes the store's answer meaningless."""
 
-    def is_followed(self, stored: StoredObject) -> bool:
-        """Returns whether the mount follows when another program changes or deletes an object."""
+    async def follows(self, stored: StoredObject) -> bool:
+        """Returns whether the mount takes over that another program has changed or deleted an object."""
 
     def refusals(self) -> int:
         """Returns how many requests the store has refused so far."""
@@ -180,7 +180,7 @@ class ObjectCheck:
         for start in range(0, len(wanted), OBJECTS_AT_ONCE):
             batch = wanted[start : start + OBJECTS_AT_ONCE]
             answers = await run_in_thread(find_changed, self._store, batch, abandon_on_cancel=True)
-            for found in batch:
+            for found in reversed(batch):  # the files of a directory before itself
                 await self._evaluate(found, answers.get(found.key), checked)
         return checked
 
@@ -195,7 +195,7 @@ class ObjectCheck:
         elif isinstance(answer, ObjectInfo) and has_same_contents(self._objects, found, answer):
             self._lost.pop(found.key, None)
             self._records.renew(found._replace(etag=answer.etag))
-        elif isinstance(answer, ObjectInfo | ObjectMissing) and self._activity.is_followed(found):
+        elif isinstance(answer, ObjectInfo | ObjectMissing) and await self._activity.follows(found):
             return  # a user has removed STOP, which must not return
         elif is_updated_by_its_owner(self._objects, found, answer):
             self._outdated[found.key] = found

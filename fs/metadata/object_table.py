@@ -212,6 +212,10 @@ class ObjectTable:
 
     # objects of other programs
 
+    def are_of_one_file(self, one: StoredObject, other: StoredObject) -> bool:
+        """Returns whether two objects are versions of one inode."""
+        return self._index.node_ids.ino(one.ino) == self._index.node_ids.ino(other.ino)
+
     def mark_replaced(self, found: StoredObject) -> None:
         """Records that another program has replaced an object, so that this version is not uploaded over it."""
         self._index.set_note(REPLACED_NOTE + found.key, b"%d %d" % (found.ino, found.version))

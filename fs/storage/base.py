@@ -251,7 +251,24 @@ class ObjectStore(Protocol):
 
 
 class PlainDirectory(Protocol):
-    """The further methods of a store whose objects are the files of a directory."""
+    """The further methods of a store whose objects are the files of a directory.
+
+    `is_covered`: the job sees the mount at the path of this directory, so that to its user the two are one.
+    """
+
+    is_covered: bool
+
+    def recognize(self, key: str, etag: str, mtime_ns: int) -> None:
+        """Gives a file its ETag back, if nothing has changed but its time, which was *mtime_ns*. May read all of it."""
+        ...
+
+    def keep_beside(self, key: str) -> str:
+        """Gives a file a hidden name in its directory, before it is replaced. Returns that name."""
+        ...
+
+    def is_protected(self, key: str) -> bool:
+        """Returns whether a file or directory is another user's, who does not let this one change it."""
+        ...
 
     def append(self, key: str, tail: bytes, meta: Meta, expect: str | None) -> str:
         """Extends a file in place, if it has the checksums in *meta* then. Returns its ETag. Raises CannotAppend."""

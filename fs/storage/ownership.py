@@ -53,6 +53,7 @@ _KEY_AT = {
     "copy": 1,
     "delete": 0,
     "append": 0,
+    "keep_beside": 0,
     "set_times": 0,
 }  # position of the key that a call changes
 

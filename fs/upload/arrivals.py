@@ -3,7 +3,8 @@
 Invariants:
 - Nothing here changes the store.
 - A name is added only if the mount has neither the name nor a record of its object. So no deleted file returns.
-- A file is updated or removed only while its contents are another program's, and the mount has not changed it.
+- A file is updated or removed only while the mount has not changed it, and its contents are another program's or the
+  mount covers the store. The safe checkpoint never is.
 - The key is claimed meanwhile, so that no round takes a half-recorded change for a difference.
 """
 
@@ -74,6 +75,12 @@ class Arrivals:
         prefix = parent_of(key)
         attr = self._transfer.paths.find(prefix) if prefix else self._transfer.index.attr(ROOT_INO)
         return attr if attr and stat.S_ISDIR(attr.mode) else None
+
+    def is_kept(self, row: StoredObject) -> bool:
+        """Returns whether an object is part of a safe checkpoint."""
+        return self._publisher.schedule.book.is_kept(
+            self._transfer.index.version_id(row.ino, row.version)
+        )
 
     def is_unknown(self, key: str) -> bool:
         """Returns whether the mount has the directory of a key, but knows neither its name nor its object."""
@@ -172,7 +179,7 @@ class Arrivals:
         old = transfer.index.child(parent, name)
         if old is None or not row.has_contents_of(old) or transfer.open_files.is_open(old.ino):
             return False
-        if self._publisher.schedule.book.is_kept(transfer.index.version_id(old.ino, old.version)):
+        if self.is_kept(row):
             return False  # the keeper relies on this version; fs.integrity.object_check reports it
         if new is not None:
             is_same = (new.info.etag, new.attr.mode, new.attr.size) == (

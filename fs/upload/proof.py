@@ -5,6 +5,8 @@ Invariants:
 - A file that was saved here also replaces any other object that ckptfs wrote, because this mount owns the prefix. It
   replaces an unknown object of another program only if its name was created without asking the store.
 - A new symlink replaces any symlink. Otherwise `latest` would keep naming a checkpoint that the job deletes.
+- In a directory that the mount covers, new contents replace any file, as without ckptfs. A file that is not ours to
+  replace is kept beside them.
 - A version never replaces the object that has replaced it.
 """
 
@@ -24,8 +26,11 @@ from fs.storage.base import (
     ObjectStore,
     StoreError,
     StoreRefused,
+    as_directory,
 )
 from fs.storage.checksums import Digests
+from fs.storage.directory.attributes import is_plain
+from fs.storage.directory.tree import parent_of
 from fs.storage.object_metadata import is_symlink, parse_metadata
 
 log = logging.getLogger("ckptfs.upload")
@@ -69,16 +74,22 @@ class GuardedChange:
         old = objects.get(key)
         self.attempts = 0
         self._key = key
+        self._old = old
         self._expect: str | None = ABSENT if old is None else old.etag
         self._deletes = wanted is None
         self._is_link = wanted is not None and stat.S_ISLNK(wanted.mode)
         self._known = [KnownObject.of(objects, each) for each in (old, wanted) if each is not None]
-        self._is_new = self._is_unchecked = False
+        self._is_new = self._is_unchecked = self._is_saved = self._is_in_place = False
         if wanted is not None:
             replaced = objects.replaced_version(key)
             self._is_new = replaced != (wanted.ino, wanted.version)
             is_first = old is None and replaced is None
             self._is_unchecked = is_first and objects.is_unchecked(wanted.ino)
+            is_same = old is not None and (old.ino, old.version) == (wanted.ino, wanted.version)
+            self._is_saved = self._is_new and not is_same and stat.S_ISREG(wanted.mode)
+            self._is_in_place = bool(
+                self._is_saved and old and objects.are_of_one_file(old, wanted)
+            )
 
     def _is_ours(self, info: ObjectInfo) -> bool:
         if self._is_unchecked or (self._is_new and is_from_ckptfs(info)):
@@ -92,13 +103,25 @@ class GuardedChange:
 
         The object of another program stays: a deletion counts as done, and any other change raises StoreRefused.
         """
-        url = store.url(self._key)
+        url, directory = store.url(self._key), as_directory(store)
         self.attempts += 1
+        # a user's mount shows all files as that user's, so the kernel has allowed the change
+        if directory and self._is_in_place and directory.is_protected(self._key):
+            log.warning("%s is another user's; kept as %s", url, directory.keep_beside(self._key))
         for _ in range(ATTEMPTS):
             try:
                 return request(self._expect)
             except KeyTaken:
                 info = head_or_none(store, self._key)
+            except StoreRefused:
+                if not (
+                    self._deletes and directory and directory.is_protected(parent_of(self._key))
+                ):
+                    raise
+                log.warning("%s is not deleted, because its directory is another user's", url)
+                return ""
+            if info is not None and self._old is not None:
+                info = unless_touched(store, self._old, info)
             if info is None:
                 self._expect = ABSENT
             elif self._is_ours(info):
@@ -106,12 +129,25 @@ class GuardedChange:
             elif self._deletes:
                 log.warning("%s is not deleted, because another program has replaced it", url)
                 return ""
+            elif directory and directory.is_covered and self._is_saved:
+                name = directory.keep_beside(self._key)
+                log.warning("%s was also written by another program; kept as %s", url, name)
+                self._expect = info.etag
             else:
                 raise StoreRefused(
                     f"{url} was written by another program and is not overwritten: "
                     "rename or delete either the file or the object"
                 )
         raise StoreError(f"{url} keeps changing")
+
+
+def unless_touched(store: ObjectStore, record: StoredObject, info: ObjectInfo) -> ObjectInfo:
+    """Returns *info*, or the recorded object if a user has changed only its time in a directory. Blocks."""
+    directory = as_directory(store)
+    if directory is None or is_plain(record.etag) or not is_plain(info.etag):
+        return info
+    directory.recognize(record.key, record.etag, record.mtime_ns)
+    return head_or_none(store, record.key) or info
 
 
 def head_or_none(store: ObjectStore, key: str) -> ObjectInfo | None:

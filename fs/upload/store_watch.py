@@ -1,7 +1,9 @@
 """Polls a directory store for files that other programs add, change or remove. NFS and Lustre report no events.
 
 Invariants:
-- One pass is bounded. It looks at the newest and the topmost directories and plain files, and at the others in turn.
+- One pass is bounded. It looks at the newest and the topmost directories and files, and at the others in turn.
+- A change of the safe checkpoint goes to fs.integrity.object_check. Other files of the job are watched only if the
+  mount covers the store.
 - A directory is listed only after its status has changed.
 - Weights, directories and removals count when two passes agree: a copy may be running, or an editor saving.
 """
@@ -11,8 +13,10 @@ from __future__ import annotations
 import heapq
 import logging
 import os
+import stat
 import time
 from collections import deque
+from collections.abc import Awaitable, Callable
 
 import trio
 
@@ -40,8 +44,13 @@ class StoreWatch:
     """Watches *store* while this node publishes."""
 
     def __init__(
-        self, store: PlainDirectory, transfer: TransferContext, arrivals: Arrivals
+        self,
+        store: PlainDirectory,
+        transfer: TransferContext,
+        arrivals: Arrivals,
+        check: Callable[[list[StoredObject]], Awaitable[object]],
     ) -> None:
+        self._check = check
         self._store = store
         self._transfer = transfer
         self._arrivals = arrivals
@@ -73,7 +82,7 @@ class StoreWatch:
     async def look(self) -> None:
         """Makes one pass. Raises CkptfsError."""
         self._seen_before, self._seen, self._added = self._seen, {}, 0
-        waiting = deque(self._choose())
+        waiting = deque(await self._choose())
         while waiting:
             key = waiting.popleft()
             row = self._transfer.objects.get(key)
@@ -86,24 +95,39 @@ class StoreWatch:
                 log.debug("%s", error)
 
     def _is_of_interest(self, row: StoredObject) -> bool:
-        is_open_to_others = row.key.endswith("/") or is_plain(row.etag)
-        return is_open_to_others and row.version != PROVISIONAL and not row.key.startswith(HIDDEN)
+        if row.version == PROVISIONAL or row.key.startswith(HIDDEN):
+            return False
+        return row.key.endswith("/") or self._is_followed(row) or self._arrivals.is_kept(row)
 
-    def _choose(self) -> list[str]:
+    def _is_followed(self, row: StoredObject) -> bool:
+        return (self._store.is_covered or is_plain(row.etag)) and not self._arrivals.is_kept(row)
+
+    async def _choose(self) -> list[str]:
         """Returns the keys for this pass, the topmost first."""
         page = self._transfer.objects.page(self._after, PAGE_ROWS)
-        rows = list(filter(self._is_of_interest, page))
+        rows = [row async for row in in_slices(page) if self._is_of_interest(row)]
         if len(rows) > WATCHED:
             self._after = rows[WATCHED - 1].key
         else:
             self._after = page[-1].key if len(page) == PAGE_ROWS else ""
         times = {"": 0} | {row.key: row.mtime_ns for row in rows} | self._watched
         keys = {"", *(row.key for row in rows[:WATCHED])}
-        keys.update(heapq.nlargest(WATCHED, times, key=times.__getitem__))
-        keys.update(heapq.nsmallest(WATCHED, times, key=_depth))
+        directories = {key for key in times if key.endswith("/")}
+        own = {key async for key in in_slices(times.keys() - directories) if self._is_own(key)}
+        for kind in (
+            directories,
+            own,
+            times.keys() - directories - own,
+        ):  # shards crowd out nothing
+            keys.update(heapq.nlargest(WATCHED, kind, key=times.__getitem__))
+            keys.update(heapq.nsmallest(WATCHED, kind, key=_depth))
         self._watched = {key: times[key] for key in keys}
         self._listed = {key: self._listed[key] for key in keys & self._listed.keys()}
         return sorted(keys, key=_depth)
+
+    def _is_own(self, key: str) -> bool:
+        row = self._transfer.objects.get(key)
+        return row is not None and not is_plain(row.etag)
 
     def _is_steady(self, key: str, state: object) -> bool:
         self._seen[key] = state
@@ -116,19 +140,24 @@ class StoreWatch:
         """Compares one key with the store. Returns the directories that were added."""
         status = await self._status(key)
         if status is None:
-            if row is not None and is_plain(row.etag):
+            if row is not None:
                 self._watched[key] = time.time_ns()
-                if self._is_steady(key, "missing"):
-                    await self._arrivals.follow(key, row)
+                if self._is_steady(key, (row, "missing")):
+                    await self._report(row)
             return []
         self._watched[key] = status.st_ctime_ns
         if row is None or key.endswith("/"):
             return await self._list(key, status.st_ctime_ns)
-        etag = plain_etag(status)
-        has_changed = (etag, status.st_mode, status.st_size) != (row.etag, row.mode, row.size)
-        if has_changed and (not has_weights_suffix(key) or self._is_steady(key, etag)):
-            await self._arrivals.follow(key, row)
+        is_weights = has_weights_suffix(key)
+        if _differs(row, status) and (not is_weights or self._is_steady(key, plain_etag(status))):
+            await (self._report(row) if is_plain(row.etag) else self._check([row]))
         return []
+
+    async def _report(self, row: StoredObject) -> None:
+        if self._is_followed(row):
+            await self._arrivals.follow(row.key, row)
+        elif not row.key.endswith("/"):
+            await self._check([row])
 
     async def _list(self, prefix: str, ctime_ns: int) -> list[str]:
         if self._listed.get(prefix) == ctime_ns:
@@ -156,7 +185,7 @@ class StoreWatch:
                 head_or_none, self._transfer.store, key, abandon_on_cancel=True
             )
         except StoreRefused:
-            return False  # a colleague's private file
+            return False
         if info is None:
             return False  # the job has deleted this directory, and only a file of others keeps it
         is_in_new_tree = any(prefix in self._new_trees for prefix in prefixes_above(key))
@@ -172,6 +201,18 @@ class StoreWatch:
         if is_added and is_new_tree:
             self._new_trees.append(key)
         return is_added
+
+
+def _differs(row: StoredObject, status: os.stat_result) -> bool:
+    """Returns whether a file may have changed since it was recorded."""
+    if is_plain(row.etag):
+        return (plain_etag(status), status.st_mode, status.st_size) != (
+            row.etag,
+            row.mode,
+            row.size,
+        )
+    has_time = status.st_mtime_ns in (row.mtime_ns, row.mtime_ns - row.mtime_ns % 10**9)
+    return not has_time or (stat.S_ISREG(row.mode) and status.st_size != row.size)
 
 
 def _depth(key: str) -> int:

@@ -22,10 +22,8 @@ from fs.metadata.catalog import Catalog, LocalCatalog
 from fs.metadata.following_catalog import FollowingCatalog
 from fs.posix.vfs import Vfs
 from fs.posix.xattrs import VirtualXattrs
-from fs.storage.base import as_directory
 from fs.threads import run_in_thread
 from fs.upload.arrivals import Arrivals
-from fs.upload.store_watch import StoreWatch
 from mount.node.cache import Cache
 from mount.node.coordinator import Coordinator
 from mount.node.copies import Copies
@@ -92,6 +90,8 @@ class Node:
         self.vfs = self._build_vfs()
         self.locks = None if self.cluster is None else self.cluster.build_locks(self.vfs)
         self.arrivals = self._build_arrivals()
+        if self.uploads is not None:
+            self.uploads.arrivals = self.arrivals
 
     def _build_arrivals(self) -> Arrivals | None:
         if self.uploads is None or self.cache is None:
@@ -192,12 +192,8 @@ class Node:
                     await self.keeping.delay_mount()
             elif (store := self.store) is not None and not self.core.resources.fresh:
                 nursery.start_soon(lambda: run_in_thread(read_owner, store, abandon_on_cancel=True))
-        if (
-            self.uploads
-            and self.arrivals
-            and (directory := as_directory(self.uploads.transfer.store))
-        ):
-            nursery.start_soon(StoreWatch(directory, self.uploads.transfer, self.arrivals).run)
+        if self.uploads is not None:
+            nursery.start_soon(self.uploads.watch_store)
 
     async def leave(self) -> None:
         """Leaves the cluster and releases the object store."""

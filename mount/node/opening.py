@@ -24,6 +24,7 @@ from fs.metadata.store_identity import (
     recorded_store,
 )
 from fs.policy.rules import Policy
+from fs.storage.base import as_directory
 from fs.storage.options import S3Options, open_moved_store
 from fs.storage.ownership import Owner, Ownership
 from fs.storage.request_metrics import MeteredStore
@@ -31,6 +32,7 @@ from fs.types import Fault
 from mount.config.settings import Settings
 from mount.node.resources import Resources
 from mount.node.store import check_for_reading, check_for_uploads, claim_store
+from mount.system.run_dir import RunDir
 from replicator.cluster_state import require_no_cluster
 
 if TYPE_CHECKING:
@@ -63,7 +65,14 @@ def open_resources(
         require_no_cluster(index)
     store = None
     if settings.durable:
-        store = MeteredStore(open_moved_store(settings.durable, S3Options(**settings.s3)))
+        opened = open_moved_store(settings.durable, S3Options(**settings.s3))
+        if (directory := as_directory(opened)) is not None:
+            run = RunDir(run_dir.name, run_dir.parent)
+            hidden = run.hidden_mountpoint  # not resolved itself: no worker would answer
+            directory.is_covered = (
+                Path(arguments.get("mountpoint", "")) == hidden.parent.resolve() / hidden.name
+            )
+        store = MeteredStore(opened)
     resources = Resources(
         settings=settings,
         index=index,

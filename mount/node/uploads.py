@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import time
 
 import trio
 
 from fs.checkpoints.names import has_weights_suffix
+from fs.errors import CkptfsError
 from fs.integrity.object_check import ObjectCheck
 from fs.metadata.object_table import StoredObject
 from fs.posix.names import KeyChecks
@@ -15,12 +17,14 @@ from fs.storage.base import as_directory
 from fs.storage.directory.attributes import is_plain
 from fs.storage.retry import StoreCaller
 from fs.types import Attr
+from fs.upload.arrivals import Arrivals
 from fs.upload.context import TransferContext, TransferSizes
 from fs.upload.durability import Durable
 from fs.upload.multipart_table import MultipartTable
 from fs.upload.publisher import Publisher
 from fs.upload.recorder import ChangeNotices, find_unrecorded
 from fs.upload.scheduler import Schedule
+from fs.upload.store_watch import StoreWatch
 from mount.node import preemption
 from mount.node.cache import Cache
 from mount.node.core import Core
@@ -42,6 +46,7 @@ class Uploads:
         assert claim is not None
         self._core = core
         self._drains = 0
+        self.arrivals: Arrivals | None = None  # they need the vfs, which is built later
         self.metered_store = store
         self.claim = claim
         self.schedule = Schedule(
@@ -85,6 +90,11 @@ class Uploads:
             cycles.object_records.stand_in() if in_cluster else self.own_records,
             self,
         )
+
+    async def watch_store(self) -> None:
+        """Looks for the changes of other programs in a directory store, until cancelled."""
+        if self.arrivals and (directory := as_directory(self.transfer.store)):
+            await StoreWatch(directory, self.transfer, self.arrivals, self.object_check.check).run()
 
     # a single mount
 
@@ -135,8 +145,17 @@ class Uploads:
     def is_changing(self, key: str) -> bool:
         return self.differences.is_changing(key)
 
-    def is_followed(self, stored: StoredObject) -> bool:
-        if as_directory(self.transfer.store) is None or not is_plain(stored.etag):
+    async def follows(self, stored: StoredObject) -> bool:
+        directory = as_directory(self.transfer.store)
+        if directory is None:
+            return False
+        if directory.is_covered and self.arrivals is not None and self.transfer.may_commit():
+            with contextlib.suppress(CkptfsError):
+                await self.arrivals.follow(stored.key, stored)
+            # a directory may go later, with its last file
+            if stored.key.endswith("/") or self.transfer.objects.get(stored.key) != stored:
+                return True
+        if not is_plain(stored.etag):
             return False
         # a missing part of a checkpoint must not count as durable, not even until the next poll
         version = self._core.index.version_id(stored.ino, stored.version)

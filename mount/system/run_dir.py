@@ -119,6 +119,8 @@ class RunDir:
         self.log = self.path / "log"
         self.control = self.path / "control.sock"
         self.mountpoint_file = self.path / "mountpoint"
+        # where the daemons see a mount that covers its store for the command of `ckptfs run`
+        self.hidden_mountpoint = self.path.parent / ".jobs" / f"{name}.mount"
         self.top = "."  # the highest directory that this process sees, relative to the mount
 
     def local_path(self, relative: str) -> str:

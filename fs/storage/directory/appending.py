@@ -48,7 +48,9 @@ def append_in_place(table: AttributeTable, path: bytes, key: str, tail: bytes, m
         # an interrupted attempt has left these bytes
         written = os.pread(fd, min(status.st_size - old.size, len(tail) + 1), old.size)
         if not (
-            tail.startswith(written) and wanted.digests and _becomes(fd, old, tail, wanted.digests)
+            tail.startswith(written)
+            and wanted.digests
+            and has_checksums(fd, old, tail, wanted.digests)
         ):
             raise CannotAppend("the file is not the beginning of the new version")
         old_meta, times = (recorded or old).meta, (status.st_mtime_ns,)
@@ -69,7 +71,7 @@ def append_in_place(table: AttributeTable, path: bytes, key: str, tail: bytes, m
         return etag
 
 
-def _becomes(fd: int, old: ObjectInfo, tail: bytes, wanted: Digests) -> bool:
+def has_checksums(fd: int, old: ObjectInfo, tail: bytes, wanted: Digests) -> bool:
     """Returns whether an object and *tail* have the *wanted* checksums. Reads only the blocks that are unknown."""
     known = parse_metadata(old.meta, old.size).digests
     for number in range(wanted.block_count):

@@ -33,6 +33,7 @@ from fs.storage.directory import permissions
 from fs.storage.directory.attributes import (
     AttributeTable,
     ObjectAttributes,
+    is_plain,
     link_info,
     object_info,
     target_tag,
@@ -320,7 +321,10 @@ class AtomicFiles:
         with self._directories.lock, contextlib.suppress(*MISSING), self._tree.entry(key) as path:
             status = os.lstat(path)
             if stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode):
-                self._directories.require(key, expect)
+                if not (status.st_nlink > 1 and expect and is_plain(expect)):
+                    self._directories.require(
+                        key, expect
+                    )  # else it has been renamed, as it was then
                 os.unlink(path)
                 self._attributes.forget(key, version_of(status))
                 self._directories.prune(path, key)

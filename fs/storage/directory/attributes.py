@@ -211,13 +211,23 @@ class AttributeTable:
         except PermissionError:  # a read-only mount of another user
             if needs_sidecar and not os.access(self._sidecars, os.X_OK):
                 raise
-        try:
-            attributes = msgspec.json.decode(data or b"null", type=ObjectAttributes | None)
-        except (ValueError, msgspec.DecodeError, RecursionError):
-            return None
+        attributes = _decode(data)
         if attributes and attributes.replaces and attributes.replaces[0] == status.st_ino:
             attributes = attributes.replaces[1]
         return attributes if attributes is not None and attributes.belongs_to(status) else None
+
+    def outdated(
+        self, fd: int, key: str, status: os.stat_result, mtime_ns: int
+    ) -> ObjectAttributes | None:
+        """Returns the attributes that a plain file had while its time was *mtime_ns*."""
+        if self.load(fd, key, status) is not None:
+            return None
+        with contextlib.suppress(OSError):
+            return _decode(os.getxattr(fd, XATTR))
+        exact, rounded = (
+            f"{status.st_size:x}-{mtime_ns - mtime_ns % unit:x}" for unit in (1, 10**9)
+        )
+        return _decode(self._read(key, exact) or self._read(key, rounded))
 
     def revoked(self, fd: int, key: str, mode: int | None) -> int:
         """Returns the rights that a user has taken from others in the store, if the mount still has the old *mode*."""
@@ -261,6 +271,13 @@ class AttributeTable:
             if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
                 raise
             return b""
+
+
+def _decode(data: bytes | None) -> ObjectAttributes | None:
+    try:
+        return msgspec.json.decode(data, type=ObjectAttributes) if data else None
+    except (ValueError, msgspec.DecodeError, RecursionError):
+        return None
 
 
 def _sidecar(key: str, version: str) -> bytes:

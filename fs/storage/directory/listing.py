@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from fs.storage.base import HIDDEN, ListedObject, Page
 from fs.storage.directory.attributes import AttributeTable, object_info
 from fs.storage.directory.directories import STAGING
+from fs.storage.directory.outside_changes import is_withheld
 from fs.storage.directory.tree import MISSING, Tree
 from fs.storage.object_metadata import is_symlink, is_usable_part, key_part
 
@@ -67,7 +68,17 @@ class DirectoryListing:
                     continue
                 if key > after:
                     yield key, False
-                open_directories.append(iter(self.keys_in(key)))
+                open_directories.append(iter(self._readable_keys_in(key)))
+
+    def _readable_keys_in(self, prefix: str) -> list[str]:
+        """A colleague's private directory must not keep a cluster from reading the others."""
+        try:
+            return self.keys_in(prefix)
+        except PermissionError:
+            with self._tree.entry(prefix) as path:
+                if is_withheld(path, os.R_OK):
+                    return []
+            raise
 
     def keys_in(self, prefix: str) -> list[str]:
         """Returns the keys in a directory in order; those of directories end in "/"."""

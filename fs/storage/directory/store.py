@@ -46,9 +46,10 @@ from fs.storage.directory.atomic_files import (
     has_time,
     write_all,
 )
-from fs.storage.directory.attributes import AttributeTable, has_grown
+from fs.storage.directory.attributes import AttributeTable, has_grown, is_plain
 from fs.storage.directory.directories import Directories
 from fs.storage.directory.listing import DirectoryListing
+from fs.storage.directory.outside_changes import OutsideChanges
 from fs.storage.directory.parts import MultipartFiles
 from fs.storage.directory.permissions import copy_acls
 from fs.storage.directory.shared_syncs import SharedSyncs
@@ -62,6 +63,7 @@ class DirectoryStore:
     *use_xattrs*: keep metadata in extended attributes where the filesystem has them.
     """
 
+    is_covered = False
     page_size = 10_000  # large, because each page reads its directories again
 
     def __init__(self, path: str, *, use_xattrs: bool = True) -> None:
@@ -71,6 +73,7 @@ class DirectoryStore:
         self._directories = Directories(tree, attributes)
         self._files = AtomicFiles(tree, attributes, self._directories)
         self._uploads = MultipartFiles(tree, self._directories)
+        self._outside = OutsideChanges(tree, attributes)
         self._syncs = SharedSyncs()
         self._listing = DirectoryListing(tree, attributes)
         self.limits = Limits(
@@ -130,8 +133,14 @@ class DirectoryStore:
             return etag
 
     def head(self, key: str) -> ObjectInfo:
-        with self._errors("reading the metadata of", key), self._files.opened(key) as (_, info):
-            return info
+        with self._errors("reading the metadata of", key):
+            try:
+                with self._files.opened(key) as (_, info):
+                    return info
+            except PermissionError:
+                if (private := self._outside.describe_private(key)) is None:
+                    raise
+                return private
 
     def read(self, key: str, max_bytes: int) -> tuple[bytes, ObjectInfo]:
         with self._errors("reading", key), self._files.opened(key) as (fd, info):
@@ -156,18 +165,21 @@ class DirectoryStore:
     def copy(
         self, source: str, key: str, meta: Meta, etag: str | None, expect: str | None = None
     ) -> str:
+        if etag and not is_plain(etag):
+            self.recognize(source, etag, parse_metadata(dict(meta), -1).mtime_ns or 0)
         with self._errors("copying", source), self._files.opened(source) as (fd, info):
             self._tree.check_key(key)
             is_growing = etag and has_grown(etag, info.etag) and is_log(source)
             if etag and is_growing and key == source:
                 apply_changes(fd, info.meta, meta)  # `chmod -R` includes Slurm's output
                 return etag
-            if (
-                is_growing
-                and not key.startswith(SPARE)
-                and self._files.link(fd, info, key, meta, expect)
-            ):
-                return info.etag  # the job has renamed Slurm's output
+            is_renamed = key != source and not key.startswith(SPARE) and not key.endswith("/")
+            is_changed = etag and etag != info.etag and is_plain(etag) and is_plain(info.etag)
+            if etag and is_changed and is_renamed and not is_symlink(info.meta):
+                # another program's file moves as it is now; the old ETag makes the mount follow it
+                if not self._files.link(fd, info, key, info.meta, expect):
+                    self._write_copy(fd, info, key, info.meta, expect, info.etag)
+                return etag
             _expect(info.etag, etag)
             meta = {**foreign_metadata(info.meta), **meta}
             if source.endswith("/") and key.endswith("/"):
@@ -177,13 +189,18 @@ class DirectoryStore:
                 return self._put(key, os.pread(fd, info.size, 0), meta, expect)
             if self._copy_in_place(fd, info, key, meta, expect):
                 return info.etag
-            with self._files.new_file(key, meta) as (target, temporary):
-                copy_all(fd, target, info.size)
-                copy_acls(fd, target)
-                etag = self._files.finish(target, temporary, key, meta)
-                os.fsync(target)
-                self._files.publish(temporary, key, expect, source)
-                return etag
+            return self._write_copy(fd, info, key, meta, expect)
+
+    def _write_copy(
+        self, fd: int, source: ObjectInfo, key: str, meta: Meta, expect: str | None, etag: str = ""
+    ) -> str:
+        with self._files.new_file(key, meta) as (target, temporary):
+            copy_all(fd, target, source.size)
+            copy_acls(fd, target)
+            etag = self._files.finish(target, temporary, key, meta, etag)
+            os.fsync(target)
+            self._files.publish(temporary, key, expect, source.key)
+            return etag
 
     def _copy_in_place(
         self, fd: int, source: ObjectInfo, key: str, meta: Meta, expect: str | None
@@ -229,6 +246,18 @@ class DirectoryStore:
             with descriptor(path) as fd:  # this makes NFS ask its server
                 return os.fstat(fd)
         return None
+
+    def recognize(self, key: str, etag: str, mtime_ns: int) -> None:
+        with self._errors("reading", key), contextlib.suppress(PermissionError):
+            self._outside.recognize(key, etag, mtime_ns)
+
+    def keep_beside(self, key: str) -> str:
+        with self._errors("keeping a copy of", key):
+            return self._outside.keep_beside(key)
+
+    def is_protected(self, key: str) -> bool:
+        with self._errors("reading", key):
+            return self._outside.is_withheld(key, os.W_OK)
 
     def keys_in(self, prefix: str) -> Sequence[str]:
         with self._errors("listing", prefix):

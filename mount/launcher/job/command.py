@@ -125,7 +125,7 @@ def run(
     if is_first and logind.deletes_at_logout(private.path, os.getuid()):
         say_warnings([f"{logind.CAUSE}, also during a job; {logind.REMEDY}"])
     if view.covered is not None:
-        mountpoint = places.hidden_mountpoint(private)
+        mountpoint = private.hidden_mountpoint
     path = Path(os.path.realpath(mountpoint or places.default_mountpoint(private.name)))
     store, claim, team = _open_store(settings), None, None
     if step and step.step and is_first and store:

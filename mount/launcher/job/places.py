@@ -44,7 +44,7 @@ def default_mountpoint(name: str) -> Path:
 def remove_default_mountpoint(run: RunDir) -> None:
     """Removes the empty directory of a mount, unless the user has chosen it."""
     path = Path(run.mountpoint())
-    if path.parent == _top().resolve() or path == hidden_mountpoint(run):
+    if path.parent == _top().resolve() or path == run.hidden_mountpoint:
         with contextlib.suppress(OSError):
             os.rmdir(run.mountpoint())
 
@@ -74,11 +74,6 @@ def _beside(run: RunDir, suffix: str) -> Path:
 def state_directory(run: RunDir) -> Path:
     """Returns the directory for the keys and etcd's data of a node."""
     return _beside(run, "state")
-
-
-def hidden_mountpoint(run: RunDir) -> Path:
-    """Returns where the daemons see a mount that covers its store for the command."""
-    return _beside(run, "mount")
 
 
 @contextlib.contextmanager

@@ -163,3 +163,19 @@ def test_colleague_copies_and_continues_a_run(base, filesystem):
     script = f"cat latest/model.pt; {save.format(2)}; upload; rm -r step_1"
     assert site.run(store, script, COLLEAGUE, store) == "1\n"
     assert site.run(store, "ls; cat latest/model.pt") == "latest\nstep_2\n2\n"
+
+
+def test_job_destroys_nothing_that_a_colleague_protects(base):
+    site = UserSite(base, "no xattrs")
+    store = site.shared / "store"
+    theirs = """mkdir eval; for name in eval/score result replaced shared; do echo theirs > $name; done
+        chmod g+w shared; umask 077; mkdir closed; touch closed/f secret"""
+    site.run(store, theirs, COLLEAGUE)
+    script = """ls -l > /dev/null; cat secret closed/f 2>&1 | grep -c denied; rm -r eval
+        for name in result shared new; do echo mine > $name; done; mv new replaced"""
+    assert site.run(store, script, mountpoint=store) == "2\n"
+    look = "cat eval/score .*.conflict-* result shared replaced"
+    assert site.run(store, look).split() == ["theirs"] * 2 + ["mine"] * 3
+    listing = f"""from fs.storage.directory.store import DirectoryStore
+print(*(found.key for found in DirectoryStore("{store}").list("", deep=True).objects))"""
+    assert "closed/ eval/score" in site.run(store, f"{site.python} -c '{listing}'")

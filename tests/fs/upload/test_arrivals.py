@@ -16,11 +16,12 @@ from tests.support.nodes.durable_node import OP, run
 
 
 class WatchingNode(DiscoveryNode):
-    def __init__(self, base):
+    def __init__(self, base, **options):
         self.top = base / "store"
         (self.top / "run").mkdir(parents=True)
-        super().__init__(base / "node", DirectoryStore(str(self.top)))
-        self.watch = StoreWatch(self.store, self.transfer, self.parts.arrivals)
+        super().__init__(base / "node", DirectoryStore(str(self.top), **options))
+        self.check = self.parts.uploads.object_check.check
+        self.watch = StoreWatch(self.store, self.transfer, self.parts.arrivals, self.check)
 
     async def look(self, passes=3):
         for _ in range(passes):

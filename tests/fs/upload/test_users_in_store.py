@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import shutil
 import stat
 import subprocess
 
@@ -10,6 +12,7 @@ import pytest
 
 from fs.storage.base import ABSENT, StoreRefused
 from fs.storage.directory.store import DirectoryStore
+from tests.fs.storage.test_directory import names_below
 from tests.fs.storage.test_shared_directory import FILE, LINK, NOBODY
 from tests.fs.upload.test_arrivals import WatchingNode
 
@@ -120,5 +123,104 @@ def test_private_file_of_a_colleague_needs_no_confirmation(node, monkeypatch):
         monkeypatch.setattr(node.store, "head", refuse)
         rows = [node.objects.get(key) for key in ("ours", "run/theirs")]
         assert list((await node.parts.uploads.object_check.check(rows)).unknown) == ["ours"]
+
+    node.play(story)
+
+
+async def save_steps(node, *steps):
+    for step in steps:
+        await node.mkdir(f"step_{step}")
+        await node.write(f"step_{step}/model.data", bytes([step]) * 100_000)
+        await node.drained()
+
+
+@pytest.mark.parametrize("use_xattrs", [True, False])
+def test_touch_against_a_purge_is_no_change(tmp_path, use_xattrs):
+    node = WatchingNode(tmp_path, use_xattrs=use_xattrs)
+    names = ["checked", "deleted", "edited", "renamed", "saved"]
+
+    async def story():
+        for name in names:
+            await node.write(name, b"old")
+        await node.drained()
+        (node.top / "edited").write_bytes(b"odd")
+        for name in names:
+            os.utime(node.top / name, (5, 5))
+        await node.unlink("deleted")
+        await node.rename("renamed", "moved")
+        await node.write("saved", b"new")
+        await node.drained()
+        assert names_below(node.top) == ["checked", "edited", "moved", "run", "saved"]
+        assert (node.top / "saved").read_bytes() == b"new"
+        assert (await node.check(node.objects.all())).missing == {"edited"}
+        assert [(node.top / name).stat().st_mtime for name in ("checked", "moved")] == [5, 5]
+
+    with contextlib.closing(node):
+        node.play(story)
+
+
+@pytest.mark.parametrize("is_covered", [True, False])
+def test_safe_checkpoint_returns_to_the_store(node, is_covered):
+    node.store.is_covered = is_covered
+
+    async def story():
+        await save_steps(node, 1, 2)
+        for step in (1, 2):
+            shutil.rmtree(node.top / f"step_{step}")
+        await node.look()
+        await node.drained()
+        assert names_below(node.top) == ["run", "step_2", "step_2/model.data"]
+        assert (await node.find("step_1") is None) == is_covered
+
+    node.play(story)
+
+
+@pytest.mark.parametrize("is_polled", [True, False])
+def test_mount_follows_the_directory_that_it_covers(node, is_polled):
+    node.store.is_covered = True
+
+    async def story():
+        for name in ("control.txt", "other.txt"):
+            await node.write(name, b"go")
+        await save_steps(node, 1, 2, 3)
+        (node.top / "control.txt").write_bytes(b"stop")
+        shutil.rmtree(node.top / "step_1")
+        expected = names_below(node.top)
+        await (node.look() if is_polled else node.check(node.objects.all()))
+        await node.drained()
+        assert sorted(await node.everything()) == names_below(node.top) == expected
+        assert await node.read("control.txt") == b"stop"
+
+    node.play(story)
+
+
+@pytest.mark.parametrize("name", ["train.log", "new.txt", "n" * 255])
+def test_both_versions_stay_in_a_covered_directory(node, name):
+    node.store.is_covered = True
+
+    async def story():
+        await node.write("train.log", b"one")
+        await node.drained()
+        (node.top / name).write_bytes(b"one, theirs")
+        await node.write(name, b"one, ours")
+        await node.drained()
+        assert (node.top / name).read_bytes() == b"one, ours"
+        assert [path.read_bytes() for path in node.top.glob(".*.conflict-*")] == [b"one, theirs"]
+
+    node.play(story)
+
+
+@pytest.mark.parametrize("text", [b"2", b"22"])
+def test_rewritten_file_moves_with_its_directory(node, text):
+    async def story():
+        (node.top / "run/eval.json").write_bytes(b"1")
+        assert await node.read("run/eval.json") == b"1"
+        (node.top / "next").write_bytes(text)
+        (node.top / "next").replace(node.top / "run/eval.json")
+        await node.rename("run", "done")
+        await node.drained()
+        await node.look()
+        assert names_below(node.top) == ["done", "done/eval.json"]
+        assert await node.read("done/eval.json") == text
 
     node.play(story)

@@ -1,0 +1,87 @@
+"""Deals with the files of a directory store that another program has changed, or that another user owns.
+
+Invariants:
+- A file gets its attributes back only if all its checksums match.
+- A version that loses a conflict stays in its directory, so the same users can read it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+import threading
+
+from msgspec.structs import replace
+
+from fs.storage.base import ObjectInfo
+from fs.storage.directory.appending import has_checksums
+from fs.storage.directory.attributes import AttributeTable, object_info, version_of
+from fs.storage.directory.tree import MISSING, Tree, descriptor, is_hidden
+from fs.storage.local_ids import is_real_root
+from fs.storage.object_metadata import PREFIX, parse_metadata
+
+NAME_BYTES = 190  # of the original name, in that of a losing version
+
+
+def is_withheld(path: bytes, right: int) -> bool:
+    """Returns whether the entry at a path is another user's, who does not give this one a right of access(2)."""
+    try:
+        is_foreign = not is_real_root() and os.lstat(path).st_uid != os.geteuid()
+    except OSError:
+        return False
+    return is_foreign and not os.access(path, right, follow_symlinks=False)
+
+
+class OutsideChanges:
+    """All methods raise OSError."""
+
+    def __init__(self, tree: Tree, attributes: AttributeTable) -> None:
+        self._tree = tree
+        self._attributes = attributes
+        self._hashing = threading.Lock()  # a caller that has timed out asks again
+
+    def recognize(self, key: str, etag: str, mtime_ns: int) -> None:
+        """Gives a file its attributes back if only its time has changed, as by `touch` against a purge."""
+        with contextlib.suppress(*MISSING), self._tree.entry(key) as path:
+            status = os.lstat(path)
+            if not stat.S_ISREG(status.st_mode) or self._attributes.load(path, key, status):
+                return
+            with self._hashing, descriptor(path) as fd:
+                status = os.fstat(fd)
+                old = self._attributes.outdated(fd, key, status, mtime_ns)
+                if old is None or (old.etag, old.size) != (etag, status.st_size):
+                    return
+                digests = parse_metadata(old.meta, old.size).digests
+                unknown = ObjectInfo(key, old.size, "", 0, {})
+                if digests is not None and has_checksums(fd, unknown, b"", digests):
+                    self._attributes.save(fd, key, replace(old, mtimes_ns=(status.st_mtime_ns,)))
+
+    def keep_beside(self, key: str) -> str:
+        """Gives a file a hidden second name, and returns that. The file of another user may lose its first one."""
+        with self._tree.entry(key) as path:
+            folder, name = os.path.split(path)
+            status = os.lstat(path)
+            tag = f"{version_of(status)}-{status.st_ino:x}".encode()
+            kept = b".%s.conflict-%s" % (name[:NAME_BYTES], tag)
+            try:
+                os.link(path, os.path.join(folder, kept), follow_symlinks=False)
+            except FileExistsError:
+                pass  # an earlier attempt
+            except OSError:
+                os.rename(path, os.path.join(folder, kept))
+            return kept.decode(errors="replace")
+
+    def is_withheld(self, key: str, right: int) -> bool:
+        with contextlib.suppress(*MISSING, PermissionError), self._tree.entry(key) as path:
+            return not is_hidden(key) and is_withheld(path, right)
+        return False
+
+    def describe_private(self, key: str) -> ObjectInfo | None:
+        """Describes an entry that its owner does not let this user read; None for any other."""
+        if not self.is_withheld(key, os.R_OK):
+            return None
+        with self._tree.entry(key) as path:
+            info = object_info(key, os.lstat(path), None)
+        # the mount shows its own user as the owner
+        return info and info._replace(meta=info.meta | {PREFIX + "mode": "0000"})
