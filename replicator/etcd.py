@@ -5,6 +5,8 @@ Invariants:
   have committed. Its compares must make it safe to find out (replicator.metadata.transactions).
 - Nothing blocks the event loop: requests and watches wait in it (replicator.etcd_connections).
 - A watch delivers every change since a revision, in order, or ends with an exception that says why.
+- A watch stays open, and never resumes from an old revision. For that, etcd would read all later changes of all keys
+  while it blocks every write.
 - `follow` misses nothing: after any failure (a broken watch, compacted history, etcd restored from a backup) it reads
   the whole range again. So only one node follows large ranges, such as all names.
 """
@@ -39,8 +41,11 @@ RETRY_S = 0.3  # pause after an error
 GIVE_UP_S = 3.0  # a new leader takes 1 to 2 s
 HASH_S = 60.0  # it reads the whole database
 REQUESTS_AT_ONCE = 32
-# An idle watch is restarted after a random time in this range: a broken link may not report an error.
-WATCH_IDLE_S = (15.0, 45.0)
+# A watch is tested after a random time in this range: a broken link may not report an error, and nginx ends a stream
+# after 60 s without data in either direction.
+WATCH_TEST_S = (15.0, 45.0)
+WATCH_ANSWER_S = 10.0
+RECENT_REVISIONS = 1000
 PAGE_KEYS = 2000
 DELIVERED_AT_ONCE = 128  # changed keys; a larger message of etcd is not divided
 ENDPOINTS = "etcd.json"  # beside the certificates, if ckptfs runs etcd: its current endpoints
@@ -48,6 +53,9 @@ ENDPOINTS = "etcd.json"  # beside the certificates, if ckptfs runs etcd: its cur
 # unavailable
 _TRANSIENT_CODES = {0, 1, 2, 4, 8, 10, 14}
 _LOGIN_ERRORS = ("user name is empty", "etcdserver: permission denied")
+# etcd and its proxy refuse a watch of an empty range at once, and keep the stream. A PING would end at a proxy, and
+# that of etcd 3.4 allows one in five minutes. That proxy does not answer a request for progress either.
+_WATCH_TEST = WATCH.request.encode({"create_request": {"key": b"/", "range_end": b"/"}})
 
 Endpoint = tuple[str, int]
 
@@ -282,6 +290,7 @@ class Etcd:
         self.watched_bytes = 0  # received by watches
         self.seen_revision = 0  # the latest one in any answer
         self.went_back = False  # an answer was older than an earlier one
+        self._restores = 0
         self._is_checked = is_checked
         self.check_needed = trio.Event()  # set: check whether etcd has lost data
         self._trusted = trio.Event()
@@ -329,6 +338,12 @@ class Etcd:
         self.went_back = False
         self._trusted.set()
         self.check_needed = trio.Event()
+
+    def end_watches(self) -> None:
+        """Lets all watches raise Compacted. After a restore, etcd's proxy continues them at their old revisions."""
+        self._restores += 1
+        for scope in self._failover.watches:
+            scope.cancel()
 
     # requests
 
@@ -527,19 +542,19 @@ class Etcd:
     ) -> None:
         """Calls *on_change* with the changed keys of one or more whole revisions, in order.
 
-        Returns after a long time without changes, or when requests have moved to another endpoint. Raises Compacted,
+        Returns when the endpoint is silent, or when requests have moved to another endpoint. Raises Compacted,
         Unavailable. The next watch must begin after the last revision that *on_change* has got.
         """
         wanted = _range(self._prefix + start, self._prefix + end)
         request = {"create_request": wanted | {"start_revision": from_revision}}
-        endpoint = self._failover.preferred
+        endpoint, restores = self._failover.preferred, self._restores
         waiting: deque[list[Kv]] = deque()
 
         def take(messages: list[bytes]) -> list[Kv]:
             kvs = []
             for message in messages:
                 self.watched_bytes += len(message)
-                if changes := list(map(self._changed, _parse_events(message))):
+                if changes := list(map(self._changed, stream.events_of(message))):
                     waiting.append(changes)
                     kvs += changes
             return kvs
@@ -548,10 +563,11 @@ class Etcd:
             with self._reading_watch(endpoint):
                 connection = await self._open_watch(endpoint, WATCH.request.encode(request))
             stack.callback(connection.close)
-            while endpoint == self._failover.preferred:
+            stream = _WatchStream(connection)
+            while (endpoint, restores) == (self._failover.preferred, self._restores):
                 # while the listener is busy, further changes wait in the socket
                 with self._reading_watch(endpoint):
-                    kvs = take(await connection.receive(random.uniform(*WATCH_IDLE_S)))
+                    kvs = take(await stream.receive())
                     if kvs and gather is not None:
                         await gather(kvs, lambda: take(connection.poll()))
                 while waiting:
@@ -561,10 +577,16 @@ class Etcd:
                     await on_change(kvs)
                     if waiting:
                         await trio.lowlevel.checkpoint()
+                if stream.has_reached_only_proxy:
+                    stream.has_reached_only_proxy = False
+                    await self.get(start)  # notices a restore, which the proxy hides
+        if restores != self._restores:
+            raise Compacted(0)
 
     async def _open_watch(self, endpoint: Endpoint, request: bytes) -> Connection:
         connection = await self._connections.connect(endpoint, WATCH_CONNECT_S)
-        await connection.send(WATCH.name, request, WATCH_CONNECT_S, is_watch=True)
+        connection.begin(WATCH.name)
+        await connection.send(request, WATCH_CONNECT_S)
         return connection
 
     @contextlib.contextmanager
@@ -591,6 +613,39 @@ class Etcd:
     def _changed(self, event: dict[str, Any]) -> Kv:
         kv = self._kv(event["kv"])
         return kv._replace(value=None) if event.get("type") == "DELETE" else kv
+
+
+class _WatchStream:
+    """Reads the messages of a watch, and tests its *connection* from time to time."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._test_s = trio.current_time() + random.uniform(*WATCH_TEST_S)
+        self._is_testing = False
+        self.has_reached_only_proxy = False  # the last test
+
+    async def receive(self) -> list[bytes]:
+        """Waits for the next messages. Raises TimeoutError if a test gets no answer."""
+        if not self._is_testing:
+            if (left_s := self._test_s - trio.current_time()) > 0:
+                with contextlib.suppress(TimeoutError):
+                    return await self._connection.receive(left_s)
+            self._is_testing = True
+            self._test_s = trio.current_time() + random.uniform(*WATCH_TEST_S)
+            await self._connection.send(_WATCH_TEST, WATCH_ANSWER_S)
+        return await self._connection.receive(WATCH_ANSWER_S)
+
+    def events_of(self, message: bytes) -> list[dict[str, Any]]:
+        """Raises Compacted or _EndpointFailed if the message ends the watch."""
+        result = WATCH.answer.decode(message)
+        if result.get("compact_revision"):
+            raise Compacted(result["compact_revision"])
+        if result.get("canceled"):
+            if not (self._is_testing and result.get("created")):
+                raise _EndpointFailed(result.get("cancel_reason") or "etcd ended the watch")
+            self._is_testing = False
+            self.has_reached_only_proxy = not result.get("header")
+        return list(result.get("events", []))
 
 
 async def follow(
@@ -620,10 +675,11 @@ async def follow(
                 await on_change(kvs, 0)
 
             await etcd.watch(*below(head), revision + 1, changed, gather)
-            # a quiet watch ends from time to time, because a broken link may not report an error
             _, now = await etcd.get(head)
             if now < revision:
                 raise Unavailable("etcd was restored from an older state")
+            if now > revision + RECENT_REVISIONS:
+                revision = 0
         except Compacted:
             revision = 0
         except EtcdError as error:
@@ -653,16 +709,6 @@ def _error_of(failure: CallFailed) -> Exception:
     if failure.code in _TRANSIENT_CODES or "not supported for learner" in reason:
         return _EndpointFailed(reason)
     return EtcdError(f"etcd rejected a request: {reason}")
-
-
-def _parse_events(message: bytes) -> list[dict[str, Any]]:
-    """Returns the events in a message of a watch."""
-    result = WATCH.answer.decode(message)
-    if result.get("compact_revision"):
-        raise Compacted(result["compact_revision"])
-    if result.get("canceled"):
-        raise _EndpointFailed(result.get("cancel_reason") or "etcd ended the watch")
-    return list(result.get("events", []))
 
 
 _TIMED_OUT = "timed out"

@@ -6,17 +6,19 @@ Invariants:
 - Only connecting runs in a thread.
 - A connection serves one call at a time. It is used again only after a complete answer.
 - If a connection fails, the idle ones to its endpoint are closed: a load balancer or a firewall drops them together.
+- After GOAWAY, a call gets its answer if the server has accepted it, and otherwise another connection.
 - A timeout means that etcd was silent, not that the event loop was busy: the socket is tried once more.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import socket
 import ssl
 import struct
 import weakref
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from urllib.parse import unquote
 
 import hpack
@@ -33,6 +35,7 @@ MAX_HEADER_BYTES = 64 << 10
 MAX_STREAM = (1 << 31) - 1
 CLOSED = "closed connection without response"
 NOT_GRPC = "the answer is not gRPC; is this etcd's client port?"
+WATCH, RENEWAL = "Watch/Watch", "Lease/LeaseKeepAlive"  # the methods with streams
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, RST_STREAM, SETTINGS = 0, 1, 3, 4
 PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = 6, 7, 8, 9
@@ -52,12 +55,16 @@ class CallFailed(Exception):
         self.code = code
 
 
+class _GoneAway(ConnectionError):
+    """The server closes the connection, and the call can be repeated on another one."""
+
+
 def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
     return _FRAME.pack(len(payload) << 8 | kind, flags, stream) + payload
 
 
 @functools.lru_cache(128)
-def _request_headers(scheme: str, endpoint: Endpoint, method: str, is_watch: bool) -> bytes:
+def _request_headers(scheme: str, endpoint: Endpoint, method: str) -> bytes:
     host, port = endpoint
     headers = {
         ":method": "POST",
@@ -67,7 +74,7 @@ def _request_headers(scheme: str, endpoint: Endpoint, method: str, is_watch: boo
         "content-type": "application/grpc",
         "te": "trailers",
     }
-    if is_watch:
+    if method == WATCH:
         # A member that is cut off from the others ends such a watch. Any other one would stay open, without changes.
         headers["hasleader"] = "true"
     # without indexing, the same bytes serve every connection
@@ -91,6 +98,7 @@ class Connection:
         self._received_bytes = 0  # since the last WINDOW_UPDATE
         self._is_closing = False
         self._stream = -1
+        self._method = ""
         self._body = bytearray()
         self._is_last_block = False
         self._ending: Exception | None = None  # why the call gets no further message
@@ -107,21 +115,42 @@ class Connection:
             return False
         return not self._is_closing and self._stream < MAX_STREAM
 
-    async def send(
-        self, method: str, message: bytes, timeout_s: float, *, is_watch: bool = False
-    ) -> None:
-        """Begins a call. Its last bytes leave with `receive`."""
+    async def call(self, method: str, request: bytes, timeout_s: float) -> bytes:
+        """Returns the answer to one request."""
+        # etcd's proxy cancels a renewal when its stream ends, and repeats it by itself until then
+        is_stream = method == RENEWAL
+        self.begin(method)
+        await self.send(request, timeout_s, is_last=not is_stream)
+        answers = await self.receive(timeout_s)
+        if is_stream:
+            await self._finish(timeout_s)
+        return answers[0]
+
+    async def _finish(self, timeout_s: float) -> None:
+        """Ends the stream of an answered call, and waits until the server has done so too."""
+        self._unsent += frame(DATA, END_STREAM, self._stream)
+        with contextlib.suppress(OSError, CallFailed):
+            await self.receive(timeout_s)
+        self._is_closing |= not isinstance(self._ending, CallFailed)
+        self._ending = None
+
+    def begin(self, method: str) -> None:
+        """Begins a call."""
         self._stream += 2
+        self._method = method
         self._stream_window, self._body, self._ending = self._first_window, bytearray(), None
-        headers = _request_headers(*self._origin, method, is_watch)
+        headers = _request_headers(*self._origin, method)
         self._unsent += frame(HEADERS, END_HEADERS, self._stream, headers)
+
+    async def send(self, message: bytes, timeout_s: float, *, is_last: bool = False) -> None:
+        """Sends a message of the call. Its last bytes leave with `receive`."""
         rest = memoryview(_MESSAGE.pack(0, len(message)) + message)
         while rest:
             size = min(len(rest), MAX_FRAME_BYTES, self._window, self._stream_window)
             if size <= 0:
                 await self._read_more(timeout_s)
                 continue
-            flags = END_STREAM if size == len(rest) and not is_watch else 0
+            flags = END_STREAM if size == len(rest) and is_last else 0
             self._unsent += frame(DATA, flags, self._stream, bytes(rest[:size]))
             self._window -= size
             self._stream_window -= size
@@ -186,6 +215,8 @@ class Connection:
         except _WOULD_BLOCK:
             if len(data) == len(self._unparsed):
                 return False
+        except ConnectionResetError:  # the answer may have come just before
+            is_open = False
         try:
             self._unparsed = self._parse(data)
         except (hpack.HPACKError, struct.error, IndexError, ValueError):
@@ -232,9 +263,12 @@ class Connection:
             self._stream_window += window - self._first_window
             self._first_window = window
             self._unsent += frame(SETTINGS, ACK, 0)
-        elif kind == GOAWAY:  # also ends a watch, which would delay the shutdown of etcd
+        elif kind == GOAWAY:
             self._is_closing = True
-            self._end(ConnectionError("etcd closes the connection"))
+            last_accepted = int.from_bytes(payload[:4]) & MAX_STREAM
+            # a watch would delay the shutdown of etcd
+            if self._stream > last_accepted or self._method == WATCH:
+                self._end(_GoneAway("etcd closes the connection"))
 
     def _on_stream_frame(self, kind: int, flags: int, payload: bytes, is_current: bool) -> None:
         """*is_current*: the frame belongs to this call. No call waits for the trailers after its answer."""
@@ -286,10 +320,18 @@ class Connections:
     ) -> bytes:
         """Returns the answer to a request. Raises OSError, CallFailed."""
         await trio.lowlevel.checkpoint_if_cancelled()
-        connection = self._take_idle(endpoint) or await self.connect(endpoint, timeout_s)
+        if (idle := self._take_idle(endpoint)) is not None:
+            with contextlib.suppress(_GoneAway), self._using(endpoint, idle):
+                return await idle.call(method, request, timeout_s)
+        connection = await self.connect(endpoint, timeout_s)
+        with self._using(endpoint, connection):
+            return await connection.call(method, request, timeout_s)
+
+    @contextlib.contextmanager
+    def _using(self, endpoint: Endpoint, connection: Connection) -> Iterator[None]:
+        """Keeps a connection for the next call, unless the block fails."""
         try:
-            await connection.send(method, request, timeout_s)
-            answers = await connection.receive(timeout_s)
+            yield
         except BaseException as error:
             connection.close()
             if isinstance(error, OSError):
@@ -297,7 +339,6 @@ class Connections:
                     other.close()
             raise
         self._idle.setdefault(endpoint, []).append(connection)
-        return answers[0]
 
     def _take_idle(self, endpoint: Endpoint) -> Connection | None:
         idle = self._idle.get(endpoint)

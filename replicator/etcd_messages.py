@@ -167,7 +167,12 @@ WATCH = Method(
         create_request=(1, MessageType(key=_KEY, range_end=_RANGE_END, start_revision=(3, int)))
     ),
     MessageType(
-        canceled=(4, int), compact_revision=(5, int), cancel_reason=(6, str), events=(11, [_EVENT])
+        header=_HEADER,
+        created=(3, int),
+        canceled=(4, int),
+        compact_revision=(5, int),
+        cancel_reason=(6, str),
+        events=(11, [_EVENT]),
     ),
 )
 METHODS = {

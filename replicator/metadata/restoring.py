@@ -175,6 +175,7 @@ class Restorer:
             self._cache.forget_revisions()
             self._cache.set_history(name)
         self._since_s = None
+        self._etcd.end_watches()
         self._metadata.read_names_again()
         self._node.on_restored()
 

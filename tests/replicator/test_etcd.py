@@ -332,7 +332,7 @@ def test_etcd_with_users_and_roles_is_named_as_the_cause(own_etcd, tmp_path, tls
 
 
 def test_requests_and_watches_leave_two_silent_members(own_etcd, monkeypatch):
-    monkeypatch.setattr("replicator.etcd.WATCH_IDLE_S", (600, 600))
+    monkeypatch.setattr("replicator.etcd.WATCH_TEST_S", (600, 600))
     cluster = own_etcd(5)
 
     async def body():
@@ -370,7 +370,7 @@ def test_a_request_outlasts_an_election_and_the_silent_members(count):
 
 
 def test_watch_ends_when_its_member_has_no_leader(own_etcd, monkeypatch):
-    monkeypatch.setattr("replicator.etcd.WATCH_IDLE_S", (600, 600))
+    monkeypatch.setattr("replicator.etcd.WATCH_TEST_S", (600, 600))
     cluster = own_etcd(2)
 
     async def kill_the_other(_):

@@ -2,6 +2,7 @@
 
 import random
 import socket
+from unittest import mock
 
 import hpack
 import pytest
@@ -57,6 +58,7 @@ async def call(connections, theirs, answer, seed=0, ends=False):
 
 def receive(answer, seed=0):
     connections = Connections(None)
+    connections.connect = mock.AsyncMock(side_effect=ConnectionRefusedError)
     with connect(connections)[1] as theirs:
         return trio.run(call, connections, theirs, answer, seed, True)
 
@@ -147,3 +149,21 @@ def test_a_timeout_closes_idle_connections_of_its_endpoint():
         assert [ours.fileno() < 0 for ours, _ in pairs] == [False, True, True, True]
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+@pytest.mark.parametrize("last_accepted", [1, h2.MAX_STREAM])
+def test_an_accepted_call_is_answered_after_goaway(last_accepted):
+    goaway = frame(h2.GOAWAY, 0, 0, last_accepted.to_bytes(4) + bytes(4))
+    for seed in range(10):
+        assert receive(goaway + PLAIN, seed) == b"abc"
+
+
+def test_a_call_that_goaway_refuses_gets_a_new_connection():
+    async def reconnect(endpoint, timeout_s):
+        server.sendall(PLAIN)
+        return Connection(ours, endpoint)
+
+    connections, (ours, server) = Connections(None), socket.socketpair()
+    connections.connect = reconnect
+    with server, connect(connections)[1] as theirs:
+        assert trio.run(call, connections, theirs, frame(h2.GOAWAY, 0, 0, bytes(8))) == b"abc"

@@ -6,18 +6,21 @@ process dies.
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import http.client
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 from replicator.transport.tls import CA, CERTIFICATE, KEY, TlsContexts
 from tests.support.services.rgw import free_ports
-from tests.support.waiting import DEADLINE_S, PROGRAM_S
+from tests.support.waiting import DEADLINE_S, PROGRAM_S, wait_until
 
 PR_SET_PDEATHSIG = 1
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -28,6 +31,26 @@ def why_not() -> str | None:
     if shutil.which("etcd") is None:
         return "etcd is not installed: apt-get install etcd-server etcd-client"
     return None
+
+
+def _start(arguments: list[str], log_path: Path) -> subprocess.Popen[bytes]:
+    parent = os.getpid()
+
+    def die_with_parent() -> None:
+        _libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+        if os.getppid() != parent:
+            os._exit(1)
+
+    with log_path.open("ab") as log:
+        return subprocess.Popen(
+            arguments, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd="/",
+            preexec_fn=die_with_parent,
+        )  # fmt: skip
+
+
+def _is_listening(endpoint: tuple[str, int]) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(endpoint) == 0
 
 
 class Member:
@@ -76,18 +99,22 @@ class Member:
 
     def again(self) -> None:
         """Restarts the member with its data."""
-        parent = os.getpid()
+        self._process = _start(self._arguments, self._base / "log")
 
-        def die_with_parent() -> None:
-            _libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-            if os.getppid() != parent:
-                os._exit(1)
+    @property
+    def pid(self) -> int:
+        assert self._process is not None
+        return self._process.pid
 
-        with (self._base / "log").open("ab") as log:
-            self._process = subprocess.Popen(
-                self._arguments, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd="/",
-                preexec_fn=die_with_parent,
-            )  # fmt: skip
+    def metric(self, start: str, having: str = "") -> float:
+        """Returns the sum of the metrics whose lines begin with *start*, and contain *having*."""
+        connection = http.client.HTTPConnection(self.host, self.client_port, timeout=DEADLINE_S)
+        with contextlib.closing(connection):
+            connection.request("GET", "/metrics")
+            lines = connection.getresponse().read().decode().splitlines()
+        return sum(
+            float(line.split()[-1]) for line in lines if line.startswith(start) and having in line
+        )
 
     def kill(self) -> None:
         """Kills the member with SIGKILL."""
@@ -171,6 +198,19 @@ class EtcdCluster:
     def url(self) -> str:
         """The etcd URL in the form that `--cluster` expects, without the cluster's name."""
         return f"{self._scheme}://" + ",".join(f"{host}:{port}" for host, port in self.endpoints)
+
+    @contextlib.contextmanager
+    def proxy(self) -> Iterator[tuple[str, int]]:
+        """Runs `etcd grpc-proxy` before the members, and yields its endpoint."""
+        host, port = endpoint = self.members[0].host, free_ports(1)[0]
+        arguments = ["etcd", "grpc-proxy", "start", "--listen-addr", f"{host}:{port}"]
+        arguments += ["--endpoints", self.url.partition("//")[2]]
+        with _start(arguments, self._base / "proxy.log") as process:
+            try:
+                wait_until(lambda: _is_listening(endpoint), "etcd's proxy")
+                yield endpoint
+            finally:
+                process.kill()
 
     def etcdctl(self, *arguments: str) -> str:
         """Runs etcdctl on the first member, and returns its output."""

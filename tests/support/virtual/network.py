@@ -80,12 +80,18 @@ class _Watch:
         self._network, self._is_connected, self._model = network, is_connected, network.etcd.model
         self.start, self.end = start, end
         self.changes: list[Kv] = []
+        self._answers: list[dict[str, Any]] = []
         self.moved = trio.Event()
 
     def add(self, changes: list[Kv]) -> None:
         self.changes += [kv for kv in changes if self.start <= kv.key < self.end]
         if self.changes:
             self.moved.set()
+
+    async def send(self, test: bytes, timeout_s: float) -> None:
+        header = {"revision": self._model.revision}
+        self._answers.append({"header": header, "created": True, "canceled": True})
+        self.moved.set()
 
     async def receive(self, timeout_s: float) -> list[bytes]:
         with trio.move_on_after(timeout_s):
@@ -105,8 +111,9 @@ class _Watch:
         for key, value, revision in self.changes:
             kv = {"key": key, "value": value or b"", "mod_revision": revision}
             events.append({"type": "DELETE" if value is None else "PUT", "kv": kv})
-        self.changes, self.moved = [], trio.Event()
-        return [WATCH.answer.encode({"events": events})] if events else []
+        answers = [*self._answers, {"events": events}] if events else self._answers
+        self.changes, self._answers, self.moved = [], [], trio.Event()
+        return list(map(WATCH.answer.encode, answers))
 
     def close(self) -> None:
         self._network.etcd.watches.remove(self)
