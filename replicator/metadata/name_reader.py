@@ -2,7 +2,7 @@
 
 Invariants:
 - A lookup and an open see every change that was acknowledged before they began, on any node. Only the attributes of a
-  directory, and stat() after a listing, may be up to *cache_s* old.
+  directory, and stat() after a listing (also replicator.metadata.scans), may be up to *cache_s* old.
 - A lookup reads the name and, in the same request, all directory names above it. If a directory has been replaced, the
   answer is the inode to which the path leads now.
 """
@@ -11,14 +11,14 @@ from __future__ import annotations
 
 import errno
 import stat
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 import trio
 
 from fs.errors import FsError
 from fs.fuse.pending_calls import PendingCalls
 from fs.metadata.database import FIRST_COOKIE
-from fs.threads import let_others_run
+from fs.threads import in_parts, let_others_run
 from fs.types import ROOT_NUMBER, Attr, DirEntry, InodeNumber
 from replicator.metadata.inodes import Inodes
 from replicator.metadata.listings import LEARNED_AT_ONCE
@@ -34,10 +34,11 @@ from replicator.metadata.records import (
     time_key,
     where_key,
 )
-from replicator.metadata.transactions import Transactions
+from replicator.metadata.transactions import KEYS_PER_READ, Transactions
 
 CACHE_S = 1.0
 MAX_KEPT_NAMES = 1000  # in a directory, for the time when etcd is unreachable
+LARGE_S = 600.0  # a directory with more is not counted again for this long
 MAX_PATH_NAMES = 38  # read together with a name and with their times, in one transaction of etcd
 MAX_LEVELS = 4096
 
@@ -62,6 +63,7 @@ class NameReader:
         self._cache_s = cache_s
         self._read_s: dict[InodeNumber, float] = {}  # inodes: when their attributes were read
         self._listed_s: dict[InodeNumber, float] = {}  # directories: when all their names were read
+        self._large_s: dict[InodeNumber, float] = {}  # directories: when they had too many names
         self.in_use_s: dict[InodeNumber, float] = {}  # directories: when they were used last
         # directories that a path reached, but that others have moved
         self._moved: set[InodeNumber] = set()
@@ -231,6 +233,22 @@ class NameReader:
         await self._read_keys(map(name_key, places))
         self._note_time(self._read_s, inos, now_s)
 
+    async def read_in(self, directories: Mapping[InodeNumber, Place], name: bytes) -> float:
+        """Reads a name in many directories, and those of them that are about to expire. Raises EtcdError.
+
+        Returns the time until which all of that counts as recent.
+        """
+        now_s = trio.current_time()
+        old_s = now_s - self._cache_s / 2
+        old = [ino for ino in directories if self._read_s.get(ino, float("-inf")) <= old_s]
+        since_s = min((self._read_s[ino] for ino in directories.keys() - old), default=now_s)
+        keys = [name_key(directories[ino]) for ino in old]
+        keys += (name_key((ino, name)) for ino in directories)
+        async for part in in_parts(keys, KEYS_PER_READ):
+            await self._read_keys(part)
+            await self._read_details(list(part), [], now_s)
+        return since_s + self._cache_s
+
     def _knows_names_of(self, ino: InodeNumber) -> bool:
         return {*self._cache.places(ino)} == {*self._cache.where(ino)}
 
@@ -254,15 +272,20 @@ class NameReader:
         """Reads the names of a directory, to answer from them while etcd is unreachable. Raises EtcdError.
 
         Reads only names that have changed. Skips large directories, because every node would read all files that the
-        others save there.
+        others save there. etcd loads all names to find the changed ones, so they are counted first.
         """
-        if self._is_recent(self._listed_s, directory):
-            return
+        now_s = trio.current_time()
+        is_large = now_s < self._large_s.get(directory, float("-inf")) + LARGE_S
         head, before = names_head(directory), self._cache.listed_revision(directory) or 0
-        if not before and await self._transactions.count(head) > MAX_KEPT_NAMES:
+        if (is_large and not before) or self._is_recent(self._listed_s, directory):
             return
-        found, count, revision = await self._transactions.read_changed(head, before, MAX_KEPT_NAMES)
+        count = await self._transactions.count(head)
+        if count <= MAX_KEPT_NAMES:
+            found, count, revision = await self._transactions.read_changed(
+                head, before, MAX_KEPT_NAMES
+            )
         if count > MAX_KEPT_NAMES:
+            self._note_time(self._large_s, [directory], now_s)
             with self._index.transaction():
                 self._cache.forget_listing(directory)
             return

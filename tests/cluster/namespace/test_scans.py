@@ -1,0 +1,40 @@
+"""A job looks for a marker in each of its checkpoints, while another node changes them."""
+
+import os
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+COUNT = 16
+
+
+def test_a_scan_reads_ahead_and_keeps_close_to_open(nodes):
+    nodes.settings = "directory_cache_s = 10\nreplicas = 0\n"
+    writer, reader = (nodes.add(name).path / "run" for name in "ab")
+    markers = [f"job-{number}/state.json" for number in range(COUNT)]
+    for marker in markers:
+        (writer / marker).parent.mkdir(parents=True)
+        (writer / marker).write_text("old")
+    late, rewritten, replaced, deleted, polled, shared, claimed, relisted = markers[-8:]
+    (writer / late).unlink()
+
+    os.listdir(reader)
+    assert all((reader / marker).exists() for marker in markers[:-8])
+    (writer / late).write_text("new")
+    (writer / rewritten).write_text("longer")
+    (writer / "next").write_text("other")
+    (writer / "next").rename(writer / replaced)
+    for marker in (deleted, polled, shared, claimed, relisted):
+        (writer / marker).unlink()
+
+    assert (reader / late).exists()
+    assert (reader / rewritten).read_text() == "longer"
+    assert (reader / replaced).read_text() == "other"
+    with pytest.raises(FileNotFoundError):
+        (reader / deleted).read_text()
+    assert [(reader / polled).exists() for _ in range(2)] == [True, False]
+    with ThreadPoolExecutor() as other_thread:
+        assert not other_thread.submit((reader / shared).exists).result()
+    open(reader / claimed, "x").close()
+    os.listdir(reader)
+    assert not (reader / relisted).exists()
