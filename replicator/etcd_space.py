@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 from collections import deque
 
 import trio
@@ -26,6 +27,7 @@ log = logging.getLogger("ckptfs.cluster")
 
 CHECK_INTERVAL_S = 5.0
 COMPACT_INTERVAL_S = 300.0
+QUOTA_READS_PER_S = 1  # by all other nodes together: etcd renders all its metrics for each
 GROWTH_BYTES = 64 << 20
 DEFAULT_QUOTA_BYTES = 2 << 30
 ALL_CLUSTERS = b"/ckptfs/"
@@ -51,6 +53,7 @@ class EtcdSpace:
         self._membership = membership
         self._revisions: deque[int] = deque(maxlen=round(COMPACT_INTERVAL_S / CHECK_INTERVAL_S))
         self._min_used_bytes = 0  # since the last compaction
+        self._quota_due_s = -math.inf
         self.status: DatabaseStatus | None = None
         self.quota_bytes: int | None = None
 
@@ -68,7 +71,7 @@ class EtcdSpace:
         was_full = self.status is not None and self.status.is_full
         status = self.status = await self._etcd.status()
         if self.quota_bytes is None or 2 * status.used_bytes > self.quota_bytes:  # it can be raised
-            self.quota_bytes = await self._etcd.quota_bytes() or self.quota_bytes
+            await self._read_quota()
         if status.is_full and not was_full:
             log.error("etcd is out of space: %s", REMEDY)
         shared_free_bytes = None
@@ -91,6 +94,12 @@ class EtcdSpace:
         if is_urgent or not await self._etcd.has_keys_outside(ALL_CLUSTERS):
             with contextlib.suppress(Compacted):  # by another node
                 await self._etcd.compact(revision)
+
+    async def _read_quota(self) -> None:
+        now_s = trio.current_time()
+        if self._membership.is_elected or now_s >= self._quota_due_s:
+            self._quota_due_s = now_s + len(self._membership.members) / QUOTA_READS_PER_S
+            self.quota_bytes = await self._etcd.quota_bytes() or self.quota_bytes
 
     def _revision_to_compact(self, status: DatabaseStatus, *, was_full: bool) -> int | None:
         """Returns the revision before which to compact now, or None."""

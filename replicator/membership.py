@@ -3,7 +3,8 @@
 Invariants:
 - Each live node has a record in etcd that is bound to a lease. When the lease expires, or a probe ends it
   (replicator.probes), all other nodes consider it dead. It returns with a new lease.
-- All nodes watch the records. So the larger the cluster, the less often a node publishes changes of mere statistics.
+- All nodes watch the records, and a save changes the statistics of all. So nodes take turns to publish mere statistics:
+  etcd sends a bounded number of them in a second, whatever the size of the cluster.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 import logging
 import math
 import time
+import zlib
 from typing import Protocol
 
 import msgspec
@@ -24,7 +26,8 @@ log = logging.getLogger("ckptfs.cluster")
 
 RENEWALS_PER_LEASE = 4
 FOUND_DEAD_S = 2.0  # how long the result of another node's probe counts
-STATISTICS_PER_S = 20  # updates by all nodes together
+STATISTICS_PER_S = 1000  # messages to all nodes together
+FAILURES_PER_S = 20  # updates by all nodes together that name unreachable nodes
 VALID_SHARE = 0.75  # a node relies on its lease for this share of its duration after a renewal
 
 
@@ -33,8 +36,19 @@ def boot_time_s() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
+def has_turn(node: str, members: int, before_s: float, now_s: float) -> bool:
+    """Returns whether a node's turn to publish statistics has come since its renewal at *before_s*."""
+    period_s = max(1, members) ** 2 / STATISTICS_PER_S
+    phase = zlib.crc32(node.encode()) / (1 << 32)
+    return math.floor(before_s / period_s + phase) != math.floor(now_s / period_s + phase)
+
+
 def needs_update(
-    published: NodeRecord | None, record: NodeRecord, age_s: float, members: int
+    published: NodeRecord | None,
+    record: NodeRecord,
+    age_s: float,
+    members: int,
+    is_turn: bool = False,
 ) -> bool:
     """Returns whether a node should publish *record*, having published another one *age_s* ago."""
     if published is None:
@@ -43,7 +57,8 @@ def needs_update(
     statistics = {name: getattr(record, name) for name in names}
     if msgspec.structs.replace(published, **statistics) != record:
         return True
-    return published != record and age_s >= members / STATISTICS_PER_S
+    has_failures = published.unreachable != record.unreachable and age_s >= members / FAILURES_PER_S
+    return has_failures or (is_turn and published != record)
 
 
 class LocalNode(Protocol):
@@ -79,7 +94,7 @@ class Membership:
         self._has_left = False
         self._valid_until_s = 0.0
         self._published: NodeRecord | None = None
-        self._published_s = 0.0
+        self._published_s = self._renewed_s = 0.0
         self.lease = 0
         self.granted_ns = 0
         self._lapsed_s = -math.inf  # when this node last found that its lease had ended
@@ -137,7 +152,9 @@ class Membership:
         self._valid_until_s = began_s + self._lease_s * VALID_SHARE
         record = self._local.describe()
         now_s = trio.current_time()
-        if needs_update(self._published, record, now_s - self._published_s, len(self.members)):
+        members, before_s, self._renewed_s = len(self.members), self._renewed_s, now_s
+        is_turn = has_turn(self._node, members, before_s, now_s)
+        if needs_update(self._published, record, now_s - self._published_s, members, is_turn):
             await self._etcd.txn(Txn().put(node_key(self._node), encode(record), self.lease))
             self._published, self._published_s = record, now_s
 

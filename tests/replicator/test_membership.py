@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from fs.metadata.database import Index
 from replicator.cluster_state import ClusterState
 from replicator.etcd import Etcd, Kv
-from replicator.membership import Membership, needs_update
+from replicator.membership import STATISTICS_PER_S, Membership, has_turn, needs_update
 from replicator.schema import NodeRecord, encode, node_key
 from tests.support.nodes.etcd_model import FixedNode
 from tests.support.services.etcd import EtcdCluster
@@ -38,6 +38,17 @@ def test_statistics_are_published_less_often_in_large_clusters() -> None:
     assert needs_update(RECORD, fuller, 0.2, 2)
     assert not needs_update(RECORD, fuller, 5.0, 1000)
     assert needs_update(RECORD, fuller, 60.0, 1000)
+
+
+@pytest.mark.parametrize("members", [3, 128, 1000])
+def test_nodes_take_turns_to_publish_statistics(members: int) -> None:
+    def publishing(seconds: float) -> int:
+        turns = (has_turn(f"n{node}", members, 7.0, 7.0 + seconds) for node in range(members))
+        fuller = replace(RECORD, used_bytes=20)
+        return sum(needs_update(RECORD, fuller, 1e9, members, is_turn) for is_turn in turns)
+
+    assert publishing(10) * members < 2 * 10 * STATISTICS_PER_S
+    assert publishing(members**2 / STATISTICS_PER_S + 0.001) == members
 
 
 @pytest.mark.services
