@@ -3,7 +3,8 @@
 Invariants:
 - Services differ: they check a condition, ignore it, refuse it, or want the ETag without quotes (Ceph). So a HEAD
   request compares the ETag first. The condition closes the gap between the two requests where the service checks it.
-- The HEAD request is left out only for new objects, after the service has shown that it checks If-None-Match.
+- The HEAD request is left out only for new objects, after the service has shown that it checks If-None-Match
+  for that operation. Ceph 16 checks it for a PUT, but not when it completes a multipart upload.
 - A weaker form of a condition is remembered only after a request has succeeded with it.
 """
 
@@ -23,6 +24,8 @@ from fs.storage.base import (
 )
 from fs.storage.s3.boto3_client import S3Client, etag_text
 
+COMPLETE = "complete_multipart_upload"
+
 
 class ConditionalRequests:
     """The requests of *client* that change objects."""
@@ -31,6 +34,7 @@ class ConditionalRequests:
         self._client = client
         self._forms: dict[tuple[str, bool], int] = {}  # (operation, creates) -> first form to try
         self.checks_absence: bool | None = None  # None: not tried yet
+        self.checks_completions = False
 
     def require(self, key: str, expect: str | None) -> None:
         """Raises KeyTaken unless the key has the expected ETag."""
@@ -49,7 +53,8 @@ class ConditionalRequests:
             return self._client.call(operation, key, **parameters)
         kind = operation, expect == ABSENT
         first = self._forms.get(kind, 0)
-        if kind != ("put_object", True) or first or not self.checks_absence:
+        checks = {"put_object": self.checks_absence, COMPLETE: self.checks_completions}
+        if expect != ABSENT or first or not checks.get(operation):
             self.require(key, expect)
         forms = [{"IfMatch": f'"{expect}"'}, {"IfMatch": expect}, {}]
         if expect == ABSENT:
@@ -77,3 +82,10 @@ class ConditionalRequests:
                 self.checks_absence = False
                 return answer
         return None
+
+    def probe_completion(self, key: str, **parameters: Any) -> None:
+        """Completes an upload over an existing object, to see whether the service refuses that. Raises StoreError."""
+        try:
+            self._client.call(COMPLETE, key, IfNoneMatch="*", **parameters)
+        except ObjectChanged:
+            self.checks_completions = True

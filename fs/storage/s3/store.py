@@ -10,6 +10,7 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -38,7 +39,7 @@ from fs.storage.base import (
 from fs.storage.nested_stores import prefixes_above
 from fs.storage.object_metadata import foreign_metadata, is_symlink
 from fs.storage.s3.boto3_client import S3Client, content_range, etag_text, with_parts
-from fs.storage.s3.conditions import ConditionalRequests
+from fs.storage.s3.conditions import COMPLETE, ConditionalRequests
 from fs.storage.s3.listing import AFTER, S3Listing, nanoseconds
 from fs.storage.s3.minio_versions import existing_prefixes, move_old_versions
 from fs.storage.s3.options import MAX_COPY_BYTES, S3Options
@@ -55,6 +56,10 @@ LIMITS = Limits(
 )
 COPY_PART_BYTES = 512 << 20
 COPY_THREADS = 8
+PROBE_AFTER = (
+    100  # completed uploads; the probe takes six requests, and may save one for each later upload
+)
+_PROBE_KEY = f"{HIDDEN}/condition"
 # a copy with new metadata loses these unless the request repeats them
 _KEPT_HEADERS = """CacheControl ContentDisposition ContentEncoding ContentLanguage ContentType Expires
     WebsiteRedirectLocation StorageClass""".split()
@@ -83,6 +88,7 @@ class S3Store(S3Listing):
         self._extra = {name: value for name, value in extra.items() if value}
         self._symlinks = SymlinkMarkers(self._client, self._headers(OWNER_KEY))
         self._conditions = ConditionalRequests(self._client)
+        self._completions = itertools.count()
         self._owner_version = ""  # of the owner record that was last read or written
         self._unmarked = UnmarkedSymlinks(self.head)
         self._is_owner = self._is_versioned_minio = False
@@ -254,9 +260,11 @@ class S3Store(S3Listing):
     def complete(
         self, key: str, upload_id: str, parts: list[tuple[int, str]], expect: str | None = None
     ) -> str:
+        if self._conditions.checks_absence and next(self._completions) == PROBE_AFTER:
+            self._probe_completion()
         try:
             answer = self._conditions.send(
-                "complete_multipart_upload",
+                COMPLETE,
                 key,
                 expect,
                 UploadId=upload_id,
@@ -270,6 +278,16 @@ class S3Store(S3Listing):
             raise
         # Ceph 16 returns an empty ETag
         return etag_text(answer.get("ETag", "")) or self.head(key).etag
+
+    def _probe_completion(self) -> None:
+        """Finds out whether an upload can be completed without asking first whether its key is free."""
+        with contextlib.suppress(StoreError), contextlib.ExitStack() as cleanup:
+            self.put(_PROBE_KEY, b"", {})
+            cleanup.callback(self.delete, _PROBE_KEY)
+            upload_id = self.start(_PROBE_KEY, {}, LIMITS.min_part_bytes)
+            cleanup.callback(self.abort, _PROBE_KEY, upload_id)
+            parts = with_parts([(1, self.put_part(_PROBE_KEY, upload_id, 1, b"probe"))])
+            self._conditions.probe_completion(_PROBE_KEY, UploadId=upload_id, **parts)
 
     def abort(self, key: str, upload_id: str) -> None:
         with contextlib.suppress(UploadMissing):
