@@ -496,6 +496,7 @@ class Index:
     def index_names(self) -> None:
         """Creates the SQL indexes that make `names` and subtrees fast. Only mounts that need paths of inodes do so."""
         self.db.execute("CREATE INDEX IF NOT EXISTS dentry_ino ON dentry(ino)")
+        self.db.execute("CREATE INDEX IF NOT EXISTS upload_key ON upload(key)")
         self.db.execute(
             f"CREATE INDEX IF NOT EXISTS subdirectory ON inode(parent) WHERE {IS_DIRECTORY}"
         )

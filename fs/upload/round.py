@@ -365,8 +365,11 @@ class Round:
         ):
             return False
         is_large = attr.size > transfer.sizes.single_put_bytes or found.key in self._uploads
-        if not is_large and attr.size > MAX_RELAYED_BYTES and found.key not in self._pins:
-            is_large = transfer.can_delegate(attr, is_here=False)
+        if not is_large and attr.size > MAX_RELAYED_BYTES and transfer.remote is not None:
+            # its parts may have been ordered before a replica arrived here
+            is_large = self._publisher.uploads.has_begun(found.key, attr) or (
+                found.key not in self._pins and transfer.can_delegate(attr, is_here=False)
+            )
         return is_large and self._find_copy(attr) is None
 
     async def _first_names(self, uploads: list[Difference]) -> list[Difference]:
@@ -755,13 +758,14 @@ class Round:
             for each in self._objects.of(found.ino)
             if each.key != found.key and not self._objects.is_unsure(each.key)
         )
-        if found.key.startswith(SPARE):  # another round may be about to replace its original
+        is_kept = found.size and self._publisher.schedule.book.is_kept(self._version_of(found))
+        if found.key.startswith(SPARE) or (by_keeper and is_kept):
+            # another round may be about to replace its original, or a hard link of it
             others = (
                 each for each in others if not self._publisher.differences.is_changing(each.key)
             )
         if any((each.ino, each.version) == version for each in others):
             return False
-        is_kept = found.size and self._publisher.schedule.book.is_kept(self._version_of(found))
         if self._to_copy[version] > 0 or (by_keeper and is_kept):
             return True
         if by_readers and self._transfer.holds(found.key):

@@ -38,6 +38,14 @@ class RunningUploads:
     def has(self, key: str) -> bool:
         return key in self._by_key
 
+    def has_begun(self, key: str, attr: Attr) -> bool:
+        """Returns whether a version has an upload, perhaps from an earlier round or elected node."""
+        version = attr.ino, attr.version
+        return version in self._by_key.get(key, {}) or any(
+            (entry.ino, entry.version) == version and entry.upload_id
+            for entry in self._transfer.multipart_table.of_key(key)
+        )
+
     def clear(self) -> None:
         """Forgets all uploads, after their tasks were cancelled."""
         self._by_key.clear()

@@ -183,6 +183,20 @@ def test_a_file_above_a_mebibyte_does_not_pass_the_elected_node():
     play(story, replicas=0)
 
 
+def test_a_replica_on_the_elected_node_sends_no_file_again():
+    async def story(site):
+        a, b = await site.add("ab")
+        a.parts.uploads.transfer.sizes = TransferSizes(128 << 10, 2 << 20)
+        await b.write("run/first", DATA * 10)
+        await site.until_parts(1)
+        await b.write("run/late", DATA * 5)
+        assert not (await b.ask("wait", timeout_s=600.0)).timed_out
+        await site.until_tidy()
+        assert site.done["start"].total() == site.done["complete"].total() == 2
+
+    play(story)
+
+
 @pytest.mark.parametrize(
     ("writer", "victim", "fault"),
     [
