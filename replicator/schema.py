@@ -170,6 +170,7 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=False):
         False  # it takes orders (replicator.uploads.order_messages); 0.3.0 does not
     )
     reports_copies: bool = False  # while it is elected (replicator.replication.report)
+    last_tag: int = 0  # of the messages that it knows (replicator.transport.messages)
 
 
 def encode(value: object) -> bytes:

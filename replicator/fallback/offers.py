@@ -8,29 +8,21 @@ from __future__ import annotations
 import contextlib
 import posixpath
 
-import msgspec
-
 from fs.metadata.object_table import ObjectTable
 from fs.storage.base import ObjectMissing, StoreError
 from fs.storage.object_metadata import FILE, parse_metadata
 from fs.threads import run_in_thread
-from fs.types import InodeNumber
 from replicator.fallback.plan import File, Offer
 from replicator.metadata.inodes import Inodes
 from replicator.metadata.origins import Origin
 from replicator.metadata.previous_logs import ANY_VERSION, PreviousCopy
-from replicator.metadata.records import Record, encode
+from replicator.metadata.records import Record
 from replicator.metadata.versions import closed_ns
 from replicator.replication.locations import ReplicaLocations
+from replicator.transport.messages import PreviousRequest
 from replicator.transport.peer_client import PeerClient, PeerKey
 
 ANSWER_S = 3.0
-
-
-class _PreviousRequest(msgspec.Struct, tag_field="command", tag="previous"):
-    """Sent as a command, which earlier releases refuse without closing the connection."""
-
-    previous_of: InodeNumber
 
 
 class Offers:
@@ -46,13 +38,8 @@ class Offers:
         self._peers = peers
         self._has_store = has_store
 
-    def answer(self, command: bytes) -> bytes | None:
-        """Returns the answer to another node's command; None if that asks for something else."""
-        try:
-            request = msgspec.json.decode(command, type=_PreviousRequest)
-        except msgspec.DecodeError:
-            return None
-        return encode(self._previous.get(request.previous_of))
+    def answer(self, request: PreviousRequest) -> PreviousCopy | None:
+        return self._previous.get(request.previous_of)
 
     async def newest(self, file: File) -> Offer | None:
         """Returns the newest contents that are left of a lost file, preferably those on this node."""
@@ -65,13 +52,12 @@ class Offers:
         return max(filter(None, offers), key=lambda offer: offer.closed_ns, default=None)
 
     async def of_node(self, node: str, record: Record) -> Offer | None:
-        command = msgspec.json.encode(_PreviousRequest(record.ino))
+        ask, request = self._peers.ask, PreviousRequest(record.ino)
         try:
-            data = await run_in_thread(
-                self._peers.run_command, node, command, 0, (), ANSWER_S, abandon_on_cancel=True
+            copy: PreviousCopy | None = await run_in_thread(
+                ask, node, request, PreviousCopy | None, ANSWER_S, abandon_on_cancel=True
             )
-            copy: PreviousCopy | None = msgspec.msgpack.decode(data, type=PreviousCopy | None)
-        except (StoreError, msgspec.DecodeError):
+        except StoreError:
             # an earlier release keeps only logs, and publishes them by itself
             if await self.has(PeerKey(node, record.ino, ANY_VERSION)):
                 raise StoreError(f"node {node} has a previous copy") from None

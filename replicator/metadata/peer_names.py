@@ -27,7 +27,7 @@ from fs.types import InodeNumber
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.metadata.records import Found, encode, is_head, names_head, where_key
 from replicator.metadata.store_names import StoreNames
-from replicator.transport.messages import MAX_CHUNK_BYTES
+from replicator.transport.messages import MAX_CHUNK_BYTES, NamesRequest
 from replicator.transport.peer_client import PeerClient
 
 log = logging.getLogger("ckptfs.cluster")
@@ -36,12 +36,6 @@ ANSWER_S = 3.0
 SILENT_S = 60.0
 MAX_ASKED = 8
 MAX_NAMES = 20_000  # in one answer
-
-
-class _NamesRequest(msgspec.Struct, tag_field="command", tag="names"):
-    """Sent as a command, which earlier releases refuse without closing the connection."""
-
-    directory: InodeNumber
 
 
 class _NamesAnswer(msgspec.Struct):
@@ -69,17 +63,13 @@ class PeerNames:
         self._nodes = nodes
         self._silent_until_s: dict[str, float] = {}
 
-    def answer(self, command: bytes) -> bytes | None:
-        """Returns the answer to another node's command; None if that is no request for names."""
-        try:
-            request = msgspec.json.decode(command, type=_NamesRequest)
-        except msgspec.DecodeError:
-            return None
+    def answer(self, request: NamesRequest) -> _NamesAnswer:
+        """Returns the names that this node knows in a directory."""
         revision = self._metadata.followed_revision
         names = self._cache.as_in_etcd(names_head(request.directory), MAX_NAMES)
         while len(encode(names)) > MAX_CHUNK_BYTES // 2 or len(names) == MAX_NAMES:
             names, revision = names[: len(names) // 2], 0
-        return encode(_NamesAnswer(self._cache.history(), revision, names))
+        return _NamesAnswer(self._cache.history(), revision, names)
 
     async def read(self, directory: InodeNumber) -> set[bytes]:
         """Learns the names that a directory had when the outage began, as far as other nodes know them.
@@ -105,13 +95,12 @@ class PeerNames:
         """Learns the names that one node knows. Returns whether it knows all."""
         if trio.current_time() < self._silent_until_s.get(node, -math.inf):
             return False
-        command = msgspec.json.encode(_NamesRequest(directory))
+        request = NamesRequest(directory)
         try:
-            data = await run_in_thread(
-                self._peers.run_command, node, command, 0, (), ANSWER_S, abandon_on_cancel=True
+            answer: _NamesAnswer = await run_in_thread(
+                self._peers.ask, node, request, _NamesAnswer, ANSWER_S, abandon_on_cancel=True
             )
-            answer = msgspec.msgpack.decode(data, type=_NamesAnswer)
-        except (StoreError, msgspec.DecodeError) as error:
+        except StoreError as error:
             log.warning("cannot ask node %s for names; listings may be outdated: %s", node, error)
             self._silent_until_s[node] = trio.current_time() + SILENT_S
             return False

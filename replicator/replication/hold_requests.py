@@ -3,7 +3,6 @@
 Invariants:
 - A request is recorded even if this node lacks the version: its replica or its upload may be on the way.
 - Only the publishing node names objects, because only it can keep them.
-- Requests travel as commands, which earlier releases refuse without closing the connection.
 """
 
 from __future__ import annotations
@@ -19,26 +18,16 @@ from fs.cache.pins import VersionId
 from fs.errors import FsError
 from fs.metadata.object_table import ObjectTable
 from fs.threads import in_slices
-from fs.types import InodeNumber
 from replicator.membership import Membership
 from replicator.metadata.inodes import Inodes
 from replicator.replication.store_records import StoreRecords
+from replicator.transport.messages import HoldRequest, Refused
 
 MAX_VERSIONS = 60  # in each list of a request, which has at most 6 KiB
 MAX_OBJECTS = 4  # of one version
 EXPIRY_CHECK_S = 5.0
 
-_Ino = Annotated[InodeNumber, msgspec.Meta(ge=1, le=(1 << 63) - 1)]
-_Version = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 _ObjectKey = Annotated[str, msgspec.Meta(pattern="^[^\0]+$")]
-
-
-class HoldRequest(msgspec.Struct, tag_field="command", tag="hold"):
-    """Says which versions the node *reader* has open, and which no longer. Answered by a `Holding` for each *hold*."""
-
-    reader: Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
-    hold: list[tuple[_Ino, _Version]]
-    release: list[tuple[_Ino, _Version]]
 
 
 class CopyState(enum.IntEnum):
@@ -70,19 +59,15 @@ class HoldServer:
         self._membership = membership
         self._records = records
 
-    def answer(self, command: bytes) -> bytes | None:
-        """Returns the answer to another node's command; None if that is no `HoldRequest`, or cannot be recorded."""
+    def answer(self, request: HoldRequest) -> list[Holding]:
+        """Records a request, and describes each version that it holds. Raises Refused if the index is full."""
         try:
-            return msgspec.json.encode(self.execute(msgspec.json.decode(command, type=HoldRequest)))
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, FsError):
-            return None
-
-    def execute(self, request: HoldRequest) -> list[Holding]:
-        """Records a request, and returns its answer. Raises FsError if the index is full."""
-        for version in request.release:
-            self._readers.remove(request.reader, version)
-        self._readers.add(request.reader, request.hold)
-        return [self._describe(version) for version in request.hold]
+            for version in request.release:
+                self._readers.remove(request.reader, version)
+            self._readers.add(request.reader, request.hold)
+            return [self._describe(version) for version in request.hold]
+        except FsError as error:
+            raise Refused(str(error), retry=True) from None
 
     def _describe(self, version: VersionId) -> Holding:
         if version not in self._held.read:

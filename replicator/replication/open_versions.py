@@ -19,7 +19,6 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
-import msgspec
 import trio
 
 from fs.cache.fetcher import Fetcher
@@ -36,10 +35,10 @@ from replicator.replication.hold_requests import (
     MAX_VERSIONS,
     CopyState,
     Holding,
-    HoldRequest,
     HoldServer,
 )
 from replicator.replication.locations import ReplicaLocations
+from replicator.transport.messages import HoldRequest, Refused
 from replicator.transport.peer_client import PeerClient, PeerKey
 
 log = logging.getLogger("ckptfs.fetch")
@@ -328,12 +327,11 @@ class OpenVersions:
         """Returns the answer of a node; none if it fails, or is of an earlier release."""
         try:
             if node == self._me:
-                return self._server.execute(request)
-            answer = await run_in_thread(
-                self._peers.ask_quickly, node, msgspec.json.encode(request),
+                return self._server.answer(request)
+            return await run_in_thread(
+                self._peers.ask, node, request, list[Holding],
                 abandon_on_cancel=True, limiter=self._limiter,
             )  # fmt: skip
-            return msgspec.json.decode(answer, type=list[Holding])
-        except (StoreError, FsError, ValueError, RecursionError, msgspec.DecodeError) as error:
+        except (StoreError, Refused) as error:
             log.debug("node %s does not hold the open versions: %s", node, error)
             return []

@@ -46,10 +46,10 @@ from replicator.metadata.inodes import Inodes
 from replicator.metadata.previous_logs import ANY_VERSION
 from replicator.metadata.versions import age_s
 from replicator.replication.broker import BlockKey, Broker
-from replicator.transport import messages
+from replicator.transport import earlier_forms, messages
 from replicator.transport.lateness import LATE_S
 from replicator.transport.link import Link
-from replicator.transport.messages import MAX_TEXT, AnyMessage, ProtocolError, Refused
+from replicator.transport.messages import MAX_TEXT, AnyMessage, ProtocolError, RefusalKind, Refused
 from replicator.transport.part_upload import PartSender
 from replicator.transport.peer_client import BLOCK_WAIT_S, HASH_WAIT_S
 
@@ -78,6 +78,10 @@ async def _refuse_command(message: messages.RunCommand) -> bytes | None:
     return None
 
 
+async def _refuse_question(question: messages.Question) -> object:
+    raise Refused("this node answers no questions")
+
+
 class PeerServer:
     """Answers the requests of other nodes.
 
@@ -86,6 +90,8 @@ class PeerServer:
     *rate_bytes_s*: bandwidth limit (0: none).
     *on_damage* is called with the inode and version of a file that another node reports as damaged.
     *on_command* runs a command of another node, and returns None if this node does not publish.
+    *on_question* returns the answer to a question, or raises Refused.
+    *knows* returns whether a node knows a message.
     *is_replicating* returns whether a node fetches a file as one of its holders, and not for a reader.
     *asks_again* returns whether a node repeats its request at once while a file is being hashed. 0.3.0 backs off.
     """
@@ -101,11 +107,15 @@ class PeerServer:
         rate_bytes_s: float = 0.0,
         on_damage: Callable[[int, int], None] = lambda ino, version: None,
         on_command: Callable[[messages.RunCommand], Awaitable[bytes | None]] = _refuse_command,
+        on_question: Callable[[messages.Question], Awaitable[object]] = _refuse_question,
+        knows: Callable[[str, type[messages.Message]], bool] = lambda node, kind: True,
         is_replicating: Callable[[str, int], bool] = lambda node, ino: True,
         asks_again: Callable[[str], bool] = lambda node: False,
     ) -> None:
         self._asks_again = asks_again
         self._is_replicating = is_replicating
+        self._on_question = on_question
+        self._knows = knows
         self._on_command = on_command
         self.rate_bytes_s = rate_bytes_s
         self._on_damage = on_damage
@@ -205,7 +215,9 @@ class PeerServer:
             try:
                 answer = await self._answer(link, message)
             except Refused as error:
-                answer = messages.Refusal(str(error)[:MAX_TEXT], error.retry)
+                answer = messages.Failure(error.kind, str(error)[:MAX_TEXT])
+                if not self._knows(link.peer, messages.Failure):
+                    answer = earlier_forms.as_refusal(answer)
             if answer is not None:
                 await link.send(answer)
             if self._links.statistics().tasks_waiting:
@@ -219,14 +231,8 @@ class PeerServer:
             # the broker knows files by their number in the cluster
             block = BlockKey(message.ino, message.version, message.offset)
             return messages.ReadFrom(self._broker.name_reader(block, link.peer))
-        if isinstance(message, messages.RunCommand):
-            output = await self._on_command(message)
-            if output is None:
-                raise Refused("this node does not publish", retry=True)
-            await link.send(messages.Chunk(len(output)), output)
-            return None
-        if isinstance(message, messages.FetchSmall):
-            body = msgspec.msgpack.encode([self._read_small(*file) for file in message.files])
+        if isinstance(message, messages.Question | messages.RunCommand | messages.FetchSmall):
+            body = await self._body_for(message)
             await link.send(messages.Chunk(len(body)), body)
             return None
         if not isinstance(message, messages.FileRequest):
@@ -246,6 +252,21 @@ class PeerServer:
         elif isinstance(message, messages.ReportDamage):
             self._on_damage(ino, version)
         return messages.Done()
+
+    async def _body_for(
+        self, message: messages.Question | messages.RunCommand | messages.FetchSmall
+    ) -> bytes:
+        """Returns the encoded answer to a request. Raises Refused."""
+        if isinstance(message, messages.FetchSmall):
+            return msgspec.msgpack.encode([self._read_small(*file) for file in message.files])
+        if not isinstance(message, messages.RunCommand):
+            return msgspec.msgpack.encode(await self._on_question(message))
+        if (question := earlier_forms.question_in(message)) is not None:
+            answer = await self._on_question(question)
+            return bytes(earlier_forms.answer_encoding(question).encode(answer))
+        if (output := await self._on_command(message)) is None:
+            raise Refused("this node does not publish", retry=True)
+        return output
 
     @contextlib.contextmanager
     def _open(self, ino: int, version: int) -> Iterator[tuple[int, int]]:
@@ -373,7 +394,7 @@ class PeerServer:
                 await self._compute_digests(ino, version)
             digests = self._known_digests(ino, version)
             if digests is None and waiting.cancelled_caught:
-                raise Refused(messages.STILL_HASHING, retry=True)
+                raise Refused("its checksums are not known yet", RefusalKind.HASHING)
         if digests is None:
             raise Refused("its checksums cannot be computed now", retry=True)
         return messages.Description(digests.size, digests.block_bytes, digests.blocks)

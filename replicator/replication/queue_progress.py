@@ -7,22 +7,14 @@ from __future__ import annotations
 
 import contextlib
 
-import msgspec
-
 from fs.storage.base import StoreError
 from fs.threads import run_in_thread
-from fs.types import InodeNumber
 from replicator.replication.copier import ReplicaCopier
 from replicator.replication.locations import ReplicaLocations
+from replicator.transport.messages import ProgressRequest
 from replicator.transport.peer_client import PeerClient
 
 ANSWER_S = 3.0
-
-
-class _ProgressRequest(msgspec.Struct):
-    """Sent as a command, which earlier releases refuse without closing the connection."""
-
-    queued_inode: InodeNumber
 
 
 class QueueProgress:
@@ -35,27 +27,22 @@ class QueueProgress:
         self._locations = locations
         self._peers = peers
 
-    def answer(self, command: bytes) -> bytes | None:
-        """Returns the answer to another node's command; None if that is no request for progress."""
-        try:
-            request = msgspec.json.decode(command, type=_ProgressRequest)
-        except msgspec.DecodeError:
-            return None
-        return msgspec.json.encode(self._copier.progress_towards(request.queued_inode))
+    def answer(self, request: ProgressRequest) -> int | None:
+        return self._copier.progress_towards(request.queued_inode)
 
     async def ask(self, ino: int) -> dict[str, int]:
         """Returns a counter for each node that has a file in its queue. It changes while that queue advances."""
         record, names = self._locations.record(ino), self._locations.arenas()
         if record is None:
             return {}
-        command = msgspec.json.encode(_ProgressRequest(record.ino))
+        request = ProgressRequest(record.ino)
         lacking = {*record.holders} - self._locations.copies(record)
         counters = {}
         for node in [names[arena] for arena in lacking if arena in names]:
-            with contextlib.suppress(StoreError, msgspec.DecodeError):
-                data = await run_in_thread(
-                    self._peers.run_command, node, command, 0, (), ANSWER_S, abandon_on_cancel=True
+            with contextlib.suppress(StoreError):
+                counter = await run_in_thread(
+                    self._peers.ask, node, request, int | None, ANSWER_S, abandon_on_cancel=True
                 )
-                if (counter := msgspec.json.decode(data, type=int | None)) is not None:
+                if counter is not None:
                     counters[node] = counter
         return counters

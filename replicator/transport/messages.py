@@ -7,6 +7,8 @@ Invariants:
   the memory of two messages at most.
 - Both sides begin with Hello. Then the client sends one request at a time, and the server answers it. If that is not
   possible, the client closes the connection, so an answer always belongs to the last request.
+- A new message gets the next tag. A node publishes its LAST_TAG, and gets no later message: it would close the
+  connection. replicator.transport.earlier_forms has what releases up to 0.4.0 get instead.
 
 A frame consists of MAGIC, the length of the message, its XXH3-64 checksum, and the message (msgpack). After a Chunk
 follow the bytes that it announces.
@@ -14,14 +16,16 @@ follow the bytes that it announces.
 
 from __future__ import annotations
 
+import enum
 import struct
-from typing import Annotated
+from typing import Annotated, cast, get_args
 
 import msgspec
 import xxhash
 
 from fs.errors import CkptfsError
 from fs.storage.checksums import DIGEST_BYTES, MAX_BLOCKS, MIN_BLOCK_BYTES
+from fs.storage.pace import MAX_HALVINGS
 from fs.types import InodeNumber
 
 VERSION = 6
@@ -40,8 +44,7 @@ MAX_GROUPS = 256
 SMALL_FILE_BYTES = 64 << 10
 MAX_SMALL_FILES = 32  # in one request
 MAX_KEY = 1024  # characters; object keys have at most so many bytes
-# the reason of a Refusal while a file is being hashed; clients recognise it
-STILL_HASHING = "its checksums are not known yet"
+MAX_ORDERS = 128  # for one node at a time
 
 _Ino = Annotated[InodeNumber, msgspec.Meta(ge=1, le=(1 << 63) - 1)]
 _Version = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
@@ -51,18 +54,31 @@ _Text = Annotated[str, msgspec.Meta(max_length=MAX_TEXT)]
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
 _Digest = Annotated[bytes, msgspec.Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
 _Id = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
+Halvings = Annotated[float, msgspec.Meta(ge=0, le=MAX_HALVINGS)]
 
 
 class ProtocolError(CkptfsError):
     """A peer violated the protocol; the connection ends."""
 
 
-class Refused(Exception):
-    """A request cannot be fulfilled. *retry*: it may succeed later."""
+class RefusalKind(enum.IntEnum):
+    """Why a request cannot be fulfilled."""
 
-    def __init__(self, reason: str, *, retry: bool = False) -> None:
+    MISSING = 0  # a retry cannot help
+    TEMPORARY = 1
+    HASHING = 2  # the checksums of the file are being computed
+    STORE = 3  # the object store refuses this node
+
+
+class Refused(Exception):
+    """A request cannot be fulfilled. *retry* is short for the *kind* TEMPORARY."""
+
+    def __init__(
+        self, reason: str, kind: RefusalKind = RefusalKind.MISSING, *, retry: bool = False
+    ) -> None:
         super().__init__(reason)
-        self.retry = retry
+        self.kind = RefusalKind.TEMPORARY if retry else kind
+        self.retry = self.kind is not RefusalKind.MISSING
 
 
 class Message(
@@ -106,7 +122,7 @@ class Hello(Message, frozen=True, tag=1):
 
 
 class Refusal(Message, frozen=True, tag=2):
-    """Rejects a request, or the client. *retry*: the request may succeed later."""
+    """Rejects the client, or a request if either node does not know Failure. *retry*: it may succeed later."""
 
     reason: _Text
     retry: bool
@@ -239,11 +255,93 @@ def decode_small_files(body: bytes | memoryview, count: int) -> list[SmallFile |
     return files
 
 
+class Failure(Message, frozen=True, tag=17):
+    """Rejects a request. *reason* is only for people."""
+
+    kind: RefusalKind
+    reason: _Text
+
+
+class NamesRequest(Message, frozen=True, tag=18):
+    """Asks for the names in a directory during an outage of etcd (replicator.metadata.peer_names)."""
+
+    directory: _Ino
+
+
+class PreviousRequest(Message, frozen=True, tag=19):
+    """Asks which previous copy of a file the receiver has (replicator.fallback.offers)."""
+
+    previous_of: _Ino
+
+
+class ProgressRequest(Message, frozen=True, tag=20):
+    """Asks whether the queue with a copy advances (replicator.replication.queue_progress)."""
+
+    queued_inode: _Ino
+
+
+class HoldRequest(Message, frozen=True, tag=21):
+    """Says which versions the node *reader* has open, and which no longer (replicator.replication.hold_requests)."""
+
+    reader: _Name
+    hold: list[tuple[_Ino, _Version]]
+    release: list[tuple[_Ino, _Version]]
+
+
+class FileOrder(msgspec.Struct, frozen=True):
+    """Asks for all parts of a version in a multipart upload. Without an *upload_id*, it asks only for checksums.
+
+    *whole*: the checksum of the file. *may_have_parts*: an earlier order may have uploaded some.
+    *meta*: begin a multipart upload with these metadata and the checksums. *stores_table*: put the piece table into
+    the store, instead of reporting it.
+    """
+
+    ino: _Ino
+    version: _Version
+    whole: bytes = b""
+    key: str = ""
+    upload_id: str = ""
+    part_bytes: Annotated[int, msgspec.Meta(ge=1, le=MAX_PART_BYTES)] = MAX_PART_BYTES
+    may_have_parts: bool = False
+    meta: dict[str, str] = {}
+    stores_table: bool = False
+
+    @property
+    def id(self) -> int:
+        """The same number for the same work, whichever node orders it."""
+        work = self.ino, self.version, self.key, self.upload_id
+        return xxhash.xxh3_64_intdigest(msgspec.msgpack.encode(work))
+
+
+class Poll(Message, frozen=True, tag=22):
+    """Gives *new* orders, and asks about all *wanted* ones (replicator.uploads.order_messages).
+
+    The other orders of *sender* end. *halvings*: see fs.storage.pace. *retries_now*: a user wants failed requests
+    repeated at once.
+    """
+
+    sender: str
+    wanted: Annotated[list[int], msgspec.Meta(max_length=MAX_ORDERS)]
+    new: list[FileOrder]
+    halvings: Halvings = 0.0
+    retries_now: bool = False
+
+
+# Each is answered by a Chunk with one value in msgpack.
+Question = NamesRequest | PreviousRequest | ProgressRequest | HoldRequest | Poll
 AnyMessage = (
     Hello | Refusal | Done | Describe | Description | Fetch | Chunk | UploadPart | PartUploaded
     | ReportDamage | PinVersion | WhoHas | ReadFrom | AwaitBlock | RunCommand | FetchSmall
+    | Failure | Question
 )  # fmt: skip
 _decoder = msgspec.msgpack.Decoder(AnyMessage)
+
+
+def tag_of(kind: type[Message]) -> int:
+    return cast(int, kind.__struct_config__.tag)
+
+
+LAST_TAG = max(map(tag_of, get_args(AnyMessage)))
 
 
 def encode(message: AnyMessage) -> bytes:

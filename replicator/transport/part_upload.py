@@ -18,9 +18,8 @@ from fs.storage.checksums import Digests, hash_file
 from fs.storage.size_classes import BySize
 from fs.threads import run_in_thread
 from fs.types import InodeNumber
-from fs.upload.multipart import PART_REFUSED
 from fs.upload.priority import PeerPriority
-from replicator.transport.messages import PartUploaded, Refused, UploadPart
+from replicator.transport.messages import PartUploaded, RefusalKind, Refused, UploadPart
 
 MAX_CACHED = 64  # files whose checksums are cached
 
@@ -71,7 +70,9 @@ class PartSender:
         except UploadMissing:
             return PartUploaded(None)
         except StoreRefused as error:
-            raise Refused(f"{PART_REFUSED}: {error}", retry=True) from None
+            raise Refused(
+                f"the object store refuses the part: {error}", RefusalKind.STORE
+            ) from None
         except (StoreError, OSError, EOFError) as error:
             raise Refused(str(error), retry=True) from None
         return PartUploaded(etag)

@@ -23,18 +23,27 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable
-from typing import NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+import msgspec
 
 from fs.cache.replica_reader import StillHashing
 from fs.cache.streamed_block import RangeSink
 from fs.metadata.object_table import StoredObject
-from fs.storage.base import ObjectInfo, ObjectMissing, RangeReader, StoreError, UploadMissing
+from fs.storage.base import (
+    ObjectInfo,
+    ObjectMissing,
+    RangeReader,
+    StoreError,
+    StoreRefused,
+    UploadMissing,
+)
 from fs.storage.checksums import Digests, digest
 from fs.storage.object_metadata import digests_as_metadata
 from fs.storage.piece_tables import REPLICA_PREFIX
 from fs.types import InodeNumber
 from fs.upload.context import RemotePart
-from replicator.transport import messages
+from replicator.transport import earlier_forms, messages
 from replicator.transport.lateness import Lateness
 from replicator.transport.link import Credentials
 from replicator.transport.messages import (
@@ -42,6 +51,7 @@ from replicator.transport.messages import (
     AnyMessage,
     Hello,
     ProtocolError,
+    RefusalKind,
     encode,
     take_message,
 )
@@ -65,6 +75,12 @@ MAX_FAILURES_SHOWN = 5
 
 Answer = TypeVar("Answer", bound=messages.Message)
 _Answered = tuple[AnyMessage, memoryview]  # a message, and the bytes that it announces
+_ERRORS: dict[RefusalKind, type[StoreError]] = {
+    RefusalKind.MISSING: ObjectMissing,
+    RefusalKind.TEMPORARY: StoreError,
+    RefusalKind.HASHING: StillHashing,
+    RefusalKind.STORE: StoreRefused,
+}
 
 
 class PeerKey(NamedTuple):
@@ -165,7 +181,7 @@ class PeerConnection:
         while (answer := take_message(self._received)) is None:
             self._received += self._buffer[: self._receive(self._buffer, deadline_s)]
         if not isinstance(answer, messages.Chunk):
-            if sink is not None and not isinstance(answer, messages.Refusal):
+            if sink is not None and not isinstance(answer, messages.Refusal | messages.Failure):
                 raise ProtocolError(f"unexpected answer: {type(answer).__name__}")
             return answer, memoryview(b"")
         body = memoryview(bytearray(answer.size_bytes if sink is None else 0))
@@ -236,6 +252,9 @@ class PeerDirectory(Protocol):
 
     def sends_small_files(self, node: str) -> bool:
         """Returns whether a node answers FetchSmall."""
+
+    def last_tag(self, node: str) -> int:
+        """Returns the tag of the last message that a node knows; 0 if it does not say."""
 
     def has_other(self, key: PeerKey) -> bool:
         """Returns whether another node holds a file too."""
@@ -414,10 +433,27 @@ class PeerClient:
         )
         return bytes(output)
 
-    def ask_quickly(self, node: str, command: bytes) -> bytes:
-        """Like `run_command`, for a command of the worker itself, which a healthy node answers at once."""
-        request = messages.RunCommand(command, 0, ())
-        return bytes(self._send(node, lambda connection: connection.call(request, CALL_S))[1])
+    def ask(
+        self, node: str, question: messages.Question, answer_type: object, work_s: float = 0.0
+    ) -> Any:
+        """Returns the answer of a node. *work_s*: the time limit, if a healthy node may not answer at once."""
+        request: AnyMessage = question
+        decode = msgspec.msgpack.decode
+        if not self.knows(node, type(question)):
+            request = earlier_forms.as_command(question)
+            decode = earlier_forms.answer_encoding(question).decode
+        _, body = self._send(
+            node, lambda connection: connection.call(request, work_s or CALL_S), work_s=work_s
+        )
+        try:
+            return decode(body, type=answer_type)
+        except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
+            name = type(question).__name__
+            raise StoreError(f"node {node}: invalid answer to {name}: {error}") from None
+
+    def knows(self, node: str, kind: type[messages.Message]) -> bool:
+        """Returns whether a node knows a message that came after release 0.4.0."""
+        return self._directory.last_tag(node) >= messages.tag_of(kind)
 
     def is_member(self, node: str) -> bool:
         """Returns whether a node is alive."""
@@ -483,9 +519,9 @@ class PeerClient:
             if is_probe:
                 self._probing.discard(node)
         if isinstance(answer, messages.Refusal):
-            if answer.reason == messages.STILL_HASHING:
-                raise StillHashing(answer.reason)
-            raise StoreError(answer.reason) if answer.retry else ObjectMissing(answer.reason)
+            answer = earlier_forms.as_failure(answer)
+        if isinstance(answer, messages.Failure):
+            raise _ERRORS[answer.kind](answer.reason)
         return answer, body
 
     def _call(self, node: str, address: tuple[str, int], call: _Call) -> _Answered:

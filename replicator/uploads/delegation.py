@@ -18,8 +18,9 @@ import trio
 from fs.storage.base import UploadMissing
 from fs.storage.pace import is_slow_down
 from fs.storage.retry import StoreCaller, UploadProblem
+from replicator.transport.messages import FileOrder
 from replicator.uploads.file_orders import FileOrders, PlacedOrder
-from replicator.uploads.order_messages import FileOrder, OrderReport, Outcome
+from replicator.uploads.order_messages import OrderReport, Outcome
 
 PATIENCE_S = 5.0
 MIN_FAILURES = 2  # on a slow link, the retry of one failed part takes longer than that

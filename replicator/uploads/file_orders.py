@@ -24,17 +24,10 @@ from fs.storage.base import StoreError
 from fs.storage.retry import StoreCaller
 from fs.threads import run_in_thread
 from replicator.transport.lateness import LATE_S
-from replicator.transport.messages import MAX_COMMAND_BYTES
+from replicator.transport.messages import MAX_COMMAND_BYTES, MAX_ORDERS, FileOrder, Poll
 from replicator.transport.peer_client import CALL_S, PeerClient
 from replicator.uploads.file_uploader import EXPIRY_S, StartTask
-from replicator.uploads.order_messages import (
-    MAX_ORDERS,
-    FileOrder,
-    OrderReport,
-    Outcome,
-    Poll,
-    PollAnswer,
-)
+from replicator.uploads.order_messages import OrderReport, Outcome, PollAnswer
 
 POLLS_AT_ONCE = 16
 MAX_THREADS = 256  # with those that wait for silent nodes
@@ -129,14 +122,12 @@ class FileOrders:
         retries_now, uploader.next_retry = uploader.next_retry.is_set(), self._caller.next_retry
         pace = self._caller.pace
         poll = Poll(self._me, list(wanted), _take_new(wanted), pace.halvings, retries_now)
-        ask = partial(self._peers.run_command, node, msgspec.msgpack.encode(poll), 0, (), CALL_S)
+        ask = partial(self._peers.ask, node, poll, PollAnswer, CALL_S)
         try:
-            body = await run_in_thread(ask, abandon_on_cancel=True, limiter=self._threads)
-            answer, silence = msgspec.msgpack.decode(body, type=PollAnswer), ""
+            answer = await run_in_thread(ask, abandon_on_cancel=True, limiter=self._threads)
+            silence = ""
         except StoreError as error:
             answer, silence = PollAnswer({}), str(error)
-        except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
-            answer, silence = PollAnswer({}), f"node {node}: invalid report of its uploads: {error}"
         answered.set()
         pace.slow_to(answer.halvings)
         for order_id, placed in wanted.items():

@@ -26,24 +26,22 @@ from fs.storage.checksums import Digests
 from fs.storage.retry import Backoff, StoreCaller
 from fs.threads import for_each, run_in_thread
 from fs.types import InodeNumber
-from fs.upload.multipart import PART_REFUSED, whole_parts
+from fs.upload.multipart import whole_parts
+from fs.upload.multipart_table import MultipartTable
 from replicator.transport.messages import (
     MAX_CHUNK_BYTES,
+    MAX_ORDERS,
     MAX_PARTS,
     MAX_TEXT,
     Description,
+    FileOrder,
     PartUploaded,
+    Poll,
+    RefusalKind,
     Refused,
     UploadPart,
 )
-from replicator.uploads.order_messages import (
-    MAX_ORDERS,
-    FileOrder,
-    OrderReport,
-    Outcome,
-    Poll,
-    PollAnswer,
-)
+from replicator.uploads.order_messages import OrderReport, Outcome, PollAnswer
 
 T = TypeVar("T")
 log = logging.getLogger("ckptfs.upload")
@@ -82,7 +80,9 @@ class FileUploader:
         caller: StoreCaller,
         start_task: StartTask,
         is_elected: Callable[[], bool],
+        table: MultipartTable,
     ) -> None:
+        self._table = table
         self._is_elected = is_elected
         self._versions = versions
         self._store = store
@@ -93,12 +93,8 @@ class FileUploader:
 
     # polls
 
-    async def answer(self, command: bytes) -> bytes | None:
-        """Returns the answer to another node's command; None if that is no poll."""
-        try:
-            poll = msgspec.msgpack.decode(command, type=Poll)
-        except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
-            return None
+    async def answer(self, poll: Poll) -> PollAnswer:
+        """Starts and ends orders, and returns their reports."""
         self._caller.pace.slow_to(poll.halvings)
         if poll.retries_now:
             self._caller.retry_now()
@@ -113,7 +109,7 @@ class FileUploader:
                 if not job.order.upload_id:
                     await job.ended.wait()
         reports = self._take_reports(poll.wanted)
-        return msgspec.msgpack.encode(PollAnswer(reports, self._caller.pace.halvings))
+        return PollAnswer(reports, self._caller.pace.halvings)
 
     def _start(self, order: FileOrder, sender: str) -> _Job | None:
         # the orders of the previous elected node may not have expired yet
@@ -243,7 +239,7 @@ class FileUploader:
             except (Refused, StoreError) as error:
                 if isinstance(error, Refused) and not error.retry:
                     raise
-                if PART_REFUSED in str(error):
+                if isinstance(error, Refused) and error.kind is RefusalKind.STORE:
                     raise StoreRefused(str(error)) from None
                 report.problem, report.retries = str(error)[:MAX_TEXT], report.retries + 1
                 self._caller.pace.note_error(str(error))

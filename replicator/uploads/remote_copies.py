@@ -28,11 +28,11 @@ from replicator.checkpoints.cluster_site import ClusterSite
 from replicator.membership import Membership
 from replicator.metadata.versions import arena_of
 from replicator.replication.locations import ReplicaLocations
-from replicator.transport.messages import SMALL_FILE_BYTES
+from replicator.transport.messages import SMALL_FILE_BYTES, FileOrder
 from replicator.transport.peer_client import PeerClient, PeerKey
 from replicator.uploads.delegation import Delegation
 from replicator.uploads.file_orders import FileOrders
-from replicator.uploads.order_messages import FileOrder, OrderReport, Outcome
+from replicator.uploads.order_messages import OrderReport, Outcome
 
 # nodes of 0.3.0 that get orders at once: each of their parts takes a thread of this node
 PART_SENDERS = 32

@@ -153,6 +153,10 @@ class LivePeers:
         record = self._membership.members.get(node)
         return record is not None and record.sends_small_files
 
+    def last_tag(self, node: str) -> int:
+        record = self._membership.members.get(node)
+        return 0 if record is None else record.last_tag
+
     def has_other(self, key: PeerKey) -> bool:
         return trio.from_thread.run_sync(self._locations.has_other, key)
 

@@ -10,6 +10,7 @@ from mount.node.cluster.names import ClusterNames
 from mount.node.cluster.replicas import ClusterReplicas
 from mount.node.core import Core
 from replicator.schema import NodeRecord
+from replicator.transport.messages import LAST_TAG
 
 
 def _rounded(space: SpaceUse) -> tuple[int, int]:
@@ -56,6 +57,7 @@ class Presence:
             sends_small_files=True,
             reports_copies=True,
             uploads_files=True,
+            last_tag=LAST_TAG,
             rules=access.rules.own_fingerprint,
             arena_bytes=space.size_bytes + disk_bytes,
             used_bytes=space.used_bytes // step * step + disk_used_bytes,

@@ -41,8 +41,8 @@ from replicator.replication.relocation import Relocator
 from replicator.replication.replica_space import ReplicaSpace
 from replicator.replication.report import ReplicaReport
 from replicator.replication.shared_reads import SharedReads
+from replicator.transport import messages
 from replicator.transport.link import Link
-from replicator.transport.messages import RunCommand
 from replicator.transport.part_upload import PartSender
 from replicator.transport.peer_client import PeerClient
 from replicator.uploads.file_uploader import FileUploader
@@ -127,18 +127,21 @@ class ClusterReplicas:
             transfer = uploads.transfer
             part_sender = PartSender(transfer.store, transfer.caller.limiter, transfer.priority)
         self.offers = Offers(metadata.inodes, locations, peers, has_store=uploads is not None)
-        answer_peer = cycles.answer_peer.stand_in()
 
-        async def on_command(message: RunCommand) -> bytes | None:
-            if uploader is not None and (reports := await uploader.answer(message.command)):
-                return reports
-            answer = names.peer_names.answer(message.command) or self.queues.answer(message.command)
-            return (
-                answer
-                or self.hold_server.answer(message.command)
-                or self.offers.answer(message.command)
-                or await answer_peer(message)
-            )
+        async def on_question(question: messages.Question) -> object:
+            match question:
+                case messages.NamesRequest():
+                    return names.peer_names.answer(question)
+                case messages.PreviousRequest():
+                    return self.offers.answer(question)
+                case messages.ProgressRequest():
+                    return self.queues.answer(question)
+                case messages.HoldRequest():
+                    return self.hold_server.answer(question)
+                case messages.Poll():
+                    if uploader is None:
+                        raise messages.Refused("this node has no object store", retry=True)
+                    return await uploader.answer(question)
 
         def asks_again(node: str) -> bool:
             record = names.membership.members.get(node)
@@ -153,7 +156,9 @@ class ClusterReplicas:
             part_sender,
             rate_bytes_s=settings.peer_mib_s * (1 << 20),
             on_damage=self.read_repair.on_report,
-            on_command=on_command,
+            on_command=cycles.answer_peer.stand_in(),
+            on_question=on_question,
+            knows=peers.knows,
             is_replicating=self._is_replicating,
             asks_again=asks_again,
         )
@@ -162,10 +167,11 @@ class ClusterReplicas:
             if uploads is None
             else FileUploader(
                 self.peer_server,
-                transfer.store,
+                uploads.metered_store,
                 transfer.caller,
                 names.background.start_soon,
                 names.election.knows_files,
+                transfer.multipart_table,
             )
         )
 

@@ -8,9 +8,9 @@ import trio
 
 from fs.storage.checksums import MIN_BLOCK_BYTES, Digests, block_bytes_for, digest, table_bytes_for
 from fs.storage.retry import StoreCaller
-from replicator.transport.messages import PartUploaded, UploadPart
+from replicator.transport.messages import FileOrder, PartUploaded, UploadPart
 from replicator.uploads.file_uploader import FileUploader
-from replicator.uploads.order_messages import FileOrder, OrderReport
+from replicator.uploads.order_messages import OrderReport
 from tests.benchmarks.thousand_nodes.store import ETAG
 
 LINK_BYTES_S = 10**9
@@ -31,7 +31,7 @@ class CountingUploader(FileUploader):
 
     def __init__(self, cluster, start_task) -> None:
         super().__init__(
-            self, None, StoreCaller(trio.CapacityLimiter(1)), start_task, lambda: False
+            self, None, StoreCaller(trio.CapacityLimiter(1)), start_task, lambda: False, None
         )
         self._cluster = cluster
         self._idle_s = 0.0  # when the link has sent all that it was given

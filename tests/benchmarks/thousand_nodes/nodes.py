@@ -117,6 +117,7 @@ class SimulatedNode(Node):
             self.record = NodeRecord(
                 f"{HOST}:{port}", self.name, arena_bytes=1 << 40, arena=self.number,
                 release=mount.VERSION, sends_small_files=True, uploads_files=True,
+                last_tag=messages.tag_of(messages.Poll),
             )  # fmt: skip
             self._lease = await leases.grant(LEASE_S)
             await leases.txn(Txn().put(node_key(self.name), encode(self.record), self._lease))
@@ -170,8 +171,8 @@ class SimulatedNode(Node):
     async def _answer_to(self, request: messages.Message) -> messages.Message | bytes | None:
         size = self._cluster.file_bytes
         match request:
-            case messages.RunCommand():
-                return await self._uploader.answer(request.command)
+            case messages.Poll():
+                return msgspec.msgpack.encode(await self._uploader.answer(request))
             case messages.UploadPart():
                 return await self._uploader.upload_part(request)
             case messages.Describe():

@@ -4,15 +4,15 @@ import errno
 import os
 import random
 
-import msgspec
 import pytest
 import trio
 
 from fs.storage.base import SPARE
 from fs.types import Change, SpaceUse
 from replicator.metadata.remote_readers import GRACE_S
-from replicator.replication.hold_requests import EXPIRY_CHECK_S, MAX_VERSIONS, HoldRequest
-from replicator.transport.messages import MAX_COMMAND_BYTES
+from replicator.replication.hold_requests import EXPIRY_CHECK_S, MAX_VERSIONS
+from replicator.transport.earlier_forms import as_command, question_in
+from replicator.transport.messages import MAX_COMMAND_BYTES, HoldRequest
 from tests.support.virtual.cluster import LEASE_S, run
 from tests.support.virtual.network import PEERS
 from tests.support.virtual.node import ROOT
@@ -358,10 +358,10 @@ def test_invalid_requests_are_refused():
         server = (await cluster.add()).parts.cluster.replicas.hold_server
         largest = (2**63 - 1, 2**63 - 1)
         for version in ((0, 1), (1, -1), (2**63, 1), ("1", 1), (1,)):
-            assert server.answer(msgspec.json.encode(HoldRequest("a", [version], []))) is None
+            assert question_in(as_command(HoldRequest("a", [version], []))) is None
         assert not kept(cluster)
-        command = msgspec.json.encode(HoldRequest("a" * 255, [largest] * MAX_VERSIONS, []))
-        assert len(command) <= MAX_COMMAND_BYTES
-        assert server.answer(command)
+        command = as_command(HoldRequest("a" * 255, [largest] * MAX_VERSIONS, []))
+        assert len(command.command) <= MAX_COMMAND_BYTES
+        assert server.answer(question_in(command))
 
     run(story)

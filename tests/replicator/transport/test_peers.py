@@ -44,7 +44,7 @@ from replicator.transport import link as link_module
 from replicator.transport import peer_client as peers_module
 from replicator.transport.link import Credentials, Link
 from replicator.transport.loopback import NONCE_BYTES, PROOF_BYTES, LoopbackSecret
-from replicator.transport.messages import VERSION, Fetch, Hello, ProtocolError, encode
+from replicator.transport.messages import LAST_TAG, VERSION, Fetch, Hello, ProtocolError, encode
 from replicator.transport.part_upload import PartSender
 from replicator.transport.peer_client import PeerClient, PeerKey
 from replicator.transport.tls import TlsContexts
@@ -63,7 +63,9 @@ SECRET = LoopbackSecret(b"the secret of this user's nodes")
 
 
 def directory_of(address_of, has_other=lambda key: False):
-    return SimpleNamespace(address_of=address_of, has_other=has_other)
+    return SimpleNamespace(
+        address_of=address_of, has_other=has_other, last_tag=lambda node: LAST_TAG
+    )
 
 
 class Holder:
