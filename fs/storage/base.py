@@ -52,6 +52,10 @@ class ObjectArchived(StoreRefused):
     """The object is in an archive storage class, and can be neither read nor copied."""
 
 
+class ObjectProtected(StoreRefused):
+    """The object is another user's file in a directory, and this user may not delete it."""
+
+
 class ObjectMissing(StoreError):
     """The store answered that the object does not exist."""
 
@@ -267,7 +271,7 @@ class PlainDirectory(Protocol):
         ...
 
     def is_protected(self, key: str) -> bool:
-        """Returns whether a file or directory is another user's, who does not let this one change it."""
+        """Returns whether a file is another user's, who does not let this one change it."""
         ...
 
     def append(self, key: str, tail: bytes, meta: Meta, expect: str | None) -> str:

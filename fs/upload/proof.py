@@ -23,6 +23,7 @@ from fs.storage.base import (
     KeyTaken,
     ObjectInfo,
     ObjectMissing,
+    ObjectProtected,
     ObjectStore,
     StoreError,
     StoreRefused,
@@ -30,7 +31,6 @@ from fs.storage.base import (
 )
 from fs.storage.checksums import Digests
 from fs.storage.directory.attributes import is_plain
-from fs.storage.directory.tree import parent_of
 from fs.storage.object_metadata import is_symlink, parse_metadata
 
 log = logging.getLogger("ckptfs.upload")
@@ -113,12 +113,8 @@ class GuardedChange:
                 return request(self._expect)
             except KeyTaken:
                 info = head_or_none(store, self._key)
-            except StoreRefused:
-                if not (
-                    self._deletes and directory and directory.is_protected(parent_of(self._key))
-                ):
-                    raise
-                log.warning("%s is not deleted, because its directory is another user's", url)
+            except ObjectProtected as error:
+                log.warning("%s, and stays", error)
                 return ""
             if info is not None and self._old is not None:
                 info = unless_touched(store, self._old, info)

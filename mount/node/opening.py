@@ -32,7 +32,6 @@ from fs.types import Fault
 from mount.config.settings import Settings
 from mount.node.resources import Resources
 from mount.node.store import check_for_reading, check_for_uploads, claim_store
-from mount.system.run_dir import RunDir
 from replicator.cluster_state import require_no_cluster
 
 if TYPE_CHECKING:
@@ -67,11 +66,7 @@ def open_resources(
     if settings.durable:
         opened = open_moved_store(settings.durable, S3Options(**settings.s3))
         if (directory := as_directory(opened)) is not None:
-            run = RunDir(run_dir.name, run_dir.parent)
-            hidden = run.hidden_mountpoint  # not resolved itself: no worker would answer
-            directory.is_covered = (
-                Path(arguments.get("mountpoint", "")) == hidden.parent.resolve() / hidden.name
-            )
+            directory.is_covered = arguments.get("covers_store", False)
         store = MeteredStore(opened)
     resources = Resources(
         settings=settings,

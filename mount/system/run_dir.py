@@ -119,13 +119,16 @@ class RunDir:
         self.log = self.path / "log"
         self.control = self.path / "control.sock"
         self.mountpoint_file = self.path / "mountpoint"
-        # where the daemons see a mount that covers its store for the command of `ckptfs run`
-        self.hidden_mountpoint = self.path.parent / ".jobs" / f"{name}.mount"
         self.top = "."  # the highest directory that this process sees, relative to the mount
 
     def local_path(self, relative: str) -> str:
         """Returns the path under which this process sees a path that is relative to the mount."""
         return os.path.join(self.mountpoint(), relative)
+
+    @property
+    def hidden_mountpoint(self) -> Path:
+        """Where the daemons see a mount that covers its store for the command of `ckptfs run`."""
+        return self.path.parent.resolve() / ".jobs" / f"{self.name}.mount"
 
     def make(self) -> None:
         """Creates it. Raises CkptfsError if it has another owner or unrelated files."""

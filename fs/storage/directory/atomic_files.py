@@ -132,10 +132,13 @@ class AtomicFiles:
         return 0
 
     def _keep_acl(self, fd: int, key: str) -> bool:
-        """Passes the ACL of an overwritten file on. Returns False if that fails."""
+        """Passes group and ACL of an overwritten file on. Returns False if that fails for the ACL."""
         with contextlib.suppress(OSError), self._tree.entry(key) as path, descriptor(path) as old:
             status = os.fstat(old)
             is_own = stat.S_ISREG(status.st_mode) and status.st_uid == os.fstat(fd).st_uid
+            if is_own and status.st_gid == os.getegid() != os.fstat(fd).st_gid:
+                with if_permitted():  # in a container, set_owner takes any other group for this one
+                    os.fchown(fd, -1, status.st_gid)
             if is_own and read_acl(old, ACCESS_ACL):
                 return permissions.copy_acls(old, fd)
         return True
@@ -321,10 +324,9 @@ class AtomicFiles:
         with self._directories.lock, contextlib.suppress(*MISSING), self._tree.entry(key) as path:
             status = os.lstat(path)
             if stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode):
+                # another program's file that the job has renamed lives on, whatever it contains
                 if not (status.st_nlink > 1 and expect and is_plain(expect)):
-                    self._directories.require(
-                        key, expect
-                    )  # else it has been renamed, as it was then
+                    self._directories.require(key, expect)
                 os.unlink(path)
                 self._attributes.forget(key, version_of(status))
                 self._directories.prune(path, key)

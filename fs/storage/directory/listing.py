@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from fs.storage.base import HIDDEN, ListedObject, Page
 from fs.storage.directory.attributes import AttributeTable, object_info
 from fs.storage.directory.directories import STAGING
-from fs.storage.directory.outside_changes import is_withheld
+from fs.storage.directory.outside_changes import is_foreign
 from fs.storage.directory.tree import MISSING, Tree
 from fs.storage.object_metadata import is_symlink, is_usable_part, key_part
 
@@ -75,9 +75,8 @@ class DirectoryListing:
         try:
             return self.keys_in(prefix)
         except PermissionError:
-            with self._tree.entry(prefix) as path:
-                if is_withheld(path, os.R_OK):
-                    return []
+            if is_foreign(self._tree, prefix):
+                return []
             raise
 
     def keys_in(self, prefix: str) -> list[str]:

@@ -24,13 +24,12 @@ from fs.storage.object_metadata import PREFIX, parse_metadata
 NAME_BYTES = 190  # of the original name, in that of a losing version
 
 
-def is_withheld(path: bytes, right: int) -> bool:
-    """Returns whether the entry at a path is another user's, who does not give this one a right of access(2)."""
-    try:
-        is_foreign = not is_real_root() and os.lstat(path).st_uid != os.geteuid()
-    except OSError:
-        return False
-    return is_foreign and not os.access(path, right, follow_symlinks=False)
+def is_foreign(tree: Tree, key: str) -> bool:
+    """Returns whether a file or directory is another user's, and this process is not root."""
+    if not (is_real_root() or is_hidden(key)):
+        with contextlib.suppress(*MISSING, PermissionError), tree.entry(key) as path:
+            return os.lstat(path).st_uid != os.geteuid()
+    return False
 
 
 class OutsideChanges:
@@ -72,14 +71,19 @@ class OutsideChanges:
                 os.rename(path, os.path.join(folder, kept))
             return kept.decode(errors="replace")
 
-    def is_withheld(self, key: str, right: int) -> bool:
-        with contextlib.suppress(*MISSING, PermissionError), self._tree.entry(key) as path:
-            return not is_hidden(key) and is_withheld(path, right)
+    def is_withheld(self, key: str, flags: int) -> bool:
+        """Returns whether another user's entry cannot be opened. Not every filesystem answers access(2) truly."""
+        if is_foreign(self._tree, key):
+            try:
+                with self._tree.entry(key) as path, descriptor(path, flags):
+                    pass
+            except OSError as error:
+                return isinstance(error, PermissionError)
         return False
 
     def describe_private(self, key: str) -> ObjectInfo | None:
         """Describes an entry that its owner does not let this user read; None for any other."""
-        if not self.is_withheld(key, os.R_OK):
+        if not self.is_withheld(key, os.O_RDONLY):
             return None
         with self._tree.entry(key) as path:
             info = object_info(key, os.lstat(path), None)

@@ -29,6 +29,7 @@ from fs.storage.base import (
     Meta,
     ObjectChanged,
     ObjectInfo,
+    ObjectProtected,
     Page,
     PendingUpload,
     StoreError,
@@ -49,7 +50,7 @@ from fs.storage.directory.atomic_files import (
 from fs.storage.directory.attributes import AttributeTable, has_grown, is_plain
 from fs.storage.directory.directories import Directories
 from fs.storage.directory.listing import DirectoryListing
-from fs.storage.directory.outside_changes import OutsideChanges
+from fs.storage.directory.outside_changes import OutsideChanges, is_foreign
 from fs.storage.directory.parts import MultipartFiles
 from fs.storage.directory.permissions import copy_acls
 from fs.storage.directory.shared_syncs import SharedSyncs
@@ -160,7 +161,12 @@ class DirectoryStore:
 
     def delete(self, key: str, expect: str | None = None) -> None:
         with self._errors("deleting", key):
-            (self._directories if key.endswith("/") else self._files).delete(key, expect)
+            try:
+                (self._directories if key.endswith("/") else self._files).delete(key, expect)
+            except PermissionError as error:
+                if is_foreign(self._tree, key):
+                    raise ObjectProtected("it belongs to another user") from error
+                raise
 
     def copy(
         self, source: str, key: str, meta: Meta, etag: str | None, expect: str | None = None
@@ -257,7 +263,7 @@ class DirectoryStore:
 
     def is_protected(self, key: str) -> bool:
         with self._errors("reading", key):
-            return self._outside.is_withheld(key, os.W_OK)
+            return self._outside.is_withheld(key, os.O_WRONLY)
 
     def keys_in(self, prefix: str) -> Sequence[str]:
         with self._errors("listing", prefix):

@@ -27,14 +27,14 @@ EARLIER = f"""
 mkdir step_1 step_2 empty emptied removed acl acl_moved team; mkdir -m 700 closed
 chgrp {TEAM} team; chmod 2770 team
 for name in step_1/w step_2/w closed/f emptied/f private start.sh train.log; do echo $name > $name; done
-chmod 600 private; chmod 755 start.sh; ln -s step_2 latest; ln -s /nowhere dangling
+echo own > own; chgrp {ME} own; chmod 600 private; chmod 755 start.sh; ln -s step_2 latest; ln -s /nowhere dangling
 touch -d 2020-01-01 step_1/w step_1; touch -d 2020-01-02 step_2/w step_2 closed private
 """
 FIRST = """
 readlink latest dangling; stat -c '%n %a' . *; stat -c '%n %Y' step_* step_*/w
 mkdir step_3.tmp best acl/new team/new; yes | head -c 9000000 > step_3.tmp/w; ln step_3.tmp/w best/w
 for name in acl/f acl/new/f team/f team/new/f closed/g acl/secret; do echo $name > $name; done
-cat best/w > acl/large; chmod 600 acl/secret; echo more >> train.log
+cat best/w > acl/large; chmod 600 acl/secret; echo more >> train.log; echo new > own
 upload
 mv step_3.tmp step_3; ln -sfn step_3 latest; ln acl/f acl/g; mv private private.old; mv closed closed.old
 mv acl_moved acl_renamed; rm emptied/f; rmdir removed; chmod 444 team/f; cp -a step_1 copied
@@ -163,6 +163,20 @@ def test_colleague_copies_and_continues_a_run(base, filesystem):
     script = f"cat latest/model.pt; {save.format(2)}; upload; rm -r step_1"
     assert site.run(store, script, COLLEAGUE, store) == "1\n"
     assert site.run(store, "ls; cat latest/model.pt") == "latest\nstep_2\n2\n"
+
+
+def test_user_works_on_a_login_node_during_the_job(base):
+    site = UserSite(base, "no xattrs")
+    store, login = site.shared / "store", site.shared / "direct"
+    script = f"""echo 1 | tee old notes both; upload
+        rm {login}/old; echo 22 | tee {login}/notes {login}/both; echo 333 > both"""
+    subprocess.run(["mount", "--bind", store, login], check=True)
+    try:
+        site.run(store, script, mountpoint=store)
+    finally:
+        subprocess.run(["umount", login], check=True)
+    found = site.run(store, "ls; cat notes both .both.conflict-*")
+    assert found.split() == ["both", "notes", "22", "333", "22"]
 
 
 def test_job_destroys_nothing_that_a_colleague_protects(base):
