@@ -33,7 +33,7 @@ REMEMBERED = 4  # saves without names
 class Circumstances(NamedTuple):
     """Facts for a judgement. *verdicts*: what the contents of versions show; *unexamined*: versions still to check.
 
-    *repeated*: a save whose predecessor only the record of writers knows, and that has all its files.
+    *finished*: a save of which the record of writers shows that no file will follow.
     """
 
     now_ns: int
@@ -41,7 +41,7 @@ class Circumstances(NamedTuple):
     unexamined: Container[VersionId] = ()
     has_silent_writer: bool = False
     accepted_ns: int = 0
-    repeated: Save | None = None
+    finished: Save | None = None
 
 
 class SaveHistory:
@@ -306,7 +306,7 @@ class SaveHistory:
     ) -> bool:
         if save.pointers and len(save.pointers) >= len(predecessor.pointers if predecessor else ()):
             return True
-        if save.markers() or save is facts.repeated:
+        if save.markers() or save is facts.finished:
             return True
         is_followed = save is not self.saves[-1]
         break_ns, _ = save.longest_break()

@@ -161,6 +161,7 @@ class SeriesBook:
         self.wakeup = Signal()
         self.progress = Signal()
         self.is_open = False  # the keeper runs, and has read its records
+        self.opened_ns = 0
         self.restoring = 0
         self._changes = itertools.count(1)
         self._first_change: dict[InodeNumber, int] = {}
@@ -227,6 +228,7 @@ class SeriesBook:
             return None
         series = self.series.get(place.series)
         if series is None:
+            is_evidence = is_evidence or self.writers.is_resumed_from(key)
             if place.group is None and not (is_evidence or has_weights_suffix(key)):
                 return None
             series = self.add(SeriesRecord(place.series, place.group is None))
@@ -294,6 +296,11 @@ class SeriesBook:
     def has_gone_before(self, old: SavedFile, new: SavedFile) -> bool:
         """Returns whether a file is known to have lost its name before another one appeared."""
         return 0 < self._last_move.get(old.ino, 0) < self._first_change.get(new.ino, 0)
+
+    def is_from_before(self, file: SavedFile, now_ns: int) -> bool:
+        """Returns whether a file is no part of a save that this keeper has seen."""
+        is_old = file.mtime_ns < max(self.opened_ns, now_ns - self.settle_ns)
+        return is_old and not self.writers.authors([file])
 
     def is_kept(self, version: VersionId) -> bool:
         """Returns whether a version is part of a safe checkpoint or a target."""

@@ -33,6 +33,7 @@ MIN_WRITES, MAX_WRITES, MAX_LOADED = 32, 512, 16  # of a process
 KEPT_SAVES = KEPT_VERSIONS = 5
 MAX_KEY_LENGTH = 1024
 MAX_OPEN_KEYS = 16
+CLOSE_NS = 250 * 10**6  # the transaction of a close has taken its row along by then
 RECENT_DEATH_NS = 120 * 10**9  # the last keeper may not have handled such a one
 EntryId = tuple[int, int]  # the number of a process, and a serial
 
@@ -65,6 +66,7 @@ class Journal:
         self._on_end = on_end
         self._processes: dict[int, _Process] = {}
         self._unsent: dict[str, int] = {}  # the clock at which each row became unsent
+        self._closed_ns: dict[str, int] = {}  # the unsent rows that say that a file is closed
         self._clock = self._serial = 0
         self.outdated: set[str] = set()  # rows that an older value may have replaced at the keeper
         self.has_gaps = True  # the keeper may have rows that were deleted here
@@ -199,6 +201,8 @@ class Journal:
         process, serial = self._processes.get(entry[0]), entry[1]
         if process is None or serial not in process.writes:
             return
+        if process.is_shared and process.writes[serial].is_open and write and not write.is_open:
+            self._closed_ns.setdefault(_name_of(*entry), self.now_ns())
         if write is None:
             del process.writes[serial]
         else:
@@ -269,7 +273,7 @@ class Journal:
         if process.is_shared:
             self._note_unsent(name)
             if len(self._unsent) > 4 * MAX_ROWS:  # etcd has been unreachable for long
-                self._unsent, self.outdated = {}, set()
+                self._unsent, self._closed_ns, self.outdated = {}, {}, set()
                 self.send_again()
                 self.has_gaps = True
 
@@ -290,6 +294,13 @@ class Journal:
     def backlog(self) -> int:
         return len(self._unsent)
 
+    @property
+    def is_misleading(self) -> bool:
+        """Whether the keeper may take a closed file for open. After fsync(2), a close has no transaction of its own."""
+        now_ns = self.now_ns()
+        oldest_ns = next(iter(self._closed_ns.values()), now_ns)
+        return bool(self.outdated) or now_ns - oldest_ns > CLOSE_NS
+
     def unsent(self, limit: int) -> Rows:
         """Returns rows that the keeper may lack, the newest first."""
         names = itertools.islice(reversed(self._unsent), limit)
@@ -303,6 +314,7 @@ class Journal:
                 self.outdated.add(name)
             elif has_arrived and self._unsent.get(name, 0) <= rows.clock:
                 self._unsent.pop(name, None)
+                self._closed_ns.pop(name, None)
                 self.outdated.discard(name)
 
     def _note_unsent(self, name: str) -> None:

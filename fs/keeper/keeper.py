@@ -116,7 +116,7 @@ class Keeper:
             series.history.pause_ns = record.pause_ns
             series.history.adopt(record.checkpoints(), now_ns)
             book.keep(series, {file.id for file in record.files()})
-        book.is_open = True
+        book.is_open, book.opened_ns = True, now_ns
         async for batch in in_batches(self.names.changed_since(now_ns - RECENT_NS)):
             for ino in batch:
                 book.note(ino)
@@ -277,10 +277,10 @@ class Keeper:
             if plan is None or any(writer.id in undone for writer in writers[:1]):
                 break
             undone.update(writer.id for writer in writers)
-            if trio.current_time() < series.grace_until_s:
-                return (
-                    False  # the first save of a job that has resumed looks like an interrupted one
-                )
+            has_crashed = any(writer.status > 0 for writer in writers)
+            if trio.current_time() < series.grace_until_s and not has_crashed:
+                # After a loss, the first save of a job that has resumed looks like an interrupted one.
+                return False
             arenas = self._absences.note(series, deaths, writers)
             await self._recoverer.begin(series, replace(plan, arenas=arenas), cause)
             if not writers:

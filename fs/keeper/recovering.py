@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 import trio
 
-from fs.checkpoints.aside import RECOVERY, ROLLBACK, folder_name, folder_time_ns
+from fs.checkpoints.aside import RECOVERY, ROLLBACK, folder_name, folder_time_ns, is_aside
 from fs.checkpoints.jobs import WritingJob
 from fs.checkpoints.last_save import Decision, has_lost_file
 from fs.checkpoints.names import ASIDE
@@ -136,6 +136,7 @@ class Recoverer:
                 plan = await last_saves.plan(series, job, decision, partial(self._kept_of, job))
                 if plan is not None and self.is_allowed(plan):
                     return NextRecovery(self._with_lost_saves(series, plan), job.writers), rivals
+                is_waiting |= self._store is not None and not series.is_loaded
             if job.awaited or touched != {series}:
                 untouchable |= {write.key for save in job.saves for write in save.writes}
         plan = await self._plan_by_names(series, endings, untouchable) if has_died else None
@@ -287,7 +288,9 @@ class Recoverer:
         now = self._names.find(run) if run else None
         if then is not None and (now is None or (then.ino and now.ino != then.ino)):
             return False
-        moved = [each.key for file in missing for each in self._names.names_of(file.ino)]
+        # after `cp -al`, a file that the job has deleted still has a name in the other run
+        renamed = (file for file in missing if self._book.writers.deleter_of(file.ino) is None)
+        moved = [each.key for file in renamed for each in self._names.names_of(file.ino)]
         is_kept_as_backup = series.record.is_fixed and (is_by_job or bool(series.history.current))
         return not moved or (is_kept_as_backup and not moved[0].startswith(ASIDE))
 
@@ -321,11 +324,7 @@ class Recoverer:
 
     async def begin(self, series: KeptSeries, plan: Restoration, cause: str) -> RecoveryReport:
         """Records a plan, and executes it."""
-        inos = self._names.new_inos(len(plan.restored))
-        restored = tuple(
-            (file, file.ino if self._has_other_name(file) else ino)
-            for (file, _), ino in zip(plan.restored, inos, strict=True)
-        )
+        restored = self._with_inodes([file for file, _ in plan.restored])
         folder = folder_name(self._names.now_ns(), RECOVERY)
         keys = (each.key for each in (*plan.back.directories, *(file for file, _ in restored)))
         created = tuple(key for key in keys if self._names.find(key) is None)
@@ -333,6 +332,18 @@ class Recoverer:
         plan = replace(plan, restored=restored, folder=folder, cause=cause, created=created)
         series.record = replace(series.record, restoration=plan)
         return await self._finish(series, plan)
+
+    def _with_inodes(self, files: list[SavedFile]) -> tuple[tuple[SavedFile, InodeNumber], ...]:
+        """Chooses the inode of each file that returns. Hard links of a file that was overwritten return with it."""
+        restored: dict[str, tuple[SavedFile, InodeNumber]] = {}
+        for file, ino in zip(files, self._names.new_inos(len(files)), strict=True):
+            restored.setdefault(file.key, (file, file.ino if self._has_other_name(file) else ino))
+            links = self._names.names_of(file.ino) if file.has_bytes else []
+            if any(link.key == file.key and link.id != file.id for link in links):
+                for link in links:
+                    if not is_aside(link.key):
+                        restored.setdefault(link.key, (replace(file, key=link.key), ino))
+        return tuple(restored.values())
 
     def _has_other_name(self, file: SavedFile) -> bool:
         others = (each for each in self._names.names_of(file.ino) if each.key != file.key)

@@ -98,12 +98,31 @@ class Reviewer:
             history.forget_pointers(series.trackers)
         unexamined = await self._reader.examine(series, is_recovery=is_recovery)
         is_silent = is_recovery or bool(await self._site.find_silent(self._awaited(series, now_ns)))
-        repeated = None if is_recovery else await self._repeated_save(series)
-        facts = Circumstances(now_ns, series.verdicts, unexamined, is_silent, accepted_ns, repeated)
+        finished = self._arrived_save(series)
+        if finished is None and not is_recovery:
+            finished = await self._repeated_save(series)
+        facts = Circumstances(now_ns, series.verdicts, unexamined, is_silent, accepted_ns, finished)
         if len(series.inos) > THREAD_FILES:
             await run_in_thread(history.judge, facts)
         else:
             history.judge(facts)
+
+    def _arrived_save(self, series: KeptSeries) -> Save | None:
+        """Returns the first save of a series if it was written elsewhere, and then renamed, linked or copied."""
+        saves = series.history.saves
+        if len(saves) != 1 or saves[0].is_complete or not (weights := saves[0].data()):
+            return None
+        if self._store is not None and not series.is_loaded:
+            return None  # its manifest may show that these files are half a save
+        return saves[0] if all(map(self._has_arrived, weights)) else None
+
+    def _has_arrived(self, file: SavedFile) -> bool:
+        authors = self._book.writers.authors([file])
+        if authors and all(writer.ended_ns and not writer.has_died for writer in authors):
+            return True  # cp -r old new
+        if self._book.is_from_before(file, self._names.now_ns()):
+            return True  # it was in the store, or its job has ended long ago
+        return self._book.is_kept(file.id)  # mv old new
 
     async def _repeated_save(self, series: KeptSeries) -> Save | None:
         """Returns the first save of a series if its job has saved the same before: it200/ was no series yet."""

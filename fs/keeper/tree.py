@@ -139,12 +139,17 @@ class FileTree:
         async for directory in in_slices(dict.fromkeys(directory_of(file.key) for file in moved)):
             await self._make_aside(plan.folder, directory)
 
-        async def put_back(restored: tuple[SavedFile, InodeNumber]) -> None:
-            await self._put_back(plan.folder, replace(restored[0], ino=restored[1]), create)
+        links: dict[InodeNumber, list[SavedFile]] = {}
+        for file, ino in plan.restored:
+            links.setdefault(ino, []).append(replace(file, ino=ino))
+
+        async def put_back(names: list[SavedFile]) -> None:
+            for file in names:
+                await self._put_back(plan.folder, file, create)
 
         # data, then markers, then pointers
         for rank in (0, 1, 2):
-            wanted = [each for each in plan.restored if _rank(each[0]) == rank]
+            wanted = [names for names in links.values() if _rank(names[0]) == rank]
             await for_each(wanted, put_back, AT_ONCE)
         for entry in plan.aside:
             now = self.find(entry.key)

@@ -34,9 +34,11 @@ class KnownWriters:
     def __init__(self) -> None:
         self._rows: dict[WriterId, _Rows] = {}
         self._by_ino: dict[InodeNumber, set[Write]] = {}
+        self._overwrites: dict[str, Write] = {}  # the last one of each key
 
     def take_over(self, other: KnownWriters) -> None:
         self._rows, self._by_ino = other._rows, other._by_ino
+        self._overwrites = other._overwrites
 
     def apply(self, arena: int, name: str, value: bytes | None) -> None:
         """Takes a row of the journal of an arena. None: it was deleted."""
@@ -51,8 +53,12 @@ class KnownWriters:
             self._by_ino[old.ino].discard(old)
             if not self._by_ino[old.ino]:
                 del self._by_ino[old.ino]
+        if old is not None and self._overwrites.get(old.key) == old:
+            del self._overwrites[old.key]
         if isinstance(row, Write):
             rows.writes[serial] = row
+            if row.replaced_ns is not None:
+                self._overwrites[row.key] = row
             if row.kind in (Kind.FILE, Kind.DELETE):
                 self._by_ino.setdefault(row.ino, set()).add(row)
         elif not serial:
@@ -107,6 +113,12 @@ class KnownWriters:
     def last_write(self, ino: InodeNumber) -> Write | None:
         """Returns the entry of the process that has created or truncated an inode last."""
         return max(self._entries(ino, Kind.FILE), key=lambda write: write.began_ns, default=None)
+
+    def is_resumed_from(self, key: str) -> bool:
+        """Returns whether a process has loaded a large file, and has then overwritten it."""
+        write = self._overwrites.get(key)
+        writer = self._rows[write.writer].writer if write else None
+        return writer is not None and key in writer.loaded
 
     def was_closed_by_death(self, file: SavedFile) -> bool:
         write = self.last_write(file.ino)

@@ -36,6 +36,7 @@ from fs.storage.object_metadata import ALL_READERS, parse_metadata, readers_of
 from fs.threads import in_slices, run_in_thread
 from fs.types import NO_INODE, ROOT_INO, InodeNumber
 from fs.upload.context import TransferContext
+from fs.upload.found_saves import FoundSaves
 from fs.upload.scheduler import Schedule
 from fs.upload.targets import StoreTargets
 
@@ -70,6 +71,7 @@ class SafeStore(StoreTargets):
         self._book = schedule.book
         self._names = names
         self._replan = replan
+        self._found = FoundSaves(transfer, self._book, names)
         self._written: WeakKeyDictionary[KeptSeries, _Written] = WeakKeyDictionary()
         self._lessons: set[str] = set()  # as they were written
         self._writing_lessons = trio.Lock()
@@ -334,10 +336,11 @@ class SafeStore(StoreTargets):
     async def _load(self, series: KeptSeries) -> None:
         """Takes over the safe checkpoint of an earlier mount."""
         manifest = await self._read(manifest_key(series.record.name))
-        self._state(series).has_manifest = manifest is not None
         mark = manifest and await self._read(unfinished_key(series.record.name))
         if not series.changed_ns:
             await series.reviewed.next.wait()
+        manifest = manifest or await self._write_first_manifest(series)
+        self._state(series).has_manifest = manifest is not None
         async with series.lock:
             safe = None if manifest is None else await self._find_objects(series, manifest)
             if manifest is not None and safe is not None:
@@ -360,6 +363,15 @@ class SafeStore(StoreTargets):
                 series.wake(has_changed=True)
             series.is_loaded, series.stored = True, None
             series.wake()
+
+    async def _write_first_manifest(self, series: KeptSeries) -> Manifest | None:
+        """Makes a checkpoint that was written without ckptfs the safe one."""
+        checkpoint, name = await self._found.checkpoint_of(series), series.record.name
+        if checkpoint is None or await self._read(unfinished_key(name)):
+            return None  # with a mark, the objects may be half of a first save
+        manifest = await self._manifest_of(series.record, checkpoint)
+        await self._write(manifest_key(name), manifest)
+        return manifest
 
     def _newest_stored_ns(self, series: KeptSeries) -> int:
         files = (each for save in series.history.current.values() for each in save.written.values())

@@ -74,7 +74,7 @@ class OpenMarks:
                 )
                 self._published.pop(kind, None)
             journal = self._own.journal
-            if changed or journal.outdated or journal.backlog > MAX_BACKLOG:
+            if changed or journal.is_misleading or journal.backlog > MAX_BACKLOG:
                 await self._send_backlog(lease)
                 await send_with_rows(self._etcd, txn, journal, MAX_OPERATIONS)
                 self._published |= changed

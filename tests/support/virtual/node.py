@@ -293,6 +293,12 @@ class Node:
 
         await self._call(symlink)
 
+    async def link(self, old: str, new: str) -> None:
+        async def link() -> None:
+            await self._vfs.link((await self._find(old)).ino, *await self._place(new), ROOT)
+
+        await self._call(link)
+
     async def chmod(self, path: str, mode: int) -> None:
         async def chmod() -> None:
             await self._vfs.setattr((await self._find(path)).ino, Change(mode=mode), ROOT)

@@ -75,6 +75,11 @@ class Process:
     async def write(self, path: str, data: bytes) -> None:
         await self.close(await self.begin(path, data))
 
+    async def write_and_sync(self, path: str, data: bytes) -> None:
+        fh = await self.begin(path, data)
+        await self.node._call(lambda: self._calls._vfs.fsync(fh))
+        await self.close(fh)
+
     async def exit(self, status: int = 0) -> None:
         """Ends the process with a status as wait(2) returns it. The kernel closes its files."""
 
