@@ -83,6 +83,14 @@ class Write(msgspec.Struct, frozen=True, array_like=True):
         return (self.is_open and not self.size) or file.mtime_ns <= self.ended_ns
 
 
+class FileRead(msgspec.Struct, frozen=True, array_like=True):
+    """Weights that a process has read before its first save. *ended_ns*: their close, or else their open."""
+
+    key: str
+    mtime_ns: int
+    ended_ns: int
+
+
 class Writer(msgspec.Struct, frozen=True, array_like=True):
     """A process. *status*: as wait(2) returns it, or NODE_LOST; 0 also if it runs, or if its status is unknown.
 
@@ -101,6 +109,7 @@ class Writer(msgspec.Struct, frozen=True, array_like=True):
     writes: tuple[Write, ...] = ()
     uid: int = 0
     handled: int = 0
+    reads: tuple[FileRead, ...] = ()  # one for each role; only fs.history uses them
 
     @property
     def has_died(self) -> bool:

@@ -24,7 +24,7 @@ import msgspec
 from fs.checkpoints.bursts import saves_of
 from fs.checkpoints.names import recognise
 from fs.checkpoints.records import Ending, may_hold_weights, replace
-from fs.checkpoints.writes import NODE_LOST, Kind, Write, Writer, role_in_job
+from fs.checkpoints.writes import NODE_LOST, FileRead, Kind, Write, Writer, role_in_job
 from fs.metadata.database import Index
 
 NOTE = "writer:"
@@ -132,6 +132,20 @@ class Journal:
             del loaded[MAX_LOADED // 2]
         process.is_stored = True
         self._update(process, loaded=tuple(loaded))
+
+    def note_read(self, number: int, key: str, mtime_ns: int) -> None:
+        """Notes when a process that has not saved yet opens or closes weights."""
+        process = self._processes.get(number)
+        if process is None or key not in process.writer.loaded:
+            return
+        if any(write.is_data for write in process.writes.values()):
+            return
+        others = set(process.writer.loaded) - {key}
+        reads = [read for read in process.writer.reads if read.key in others]
+        reads.append(FileRead(key, mtime_ns, self.now_ns()))
+        process.writer = replace(process.writer, reads=tuple(reads))
+        if process.is_shared:
+            self._write_row(process, 0, process.writer)
 
     def note_handlers(self, number: int, handled: int) -> None:
         """Adds to the signals that a process handles. A handler may remove itself before it saves."""

@@ -26,6 +26,7 @@ from fs.types import FH_INO_MASK, FH_WRITABLE, NO_INODE, Attr, Change, Op
 Place = tuple[int, bytes]
 RECENT_ENTRIES = 16
 SPARSE_ROLES = 1024
+TIMED_READS = 64
 
 
 class OpenEntries:
@@ -38,6 +39,7 @@ class OpenEntries:
         self._entries: dict[int, EntryId] = {}
         self._filling: set[int] = set()  # closed with holes, and perhaps still mapped
         self._sparse: deque[tuple[int, str]] = deque(maxlen=SPARSE_ROLES)  # by writer
+        self._reads: deque[tuple[int, int, str, int]] = deque(maxlen=TIMED_READS)
 
     def take_over(self) -> None:
         """Finds the entries of the files that were opened under an earlier worker."""
@@ -67,6 +69,18 @@ class OpenEntries:
                 self.journal.set(entry, replace(write, is_open=True))
                 return True
         return False
+
+    def begin_read(self, node: int, writer: int, key: str, mtime_ns: int) -> None:
+        """Notes that a process opens weights for reading."""
+        self.journal.note_load(writer, key)
+        self.journal.note_read(writer, key, mtime_ns)
+        self._reads.append((node, writer, key, mtime_ns))
+
+    def end_read(self, node: int) -> None:
+        """Notes that the last reader has closed a file. The kernel does not say who releases one."""
+        for read in [read for read in self._reads if read[0] == node]:
+            self._reads.remove(read)
+            self.journal.note_read(*read[1:])
 
     def note_time(self, node: int, writer: int, mtime_ns: int) -> None:
         """Notes that a writer sets the time of the file that it has just written."""
@@ -242,7 +256,7 @@ class RecordingVfs:
         if not fh & FH_WRITABLE:
             if may_hold_weights(key, old.size) and not is_log(key):
                 for name in self._paths.current_keys(ino) if old.nlink > 1 else [key]:
-                    self._journal.note_load(self._writer_of(op), name)
+                    self._entries.begin_read(ino, self._writer_of(op), name, old.mtime_ns)
             return fh
         may_continue = not (old.size and flags & os.O_TRUNC)
         is_continued = may_continue and self._entries.reopen(ino, self._writer_of(op))
@@ -262,6 +276,11 @@ class RecordingVfs:
         if fh & FH_WRITABLE:
             self._entries.note_sync(fh & FH_INO_MASK)
         await self._vfs.fsync(fh)
+
+    async def release(self, fh: int) -> None:
+        await self._vfs.release(fh)
+        if not self._vfs.open_files.is_open(fh & FH_INO_MASK):
+            self._entries.end_read(fh & FH_INO_MASK)
 
     def _key_of(self, node: int) -> str | None:
         return next(iter(self._paths.current_keys(node)), None)

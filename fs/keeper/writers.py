@@ -80,6 +80,9 @@ class KnownWriters:
     def _all(self, ids: Iterable[WriterId | None]) -> list[Writer]:
         return list(filter(None, map(self.get, ids)))
 
+    def ids(self) -> list[WriterId]:
+        return list(self._rows)
+
     def arenas(self) -> set[int]:
         return {arena for arena, _ in self._rows}
 

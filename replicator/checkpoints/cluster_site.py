@@ -33,6 +33,7 @@ from fs.keeper.site import Comeback, OnEnding, Recover
 from fs.storage.base import StoreError
 from fs.threads import in_slices
 from replicator.checkpoints import keys
+from replicator.checkpoints.dead_nodes import DeadNode, note_departures
 from replicator.checkpoints.keys import ENDED, MEMBERS, WRITING, Hold, value_of
 from replicator.checkpoints.large_records import LargeRecords
 from replicator.checkpoints.losses import KnownMembers, Losses
@@ -193,6 +194,7 @@ class ClusterSite:
         losses = [await self._read_loss(arena) for arena in sorted(dead)]
         for arena in dead:
             self._marks.pop(arena, None)
+        departed = list(map(self._departure, losses))
         await recover(losses, cause)
         for arena in dead:
             txn = Txn().delete(keys.arena_key(WRITING, arena))
@@ -200,7 +202,12 @@ class ClusterSite:
         names = {arena: self.losses.known[arena][0] for arena in dead}
         with contextlib.suppress(EtcdError):  # a hint is no reason to repeat the recovery
             await Vacancies(self._etcd).announce(names, list(self._book.series.values()))
+            await note_departures(self._etcd, departed, self._metadata.now_ns())
             await self._journals.remove_old(self.losses.known, self._metadata.now_ns())
+
+    def _departure(self, loss: Ending) -> DeadNode:
+        has_left = any(ending.inos is None for ending in self._endings.get(loss.arena, ()))
+        return DeadNode(*self.losses.known[loss.arena], loss.arena, loss.at_ns, has_left)
 
     async def _read_loss(self, arena: int) -> Ending:
         """Reads the last words of a lost arena, because the watches may be late."""

@@ -13,6 +13,7 @@
     editing/<arena>            list of Editor; it ends with the lease
     ended/<arena>              list of Ending: how its last writers have ended; it outlives the lease too
     journal/<arena>/<row>      a row of its journal of writers (fs.keeper.journal), not packed; it also outlives it
+    dead                       list of DeadNode (replicator.checkpoints.dead_nodes)
     vacant/files/<node>        Vacancy: a lost node's part of the newest checkpoints
     vacant/open/<hash>         OpenVacancy, until another node takes the place of that node
     vacant/news                empty; written after new vacancies
