@@ -78,6 +78,7 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     directories: tuple[ListedFile, ...] = ()
     carried: tuple[str, ...] = ()
     habit: Habit = Habit()
+    history: tuple[bytes, ...] = ()  # the latest events of its run (fs.history.archive)
 
     def __post_init__(self) -> None:
         if not all(file.path.startswith(self.homes) for file in self.files):

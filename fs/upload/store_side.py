@@ -75,6 +75,7 @@ class SafeStore(StoreTargets):
         self._written: WeakKeyDictionary[KeptSeries, _Written] = WeakKeyDictionary()
         self._lessons: set[str] = set()  # as they were written
         self._writing_lessons = trio.Lock()
+        self.recent_history: dict[str, bytes] = {}  # by directory; manifests take it along
 
     def retains(self) -> bool:
         return self._differences.retention.promises.may_exist
@@ -189,8 +190,10 @@ class SafeStore(StoreTargets):
         files = [
             ListedFile.of(each) async for batch in in_batches(checkpoint.files) for each in batch
         ]
+        runs = sorted({*record.homes, *map(directory_of, record.homes)})
         return replace(
             self._manifest(record),
+            history=tuple(filter(None, map(self.recent_history.get, runs))),
             label=checkpoint.label,
             saved_ns=checkpoint.saved_ns,
             pause_ns=record.pause_ns,
