@@ -370,7 +370,7 @@ class OwnedStore:
 
     def __init__(self, store: ObjectStore, ownership: Ownership) -> None:
         self._store = store
-        self._ownership = ownership
+        self.ownership = ownership
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(self._store, name)
@@ -378,8 +378,8 @@ class OwnedStore:
             return found
 
         def guarded(*args: Any, **kwargs: Any) -> Any:
-            self._ownership.require()
-            self._ownership.require_not_nested(args[_KEY_AT[name]])
+            self.ownership.require()
+            self.ownership.require_not_nested(args[_KEY_AT[name]])
             return found(*args, **kwargs)
 
         return guarded
