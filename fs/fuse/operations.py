@@ -242,7 +242,7 @@ class FuseOps(pyfuse3.Operations):
 
     @maps_errors
     async def release(self, fh: int) -> None:
-        await self._vfs.release(fh)
+        await self._changes.release(fh)
 
     @maps_errors
     async def opendir(self, inode: int, ctx: RequestContext) -> int:
