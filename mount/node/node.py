@@ -107,7 +107,10 @@ class Node:
         names = self.require_cluster().names
         assert names.leader is not None
         etcd, catch_up = names.metadata.etcd, names.metadata.catch_up
-        return Arrivals(publisher, ClusterArrivals(etcd, names.leader, publisher, catch_up))
+        writers = self.keeping.writers
+        return Arrivals(
+            publisher, ClusterArrivals(etcd, names.leader, publisher, catch_up, writers)
+        )
 
     def _build_bucket(self, cycles: Cycles) -> BucketCatalog | FollowingCatalog | None:
         core, uploads, fault = self.core, self.uploads, self.core.resources.fault

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
+from fs.checkpoints.records import OpenWriter
 from fs.metadata.object_table import StoredObject
 from fs.storage.object_metadata import parse_metadata
 from fs.types import Attr, InodeNumber
@@ -28,7 +29,7 @@ ATTEMPT_S = 10.0
 
 
 class ClusterArrivals:
-    """*catch_up* returns when this node has all names that etcd has."""
+    """*catch_up* returns when this node has all names that etcd has. *writers*: those of all nodes."""
 
     def __init__(
         self,
@@ -36,7 +37,9 @@ class ClusterArrivals:
         leader: Leader,
         publisher: Publisher,
         catch_up: Callable[[], Awaitable[None]],
+        writers: Callable[[], Awaitable[list[OpenWriter]]],
     ) -> None:
+        self._writers = writers
         self._etcd = etcd
         self._leader = leader
         self._differences = publisher.differences
@@ -74,10 +77,13 @@ class ClusterArrivals:
         txn, attr = self._leader.transaction(), new.attr
         if (before := await self._require_unchanged(txn, key, old)) is None:
             return False
+        if before.writer and any(each.key == new.info.key for each in await self._writers()):
+            return False
         version = version_above(arena_of(old.version), old.version)  # the key of its record stays
         record = records.replace(
             before, mode=attr.mode, uid=attr.uid, gid=attr.gid, ctime_ns=attr.ctime_ns,
             mtime_ns=attr.mtime_ns, size=attr.size, version=version, holders=(),
+            writer=0, rdev=0, target=None,
         )  # fmt: skip
         txn.put(key, records.encode(record))
         _release_copies(txn, before, record)

@@ -30,7 +30,7 @@ from tests.deploy.jobs.test_cluster import with_etcd
 from tests.s3.bucket import PREFIX, Bucket
 from tests.support.nodes.memory_store import MemoryStore
 from tests.support.services.rgw import REGION
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, wait_until
 
 LAUNCHERS = [
     ("PET_NNODES", "PET_NODE_RANK"),
@@ -224,6 +224,28 @@ def test_cluster_on_the_path_of_its_store(site):
     assert (a.succeeds(), b.succeeds()) == ("", "1\n")
     assert (site.store / "w.pt").read_text() == "1\n"
     assert site.is_released() and site.leftovers() == []
+
+
+@with_etcd
+@pytest.mark.long
+@pytest.mark.timed  # as above
+def test_cluster_follows_the_store_that_it_covers(site):
+    job = """cd "$CKPTFS_DIR"; echo go | tee old control > /dev/null; exec 3> train.log; echo one >&3
+        until grep -q stop control && [ ! -e old ]; do sleep 0.1; done; echo three >&3"""
+    options = *LOOPBACK, "--mountpoint", str(site.store)
+    tasks = site.start_ranks({"a": "true", "b": job}, *options, **KUBEFLOW)
+    old, control, log = (site.store / name for name in ("old", "control", "train.log"))
+    wait_until(
+        lambda: all(path.exists() and path.read_text() for path in (old, control, log)),
+        "the uploads",
+    )
+    log.write_text("one\ntwo\n")
+    control.write_text("stop")
+    old.unlink()
+    for task in tasks:
+        task.succeeds()
+    assert (old.exists(), control.read_text(), log.read_text()) == (False, "stop", "one\nthree\n")
+    assert [path.read_text() for path in site.store.glob(".*.conflict-*")] == ["one\ntwo\n"]
 
 
 @with_etcd
