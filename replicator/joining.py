@@ -5,19 +5,22 @@ Invariants:
   numbers that it assigns.
 - An arena belongs to one node of one cluster. Its inode numbers mean other files anywhere else.
 - No two live nodes have the same name.
+- No node joins while one of release 0.3.0 or older is alive.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
 import time
 import uuid
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from fs.metadata.database import Index
 from fs.types import ROOT_INO
 from replicator.cluster_state import ClusterState, Identity, WrongCluster
-from replicator.etcd import Etcd, EtcdError, Txn, Unavailable
+from replicator.etcd import Etcd, EtcdError, Txn, Unavailable, below
 from replicator.metadata.changes import root_record
 from replicator.metadata.versions import ARENA_BITS
 from replicator.schema import (
@@ -26,6 +29,8 @@ from replicator.schema import (
     HISTORY_KEY,
     IMPORTED_KEY,
     MOUNTS_KEY,
+    NODES,
+    BadRecord,
     ClusterRecord,
     HistoryRecord,
     NodeRecord,
@@ -45,8 +50,8 @@ class OutdatedCluster(WrongCluster):
     """The cluster has the format of an earlier release, and must be converted first."""
 
 
-class NameTaken(WrongCluster):
-    """Another arena has a lease under the name of this node."""
+class MemberInTheWay(WrongCluster):
+    """A node with a lease has the name of this one, or a release that is too old."""
 
 
 class JoinRequest(NamedTuple):
@@ -73,6 +78,7 @@ async def join(etcd: Etcd, index: Index, state: ClusterState, me: JoinRequest) -
         cluster = await _find_or_create(etcd, None if identity is None else identity.cluster_id)
         incarnation = uuid.uuid4().hex[:12] if identity is None else identity.incarnation
         await _require_free_name(etcd, me.node, incarnation)
+        require_recent_releases(await _read_members(etcd), me.node)
         if identity is not None:
             if identity.cluster_id != cluster.cluster_id:
                 raise WrongCluster(
@@ -152,10 +158,40 @@ async def _require_free_name(etcd: Etcd, node: str, incarnation: str) -> None:
     record = decode(NodeRecord, kv.key, kv.value)
     if record.incarnation != incarnation:
         where = f" (at {record.address})" if record.address else ""
-        raise NameTaken(
+        raise MemberInTheWay(
             f"the cluster already has a node {node}{where}: choose another name with --node; "
             "if that node is dead, try again when its lease has ended"
         )
+
+
+async def _read_members(etcd: Etcd) -> dict[str, NodeRecord]:
+    members = {}
+    for kv in (await etcd.get_range(*below(NODES)))[0]:
+        with contextlib.suppress(BadRecord):  # replicator.membership reports it
+            name = kv.key.removeprefix(NODES).decode(errors="replace")
+            members[name] = decode(NodeRecord, kv.key, kv.value or b"")
+    return members
+
+
+def is_too_old(record: NodeRecord) -> bool:
+    return not record.uploads_files  # every release from 0.4.0 on sets it
+
+
+def describe_old_nodes(members: Mapping[str, NodeRecord], me: str) -> str:
+    """Names the other nodes that this release cannot work with, and the remedy; "" if there are none."""
+    names = sorted(name for name, record in members.items() if name != me and is_too_old(record))
+    if not names:
+        return ""
+    others = f" (and {len(names) - 1} more)" if len(names) > 1 else ""
+    return (
+        f"node {names[0]}{others} runs ckptfs {members[names[0]].release or '0.1.0'}, which does not work with this "
+        "release: upgrade such nodes to 0.4.0 first, or unmount them"
+    )
+
+
+def require_recent_releases(members: Mapping[str, NodeRecord], me: str) -> None:
+    if problem := describe_old_nodes(members, me):
+        raise MemberInTheWay(problem)
 
 
 async def _read_last_number(etcd: Etcd) -> tuple[int, Txn]:

@@ -4,8 +4,7 @@ Invariants:
 - The elected node counts from the names that it follows (replicator.replication.short_files), and publishes the result
   in etcd. Every other node reads only the result, and only while a user asks for it.
 - It counts again only if etcd has changed, and spends a small part of its time on that.
-- All names are read from etcd only for `ckptfs whatif`, and while a node of 0.3.0 is elected. That release leaves the
-  report to the node with the lowest name.
+- All names are read from etcd only for `ckptfs whatif`.
 """
 
 from __future__ import annotations
@@ -52,8 +51,6 @@ class Summary(msgspec.Struct, frozen=True):
 
 class ElectionResult(Protocol):
     """Knows the elected node, as mount.node.cluster.election does."""
-
-    def elected_name(self) -> str: ...
 
     def knows_files(self) -> bool:
         """Returns whether this node is elected, and knows all names and objects."""
@@ -153,13 +150,8 @@ class ReplicaReport:
         return await find_copies(*found)
 
     async def _summarize(self, live: set[int]) -> Summary:
-        is_elected = self._election.knows_files()
-        files = await (self._short_files.update(live) if is_elected else self.read())
+        files = await self._short_files.update(live)
         return await summarize(files, live, self._counts.replicas_of_path)
-
-    def _stands_in(self) -> bool:
-        elected = self._membership.members.get(self._election.elected_name())
-        return elected is not None and not elected.reports_copies and self._membership.is_elected
 
     async def run(self) -> None:
         """Publishes the report while this node is elected. Otherwise reads it while a user asks for it."""
@@ -169,7 +161,7 @@ class ReplicaReport:
             if not self._election.knows_files():
                 self._short_files.forget()
             try:
-                if self._election.knows_files() or self._stands_in():
+                if self._election.knows_files():
                     kv, revision = await self._etcd.get(SUMMARY_KEY)
                     live, began_s = set(self._membership.arenas), trio.current_time()
                     state = revision, self._metadata.followed_revision, live, began_s // SCAN_S

@@ -6,19 +6,14 @@ import contextlib
 
 import pytest
 
-from tests.support.tiers import mostly_long
-from tests.upgrade.installing import PREVIOUS, VERSIONS, has_history
+from tests.upgrade.installing import PREVIOUS, has_history
 from tests.upgrade.site import Site
 
 
 def pytest_generate_tests(metafunc):
-    """Upgrades from the previous release, and in the long tier from all that `ckptfs restart` can leave.
-
-    A checkout without history can only upgrade from itself.
-    """
+    """Upgrades from the previous release. A checkout without history can only upgrade from itself."""
     if "previous" in metafunc.fixturenames:
-        releases = mostly_long([commit for commit in VERSIONS if commit], PREVIOUS)
-        metafunc.parametrize("previous", releases if has_history() else [None])
+        metafunc.parametrize("previous", [PREVIOUS if has_history() else None])
 
 
 @pytest.fixture

@@ -35,11 +35,10 @@ def test_short_read_of_a_large_file_fetches_one_piece(site, tmp_path, previous):
     old = site.mount("old", "cluster")
     write_sparse(writer.path / "new")
     write_sparse(old.path / "old")
-    block_bytes = (2 if previous == "ffa58dc" else 1) * MIN_BLOCK_BYTES
-    assert fetched_by_read(reader, "old") == block_bytes
+    assert fetched_by_read(reader, "old") == MIN_BLOCK_BYTES
     assert "connection from another node ended" not in old.log()
     assert fetched_by_read(reader, "new") == MIN_BLOCK_BYTES
-    assert fetched_by_read(old, "new") == block_bytes
+    assert fetched_by_read(old, "new") == MIN_BLOCK_BYTES
     new_digest, old_digest = (
         os.getxattr(reader.path / name, "user.ckptfs.digest") for name in ("new", "old")
     )

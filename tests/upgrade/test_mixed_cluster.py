@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
-import os
 import re
 import shutil
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
+import trio
 
+from fs.metadata.database import Index
 from mount import VERSION
+from replicator.cluster_state import ClusterState, WrongCluster
+from replicator.etcd import Etcd
+from replicator.joining import JoinRequest, join
+from replicator.schema import prefix_of
 from tests.cluster.conftest import SHORT_LEASE_S
 from tests.cluster.namespace.test_flock import try_lock
 from tests.cluster.recovery.jobs import (
@@ -28,12 +35,12 @@ from tests.support.local_disk import is_on_disk, wait_sealed
 from tests.support.tiers import only_long
 from tests.support.waiting import DEADLINE, wait_until
 from tests.upgrade.files import describe, expected, fill
-from tests.upgrade.installing import PREVIOUS, copy_checkout, has_history, install
+from tests.upgrade.installing import PREVIOUS, VERSIONS, has_history, install
 from tests.upgrade.test_restart import job
 
 pytestmark = pytest.mark.skipif(not has_history(), reason="needs the git history")
 LEASE = f"lease_s = {2 * SHORT_LEASE_S}\n"  # a restart has to fit in
-RELEASE_0_2 = "7e34fd0"  # has neither habits, nor flock between nodes, nor large records
+RELEASE_0_2 = "7e34fd0"  # has no habits
 MISUNDERSTANDING = r".*(invalid message|unexpected request|is invalid in this version).*"
 
 
@@ -61,8 +68,8 @@ class Cluster:
         with ThreadPoolExecutor() as pool:
             list(pool.map(lambda name: self.site.mount(name, *self.kinds), names[1:]))
 
-    def restart(self, name: str) -> None:
-        self.install(name, None)
+    def restart(self, name: str, commit: str | None = None) -> None:
+        self.install(name, commit)
         self[name].run("restart")
 
     def remount(self, name: str, commit: str | None = None) -> None:
@@ -143,6 +150,8 @@ def test_checkpoint_that_the_release_held_comes_back(site, how):
     Patched().save([rank.path for rank in ranks], 3, finishes=False)
     Numbered().finish(ranks[0].path / Numbered.name, 3)
     for name in "abc":
+        cluster.restart(name, PREVIOUS)
+    for name in "abc":
         getattr(cluster, how)(name)
     # it brings the checkpoint back, and then objects that torch has not written these files
     ranks[0].run("rollback", path="numbered/step_2", check=False)
@@ -210,79 +219,27 @@ def test_upgrade_under_a_job_keeps_the_disk_and_a_flock(site):
     cluster.check_logs()
 
 
-@pytest.mark.long
-def test_flock_beside_nodes_of_the_release(site):
-    cluster = Cluster(site, "directory")
-    cluster.start("or", RELEASE_0_2)
-    cluster.start("ab")
-    cluster.restart("r")
-    old, restarted, a, b = (cluster[name].path / "locked" for name in "orab")
-    with open(a, "a+b", buffering=0) as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        assert old.read_bytes() == b""
-        assert [try_lock(path) for path in (b, old, restarted)] == ["EAGAIN", None, None]
-        file.write(b"a")
-        fcntl.flock(file, fcntl.LOCK_UN)
-        for path in (old, restarted):
-            with open(path, "ab") as other:
-                fcntl.flock(other, fcntl.LOCK_EX)
-                assert (try_lock(path), try_lock(b)) == ("EAGAIN", None)
-                other.write(b"o")
-        fcntl.flock(file, fcntl.LOCK_EX)
-        assert os.pread(file.fileno(), 9, 0) == b"aoo"
-        file.write(b"a")
-        cluster.remount("r")
-        assert try_lock(restarted) == "EAGAIN"
-    wait(cluster["o"])
-    assert old.read_bytes() == (site.store / "locked").read_bytes() == b"aooa"
-    cluster.check_logs()
+@pytest.mark.parametrize("commit", ["b944206", only_long(RELEASE_0_2), only_long("ffa58dc")])
+def test_nodes_of_an_old_release_are_refused(site, commit):
+    cluster, problem = Cluster(site), f"runs ckptfs {VERSIONS[commit]}, which does not work"
+    cluster.start("n")
+    cluster.start("ab", commit)
+    wait_until(lambda: problem in str(cluster["n"].status()["warnings"]), "the warning", 0.2)
+    (cluster["a"].path / "file").write_text("saved")
 
+    client = Etcd(site.etcd.endpoints, prefix_of(site.name))
+    with contextlib.closing(Index(site.directory / "new.sqlite")) as index:
+        joining = partial(join, client, index, ClusterState(index), JoinRequest(site.name, "c"))
+        with pytest.raises(WrongCluster, match=rf"node a \(and 1 more\) {problem}"):
+            trio.run(joining)
 
-@pytest.mark.timed
-@pytest.mark.long
-def test_large_records_beside_nodes_of_the_release(site):
-    """The elected node has low limits, so it divides records and orders as it does for very many files."""
-    site.settings = LEASE + SLOW_LINK
-    cluster, code, files = Cluster(site), site.directory / "edited", 4
-    site.node("a").prefix = copy_checkout(code)
-    for module, limit in (("large_records", "PART_BYTES = 150"), ("orders", "PAGE_HOLDS = 2")):
-        with open(code / f"replicator/checkpoints/{module}.py", "a") as file:
-            file.write(f"{limit}\n")
-    site.mount("a", "cluster")
-    cluster.start("bcd", RELEASE_0_2)
-
-    def roots(*names):
-        return [cluster[name].path for name in names] * files
-
-    def save(names, step):
-        Numbered().save(roots(*names), step)
-        wait(cluster["b"], "replicated")
-
-    def lose(victim, step, replacement):
-        Numbered().save([cluster[victim].path], step, TOO_LARGE_TO_COPY)
-        cluster[victim].kill_supervisor()
-        cluster.start(replacement, RELEASE_0_2)
-        resumed = Numbered().resume(roots("b", replacement))
-        remove_broken_saves(cluster["b"])
-        return resumed
-
-    def keys(head):
-        return [key for key in [*site.keys()] if key.startswith(head)]
-
-    for step in (1, 2):
-        save("bc", step)
-    assert keys(b"keeper-parts/") and any(b"+" in key for key in keys(b"held/"))
-    assert lose("c", 3, "e") == 2
-
-    # a node of the release is elected: it cannot read the record, and protects the next save
-    cluster["a"].run("drain", "--timeout", DEADLINE)
-    for step in (3, 4):
-        save("be", step)
-    assert lose("e", 5, "f") == 4
-
-    for name in "bdf":
-        cluster.restart(name)
-    save("bf", 5)
-    wait_until(lambda: not keys(b"keeper-parts/"), "the deletion of the parts")
-    assert not any(b"+" in key for key in keys(b"hold/"))
-    cluster.check_logs()
+    cluster.install("a", None)
+    if commit != "ffa58dc":  # its supervisor cannot return to the old worker
+        refused = cluster["a"].run("restart", check=False)
+        assert refused.returncode == 1 and f"node b {problem}" in refused.stderr
+    assert (cluster["a"].path / "file").read_text() == "saved"
+    for name in "ba":
+        cluster[name].run("umount", "--force")
+    cluster.start("a")
+    assert (cluster["a"].path / "file").read_text() == "saved"
+    assert problem not in str(cluster["a"].status()["warnings"])

@@ -14,6 +14,7 @@ from mount.protocol.answers import MAX_LISTED
 from mount.protocol.permissions import caller
 from replicator.etcd import ENDPOINTS
 from replicator.etcd_space import REMEDY, EtcdSpace
+from replicator.joining import describe_old_nodes
 from replicator.transport.link import Credentials
 from replicator.transport.tls import InvalidCertificates, TlsContexts
 
@@ -62,6 +63,8 @@ class NodeHealth:
         found = self._rules.warnings(
             self._membership.members, with_paths=caller.get().is_manager, inherits=self._runs_etcd
         )
+        if problem := describe_old_nodes(self._membership.members, self._settings.node):
+            found.append(problem)
         if self.etcd_state() == "full":
             found.append(f"etcd is out of space, so changes stay on this node: {REMEDY}")
         if not wants_tls(self._settings.cluster):

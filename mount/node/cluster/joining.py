@@ -34,7 +34,14 @@ from mount.system.run_dir import loopback_secret
 from mount.upgrade.cluster import convert_cluster
 from replicator.cluster_state import ClusterState, Identity
 from replicator.etcd import GIVE_UP_S, Etcd, Unavailable
-from replicator.joining import JoinRequest, NameTaken, OutdatedCluster, join
+from replicator.joining import (
+    JoinRequest,
+    MemberInTheWay,
+    OutdatedCluster,
+    is_too_old,
+    join,
+    require_recent_releases,
+)
 from replicator.schema import prefix_of
 from replicator.transport.link import Credentials
 from replicator.transport.loopback import LoopbackSecret
@@ -89,6 +96,8 @@ def join_cluster(resources: Resources, *, takes_over: bool) -> tuple[Resources, 
     has_new_arena = identity is None
     if resources.fresh or identity is None:
         identity = trio.run(_join, resources, JoinRequest(cluster, settings.node), rules)
+    else:
+        _require_upgradable(index, settings.node)
     credentials = _credentials(settings)
     claim = None
     if store is not None:
@@ -108,6 +117,13 @@ def join_cluster(resources: Resources, *, takes_over: bool) -> tuple[Resources, 
         address=address,
     )
     return replace(resources, policy=rules.policy, claim=claim), access
+
+
+def _require_upgradable(index: Index, node: str) -> None:
+    """Refuses to take over from a worker of an old release while other nodes run one too."""
+    members = ClusterState(index).members()
+    if node in members and is_too_old(members[node]):
+        require_recent_releases(members, node)
 
 
 def _mounted_ns(index: Index, *, is_new: bool) -> int:
@@ -137,15 +153,14 @@ async def _join(resources: Resources, request: JoinRequest, rules: ClusterRules)
 
 
 async def _join_when_free(etcd: Etcd, resources: Resources, request: JoinRequest) -> Identity:
-    """Joins. If the name is taken, waits for one lease: this node may replace one that has just died."""
+    """Joins. If another node is in the way, waits for one lease: it may have just died."""
     state, wait_s = ClusterState(resources.index), resources.settings.lease_s + LEASE_MARGIN_S
     for attempt in range(int(wait_s / NAME_POLL_S)):
-        with contextlib.suppress(NameTaken):
+        try:
             return await join(etcd, resources.index, state, request)
-        if not attempt:
-            log.info(
-                "waiting up to %.0f s for the lease of the previous node %s", wait_s, request.node
-            )
+        except MemberInTheWay as error:
+            if not attempt:
+                log.info("waiting up to %.0f s for the lease of another node: %s", wait_s, error)
         resources.on_progress()
         await trio.sleep(NAME_POLL_S)
     return await join(etcd, resources.index, state, request)

@@ -4,9 +4,7 @@ import contextlib
 
 import pytest
 
-from mount.node.cluster import presence
 from replicator.replication.report import summarize
-from replicator.schema import NodeRecord
 from tests.support.nodes.etcd_model import EtcdModel
 from tests.support.virtual.cluster import LEASE_S, run
 from tests.support.virtual.network import PEERS
@@ -74,18 +72,3 @@ def test_a_save_reads_no_key_of_other_files(monkeypatch):
         assert len({key for key in read if key.startswith(b"copy/")}) == 1
 
     run(story)
-
-
-def test_the_lowest_name_reports_for_an_earlier_release(monkeypatch):
-    def earlier_record(*arguments, reports_copies, **fields):
-        return NodeRecord(*arguments, **fields)
-
-    async def story(cluster):
-        await cluster.add("b")
-        (await cluster.elected()).parts.cluster.names.election.knows_files = lambda: False
-        lowest = await cluster.add("a")
-        await lowest.write("scratch/file", b"x")
-        assert (await checked_summary(cluster, lowest)).few_files == 1
-
-    monkeypatch.setattr(presence, "NodeRecord", earlier_record)
-    run(story, has_store=True, replicas=2, rules=RULES[:1])
