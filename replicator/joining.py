@@ -174,7 +174,7 @@ async def _read_members(etcd: Etcd) -> dict[str, NodeRecord]:
 
 
 def is_too_old(record: NodeRecord) -> bool:
-    return not record.uploads_files  # every release from 0.4.0 on sets it
+    return not record.release or record.release.startswith(("0.2.", "0.3."))  # 0.1.0 names none
 
 
 def describe_old_nodes(members: Mapping[str, NodeRecord], me: str) -> str:

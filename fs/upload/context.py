@@ -45,8 +45,13 @@ class RemoteFiles(Protocol):
         """Returns the node that would upload this version now; "" for this one. *is_here*: it has a copy."""
         ...
 
-    def uploads_files(self, node: str) -> bool:
-        """Returns whether a node takes orders for whole files. Nodes of 0.3.0 upload only single parts."""
+    async def begin(
+        self, key: str, attr: Attr, part_bytes: int, *, is_here: bool
+    ) -> tuple[Digests, str] | None:
+        """Lets another node hash a version and begin its upload. Returns the checksums and the ID of the upload.
+
+        "": the caller has to begin it. None: no other node can upload the version. Raises KeyRefused.
+        """
         ...
 
     async def send_parts(
@@ -58,15 +63,11 @@ class RemoteFiles(Protocol):
         is_here: bool,
         is_resumed: bool,
     ) -> tuple[Sequence[str], bytes] | None:
-        """Lets other nodes upload all parts of a recorded upload. Returns their ETags, and the piece table.
+        """Lets other nodes upload all parts of a recorded upload. Returns their ETags, and a piece table to store.
 
-        *on_progress* gets the bytes that the store has. None: the caller has to send or order each missing part.
+        *on_progress* gets the bytes that the store has. None: the caller has to send the missing parts.
         Raises UploadMissing, KeyRefused.
         """
-        ...
-
-    def limiter_of(self, attr: Attr) -> trio.CapacityLimiter:
-        """Returns the bound on the calls of `put_part` for this version."""
         ...
 
     def holding(self, attrs: list[Attr]) -> AbstractAsyncContextManager[None]:
@@ -79,13 +80,6 @@ class RemoteFiles(Protocol):
 
     async def digests(self, key: str, attr: Attr) -> Digests:
         """Returns the checksums of the current version of a file. Raises FsError."""
-        ...
-
-    def put_part(self, part: RemotePart) -> str:
-        """Asks a node that has the file to upload a part of it. Returns the ETag. Call it in a thread.
-
-        Raises StoreError, UploadMissing, and ObjectChanged if no node has this version any more.
-        """
         ...
 
 
@@ -105,7 +99,7 @@ class UploadRecords(Protocol):
     """The multipart uploads that any node of a cluster can continue from the parts in the store."""
 
     async def record(self, entry: UploadEntry, attr: Attr) -> None:
-        """Adds an upload with the attributes in its metadata. Without a checksum, it can only be aborted."""
+        """Adds an upload with the attributes in its metadata."""
 
     def has(self, upload_id: str) -> bool:
         """Returns whether an upload is recorded with its checksum."""
@@ -202,11 +196,6 @@ class TransferContext:
     def sender_of(self, attr: Attr, *, is_here: bool) -> str:
         """Returns the node that uploads the parts of a file; "" for this one."""
         return "" if self.remote is None else self.remote.sender_of(attr, is_here=is_here)
-
-    def can_delegate(self, attr: Attr, *, is_here: bool) -> bool:
-        """Returns whether another node would upload all parts of a file on one order."""
-        remote = self.remote
-        return remote is not None and remote.uploads_files(remote.sender_of(attr, is_here=is_here))
 
     def is_path_taken(self, key: str) -> bool:
         """Returns whether the store has a file where a directory is needed, or the reverse, and cannot have both."""

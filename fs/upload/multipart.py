@@ -3,8 +3,8 @@
 Invariants:
 - The checksums in the metadata match the uploaded bytes. Each part is hashed while it is sent, and compared. If the
   contents changed meanwhile, this version is lost.
-- In a cluster, another node that has the file sends all parts on one order. A replica on this node is used only if the
-  writer fails. Nodes of 0.3.0 get an order for each part.
+- In a cluster, another node that has the file begins the upload and sends all parts. A replica on this node is used
+  only if the writer fails.
 - If this node's copy is damaged, another node sends the parts. Without one, the key is postponed.
 - An upload is recorded in the table of unfinished uploads before the store is asked to start it. After a crash, parts
   that the store already has are not sent again, unless the file has changed.
@@ -25,21 +25,20 @@ import trio
 
 from fs.cache.pins import Pin
 from fs.errors import FsError
-from fs.storage.base import ObjectChanged, StoreError, StoreRefused, UploadedPart, UploadMissing
+from fs.storage.base import ObjectChanged, StoreRefused, UploadedPart, UploadMissing
 from fs.storage.body import FileBody
-from fs.storage.checksums import Digests, hash_file
+from fs.storage.checksums import Digests, hash_file, table_bytes_for
 from fs.storage.object_metadata import metadata_of
+from fs.storage.piece_tables import table_key
 from fs.storage.retry import Backoff, KeyRefused
 from fs.threads import for_each, in_slices, run_in_thread
 from fs.types import Attr
-from fs.upload.context import DAMAGED_COPY, RemotePart, TransferContext
+from fs.upload.context import DAMAGED_COPY, TransferContext
 from fs.upload.multipart_table import UploadEntry, list_upload_ids, own_orphans, start_once
 
 log = logging.getLogger("ckptfs.upload")
 
 RETRY_S = 0.5
-# marks the answer of another node; its messages have no field for the kind of an error
-PART_REFUSED = "the object store refuses the part"
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
@@ -174,21 +173,33 @@ class MultipartUpload:
         """Uploads the parts that the store does not have yet. Raises VersionLost, UploadMissing."""
         transfer = self._transfer
         part_bytes = max(part_bytes_for(transfer, self.size), transfer.sizes.file_part_bytes)
-        return await self._delegate(part_bytes) or await self._send_each_part(part_bytes)
+        if (completed := await self._delegate(part_bytes)) is not None:
+            return completed
+        if self._pin is None:
+            raise VersionLost("no other node sends it")
+        return await self._send_each_part(self._pin, part_bytes)
 
     async def _delegate(self, part_bytes: int) -> CompletedParts | None:
         """Lets other nodes upload the whole file. None: they cannot, but may have sent some parts."""
         transfer, attr, is_here = self._transfer, self.attr, self._pin is not None
-        if transfer.remote is None or not transfer.can_delegate(attr, is_here=is_here):
+        if transfer.remote is None or not transfer.sender_of(attr, is_here=is_here):
             return None
-        digests = transfer.objects.digests(attr.ino, attr.version)
-        if not is_here:
-            digests, _ = await self._hash(part_bytes)
-        if digests is None or digests.size != self.size:
+        if is_here and transfer.objects.digests(attr.ino, attr.version) is None:
             return None
-        entry, upload_id, is_resumed = await self._begin(digests, part_bytes)
+        if self._earlier_entries(part_bytes):
+            try:
+                digests, begun_id = await transfer.remote.digests(self.key, attr), ""
+            except FsError:
+                return None
+        elif begun := await transfer.remote.begin(self.key, attr, part_bytes, is_here=is_here):
+            digests, begun_id = begun
+        else:
+            return None
+        if digests.size != self.size:
+            return None
+        entry, upload_id, is_resumed = await self._begin(digests, part_bytes, begun_id)
         if not self._is_shared(upload_id):
-            return None
+            raise UploadMissing("etcd has no record of it")
 
         def on_progress(sent_bytes: int) -> None:
             self.sent_bytes = min(self.size, sent_bytes)
@@ -218,60 +229,37 @@ class MultipartUpload:
         packed = msgspec.msgpack.encode(etags)
         return CompletedParts(self.entry_id, upload_id, packed, digests, is_resumed)
 
-    async def _send_each_part(self, part_bytes: int) -> CompletedParts:
-        """Sends the missing parts from the pin, or orders them one by one."""
-        transfer, key, attr = self._transfer, self.key, self.attr
-        digests, part_digests = await self._hash(part_bytes)
-        if self._pin is not None and transfer.is_damaged(attr, digests):
-            self._drop_damaged_copy(self._pin)
+    async def _send_each_part(self, pin: Pin, part_bytes: int) -> CompletedParts:
+        """Sends the missing parts from this node."""
+        transfer, key, remote = self._transfer, self.key, self._transfer.remote
+        digests, part_digests = await self._hash(pin, part_bytes)
+        if transfer.is_damaged(self.attr, digests):
+            self._drop_damaged_copy(pin)
             return await self._attempt()
-        pin, remote = self._pin, transfer.remote
-        entry, upload_id, is_resumed = await self._begin(digests, part_bytes)
+        _, upload_id, is_resumed = await self._begin(digests, part_bytes)
         sent = await self._stored_parts(upload_id, part_bytes) if is_resumed else {}
-        if pin is None and transfer.commits is not None and self._is_shared(upload_id):
-            # a node of 0.3.0 can leave a wrong part in the store: from now on, only confirmed parts count
-            transfer.multipart_table.record_parts(self.entry_id, sent)
-            await transfer.commits.uploads.record(entry._replace(whole=b""), attr)
 
         async def send(number: int) -> None:
             offset = (number - 1) * part_bytes
             length = min(part_bytes, self.size - offset)
-            body = FileBody(pin.fd, offset, length, part_digests[number - 1]) if pin else None
+            body = FileBody(pin.fd, offset, length, part_digests[number - 1])
 
             def put() -> str:
-                if pin is not None and body is not None:
-                    if pin.is_lost:
-                        raise ObjectChanged("the contents are lost")
-                    return transfer.store.put_part(key, upload_id, number, body)
-                assert transfer.remote is not None
-                version = attr.ino, attr.version, digests.whole
-                try:
-                    return transfer.remote.put_part(
-                        RemotePart(key, upload_id, number, part_bytes, *version)
-                    )
-                except StoreError as error:
-                    if PART_REFUSED in str(error):
-                        raise StoreRefused(str(error)) from None
-                    raise
+                if pin.is_lost:
+                    raise ObjectChanged("the contents are lost")
+                return transfer.store.put_part(key, upload_id, number, body)
 
-            if pin is not None:
-                await transfer.priority.wait_for_turn()
-            limiter = (
-                remote.limiter_of(attr)
-                if pin is None and remote is not None
-                else transfer.own_parts
-            )
+            await transfer.priority.wait_for_turn()
             try:
                 async with transfer.caller.pace.part() if remote else contextlib.nullcontext():
                     etag = await transfer.caller.attempt(
-                        key, f"uploading part {number} of", put, limiter
+                        key, f"uploading part {number} of", put, transfer.own_parts
                     )
             except ObjectChanged as error:
                 raise VersionLost(str(error)) from None
             transfer.multipart_table.record_parts(self.entry_id, {number: etag})
             transfer.fault("upload:part")
-            if pin is not None:
-                pin.free(offset, length)
+            pin.free(offset, length)
             sent[number] = etag
             self.sent_bytes += length
 
@@ -292,16 +280,9 @@ class MultipartUpload:
         self._pin = None
         pin.close()
 
-    async def _hash(self, part_bytes: int) -> tuple[Digests, list[bytes]]:
-        """Returns the checksums of the file, and of each part that this node is to send."""
-        transfer, pin = self._transfer, self._pin
-        if pin is None:
-            if transfer.remote is None or not transfer.remote.has_version(self.attr):
-                raise VersionLost("no node has it")
-            try:
-                return await transfer.remote.digests(self.key, self.attr), []
-            except FsError as error:
-                raise VersionLost(str(error)) from error
+    async def _hash(self, pin: Pin, part_bytes: int) -> tuple[Digests, list[bytes]]:
+        """Returns the checksums of the file, and of each part."""
+        transfer = self._transfer
         if self._hashed is None:
             self._hashed = await run_in_thread(
                 lambda: hash_file(
@@ -314,18 +295,40 @@ class MultipartUpload:
         transfer.fault("upload:hashed")
         return self._hashed
 
-    async def _begin(self, digests: Digests, part_bytes: int) -> tuple[UploadEntry, str, bool]:
+    def _earlier_entries(self, part_bytes: int) -> list[UploadEntry]:
+        """Returns the uploads of this version that can be continued."""
+        wanted = self.attr.ino, self.attr.version, part_bytes
+        return [
+            entry
+            for entry in self._transfer.multipart_table.of_key(self.key)
+            if (entry.ino, entry.version, entry.part_bytes) == wanted and entry.upload_id
+        ]
+
+    async def _begin(
+        self, digests: Digests, part_bytes: int, upload_id: str = ""
+    ) -> tuple[UploadEntry, str, bool]:
         """Starts an upload, or continues one from before a crash or an election.
 
-        Returns its entry, its ID, and whether it is continued.
+        *upload_id*: another node has just started it. Returns its entry, its ID, and whether it is continued.
         """
-        transfer, key, attr = self._transfer, self.key, self.attr
-        wanted = key, attr.ino, attr.version, digests.whole, part_bytes
-        for entry in transfer.multipart_table.of_key(key):
-            known = entry.key, entry.ino, entry.version, entry.whole, entry.part_bytes
-            if known == wanted and entry.upload_id is not None:
+        transfer, attr = self._transfer, self.attr
+        for entry in self._earlier_entries(part_bytes):
+            if entry.whole == digests.whole and entry.upload_id is not None:
                 self.entry_id = entry.id
                 return entry, entry.upload_id, True
+        fields = self.key, attr.ino, attr.version, digests.whole, part_bytes, None, 0
+        if upload_id:
+            self.entry_id = transfer.multipart_table.begin(*fields, upload_id).id
+        else:
+            upload_id = await self._start(digests, part_bytes)
+        transfer.fault("upload:named")
+        entry = UploadEntry(self.entry_id, *fields, upload_id)
+        if transfer.commits is not None:
+            await transfer.commits.uploads.record(entry, attr)
+        return entry, upload_id, False
+
+    async def _start(self, digests: Digests, part_bytes: int) -> str:
+        transfer, key, attr = self._transfer, self.key, self.attr
         meta = metadata_of(attr, digests)
         self.entry_id, start = await begin_upload(
             transfer,
@@ -338,11 +341,7 @@ class MultipartUpload:
         upload_id = await transfer.caller.attempt(key, "starting the upload of", start)
         transfer.fault("upload:started")
         transfer.multipart_table.set_upload_id(self.entry_id, upload_id)
-        transfer.fault("upload:named")
-        entry = UploadEntry(self.entry_id, *wanted, None, 0, upload_id)
-        if transfer.commits is not None:
-            await transfer.commits.uploads.record(entry, attr)
-        return entry, upload_id, False
+        return upload_id
 
     async def _stored_parts(self, upload_id: str, part_bytes: int) -> dict[int, str]:
         transfer = self._transfer
@@ -412,9 +411,22 @@ class AbandonedUploads:
             await self._ask(entry.key, "aborting the upload of", abort)
             self.aborted += 1
             log.info("aborted an unused upload of %s (version %d)", entry.key, entry.version)
+        await self._delete_early_table(entry)
         transfer.fault("janitor:aborted")
         with transfer.index.transaction():
             transfer.multipart_table.remove(entry.id)
+
+    async def _delete_early_table(self, entry: UploadEntry) -> None:
+        """Deletes the piece table that another node may have stored for an aborted upload."""
+        transfer, key = self._transfer, entry.key
+        if transfer.remote is None or not entry.whole or transfer.objects.is_unsure(key):
+            return
+        stored = transfer.objects.get(key)
+        is_needed = stored is not None and table_bytes_for(stored.size) > 0
+        if not is_needed and transfer.multipart_table.of_key(key) == [entry]:
+            delete = functools.partial(transfer.store.delete, table_key(key))
+            with contextlib.suppress(StoreRefused):
+                await self._ask(key, "deleting the piece table of", delete)
 
     async def _find_orphans(self, entry: UploadEntry) -> list[str] | None:
         """Returns the ID, if any, of an upload whose ID was never received.

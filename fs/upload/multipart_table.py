@@ -83,17 +83,18 @@ class MultipartTable:
         part_bytes: int,
         before: list[str] | None,
         now_ns: int,
+        upload_id: str | None = None,
     ) -> UploadEntry:
-        """Adds an entry before an upload is started."""
+        """Adds an entry before an upload is started, or for one that another node has started."""
         with self._index.transaction():
             cursor = self._db.execute(
-                "INSERT INTO upload(key,ino,version,whole,part_bytes,before,begun_ns)"
-                " VALUES(?,?,?,?,?,?,?)",
-                (key, ino, version, whole, part_bytes, json.dumps(before), now_ns),
+                "INSERT INTO upload(key,ino,version,whole,part_bytes,before,begun_ns,upload_id)"
+                " VALUES(?,?,?,?,?,?,?,?)",
+                (key, ino, version, whole, part_bytes, json.dumps(before), now_ns, upload_id),
             )
         assert cursor.lastrowid is not None
         return UploadEntry(
-            cursor.lastrowid, key, ino, version, whole, part_bytes, before, now_ns, None
+            cursor.lastrowid, key, ino, version, whole, part_bytes, before, now_ns, upload_id
         )
 
     def set_upload_id(self, entry_id: int, upload_id: str) -> None:
@@ -116,6 +117,14 @@ class MultipartTable:
         """Returns the ETags of the uploaded parts by number."""
         rows = self._db.execute("SELECT number,etag FROM part WHERE upload=?", (entry_id,))
         return dict(rows.fetchall())
+
+    def discard(self, entry: UploadEntry) -> bool:
+        """Removes an entry, unless it has changed. Returns whether it was removed."""
+        if self.get(entry.id) != entry:
+            return False
+        with self._index.transaction():
+            self.remove(entry.id)
+        return True
 
     def remove(self, entry_id: int) -> None:
         """Removes the entry of a completed or aborted upload. Call inside a transaction."""

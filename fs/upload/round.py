@@ -368,7 +368,7 @@ class Round:
         if not is_large and attr.size > MAX_RELAYED_BYTES and transfer.remote is not None:
             # its parts may have been ordered before a replica arrived here
             is_large = self._publisher.uploads.has_begun(found.key, attr) or (
-                found.key not in self._pins and transfer.can_delegate(attr, is_here=False)
+                found.key not in self._pins and bool(transfer.sender_of(attr, is_here=False))
             )
         return is_large and self._find_copy(attr) is None
 

@@ -10,7 +10,7 @@ Invariants:
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import msgspec
 import trio
@@ -29,8 +29,8 @@ MIN_FAILURES = 2  # on a slow link, the retry of one failed part takes longer th
 class Delegation:
     """Gets one *order* executed, for a file of *size_bytes*.
 
-    *nodes* returns the nodes that have the version, the best first. None stands for a copy that takes no orders: on
-    this node, or on one of an earlier release. *on_missing* is called with a node that has no intact copy.
+    *nodes* yields the nodes that have the version, the best first. "" is this node.
+    *on_missing* is called with a node that has no intact copy.
     """
 
     def __init__(
@@ -39,7 +39,7 @@ class Delegation:
         caller: StoreCaller,
         order: FileOrder,
         size_bytes: int,
-        nodes: Callable[[], list[str | None]],
+        nodes: Callable[[], Iterator[str]],
         on_missing: Callable[[str], None],
         on_progress: Callable[[int], None],
     ) -> None:
@@ -53,18 +53,19 @@ class Delegation:
         self._problem: UploadProblem | None = None
 
     async def run(self) -> OrderReport | None:
-        """Returns the last report: DONE, or REFUSED for all nodes that take orders.
+        """Returns the last report: DONE, or REFUSED for all other nodes.
 
-        None: the next copy takes no orders, or there is none. Raises UploadMissing.
+        None: the next copy is on this node, or there is none. Raises UploadMissing.
         """
-        tried: list[str | None] = []
-        refusals: dict[str | None, OrderReport] = {}
+        tried: list[str] = []
+        refusals: dict[str, OrderReport] = {}
 
-        def candidates() -> list[str | None]:
-            return [node for node in self._nodes() if node not in refusals]
+        def choose() -> str:
+            candidates = (node for node in self._nodes() if node not in refusals)
+            return min(candidates, key=tried.count, default="") if tried else next(candidates, "")
 
         try:
-            while node := min(candidates(), key=tried.count, default=None):
+            while node := choose():
                 with self._orders.place(node, self._order, self._size_bytes) as placed:
                     await self._supervise(node, placed)
                 report = placed.report
@@ -102,7 +103,8 @@ class Delegation:
                 healthy_s, healthy_retries = trio.current_time(), retries
             if reason:
                 self._show_problem(reason, failures)
-                nodes, is_stalled = self._nodes(), trio.current_time() > healthy_s + PATIENCE_S
+                nodes = set(self._nodes())
+                is_stalled = trio.current_time() > healthy_s + PATIENCE_S
                 is_failing = bool(placed.silence) or retries >= healthy_retries + MIN_FAILURES
                 if node not in nodes or (is_stalled and is_failing and len(nodes) > 1):
                     return

@@ -26,7 +26,8 @@ from fs.threads import run_in_thread
 from replicator.transport.lateness import LATE_S
 from replicator.transport.messages import MAX_COMMAND_BYTES, MAX_ORDERS, FileOrder, Poll
 from replicator.transport.peer_client import CALL_S, PeerClient
-from replicator.uploads.file_uploader import EXPIRY_S, StartTask
+from replicator.uploads.begun_uploads import StartTask
+from replicator.uploads.file_uploader import EXPIRY_S
 from replicator.uploads.order_messages import OrderReport, Outcome, PollAnswer
 
 POLLS_AT_ONCE = 16

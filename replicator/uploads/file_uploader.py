@@ -1,10 +1,10 @@
 """Uploads the parts of whole files for the elected node, on a node that has them.
 
 Invariants:
-- The elected node begins and completes each multipart upload, so this node makes no object visible.
+- The elected node completes each multipart upload, so this node makes no file visible.
 - Only parts of the ordered contents reach the store (fs.storage.body). So the parts that it lists are not sent again.
 - A poll is answered without waiting for the store. An order ends when no poll has named it for `EXPIRY_S`.
-- While this node is elected, it sends no part for its predecessor.
+- While this node is elected, it sends nothing for its predecessor.
   With SSE-KMS, a part that is sent again gets another ETag.
 - One file at a time gets most requests, and each other file gets one. So files end one after the other, and the next
   order arrives before the link is idle.
@@ -23,6 +23,8 @@ import trio
 
 from fs.storage.base import ObjectStore, StoreError, StoreRefused, UploadMissing
 from fs.storage.checksums import Digests
+from fs.storage.object_metadata import digests_as_metadata
+from fs.storage.piece_tables import table_key
 from fs.storage.retry import Backoff, StoreCaller
 from fs.threads import for_each, run_in_thread
 from fs.types import InodeNumber
@@ -41,14 +43,14 @@ from replicator.transport.messages import (
     Refused,
     UploadPart,
 )
-from replicator.uploads.order_messages import OrderReport, Outcome, PollAnswer
+from replicator.uploads.begun_uploads import BegunUploads, StartTask
+from replicator.uploads.order_messages import BegunUpload, OrderReport, Outcome, PollAnswer
 
 T = TypeVar("T")
 log = logging.getLogger("ckptfs.upload")
 
 EXPIRY_S, ELECTED_POLL_S = 30.0, 1.0
 HASH_WAIT_S = 0.005  # enough for checksums that are known already, which saves a poll
-StartTask = Callable[[Callable[[], Awaitable[None]]], None]
 
 
 class LocalVersions(Protocol):
@@ -68,6 +70,7 @@ class _Job:
     scope: trio.CancelScope
     report: OrderReport = field(default_factory=OrderReport)
     ended: trio.Event = field(default_factory=trio.Event)
+    is_reported: bool = False
 
 
 class FileUploader:
@@ -82,7 +85,7 @@ class FileUploader:
         is_elected: Callable[[], bool],
         table: MultipartTable,
     ) -> None:
-        self._table = table
+        self._begun = BegunUploads(store, caller, table, start_task)
         self._is_elected = is_elected
         self._versions = versions
         self._store = store
@@ -95,6 +98,7 @@ class FileUploader:
 
     async def answer(self, poll: Poll) -> PollAnswer:
         """Starts and ends orders, and returns their reports."""
+        self._begun.resume()
         self._caller.pace.slow_to(poll.halvings)
         if poll.retries_now:
             self._caller.retry_now()
@@ -136,6 +140,7 @@ class FileUploader:
                 reports[order_id] = OrderReport(sent_bytes=job.report.sent_bytes)
             elif job.ended.is_set():
                 room_bytes -= len(msgspec.msgpack.encode(job.report))
+                job.is_reported = True
                 self._end(job)
         return reports
 
@@ -150,6 +155,8 @@ class FileUploader:
                 job.report.outcome, job.report.problem = Outcome.NO_COPY, str(error)
             job.ended.set()
             await trio.sleep_forever()  # until a poll takes the result
+        if (begun := job.report.begun) is not None:
+            self._begun.release(job.order.key, begun.upload_id, is_reported=job.is_reported)
         self._end(job)
 
     async def _outcome_of(self, job: _Job) -> tuple[Outcome, str]:
@@ -165,15 +172,41 @@ class FileUploader:
 
     async def _execute(self, order: FileOrder, report: OrderReport) -> None:
         """Executes an order, and keeps its *report* current. Raises Refused, UploadMissing, StoreRefused."""
+        if order.upload_id:
+            self._begun.hand_over(order.key, order.upload_id)
         hashing = partial(self._versions.checksums, order.ino, order.version)
         digests = await self._retry(hashing, report)
-        if not order.upload_id:
-            report.checksums = Description(digests.size, digests.block_bytes, digests.blocks)
-            return
-        if digests.whole != order.whole or digests.size > MAX_PARTS * order.part_bytes:
+        if order.whole not in (b"", digests.whole) or digests.size > MAX_PARTS * order.part_bytes:
             raise Refused("the file does not match its checksum")
-        report.etags = await self.send_parts(order, digests.size, report)
-        report.piece_table = digests.pieces
+        if order.upload_id:
+            is_stored = await self._store_table(order, digests.pieces)
+            report.etags = await self.send_parts(order, digests.size, report)
+            report.piece_table = b"" if is_stored else digests.pieces
+            return
+        if order.meta:
+            upload_id = await self._retry(partial(self._begin, order, digests), report)
+            report.begun = BegunUpload(upload_id, order.meta, order.part_bytes)
+        report.checksums = Description(digests.size, digests.block_bytes, digests.blocks)
+
+    async def _begin(self, order: FileOrder, digests: Digests) -> str:
+        await self._wait_while_elected()
+        meta = order.meta | digests_as_metadata(digests)
+        return await self._begun.begin(order.key, meta, order.part_bytes)
+
+    async def _store_table(self, order: FileOrder, table: bytes) -> bool:
+        """Stores the piece table if the order says so. False: that is left to the elected node."""
+        if not (table and order.stores_table) or order.may_have_parts or self._is_elected():
+            return False
+        put = partial(self._store.put, table_key(order.key), table, {})
+        try:
+            await run_in_thread(put, limiter=self._caller.limiter)
+        except StoreError:
+            return False
+        return True
+
+    async def _wait_while_elected(self) -> None:
+        while self._is_elected():  # noqa: ASYNC110 (the order expires meanwhile)
+            await trio.sleep(ELECTED_POLL_S)
 
     async def send_parts(self, order: FileOrder, size: int, report: OrderReport) -> tuple[str, ...]:
         """Uploads the parts that the store lacks. Returns the ETags of all parts."""
@@ -220,8 +253,7 @@ class FileUploader:
             order.ino, order.version, order.whole, order.key, order.upload_id, number,
             order.part_bytes,
         )  # fmt: skip
-        while self._is_elected():  # noqa: ASYNC110 (the order expires meanwhile)
-            await trio.sleep(ELECTED_POLL_S)
+        await self._wait_while_elected()
         async with self._caller.pace.part():
             answer = await self._versions.upload_part(part)
         if answer.etag is None:
@@ -234,7 +266,7 @@ class FileUploader:
         while True:
             try:
                 result = await step()
-            except UploadMissing:
+            except (UploadMissing, StoreRefused):
                 raise
             except (Refused, StoreError) as error:
                 if isinstance(error, Refused) and not error.retry:

@@ -8,34 +8,30 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import zlib
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from typing import cast
 
 import trio
 
 from fs.errors import FsError
 from fs.metadata.object_table import StoredObject
-from fs.storage.base import ObjectChanged, ObjectMissing, StoreError, TransferDamaged
-from fs.storage.checksums import Digests, digest, table_bytes_for
-from fs.storage.piece_tables import read_table
+from fs.storage.base import ObjectMissing, StoreError, TransferDamaged
+from fs.storage.checksums import Digests, digest
+from fs.storage.object_metadata import metadata_of
+from fs.storage.ownership import OwnedStore
 from fs.threads import run_in_thread
 from fs.types import Attr
-from fs.upload.context import RemotePart, TransferContext
-from fs.upload.multipart import VersionLost
+from fs.upload.context import TransferContext
 from fs.upload.multipart_table import UploadEntry
 from replicator.checkpoints.cluster_site import ClusterSite
 from replicator.membership import Membership
 from replicator.metadata.versions import arena_of
 from replicator.replication.locations import ReplicaLocations
-from replicator.transport.messages import SMALL_FILE_BYTES, FileOrder
+from replicator.transport.messages import SMALL_FILE_BYTES, Description, FileOrder
 from replicator.transport.peer_client import PeerClient, PeerKey
 from replicator.uploads.delegation import Delegation
 from replicator.uploads.file_orders import FileOrders
 from replicator.uploads.order_messages import OrderReport, Outcome
-
-# nodes of 0.3.0 that get orders at once: each of their parts takes a thread of this node
-PART_SENDERS = 32
 
 
 class RemoteCopies:
@@ -58,7 +54,8 @@ class RemoteCopies:
         self._site = site
         self._membership = membership
         self._orders = orders
-        self._limiters: dict[int, trio.CapacityLimiter] = {}
+        self._store = cast("OwnedStore", transfer.store)
+        self._uploads = transfer.multipart_table
 
     def has(self, ino: int) -> bool:
         """Returns whether another live node has the current version of a file."""
@@ -68,20 +65,33 @@ class RemoteCopies:
         return self._find(attr.ino, attr.version) is not None
 
     def sender_of(self, attr: Attr, *, is_here: bool) -> str:
-        return next(iter(self._senders(attr, is_here=is_here)), "")
+        return next(self._senders(attr, is_here=is_here), "")
 
-    def _senders(self, attr: Attr, *, is_here: bool) -> list[str]:
-        """Returns the nodes that can upload a version, its writer first. "" is this node."""
-        copies = self._copies(attr.ino, attr.version)
-        nodes = dict.fromkeys(PeerKey.parse(copy.key).node for copy in copies)
+    def _senders(self, attr: Attr, *, is_here: bool) -> Iterator[str]:
+        """Yields the nodes that can upload a version, its writer first. "" is this node. Some appear twice."""
+
+        def nodes() -> Iterator[str]:
+            return (PeerKey.parse(copy.key).node for copy in self._copies(attr.ino, attr.version))
+
         writer = self._membership.arenas.get(arena_of(attr.version), "")
-        is_able = self.uploads_files(writer) and not self._peers.is_failing(writer)
-        first = [writer] if writer in nodes and is_able else []
-        return [*first, ""] if is_here else list(dict.fromkeys([*first, *nodes]))
+        if writer in nodes() and not self._peers.is_failing(writer):
+            yield writer
+        yield from [""] if is_here else nodes()
 
-    def uploads_files(self, node: str) -> bool:
-        record = self._membership.members.get(node)
-        return record is not None and record.uploads_files
+    async def begin(
+        self, key: str, attr: Attr, part_bytes: int, *, is_here: bool
+    ) -> tuple[Digests, str] | None:
+        known, meta = self._known_digests(attr), metadata_of(attr, None)
+        version = self._index.version_id(attr.ino, attr.version)
+        whole = b"" if known is None else known.whole
+        order = FileOrder(*version, whole, key, part_bytes=part_bytes, meta=meta)
+        report = await self._upload(order, attr, lambda sent_bytes: None, is_here=is_here)
+        if report is None or report.checksums is None:
+            return None
+        digests, begun = self._learn(attr, report.checksums), report.begun
+        if begun is None or (begun.meta, begun.part_bytes) != (meta, part_bytes):
+            return known or digests, ""
+        return digests, begun.upload_id
 
     async def send_parts(
         self,
@@ -94,33 +104,45 @@ class RemoteCopies:
     ) -> tuple[Sequence[str], bytes] | None:
         assert entry.upload_id is not None
         upload = entry.whole, entry.key, entry.upload_id, entry.part_bytes, is_resumed
-        order = FileOrder(self._index.node_ids.ino(attr.ino), attr.version, *upload)
+        number = self._index.node_ids.ino(attr.ino)
+        order = FileOrder(
+            number, attr.version, *upload, stores_table=self._is_table_free(entry.key)
+        )
+        report = await self._upload(order, attr, on_progress, is_here=is_here)
+        return None if report is None else (report.etags, report.piece_table)
+
+    def _is_table_free(self, key: str) -> bool:
+        """Returns whether no object, no other upload and no other owner of the store needs the piece table of a key."""
+        try:
+            self._store.ownership.require()
+        except StoreError:
+            return False
+        has_object = self._objects.get(key) is not None or self._objects.is_unsure(key)
+        return not has_object and len(self._uploads.of_key(key)) == 1
+
+    async def _upload(
+        self, order: FileOrder, attr: Attr, on_progress: Callable[[int], None], *, is_here: bool
+    ) -> OrderReport | None:
+        """Gets an order executed that needs the store. None: only this node is left. Raises KeyRefused."""
         report = await self._delegate(order, attr, on_progress, is_here=is_here)
-        if report is not None and report.outcome is Outcome.DONE:
-            return report.etags, report.piece_table
-        if report is None and not is_here and self._has_late_copy(attr):
-            raise VersionLost("its sender fails; the next round uploads the copy of this node")
-        # the store may refuse only the nodes that take orders
-        if report is None or is_here or self._find_without_orders(attr.ino, attr.version):
-            return None
-        raise self._caller.postpone(entry.key, "uploading", report.problem)
+        if report is None or report.outcome is Outcome.DONE:
+            return report
+        if is_here:
+            return None  # the store may refuse only the other nodes
+        raise self._caller.postpone(order.key, "uploading", report.problem)
 
     def _has_late_copy(self, attr: Attr) -> bool:
-        """Returns whether other nodes take the orders for a version, and a replica has arrived here since."""
+        """Returns whether a replica has arrived here since the upload began. The next round can send it."""
         now = self._index.attr(attr.ino)
-        if now is None or not now.cached or now.version != attr.version:
-            return False
-        senders = self._senders(attr, is_here=False)
-        return bool(senders) and self.uploads_files(senders[0])
+        return now is not None and bool(now.cached) and now.version == attr.version
 
     async def _delegate(
         self, order: FileOrder, attr: Attr, on_progress: Callable[[int], None], *, is_here: bool
     ) -> OrderReport | None:
-        def nodes() -> list[str | None]:
-            senders = self._senders(attr, is_here=is_here)
-            if order.upload_id and not is_here and self._has_late_copy(attr):
-                senders.append("")
-            return [node if self.uploads_files(node) else None for node in senders]
+        def nodes() -> Iterator[str]:
+            yield from self._senders(attr, is_here=is_here)
+            if (order.upload_id or order.meta) and not is_here and self._has_late_copy(attr):
+                yield ""
 
         def on_missing(node: str) -> None:
             copy = PeerKey(node, order.ino, order.version).as_copy(attr.ino, attr.size)
@@ -129,14 +151,6 @@ class RemoteCopies:
         return await Delegation(
             self._orders, self._caller, order, attr.size, nodes, on_missing, on_progress
         ).run()
-
-    def limiter_of(self, attr: Attr) -> trio.CapacityLimiter:
-        found = self._find(attr.ino, attr.version)
-        node = "" if found is None else PeerKey.parse(found.key).node
-        return self._limiters.setdefault(
-            zlib.crc32(node.encode()) % PART_SENDERS,
-            trio.CapacityLimiter(self._caller.limiter.total_tokens),
-        )
 
     def holding(self, attrs: list[Attr]) -> contextlib.AbstractAsyncContextManager[None]:
         ino = self._index.node_ids.ino
@@ -172,65 +186,26 @@ class RemoteCopies:
         return bytes(buffer)
 
     async def digests(self, key: str, attr: Attr) -> Digests:
-        """Returns the checksums of a version, and records the piece table of a node of 0.3.0. Raises FsError."""
-        digests = await self._block_digests(key, attr)
-        if self.uploads_files(self.sender_of(attr, is_here=False)):
-            return digests  # the table comes with the list of parts
-        if table_bytes_for(attr.size) and not self._objects.piece_table(digests):
-            table = await self._caller.call(
-                f"inode {attr.ino}",
-                "reading checksums from a replica of",
-                lambda: self._read_table(attr, digests),
-            )
-            with self._index.transaction():
-                self._objects.set_piece_table(digests, table)
-        return digests
-
-    def _read_table(self, attr: Attr, digests: Digests) -> bytes:
-        found = trio.from_thread.run_sync(self._find, attr.ino, attr.version)
-        return b"" if found is None else read_table(self._peers, found.key, digests)
-
-    async def _block_digests(self, key: str, attr: Attr) -> Digests:
-        known = self._objects.digests(attr.ino, attr.version)
-        if known is not None and known.size == attr.size:
+        if (known := self._known_digests(attr)) is not None:
             return known
-        found = await self._order_digests(key, attr)
-        try:
-            if found is None:
-                describe = partial(self._describe, attr)
-                found = await self._caller.call(
-                    key, "reading checksums from a replica of", describe
-                )
-        except ObjectMissing as error:
-            raise FsError(errno.EIO, str(error)) from None
-        assert found is not None
-        now = self._index.attr(attr.ino)
-        if now is not None and now.version == attr.version:
-            with self._index.transaction():
-                self._objects.set_digests(attr.ino, attr.version, found)
-        return found
-
-    async def _order_digests(self, key: str, attr: Attr) -> Digests | None:
         order = FileOrder(*self._index.version_id(attr.ino, attr.version), key=key)
         report = await self._delegate(order, attr, lambda sent_bytes: None, is_here=False)
-        if report is None or (checksums := report.checksums) is None:
-            return None
-        return Digests(checksums.size_bytes, checksums.block_bytes, checksums.blocks)
+        if report is None or report.checksums is None:
+            raise FsError(errno.EIO, f"no node has version {attr.version}")
+        return self._learn(attr, report.checksums)
 
-    def _describe(self, attr: Attr) -> Digests:
-        found = self._find_from_thread(attr.ino, attr.version)
-        with self._asking(found):
-            return self._peers.describe(PeerKey.parse(found.key))
+    def _known_digests(self, attr: Attr) -> Digests | None:
+        known = self._objects.digests(attr.ino, attr.version)
+        return known if known is not None and known.size == attr.size else None
 
-    def put_part(self, part: RemotePart) -> str:
-        """Asks a node that has the file to upload a part of it. Returns the ETag. Runs in a thread."""
-        try:
-            found = trio.from_thread.run_sync(self._find_without_orders, part.ino, part.version)
-            found = found or self._find_from_thread(part.ino, part.version)
-        except ObjectMissing as error:
-            raise ObjectChanged(str(error)) from None
-        with self._asking(found):
-            return self._peers.send_part(PeerKey.parse(found.key), part)
+    def _learn(self, attr: Attr, checksums: Description) -> Digests:
+        """Returns the checksums that a node has reported, and records them if they are the first."""
+        digests = Digests(checksums.size_bytes, checksums.block_bytes, checksums.blocks)
+        now = self._index.attr(attr.ino)
+        if now is not None and now.version == attr.version and not self._known_digests(attr):
+            with self._index.transaction():
+                self._objects.set_digests(attr.ino, attr.version, digests)
+        return digests
 
     @contextlib.contextmanager
     def _asking(self, found: StoredObject) -> Iterator[None]:
@@ -245,14 +220,6 @@ class RemoteCopies:
         """Returns the best replica of a version, or None."""
         return next(self._copies(ino, version), None)
 
-    def _find_without_orders(self, ino: int, version: int) -> StoredObject | None:
-        """Returns a replica on a working node of 0.3.0. The nodes that take orders have had their turn."""
-        for copy in self._copies(ino, version):
-            node = PeerKey.parse(copy.key).node
-            if not (self.uploads_files(node) or self._peers.is_failing(node)):
-                return copy
-        return None
-
     def _copies(self, ino: int, version: int) -> Iterator[StoredObject]:
         """Returns the replicas of a version, the best first. Some appear twice."""
         held = self._site.copies_of(self._index.version_id(ino, version))
@@ -266,10 +233,3 @@ class RemoteCopies:
             yield from (key.as_copy(ino, 0) for key in held)
 
         return (copy for copy in candidates() if not self._locations.is_missing(copy))
-
-    def _find_from_thread(self, ino: int, version: int) -> StoredObject:
-        """Like `_find`, but runs in a thread, and raises ObjectMissing if there is none."""
-        found = trio.from_thread.run_sync(self._find, ino, version)
-        if found is None:
-            raise ObjectMissing(f"no node has version {version}")
-        return found

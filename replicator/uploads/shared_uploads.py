@@ -2,9 +2,8 @@
 
 Invariants:
 - An upload is recorded before its first part is sent.
-- Each part that the store lists for a recorded upload has the right contents (fs.storage.body). Nodes of 0.3.0 check a
-  part only after they have sent it, so the record loses its checksum before such a node sends one. A successor can then
-  only abort the upload.
+- Each part that the store lists for a recorded upload has the right contents (fs.storage.body). An earlier release
+  has left out the checksum where that was not certain. Such an upload can only be aborted.
 - A record stays until its entry has left the table of unfinished uploads.
 """
 
@@ -49,8 +48,7 @@ class SharedUploads:
             self._attributes[record.upload_id] = record.attributes if record.whole else None
             if record.upload_id not in known:
                 file = record.key, self._node_ids.node(record.ino), record.version, record.whole
-                entry = self._table.begin(*file, record.part_bytes, None, 0)
-                self._table.set_upload_id(entry.id, record.upload_id)
+                self._table.begin(*file, record.part_bytes, None, 0, record.upload_id)
 
     async def run(self) -> None:
         """Deletes the records of completed and aborted uploads, until cancelled."""
@@ -64,7 +62,7 @@ class SharedUploads:
     async def record(self, entry: UploadEntry, attr: Attr) -> None:
         assert entry.upload_id is not None
         attributes = _attributes_of(attr)
-        self._attributes[entry.upload_id] = attributes if entry.whole else None
+        self._attributes[entry.upload_id] = attributes
         record = UploadRecord(
             entry.key, entry.upload_id, self._node_ids.ino(entry.ino), entry.version, entry.whole,
             entry.part_bytes, attributes,

@@ -1,4 +1,4 @@
-"""Nodes of 0.3.0 and of this release upload their large files for each other."""
+"""Nodes of the previous release and of this one upload their large files for each other."""
 
 import os
 
@@ -6,16 +6,14 @@ import pytest
 
 from tests.support.scrape import Scrape
 from tests.support.waiting import wait_until
-from tests.upgrade.installing import install
+from tests.upgrade.installing import PREVIOUS, install
 from tests.upgrade.site import PART_BYTES
-
-RELEASE = "b944206"
 
 
 @pytest.mark.parametrize("elected", ["new", pytest.param("old", marks=pytest.mark.long)])
 def test_nodes_of_both_releases_upload_their_own_files(site, tmp_path, elected):
     site.settings = 'replicas = 0\nmetrics = "127.0.0.1:0"\n'
-    commands = {"new": site.command, "old": install(tmp_path / "code", RELEASE)}
+    commands = {"new": site.command, "old": install(tmp_path / "code", PREVIOUS)}
     site.command = commands[elected]
     publisher = site.mount("a", "cluster", "directory")
     wait_until(lambda: publisher.status()["durable"]["publishing_node"] == "a", "the election")

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import trio
 
 from fs.storage.checksums import MIN_BLOCK_BYTES, Digests, block_bytes_for, digest, table_bytes_for
+from fs.storage.object_metadata import digests_as_metadata
 from fs.storage.retry import StoreCaller
-from replicator.transport.messages import FileOrder, PartUploaded, UploadPart
+from replicator.transport.messages import FileOrder
 from replicator.uploads.file_uploader import FileUploader
 from replicator.uploads.order_messages import OrderReport
 from tests.benchmarks.thousand_nodes.store import ETAG
 
 LINK_BYTES_S = 10**9
+_NO_UPLOADS = SimpleNamespace(entries=list, of_key=lambda key: [])
 
 
 def digests_of(size: int, ino: int) -> Digests:
@@ -27,12 +30,11 @@ def digests_of(size: int, ino: int) -> Digests:
 
 
 class CountingUploader(FileUploader):
-    """The product's uploader, except that a file only takes its time on the link."""
+    """The product's uploader, except that a file only takes its time on the link, and other requests none."""
 
     def __init__(self, cluster, start_task) -> None:
-        super().__init__(
-            self, None, StoreCaller(trio.CapacityLimiter(1)), start_task, lambda: False, None
-        )
+        caller = StoreCaller(trio.CapacityLimiter(1))
+        super().__init__(self, None, caller, start_task, lambda: False, _NO_UPLOADS)
         self._cluster = cluster
         self._idle_s = 0.0  # when the link has sent all that it was given
 
@@ -51,8 +53,11 @@ class CountingUploader(FileUploader):
             await self._send(order.upload_id, parts, size)
         return (ETAG,) * parts
 
-    async def upload_part(self, part: UploadPart) -> PartUploaded:
-        """Serves an elected node of 0.3.0."""
-        left_bytes = self._cluster.file_bytes - (part.number - 1) * part.part_bytes
-        await self._send(part.upload_id, 1, min(part.part_bytes, left_bytes))
-        return PartUploaded(ETAG)
+    async def _begin(self, order: FileOrder, digests: Digests) -> str:
+        meta = order.meta | digests_as_metadata(digests)
+        return self._cluster.store.begin(
+            {f"x-amz-meta-{name}": text for name, text in meta.items()}
+        )
+
+    async def _store_table(self, order: FileOrder, table: bytes) -> bool:
+        return order.stores_table and not order.may_have_parts

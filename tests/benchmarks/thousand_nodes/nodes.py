@@ -7,11 +7,8 @@ Its files are holes.
 
 from __future__ import annotations
 
-import base64
 import contextlib
 import os
-from collections.abc import Awaitable, Callable
-from functools import partial
 from pathlib import Path
 from unittest import mock
 
@@ -25,7 +22,8 @@ from fs.threads import for_each
 from fs.types import FH_INO_MASK
 from mount.system.run_dir import loopback_secret
 from replicator.checkpoints import keys
-from replicator.etcd import Etcd, Kv, Txn, below
+from replicator.checkpoints.keys import VACANCY_NEWS
+from replicator.etcd import Etcd, Kv, Txn, follow
 from replicator.membership import RENEWALS_PER_LEASE
 from replicator.metadata import records
 from replicator.metadata.cluster_metadata import ClusterMetadata
@@ -40,6 +38,7 @@ from tests.benchmarks.thousand_nodes.links import CountingUploader, digests_of
 from tests.benchmarks.thousand_nodes.store import CountingStore
 from tests.support.nodes.etcd_model import EtcdModel
 from tests.support.nodes.offline_nodes import Node
+from tests.support.services.etcd import Member
 
 LEASE_S = 240  # so that one process can renew all leases
 AT_ONCE = 8  # nodes that join or save
@@ -50,16 +49,21 @@ async def _keep_no_listings(metadata: ClusterMetadata) -> None:
     """Replaces the listings that a node keeps for outages of etcd: one process cannot store those of all nodes."""
 
 
+async def _ignore(kvs: list[Kv], all_at: int) -> None:
+    pass
+
+
 class SimulatedCluster:
     """The simulated nodes of the cluster *name*. `client` counts their requests, except renewals of leases."""
 
     def __init__(
-        self, endpoint: tuple[str, int], name: str, directory: Path, store: CountingStore | None
+        self, server: Member, name: str, directory: Path, store: CountingStore | None
     ) -> None:
         self.store = store
         self.file_bytes = 0  # of every file
         self.name = name
-        self.endpoint = endpoint
+        self.server = server
+        self.endpoint = endpoint = server.host, server.client_port
         self.directory = directory
         self.prefix = prefix_of(name)
         self.client = Etcd([endpoint], self.prefix, give_up_s=60)
@@ -67,19 +71,26 @@ class SimulatedCluster:
         self.secret = LoopbackSecret.from_file(loopback_secret())
         self.nodes: dict[str, SimulatedNode] = {}
         self.replica_set = ReplicaSet({})
-        self.watches = self.watched_bytes = self.copies = self.served_bytes = 0
+        self.watches = self.copies = self.served_bytes = 0
         self.uploaded: set[bytes] = set()  # as the writers' watches have reported
 
-    async def start(self, nursery: trio.Nursery, count: int) -> None:
+    @property
+    def watched_bytes(self) -> int:
+        return self.client.watched_bytes
+
+    async def start(
+        self, nursery: trio.Nursery, count: int, kind: type[SimulatedNode] | None = None
+    ) -> None:
         """Lets all nodes join, and then starts their watches."""
-        for number in range(count):
-            node = SimulatedNode(self, number)
+        nodes = [(kind or SimulatedNode)(self, number) for number in range(count)]
+        for node in nodes:
             await node.begin()
+        for node in nodes:
             await nursery.start(node.serve)
             self.nodes[node.name] = node
         self.place_on_members()
-        _, revision = await self.client.get(NODES)
-        await for_each(self.nodes.values(), lambda node: node.start_watches(revision), 4 * AT_ONCE)
+        for node in nodes:
+            await node.start_watches()
 
     def place_on_members(self) -> None:
         self.replica_set = ReplicaSet({name: node.record for name, node in self.nodes.items()})
@@ -106,6 +117,9 @@ class SimulatedNode(Node):
     def etcd(self) -> Etcd:
         return self._cluster.client
 
+    def _replace_transport(self) -> None:
+        """Keeps the product's parts: those of the model would read each hole into memory."""
+
     async def serve(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Is a member of the cluster until `die`."""
         leases = self._cluster.leases
@@ -122,13 +136,19 @@ class SimulatedNode(Node):
             self._lease = await leases.grant(LEASE_S)
             await leases.txn(Txn().put(node_key(self.name), encode(self.record), self._lease))
             task_status.started()
-            while True:
-                await trio.sleep(LEASE_S / RENEWALS_PER_LEASE)
-                assert await leases.keep_alive(self._lease), f"the lease of {self.name} has ended"
+            await self._stay_alive()
 
-    async def save(self, path: str) -> None:
+    async def _stay_alive(self) -> None:
+        while True:
+            await trio.sleep(LEASE_S / RENEWALS_PER_LEASE)
+            assert await self._cluster.leases.keep_alive(self._lease), f"{self.name} has no lease"
+
+    def _place_replica(self) -> None:
         placement = self._cluster.replica_set.of(self.name, [self.name], 1)
         self.holders = tuple(self._cluster.nodes[name].number for name in placement.holders)
+
+    async def save(self, path: str) -> None:
+        self._place_replica()
         await self._write_hole(path)
 
     async def _write_hole(self, path: str) -> None:
@@ -173,8 +193,6 @@ class SimulatedNode(Node):
         match request:
             case messages.Poll():
                 return msgspec.msgpack.encode(await self._uploader.answer(request))
-            case messages.UploadPart():
-                return await self._uploader.upload_part(request)
             case messages.Describe():
                 digests = digests_of(size, request.ino)
                 return messages.Description(size, digests.block_bytes, digests.blocks)
@@ -190,7 +208,8 @@ class SimulatedNode(Node):
 
     # watches
 
-    async def start_watches(self, revision: int) -> None:
+    async def start_watches(self) -> None:
+        _, revision = await self.etcd.get(NODES)
         for head, on_change in (
             (records.inbox_key(self.number), self._on_notes),
             (keys.arena_key(keys.HOLD, self.number), self._on_orders),
@@ -199,47 +218,12 @@ class SimulatedNode(Node):
             (WRITER_KEY, None),
             (RULES_KEY, None),
             (keys.record_key(NOTES), None),
+            (VACANCY_NEWS, None),
         ):
-            await self._tasks.start(partial(self._watch, head, revision, on_change))
+            self._tasks.start_soon(follow, self.etcd, head, on_change or _ignore, revision)
+            self._cluster.watches += 1
 
-    async def _watch(
-        self,
-        head: bytes,
-        revision: int,
-        on_change: Callable[[list[Kv]], Awaitable[None]] | None,
-        task_status: trio.TaskStatus[None],
-    ) -> None:
-        """Watches on a connection of its own, like replicator.etcd, but without a thread."""
-        cluster = self._cluster
-        start, end = below(cluster.prefix + head)
-        wanted = {"key": start, "range_end": end, "start_revision": str(revision + 1)}
-        body = msgspec.json.encode({"create_request": wanted})
-        async with await trio.open_tcp_stream(*cluster.endpoint) as stream:
-            # the answer to HTTP/1.0 has no chunks: after the header, each line is one message
-            head = b"POST /v3/watch HTTP/1.0\r\nContent-Length: %d\r\n\r\n" % len(body)
-            await stream.send_all(head + body)
-            received = b""
-            async for data in stream:
-                cluster.watched_bytes += len(data)
-                *lines, received = (received + data).split(b"\n")
-                kvs = []
-                for line in filter(lambda line: line.startswith(b"{"), lines):
-                    result = msgspec.json.decode(line)["result"]
-                    assert not result.get("canceled"), result
-                    if result.get("created"):
-                        cluster.watches += 1
-                        task_status.started()
-                    kvs += map(self._kv, result.get("events", []))
-                if kvs and on_change is not None:
-                    await on_change(kvs)
-        raise EOFError("etcd has closed a watch")
-
-    def _kv(self, event: dict) -> Kv:
-        key, value = (base64.b64decode(event["kv"].get(field, "")) for field in ("key", "value"))
-        key, revision = key.removeprefix(self._cluster.prefix), int(event["kv"]["mod_revision"])
-        return Kv(key, None if event.get("type") == "DELETE" else value, revision)
-
-    async def _on_notes(self, kvs: list[Kv]) -> None:
+    async def _on_notes(self, kvs: list[Kv], all_at: int) -> None:
         notes = [kv for kv in {kv.key: kv for kv in kvs}.values() if kv.value is not None]
         for start in range(0, len(notes), NOTES_PER_TXN):
             txn, copies = Txn(), 0
@@ -252,12 +236,12 @@ class SimulatedNode(Node):
             await self.etcd.txn(txn)
             self._cluster.copies += copies
 
-    async def _on_orders(self, kvs: list[Kv]) -> None:
+    async def _on_orders(self, kvs: list[Kv], all_at: int) -> None:
         for kv in {kv.key: kv for kv in kvs}.values():
             if holds := keys.value_of(list[keys.Hold], kv):
                 answer = keys.arena_key(keys.HELD, *keys.parse_arena_key(kv.key))
                 report = pack(keys.HoldReport(frozenset(hold.id for hold in holds)))
                 await self.etcd.txn(Txn().require_present(kv.key).put(answer, report))
 
-    async def _on_objects(self, kvs: list[Kv]) -> None:
+    async def _on_objects(self, kvs: list[Kv], all_at: int) -> None:
         self._cluster.uploaded.update(kv.key for kv in kvs if kv.value is not None)

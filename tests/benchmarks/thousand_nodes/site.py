@@ -17,7 +17,7 @@ from tests.support.harness import Mount
 from tests.support.services.etcd import EtcdCluster
 from tests.support.waiting import wait_until
 
-DESCRIPTORS_PER_NODE = 16
+DESCRIPTORS_PER_NODE = 18
 CREDENTIALS = {
     "AWS_ACCESS_KEY_ID": "unchecked",
     "AWS_SECRET_ACCESS_KEY": "unchecked",
@@ -62,5 +62,5 @@ def running_cluster(
             )
         yield (
             *maker.mounts,
-            SimulatedCluster(etcd.endpoints[0], maker.url.rpartition("/")[2], scratch, store),
+            SimulatedCluster(etcd.members[0], maker.url.rpartition("/")[2], scratch, store),
         )

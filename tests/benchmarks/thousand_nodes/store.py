@@ -25,7 +25,7 @@ class Entry:
 
 
 class CountingStore(ThreadingHTTPServer):
-    """One bucket. It checks no signature, and lists no unfinished uploads."""
+    """One bucket. It checks If-None-Match like Amazon S3, but no signature, and lists no unfinished uploads."""
 
     request_queue_size = 128
 
@@ -36,6 +36,10 @@ class CountingStore(ThreadingHTTPServer):
         self.uploads: dict[str, Entry] = {}
         self.requests = 0
         threading.Thread(target=self.serve_forever, daemon=True).start()
+
+    def begin(self, meta: dict[str, str]) -> str:
+        self.uploads[upload_id := uuid.uuid4().hex] = Entry(meta)
+        return upload_id
 
     def add_parts(self, upload_id: str, count: int, size_bytes: int) -> None:
         self.uploads[upload_id].parts += count
@@ -63,8 +67,7 @@ class _Handler(BaseHTTPRequestHandler):
         if not key:
             self._xml("" if "uploads" in query else self._listing(query.get("prefix", "")))
         elif "uploads" in query:
-            self.server.uploads[upload_id := uuid.uuid4().hex] = Entry(meta)
-            self._xml(f"<UploadId>{upload_id}</UploadId>")
+            self._xml(f"<UploadId>{self.server.begin(meta)}</UploadId>")
         elif "uploadId" in query:
             self._serve_upload(key, query["uploadId"], body)
         else:
@@ -81,8 +84,13 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _serve_upload(self, key: str, upload_id: str, body: bytes) -> None:
         upload = self.server.uploads.get(upload_id)
-        if self.command != "POST":
+        if self.command == "PUT":
+            self.server.add_parts(upload_id, 1, len(body))
+            self._answer(200, b"", {"ETag": ETAG})
+        elif self.command != "POST":
             self._xml("")
+        elif key in self.server.objects and "If-None-Match" in self.headers:
+            self._error(412, "PreconditionFailed")
         elif upload is None or body.count(b"<Part>") != upload.parts:
             self._error(400, "InvalidPart")
         else:

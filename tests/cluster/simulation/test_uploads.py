@@ -9,10 +9,14 @@ import pytest
 import trio
 
 from fs.storage.base import StoreError, StoreRefused
+from fs.storage.object_metadata import parse_metadata
+from fs.storage.piece_tables import read_table, table_key
 from fs.storage.s3.error_codes import S3Error, explain
 from fs.upload.context import TransferSizes
+from fs.upload.proof import head_or_none
 from mount.node.status import upload_status
-from replicator.schema import UPLOADS, NodeRecord
+from replicator.schema import UPLOADS
+from replicator.uploads.begun_uploads import UNUSED_S
 from tests.support.nodes.durable_node import contents
 from tests.support.nodes.store_faults import FaultPlan
 from tests.support.virtual import processes
@@ -33,6 +37,7 @@ class Site:
         self.cluster, self.store = cluster, cluster.store
         self.done = collections.defaultdict(collections.Counter)
         self.asked = collections.defaultdict(set)  # the same, also without success
+        self.requests = collections.defaultdict(list)  # by node and key
         self.errors = {}  # by node: the answer to its parts
         self.store.plan = FaultPlan(self._on_request)
         self.store.limits = self.store.limits._replace(min_part_bytes=1)
@@ -42,6 +47,7 @@ class Site:
         self.asked[call.operation].add(node)
         if when == "after":
             self.done[call.operation][node] += 1
+            self.requests[node, call.key].append(call.operation)
         elif call.operation == "put_part" and node in self.errors:
             raise self.errors[node]
         elif call.operation == "put_part":
@@ -354,54 +360,101 @@ def test_a_refused_part_holds_back_its_pointer_until_it_passes():
 
 
 @pytest.fixture
-def c_takes_no_orders(monkeypatch):
-    def record(*args, uploads_files, **fields):
-        return NodeRecord(*args, uploads_files=processes.current.get().host.name != "c", **fields)
+def with_tables(monkeypatch):
+    """Lets DATA have two pieces, and a table of them."""
+    monkeypatch.setattr("fs.storage.checksums.MAX_BLOCKS", 1)
+    monkeypatch.setitem(globals(), "DATA", DATA * 35)
+    monkeypatch.setitem(globals(), "PART_BYTES", PART_BYTES * 35)
 
-    monkeypatch.setattr("mount.node.cluster.presence.NodeRecord", record)
+
+def has_table(site, key):
+    info = site.store.head(key)
+    digests = parse_metadata(info.meta, info.size).digests
+    return bool(read_table(site.store, key, digests))
 
 
-def test_a_node_that_takes_no_orders_continues_part_by_part(c_takes_no_orders):
+def test_the_elected_node_only_completes_a_new_file(with_tables):
     async def story(site):
-        a, b, _ = await site.add("abc")
-        await b.write("model", DATA)
-        await site.until_parts(PARTS // 2)
-        b.kill()
-        await site.cluster.until(lambda: site.parts["c"])
-        (upload,) = site.store.uploads()
-        assert not a.parts.cluster.names.leader.uploads.has(upload.upload_id)
-        await site.until_stored("model")
-        assert site.parts.total() <= PARTS + IN_FLIGHT
-
-    play(story)
-
-
-@pytest.mark.parametrize("fault", ["cut", "refused"])
-def test_a_node_that_takes_no_orders_replaces_a_writer_without_the_store(c_takes_no_orders, fault):
-    async def story(site):
-        _, b, _ = await site.add("abc")
-        if fault == "cut":
-            b.cut(STORE)
-        else:
-            site.errors["b"] = StoreRefused("ExpiredToken")
+        _, b = await site.add("ab")
         await b.write("model", DATA)
         await site.until_stored("model")
-        assert site.parts == {"c": PARTS}
-
-    play(story)
-
-
-def test_a_successor_aborts_the_upload_of_a_node_that_takes_no_orders(c_takes_no_orders):
-    async def story(site):
-        a, _, c = await site.add("abc")
-        await c.write("model", DATA)
-        await site.until_parts(PARTS // 2)
-        a.power_off()
-        await site.until_stored("model")
-        assert site.done["start"].total() == 2  # its parts may be wrong
         await site.until_tidy()
+        assert site.requests["a", "model"] == ["complete"]
+        assert not site.requests["a", table_key("model")] and has_table(site, "model")
+        assert not b.parts.uploads.transfer.multipart_table.count()
+
+        await b.write("model", DATA[::-1])
+        await site.until_parts(PARTS + 2)
+        assert has_table(site, "model")  # of the object that is still there
+        assert not (await b.ask("wait", timeout_s=600.0)).timed_out
+        assert has_table(site, "model")
 
     play(story, replicas=0)
+
+
+def test_an_aborted_upload_leaves_no_piece_table(with_tables):
+    async def story(site):
+        a, b = await site.add("ab")
+        await b.write("model", DATA)
+        await site.until_parts(1)
+        assert head_or_none(site.store, table_key("model"))
+        a.power_off()
+        await b.remove("model")
+        await site.until_tidy()
+        assert not head_or_none(site.store, table_key("model"))
+
+    play(story, replicas=0)
+
+
+@pytest.mark.parametrize("fault", ["lost answer", "elected node dies", "sender restarts"])
+def test_an_upload_that_is_never_recorded_is_aborted(fault):
+    async def story(site):
+        a, b = await site.add("ab")
+        foreign = site.store.start("model", {}, PART_BYTES)
+        start, begun = site.store.start, []
+
+        def start_with_fault(*arguments):
+            begun.append(start(*arguments))
+            if len(begun) == 1:
+                processes.block_on(site.cluster.sleep, 2)
+                if fault == "lost answer":
+                    raise StoreError("connection reset")
+            return begun[-1]
+
+        site.store.start = start_with_fault
+        await b.write("model", DATA)
+        await site.cluster.until(lambda: begun)
+        if fault == "elected node dies":
+            a.power_off()
+        elif fault == "sender restarts":
+            b.kill()
+            await b.worker.ended.wait()
+            await b.mount()
+        await site.until_stored("model")
+        await site.cluster.sleep(2 * UNUSED_S)
+        assert [upload.upload_id for upload in site.store.uploads()] == [foreign]
+        assert site.parts.total() == PARTS
+
+    play(story, replicas=0)
+
+
+def test_a_node_keeps_the_upload_that_another_one_continues():
+    async def story(site):
+        a, b, _ = await site.add("abc")
+        records = a.parts.cluster.names.leader.uploads
+        record = records.record
+
+        async def record_and_cut(*arguments):
+            await site.cluster.sleep(2)  # c gets its replica
+            b.cut(PEERS)
+            await record(*arguments)
+
+        records.record = record_and_cut
+        await b.write("model", DATA * 4)
+        await site.cluster.until(lambda: "model" in contents(site.store))
+        assert site.done["start"] == {"b": 1} and site.parts == {"c": 4 * PARTS}
+
+    play(story)
 
 
 def test_the_elected_node_uploads_if_all_other_holders_miss_the_store():
