@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Runs all checks of this repository. Works on a fresh Debian or Ubuntu machine, as root:
+# Runs all checks of this repository. Works on a fresh machine with apt and Python 3.11 or later, as root:
 #
 #     ./tests/run.sh                                 lint, types and the default tier of tests
-#     ./tests/run.sh --quick                         only tests that need neither root nor /dev/fuse
+#     ./tests/run.sh --quick                         only tests without root and /dev/fuse; installs no server, no torch
 #     ./tests/run.sh --long                          also long random series and benchmarks
 #     ./tests/run.sh tests/fs/posix -k rename        any arguments of pytest
 #     ./tests/run.sh --platforms [PART...]           the release; other stores, etcd, Pythons, kernels (docs/limits.md)
@@ -13,7 +13,7 @@
 #
 #   CKPTFS_TEST_VENV        directory of the virtual environment (default: .venv-test in the repository)
 #   CKPTFS_TEST_PYTHON      Python to create it with (default: the first of python3, python3.13, ... that is >= 3.11)
-#   CKPTFS_TEST_WORKERS     number of pytest processes (default: 4, or 2 on a single CPU)
+#   CKPTFS_TEST_WORKERS     number of pytest processes (default: two for each core, with --quick one; at most one for 2 GiB)
 #   CKPTFS_TEST_TIMEOUT_S   time limit for each of the two runs of pytest in seconds (default: 7200)
 set -euo pipefail
 
@@ -21,7 +21,8 @@ repo=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 cd "$repo"
 venv=${CKPTFS_TEST_VENV:-$repo/.venv-test}
 timeout_s=${CKPTFS_TEST_TIMEOUT_S:-7200}
-workers=${CKPTFS_TEST_WORKERS:-$(($(nproc) < 2 ? 2 : 4))}
+needs=all
+for argument in "$@"; do [[ $argument != --quick ]] || needs=quick; done
 apart= # a run apart from the default suite: a package in tests/deploy
 if [[ ${1:-} == --platforms || ${1:-} == --kubernetes ]]; then apart=${1#--}; shift; fi
 export PIP_DISABLE_PIP_VERSION_CHECK=1
@@ -33,18 +34,29 @@ export AWS_EC2_METADATA_DISABLED=true
 say() { printf '\n-- %s\n' "$*"; }
 die() { printf 'tests/run.sh: %s\n' "$*" >&2; exit 1; }
 
+default_workers() {
+    # Tests with mounts mostly wait, and each of their processes starts its own Ceph.
+    local count most
+    count=$(OMP_NUM_THREADS='' nproc)
+    [[ $needs == quick ]] || count=$((2 * count))
+    most=$(awk '/^MemTotal/ {print int($2 / 2^21) + 1}' /proc/meminfo)
+    echo $((count < most ? count : most))
+}
+workers=${CKPTFS_TEST_WORKERS:-$(default_workers)}
+
 # --- System packages ---------------------------------------------------------------------------------------------
 
 missing_packages() {
     # Looks for commands, not for packages, because they may be installed in another way.
-    local command package
-    while read -r command package; do
+    local command package tier
+    while read -r command package tier; do
+        [[ $needs == all || $tier == quick ]] || continue
         command -v "$command" >/dev/null || echo "$package"
     done <<'LIST'
 fusermount3 fuse3
-pkg-config pkg-config
-gcc gcc
-git git
+pkg-config pkg-config quick
+gcc gcc quick
+git git quick
 rsync rsync
 fio fio
 stress-ng stress-ng
@@ -61,13 +73,17 @@ etcd etcd-server
 etcdctl etcd-client
 ip iproute2
 tc iproute2
-openssl openssl
+openssl openssl quick
 unshare util-linux
 nsenter util-linux
 chattr e2fsprogs
 systemd-analyze systemd
 promtool prometheus
 LIST
+    # Ubuntu has Chromium only as a snap, which cannot read the files of tests.
+    if [[ $needs == all ]] && ! command -v chromium google-chrome >/dev/null && grep -qsx ID=debian /etc/os-release; then
+        echo chromium
+    fi
     if [[ $apart == kubernetes ]]; then
         for command in containerd runc debootstrap curl; do command -v $command >/dev/null || echo $command; done
         [[ -d /usr/lib/cni ]] || echo containernetworking-plugins
@@ -98,6 +114,8 @@ install_packages() {
 }
 
 # --- Python ------------------------------------------------------------------------------------------------------
+
+quick_packages=(greenlet hypothesis import-linter kubernetes-validate mypy numpy pytest-timeout pytest-xdist ruff setuptools)
 
 find_python() {
     local candidate
@@ -133,13 +151,19 @@ sys.exit(not os.path.exists(os.path.join(sysconfig.get_paths()["include"], "Pyth
 update_venv() {
     # The environment is up to date if this hash has not changed. It includes the path of the repository, because the
     # package is installed in editable mode.
-    local stamp
+    local stamp installed
     stamp=$({ cat requirements-test.lock pyproject.toml setup.py mount/launcher/*ckptfs; echo "$repo"; } | sha256sum)
-    if [[ -x $venv/bin/python && $(cat "$venv/ckptfs-stamp" 2>/dev/null) == "$stamp" ]]; then return; fi
+    installed=$(cat "$venv/ckptfs-stamp" 2>/dev/null) || true
+    if [[ -x $venv/bin/python && ($installed == "$stamp" || $installed == "$stamp $needs") ]]; then return; fi
     say "installing Python packages into $venv"
     [[ -x $venv/bin/python ]] || make_venv
     rm -f "$venv/ckptfs-stamp"
-    "$venv/bin/pip" install -q -r requirements-test.lock
+    if [[ $needs == quick ]]; then
+        stamp+=" quick"
+        "$venv/bin/pip" install -q -c requirements-test.lock -e '.[csi]' "${quick_packages[@]}"
+    else
+        "$venv/bin/pip" install -q -r requirements-test.lock
+    fi
     # Builds with the setuptools of the lock file. Build isolation would download an unpinned version.
     "$venv/bin/pip" install -q --no-deps --no-build-isolation -e .
     "$venv/bin/pip" check

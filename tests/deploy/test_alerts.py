@@ -22,9 +22,13 @@ OPERATOR = documents(MONITORING / "kubernetes.yaml")
 DAEMON_SET = documents(REPO_ROOT / "examples/deploy/kubernetes/ckptfs.yaml")["DaemonSet"]
 WANTED = "kube_daemonset_status_desired_number_scheduled{namespace='ckptfs', daemonset='ckptfs'}"
 READY = "kube_daemonset_status_number_ready{namespace='ckptfs', daemonset='ckptfs'}"
-pytestmark = pytest.mark.skipif(
-    shutil.which("promtool") is None, reason="promtool is not installed; tests/run.sh installs it"
-)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(
+        shutil.which("promtool") is None,
+        reason="promtool is not installed; tests/run.sh installs it",
+    ),
+]
 
 # Metrics of one healthy node, one sample per minute. Its arena is half full.
 HEALTHY = {

@@ -107,9 +107,14 @@ def test_authorities_of_botocore_stay_trusted(
 
 
 def test_unsupported_checksums_error_names_the_option(
-    make_secure: Callable[..., S3Store], bucket: Bucket
+    make_secure: Callable[..., S3Store], secure: FaultProxy, bucket: Bucket
 ) -> None:
-    """Trailing checksums are boto3's default, but Ceph needs the length first. The error names the option to set."""
+    """Trailing checksums are boto3's default. The proxy refuses them as Ceph 16 does, whichever Ceph is behind it."""
+    secure.inject(
+        s3_faults.answer(411, "MissingContentLength", ""),
+        when=lambda request: "x-amz-trailer" in request.headers,
+        times=None,
+    )
     store = make_secure(request_checksum_calculation="when_supported")
     with pytest.raises(StoreRefused, match=r"MissingContentLength.*when_required"):
         store.put("file", DATA, META)
