@@ -7,7 +7,6 @@ The functions here collect facts; mount.doctor.findings judges them.
 from __future__ import annotations
 
 import contextlib
-import importlib
 import os
 import platform
 import shutil
@@ -34,13 +33,13 @@ from mount.config.settings import Settings
 from mount.doctor import findings as doctor_rules
 from mount.doctor import probe
 from mount.doctor.disk import check_disk
-from mount.doctor.etcd import check_etcd
+from mount.doctor.etcd import check_etcd, check_etcd_program
 from mount.doctor.findings import DoctorFinding, fail, ok, warn
+from mount.doctor.libraries import check_libraries
 from mount.system import disk_dir, fuse_device, logind, memory, mounts, namespaces, run_dir
 
 HOST_PID_NAMESPACE = 0xEFFFFFFC  # its inode number
 HELPERS = ("/sbin/mount.fuse.ckptfs", "/usr/sbin/mount.fuse.ckptfs")
-NEEDED_MODULES = ("pyfuse3", "trio", "msgspec", "xxhash")
 
 
 def _read_text(path: str | Path) -> str:
@@ -107,10 +106,8 @@ def check_huge_tmpfs() -> list[DoctorFinding]:
 def check_job_crashes() -> list[DoctorFinding]:
     """Checks whether a mount that starts here would see how its writers end."""
     name = "job crashes"
-    try:
-        from fs.fuse.exit_status import OUTSIDE_REMEDY, UNSEEN, ExitStatuses
-    except ImportError:
-        return []  # check_python reports it
+    from fs.fuse.exit_status import OUTSIDE_REMEDY, UNSEEN, ExitStatuses  # needs trio
+
     with contextlib.closing(ExitStatuses()) as statuses:
         if statuses.obstacle is not None:
             cause, remedy = statuses.obstacle
@@ -170,21 +167,6 @@ def check_helper() -> list[DoctorFinding]:
         "only needed for mount -t fuse.ckptfs and /etc/fstab; to install it: ckptfs install-helper"
     )
     return [warn("mount helper", f"{HELPERS[0]} is missing", advice)]
-
-
-def check_python() -> list[DoctorFinding]:
-    """Checks that the libraries of the daemon can be imported."""
-    versions = []
-    for name in NEEDED_MODULES:
-        try:
-            module = importlib.import_module(name)
-        except ImportError as error:
-            advice = f"install it for this Python: pip install {name}"
-            if name == "pyfuse3":
-                advice += " (to build it: packages libfuse3-dev, pkg-config and a C compiler; conda-forge has it built)"
-            return [fail("libraries", f"{name}: {error}", advice)]
-        versions.append(f"{name} {getattr(module, '__version__', '')}".strip())
-    return [ok("libraries", ", ".join(versions))]
 
 
 def check_mountpoint(mountpoint: str) -> list[DoctorFinding]:
@@ -257,7 +239,6 @@ CHECKS: tuple[Callable[[], list[DoctorFinding]], ...] = (
     check_logout,
     check_leftovers,
     check_helper,
-    check_python,
     check_etcd,
 )
 
@@ -272,6 +253,8 @@ def run_checks(mountpoint: str | None = None) -> list[DoctorFinding]:
         except OSError as error:
             where = f"{error.filename}: " if error.filename else ""
             findings.append(warn(name, f"cannot be checked: {where}{error.strerror}"))
+        except ImportError as error:
+            findings.append(warn(name, f"cannot be checked: {error}"))
     if mountpoint is not None:
         findings += check_mountpoint(mountpoint)
     return findings
@@ -335,8 +318,12 @@ def doctor(
         given = loaded.settings
         if not (given.durable or config_path):
             raise click.UsageError("name the object store to try: --durable URL")
-    findings = run_checks(mountpoint) + check_stores(given, mountpoint)
     settings = _settings_to_check(given, mountpoint)
+    findings = check_libraries(settings)
+    # the other checks use the libraries
+    if all(finding.level != "fail" for finding in findings):
+        findings = run_checks(mountpoint) + findings + check_etcd_program(settings)
+        findings += check_stores(given, mountpoint)
     if disk := disk or (settings.disk if settings else ""):
         findings += check_disk(os.path.abspath(disk))
     if as_json:

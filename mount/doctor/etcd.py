@@ -1,4 +1,4 @@
-"""Checks that the etcd of a mounted cluster admits only clients with a certificate.
+"""Checks that the program etcd runs, and that the etcd of a mounted cluster admits only clients with a certificate.
 
 etcd serves its whole API on the peer port too, which has TLS options of its own.
 
@@ -16,13 +16,30 @@ from urllib.parse import urlsplit
 
 from fs.errors import CkptfsError
 from mount.config import active
-from mount.config.settings import parse_cluster, wants_tls
-from mount.doctor.findings import DoctorFinding, ok, warn
+from mount.config.settings import Settings, parse_cluster, wants_tls
+from mount.doctor.findings import DoctorFinding, fail, ok, warn
 from mount.system import run_dir
 
 TIMEOUT_S = 2.0
 _CLIENT_ADVICE = "start etcd with --client-cert-auth, and mount with etcds:// (docs/security.md)"
 _PEER_ADVICE = "give etcd an https peer URL and --peer-client-cert-auth (docs/security.md)"
+
+
+def check_etcd_program(settings: Settings | None) -> list[DoctorFinding]:
+    """Checks the program that --new-cluster and --join run. Its lack is a failure if *settings* have one of them."""
+    name, is_needed = "etcd program", bool(settings and (settings.new_cluster or settings.join))
+    if settings and settings.cluster and not is_needed:
+        return []
+    try:
+        from mount.daemon.bootstrap.etcd_process import find_etcd
+
+        program = find_etcd()
+    except ImportError as error:
+        return [warn(name, f"cannot be checked: {error}", "mend the libraries first")]
+    except CkptfsError as error:
+        advice = "the archive of ckptfs has one; `ckptfs run` on several nodes needs it too"
+        return [(fail if is_needed else warn)(name, str(error), advice)]
+    return [ok(name, f"{program.path}, version {'.'.join(map(str, program.version))}")]
 
 
 def check_etcd() -> list[DoctorFinding]:

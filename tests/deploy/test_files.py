@@ -155,6 +155,7 @@ def test_conda_environment_fits_the_project() -> None:
     assert (DEPLOY / pip["pip"][0]).samefile(REPO_ROOT)
 
 
+@pytest.mark.slow
 def test_systemd_unit_is_valid(tmp_path: Path) -> None:
     need_command("systemd-analyze")
     unit = tmp_path / "ckptfs@.service"
@@ -172,6 +173,7 @@ def test_systemd_unit_is_valid(tmp_path: Path) -> None:
     )
     assert done.returncode == 0, done.stderr
     assert "ckptfs@" not in done.stderr, done.stderr
+    assert {"OOMPolicy=continue", "StartLimitIntervalSec=0"} <= set(text.splitlines())
     before = re.findall(r"^ExecStartPre=(.)", text, re.MULTILINE)
     assert before == ["-", "-"]  # both fail on a dead mount, which must not stop the restart
     settings = load_with_overrides(DEPLOY / "systemd/ckpt.toml", []).settings
@@ -190,6 +192,7 @@ def test_commented_example_settings_are_valid(tmp_path: Path) -> None:
     assert {"durable", "cluster", "node", "tls", "domain", "rules"} <= set(loaded.origins)
 
 
+@pytest.mark.slow
 def test_scripts_pass_the_linter() -> None:
     folders = "examples examples/deploy examples/deploy/slurm tests tests/deploy/kubernetes .ci"
     folders += " examples/deploy/debian"

@@ -11,9 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from mount.doctor import command
+from mount.config.settings import Settings
+from mount.doctor import command, libraries
 from mount.doctor import findings as doctor_rules
 from mount.doctor.command import check_mountpoint
+from mount.doctor.etcd import check_etcd_program
 from mount.doctor.findings import DoctorFinding
 from mount.system import namespaces
 from mount.system.memory import CgroupLimit
@@ -163,10 +165,39 @@ def test_a_device_that_the_user_cannot_open_fails(monkeypatch, tmp_path):
 
 
 def test_missing_library(monkeypatch):
-    monkeypatch.setattr(command, "NEEDED_MODULES", ("no_such_library",))
-    (finding,) = command.check_python()
+    monkeypatch.setattr(libraries, "MODULES", {"no_such_library": ""})
+    (finding,) = libraries.check_libraries(None)
     assert level(finding) == "fail"
     assert "no_such_library" in finding.advice
+
+
+def test_libraries_that_do_not_load_are_named(tmp_path, monkeypatch):
+    (tmp_path / "cryptography").mkdir()
+    (tmp_path / "cryptography/__init__.py").touch()
+    (tmp_path / "cryptography/x509.so").write_text("for another machine")
+    (tmp_path / "botocore.py").write_text("import os; os.kill(os.getpid(), 9)")
+    program = f"import sys, {libraries.__name__} as own; sys.path.insert(0, {str(tmp_path)!r}); own.main()"
+    monkeypatch.setattr(
+        libraries.isolated, "command", lambda _, *names: [sys.executable, "-c", program, *names]
+    )
+    unloadable, crashing = libraries.check_libraries(Settings(new_cluster=True))
+    assert (level(unloadable), level(crashing)) == ("fail", "warn")
+    assert "x509.so" in unloadable.found
+    assert crashing.found == "botocore does not load, and a store in S3 needs it: Killed"
+
+
+def test_missing_etcd_fails_only_where_it_is_needed(tmp_path, monkeypatch):
+    def levels(**settings):
+        return list(map(level, check_etcd_program(Settings(**settings))))
+
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
+    assert levels(new_cluster=True) == levels(join="node-1") == ["fail"]
+    assert (levels(), levels(cluster="etcds://etcd-1")) == (["warn"], [])
+    for version, expected in (("3.3.25", "fail"), ("3.5.9", "ok")):
+        (tmp_path / "etcd").write_text(f"#!/bin/sh\necho etcd Version: {version}")
+        (tmp_path / "etcd").chmod(0o755)
+        assert levels(new_cluster=True) == [expected]
 
 
 def test_mountpoints(tmp_path):

@@ -53,6 +53,7 @@ def test_doctor_fits_into_80_columns(monkeypatch, capsys):
         warn("leftovers", "a dead mount", f"to get its files back: {command}"),
     ]
     monkeypatch.setattr(doctor, "run_checks", lambda _: findings)
+    monkeypatch.setattr(doctor, "check_etcd_program", lambda _: [])
     monkeypatch.setattr(doctor, "terminal_columns", lambda: 80)
     assert run(cli, ["doctor"]) == 0
     text = capsys.readouterr().out
