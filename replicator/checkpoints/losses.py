@@ -46,7 +46,7 @@ class Losses:
         return {each.arena: (name, each.address) for name, each in self._membership.members.items()}
 
     def without_lease(self) -> set[int]:
-        return self.known.keys() - self._live().keys()
+        return self.known.keys() - self._membership.arenas.keys()
 
     async def find_silent(self, arenas: Collection[int]) -> set[int]:
         if not arenas:

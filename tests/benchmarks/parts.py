@@ -111,6 +111,14 @@ PARTS = {
         "--nodes 5 --files 5,20",
         limit_s=1000,
     ),
+    "etcd_load": Part(
+        "python -m tests.benchmarks.thousand_nodes.etcd_load",
+        "--nodes 3 --each 2 --minutes 0 --pause-s 0.5",
+        limit_s=2400,
+    ),
+    "etcd_check": Part(
+        "python -m tests.benchmarks.thousand_nodes.etcd_check", "--each 2 --saves 1"
+    ),
     "large_uploads": Part(
         "python -m tests.benchmarks.thousand_nodes.large_files --nodes 128",
         "--nodes 3 --each 2 --mib 600",

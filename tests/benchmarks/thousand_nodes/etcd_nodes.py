@@ -1,4 +1,4 @@
-"""Simulated nodes that make all requests of real ones to etcd, each over its own connections.
+"""Simulated nodes that make all requests of real ones to etcd. Only their watches have connections of their own.
 
 The product's code makes those for names, the record of writers, open files and the witness. The loops that wait for
 the time are imitated, because one process cannot run those of all nodes.
@@ -16,7 +16,7 @@ import trio
 from fs.keeper.recording import RecordingVfs
 from fs.types import FH_INO_MASK
 from mount.config.settings import Settings
-from replicator.etcd import Etcd, Txn
+from replicator.etcd import Txn
 from replicator.etcd_space import CHECK_INTERVAL_S
 from replicator.membership import RENEWALS_PER_LEASE, has_turn
 from replicator.metadata.cluster_metadata import REFRESH_S, UNUSED_S
@@ -32,22 +32,19 @@ RENEWAL_S = Settings().lease_s / RENEWALS_PER_LEASE
 class SavingNode(SimulatedNode):
     """A node with one process that saves."""
 
+    directory_cache_s = Settings().directory_cache_s
+
     def __init__(self, cluster: SimulatedCluster, number: int) -> None:
         super().__init__(cluster, number)
-        self._client = Etcd([cluster.endpoint], cluster.prefix, give_up_s=60)
         self._writer = self._used_bytes = 0
         self._listed: dict[int, tuple[float, int]] = {}  # directories: next time, last revision
-
-    @property
-    def etcd(self) -> Etcd:
-        return self._client
 
     async def _stay_alive(self) -> None:
         await trio.sleep(random.uniform(0, CHECK_INTERVAL_S))
         before_s = trio.current_time()
         for renewal in itertools.count():
             now_s = trio.current_time()
-            assert await self.etcd.keep_alive(self._lease), f"{self.name} has no lease"
+            assert await self._cluster.leases.keep_alive(self._lease), f"{self.name} has no lease"
             is_turn = has_turn(self.name, len(self._cluster.nodes), before_s, now_s)
             if is_turn and self.record.used_bytes != self._used_bytes:
                 self.record = msgspec.structs.replace(self.record, used_bytes=self._used_bytes)
@@ -55,7 +52,7 @@ class SavingNode(SimulatedNode):
                     Txn().put(node_key(self.name), encode(self.record), self._lease)
                 )
             if renewal % round(CHECK_INTERVAL_S / RENEWAL_S) == 0:
-                await self.etcd.status()
+                await self._cluster.leases.status()
             await self.parts.cluster.restorer.renew_witness()
             await self._refresh_listings(now_s)
             before_s = now_s

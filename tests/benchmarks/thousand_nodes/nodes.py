@@ -68,6 +68,7 @@ class SimulatedCluster:
         self.prefix = prefix_of(name)
         self.client = Etcd([endpoint], self.prefix, give_up_s=60)
         self.leases = Etcd([endpoint], self.prefix, give_up_s=60)
+        self.watching = Etcd([endpoint], self.prefix, give_up_s=60)
         self.secret = LoopbackSecret.from_file(loopback_secret())
         self.nodes: dict[str, SimulatedNode] = {}
         self.replica_set = ReplicaSet({})
@@ -76,7 +77,7 @@ class SimulatedCluster:
 
     @property
     def watched_bytes(self) -> int:
-        return self.client.watched_bytes
+        return self.watching.watched_bytes
 
     async def start(
         self, nursery: trio.Nursery, count: int, kind: type[SimulatedNode] | None = None
@@ -108,8 +109,17 @@ class SimulatedCluster:
 class SimulatedNode(Node):
     """One node of *cluster*."""
 
+    directory_cache_s = 10.0  # a real node creates its files at once, not in turns with all others
+
     def __init__(self, cluster: SimulatedCluster, number: int) -> None:
-        super().__init__(cluster.directory / f"{number}", EtcdModel(), f"n{number:04}", [], number)
+        super().__init__(
+            cluster.directory / f"{number}",
+            EtcdModel(),
+            f"n{number:04}",
+            [],
+            number,
+            self.directory_cache_s,
+        )
         self._cluster = cluster
         self._serving = trio.CancelScope()
 
@@ -118,7 +128,8 @@ class SimulatedNode(Node):
         return self._cluster.client
 
     def _replace_transport(self) -> None:
-        """Keeps the product's parts: those of the model would read each hole into memory."""
+        """Keeps no old versions: each hole would take memory, or a descriptor."""
+        self.metadata.inodes.kept.keep = lambda attr: None
 
     async def serve(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Is a member of the cluster until `die`."""
@@ -220,7 +231,9 @@ class SimulatedNode(Node):
             (keys.record_key(NOTES), None),
             (VACANCY_NEWS, None),
         ):
-            self._tasks.start_soon(follow, self.etcd, head, on_change or _ignore, revision)
+            self._tasks.start_soon(
+                follow, self._cluster.watching, head, on_change or _ignore, revision
+            )
             self._cluster.watches += 1
 
     async def _on_notes(self, kvs: list[Kv], all_at: int) -> None:
