@@ -19,7 +19,6 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 from fs.checkpoints.completeness import covers, objection
-from fs.checkpoints.learning import is_named_like_data
 from fs.checkpoints.names import has_temporary, is_staged
 from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.records import SMALL_BYTES, replace
@@ -33,10 +32,14 @@ _NUMBER = re.compile(r"\d+")
 
 @dataclass(eq=False)
 class Burst:
-    """The changes of one save, in their order. *large_roles*: those of the job's weights."""
+    """The changes of one save, in their order. *large_roles*: those of the job's weights.
+
+    *is_committed*: whether it has the file that `commit` names; None if that does not apply (fs.checkpoints.commits).
+    """
 
     writes: list[Write]
     large_roles: Collection[str]
+    is_committed: bool | None = None
 
     @functools.cached_property
     def files(self) -> dict[str, Write]:
@@ -54,6 +57,11 @@ class Burst:
         return [write for write in self.files.values() if write.role in self.large_roles]
 
     @functools.cached_property
+    def kind(self) -> set[str]:
+        """The roles of its weights. Saves without one in common are no successors of each other."""
+        return {write.role for write in self.large}
+
+    @functools.cached_property
     def began_ns(self) -> int:
         return min(write.began_ns for write in self.writes)
 
@@ -64,10 +72,10 @@ class Burst:
 
 def saves_of(writes: Iterable[Write], group_of: GroupOf, loaded: Iterable[str] = ()) -> list[Burst]:
     """Returns the saves of a job, the oldest first. *loaded*: the keys of weights that it has read."""
-    return _Divider(_under_final_names(writes), group_of, set(map(role_in_job, loaded))).divide()
+    return _Divider(under_final_names(writes), group_of, set(map(role_in_job, loaded))).divide()
 
 
-def _under_final_names(writes: Iterable[Write]) -> list[Write]:
+def under_final_names(writes: Iterable[Write]) -> list[Write]:
     """Replaces "write model.tmp, rename it to model.pt" by one write of model.pt, and drops unfinished ones."""
     placed: dict[int, Write] = {}
     positions: dict[str, int] = {}
@@ -201,7 +209,7 @@ class _Divider:
                 or write.role in self._loaded_roles
             ):
                 return False
-            if write.is_open and write.replaced_ns is not None and not self._is_large(write):
+            if write.is_open and write.replaced_ns is not None:
                 # a restarted job may have died in its first `latest`
                 return any(other.began_ns > write.began_ns for other in large)
             if write.is_open or write.ended_ns - write.began_ns < SECOND_NS:
@@ -246,7 +254,7 @@ class _Divider:
         for write in large:
             if not self._groups[write.key]:
                 trails[write.writer, write.role].append(write)
-        steps = {}
+        steps: dict[Write, Write] = {}
         for trail in trails.values():
             rows = [list(map(int, _NUMBER.findall(write.key))) for write in trail]
             # the numbers of shards, and metrics, also fall
@@ -256,7 +264,9 @@ class _Divider:
             for position, (old, new) in enumerate(itertools.pairwise(trail)):
                 has_risen = any(column[position] < column[position + 1] for column in rising)
                 has_paused = new.began_ns - old.ended_ns >= MIN_PAUSE_NS
-                if has_risen and has_paused and new.key not in rewritten:
+                # 5/a.pt may follow 4/a.pt at once, as when a handler of SIGTERM saves.
+                is_step = has_paused or old in steps or new.is_open
+                if has_risen and is_step and new.key not in rewritten:
                     steps[new] = old
         return steps
 
@@ -412,11 +422,11 @@ class _Divider:
         )
 
     def _without_results(self, writes: list[Write], before: Sequence[Write] = ()) -> list[Write]:
-        """Drops the small changes long before or after the weights, and predictions: the results of a validation.
+        """Drops the small changes long before or after the weights: the results of a validation.
 
         *before*: the weights of the save before. They show how long an interrupted save would have taken.
         """
-        large = self._without_predictions(list(filter(self._is_large, writes)))
+        large = list(filter(self._is_large, writes))
         if not large:
             began_ns = writes[-1].began_ns - SECOND_NS
             return [one for one in writes if one.ended_ns >= began_ns or self._is_preparing(one)]
@@ -441,20 +451,6 @@ class _Divider:
                 kept.append(write)
                 lacks_last_file = None
         return kept
-
-    def _without_predictions(self, large: list[Write]) -> list[Write]:
-        """Drops files such as preds_5.npz that follow the weights after a pause, outside their checkpoint."""
-        weights = [
-            write
-            for write in large
-            if self._groups[write.key]
-            or write.role in self._loaded_roles
-            or not is_named_like_data(posixpath.basename(write.key))
-        ]
-        if not weights:
-            return large
-        until_ns = max(write.ended_ns for write in weights) + _margin_ns(weights)
-        return [write for write in large if write.began_ns <= until_ns]
 
     def _is_preparing(self, write: Write) -> bool:
         """Returns whether a change belongs to a save however early it comes: mkdir step_5, or rm last.pt."""

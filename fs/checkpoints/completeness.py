@@ -7,6 +7,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 
 from fs.checkpoints.frameworks import FINAL_MARKERS, FRAMEWORKS, WORDS, LastFile
+from fs.checkpoints.lacks import missing_roles
 from fs.checkpoints.names import Group, has_weights_suffix, recognise
 
 SMALL_BYTES = 1024
@@ -111,21 +112,25 @@ def shortfall(
 
     This judges a save that nobody watched. *sizes* are by path within the checkpoint; *before* has them by label.
     A save that *is_confirmed* by its tracker or final marker may have fewer ranks. If it *is_usual* for its job,
-    users have added the kinds of files that it lacks.
+    users have added the kinds of files that it lacks, and its ranks are counted.
     """
     own, earlier = _by_role(sizes), [_by_role(files) for files in before.values()]
     others = f"{' and '.join(before)} {'has' if len(before) == 1 else 'have'}"
+    missing = missing_roles(
+        shape_of(own), list(map(shape_of, earlier)), ranks=1 if is_usual else None
+    )
     for role, files in sorted(earlier[-1].items()) if earlier else ():
-        if not all(role in roles for roles in earlier) or (is_usual and role not in own):
-            continue
-        if role not in own:
+        if role in missing and role not in own and not is_usual:
             return f"it has no {max(files)}, which {others}"
+        if not all(role in roles for roles in (own, *earlier)):
+            continue
         new, olds = own[role].values(), [roles[role].values() for roles in earlier]
         if is_confirmed or any(covers(new, old) for old in olds):
             continue
-        # after resharding, fewer files hold the same bytes
-        if all(len(new) < len(old) and sum(new) < sum(old) - min(old) / 2 for old in olds):
-            return f"it has only {len(new)} of the {min(map(len, olds))} files like {min(files)} that {others}"
+        if role in missing:
+            return (
+                f"it has only {len(new)} of the {len(files)} files like {min(files)} that {others}"
+            )
         is_steady = len(olds) > 1 and sorted(olds[0]) == sorted(olds[-1])
         if is_steady and len(new) == len(files) and not has_weights_suffix(role):
             smallest = min(own[role], key=own[role].__getitem__)
@@ -145,6 +150,11 @@ def missing_tracker(group: Group, keys: Iterable[str], beside: Collection[str]) 
 def role_of(name: str) -> str:
     """Returns a name without its ranks, steps and hashes."""
     return _VARIABLE.sub("#", _DECORATION.sub("", name))
+
+
+def shape_of(roles: Mapping[str, Mapping[str, int]]) -> dict[str, Collection[int]]:
+    """Returns the sizes of files, given by role and name, without their names."""
+    return {role: sizes.values() for role, sizes in roles.items()}
 
 
 def _by_role(sizes: Mapping[str, int]) -> dict[str, dict[str, int]]:

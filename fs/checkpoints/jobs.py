@@ -2,7 +2,9 @@
 
 Invariants:
 - Processes that write the same file, or of which one has read the other's, are no ranks of one job.
-- A process that saves on after a death is another job. So is one that ends well, unless its names say "rank".
+- A process that saves on after a death is another job. So is one that ends well, unless its names say "rank",
+  or one `commit` ends the saves of both.
+- Workers that share one counter (text_3.bin, text_4.bin) are no ranks.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ import math
 import posixpath
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from fs.checkpoints.bursts import MIN_PAUSE_NS, Burst, saves_of
@@ -33,6 +35,7 @@ from fs.checkpoints.writes import (
 HELPER_NS = 10 * SECOND_NS  # a child that first works for longer is a job of its own
 TOGETHER_NS = 45 * SECOND_NS  # launchers kill the other ranks within 30 s
 COMPARED_WRITES = 64
+_NUMBER = re.compile(r"\d+")
 _LONE_NUMBER = re.compile(r"(?<![a-z\d])\d+", re.IGNORECASE)  # in optim_1.pt, not in resnet18.pt
 
 
@@ -40,12 +43,27 @@ class WritingJob(NamedTuple):
     """*awaited*: its processes that run, and may still finish the last save.
 
     *helpers*: children that have written a file for a save. Their changes count as those of their parents.
+    *neighbours*: the other processes of its user in directories like its own.
     """
 
     writers: list[Writer]
     saves: list[Burst]
     awaited: list[Writer]
     helpers: list[Writer]
+    neighbours: Sequence[Writer] = ()
+
+    @property
+    def first_end(self) -> Writer:
+        """The process that has died first, or else has ended first."""
+        return min(
+            self.writers,
+            key=lambda one: (
+                not one.has_died,
+                not one.is_status_unknown,
+                not one.ended_ns,
+                one.ended_ns,
+            ),
+        )
 
     @property
     def loaded(self) -> set[str]:
@@ -70,17 +88,24 @@ class _Bond(enum.IntEnum):
     RANKS = 3  # rank_0.pt and rank_1.pt, or step_5/0.pt and step_5/1.pt
 
 
-def job_of(first: Writer, writers: Mapping[WriterId, Writer], group_of: GroupOf) -> WritingJob:
-    """Returns the job of the process *first* among all *writers*."""
+def job_of(
+    first: Writer,
+    writers: Mapping[WriterId, Writer],
+    group_of: GroupOf,
+    is_commit: Callable[[str], bool] | None = None,
+) -> WritingJob:
+    """Returns the job of the process *first* among all *writers*. *is_commit*: whether a key ends saves."""
     helpers = defaultdict(list)
     for child in writers.values():
         parent = writers.get(child.parent) if child.parent else None
         if parent is not None and _is_helper(child, parent, group_of):
             helpers[parent.id].append(child)
     families = {one.id: _with_helpers(one, helpers.get(one.id, [])) for one in writers.values()}
-    found = [_Trace(families.pop(first.id), group_of)]
+    keys = {write.key for writer in writers.values() for write in writer.writes}
+    committed = set(map(posixpath.dirname, filter(is_commit, keys))) if is_commit else set()
+    found = [_Trace(families.pop(first.id), group_of, committed)]
     bonds = {first.id: _Bond.RANKS}
-    others = [_Trace(writer, group_of) for writer in families.values() if writer.writes]
+    others = [_Trace(writer, group_of, committed) for writer in families.values() if writer.writes]
     for member in found:
         for other in others:
             bond = _bond(member, other)
@@ -100,7 +125,10 @@ def job_of(first: Writer, writers: Mapping[WriterId, Writer], group_of: GroupOf)
         (write.kind, write.key, write.began_ns): write for one in members for write in one.writes
     }
     loaded = (key for member in members for key in member.loaded)
-    return WritingJob(members, saves_of(writes.values(), group_of, loaded), awaited, helping)
+    own = {writer.id for writer in (*members, *helping)}
+    neighbours = [writer for writer in writers.values() if writer.id not in own]
+    saves = saves_of(writes.values(), group_of, loaded)
+    return WritingJob(members, saves, awaited, helping, neighbours)
 
 
 def _is_writing(writer: Writer) -> bool:
@@ -167,9 +195,10 @@ def _is_helper(child: Writer, parent: Writer, group_of: GroupOf) -> bool:
 
 
 class _Trace:
-    """The weights that a process has written."""
+    """The weights that a process has written. *committed*: the directories that have got the file of a `commit`."""
 
-    def __init__(self, writer: Writer, group_of: GroupOf) -> None:
+    def __init__(self, writer: Writer, group_of: GroupOf, committed: Collection[str]) -> None:
+        self._committed = committed
         self.writer = writer
         self.group_of = group_of
         self.until_ns = (
@@ -203,6 +232,27 @@ class _Trace:
             map(role_in_job, self.writer.loaded)
         )
 
+    @functools.cached_property
+    def commits(self) -> set[str]:
+        """The directories of the files that end its saves."""
+        directories = set()
+        for path in self.keys if self._committed and self.repeats else ():
+            while path and path not in self._committed:
+                path = posixpath.dirname(path)
+            directories.add(path)
+        return directories.intersection(self._committed)
+
+    @functools.cached_property
+    def takes_numbers(self) -> bool:
+        """Whether each of its files has a new name, and several differ only in numbers."""
+        roles = {write.role for write in self.weights}
+        is_new = len(roles) < len(self.keys) == len(self.weights)
+        return is_new and all(
+            write.replaced_ns is None
+            for write in self.writer.writes
+            if write.is_data or write.source
+        )
+
     @property
     def runs(self) -> set[str]:
         """The directories that hold its checkpoints."""
@@ -224,19 +274,41 @@ class _Trace:
 def _bond(one: _Trace, other: _Trace) -> _Bond:
     if one.until_ns < other.writer.born_ns or other.until_ns < one.writer.born_ns:
         return _Bond.NONE
-    if one.places.isdisjoint(other.places) or not one.keys.isdisjoint(other.keys):
+    has_same_commit = not one.commits.isdisjoint(other.commits)
+    if not (has_same_commit or one.places & other.places) or one.keys & other.keys:
         return _Bond.NONE
     if (
         one.weights[-1].ended_ns < other.writer.born_ns
         or other.weights[-1].ended_ns < one.writer.born_ns
     ):
         return _Bond.NONE
+    if _share_a_counter(one, other):
+        return _Bond.NONE
+    if has_same_commit and not (_evaluates(one, other) or _evaluates(other, one)):
+        return _Bond.RANKS
     if shared := one.names.keys() & other.names.keys():
         return max(one.names[name] for name in shared)
     if _evaluates(one, other) or _evaluates(other, one) or not (one.repeats and other.repeats):
         return _Bond.NONE
     is_in_step = _is_in_step(one.weights, other.weights) or _is_in_step(other.weights, one.weights)
     return _Bond.TIMES if is_in_step else _Bond.NONE
+
+
+def _share_a_counter(one: _Trace, other: _Trace) -> bool:
+    """Returns whether one has written model_0.pkl and model_3.pkl, and the other model_1.pkl.
+
+    Ranks have two numbers, a step and a rank, or write the same names again.
+    """
+    role = one.weights[-1].role
+    own, theirs = (
+        [write for write in trace.weights if write.role == role] for trace in (one, other)
+    )
+    if not theirs or not (one.takes_numbers or other.takes_numbers):
+        return False
+    if (group := one.group_of(own[-1].key)) and group.label in theirs[-1].key:
+        return False  # step_5/0.pt, step_5/1.pt and step_5/2.pt are shards of one save
+    rows = (_NUMBER.findall(write.key) for write in (*own, *theirs))
+    return sum(len(set(column)) > 1 for column in zip(*rows, strict=False)) == 1
 
 
 def _evaluates(reader: _Trace, trainer: _Trace) -> bool:

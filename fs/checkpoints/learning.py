@@ -281,10 +281,13 @@ def _is_time(group: Group) -> bool:
 def is_named_like_data(key: str) -> bool:
     """Returns whether the last two names say data, and not state: `shard_5.bin`, not `last/shard_5.bin`."""
     names = key.split("/")[-2:]
-    is_state = any(
-        is_tracker(name) or (_says_state(name) and not _says_data(name)) for name in names
-    )
-    return any(map(_says_data, names)) and not is_state
+    return any(map(_says_data, names)) and not any(map(is_named_like_state, names))
+
+
+def is_named_like_state(key: str) -> bool:
+    """Returns whether the name of a file says that a job resumes from it: `optim.pt`, not `fid_stats.npz`."""
+    name = key.rpartition("/")[2]
+    return is_tracker(name) or (_says_state(name) and not _says_data(name))
 
 
 def _says_state(name: str) -> bool:

@@ -310,6 +310,13 @@ def is_report(key: str) -> bool:
     return bool(_REPORT.search(key.rpartition("/")[2])) and not has_weights_suffix(key)
 
 
+def is_result(key: str) -> bool:
+    """Returns whether a file is named like the result of a validation, such as preds_5.npz or metrics.json."""
+    name = key.rpartition("/")[2]
+    is_counter = _SAVE_WORD.search(name) or "=" in name  # step=5-consumed_samples=640.ckpt
+    return is_report(key) or bool(_SAMPLES.search(name) and not is_counter)
+
+
 def is_rank_directory(name: str) -> bool:
     return _RANK_DIRECTORY.fullmatch(name) is not None
 

@@ -234,6 +234,15 @@ class RecoveryReport(msgspec.Struct, frozen=True):
     saved_ns: int = 0
 
 
+class RefusalReport(msgspec.Struct, frozen=True):
+    """Why the last save in the directory *path* has stayed after a failure. *is_warning*: it may be broken."""
+
+    at_ns: int
+    path: str
+    reason: str
+    is_warning: bool = False
+
+
 class KeeperNotes(msgspec.Struct, omit_defaults=True):
     """Facts about all series: the names that jobs have shown (fs.checkpoints.names.Lessons), and recoveries.
 
@@ -248,6 +257,7 @@ class KeeperNotes(msgspec.Struct, omit_defaults=True):
     recoveries: int = 0
     reports: list[RecoveryReport] = []
     warnings: list[tuple[str, str]] = []
+    refusals: list[RefusalReport] = []
 
 
 class UnreadableRecord(CkptfsError):

@@ -56,6 +56,8 @@ class Save:
     shape: list[int] = field(default_factory=list)
     is_rewrite: bool = False
     is_complete: bool = False
+    is_committed: bool = False  # it has the file that `commit` names
+    lacks_commit: str = ""  # that name, while the save waits for it
     checkpoint: WholeSave | None = None
     problem: str = ""
     flaw: str = ""

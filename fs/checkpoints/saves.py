@@ -6,6 +6,7 @@ Invariants:
   final marker, or as many and as large files as a predecessor without marker, and the small files of the job's habit.
 - Without evidence, only a first save or a shape seen twice running is complete, once it has ended: after a pause, or
   when the next save begins. Any other takes PATIENCE_NS. No pause counts while a writer is silent.
+- Under `commit`, that file is the only evidence.
 - A save to which the judge objects without proof replaces a spotless one only after PATIENCE_NS.
 """
 
@@ -13,12 +14,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Mapping
+from types import MappingProxyType
 from typing import NamedTuple
 
 from fs.checkpoints.completeness import covers, objection, role_of
 from fs.checkpoints.flaws import examine_save
 from fs.checkpoints.habit import learn_habit, small_names
 from fs.checkpoints.judge import FileVerdict
+from fs.checkpoints.lacks import Shape, missing_roles
 from fs.checkpoints.records import MAX_FILES, Habit, SavedFile, VersionId, WholeSave
 from fs.checkpoints.save import SAME_WRITE_NS, Save, SaveListing
 
@@ -34,6 +37,8 @@ class Circumstances(NamedTuple):
     """Facts for a judgement. *verdicts*: what the contents of versions show; *unexamined*: versions still to check.
 
     *finished*: a save of which the record of writers shows that no file will follow.
+    *commits*: for each save under `commit`, the name that it still lacks, or "".
+    *pruned*: the saves from which a user has removed files.
     """
 
     now_ns: int
@@ -42,6 +47,8 @@ class Circumstances(NamedTuple):
     has_silent_writer: bool = False
     accepted_ns: int = 0
     finished: Save | None = None
+    commits: Mapping[Save, str] = MappingProxyType({})
+    pruned: Container[Save] = ()
 
 
 class SaveHistory:
@@ -244,6 +251,8 @@ class SaveHistory:
             elif not save.is_complete or (is_current and save.checkpoint is None):
                 examine_save(save, self.predecessor_of(save), facts.verdicts)
             if not save.is_complete:
+                save.lacks_commit = facts.commits.get(save, "" if is_current else save.lacks_commit)
+                save.is_committed = save in facts.commits and not save.lacks_commit
                 obstacle = self._obstacle(save, facts, is_current=is_current)
                 save.problem = obstacle or save.flaw
                 save.is_complete = not save.problem and self._has_evidence(
@@ -281,7 +290,8 @@ class SaveHistory:
     def _accept_deletions(self, save: Save, facts: Circumstances) -> None:
         """Takes a checkpoint that has lost some of its files as it is: a user has pruned it."""
         is_pruned = not save.written.keys() <= save.listing.files.keys()
-        if is_pruned and save.listing.files and self._has_paused(save, facts, PATIENCE_NS):
+        is_final = save in facts.pruned or self._has_paused(save, facts, PATIENCE_NS)
+        if is_pruned and save.listing.files and is_final:
             self._forget_deleted(save)
 
     def _names_of(self, save: Save, before: Save | None) -> Counter[str]:
@@ -296,6 +306,8 @@ class SaveHistory:
             return f"{save.listing.writing[0].key} is open for writing"
         if len(save.listing.files) > MAX_FILES:
             return f"it has more than {MAX_FILES} files"
+        if save.lacks_commit:
+            return f"it has no new {save.lacks_commit}"
         for key, file in save.written.items():
             if file.id in facts.unexamined:
                 return f"{key} cannot be read"
@@ -306,7 +318,7 @@ class SaveHistory:
     ) -> bool:
         if save.pointers and len(save.pointers) >= len(predecessor.pointers if predecessor else ()):
             return True
-        if save.markers() or save is facts.finished:
+        if save.is_committed or save.markers() or save is facts.finished:
             return True
         is_followed = save is not self.saves[-1]
         break_ns, _ = save.longest_break()
@@ -415,25 +427,33 @@ class SaveHistory:
         whole = (each for each in reversed(self.saves) if each.is_complete or each.checkpoint)
         return next((each.habit for each in whole), Habit())
 
-    def missing_names(self, save: Save) -> list[str]:
+    def missing_names(self, save: Save, *, needs_habit: bool = True) -> list[str]:
         """Returns the names of the job's habit that a save lacks. A save with other data files is no such save.
 
-        One numbered save is a model for the next. One directory of fixed names is not: a user may change one file.
+        One numbered save is a model for the next. With *needs_habit*, one directory of fixed names is not: a user may
+        change one file.
         """
         before = self.predecessor_of(save)
-        if before is None:
+        if before is None or save.is_committed:
             return []
         usual = Counter(before.habit.names) or (Counter() if self.is_fixed else before.names)
-        # the save before the predecessor may have had fewer ranks
-        usual = usual | Counter(
-            name for file in before.data() if (name := self.name_of(file.key)) in usual
-        )
+        if not needs_habit:
+            usual |= Counter(self.name_of(file.key) for file in before.data())
         own = [file for file in save.data() if not self.is_fixed or file.key in usual]
         if (save.data() and not own) or any(
             self.name_of(each.key) not in before.names for each in own
         ):
             return []
-        return sorted(usual - self._names_of(save, before))
+        shape = self._shape_by_name(save, self._names_of(save, before))
+        model = self._shape_by_name(before, usual)
+        return sorted(missing_roles(shape, [model], ranks=1 if save.is_complete else None))
+
+    def _shape_by_name(self, save: Save, names: Counter[str]) -> Shape:
+        """Returns the sizes of the files with some names. Only those of weights are known."""
+        sizes: dict[str, list[int]] = {}
+        for file in save.data():
+            sizes.setdefault(self.name_of(file.key), []).append(file.size)
+        return {name: sizes.get(name) or [0] * count for name, count in names.items()}
 
     def doubted(self) -> list[Save]:
         """Returns the saves that a death could prove broken, and the last complete one if it has lost files."""

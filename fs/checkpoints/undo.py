@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from fs.checkpoints.bursts import Burst
 from fs.checkpoints.jobs import WritingJob
-from fs.checkpoints.last_save import Decision, has_lost_file
+from fs.checkpoints.last_save import Decision
 from fs.checkpoints.names import has_temporary, is_log
 from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.records import Restoration, SavedFile, WholeSave, replace
@@ -58,45 +58,52 @@ class _Base(NamedTuple):
     kept: Kept | None
 
 
+class UndoRefusal(NamedTuple):
+    """Why a save is not undone. *is_harmless*: the user need not act."""
+
+    reason: str
+    is_harmless: bool = False
+
+
 class _Impossible(Exception):
-    """A file that the job needs has no copy."""
+    """A file that the job needs has no copy. The message says which."""
 
 
-def plan_undo(job: WritingJob, decision: Decision, scene: Scene) -> Restoration | None:
-    """Returns the changes that undo a save; None: it cannot be undone, or it is already. New inodes have number 0."""
-    plan = _plan(job, decision, scene)
-    if plan is None and job.is_best(decision.key):
-        # no job resumes from best.pt together with last.pt
+def plan_undo(decision: Decision, scene: Scene) -> Restoration | UndoRefusal:
+    """Returns the changes that undo a save. New inodes have number 0."""
+    plan, job = _plan(decision, scene), decision.job
+    if isinstance(plan, UndoRefusal) and job.is_best(decision.key):
+        # No job resumes from best.pt together with last.pt, so it may return alone.
         writes = [write for write in decision.writes if job.is_best(write.key)]
-        return _plan(
-            job,
-            decision._replace(save=Burst(writes, decision.save.large_roles), writes=writes),
-            scene,
-        )
+        return _plan(decision._replace(writes=writes), scene)
     return plan
 
 
-def _plan(job: WritingJob, decision: Decision, scene: Scene) -> Restoration | None:
-    if any(_was_taken_over(write, scene) for write in decision.save.large):
-        return None
-    roles = {write.role for write in decision.save.large} or set(decision.save.large_roles)
-    is_best_only = all(job.is_best(write.key) for write in decision.writes)
-    earlier = [
-        save
-        for save in job.saves
-        if save.began_ns < decision.save.began_ns
-        and not is_best_only
-        and any(write.role in roles for write in save.large)
-    ]
+def _plan(decision: Decision, scene: Scene) -> Restoration | UndoRefusal:
+    job, undone = decision.job, set(decision.writes)
+    writes = [write for write in decision.save.writes if write in undone]
+    began_ns = decision.save.began_ns
+    decision = decision._replace(save=Burst(writes, decision.save.large_roles))
+    for write in decision.save.large:
+        if _was_taken_over(write, scene):
+            return UndoRefusal(f"another process has written {write.key} since", is_harmless=True)
+    roles = decision.save.kind or set(decision.save.large_roles)
+    earlier = [save for save in job.saves if save.began_ns < began_ns and save.kind & roles]
+    if all(job.is_best(write.key) for write in writes):
+        # An older best.pt must not take last.pt back.
+        earlier = []
+    obstacles = []
     for base in _bases(earlier, decision, scene):
-        skipped = earlier[earlier.index(base.save) + 1 :] if base.save else earlier
-        if base.kept and not base.save:
+        skipped = earlier
+        if base.save:
+            skipped = earlier[earlier.index(base.save) + 1 :]
+        elif base.kept:
             skipped = [save for save in earlier if save.ended_ns > base.kept.checkpoint.saved_ns]
         try:
             return _Undo(job, decision, scene, base, skipped).plan()
-        except _Impossible:
-            continue
-    return None
+        except _Impossible as obstacle:
+            obstacles.append(str(obstacle))
+    return UndoRefusal(obstacles[0])
 
 
 def _was_taken_over(write: Write, scene: Scene) -> bool:
@@ -107,7 +114,7 @@ def _was_taken_over(write: Write, scene: Scene) -> bool:
     last = scene.last_write(now)
     if last is not None and last.began_ns > write.began_ns and last.writer != write.writer:
         return True
-    return now.mtime_ns > write.began_ns and not write.has_made(now)
+    return now.mtime_ns > write.began_ns and not write.has_begun(now)
 
 
 def _bases(earlier: list[Burst], decision: Decision, scene: Scene) -> Iterator[_Base]:
@@ -151,7 +158,7 @@ class _Undo:
     ) -> None:
         self._job, self._decision, self._scene, self._base = job, decision, scene, base
         self._writes = [*(write for save in skipped for write in save.writes), *decision.writes]
-        self._is_loss = decision.rule == has_lost_file.__name__ or any(
+        self._is_loss = decision.is_loss or any(
             scene.is_lost(scene.now[key])
             for save in skipped
             for key in save.files
@@ -172,7 +179,7 @@ class _Undo:
         self._restored: dict[str, SavedFile] = {}
         self._aside: dict[str, SavedFile] = {}
 
-    def plan(self) -> Restoration | None:
+    def plan(self) -> Restoration | UndoRefusal:
         """Raises _Impossible."""
         changes: dict[str, list[Write]] = {}
         for write in self._writes:
@@ -182,7 +189,7 @@ class _Undo:
                 changes.setdefault(write.key, []).append(write)
         for key, writes in changes.items():
             now = self._scene.now.get(key)
-            if now is not None and any(write.has_made(now) for write in writes):
+            if now is not None and any(write.has_begun(now) for write in writes):
                 self._take_back(now, writes[0])
         for now in self._scene.unrecorded:
             self._take_back_unrecorded(now)
@@ -214,9 +221,8 @@ class _Undo:
                 if one.key[-1] != "/"
             }
             needed |= dict.fromkeys(kept.lost_companions)
-            for (
-                write
-            ) in self._writes:  # a series can take a small file for a part of the save before
+            # A series can take a small file for a part of the save before.
+            for write in self._writes:
                 version = needed.get(write.key)
                 if write.kind is Kind.FILE and version is not None and write.has_made(version):
                     del needed[write.key]
@@ -251,19 +257,27 @@ class _Undo:
         group = self._scene.group_of(key)
         # the remains of an earlier attempt go, but not a checkpoint that the job has read and converts in place
         is_remains = group is not None and group.name not in self._loaded_checkpoints
-        if key not in self._needed and first.kind is not Kind.MOVE and (was_free or is_remains):
+        is_rename = first.kind is Kind.MOVE
+        if key not in self._needed and not is_rename and (was_free or is_remains):
+            # The save created step_5/model.pt.
             self._aside[key] = now
-        elif old is not None and (self._is_loss or not was_free):
+        elif old is not None and not was_free:
+            # The save overwrote last.pt, so the old version returns.
             self._restored[key] = old
-        elif first.kind is not Kind.MOVE and not self._is_optional(key):
-            raise _Impossible
+        elif old is not None and self._is_loss:
+            # A user deleted last.pt, and its successor is lost.
+            self._restored[key] = old
+        elif not (is_rename or self._is_optional(key)):
+            raise _Impossible(f"the earlier version of {key} cannot return")
 
     def _take_back_unrecorded(self, now: SavedFile) -> None:
         if (old := self._needed.get(now.key)) is not None:
+            # A rank without a record overwrote rank_3.pt.
             self._restored[now.key] = old
         elif not self._scene.group_of(now.key):
-            raise _Impossible
+            raise _Impossible(f"the earlier version of {now.key} cannot return")
         elif role_in_job(now.key) in self._roles:
+            # It created step_5/rank_3.pt.
             self._aside[now.key] = now
 
     def _has_removed(self, key: str) -> bool:
@@ -274,18 +288,20 @@ class _Undo:
         """Brings back a file of the base that is lost or deleted. *is_previous*: no save lies between."""
         now, old = self._scene.now.get(key), self._needed[key]
         if now is None:
+            # The job deleted step_4/. If a user did, it returns only in place of a lost save.
             is_gone = self._is_loss and self._needed.keys().isdisjoint(self._present_weights)
             is_unrecorded = self._base.save is None and role_in_job(key) in self._removed_roles
             must_return = self._has_removed(key) or is_unrecorded or is_gone
         elif self._scene.is_lost(now):
             must_return = True
         else:
+            # optim.pt is of a save that is skipped. An edit by a user stays.
             is_other = old is not None and old.mtime_ns != now.mtime_ns
             must_return = is_other and not is_previous and not self._is_of_outsider(now)
         if must_return and old is not None:
             self._restored[key] = old
         elif must_return and not self._is_optional(key):
-            raise _Impossible
+            raise _Impossible(f"{key} of the earlier save has no copy")
 
     @functools.cached_property
     def _loaded_checkpoints(self) -> set[str]:
@@ -309,7 +325,7 @@ class _Undo:
             return False
         return last.began_ns > min(writer.born_ns for writer in writers)
 
-    def _restoration(self) -> Restoration | None:
+    def _restoration(self) -> Restoration | UndoRefusal:
         scene, kept = self._scene, self._base.kept
         after = {key: scene.now[key] for key in self._needed if key in scene.now} | self._restored
         own = [file for key, file in after.items() if role_in_job(key) in self._roles]
@@ -317,13 +333,14 @@ class _Undo:
         # only a marker leaves without a save to resume from: a job must not start again from step 0
         is_marker = self._is_loss and self._base == (None, None) and not self._job.loaded
         if not weights and not (is_marker and not scene.group_of(self._decision.key)):
-            raise _Impossible
-        for key, now in ((key, scene.now[key]) for key in self._restored.keys() & scene.now.keys()):
+            raise _Impossible("no earlier save has a copy")
+        for key in self._restored.keys() & scene.now.keys():
+            now = scene.now[key]
             if now.mtime_ns == self._restored[key].mtime_ns and not scene.is_lost(now):
                 del self._restored[key]  # it is back already
         aside = self._with_directories()
         if not (aside or self._restored):
-            return None
+            return UndoRefusal("the directory shows the earlier save", is_harmless=True)
         files = tuple(after.values() or self._aside.values())
         saved_ns = max(file.mtime_ns for file in weights or files)
         back = kept.checkpoint if kept else WholeSave("", saved_ns, files)
@@ -331,7 +348,7 @@ class _Undo:
             replace(back, directories=self._directories(back)),
             tuple((file, NO_INODE) for file in self._restored.values()),
             tuple(aside),
-            is_only_lost=self._decision.rule == has_lost_file.__name__,
+            is_only_lost=self._decision.is_loss,
             reason=self._decision.reason,
             path=max(weights, key=self._prominence).key if weights else "",
             is_of_series=kept is not None,

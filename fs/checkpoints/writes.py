@@ -48,6 +48,7 @@ class Write(msgspec.Struct, frozen=True, array_like=True):
     *replaced_ns*: the mtime of the file that had the name; None: it was free.
     *is_open*: the process has not closed the file itself. *ended_ns*: its close, or else its last known change.
     *given_ns*: an mtime that the process has set, as `cp -p` does.
+    *is_sparse*: the process has closed the file with holes, which others may fill.
     """
 
     writer: WriterId
@@ -61,6 +62,7 @@ class Write(msgspec.Struct, frozen=True, array_like=True):
     is_open: bool = False
     source: str = ""
     given_ns: int | None = None
+    is_sparse: bool = False
 
     @property
     def role(self) -> str:
@@ -81,6 +83,11 @@ class Write(msgspec.Struct, frozen=True, array_like=True):
         if self.kind is Kind.FILE and file.mtime_ns < self.began_ns:
             return False
         return (self.is_open and not self.size) or file.mtime_ns <= self.ended_ns
+
+    def has_begun(self, file: SavedFile) -> bool:
+        """Like `has_made`, but also true after ranks have filled their slices of the file."""
+        is_filled = self.is_sparse and self.ino == file.ino and file.mtime_ns >= self.began_ns
+        return is_filled or self.has_made(file)
 
 
 class FileRead(msgspec.Struct, frozen=True, array_like=True):
@@ -110,10 +117,16 @@ class Writer(msgspec.Struct, frozen=True, array_like=True):
     uid: int = 0
     handled: int = 0
     reads: tuple[FileRead, ...] = ()  # one for each role; only fs.history uses them
+    is_status_unknown: bool = False
+    edits: tuple[Write, ...] = ()  # numbered weights that it has open to change them in place
 
     @property
     def has_died(self) -> bool:
         return self.status != 0
+
+    @property
+    def has_ended_well(self) -> bool:
+        return bool(self.ended_ns) and not self.has_died and not self.is_status_unknown
 
     @property
     def has_died_suddenly(self) -> bool:
@@ -133,6 +146,8 @@ class Writer(msgspec.Struct, frozen=True, array_like=True):
         process, number = f"process {self.pid} ({self.name})", self.status & 0x7F
         if self.status == NODE_LOST:
             return f"{process} was lost with its node"
+        if self.is_status_unknown:
+            return f"{process} ended with an unknown status"
         if number:
             names = {known.value: known.name for known in signal.Signals}
             return f"{process} was killed by {names.get(number, f'signal {number}')}"

@@ -35,7 +35,7 @@ log = logging.getLogger("ckptfs.fuse")
 MAX_PROCESSES = 256
 ANCESTORS = 3  # python, sh -c, cp
 POLL_S, IDLE_POLL_S = 0.005, 0.05  # an idle rank can die while others save
-ACTIVE_S = 60.0  # after a writer's last request; see fs.checkpoints.last_save.EXIT_NS
+ACTIVE_S = 60.0  # after a writer's last request
 POLLED_AT_ONCE = 16  # more processes get longer pauses
 
 
@@ -70,7 +70,7 @@ class ExitWatcher:
         for writer in self._journal.running():  # under an earlier worker
             is_same = abs(self._born_ns(writer.pid) - writer.born_ns) < 10**9
             if not (is_same and self._watch(writer.pid, writer.id[1])):
-                self._journal.end(writer.id[1], 0)
+                self._journal.end(writer.id[1], None)
 
     def warnings(self) -> list[str]:
         """Returns why deaths go unnoticed, with the remedy."""
@@ -95,6 +95,14 @@ class ExitWatcher:
             if opcode == protocol.FLUSH and (writer := self._writers.get(self._pid_of(thread))):
                 writer.look_at(thread)
         return reply
+
+    def has_unreported_end(self) -> bool:
+        """Returns whether a process that has saved has ended, and the journal does not know that yet."""
+        ended = {pidfd for pidfd, _ in self._epoll.poll(0, MAX_PROCESSES)}
+        return bool(ended) and any(
+            writer.pidfd in ended and self._journal.has_saved(writer.number)
+            for writer in self._writers.values()
+        )
 
     def note_open(self, thread: int) -> None:
         """Notes that a thread (0: unknown) has opened a file for writing."""
@@ -137,6 +145,10 @@ class ExitWatcher:
 
     def note_flush(self, thread: int, fh: int) -> None:
         """Notes that a thread closes a descriptor. A child that has only inherited it does not count."""
+        is_edit = fh & FH_WRITABLE and self._entries.has_editors(fh & FH_INO_MASK)
+        if is_edit and (editor := self._writers.get(self._pid_of(thread))):
+            is_by_death = bool(editor.look_at(thread))
+            self._entries.end_edit(fh & FH_INO_MASK, editor.number, is_by_death=is_by_death)
         number = self._entries.writer_of(fh & FH_INO_MASK) if fh & FH_WRITABLE else 0
         writer = self._writers.get(self._pid_of(thread)) if number else None
         if writer is not None and writer.number == number:
@@ -184,8 +196,10 @@ class ExitWatcher:
         if self._writers.get(pid) is writer:  # a new writer may have displaced it meanwhile
             self._forget(pid)
         if status is None and writer.status is None and self._journal.has_saved(writer.number):
-            log.info("the exit status of process %d is unknown, so its last save stays", pid)
-        self._journal.end(writer.number, status or writer.status or 0)
+            log.info("the exit status of process %d is unknown", pid)
+        self._journal.end(
+            writer.number, status if writer.status is None else status or writer.status
+        )
 
     def _pid_of(self, thread: int) -> int:
         return thread if not thread or thread in self._writers else process_of(thread)

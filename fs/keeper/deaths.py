@@ -10,6 +10,7 @@ from __future__ import annotations
 import posixpath
 from collections import defaultdict
 from collections.abc import Collection, Iterable
+from functools import partial
 
 from fs.checkpoints.jobs import WritingJob, job_of
 from fs.checkpoints.names import has_temporary, is_staged
@@ -18,6 +19,7 @@ from fs.checkpoints.save import Save
 from fs.checkpoints.writes import NODE_LOST, SECOND_NS, GroupOf, Kind, Writer, WriterId, role_in_job
 from fs.keeper.book import UNKNOWN_NAMES, KeptSeries, SeriesBook, directory_of
 from fs.keeper.site import Site
+from fs.policy.rules import is_commit
 from fs.threads import in_slices, run_in_thread
 
 MAX_WAITING, MAX_HOMES = 256, 4
@@ -68,7 +70,7 @@ class Deaths:
 
     def _series_of(self, writer: Writer) -> set[KeptSeries]:
         book, family = self._book, self._writers.with_children(writer)
-        writes = [write for member in family for write in member.writes]
+        writes = [write for member in family for write in (*member.writes, *member.edits)]
         places = filter(
             None,
             map(book.place_of, {key for one in writes for key in (one.key, one.source) if key}),
@@ -94,6 +96,17 @@ class Deaths:
         earlier = self._site.endings(ending.arena)
         has_left = any(each.inos is None and each.at_ns != NO_TIME for each in earlier)
         return ending.inos is None and ending.arena > 0 and not has_left
+
+    def dead_editors(self, endings: Collection[Ending]) -> list[Writer]:
+        """Returns the processes that have died with *endings* while they changed weights in place."""
+        editors = []
+        for ending in endings:
+            lost_ns = {ending.arena: ending.at_ns} if self.is_loss(ending) else {}
+            for writer in self._writers.of_arena(ending.arena):
+                is_meant = ending.writer == writer.id[1] or (lost_ns and not writer.ended_ns)
+                if writer.edits and is_meant and ending.has_died:
+                    editors.append(self._as_ended(writer, lost_ns))
+        return editors
 
     # jobs
 
@@ -134,14 +147,17 @@ class Deaths:
         return [job for job in jobs if job.saves]
 
     async def _job_of(self, first: Writer, lost_ns: dict[int, int]) -> WritingJob:
-        writers = {
-            one.id: self._as_ended(one, lost_ns) for one in (first, *self._writers.near(first))
-        }
+        commit = self._book.grouping.policy.commit_for(write.key for write in first.writes)
+        ends_save = partial(is_commit, commit) if commit else None
+        near = self._writers.near(first, with_siblings=bool(commit))
+        writers = {one.id: self._as_ended(one, lost_ns) for one in (first, *near)}
         if sum(len(writer.writes) for writer in writers.values()) < THREAD_WRITES:
-            return job_of(writers[first.id], writers, self._book.group_of)
-        return await run_in_thread(
-            job_of, writers[first.id], writers, self._book.grouping_for_threads()
-        )
+            return job_of(writers[first.id], writers, self._book.group_of, ends_save)
+        group_of = self._book.grouping_for_threads()
+        return await run_in_thread(job_of, writers[first.id], writers, group_of, ends_save)
+
+    def is_running(self, writer: Writer) -> bool:
+        return not self._as_ended(writer, {}).ended_ns
 
     def _as_ended(self, writer: Writer, lost_ns: dict[int, int]) -> Writer:
         """Ends a process whose arena is lost, or has left."""

@@ -22,6 +22,7 @@ from typing import NamedTuple
 import msgspec
 
 from fs.checkpoints.bursts import saves_of
+from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import recognise
 from fs.checkpoints.records import Ending, may_hold_weights, replace
 from fs.checkpoints.writes import NODE_LOST, FileRead, Kind, Write, Writer, role_in_job
@@ -32,7 +33,7 @@ MAX_ENDED, MAX_ROWS = 64, 4096  # of a node
 MIN_WRITES, MAX_WRITES, MAX_LOADED = 32, 512, 16  # of a process
 KEPT_SAVES = KEPT_VERSIONS = 5
 MAX_KEY_LENGTH = 1024
-MAX_OPEN_KEYS = 16
+MAX_OPEN_KEYS, MAX_EDITS = 16, 4
 CLOSE_NS = 250 * 10**6  # the transaction of a close has taken its row along by then
 RECENT_DEATH_NS = 120 * 10**9  # the last keeper may not have handled such a one
 EntryId = tuple[int, int]  # the number of a process, and a serial
@@ -69,6 +70,7 @@ class Journal:
         self._closed_ns: dict[str, int] = {}  # the unsent rows that say that a file is closed
         self._clock = self._serial = 0
         self.outdated: set[str] = set()  # rows that an older value may have replaced at the keeper
+        self.died_ns = 0  # the last end of a process that is not known to have ended well
         self.has_gaps = True  # the keeper may have rows that were deleted here
 
     def load(self, *, is_new_mount: bool) -> None:
@@ -91,7 +93,7 @@ class Journal:
                 ended_ns = self._with_writes(process).active_ns
                 self._update(process, ended_ns=ended_ns, status=NODE_LOST)
         for process in self._processes.values():
-            if process.writes:
+            if process.writes or process.writer.edits:
                 self._share(process)
             if (
                 process.writer.status > 0
@@ -153,14 +155,28 @@ class Journal:
         if process is not None and handled & ~process.writer.handled:
             self._update(process, handled=handled | process.writer.handled)
 
-    def end(self, number: int, status: int) -> None:
-        """Notes the end of a process. *status*: as wait(2) returns it; 0 if it is unknown."""
+    def note_edit(self, edit: Write, *, is_open: bool) -> None:
+        """Notes that a process opens or closes weights that it may change in place."""
+        if (process := self._processes.get(edit.writer[1])) is None:
+            return
+        edits = [one for one in process.writer.edits if one.ino != edit.ino] + [edit] * is_open
+        self._update(process, edits=tuple(edits[-MAX_EDITS:]))
+        self._share(process)
+
+    def end(self, number: int, status: int | None) -> None:
+        """Notes the end of a process. *status*: as wait(2) returns it; None if it is unknown."""
         process = self._processes.get(number)
+        if process is not None and status and any(map(_may_be_of_rank, process.writer.loaded)):
+            self._share(process)
         if process is None or not process.is_shared:
             self.forget(number)
             return
         self._processes[number] = self._processes.pop(number)
-        self._update(process, ended_ns=self.now_ns(), status=status)
+        self._update(
+            process, ended_ns=self.now_ns(), status=status or 0, is_status_unknown=status is None
+        )
+        if not process.writer.has_ended_well:
+            self.died_ns = process.writer.ended_ns
         self._report_end(process)
         self._make_room()
 
@@ -352,6 +368,11 @@ class Journal:
 
 def _is_about_weights(write: Write) -> bool:
     return may_hold_weights(write.key, write.size)
+
+
+def _may_be_of_rank(key: str) -> bool:
+    """Returns whether the reader of a file may be a rank that has resumed, and no worker of a data loader."""
+    return recognise(key) is not None or "rank" in key or is_named_like_state(key)
 
 
 def _name_of(number: int, serial: int) -> str:

@@ -15,7 +15,8 @@ from typing import TypeVar
 
 import trio
 
-from fs.checkpoints.last_save import Facts, decide
+from fs.checkpoints.comparison import Facts
+from fs.checkpoints.last_save import decide
 from fs.checkpoints.records import (
     EVERY_ARENA,
     Ending,
@@ -38,7 +39,9 @@ from fs.keeper.advice import Advice
 from fs.keeper.batches import in_batches, is_true_of_all
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
 from fs.keeper.listing import is_pointer
+from fs.keeper.preview import Previewer
 from fs.keeper.recovering import MAX_LISTED, Recoverer
+from fs.keeper.refusals import Refusals
 from fs.keeper.review import Reviewer
 from fs.keeper.site import Names, Site, StoreSide
 from fs.threads import for_each, in_slices
@@ -54,7 +57,7 @@ REVIEW_S, IDLE_REVIEW_S, RETRY_S, TIDY_S = 0.5, 60.0, 1.0, 2.0
 LATE_S = 0.5
 RECENT_NS = 3600 * 10**9  # a new keeper reads series without a record if they changed since then
 FORGET_NS, FORGET_RELEASED_NS = 86_400 * 10**9, 3600 * 10**9
-RECOVERIES_AT_ONCE, RECOVERY_ATTEMPTS = 8, 10
+RECOVERIES_AT_ONCE, RECOVERY_ATTEMPTS = 32, 10
 JOBS_OF_A_SERIES = 16  # that one loss recovers
 
 
@@ -70,6 +73,8 @@ class Keeper:
         self._reviewer = Reviewer(book, names, site, store)
         self._recoverer = Recoverer(book, self._reviewer, names, site, store)
         self._absences = Absences(book, self._reviewer, self._recoverer, names, site)
+        self._refusals = Refusals(book, names)
+        self.previewer = Previewer(book, names, site, store)
         self._advice = Advice(book, names)
         self._notes = pack(KeeperNotes())  # as they were saved
         self._saving_notes = trio.Lock()  # two writes at once could arrive in the wrong order
@@ -217,6 +222,8 @@ class Keeper:
         while True:
             await trio.sleep(TIDY_S)
             await _retried("delete checkpoints that were set aside", self._recoverer.remove_old)
+            self._refusals.publish()
+            self._refusals.expire()
             self.book.notes.warnings = self._advice.warnings()
             await _retried("save the warnings about checkpoints", self._save_notes)
 
@@ -273,7 +280,9 @@ class Keeper:
         deaths = list(series.deaths)
         undone: set[WriterId] = set()
         for _ in range(JOBS_OF_A_SERIES):
-            plan, writers, is_waiting = await self._recoverer.plan(series, deaths)
+            plan, writers, is_waiting, answers = await self._recoverer.plan(series, deaths)
+            for decision, refusal in answers:
+                self._refusals.note(decision, refusal)
             if plan is None or any(writer.id in undone for writer in writers[:1]):
                 break
             undone.update(writer.id for writer in writers)
@@ -289,6 +298,8 @@ class Keeper:
             series.deaths = {one: why for one, why in series.deaths.items() if one not in deaths}
             if plan is None and any(ending.has_died for ending in deaths):
                 self._recoverer.report_losses(series)
+            if not any(other.deaths for other in self.book.series.values()):
+                self._refusals.publish()
         return True
 
     async def _recover_all(
@@ -425,7 +436,7 @@ class Keeper:
                 continue
             files = list(filter(None, map(self.names.find, job.saves[-1].files)))
             await self.site.look_up(files)
-            if decide(job, Facts(group_of=self.book.group_of)) or not all(
+            if decide(job, Facts(group_of=self.book.group_of)).writes or not all(
                 map(self._survives, files)
             ):
                 arenas |= {writer.id[0] for writer in job.writers}

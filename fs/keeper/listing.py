@@ -169,7 +169,7 @@ class SeriesReader:
         series.trackers = trackers
 
     async def _read_text(self, file: SavedFile) -> bytes | None:
-        return await self._read(file, lambda read: read(0, file.size)) if file.size else b""
+        return await self.read(file, lambda read: read(0, file.size)) if file.size else b""
 
     async def examine(self, series: KeptSeries, *, is_recovery: bool) -> set[VersionId]:
         """Checks the formats of saves that are not complete yet. Returns the needed versions that cannot be read."""
@@ -208,7 +208,7 @@ class SeriesReader:
         """Returns what the contents of a version show; None if it cannot be read."""
         if file.id not in series.verdicts:
             judge = partial(judge_file, file.key, file.size)
-            verdict = await self._read(file, judge) if file.size else judge(lambda at, length: b"")
+            verdict = await self.read(file, judge) if file.size else judge(lambda at, length: b"")
             if verdict is not None:
                 series.verdicts[file.id] = verdict
         return series.verdicts.get(file.id)
@@ -216,7 +216,7 @@ class SeriesReader:
     def _is_only_stored(self, file: SavedFile) -> bool:
         return self._store is not None and self._store.has(file) and not self._site.has_copy(file)
 
-    async def _read(
+    async def read(
         self, file: SavedFile, use: Callable[[Callable[[int, int], bytes]], T]
     ) -> T | None:
         """Calls *use* in a thread with a function that reads a version. None: no copy can be read."""
@@ -233,7 +233,7 @@ class SeriesReader:
                 continue
             finally:
                 self._reads.remove(scope)
-            return await self._read(file, use)  # it was abandoned
+            return await self.read(file, use)  # it was abandoned
         return None
 
 

@@ -275,6 +275,9 @@ class LocalSite:
     def is_replicated(self, file: SavedFile) -> bool:
         return False
 
+    def without(self, arenas: Collection[int]) -> LocalSite:
+        return self
+
     def is_short_of_memory(self) -> bool:
         return False
 

@@ -14,8 +14,8 @@ from collections.abc import Awaitable, Callable, Iterator
 
 from fs.cache.open_files import OpenFiles
 from fs.checkpoints.aside import is_aside
-from fs.checkpoints.names import is_log
-from fs.checkpoints.records import may_hold_weights, replace
+from fs.checkpoints.names import guess, is_log, recognise
+from fs.checkpoints.records import SMALL_BYTES, may_hold_weights, replace
 from fs.checkpoints.writes import SECOND_NS, Kind, Write, Writer
 from fs.keeper.journal import EntryId, Journal
 from fs.metadata.database import Index
@@ -37,6 +37,7 @@ class OpenEntries:
         self._index = index
         self._open_files = open_files
         self._entries: dict[int, EntryId] = {}
+        self._edits: dict[int, dict[int, Write]] = {}  # by file and writer
         self._filling: set[int] = set()  # closed with holes, and perhaps still mapped
         self._sparse: deque[tuple[int, str]] = deque(maxlen=SPARSE_ROLES)  # by writer
         self._reads: deque[tuple[int, int, str, int]] = deque(maxlen=TIMED_READS)
@@ -47,6 +48,11 @@ class OpenEntries:
             self._index.node_ids.ino(node): node for node in self._open_files.writing_inodes()
         }
         for writer in self.journal.running():
+            for edit in writer.edits:
+                if edit.ino in writing:
+                    self.begin_edit(writing[edit.ino], edit)
+                else:
+                    self.journal.note_edit(edit, is_open=False)
             for entry, write in self.journal.entries_of(writer.id[1]):
                 if write.is_open and write.ino in writing:
                     self._entries[writing[write.ino]] = entry
@@ -82,6 +88,18 @@ class OpenEntries:
             self._reads.remove(read)
             self.journal.note_read(*read[1:])
 
+    def begin_edit(self, node: int, edit: Write) -> None:
+        """Notes that a process opens a file in which it may fill a slice."""
+        self._edits.setdefault(node, {})[edit.writer[1]] = edit
+        self.journal.note_edit(edit, is_open=True)
+
+    def has_editors(self, node: int) -> bool:
+        return node in self._edits
+
+    def end_edit(self, node: int, writer: int, *, is_by_death: bool) -> None:
+        if (edit := self._edits.get(node, {}).get(writer)) is not None:
+            self.journal.note_edit(edit, is_open=is_by_death)
+
     def note_time(self, node: int, writer: int, mtime_ns: int) -> None:
         """Notes that a writer sets the time of the file that it has just written."""
         ino = self._index.node_ids.ino(node)
@@ -116,6 +134,8 @@ class OpenEntries:
             attr = self._open_files.observe(attr)
         now_ns = self.journal.now_ns()
         ended_ns = max(write.began_ns, min(attr.mtime_ns, now_ns)) if is_by_death else now_ns
+        if attr.size > SMALL_BYTES and self._open_files.has_holes(node):
+            write = replace(write, is_sparse=True)
         self.journal.set(
             entry, replace(write, size=attr.size, ended_ns=ended_ns, is_open=is_by_death)
         )
@@ -124,6 +144,7 @@ class OpenEntries:
 
     def note_release(self, node: int, has_died: Callable[[Writer], bool]) -> None:
         """Notes that the last writer is done. A mapping, or another process, may have written since the close."""
+        self._edits.pop(node, None)
         if node not in self._entries:
             return
         write, stamp = self.journal.get(self._entries[node]), self._open_files.stamp(node)
@@ -262,6 +283,10 @@ class RecordingVfs:
         is_continued = may_continue and self._entries.reopen(ino, self._writer_of(op))
         if flags & os.O_TRUNC and not is_continued:
             self._begin(op, key, old, old)
+        elif not flags & os.O_APPEND and may_hold_weights(key, old.size):
+            is_numbered = recognise(key) or guess(key)
+            if is_numbered and (edit := self._entry(op, Kind.FILE, key, old, old)):
+                self._entries.begin_edit(ino, edit)
         return fh
 
     async def setattr(self, ino: int, change: Change, op: Op) -> Attr:

@@ -22,7 +22,7 @@ import trio
 
 from fs.checkpoints.aside import RECOVERY, ROLLBACK, folder_name, folder_time_ns, is_aside
 from fs.checkpoints.jobs import WritingJob
-from fs.checkpoints.last_save import Decision, has_lost_file
+from fs.checkpoints.last_save import Decision
 from fs.checkpoints.names import ASIDE
 from fs.checkpoints.pointers import mentions, retarget
 from fs.checkpoints.records import (
@@ -35,11 +35,12 @@ from fs.checkpoints.records import (
     replace,
 )
 from fs.checkpoints.recovery import Aftermath, plan_recovery
-from fs.checkpoints.undo import Kept, outermost
+from fs.checkpoints.undo import Kept, UndoRefusal, outermost
 from fs.checkpoints.writes import NODE_LOST, Kind, Writer, role_in_job
 from fs.errors import CkptfsError
 from fs.keeper.batches import BATCH_FILES, keep_if
-from fs.keeper.book import KeptSeries, SeriesBook, directory_of
+from fs.keeper.book import UNKNOWN_NAMES, KeptSeries, SeriesBook, directory_of
+from fs.keeper.deaths import unknown_homes
 from fs.keeper.resetting import start_again
 from fs.keeper.review import Reviewer
 from fs.keeper.site import Names, Site, StoreSide
@@ -55,17 +56,24 @@ MAX_REVERSALS = 4
 
 
 class NextRecovery(NamedTuple):
-    """*writers*: the job whose save *plan* undoes. *is_waiting*: a job has processes that may still finish its save."""
+    """What a series needs now.
+
+    writers: the job whose save *plan* undoes
+    is_waiting: a job has processes that may still finish its save
+    answers: the decision about each job, and why its save stays; None if it is undone
+    """
 
     plan: Restoration | None
     writers: Sequence[Writer] = ()
     is_waiting: bool = False
+    answers: Sequence[tuple[Decision, UndoRefusal | None]] = ()
 
 
-def _is_news(job: WritingJob, decision: Decision, endings: Collection[Ending]) -> bool:
+def _is_news(decision: Decision, endings: Collection[Ending]) -> bool:
     """Returns whether a decision follows from *endings*. A job that had ended before can only have lost files."""
-    if decision.rule == has_lost_file.__name__:
+    if decision.is_loss:
         return any(ending.has_died for ending in endings)
+    job = decision.job
     ended = {(ending.arena, ending.writer) for ending in endings}
     return any(one.status == NODE_LOST or one.id in ended for one in (*job.writers, *job.helpers))
 
@@ -93,7 +101,8 @@ class Recoverer:
         while True:
             began_s = trio.current_time()
             await self._reviewer.judge(series, is_recovery=True)
-            outcome, rivals = await self._plan_by_writers(series, endings)
+            jobs = await self._reviewer.deaths.jobs(series, endings)
+            outcome, rivals = await self.plan_for(series, jobs, endings)
             # another series that the job has written may be undoing the same save
             if any(
                 one.record.restoration or one.recovered_s >= began_s for one in rivals - {series}
@@ -115,34 +124,74 @@ class Recoverer:
                 return self._with_pointers(series, plan)
         return None
 
-    async def _plan_by_writers(
-        self, series: KeptSeries, endings: Collection[Ending]
+    async def plan_for(
+        self, series: KeptSeries, jobs: list[WritingJob], endings: Collection[Ending]
     ) -> tuple[NextRecovery, set[KeptSeries]]:
-        """Plans for the first job with a save to undo, or else by names. Also returns the series of these jobs."""
+        """Plans for the first job with a save to undo, or else by names. Also returns the series of these jobs.
+
+        It changes nothing, so `ckptfs whatif` calls it too.
+        """
         last_saves, has_died = self._reviewer.last_saves, any(one.has_died for one in endings)
         rivals: set[KeptSeries] = set()
         untouchable: set[str] = set()
+        answers: list[tuple[Decision, UndoRefusal | None]] = []
         is_waiting = False
-        for job in await self._reviewer.deaths.jobs(series, endings):
-            decision = (
-                None if job.awaited and not has_died else await last_saves.decide(series, job)
-            )
-            if decision is None or not _is_news(job, decision, endings):
+        for job in jobs:
+            if job.awaited and not has_died:
                 continue
-            touched = last_saves.series_of(decision.writes)
-            rivals |= touched | {one for one in self._book.series.values() if one.has_unknown_names}
-            is_waiting |= bool(job.awaited)
-            if not job.awaited and (series in touched or series.has_unknown_names):
-                plan = await last_saves.plan(series, job, decision, partial(self._kept_of, job))
-                if plan is not None and self.is_allowed(plan):
-                    return NextRecovery(self._with_lost_saves(series, plan), job.writers), rivals
-                is_waiting |= self._store is not None and not series.is_loaded
-            if job.awaited or touched != {series}:
+            decision = await last_saves.decide(series, job)
+            if not _is_news(decision, endings):
+                continue
+            touched, awaited = last_saves.series_of(decision.writes), decision.job.awaited
+            plan = await self._plan_by_writers(series, decision, touched)
+            if decision.writes:
+                rivals |= touched | self._with_unknown_names(job)
+                # The manifest may name a checkpoint that can return.
+                is_waiting |= bool(awaited) or (self._store is not None and not series.is_loaded)
+            if isinstance(plan, Restoration):
+                return NextRecovery(plan, decision.job.writers, answers=[(decision, None)]), rivals
+            answers.append((decision, plan))
+            if decision.writes and (awaited or touched != {series}):
                 untouchable |= {write.key for save in job.saves for write in save.writes}
-        plan = await self._plan_by_names(series, endings, untouchable) if has_died else None
-        return NextRecovery(
-            plan if plan and self.is_allowed(plan) else None, (), is_waiting
-        ), rivals
+        if self._reviewer.unfilled.suspects(series, endings):
+            # Other ranks may still fill their slices.
+            is_waiting |= bool(series.history.saves[-1].listing.writing)
+        by_names = await self._plan_by_names(series, endings, untouchable) if has_died else None
+        if by_names is None or not self.is_allowed(by_names):
+            return NextRecovery(None, (), is_waiting, answers), rivals
+        answers = [(decision, None) for decision, _ in answers]
+        return NextRecovery(by_names, (), is_waiting, answers), rivals
+
+    def _with_unknown_names(self, job: WritingJob) -> set[KeptSeries]:
+        """Returns the series that stand in for the unknown numbered names of a job."""
+        names = set()
+        for writer in job.writers:
+            names |= {home + UNKNOWN_NAMES for home in unknown_homes([writer], self._book.group_of)}
+        return set(filter(None, map(self._book.series.get, names)))
+
+    async def _plan_by_writers(
+        self, series: KeptSeries, decision: Decision, touched: set[KeptSeries]
+    ) -> Restoration | UndoRefusal:
+        """Returns the changes that a decision needs in a series. *touched*: all that it changes."""
+        if not decision.writes:
+            return UndoRefusal(decision.reason, is_harmless=not decision.is_doubt)
+        if awaited := decision.job.awaited:
+            refusal = UndoRefusal(
+                f"process {awaited[0].pid} ({awaited[0].name}) still runs", is_harmless=True
+            )
+        elif series not in touched and not series.has_unknown_names:
+            refusal = UndoRefusal("that has replaced no checkpoint", is_harmless=True)
+        else:
+            kept_of = partial(self._kept_of, decision.job)
+            plan = await self._reviewer.last_saves.plan(series, decision, kept_of)
+            if isinstance(plan, Restoration) and self.is_allowed(plan):
+                return self._with_lost_saves(series, plan)
+            refusal = (
+                plan
+                if isinstance(plan, UndoRefusal)
+                else UndoRefusal('a rule has on_loss = "fail"')
+            )
+        return refusal._replace(reason=f"{decision.reason}, but {refusal.reason}")
 
     async def _plan_by_names(
         self,
@@ -160,6 +209,8 @@ class Recoverer:
             {key for save in history.current.values() for key in save.results()} if lost else set()
         )
         lost = [file for file in lost if file.key not in results and self._is_of_save(series, file)]
+        unfilled = await reviewer.unfilled.find(series, endings)
+        lost += unfilled
         damage = Aftermath(
             {file for file in lost if file.key not in untouchable}.__contains__,
             lambda checkpoint: self._can_return(series, checkpoint, replaces_home=is_requested),
@@ -173,8 +224,13 @@ class Recoverer:
         )
         known = map(reviewer.available, [*history.candidates(), *record.checkpoints()])
         own = (one for one in known if self._book.is_of_series(one, series))
+        own = (one for one in own if not unfilled or one.label != history.saves[-1].label)
         plan = plan_recovery(history, own, series.trackers, damage)
-        return replace(plan, reason=f"{lost[-1].key} has no copy") if plan and lost else plan
+        if plan is None or not lost:
+            return plan
+        if unfilled:
+            return replace(plan, reason=unfilled[lost[-1]], is_only_lost=False)
+        return replace(plan, reason=f"{lost[-1].key} has no copy")
 
     def _is_of_save(self, series: KeptSeries, file: SavedFile) -> bool:
         """Returns False for a file that only lies beside fixed names, such as a database."""

@@ -13,8 +13,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from fs.checkpoints.bursts import saves_of
+from fs.checkpoints.comparison import DUE_NS, DUE_SAVES
 from fs.checkpoints.completeness import covers
-from fs.checkpoints.last_save import DUE_NS, DUE_SAVES
 from fs.checkpoints.records import (
     SavedFile,
     TierRecord,
@@ -29,15 +29,17 @@ from fs.checkpoints.saves import PATIENCE_NS, Circumstances
 from fs.checkpoints.tiers import choose_target
 from fs.keeper.batches import in_batches, is_true_of_all, keep_if
 from fs.keeper.book import KeptSeries, SeriesBook
+from fs.keeper.commit_files import CommitFiles
 from fs.keeper.companions import Companions
 from fs.keeper.deaths import Deaths
 from fs.keeper.habits import Habits
 from fs.keeper.journal import MAX_WRITES
 from fs.keeper.listing import SeriesReader
-from fs.keeper.removals import was_removed
+from fs.keeper.removals import pruned_saves, was_removed
 from fs.keeper.resetting import start_again
 from fs.keeper.site import Names, Site, StoreSide
 from fs.keeper.undoing import LastSaves
+from fs.keeper.unfilled import UnfilledFiles
 from fs.threads import run_in_thread
 
 THREAD_FILES = 2000  # a series with more is judged and packed in a thread
@@ -56,6 +58,8 @@ class Reviewer:
         self._reader = SeriesReader(book, names, site, store)
         self._companions = Companions(book, names)
         self.last_saves = LastSaves(book, names, site, self._reader, self.is_lost)
+        self._commits = CommitFiles(book, names)
+        self.unfilled = UnfilledFiles(self.deaths, self._reader)
         self.abandon_reads = self._reader.abandon_reads
 
     async def review(self, series: KeptSeries) -> None:
@@ -98,10 +102,20 @@ class Reviewer:
             history.forget_pointers(series.trackers)
         unexamined = await self._reader.examine(series, is_recovery=is_recovery)
         is_silent = is_recovery or bool(await self._site.find_silent(self._awaited(series, now_ns)))
-        finished = self._arrived_save(series)
+        finished = self._arrived_save(series) or _with_fewer_ranks(series)
         if finished is None and not is_recovery:
             finished = await self._repeated_save(series)
-        facts = Circumstances(now_ns, series.verdicts, unexamined, is_silent, accepted_ns, finished)
+        commits = await self._commits.lacking(series)
+        facts = Circumstances(
+            now_ns,
+            series.verdicts,
+            unexamined,
+            is_silent,
+            accepted_ns,
+            finished,
+            commits,
+            pruned_saves(series, self._book, now_ns),
+        )
         if len(series.inos) > THREAD_FILES:
             await run_in_thread(history.judge, facts)
         else:
@@ -118,7 +132,7 @@ class Reviewer:
 
     def _has_arrived(self, file: SavedFile) -> bool:
         authors = self._book.writers.authors([file])
-        if authors and all(writer.ended_ns and not writer.has_died for writer in authors):
+        if authors and all(writer.has_ended_well for writer in authors):
             return True  # cp -r old new
         if self._book.is_from_before(file, self._names.now_ns()):
             return True  # it was in the store, or its job has ended long ago
@@ -161,11 +175,18 @@ class Reviewer:
         if not authors and quiet_ns < DUE_SAVES * history.habit.length_ns:
             return
         running = [writer for writer in authors if not writer.ended_ns]
+        decisions = []
         for job in await self.deaths.jobs_of(running, dict.fromkeys(arenas, now_ns)):
-            if await self.last_saves.decide(series, job, reads_files=False):
-                return
+            decisions.append(
+                await self.last_saves.decide_by(*await self.last_saves.gather(series, job))
+            )
+        if any(decision.writes for decision in decisions):
+            return
         if not await self._site.find_silent(arenas) and not series.deaths:
             series.record = replace(series.record, outlived_ns=until_ns)
+            if decisions and all(decision.is_complete for decision in decisions):
+                series.finished_ns = until_ns
+                series.wake()
 
     def writers(self, saves: list[Save]) -> set[int]:
         """Returns the arenas that have written saves, or are writing them."""
@@ -328,6 +349,16 @@ class Reviewer:
 
 async def _always(checkpoint: WholeSave) -> bool:
     return True
+
+
+def _with_fewer_ranks(series: KeptSeries) -> Save | None:
+    """Returns the newest save if it has fewer files than its predecessor, and yet all that its job writes."""
+    if not series.history.saves:
+        return None
+    save = series.history.saves[-1]
+    before = series.history.predecessor_of(save)
+    has_fewer = before is not None and len(save.written) < len(before.written)
+    return save if has_fewer and save.touched_ns == series.finished_ns else None
 
 
 def _withdraw_acceptance(series: KeptSeries) -> None:

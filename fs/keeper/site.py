@@ -126,6 +126,9 @@ class Site(Protocol):
     def is_replicated(self, file: SavedFile) -> bool:
         """Returns whether as many nodes as wanted hold a version."""
 
+    def without(self, arenas: Collection[int]) -> Site:
+        """Returns a view in which some arenas have no copies. It is only for questions."""
+
     def is_short_of_memory(self) -> bool: ...
 
     async def create(self, parent: int, name: bytes, file: SavedFile) -> None:

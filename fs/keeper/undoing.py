@@ -5,14 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from fs.checkpoints.bursts import saves_of
+from fs.checkpoints.comparison import DUE_NS, Facts, Precedent
 from fs.checkpoints.jobs import WritingJob
 from fs.checkpoints.judge import FileVerdict
-from fs.checkpoints.last_save import Decision, Facts, Precedent, decide, running_saves
+from fs.checkpoints.last_save import Decision, decide, running_saves
+from fs.checkpoints.mixtures import with_partners
 from fs.checkpoints.names import without_ranks
+from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.records import MAX_FILES, Restoration, SavedFile, WholeSave
-from fs.checkpoints.undo import Kept, Scene, directories_of, plan_undo
+from fs.checkpoints.undo import Kept, Scene, UndoRefusal, directories_of, plan_undo
 from fs.checkpoints.writes import NODE_LOST, SECOND_NS, Kind, Write, role_in_job
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
+from fs.keeper.commit_files import CommitFiles
 from fs.keeper.listing import READS_AT_ONCE, SeriesReader
 from fs.keeper.site import Names, Site
 from fs.threads import for_each, in_slices, run_in_thread
@@ -36,42 +40,62 @@ class LastSaves:
         self._site = site
         self._reader = reader
         self._is_lost = is_lost
+        self._commits = CommitFiles(book, names)
 
-    async def decide(
-        self, series: KeptSeries, job: WritingJob, *, reads_files: bool = True
-    ) -> Decision | None:
+    async def decide(self, series: KeptSeries, job: WritingJob) -> Decision:
         """Decides about the last save of a job. Needs the lock of a series that it has written."""
-        writes = [write for save in running_saves(job) for write in save.files.values()]
-        unrecorded = {file.key: file.size for file in await self._unrecorded(series, job)}
-        facts = Facts(
-            {},
-            (),
-            self._loaded(series, job),
-            unrecorded,
-            self._book.grouping_for_threads(),
-            series.record.accepted_ns,
-        )
-        if reads_files:
-            files = await self._files_of(writes)
-            await self._site.look_up(files.values())
-            lost = {write for write, file in files.items() if self._is_lost(file)}
-            # the entry of a node's last call can arrive without the change
-            last_ns = {writer.active_ns for writer in job.writers if writer.status == NODE_LOST}
-            lost |= {
-                one for one in writes if one.ended_ns in last_ns and self._has_not_happened(one)
-            }
-            # a lost node has never published its open file, so no contents can change the decision
-            is_certain = lost or any(
-                one.is_open and one.is_data and one not in files for one in writes
-            )
-            is_certain = is_certain or _has_cut_overlap(job)
-            may_prove = not is_certain and (len(job.saves) > 1 or job.loaded)
-            facts = facts._replace(
-                lost=lost, verdicts=await self._verdicts(series, job, files) if may_prove else {}
-            )
-        if len(writes) + len(unrecorded) > THREAD_FILES:
+        job, facts = await self.gather(series, job)
+        decision = await self.decide_by(job, await self._with_contents(series, job, facts))
+        if not (decision.writes and job.neighbours):
+            return decision
+        return await run_in_thread(with_partners, decision, facts.group_of, self._names.now_ns())
+
+    async def decide_by(self, job: WritingJob, facts: Facts) -> Decision:
+        if len(job.saves[-1].files) + len(facts.unrecorded) > THREAD_FILES:
             return await run_in_thread(decide, job, facts)
         return decide(job, facts)
+
+    async def gather(self, series: KeptSeries, job: WritingJob) -> tuple[WritingJob, Facts]:
+        """Returns a job with its commits, and the facts for which no file must be read."""
+        job, record = await self._commits.apply(series, job), series.record
+        loaded = self._loaded(series, job)
+        unrecorded = await self._unrecorded(series, job) + self._new_trackers(job, loaded)
+        return job, Facts(
+            loaded=loaded,
+            unrecorded={file.key: file.size for file in unrecorded},
+            group_of=self._book.grouping_for_threads(),
+            accepted_ns=record.accepted_ns,
+            saved_keys=series.history.habit.names if record.is_fixed else (),
+            node_lost_ns=max((one.loss.at_ns for one in record.absences), default=0),
+            commit=self._commits.name_for(job),
+        )
+
+    def _new_trackers(self, job: WritingJob, loaded: Precedent | None) -> list[SavedFile]:
+        """Returns the usual trackers that any process has set since the last save began."""
+        keys = {key for save in job.saves[-2:-1] for key in save.files}
+        keys.update(loaded.sizes if loaded else ())
+        files = filter(None, map(self._names.find, filter(is_tracker, keys)))
+        since_ns = job.saves[-1].began_ns
+        return [one for one in files if one.size and not one.is_data and one.mtime_ns > since_ns]
+
+    async def _with_contents(self, series: KeptSeries, job: WritingJob, facts: Facts) -> Facts:
+        """Adds which files are lost, and what the formats of the others show."""
+        writes = [write for save in running_saves(job) for write in save.files.values()]
+        files = await self._files_of(writes)
+        await self._site.look_up(files.values())
+        lost = {write for write, file in files.items() if self._is_lost(file)}
+        # The entry of a node's last call can arrive without the change.
+        last_ns = {writer.active_ns for writer in job.writers if writer.status == NODE_LOST}
+        lost |= {one for one in writes if one.ended_ns in last_ns and self._has_not_happened(one)}
+        # A lost node has never published its open file, so no contents can change the decision.
+        is_certain = _has_cut_overlap(job) or any(
+            write in lost or (write.is_open and write.is_data and write not in files)
+            for write in job.saves[-1].files.values()
+        )
+        if is_certain or not (len(job.saves) > 1 or job.loaded or facts.saved_keys):
+            return facts._replace(lost=lost)
+        closed = {write: file for write, file in files.items() if write.size or not write.is_open}
+        return facts._replace(lost=lost, verdicts=await self._verdicts(series, job, closed))
 
     def _has_not_happened(self, write: Write) -> bool:
         now = self._names.find(write.key)
@@ -99,7 +123,7 @@ class LastSaves:
             one.role: one
             for save in job.saves[:-1]
             for one in save.files.values()
-            if one.role in roles
+            if one.role in roles and one not in files
         }
         earlier = await self._files_of(models.values())
         for write in models.values():
@@ -136,7 +160,10 @@ class LastSaves:
             if role_in_job(file.key) in roles or (file.has_bytes and not file.is_data):
                 files.append(file)
         return Precedent(
-            {file.key: file.size for file in files}, habit.length_ns, habit.deletes_first
+            {file.key: file.size for file in files},
+            habit.length_ns,
+            habit.deletes_first,
+            _last_of(files),
         )
 
     def _loaded_series(self, job: WritingJob) -> set[KeptSeries]:
@@ -167,10 +194,7 @@ class LastSaves:
         for author in self._book.writers.authors(filter(None, map(self._names.find, keys))):
             for save in saves_of(author.writes, self._book.group_of):
                 if keys[0] in save.files and len(job.writers) == 1:
-                    return Precedent(
-                        {key: file.size for key, file in save.files.items()},
-                        save.ended_ns - save.began_ns,
-                    )
+                    return Precedent.of(save)
         return None
 
     async def _unrecorded(self, series: KeptSeries, job: WritingJob) -> list[SavedFile]:
@@ -209,12 +233,11 @@ class LastSaves:
     async def plan(
         self,
         series: KeptSeries,
-        job: WritingJob,
         decision: Decision,
         kept_of: Callable[[KeptSeries], list[Kept]],
-    ) -> Restoration | None:
+    ) -> Restoration | UndoRefusal:
         """Returns the changes that a decision needs. *kept_of*: the checkpoints of a series that can return."""
-        book = self._book
+        book, job = self._book, decision.job
         writes = [write for save in job.saves for write in save.writes]
         own = [kept for kept in kept_of(series) if book.is_of_series(kept.checkpoint, series)]
         # it200/ was kept under fixed names, until the third save made a series of it#/
@@ -226,7 +249,8 @@ class LastSaves:
         keys = {*directories, *job.loaded, *(write.key for write in writes)}
         keys |= {file.key for kept in own for file in kept.files()}
         below = {key: await self._files_below(key) for key in directories}
-        unrecorded = await self._unrecorded(series, job)
+        is_last = not set(job.saves[-1].writes).isdisjoint(decision.writes)
+        unrecorded = await self._unrecorded(series, job) if is_last else []
         found = {key: self._names.find(key) async for key in in_slices(list(keys))}
         now = {key: file for key, file in found.items() if file and file.key == key}
         files = {*now.values(), *(file for files in below.values() for file in files)}
@@ -246,8 +270,8 @@ class LastSaves:
             book.grouping_for_threads(),
         )
         if len(files) + len(keys) > THREAD_FILES:
-            return await run_in_thread(plan_undo, job, decision, scene)
-        return plan_undo(job, decision, scene)
+            return await run_in_thread(plan_undo, decision, scene)
+        return plan_undo(decision, scene)
 
     async def _files_below(self, directory: str) -> list[SavedFile]:
         files: list[SavedFile] = []
@@ -257,6 +281,16 @@ class LastSaves:
             directories += [entry.key for entry in entries if entry.key.endswith("/")]
             files += [entry for entry in entries if not entry.key.endswith("/")]
         return files
+
+
+def _last_of(files: list[SavedFile]) -> str:
+    """Returns the file that has ended a save. A user may have set a much later `latest`, so that is none."""
+    if len(files) < 2:
+        return ""
+    *_, before, last = sorted(
+        files, key=lambda file: (file.mtime_ns, not file.is_data, is_tracker(file.key))
+    )
+    return last.key if last.mtime_ns - before.mtime_ns < DUE_NS else ""
 
 
 def _has_cut_overlap(job: WritingJob) -> bool:

@@ -137,10 +137,18 @@ class KnownWriters:
         )
         return self._all(sorted({write.writer for write in writes}))
 
-    def near(self, first: Writer) -> list[Writer]:
-        """Returns the processes of the same user that write like directories, and their parents and children."""
+    def near(self, first: Writer, *, with_siblings: bool = False) -> list[Writer]:
+        """Returns the processes of the same user that write like directories, and their parents and children.
+
+        *with_siblings*: also those that write critic/ beside actor/.
+        """
         places = {place for one in self.with_children(first) for place in self._places(one.id)}
         ids = {first.id} | {one for one in self._rows if not places.isdisjoint(self._places(one))}
+        if with_siblings:
+            places |= set(map(posixpath.dirname, places))
+            for one in self._rows:
+                if any({place, posixpath.dirname(place)} & places for place in self._places(one)):
+                    ids.add(one)
         parents = {writer.parent for writer in self._all(ids)}
         return self._all(
             one
@@ -153,9 +161,10 @@ class KnownWriters:
     def _places(self, writer_id: WriterId) -> set[str]:
         rows = self._rows.get(writer_id, _Rows())
         if rows.places is None:
-            directories = set(
-                map(role_of, {posixpath.dirname(one.key) for one in rows.writes.values()})
-            )
+            keys = [write.key for write in rows.writes.values()]
+            if rows.writer is not None and rows.writer.has_died and not keys:
+                keys += rows.writer.loaded  # a rank may have died before its first file
+            directories = set(map(role_of, set(map(posixpath.dirname, keys))))
             # step_5/model/ and step_5/optim/ are one place
             rows.places = directories | {
                 one.rpartition("#")[0] for one in directories if "#" in one

@@ -13,9 +13,11 @@ Invariants:
 from __future__ import annotations
 
 import enum
+import fnmatch
 import functools
 import re
 import unicodedata
+from collections.abc import Iterable
 from typing import Annotated, Literal, NamedTuple
 
 import msgspec
@@ -24,6 +26,7 @@ from fs.errors import CkptfsError
 from fs.policy import globs
 from fs.policy.bounded_regex import BoundedRegex, TooComplex
 from fs.policy.durations import InvalidDuration, duration_warning, parse_duration_s
+from fs.types import NAME_MAX_BYTES
 
 MAX_KEEP = 10_000
 MAX_REPLICAS = 16
@@ -176,6 +179,24 @@ def _filled(pattern: str, names: dict[str, str]) -> str:
     return globs.WILDCARD.sub(lambda found: names[found[0]], pattern)
 
 
+def check_commit(name: str) -> None:
+    """Raises InvalidRule unless a text is empty, or can name the file that ends a save."""
+    if "/" in name:
+        raise InvalidRule(f"commit {name!r}: give only the name of the file, as in 'meta.json'")
+    if len(name) > NAME_MAX_BYTES or name != name.strip() or not name.isprintable():
+        raise InvalidRule(f"commit {name[:40]!r}: not a file name; write for example 'meta.json'")
+    if name and not name.strip("*?."):
+        raise InvalidRule(
+            f"commit {name!r}: name one file of a save, as in 'meta.json' or 'done_*'"
+        )
+
+
+def is_commit(name: str, key: str) -> bool:
+    """Returns whether a key has the *name* of a rule's `commit`."""
+    last = key.rpartition("/")[2]
+    return last == name or fnmatch.fnmatchcase(last, name)
+
+
 class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """One rule of the configuration file. The constructor raises InvalidRule (a ValueError) for invalid values."""
 
@@ -231,9 +252,17 @@ class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             "with `fail` nothing is set aside or brought back, and lost files give EIO"
         ),
     ] = "recover"
+    commit: Annotated[
+        str,
+        _doc(
+            "name of the file that the job writes last in each save, beside its other files or above them: "
+            "`meta.json`, `done_*`; a save without it is undone when its job dies"
+        ),
+    ] = ""
 
     def __post_init__(self) -> None:
         _regex_of(self.path)
+        check_commit(self.commit)
         parsed = _numbered(0, self)
         if parsed.persist.mode is PersistMode.NEVER:
             excluded = {
@@ -260,6 +289,7 @@ class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             replicas=self.replicas,
             group=self.group,
             on_loss=self.on_loss,
+            commit=self.commit,
         )
         return self != plain or self.fsync == "durable"
 
@@ -377,6 +407,12 @@ class Policy:
     def retains(self) -> bool:
         """Whether any rule keeps deleted checkpoints in the object store."""
         return any(numbered.retain.mode is not RetainMode.MIRROR for numbered in self.rules)
+
+    def commit_for(self, keys: Iterable[str]) -> str:
+        """Returns the first `commit` that applies to one of some files, or ""."""
+        if not any(numbered.rule.commit for numbered in self.rules):
+            return ""
+        return next(filter(None, (self.rule_for(key).rule.commit for key in keys)), "")
 
     def _rule_for(self, key: str) -> NumberedRule:
         """Returns the rule that applies to a key. Keys of directories end in "/"."""

@@ -15,17 +15,17 @@ import time
 from pathlib import Path
 
 import click
-import msgspec
 
 from fs.errors import CkptfsError
 from mount import lifecycle
-from mount.cli.calls import ask_worker, path_of
+from mount.cli.calls import ask_worker
 from mount.cli.output import (
     Duration,
     count_text,
     json_option,
     mountpoint_argument,
     mountpoint_or_only,
+    or_only_mount,
     print_json,
     print_table,
     say,
@@ -33,12 +33,12 @@ from mount.cli.output import (
     say_some,
     say_warnings,
     say_wrapped,
-    size_text,
     timeout_option,
 )
 from mount.cli.progress import ProgressBar
 from mount.cli.status import NODE_COLUMNS, agent_report, cluster_lines, node_rows
 from mount.cli.unsaved import unsaved_line, unsaved_row
+from mount.cli.whatif import answer_whatif
 from mount.config.settings import check_node
 from mount.daemon.bootstrap.state_dir import CA_KEY, StateDir, write_private
 from mount.daemon.bootstrap.tokens import DEFAULT_TTL_S
@@ -47,7 +47,6 @@ from mount.protocol.requests import (
     DrainRequest,
     NodesRequest,
     StatusRequest,
-    WhatifRequest,
 )
 from mount.system import run_dir
 from mount.system.exit_status import EXIT_NOT_DURABLE
@@ -148,30 +147,24 @@ def certs(directory: Path, names: tuple[str, ...], days: int) -> None:
         click.echo(f"{make_node(directory, name, days)}: certificate of node {name}")
 
 
-@click.command(short_help="List files that would be lost with some nodes.")
-@mountpoint_or_only
+@click.command(short_help="Say what a kill, or the loss of nodes, would change.")
+@click.argument(
+    "mountpoint", metavar="[PATH]", required=False, callback=or_only_mount, type=click.Path()
+)
 @click.option(
-    "--lose", "lists", multiple=True, required=True, help="Names of the nodes, separated by commas."
+    "--lose", "lists", multiple=True, help="Names of the nodes, separated by commas, or `all`."
 )
 @json_option
 def whatif(mountpoint: str, lists: tuple[str, ...], as_json: bool) -> int:
-    """List the files that would be lost if some nodes failed now, all at once. Exit status 6: at least one.
+    """Say what ckptfs has learned about the job in PATH, and what a kill or the loss of a node would change now.
 
-    Example: ckptfs whatif /ckpt --lose a,b
+    With --lose, list the files below PATH that would be lost if these nodes failed at once, and say if the etcd of
+    --new-cluster would lose its quorum. Nothing is changed. Exit status 6: at least one file would be lost.
+
+    Example: ckptfs whatif /ckpt/run-7 --lose a,b
     """
-    lose = ",".join(lists)
-    request = WhatifRequest([name.strip() for name in lose.split(",")])
-    lost = ask_worker(run_dir.find_live(mountpoint), request)
-    lost.paths = list(map(path_of, lost.paths))
-    if as_json:
-        print_json(msgspec.structs.asdict(lost))
-    elif not lost.files:
-        say(f"without {lose}: no file would be lost")
-    else:
-        files = f"{count_text(lost.files, 'file')} ({size_text(lost.bytes)})"
-        say(f"without {lose}: {files} would be lost:")
-        say_some(lost.paths, lost.files, err=False, limit=len(lost.paths))
-    return EXIT_NOT_DURABLE if lost.files else 0
+    names = [name.strip() for text in lists for name in text.split(",")]
+    return EXIT_NOT_DURABLE if answer_whatif(mountpoint, names, as_json=as_json) else 0
 
 
 @click.command(short_help="Copy files to other nodes, then unmount.")

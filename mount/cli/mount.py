@@ -187,6 +187,11 @@ def _option(flag: str, text: str, *name: str, **details: Any) -> Callable[[Comma
     help="Start empty; keep the files of the last mount under another name.",
 )
 @click.option(
+    "--commit",
+    metavar="NAME",
+    help="The file that ends each save, such as meta.json. Sets `commit` for all paths.",
+)
+@click.option(
     "--take-over", is_flag=True, help="Upload to --durable even if another mount owns it."
 )
 @json_option

@@ -82,7 +82,7 @@ def status(mountpoint: str | None, verbose: bool, as_json: bool) -> int:
     Example: ckptfs status /ckpt/run-7
     """
     if mountpoint is not None:
-        run, relative = _find_run(mountpoint)
+        run, relative = find_run(mountpoint)
         report = report_of(run, StatusRequest(os.fsencode(relative)))
         is_mounted, found = report["state"] == "mounted", None
         if relative and is_mounted and "error" not in report:
@@ -110,7 +110,7 @@ def status(mountpoint: str | None, verbose: bool, as_json: bool) -> int:
     return 0
 
 
-def _find_run(path: str) -> tuple[run_dir.RunDir, str]:
+def find_run(path: str) -> tuple[run_dir.RunDir, str]:
     """Returns the mount of a path, and the path relative to it; "" if it means the mount. Raises NoSuchMount."""
     run = run_dir.find_containing(path)
     with contextlib.suppress(CkptfsError):  # the name of a mount, or one that has ended
@@ -153,7 +153,7 @@ def _print_run(path: str, relative: str, found: RunStatus, report: dict[str, Any
 
     text, colour = headline(found)
     say_wrapped(f"{path}: {text}", colour)
-    for title, fact in facts(found):
+    for title, fact in (*facts(found), *_last_failure(report, relative)):
         for line in wrapped(f"{title:<{TITLE}}{fact}", terminal_columns(), indent=TITLE):
             say(line)
     durable = report.get("durable") or {}
@@ -165,6 +165,20 @@ def _print_run(path: str, relative: str, found: RunStatus, report: dict[str, Any
         say_wrapped(text, colour)
     if len(problems) > RUN_PROBLEMS:
         say_wrapped(f"all problems of the mount: ckptfs status {shlex.quote(report['mountpoint'])}")
+
+
+def _last_failure(report: dict[str, Any], relative: str) -> Lines:
+    """Yields why the last failure of a run has changed nothing, unless a warning says so."""
+    from mount.cli.checkpoints.mount_view import key_of
+
+    below = "" if relative == "." else key_of(relative) + "/"
+    refusals = (report.get("checkpoints") or {}).get("not_undone", ())
+    own = [one for one in refusals if one["key"].startswith(below) and not one["is_warning"]]
+    if own:
+        yield (
+            "last failure",
+            f"{age_text(own[-1]['at_ns'])} ago, nothing was undone: {own[-1]['reason']}",
+        )
 
 
 def _without_other_runs(report: dict[str, Any], relative: str) -> dict[str, Any]:

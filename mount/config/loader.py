@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from fs.policy.rules import InvalidRule, Rule
+from fs.policy.rules import InvalidRule, Rule, check_commit, covers
 from fs.storage.options import InvalidStoreOption, S3Options
 from mount.config.near_misses import near_misses
 from mount.config.settings import DESCRIPTIONS, ConfigError, Settings, parse_domains
@@ -115,6 +115,20 @@ def chosen_file(flag: Path | None, environ: Mapping[str, str]) -> Path | None:
     return flag or (Path(variable) if variable else None)
 
 
+def _with_commit(settings: Settings, name: str | None) -> Settings:
+    """Applies the flag --commit to all files whose rule has no `commit`. Raises InvalidRule."""
+    if name is None:
+        return settings
+    if not name:
+        raise InvalidRule("commit is empty: name the file that ends a save, as in 'meta.json'")
+    rules = list(settings.rules)
+    if not any(covers(rule.path, "**") for rule in rules):
+        rules.append(Rule("**"))
+    rules = [msgspec.structs.replace(rule, commit=rule.commit or name) for rule in rules]
+    check_commit(name)
+    return msgspec.structs.replace(settings, rules=rules)
+
+
 def load_with_overrides(path: Path | None, given: list[GivenValue]) -> LoadedSettings:
     """Loads settings from a file, and overrides them with the values in *given*. Raises ConfigError.
 
@@ -147,9 +161,10 @@ def load_with_overrides(path: Path | None, given: list[GivenValue]) -> LoadedSet
         elif isinstance(values.get(table, {}), dict):
             values[table] = values.get(table, {}) | {inner: value}
         origins[key] = origin
+    commit = values.pop("commit") if origins.get("commit") == "--commit" else None
     try:
         _check_limits(values)
-        settings = msgspec.convert(values, Settings)
+        settings = _with_commit(msgspec.convert(values, Settings), commit)
     except (msgspec.ValidationError, ConfigError, InvalidStoreOption, InvalidRule) as error:
         text = _explain(str(error))
         raise ConfigError(f"{_origin_prefix(text, origins, path)}{text}") from error

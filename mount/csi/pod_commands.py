@@ -97,6 +97,8 @@ class PodCommands:
                 answer.rewritten,
                 answer.whole,
                 answer.added,
+                answer.committed,
+                answer.uncommitted,
             ):
                 keys[:] = [key for key in keys if f"{key}/".startswith(below)]
             answer.kept = [

@@ -32,6 +32,7 @@ import trio
 
 from fs.errors import CkptfsError, CodedError, FsError, IndexDamaged
 from fs.fuse.first_looks import FirstLooks
+from fs.fuse.lone_operations import LoneOps
 from fs.fuse.operations import FuseOps
 from fs.fuse.session import Session, trio_for_pyfuse3
 from fs.fuse.takeover import OpenTable
@@ -277,16 +278,18 @@ def main() -> None:
     cache = None if node.cache is None else node.cache.manager
     session = node.core.kernel.connect(device_fd, table, cache, node.locks)
     pyfuse3.trio = trio_for_pyfuse3(session)  # type: ignore[attr-defined]
-    looks = None
-    if access is not None:
-        looks = FirstLooks(node.core.kernel.calls, node.core.paths, node.keeping.look)
+    looks = FirstLooks(node.core.kernel.calls, node.core.paths, node.keeping.look)
     core, recording = node.core, None
     if core.has_copies and not core.only_reads_store:
         open_file = (node.locks or node.vfs).open
         recording = RecordingVfs(
             node.vfs, open_file, core.paths, core.own_files.entries, core.kernel.writer_of
         )
-    ops = FuseOps(node.vfs, session.stats, looks, recording)
+    ops = FuseOps(node.vfs, session.stats, None if access is None else looks, recording)
+    if access is None and recording is not None:
+        ops = LoneOps(
+            node.vfs, session.stats, looks, recording, core.paths, core.kernel.is_restarted
+        )
     pyfuse3.init(ops, f"/dev/fd/{session.theirs.fileno()}", {"default_permissions"})
     try:
         trio.run(_serve, node, session, arguments, link, control)

@@ -15,6 +15,7 @@ import trio
 from fs.checkpoints.aside import is_aside
 from fs.checkpoints.names import has_weights_suffix, is_log, recognise
 from fs.checkpoints.records import Editor, KeeperNotes, OpenWriter
+from fs.keeper.book import directory_of
 from fs.keeper.keeper import Keeper
 from fs.metadata.bucket_entries import path_of_key
 from mount.node.cluster.resting import RestingSeries
@@ -158,9 +159,13 @@ class Keeping:
             await self.until_recovered(grace_s=grace_s)
             nursery.cancel_scope.cancel()
 
-    async def look(self, directory: str) -> None:
-        """Waits until a job finds a whole save in a directory, for a limited time. Only a cluster needs this."""
+    async def look(self, directory: str, waited_s: float = 0.0) -> None:
+        """Waits until a job finds a whole save in a directory. The limit includes the *waited_s* of earlier looks."""
+        if waited_s >= LOOK_S - MARK_S:
+            return
         if (cluster := self._cluster) is None or (resting := self._resting) is None:
+            with trio.move_on_after(LOOK_S - waited_s), contextlib.suppress(CommandError):
+                await self._look_alone(directory)
             return
         if is_aside(directory) or cluster.names.book.grouping.place(directory)[1] is not None:
             return  # the process has passed the directory of its series
@@ -171,15 +176,29 @@ class Keeping:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(end_if_resting)
-            await self._look_with_keeper(cluster, directory)
+            await self._look_with_keeper(cluster, directory, waited_s)
             nursery.cancel_scope.cancel()
 
-    async def _look_with_keeper(self, cluster: ClusterMember, directory: str) -> None:
-        request = LookRequest(b"/".join(path_of_key(directory.rstrip("/")) or ()))
+    async def _look_alone(self, directory: str) -> None:
+        if (keeper := self._keeper) is None or is_aside(directory):
+            return
+        own, kernel, began_s = self._core.own_files, self._core.kernel, trio.current_time()
+        while kernel.has_unreported_end() or keeper.site.endings(own.arena) != own.endings:  # noqa: ASYNC110
+            await trio.sleep(poll_s(began_s))
+        # the kernel may have walked into step_5/ by its cache
+        group = keeper.book.group_of(directory)
+        request = _look_into(directory_of(group.entry) if group else directory)
+        while (answer := await self._coordinator.ask(request)) and answer.is_pending:  # noqa: ASYNC110
+            await trio.sleep(poll_s(began_s))
+
+    async def _look_with_keeper(
+        self, cluster: ClusterMember, directory: str, waited_s: float
+    ) -> None:
+        request = _look_into(directory)
         answer, began_s, membership = None, trio.current_time(), cluster.names.membership
         members, is_certain = membership.members.keys(), False
         for limit_s in (LOOK_S, self._recovery_s):
-            with trio.move_on_at(began_s + limit_s), contextlib.suppress(CommandError):
+            with trio.move_on_at(began_s + limit_s - waited_s), contextlib.suppress(CommandError):
                 while await self._has_etcd(cluster) and self._may_look():
                     answer = await self._coordinator.ask(request)
                     if answer is not None and not answer.is_pending:
@@ -193,7 +212,7 @@ class Keeping:
             if not (is_certain or members - membership.members.keys() or self._outage_s >= began_s):
                 break
         log.warning("/%s: a recovery may be pending, but a process must go on", directory)
-        if answer is None and (elected := self._coordinator.elected()) is not None:
+        if answer is None and not waited_s and (elected := self._coordinator.elected()) is not None:
             self._pause = elected.lease, trio.current_time() + LOOK_PAUSE_S
 
     async def _has_etcd(self, cluster: ClusterMember) -> bool:
@@ -220,3 +239,7 @@ class Keeping:
             return False
         is_paused = elected is not None and elected.lease == lease and trio.current_time() < until_s
         return elected is None or (bool(elected.lease) and not is_paused)
+
+
+def _look_into(directory: str) -> LookRequest:
+    return LookRequest(b"/".join(path_of_key(directory.rstrip("/")) or ()))

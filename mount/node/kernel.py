@@ -11,7 +11,7 @@ from fs.cache.open_files import OpenFiles
 from fs.checkpoints.writes import Writer
 from fs.fuse.backing import BackingFiles
 from fs.fuse.exit_status import status_while_exiting
-from fs.fuse.exits import ExitWatcher, process_of
+from fs.fuse.exits import ExitWatcher, age_s, process_of
 from fs.fuse.inherited import InheritedFiles
 from fs.fuse.pending_calls import PendingCalls
 from fs.fuse.request_stats import RequestStats
@@ -24,6 +24,7 @@ from fs.types import Op
 from mount.node.charges import JobCharges
 from mount.node.resources import Resources
 
+RESTART_S, REPORT_S = 60.0, 1.0  # a recovery is over by then; a death is reported within the latter
 SETTLE_S, MAX_SETTLE_S = 0.1, 5.0
 
 
@@ -97,6 +98,15 @@ class Kernel:
     def writer_of(self, op: Op) -> int:
         """Returns the number of the process behind a request in the journal of writers; 0 if it is not watched."""
         return 0 if self._exits is None else self._exits.writer_of(self.calls.pid_of(op.op_id))
+
+    def has_unreported_end(self) -> bool:
+        return self._exits is not None and self._exits.has_unreported_end()
+
+    def is_restarted(self, request: int) -> bool:
+        """Returns whether the process behind a request has started since a writer has died, a short time ago."""
+        journal = self._entries.journal
+        since_s = 0.0 if self.has_unreported_end() else (journal.now_ns() - journal.died_ns) / 1e9
+        return since_s < RESTART_S and age_s(self.calls.pid_of(request)) < since_s + REPORT_S
 
     def note_written(self, ino: int) -> None:
         """Tells the journal of writers that the last writer of a file is done."""

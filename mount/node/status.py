@@ -14,7 +14,7 @@ import msgspec
 from fs.cache.lanes import LaneCounts
 from fs.upload.publisher import UploadProgress
 from mount.node.node import Node
-from mount.node.warnings import all_warnings
+from mount.node.warnings import all_warnings, visible_refusals
 from mount.protocol.answers import MAX_LISTED
 
 if TYPE_CHECKING:
@@ -212,6 +212,7 @@ class CheckpointsStatus(TypedDict):
 
     recoveries: int
     last_recoveries: list[dict[str, Any]]
+    not_undone: list[dict[str, Any]]
     retired_bytes: int
     missing_ram_bytes: int
 
@@ -221,6 +222,15 @@ def checkpoints_status(node: Node) -> CheckpointsStatus:
     reports = [msgspec.to_builtins(report) for report in notes.reports]
     return {
         "recoveries": notes.recoveries,
+        "not_undone": [
+            {
+                "at_ns": one.at_ns,
+                "key": one.path,
+                "reason": one.reason,
+                "is_warning": one.is_warning,
+            }
+            for one in visible_refusals(node, "")
+        ],
         "last_recoveries": [
             {name: value for name, value in report.items() if name != "series"}
             | {"paths": list(report["paths"])}

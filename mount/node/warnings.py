@@ -6,6 +6,7 @@ import os
 import time
 from functools import partial
 
+from fs.checkpoints.records import RefusalReport
 from fs.metadata.paths import paths_above
 from mount.node.node import Node
 from mount.protocol.permissions import HIDDEN, caller, visible
@@ -89,6 +90,12 @@ def _metadata_warnings(node: Node) -> list[str]:
     return [f"{text}, with {first.files} files; {remedy}"]
 
 
+def visible_refusals(node: Node, run: str) -> list[RefusalReport]:
+    """Returns why saves at or below a key have stayed after a failure, the warnings last."""
+    refusals = node.keeping.notes.refusals
+    return [one for one in refusals if run in paths_above(one.path) and _may_see(node, one.path)]
+
+
 def keeper_warnings(node: Node, run: str) -> list[str]:
     """Returns the keeper's advice, and the recent recoveries."""
     notes, may_see = node.keeping.notes, partial(_may_see, node)
@@ -99,6 +106,9 @@ def keeper_warnings(node: Node, run: str) -> list[str]:
         if any(run in paths_above(path) for path in (report.path, *report.paths))
     ]
     found = [f"{path or './'}: {text}" for path, text in advice if may_see(path)]
+    for refusal in visible_refusals(node, run)[-MAX_WARNINGS:]:
+        if refusal.is_warning:
+            found.append(f"{refusal.path or './'}: the last save stays: {refusal.reason}")
     for report in reports[-MAX_WARNINGS:]:
         if time.time() - report.at_ns / 1e9 < SHOWN_S and all(
             map(may_see, (report.path, *report.paths))

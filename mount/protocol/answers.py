@@ -304,6 +304,54 @@ class WhatifAnswer(Answer):
     paths: list[str]
 
 
+class JobProcess(msgspec.Struct):
+    """A process of a job. *node*: "" on a single mount."""
+
+    pid: int
+    name: str
+    node: str
+    is_running: bool
+
+
+class FailureOutcome(msgspec.Struct):
+    """What the loss of *nodes* would do to the save of the file *key*; without nodes, a kill of its job.
+
+    *is_warning*: a save would stay that may be broken. *path*, *saved_ns*: the save that the job would resume from.
+    *paths*: the first entries that would change.
+    """
+
+    key: str
+    nodes: list[str]
+    evidence: str
+    reason: str
+    is_undone: bool = False
+    is_warning: bool = False
+    path: str = ""
+    saved_ns: int = 0
+    paths: list[str] = []
+
+
+class JobPreview(msgspec.Struct):
+    """The first processes of a job, and the first files (*paths*) of its usual save.
+
+    *last_file*: the name that ends a save; "" if none does. *commit*: the setting of its rule.
+    """
+
+    processes: list[JobProcess]
+    process_count: int
+    paths: list[str]
+    file_count: int
+    last_file: str
+    commit: str
+    outcomes: list[FailureOutcome]
+
+
+class PreviewAnswer(Answer):
+    """The jobs below a path."""
+
+    jobs: list[JobPreview] = []
+
+
 class CheckpointsAnswer(Answer):
     """Facts about checkpoints that their names do not show.
 
@@ -313,6 +361,7 @@ class CheckpointsAnswer(Answer):
     rules: `path` and `group` of each rule; empty if none has a group
     whole: the key of one entry of each recent save that is complete, and has all names of its job's habit
     added: the files in these that are no part of them, such as an export that was cut off
+    committed, uncommitted: like *whole*, for the saves with and without the file of their `commit`
     kept: one for each series, if the request asks for tiers
     is_offline: the node cannot use etcd, so it may not know the newest files of other nodes
     is_keeper_silent: *whole*, *added* and *kept* are empty for lack of an answer
@@ -328,6 +377,8 @@ class CheckpointsAnswer(Answer):
     kept: list[KeptSaves] = []
     is_offline: bool = False
     is_keeper_silent: bool = False
+    committed: list[str] = []
+    uncommitted: list[str] = []
 
 
 class BringBackAnswer(Answer):

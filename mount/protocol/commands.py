@@ -59,6 +59,7 @@ COMMANDS: dict[type[Request[Answer]], Command] = {
     requests.WhatifRequest: Command(_EVERYBODY),
     requests.VerifyRequest: Command(_EVERYBODY),
     requests.CheckpointsRequest: Command(_EVERYBODY, Role.KEEPER, ACCEPT_S),
+    requests.PreviewRequest: Command(_EVERYBODY, Role.KEEPER),
     requests.UnsavedRequest: Command(_EVERYBODY, Role.PUBLISHER),
     requests.PolicyRequest: Command(_EVERYBODY, Role.PUBLISHER),
     requests.WaitRequest: Command(_EVERYBODY, Role.PUBLISHER),

@@ -170,10 +170,20 @@ class NodesRequest(Request[answers.NodesAnswer], tag="nodes"):
     """Lists the members of the cluster."""
 
 
+ALL_NODES = "all"  # in place of their names, unless a node has this one
+
+
 class WhatifRequest(Request[answers.WhatifAnswer], tag="whatif"):
-    """Lists the files that would be lost without some nodes."""
+    """Lists the files at or below the path *below* that would be lost without some nodes."""
 
     nodes: list[str]
+    below: bytes = b""
+
+
+class PreviewRequest(PathRequest[answers.PreviewAnswer], tag="preview"):
+    """Asks what a recovery would do after the loss of *nodes*; without any, after a kill and after each likely loss."""
+
+    nodes: list[str] = []
 
 
 class RulesRequest(Request[answers.RulesAnswer], tag="rules"):

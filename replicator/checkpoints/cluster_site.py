@@ -9,6 +9,7 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import copy
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from functools import partial
@@ -337,6 +338,11 @@ class ClusterSite:
     def is_replicated(self, file: SavedFile) -> bool:
         wanted = max(1, min(1 + self._counts.replicas_of_path(file.key), len(self._staying)))
         return len(self._holding(file.id) & self._staying) >= wanted
+
+    def without(self, arenas: Collection[int]) -> ClusterSite:
+        view = copy.copy(self)
+        view._live = {arena: name for arena, name in self._live.items() if arena not in arenas}
+        return view
 
     def is_short_of_memory(self) -> bool:
         return any(each.refuses_bytes for each in self._membership.members.values())

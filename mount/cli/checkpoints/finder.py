@@ -521,6 +521,10 @@ class Directory:
         for key in sorted(self._view.writing):
             if self._view.belongs(key, group):
                 return f"{posixpath.basename(key)}: it is being written"
+        if self._view.uncommitted.intersection(map(key_of, candidate.members)):
+            return "it lacks the file that `commit` names"
+        if self._view.committed.intersection(map(key_of, candidate.members)):
+            return ""
         try:
             previous = self._earlier[group.name]
             before = {other.group.label: self._sizes(other) for other in previous}

@@ -18,11 +18,19 @@ from mount.node.keeping import MARK_S
 from mount.node.node import Node
 from mount.node.owners import require_own, require_writable_place
 from mount.node.paths import key_of, walk
-from mount.protocol.answers import AsideAnswer, BringBackAnswer, CheckpointsAnswer
-from mount.protocol.commands import BRING_BACK_S
+from mount.protocol.answers import AsideAnswer, BringBackAnswer, CheckpointsAnswer, PreviewAnswer
+from mount.protocol.commands import ANSWER_S, BRING_BACK_S
 from mount.protocol.errors import CommandError, NoElectedNode, Unsupported
 from mount.protocol.permissions import HIDDEN, caller, visible
-from mount.protocol.requests import AsideRequest, BringBackRequest, CheckpointsRequest, UndoRequest
+from mount.protocol.requests import (
+    AnswerT,
+    AsideRequest,
+    BringBackRequest,
+    CheckpointsRequest,
+    PreviewRequest,
+    Request,
+    UndoRequest,
+)
 
 POLL_S = 0.1
 JUDGED_S = 2.0
@@ -47,6 +55,8 @@ async def do_checkpoints(node: Node, request: CheckpointsRequest, job: Job) -> C
         "rewritten": keeping.notes.rewritten,
         "whole": judged.whole if judged else [],
         "added": judged.added if judged else [],
+        "committed": judged.committed if judged else [],
+        "uncommitted": judged.uncommitted if judged else [],
     }
     editors = await keeping.editors() if found["writing"] else []
     loaders = {(each.key, each.arena) for each in editors if each.is_loaded}
@@ -69,13 +79,23 @@ async def do_bring_back(
     node: Node, request: BringBackRequest | UndoRequest, job: Job
 ) -> BringBackAnswer:
     """Brings back the last whole save of the series of a path, or undoes that."""
+    return job.pass_on(await _ask_keeper(node, request, BRING_BACK_S))
+
+
+async def do_preview(node: Node, request: PreviewRequest, job: Job) -> PreviewAnswer:
+    """Says what a recovery would do to the jobs below a path."""
+    await walk(node.vfs, request.path)
+    return job.pass_on(await _ask_keeper(node, request, ANSWER_S))
+
+
+async def _ask_keeper(node: Node, request: Request[AnswerT], timeout_s: float) -> AnswerT:
     if node.keeper is None:
         raise Unsupported("this mount keeps no earlier saves; mount with --durable or --cluster")
-    answer = await node.keeping.ask(request, BRING_BACK_S)
+    answer = await node.keeping.ask(request, timeout_s)
     if answer is None:
         advice = retry_advice(request, caller.get())
         raise NoElectedNode(f"the node that keeps the checkpoints does not answer; {advice}")
-    return job.pass_on(answer)
+    return answer
 
 
 async def do_aside(node: Node, request: AsideRequest, job: Job) -> AsideAnswer:

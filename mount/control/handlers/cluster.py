@@ -13,7 +13,7 @@ from fs.policy.rules import Rule
 from fs.types import NO_INODE
 from mount.node.job import Job
 from mount.node.node import Node
-from mount.node.paths import PAGE_ENTRIES
+from mount.node.paths import PAGE_ENTRIES, key_of, walk
 from mount.node.status import cluster_status
 from mount.node.unreplicated import (
     current_paths,
@@ -22,7 +22,7 @@ from mount.node.unreplicated import (
 )
 from mount.node.warnings import copy_warnings
 from mount.protocol.answers import MAX_LISTED, NodesAnswer, RulesAnswer, WhatifAnswer
-from mount.protocol.requests import NodesRequest, RulesRequest, WhatifRequest
+from mount.protocol.requests import ALL_NODES, NodesRequest, RulesRequest, WhatifRequest
 from replicator.etcd import EtcdError
 
 log = logging.getLogger("ckptfs.cluster")
@@ -79,7 +79,11 @@ async def do_whatif(node: Node, request: WhatifRequest, job: Job) -> WhatifAnswe
     """Lists the files that would be lost without some nodes, and without those that do not answer."""
     excluded = set(request.nodes)
     cluster = node.require_cluster()
+    if request.below:
+        await walk(node.vfs, request.below)
     membership, roll_call = cluster.names.membership, cluster.roll_call
+    if ALL_NODES in excluded - set(membership.members):
+        excluded = excluded - {ALL_NODES} | set(membership.members)
     unknown = excluded - set(membership.members)
     if unknown:
         names = ", ".join(sorted(unknown))
@@ -113,6 +117,8 @@ async def do_whatif(node: Node, request: WhatifRequest, job: Job) -> WhatifAnswe
         for ino in cluster.handover.open_for_writing():
             sizes |= dict.fromkeys(current_paths(node, [ino]), node.vfs.getattr(ino).size)
     sizes = {path: size for path, size in sizes.items() if not path.startswith(ASIDE + "/")}
+    below = f"{key_of(request.below)}/".lstrip("/")
+    sizes = {path: size for path, size in sizes.items() if f"{path}/".startswith(below)}
     if not sizes and not is_known:
         raise CkptfsError(
             "cannot tell which files other nodes have: etcd does not answer; see `ckptfs status`"

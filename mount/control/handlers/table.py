@@ -31,6 +31,7 @@ HANDLERS: dict[type[Request[Answer]], Callable[[Node, Any, Job], Awaitable[Answe
     requests.AccessRequest: access_log.do_access,
     requests.NodesRequest: cluster.do_nodes,
     requests.WhatifRequest: cluster.do_whatif,
+    requests.PreviewRequest: checkpoints.do_preview,
     requests.RulesRequest: cluster.do_rules,
     requests.WaitRequest: wait.do_wait,
     requests.DrainRequest: drain.do_drain,

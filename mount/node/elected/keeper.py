@@ -7,12 +7,10 @@ from functools import partial
 
 import trio
 
-from fs.checkpoints.bursts import saves_of
 from fs.checkpoints.names import is_best
 from fs.checkpoints.records import SavedFile, WholeSave
 from fs.checkpoints.save import Save
-from fs.checkpoints.saves import SaveHistory
-from fs.keeper.book import KeptSeries
+from fs.keeper.book import KeptSeries, directory_of
 from fs.keeper.keeper import Keeper, is_at_rest
 from fs.threads import in_slices
 from mount.node.job import Job
@@ -129,6 +127,10 @@ async def whole_saves(node: Node, request: CheckpointsRequest, job: Job) -> Chec
         whole=[entry.key.rstrip("/") for save in saves for entry in save.listing.entries[:1]],
         added=[key for save in saves for key in save.additions()],
     )
+    for save in (save for each in series for save in each.history.current.values() if save.label):
+        entries = [entry.key.rstrip("/") for entry in save.listing.entries[:1]]
+        answer.committed += entries if save.is_committed and save in saves else []
+        answer.uncommitted += entries if save.lacks_commit else []
     for each in series if request.with_tiers else ():
         if written := [save for save in each.history.saves if save.written]:
             answer.kept.append(await _kept_saves(node, each, written))
@@ -146,7 +148,7 @@ async def _kept_saves(node: Node, series: KeptSeries, saves: list[Save]) -> Kept
         return KeptSave(kept.largest().key, kept.saved_ns)
 
     record, last = series.record, saves[-1]
-    unwritten = (_unwritten(series.history) or _unwritten_by_job(node, last))[:MAX_LISTED]
+    unwritten = (await _unwritten(node, series, last))[:MAX_LISTED]
     lengths_ns = (save.length_ns for save in saves if save.is_complete)
     lengths_s = [length / 1e9 for length in lengths_ns if length is not None][-TIMED_SAVES:]
     files = last.data() or last.written.values()
@@ -170,40 +172,28 @@ def _late_files(saves: list[Save], kept: WholeSave) -> Iterator[SavedFile]:
             yield from (file for file in files if file.id not in then and file.key not in others)
 
 
-def _unwritten(history: SaveHistory) -> list[str]:
-    """Returns the files that the last save under fixed names lacks: optimizer.pt, if only model.pt is new."""
-    save = history.current.get("")
-    if save is None or (before := history.predecessor_of(save)) is None:
+async def _unwritten(node: Node, series: KeptSeries, save: Save) -> list[str]:
+    """Returns the files that the last save lacks: optimizer.pt if only model.pt is new, or critic/ after actor/."""
+    keeper, files = _keeper(node), save.data()[:SAMPLED_FILES]
+    if save.lacks_commit:
+        return [directory_of(min(save.written)) + save.lacks_commit]
+    if save.is_committed:
         return []
-    missing = history.missing_names(save)
-    written, usual = ({file.key for file in each.data()} for each in (save, before))
-    if not missing and not save.is_complete and written & usual:  # the second save has no habit yet
-        missing = sorted(usual - written)
-    return [key for key in missing if not is_best(key)]
-
-
-def _unwritten_by_job(node: Node, save: Save) -> list[str]:
-    """Returns the files that a process wrote in its saves before, and not in this one: critic/ after actor/.
-
-    One earlier save is a model only for a numbered one, or after a death: a first save often has extra files.
-    """
-    book, files = _keeper(node).book, save.data()[:SAMPLED_FILES]
-    for writer in book.writers.authors(files):
-        saves = saves_of(writer.writes, book.group_of)
-        bursts = [list(burst.files.values()) for burst in saves if burst.large][-3:]
-        has_ended_well = writer.ended_ns and not writer.has_died
-        if has_ended_well or len(bursts) < (2 if save.label or writer.has_died else 3):
+    if series.history.current.get("") is save:
+        names = series.history.missing_names(save, needs_habit=save.is_complete)
+        if missing := [key for key in names if not is_best(key)]:
+            return missing
+    for writer in keeper.book.writers.authors(files):
+        case = (
+            None if writer.has_ended_well else await keeper.previewer.compare_alone(series, writer)
+        )
+        # A first save under fixed names often has extra files, so it is no model while the job runs.
+        if case is None or len(case.job.saves) < (2 if save.label or writer.has_died else 3):
             continue
-        *models, last = bursts
-        if not any(write.has_made(file) for write in last for file in files):
-            continue
-        usual = set.intersection(*({write.role for write in model} for model in models))
-        order = [write for write in models[-1] if write.role in usual and not is_best(write.key)]
-        written = [write.role for write in last if write.role in usual and not is_best(write.key)]
-        # a save that is under way has written the beginning of the usual sequence
-        done, left = order[: len(written)], order[len(written) :]
-        if done and left and written == [write.role for write in done]:
-            return [write.key for write in left]
+        if case.missing and any(
+            write.has_made(file) for write in case.save.large for file in files
+        ):
+            return case.missing
     return []
 
 

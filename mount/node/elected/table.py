@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from mount.node.elected import keeper, publisher, restore
+from mount.node.elected import keeper, preview, publisher, restore
 from mount.node.job import Job
 from mount.node.node import Node
 from mount.protocol import requests
@@ -29,6 +29,7 @@ FUNCTIONS: dict[type[Request[Answer]], Callable[[Node, Any, Job], Awaitable[Answ
     requests.RecoveredRequest: keeper.recovered,
     requests.LookRequest: keeper.look,
     requests.CheckpointsRequest: keeper.whole_saves,
+    requests.PreviewRequest: preview.preview,
     requests.BringBackRequest: keeper.bring_back,
     requests.UndoRequest: keeper.bring_back,
 }

@@ -14,6 +14,7 @@ import multiprocessing
 import random
 import statistics
 import sys
+from pathlib import Path
 
 from mount.cli.output import print_table
 from tests.benchmarks.kills.job import LAYOUTS, MIXTURE
@@ -89,6 +90,12 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--layout", action="append", choices=LAYOUTS, help="default: all")
     parser.add_argument("--parallel", type=int, default=2, help="clusters that run at once")
+    parser.add_argument(
+        "--logs",
+        type=Path,
+        default="build/slowest-resume.log",
+        help="file for the logs of the slowest resume",
+    )
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     if min(options.kills, options.parallel) < 1:
@@ -97,6 +104,10 @@ def main() -> int:
     with multiprocessing.get_context("fork").Pool(options.parallel, maxtasksperchild=1) as pool:
         groups = dict(zip(CLUSTERS, pool.starmap(run_cluster, tasks, chunksize=1), strict=False))
     kills = [kill for group in groups.values() for kill in group]
+    slowest = max(kills, key=lambda kill: kill.resume_s)
+    options.logs.parent.mkdir(parents=True, exist_ok=True)
+    options.logs.write_text(f"{slowest._replace(logs='', failure='')}\n{slowest.logs}")
+    print(f"the logs of the slowest resume are in {options.logs}", file=sys.stderr)
     for kill in kills:
         groups.setdefault(kill.layout, []).append(kill)
     for kill in kills:

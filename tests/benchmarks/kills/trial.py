@@ -21,6 +21,7 @@ from tests.support.waiting import wait_until
 SAFE_SAVES = 2
 WINDOW_S = 1.5  # in which the job dies: about five saves
 MAX_RESTARTS = 3
+LOG_BYTES = 20_000
 
 
 class Kill(NamedTuple):
@@ -30,6 +31,7 @@ class Kill(NamedTuple):
     resume_s: from the kill to the end of the load
     failed_starts: restarts that could not load
     failure: the job's output and the nodes' logs, or "" if the job resumed and saved again
+    logs: of the nodes that have survived
     """
 
     number: int
@@ -41,6 +43,7 @@ class Kill(NamedTuple):
     resume_s: float
     failed_starts: int
     failure: str
+    logs: str
 
 
 def kill_once(site: Site, number: int, layout: str, rng: random.Random, *, with_node: bool) -> Kill:
@@ -87,19 +90,19 @@ def kill_once(site: Site, number: int, layout: str, rng: random.Random, *, with_
             break
         failed_starts += 1
     loaded, failure = _last(output, "loaded"), ""
+    logs = "\n".join(f"--- {name}\n{mount.log(LOG_BYTES)}" for name, mount in site.nodes.items())
     if status or loaded < SAFE_SAVES:
         names = sorted(str(path.relative_to(runs[0])) for path in runs[0].rglob("*"))
         story = (
             f"rank {rank} died on {victim}; save {begun} had begun, {saved} had ended; now: {names}"
         )
-        logs = (f"--- {name}\n{mount.log(3000)}" for name, mount in site.nodes.items())
-        failure = "\n".join([story, output.read_text(), *logs])
+        failure = "\n".join([story, output.read_text(), logs])
     shutil.rmtree(runs[0], ignore_errors=True)
     if with_node:
         site.refill()
     return Kill(
         number, layout, with_node, with_node and victim == elected, begun > saved,
-        max(0, saved - loaded), resume_s, failed_starts, failure,
+        max(0, saved - loaded), resume_s, failed_starts, failure, logs,
     )  # fmt: skip
 
 

@@ -1,9 +1,11 @@
 """A lost or torn file is undone wherever its checkpoint has come from. On the virtual clock."""
 
+import os
 import pickle
 
 import pytest
 
+from fs.types import FH_INO_MASK
 from tests.cluster.simulation.ledger import tree_of
 from tests.cluster.simulation.test_job_deaths import FIXED, NUMBERED
 from tests.cluster.simulation.test_last_saves import ALONE, data, die_in, second_node, train, write
@@ -74,7 +76,7 @@ def test_a_checkpoint_from_before_the_first_mount_returns(layout, place):
     run(story, **(ALONE if place == "alone" else {"has_store": True}))
 
 
-@pytest.mark.parametrize("place", ["cluster"])
+@pytest.mark.parametrize("place", mostly_long(["alone", "cluster"], "cluster"))
 @pytest.mark.parametrize("layout", mostly_long(["one", "fixed", "numbered"], "fixed"))
 @pytest.mark.parametrize("how", ["mv", "cp", "ln"])
 def test_a_run_is_protected_under_its_new_name(how, layout, place):
@@ -99,3 +101,47 @@ def test_a_run_is_protected_under_its_new_name(how, layout, place):
         assert await tree_of(node) == before
 
     run(story, **(ALONE if place == "alone" else {}))
+
+
+def fill(node, fh, offset, data):
+    with node.parts.vfs.arena.opened(fh & FH_INO_MASK) as fd:
+        os.pwrite(fd, data, offset)
+    node.parts.vfs.arena.touch(fh & FH_INO_MASK)
+
+
+@pytest.mark.parametrize(
+    ("usual", "last", "end", "is_undone"),
+    [
+        (70_000, 0, "kill", True),
+        (70_000, 30_000, "kill", True),
+        (70_000, 0, "loss", True),
+        (70_000, 0, "exit", False),
+        (70_000, 70_000, "kill", False),
+        (30_000, 30_000, "kill", False),
+    ],
+)
+def test_a_slice_that_a_dead_rank_has_not_filled_is_torn(usual, last, end, is_undone):
+    async def story(cluster):
+        late, node = Process(await second_node(cluster)), cluster.nodes[0]
+        creator, early = Process(node), Process(node)
+        for step in (1, 2, 3):
+            fh = await creator.open(key := f"run/step_{step}/model.bin")
+            await node.truncate(key, 140_000)
+            await creator.close(fh)
+            fill(node, fh := await early.open(key, 0), 0, b"a" * 70_000)
+            await early.close(fh)
+            await late.read(key)
+            fill(
+                late.node,
+                fh := await late.open(key, 0),
+                70_000,
+                b"b" * (usual if step < 3 else last),
+            )
+            if step < 3:
+                await late.close(fh)
+            await cluster.sleep(5)
+        late.node.power_off() if end == "loss" else await getattr(late, end)()
+        await cluster.sleep(3 * LEASE_S)
+        assert await node.listdir("run") == ["step_1/", "step_2/", "step_3/"][: 3 - is_undone]
+
+    run(story)

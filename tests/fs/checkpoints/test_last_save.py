@@ -4,9 +4,10 @@ from signal import SIGKILL, SIGSEGV, SIGTERM
 
 import pytest
 
+from fs.checkpoints.comparison import Facts
 from fs.checkpoints.jobs import job_of
 from fs.checkpoints.judge import FileVerdict
-from fs.checkpoints.last_save import Facts, decide
+from fs.checkpoints.last_save import decide
 from fs.checkpoints.names import recognise
 from fs.checkpoints.records import replace
 from fs.checkpoints.writes import NODE_LOST, SECOND_NS, Kind, Write, Writer
@@ -47,7 +48,9 @@ def decided(
         key.removeprefix("run/"): file for save in job.saves for key, file in save.files.items()
     }
     known = {files[name]: verdict for name, verdict in (verdicts or {}).items()}
-    return decide(job, Facts(known, set(map(files.get, lost.split())), accepted_ns=accepted_ns))
+    decision = decide(job, Facts(known, set(map(files.get, lost.split())), accepted_ns=accepted_ns))
+    assert decision.reason
+    return decision if decision.writes else None
 
 
 def undone(decision):
@@ -57,26 +60,26 @@ def undone(decision):
 @pytest.mark.parametrize(
     ("usual", "last", "status", "after_s", "rule"),
     [
-        (PAIR, "model.pt optim.pt...", SIGKILL, 1, "has_torn_file"),
-        (PAIR, "model.pt optim.pt...", SIGTERM, 600, "has_torn_file"),
+        (PAIR, "model.pt optim.pt...", SIGKILL, 1, "certain"),
+        (PAIR, "model.pt optim.pt...", SIGTERM, 600, "certain"),
         (PAIR, "export.pt...", SIGKILL, 1, None),
-        (PAIR, "model.pt", FAILURE, 4, "lacks_large_file"),
+        (PAIR, "model.pt", FAILURE, 4, "guessed"),
         (PAIR, "model.pt", SIGKILL, 6, None),
         (PAIR, "model.pt", 0, 1, None),
         (PAIR, "model.pt final.pt", FAILURE, 1, None),
-        ("model.pt 9s optim.pt", "model.pt", SIGKILL, 20, "lacks_large_file"),
+        ("model.pt 9s optim.pt", "model.pt", SIGKILL, 20, "guessed"),
         (STEP, "step_#/state.pt", FAILURE, 1, None),
         ("last.pt best.pt", "last.pt", SIGKILL, 1, None),
-        ("best_lr/a.pt best_lr/b.pt", "best_lr/a.pt", SIGKILL, 1, "lacks_large_file"),
+        ("best_lr/a.pt best_lr/b.pt", "best_lr/a.pt", SIGKILL, 1, "guessed"),
         ("epoch_#.pt last.pt", "last.pt", FAILURE, 1, None),
-        ("epoch_#.pt last.pt", "epoch_#.pt", FAILURE, 1, "lacks_large_file"),
+        ("epoch_#.pt last.pt", "epoch_#.pt", FAILURE, 1, "guessed"),
         ("step_#.pt 9s preds_#.npz", "step_#.pt", FAILURE, 1, None),
         ("step_#.pt metrics_#.json", "step_#.pt", SIGKILL, 1, None),
-        ("last.pt", "milestone.pt last.pt...", SIGKILL, 1, "has_torn_file"),
-        (PAIR, "final.pt model.pt optim.pt...", SIGKILL, 1, None),
-        ("last.pt step.json", "last.pt", SIGKILL, 1, "lacks_small_file"),
-        ("last.pt step.json", "last.pt", NODE_LOST, 1, "lacks_small_file"),
-        ("last.pt step.json", "last.pt", SIGTERM, 1, "lacks_small_file"),
+        ("last.pt", "milestone.pt last.pt...", SIGKILL, 1, "certain"),
+        (PAIR, "final.pt model.pt optim.pt...", SIGKILL, 1, "certain"),
+        ("last.pt step.json", "last.pt", SIGKILL, 1, "guessed"),
+        ("last.pt step.json", "last.pt", NODE_LOST, 1, "guessed"),
+        ("last.pt step.json", "last.pt", SIGTERM, 1, "guessed"),
         ("last.pt step.json", "last.pt", 143 << 8, 1, None),
         ("last.pt step.json", "last.pt", SIGKILL, 6, None),
         (f"{STEP} 4s step_#/metrics.json", STEP, SIGKILL, 2, None),
@@ -84,7 +87,7 @@ def undone(decision):
 )
 def test_each_rule_acts_only_on_its_proof(usual, last, status, after_s, rule):
     decision = decided(played(usual, usual, usual, last), status, after_s)
-    assert (decision and decision.rule) == rule
+    assert (decision and decision.evidence) == rule
 
 
 def test_the_reason_names_process_end_and_file():
@@ -113,10 +116,10 @@ def test_a_whole_file_may_be_left_open():
     assert not decided(played(PAIR, PAIR, PAIR + "..."), SIGKILL, verdicts={"optim.pt": WHOLE})
 
 
-def test_a_format_is_proof_only_if_it_is_new_and_recent():
+def test_a_format_is_proof_only_if_it_is_new():
     replay, last = played(STEP, STEP, STEP), {"step_3/optim.pt": CUT}
     assert undone(decided(replay, 0, verdicts=last)) == STEP.replace("#", "3")
-    assert not decided(replay, SIGKILL, 600, verdicts=last)
+    assert decided(replay, SIGKILL, 600, verdicts=last)
     assert not decided(replay, SIGKILL, verdicts=last | {"step_2/optim.pt": CUT})
 
 
@@ -160,7 +163,7 @@ def test_the_result_of_a_sibling_is_no_precedent(read, is_undone):
     parent = Writer((0, 9), 9, "python", 1, loaded=(f"run/{read}/model.pt",))
     children = played("1:w1/model.pt w2/model.pt...").end(FAILURE, 1).values()
     writers = {one.id: replace(one, parent=parent.id) for one in children} | {parent.id: parent}
-    assert bool(decide(job_of(writers[0, 0], writers, recognise), Facts())) == is_undone
+    assert bool(decide(job_of(writers[0, 0], writers, recognise), Facts()).writes) == is_undone
 
 
 def test_a_handler_may_save_less_and_raise_its_signal_again():
@@ -173,13 +176,6 @@ def test_a_file_that_the_job_has_left_out_before_is_optional():
     both = ["last.pt min_loss.pt"]
     assert not decided(played(*both, "last.pt", *both * 3, "last.pt"), FAILURE)
     assert decided(played("last.pt", *both * 3, "last.pt"), FAILURE)
-
-
-def test_a_copy_that_the_job_never_reads_is_optional():
-    usual, read = ["a.pt b.pt top.pt"] * 3, ("run/a.pt",)
-    assert not decided(played(*usual, "a.pt b.pt"), FAILURE, loaded=read)
-    assert decided(played(*usual, "a.pt"), FAILURE, loaded=read)
-    assert decided(played(*usual, "a.pt b.pt"), FAILURE, loaded=(*read, "run/top.pt"))
 
 
 @pytest.mark.parametrize(
@@ -243,7 +239,7 @@ def test_a_parent_that_cleans_up_after_a_death_begins_no_save(after_s, is_undone
     parent = Writer((0, 9), 9, "python", 1, writes=removals)
     child = replace(child, parent=parent.id)
     job = job_of(child, {one.id: one for one in (child, parent)}, recognise)
-    assert bool(decide(job, Facts())) == is_undone
+    assert bool(decide(job, Facts()).writes) == is_undone
 
 
 @pytest.mark.parametrize(("status", "is_undone"), [(NODE_LOST, True), (0, False)])
@@ -253,4 +249,4 @@ def test_a_finished_copy_is_no_precedent_for_its_shell(status, is_undone):
     child = replace(child, parent=(0, 9), born_ns=born_ns, loaded=loaded)
     shell = Writer((0, 9), 9, "bash", 1, ended_ns=child.ended_ns, status=NODE_LOST)
     job = job_of(shell, {one.id: one for one in (child, shell)}, recognise)
-    assert bool(decide(job, Facts())) == is_undone
+    assert bool(decide(job, Facts()).writes) == is_undone

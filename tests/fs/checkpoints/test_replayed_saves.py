@@ -4,9 +4,10 @@ import signal
 
 import pytest
 
+from fs.checkpoints.comparison import Facts
 from fs.checkpoints.jobs import job_of
 from fs.checkpoints.judge import FileVerdict
-from fs.checkpoints.last_save import Facts, decide
+from fs.checkpoints.last_save import decide
 from fs.checkpoints.names import recognise
 from fs.checkpoints.records import SMALL_BYTES
 from fs.checkpoints.writes import NODE_LOST
@@ -44,9 +45,10 @@ def decision_after(replay, status, after_s=0.1, lost=None):
     verdicts = {
         one: FileVerdict("it is cut off", True) for one in writes if one.began_ns in torn_ns
     }
-    return decide(
+    decision = decide(
         job, Facts(verdicts, {one for one in writes if lost and one.began_ns == lost.began_ns})
     )
+    return decision if decision.writes else None
 
 
 def mistake(before, stopped, finished, status, lost=None):

@@ -23,7 +23,7 @@ def looks_with(wait):
 def test_a_process_asks_once_for_each_directory_whichever_thread_looks():
     asked = []
 
-    async def wait(key):
+    async def wait(key, waited_s):
         asked.append(key)
 
     async def main():
@@ -49,7 +49,7 @@ def test_processes_that_come_in_turns_share_an_answer_if_it_is_theirs_too(
 ):
     asked = []
 
-    async def wait(key):
+    async def wait(key, waited_s):
         asked.append(key)
         await trio.sleep(wait_s)
 
@@ -78,7 +78,7 @@ def test_processes_that_come_together_wait_for_one_answer():
     async def main():
         answered = trio.Event()
 
-        async def wait(key):
+        async def wait(key, waited_s):
             asked.append(key)
             await answered.wait()
 
@@ -96,3 +96,22 @@ def test_processes_that_come_together_wait_for_one_answer():
         assert (len(asked), len(passed)) == (1, 2)
 
     trio.run(main)
+
+
+def test_the_waits_of_a_process_count_together():
+    waited = []
+
+    async def wait(key, waited_s):
+        waited.append(waited_s)
+        await trio.sleep(4)
+
+    async def main():
+        looks = looks_with(wait)
+        for directory in (1, 2, 3):
+            await looks.note(directory, os.getpid())
+        await looks.note(4, os.getppid())
+        await trio.sleep(100)
+        await looks.note(5, os.getpid())
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert waited == [0, 4, 8, 0, 0]

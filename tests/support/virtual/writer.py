@@ -59,9 +59,9 @@ class Process:
 
     async def close(self, fh: int, *, is_by_death: bool = False) -> None:
         async def close() -> None:
-            self.node.parts.core.own_files.entries.note_close(
-                fh & FH_INO_MASK, is_by_death=is_by_death
-            )
+            entries = self.node.parts.core.own_files.entries
+            entries.end_edit(fh & FH_INO_MASK, self._number, is_by_death=is_by_death)
+            entries.note_close(fh & FH_INO_MASK, is_by_death=is_by_death)
             await self._calls.close_file(fh)
 
         self._open.remove(fh)
@@ -80,7 +80,7 @@ class Process:
         await self.node._call(lambda: self._calls._vfs.fsync(fh))
         await self.close(fh)
 
-    async def exit(self, status: int = 0) -> None:
+    async def exit(self, status: int | None = 0) -> None:
         """Ends the process with a status as wait(2) returns it. The kernel closes its files."""
 
         async def end() -> None:

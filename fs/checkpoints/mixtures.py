@@ -1,0 +1,87 @@
+"""Keeps a recovery from leaving fixed names of two saves, whichever processes count as the job. Pure.
+
+Invariant: fixed names that are usually saved together go back together. fs.checkpoints.undo then restores all of them,
+or none: a torn file that fails loudly is better than a mixture that loads.
+"""
+
+from __future__ import annotations
+
+import posixpath
+
+from fs.checkpoints.bursts import MIN_PAUSE_NS, Burst, saves_of
+from fs.checkpoints.last_save import Decision
+from fs.checkpoints.writes import SECOND_NS, GroupOf, Write, Writer
+
+PARTNER_NS = 12 * SECOND_NS  # a process that outlives a death for longer is another job
+LAG_SHARE = 0.25  # of the time between two saves; a slow rank can be this late
+
+
+def with_partners(decision: Decision, group_of: GroupOf, now_ns: int) -> Decision:
+    """Extends a decision to the fixed names that other processes save together with those that it restores."""
+    for neighbour in decision.job.neighbours if _overwritten(decision.save) else ():
+        if any(write.replaced_ns is not None for write in neighbour.writes):
+            saves = saves_of(neighbour.writes, group_of, neighbour.loaded)
+            if pairs := _saved_together(decision, neighbour, saves):
+                decision = _with_partner(decision, neighbour, pairs, now_ns)
+    return decision
+
+
+def _overwritten(save: Burst) -> list[Write]:
+    return [file for file in save.large if file.replaced_ns is not None]
+
+
+def _saved_together(decision: Decision, other: Writer, saves: list[Burst]) -> dict[Burst, Burst]:
+    """Returns the save of a partner for each save of the job; none if the process is no partner."""
+    job, save = decision.job, decision.save
+    if not saves or not (theirs := _overwritten(saves[-1])):
+        return {}
+    if any(file.key in save.files for file in theirs):
+        # The restarted job writes the same last.pt.
+        return {}
+    own = [one for one in job.saves if one.kind & save.kind]
+    margin_ns = 2 * MIN_PAUSE_NS
+    if _directories(theirs) & _directories(save.large):
+        if save.kind & saves[-1].kind:
+            # model_0.pt lies beside model_1.pt.
+            since_ns = own[-2].ended_ns if len(own) > 1 else job.first_end.born_ns
+            margin_ns = max(margin_ns, int(LAG_SHARE * (save.began_ns - since_ns)))
+    elif not any(file.role in save.kind and "/#/" in f"/{file.role}" for file in theirs):
+        # 0/model.pt and 1/model.pt may be one save. lr_1/last.pt and lr_2/last.pt are two runs.
+        return {}
+    pairs = {}
+    for one in own:
+        nearest = min(saves, key=lambda candidate: _distance_ns(one, candidate))
+        if _distance_ns(one, nearest) <= margin_ns:
+            pairs[one] = nearest
+    has_resumed = any(file.key in other.loaded for file in theirs)
+    is_usual = 2 * len(pairs) > max(len(own), len(saves)) and (len(pairs) > 1 or has_resumed)
+    # A process that has saved again since did not depend on the job.
+    return pairs if is_usual and pairs.get(save) is saves[-1] else {}
+
+
+def _directories(files: list[Write]) -> set[str]:
+    return {posixpath.dirname(file.key) for file in files}
+
+
+def _distance_ns(one: Burst, other: Burst) -> int:
+    return max(one.began_ns - other.ended_ns, other.began_ns - one.ended_ns)
+
+
+def _with_partner(
+    decision: Decision, partner: Writer, pairs: dict[Burst, Burst], now_ns: int
+) -> Decision:
+    job, theirs = decision.job, pairs[decision.save]
+    if not partner.ended_ns:
+        if now_ns > job.first_end.ended_ns + PARTNER_NS:
+            return decision
+        job = job._replace(awaited=[*job.awaited, partner])
+    large_roles = {*decision.save.large_roles, *theirs.large_roles}
+    joined = {}
+    for save in job.saves:
+        writes = save.writes + (pairs[save].writes if save in pairs else [])
+        joined[save] = Burst(sorted(writes, key=lambda write: write.began_ns), large_roles)
+    return decision._replace(
+        job=job._replace(writers=[*job.writers, partner], saves=list(joined.values())),
+        save=joined[decision.save],
+        writes=[*decision.writes, *theirs.writes],
+    )

@@ -1,0 +1,60 @@
+"""Lets a job that restarts on a single mount wait for its recovery.
+
+The kernel caches the names of such a mount, and a recovery cannot drop one while a lookup waits beside it. So a process
+waits when it opens a file or a directory. If that has moved meanwhile, ESTALE makes the kernel look up the path again.
+
+Invariant: only a process that has started after a death waits.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable
+
+from pyfuse3 import FileInfo, RequestContext
+
+from fs.errors import FsError
+from fs.fuse.first_looks import FirstLooks
+from fs.fuse.operations import FuseOps, _op, maps_errors
+from fs.fuse.request_stats import RequestStats
+from fs.keeper.recording import RecordingVfs
+from fs.metadata.paths import ObjectKeys
+from fs.posix.vfs import Vfs
+
+
+class LoneOps(FuseOps):
+    """*is_restarted*: whether the process behind a request has started after a recent death."""
+
+    def __init__(
+        self,
+        vfs: Vfs,
+        stats: RequestStats,
+        looks: FirstLooks,
+        recording: RecordingVfs,
+        paths: ObjectKeys,
+        is_restarted: Callable[[int], bool],
+    ) -> None:
+        super().__init__(vfs, stats, None, recording)
+        self._first_looks = looks
+        self._paths = paths
+        self._is_restarted = is_restarted
+
+    async def open(self, inode: int, flags: int, ctx: RequestContext) -> FileInfo:
+        if self._is_restarted(request := _op(ctx).op_id):
+            index = self._vfs.index
+            parents = [index.node_ids.node(parent) for parent, _ in index.names(inode)]
+            await self._look(inode, parents, request)
+        return await super().open(inode, flags, ctx)
+
+    async def opendir(self, inode: int, ctx: RequestContext) -> int:
+        if self._is_restarted(request := _op(ctx).op_id):
+            await self._look(inode, [inode], request)
+        return await super().opendir(inode, ctx)
+
+    @maps_errors
+    async def _look(self, inode: int, directories: list[int], request: int) -> None:
+        keys = self._paths.keys(inode)
+        for directory in directories:
+            await self._first_looks.note(directory, request)
+        if self._paths.keys(inode) != keys:
+            raise FsError(errno.ESTALE)

@@ -1,0 +1,111 @@
+"""Finds the files that end saves under a rule with `commit`.
+
+Invariant: the names count as well as the record of writers, because any process may write such a file.
+"""
+
+from __future__ import annotations
+
+import glob
+from collections.abc import Iterable
+
+from fs.checkpoints.commits import with_commits
+from fs.checkpoints.jobs import WritingJob
+from fs.checkpoints.names import is_best, is_staged
+from fs.checkpoints.records import SavedFile
+from fs.checkpoints.save import Save
+from fs.checkpoints.writes import Kind
+from fs.keeper.book import KeptSeries, SeriesBook, directory_of
+from fs.keeper.site import Names
+from fs.metadata.paths import paths_above
+from fs.policy.rules import is_commit
+from fs.threads import run_in_thread
+
+
+class CommitFiles:
+    """Applies `commit` to the jobs and the series of *book*. Raises FsError."""
+
+    def __init__(self, book: SeriesBook, names: Names) -> None:
+        self._book = book
+        self._names = names
+        self._policy = book.grouping.policy
+
+    def name_for(self, job: WritingJob) -> str:
+        """Returns the `commit` of a job, or ""."""
+        return self._policy.commit_for(one.key for save in job.saves[-2:] for one in save.writes)
+
+    async def apply(self, series: KeptSeries, job: WritingJob) -> WritingJob:
+        """Returns a job whose saves know whether they are committed."""
+        if not (name := self.name_for(job)):
+            return job
+        own_ns = [
+            write.ended_ns
+            for writer in job.writers
+            for write in writer.writes
+            if write.kind is not Kind.DELETE and not write.is_open and _ends_a_save(name, write.key)
+        ]
+        keys = {write.key for save in job.saves for write in save.large} | job.loaded
+        files = await self._find(name, keys) + _kept(name, series)
+        return await run_in_thread(with_commits, job, own_ns, [file.mtime_ns for file in files])
+
+    async def lacking(self, series: KeptSeries) -> dict[Save, str]:
+        """Returns the name that each new save of a series still lacks, or "" if it is committed."""
+        history, lacking = series.history, {}
+        for save in list(history.current.values()):
+            weights = [] if save.is_complete else save.data()
+            keys = [file.key for file in weights if not is_best(file.key)]
+            if not (name := self._policy.commit_for(keys)):
+                continue
+            files = await self._find(name, keys)
+            if any(file.mtime_ns >= self._began_ns(weights) for file in files):
+                lacking[save] = ""
+            elif self._must_commit(series, save, files + _kept(name, series)):
+                lacking[save] = name
+        return lacking
+
+    def _began_ns(self, weights: list[SavedFile]) -> int:
+        first = min(weights, key=lambda file: file.mtime_ns)
+        write = self._book.writers.last_write(first.ino)
+        is_recorded = write is not None and write.has_made(first)
+        return write.began_ns if write and is_recorded else first.mtime_ns
+
+    def _must_commit(self, series: KeptSeries, save: Save, commits: list[SavedFile]) -> bool:
+        """Returns whether a save directly follows a committed one, and is no final save, edit or export."""
+        history, weights = series.history, save.data()
+        before = history.predecessor_of(save)
+        if before is None or not any(one.mtime_ns >= before.saved_ns for one in commits):
+            return False
+        if not any(history.name_of(file.key) in before.names for file in weights):
+            return False
+        writes = filter(None, (self._book.writers.last_write(file.ino) for file in weights))
+        if any(write.is_sparse for write in writes):
+            return True  # each slice gives the file a new version, and its creator may have ended
+        authors = self._book.writers.authors(weights)
+        if authors and all(writer.has_ended_well for writer in authors):
+            return False
+        # A job that no longer commits must not stay without a safe checkpoint.
+        return history.saves.index(save) - history.saves.index(before) <= 2
+
+    async def _find(self, name: str, keys: Iterable[str]) -> list[SavedFile]:
+        """Returns the closed files with a name in the directories of some keys, and above."""
+        files: list[SavedFile] = []
+        for path in {path for home in set(map(directory_of, keys)) for path in paths_above(home)}:
+            directory = f"{path}/".lstrip("/")
+            if glob.has_magic(name):
+                entries = await self._names.entries(directory)
+                files += [entry for entry in entries if _ends_a_save(name, entry.key)]
+            elif (file := self._names.find(directory + name)) is not None:
+                files.append(file)
+        return [file for file in await self._names.complete(files) if not self._is_open(file)]
+
+    def _is_open(self, file: SavedFile) -> bool:
+        write = self._book.writers.last_write(file.ino)
+        return write is not None and write.is_open and write.has_made(file)
+
+
+def _ends_a_save(name: str, key: str) -> bool:
+    return is_commit(name, key) and not is_staged(key)
+
+
+def _kept(name: str, series: KeptSeries) -> list[SavedFile]:
+    """Returns the commits of the kept checkpoints. The job may have deleted them."""
+    return [file for file in series.record.files() if is_commit(name, file.key)]

@@ -1,0 +1,88 @@
+"""Tells users why the last save of a job has not been undone: in the log, and in the notes that `status` prints.
+
+Invariant: a job gets one answer, although each series that it has written decides.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+
+from fs.checkpoints.last_save import Decision
+from fs.checkpoints.records import RefusalReport
+from fs.checkpoints.undo import UndoRefusal
+from fs.checkpoints.writes import WriterId
+from fs.keeper.book import SeriesBook, directory_of
+from fs.keeper.site import Names
+
+log = logging.getLogger("ckptfs.keeper")
+
+MAX_REPORTS, MAX_REMEMBERED = 20, 64
+SHOWN_NS = 86_400 * 10**9
+
+
+class Refusals:
+    """Keeps the refusals in the notes of *book*."""
+
+    def __init__(self, book: SeriesBook, names: Names) -> None:
+        self._book = book
+        self._names = names
+        self._pending: dict[WriterId, RefusalReport] = {}
+        self._undone: deque[WriterId] = deque(maxlen=MAX_REMEMBERED)
+
+    def note(self, decision: Decision, refusal: UndoRefusal | None) -> None:
+        """Notes the answer of one series; None: it undoes the save."""
+        end, path = decision.job.first_end, _path_of(decision)
+        if refusal is None:
+            self._undone.append(end.id)
+            self._pending.pop(end.id, None)
+            self._drop(path)
+            return
+        reason, is_warning = refusal.reason, not refusal.is_harmless
+        if end.has_ended_well and not is_warning:
+            log.debug("the last save in %s stays: %s", path or "./", reason)
+        elif end.id not in self._undone and (is_warning or end.id not in self._pending):
+            if end.describe_end() not in reason:
+                reason = f"{end.describe_end()}, and {reason}"
+            self._pending[end.id] = RefusalReport(self._names.now_ns(), path, reason, is_warning)
+
+    def publish(self) -> None:
+        notes, pending, self._pending = self._book.notes, self._pending, {}
+        for report in pending.values():
+            if any(
+                (one.path, one.reason) == (report.path, report.reason) for one in notes.refusals
+            ):
+                continue
+            level = logging.WARNING if report.is_warning else logging.INFO
+            log.log(level, "the last save in %s stays: %s", report.path or "./", report.reason)
+            self._drop(report.path)
+            # Warnings make room last.
+            reports = sorted([*notes.refusals, report], key=lambda one: one.is_warning)
+            notes.refusals = reports[-MAX_REPORTS:]
+
+    def expire(self) -> None:
+        """Forgets the answers after which the job has saved again, or its files were removed."""
+        for report in self._book.notes.refusals:
+            is_removed = bool(report.path) and self._names.find(report.path) is None
+            is_old = self._names.now_ns() - report.at_ns > SHOWN_NS
+            if is_removed or is_old or self._has_saved_since(report):
+                self._drop(report.path)
+
+    def _has_saved_since(self, report: RefusalReport) -> bool:
+        place = self._book.place_of(report.path or "*")
+        records = (
+            series.record
+            for name, series in self._book.series.items()
+            if report.path in series.record.homes or (place and place.series == name)
+        )
+        return any(
+            one.saved_ns > report.at_ns for record in records for one in record.checkpoints()
+        )
+
+    def _drop(self, path: str) -> None:
+        notes = self._book.notes
+        notes.refusals = [report for report in notes.refusals if report.path != path]
+
+
+def _path_of(decision: Decision) -> str:
+    return directory_of((decision.save.large or decision.save.writes)[0].key)

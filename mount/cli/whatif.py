@@ -1,0 +1,179 @@
+"""The questions and the words of `ckptfs whatif`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+
+from fs.checkpoints.aside import is_aside
+from fs.errors import CkptfsError
+from mount.cli.calls import ask_worker, path_of
+from mount.cli.output import (
+    age_text,
+    count_text,
+    print_json,
+    say,
+    say_some,
+    say_warnings,
+    say_wrapped,
+    size_text,
+    terminal_columns,
+    wrapped,
+)
+from mount.cli.status import TITLE, agent_report, find_run
+from mount.protocol.answers import FailureOutcome, JobPreview, WhatifAnswer
+from mount.protocol.errors import CommandError
+from mount.protocol.requests import (
+    ALL_NODES,
+    PreviewRequest,
+    StatusRequest,
+    UnsavedRequest,
+    WhatifRequest,
+)
+from mount.system.run_dir import RunDir
+
+NAMED, LOST_LISTED = 6, 1000
+
+
+def answer_whatif(path: str, lose: list[str], *, as_json: bool) -> int:
+    """Prints the answer, and returns the number of files that would be lost. Raises CkptfsError."""
+    run, relative = find_run(path)
+    run, below = run.require_live(path), os.fsencode(relative)
+    lost = _lost_files(run, below, lose) if lose else None
+    jobs: list[JobPreview] = []
+    try:
+        if relative or not lose:
+            jobs = ask_worker(run, PreviewRequest(below, lose)).jobs
+    except CommandError as error:
+        if not lose:
+            raise
+        say_warnings([f"{path}: cannot tell what its job would resume from: {error}"])
+    members = (agent_report(run) or {}).get("members", [])
+    if as_json:
+        answer = {"jobs": msgspec.to_builtins(jobs)}
+        if lost is not None:
+            answer |= msgspec.structs.asdict(lost) | {"loses_quorum": loses_quorum(members, lose)}
+        print_json(answer)
+    else:
+        _print_jobs(path, jobs, [] if lose else members)
+        if lost is not None:
+            _print_lost(lost, lose, members)
+        elif not jobs:
+            say_wrapped(
+                f"{path}: no process of yours is known to have saved here, so a kill would change nothing"
+            )
+    return lost.files if lost else 0
+
+
+def _lost_files(run: RunDir, below: bytes, lose: list[str]) -> WhatifAnswer:
+    if (
+        lose == [ALL_NODES]
+        and (status := ask_worker(run, StatusRequest()).status)["cluster"] is None
+    ):
+        if not status["durable"]:
+            raise CkptfsError(
+                "this mount has no object store, so every file would be lost; mount with --durable URL"
+            )
+        lost = _not_uploaded(run, below)
+    else:
+        lost = ask_worker(run, WhatifRequest(lose, below))
+    lost.paths = list(map(path_of, lost.paths))
+    return lost
+
+
+def _not_uploaded(run: RunDir, below: bytes) -> WhatifAnswer:
+    """Returns the files that a single mount would lose with its machine."""
+    page = ask_worker(run, UnsavedRequest(below))
+    changes = page.unsaved
+    while page.next_cookie:
+        page = ask_worker(run, UnsavedRequest(below, page.next_cookie))
+        changes += page.unsaved
+    files = [
+        one
+        for one in changes
+        if (one.size_bytes or one.state == "writing") and not is_aside(one.key)
+    ]
+    keys = sorted(file.key for file in files)[:LOST_LISTED]
+    return WhatifAnswer(len(files), sum(file.size_bytes for file in files), keys)
+
+
+def loses_quorum(members: list[dict[str, Any]], lose: list[str]) -> bool | None:
+    """Returns whether etcd has no majority of its *members* without some nodes; None if it runs elsewhere."""
+    if not members:
+        return None
+    if ALL_NODES in lose and not any(member["node"] == ALL_NODES for member in members):
+        return True
+    left = sum(1 for member in members if member["alive"] and member["node"] not in lose)
+    return 2 * left <= len(members)
+
+
+def _print_lost(lost: WhatifAnswer, lose: list[str], members: list[dict[str, Any]]) -> None:
+    without = f"without {','.join(lose)}"
+    if loses_quorum(members, lose):
+        names = ", ".join(member["node"] for member in members)
+        remedy = "a new cluster would start from the object store"
+        if ALL_NODES not in lose:
+            remedy = "no recovery runs until they return, or until `ckptfs recover-quorum`"
+        say_wrapped(f"{without}: etcd (on {names}) would lose its quorum; {remedy}", "yellow")
+    if not lost.files:
+        say(f"{without}: no file would be lost")
+        return
+    say(f"{without}: {count_text(lost.files, 'file')} ({size_text(lost.bytes)}) would be lost:")
+    say_some(lost.paths, lost.files, err=False, limit=len(lost.paths))
+
+
+def _print_jobs(path: str, jobs: list[JobPreview], members: list[dict[str, Any]]) -> None:
+    for job in jobs:
+        is_running = any(process.is_running for process in job.processes)
+        say_wrapped(f"{path}: {'a running job' if is_running else 'the last job has ended'}")
+        for title, fact in job_facts(job, members):
+            for line in wrapped(f"{title:<{TITLE - 1}} {fact}", terminal_columns(), indent=TITLE):
+                say(line)
+
+
+def job_facts(job: JobPreview, members: list[dict[str, Any]]) -> Iterator[tuple[str, str]]:
+    """Yields the lines about a job, each a title and a text. *members*: those of etcd."""
+    processes = [
+        f"{one.pid} ({one.name})" + (f" on {one.node}" if one.node else "") for one in job.processes
+    ]
+    yield "processes", _some(processes, job.process_count)
+    yield "files of a save", _some(list(map(path_of, job.paths)), job.file_count)
+    if job.last_file:
+        source = "declared with `commit`" if job.last_file == job.commit else "a known marker"
+        yield "a save ends with", f"{job.last_file} ({source})"
+    elif job.commit:
+        yield (
+            "a save ends with",
+            f"no known file: `commit` names {job.commit}, which the job does not write",
+        )
+    else:
+        yield "a save ends with", "no known file, so ckptfs must guess; declare one with `commit`"
+    for outcome in job.outcomes:
+        title = f"without {','.join(outcome.nodes)}" if outcome.nodes else "if killed now"
+        text = _outcome_text(outcome)
+        if outcome.nodes and loses_quorum(members, outcome.nodes):
+            text += "; etcd would lose its quorum"
+        yield title, text
+
+
+def _outcome_text(outcome: FailureOutcome) -> str:
+    why = outcome.reason if outcome.evidence == "none" else f"{outcome.evidence}: {outcome.reason}"
+    effects = []
+    if outcome.is_undone:
+        names = _some(list(map(path_of, outcome.paths)), len(outcome.paths))
+        effects.append(f"{names or 'the last save'} would be undone")
+    if outcome.path:
+        age = age_text(outcome.saved_ns)
+        effects.append(f"the job would resume from {path_of(outcome.path)}, saved {age} ago")
+    if not effects:
+        effects.append(
+            "the job may not be able to resume" if outcome.is_warning else "nothing would change"
+        )
+    return f"{', and '.join(effects)} ({why})"
+
+
+def _some(names: list[str], count: int) -> str:
+    return ", ".join(names[:NAMED]) + (f" and {count - NAMED} more" if count > NAMED else "")

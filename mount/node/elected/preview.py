@@ -1,0 +1,93 @@
+"""The keeper's part of `ckptfs whatif RUN`."""
+
+from __future__ import annotations
+
+import posixpath
+
+from fs.checkpoints.comparison import Precedent
+from fs.checkpoints.jobs import WritingJob
+from fs.checkpoints.last_save import Evidence
+from fs.checkpoints.names import is_best
+from fs.keeper.book import KeptSeries
+from fs.keeper.keeper import Keeper
+from fs.keeper.preview import Forecast
+from mount.node.job import Job
+from mount.node.node import Node
+from mount.node.paths import key_of
+from mount.protocol.answers import MAX_LISTED, FailureOutcome, JobPreview, JobProcess, PreviewAnswer
+from mount.protocol.permissions import caller
+from mount.protocol.requests import ALL_NODES, PreviewRequest
+
+MAX_LOSSES = 4  # nodes of a job whose loss is tried, unless the user names some
+
+
+async def preview(node: Node, request: PreviewRequest, job: Job) -> PreviewAnswer:
+    """Describes the caller's jobs below a path, and what a failure would change."""
+    keeper, key, user = node.keeper, key_of(request.path), caller.get()
+    assert keeper is not None  # the coordinator has checked that it runs
+    await keeper.until_reviewed(key)
+    nodes = {} if node.cluster is None else node.cluster.names.membership.arenas
+    jobs = await keeper.previewer.jobs_below(key, None if user.is_manager else user.uid)
+    return PreviewAnswer([await _describe(keeper, one, nodes, request.nodes) for one in jobs])
+
+
+async def _describe(
+    keeper: Keeper, job: WritingJob, nodes: dict[int, str], lose: list[str]
+) -> JobPreview:
+    previewer = keeper.previewer
+    series = previewer.series_of(job)
+    case = await previewer.compare(series[0], job)
+    is_partial = case.missing or case.save.is_committed is False
+    model = case.precedents[-1] if is_partial and case.precedents else Precedent.of(case.save)
+    keys = list(model.sizes) or [case.save.writes[0].key]
+    outcomes = []
+    if job.awaited and not lose:
+        outcomes.append(_outcome(keys[0], [], await previewer.forecast(job, ())))
+    own = sorted({nodes[one.id[0]] for one in job.writers if one.id[0] in nodes})
+    for names in [lose] if lose else [[name] for name in own[:MAX_LOSSES]] or [[ALL_NODES]]:
+        lost = {arena for arena, name in nodes.items() if name in names}
+        if lost and lost != nodes.keys():
+            outcomes.append(_outcome(keys[0], names, await previewer.forecast(job, lost)))
+        else:
+            outcomes.append(_without_any_node(keeper, keys[0], names, series))
+    processes = [
+        JobProcess(one.pid, one.name, nodes.get(one.id[0], ""), is_running=not one.ended_ns)
+        for one in job.writers[:MAX_LISTED]
+    ]
+    is_committed = case.save.is_committed is not None
+    last_file = case.facts.commit if is_committed else posixpath.basename(case.marker)
+    return JobPreview(
+        processes,
+        len(job.writers),
+        keys[:MAX_LISTED],
+        len(keys),
+        last_file,
+        case.facts.commit,
+        outcomes,
+    )
+
+
+def _outcome(key: str, nodes: list[str], forecast: Forecast) -> FailureOutcome:
+    evidence, reason, is_undone, is_warning, report = forecast
+    outcome = FailureOutcome(key, nodes, evidence.value, reason, is_undone, is_warning)
+    if report is not None:
+        outcome.path, outcome.paths = report.path, list(report.paths)
+        outcome.saved_ns = report.saved_ns
+    return outcome
+
+
+def _without_any_node(
+    keeper: Keeper, key: str, nodes: list[str], series: list[KeptSeries]
+) -> FailureOutcome:
+    """Describes a new mount of the store, which has only the manifests."""
+    stored = [one.record.store.safe for one in series if one.record.store.safe]
+    if not stored:
+        reason = "no save is known to be complete in an object store"
+        return FailureOutcome(key, nodes, Evidence.CERTAIN.value, reason, is_warning=True)
+    safe = max(stored, key=lambda one: (not is_best(one.largest().key), one.saved_ns))
+    group = keeper.book.group_of(path := safe.largest().key)
+    reason = "a new mount has the last safe checkpoint of the object store"
+    path = group.entry if group else path
+    return FailureOutcome(
+        key, nodes, Evidence.CERTAIN.value, reason, path=path, saved_ns=safe.saved_ns
+    )
