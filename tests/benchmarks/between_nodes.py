@@ -4,8 +4,6 @@ Two nodes use TLS and no store. Each load runs on the node without a copy. Sizes
 """
 
 import contextlib
-import mmap
-import multiprocessing
 import os
 import time
 from collections import defaultdict
@@ -17,7 +15,15 @@ from mount.cli.bench.report import Row
 from mount.cli.output import json_option
 from tests.benchmarks.race.lab import Lab
 from tests.benchmarks.rows import print_rows
-from tests.benchmarks.serial import MIB, PIECE, RANKS, delete, save, touch_huge_pages
+from tests.benchmarks.serial import (
+    MIB,
+    RANKS,
+    copy_mapped,
+    delete,
+    in_processes,
+    save,
+    touch_huge_pages,
+)
 from tests.benchmarks.thousand_nodes.large_files import process_figure
 from tests.support import harness
 from tests.upgrade.installing import PREVIOUS, VERSIONS, code_of
@@ -34,17 +40,6 @@ def read(path, mib, *, piece_bytes):
     assert size == mib * MIB
 
 
-def copy_mapped(path, mib):
-    """Maps the file privately and copies it out, as safetensors does."""
-    buffer = memoryview(bytearray(MIB))
-    with open(path, "rb") as file:
-        mapped = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
-    with mapped, memoryview(mapped) as view:
-        for start in range(0, mib * MIB, MIB):
-            buffer[:] = view[start : start + MIB]
-    assert buffer == PIECE[(mib - 1) % 4 * MIB :][:MIB]
-
-
 LOADS = {
     "read": ("load by reads of 4 MiB", partial(read, piece_bytes=4 * MIB)),
     "mmap": ("load by mmap", copy_mapped),
@@ -58,13 +53,7 @@ def one_rank(work, directory, rank, mib):
 
 
 def all_ranks(work, directory, mib):
-    start = partial(multiprocessing.get_context("fork").Process, target=one_rank, daemon=True)
-    processes = [start(args=(work, directory, rank, mib)) for rank in range(RANKS)]
-    for process in processes:
-        process.start()
-    for process in processes:
-        process.join()
-    assert not any(process.exitcode for process in processes)
+    in_processes(partial(one_rank, work, directory), range(RANKS), mib)
 
 
 class Variant:

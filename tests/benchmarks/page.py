@@ -27,13 +27,14 @@ SHOWN = {
 HIDDEN_COLUMNS = "arena", "pyfuse3"
 # the name in the README, the row, and the parts with a fast store and with a limited one
 _STORES = "ranks", "ranks_limited"
+_KILLS = "kill", "kill_limited"
 RIVAL_HEADLINES = (
     ("8 ranks save 672 MiB with fsync: training waits", measures.SERIES[0], _STORES),
     ("until that save survives its node", measures.SERIES[1], _STORES),
     ("until it is in S3", measures.SERIES[2], _STORES),
     ("a node without a copy loads it", measures.SERIES[3], _STORES),
-    ("a node is killed, and another one loads its 256 MiB", measures.MOUNTED, ("race", None)),
-    ("300 small files: training waits", measures.SMALL_STALL, ("race", None)),
+    ("a node is killed, and another one loads its 256 MiB", measures.MOUNTED, _KILLS),
+    ("300 small files: training waits", measures.SMALL_STALL, _KILLS),
 )
 
 
@@ -69,25 +70,30 @@ def table(result, shown=""):
 
 
 def _duel(result, name):
-    """Returns the cells of ckptfs and of the fastest rival. The winner is bold."""
+    """Returns the cells of both lanes, and of the fastest rival. The winner is bold."""
     (row,) = (row for row in result.rows if row.name == name)
     rivals = sorted((each for each in measures.RIVALS if row.samples.get(each)), key=row.median)
-    systems = ["ckptfs", *rivals[:1]]
-    cells = ["", ""]
+    systems = ["ckptfs", "plain lane", *rivals[:1]]
+    cells = ["", "", ""]
     for column, system in enumerate(systems):
         mark = "**" if system == min(systems, key=row.median) else ""
-        cells[column] = f"{mark}{row.median(system):.2f} s{mark}" + f" ({system})" * column
+        cells[column] = f"{mark}{row.median(system):.2f} s{mark}" + f" ({system})" * (
+            system in rivals
+        )
     return cells
 
 
 def beside_rivals(results):
     """Returns a table that compares ckptfs with the best rival of the race; "" if a part is missing."""
-    if not {*_STORES, "race"} <= results.keys():
+    if not {*_STORES, *_KILLS} <= results.keys():
         return ""
-    rival = "fastest rival"
-    lines = [["", "store in RAM: ckptfs", rival, "store of 100 MB/s: ckptfs", rival], ["---"] * 5]
+    others = "plain lane", "fastest rival"
+    lines = [
+        ["", "store in RAM: ckptfs", *others, "store of 100 MB/s: ckptfs", *others],
+        ["---"] * 7,
+    ]
     for label, name, parts in RIVAL_HEADLINES:
-        fast, limited = (_duel(results[part], name) if part else ["", ""] for part in parts)
+        fast, limited = (_duel(results[part], name) for part in parts)
         lines.append([label, *fast, *limited])
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 

@@ -71,11 +71,21 @@ class Part(NamedTuple):
 _TINY = "--size-mib 8 --rounds 1"
 _RACE, _TINY_RACE = "python -m tests.benchmarks.race", "--mib 8 --files 9 --rounds 1"
 _RANKS = f"{_RACE} --workload ranks --mib 672"
+_KILL = f"{_RACE} --workload kill --mib 256 --files 300 --also 'plain lane'"
+_SERIAL, _TINY_SERIAL = "python -m tests.benchmarks.serial --previous", "--mib 24 --rounds 1"
 PARTS = {
     "ranks": Part(f"{_RANKS} --also 'plain lane'", _TINY_RACE, limit_s=900),
-    "ranks_limited": Part(f"{_RANKS} --store-mb-s 100", _TINY_RACE, limit_s=900),
+    "ranks_limited": Part(
+        f"{_RANKS} --store-mb-s 100 --also 'plain lane'", _TINY_RACE, limit_s=900
+    ),
     "zarr": Part(f"{_RACE} --workload zarr --mib 64", _TINY_RACE, limit_s=600),
     "race": Part(f"{_RACE} --mib 256 --files 300", _TINY_RACE, limit_s=1200),
+    "kill": Part(_KILL, _TINY_RACE, limit_s=600),
+    "kill_limited": Part(f"{_KILL} --store-mb-s 100", _TINY_RACE, limit_s=600),
+    "serial_nodes": Part(f"{_SERIAL} --only replication --only remote", _TINY_SERIAL, limit_s=600),
+    "serial_others": Part(
+        f"{_SERIAL} --only store --only plain --only paced", _TINY_SERIAL, limit_s=600
+    ),
     "stall": Part(
         f"python examples/stall_and_goodput.py /ckpt --size-mib 1024 --saves 7 --png {CHART}",
         "--size-mib 16 --saves 3 --every 1",

@@ -1,21 +1,22 @@
-"""Measures the serial part of transfers: the CPU seconds of a worker's event loop, and under its GIL, for each GiB.
+"""Measures the serial seconds of transfers, and how soon a paced save survives its node. Needs root.
 
-More cores shorten neither, so 0.1 s limits a node to about 10 GB/s. The GIL is measured only with gcc and Python 3.11
-(gil_time.c). Nodes, etcd and the store use TLS.
-
-*Timers* is the part of the event loop's time that a worker at rest takes too, for heartbeats and the like. It shrinks
-when the transfer is faster.
+*Serial* is the larger of two CPU times of a worker: that of its event loop, and that under its GIL. More cores shorten
+neither, so 0.1 s for a GiB limits a node to 10.7 GB/s. What a worker at rest takes in the same time is subtracted.
+The GIL is measured only with gcc and Python 3.11 (gil_time.c). Nodes, etcd and the store use TLS. Round 0 warms up.
 """
 
 import contextlib
 import mmap
+import multiprocessing
 import os
+import pickle
 import shutil
+import statistics
 import subprocess
 import sys
 import time
 from collections import defaultdict
-from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import click
@@ -24,11 +25,15 @@ from mount.cli.bench.command import run_and_print
 from mount.cli.bench.report import BenchReport, Row
 from mount.cli.bench.targets import describe_machine
 from mount.cli.output import json_option
-from tests.benchmarks.race.lab import Lab
+from tests.benchmarks.race.lab import Lab, enter_own_network, limit_ports
 from tests.support import harness
+from tests.support.services.rgw import free_ports
 from tests.support.waiting import wait_until
+from tests.upgrade.installing import PREVIOUS, VERSIONS, code_of
 
 MIB, RANKS, REST_S = 1 << 20, 8, 2.0
+FILES = 2
+WRITER_MB_S, LINK_MB_S = 250, 300
 PIECE = os.urandom(4 * MIB)
 
 
@@ -50,6 +55,39 @@ def load(path, mib):
     assert size == mib * MIB
 
 
+def copy_mapped(path, mib):
+    """Maps the file privately and copies it out, as safetensors does."""
+    buffer = memoryview(bytearray(MIB))
+    with open(path, "rb") as file:
+        mapped = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
+    with mapped, memoryview(mapped) as view:
+        for start in range(0, mib * MIB, MIB):
+            buffer[:] = view[start : start + MIB]
+    assert buffer == PIECE[(mib - 1) % 4 * MIB :][:MIB]
+
+
+def load_slice(path, mib):
+    """Reads an eighth from the middle."""
+    with open(path, "rb", buffering=0) as file:
+        file.seek(mib // 2 * MIB)
+        for _ in range(mib):
+            file.read(MIB // 8)
+
+
+def save_pickles(path, mib):
+    with open(path, "wb") as file:
+        for _ in range(mib * MIB // 1024):
+            pickle.dump(PIECE[:1000], file)
+
+
+def save_paced(path, mib):
+    began_s = time.monotonic()
+    with open(path, "wb", buffering=0) as file:
+        for done in range(0, mib, 4):
+            time.sleep(max(0, began_s + done * MIB * FILES / WRITER_MB_S / 1e6 - time.monotonic()))
+            write(file, min(4, mib - done))
+
+
 def touch_huge_pages(mib):
     """Arenas take these pages next. Their first use is slow in a virtual machine."""
     with mmap.mmap(-1, mib * MIB, mmap.MAP_PRIVATE) as memory:
@@ -57,9 +95,14 @@ def touch_huge_pages(mib):
         memory[:: mmap.PAGESIZE] = bytes(mib * MIB // mmap.PAGESIZE)
 
 
-def in_threads(work, paths, mib):
-    with ThreadPoolExecutor(len(paths)) as pool:
-        list(pool.map(lambda path: work(path, mib // len(paths)), paths))
+def in_processes(work, items, mib):
+    start = partial(multiprocessing.get_context("fork").Process, target=work, daemon=True)
+    processes = [start(args=(item, mib)) for item in items]
+    for process in processes:
+        process.start()
+    for process in processes:
+        process.join()
+    assert not any(process.exitcode for process in processes)
 
 
 def used_mib(mount):
@@ -67,7 +110,7 @@ def used_mib(mount):
 
 
 def wait_for_state(path, state):
-    wait_until(lambda: os.getxattr(path, "user.ckptfs.state") == state, state.decode(), 0.1)
+    wait_until(lambda: os.getxattr(path, "user.ckptfs.state") == state, state.decode(), 0.05)
 
 
 def delete(paths, *mounts):
@@ -76,137 +119,199 @@ def delete(paths, *mounts):
     wait_until(lambda: not any(map(used_mib, mounts)), "empty arenas")
 
 
+def count_gil(directory):
+    """Returns the variables with which a process writes its time under the GIL into *directory*."""
+    directory.mkdir()
+    if sys.version_info[:2] != (3, 11) or not shutil.which("gcc"):
+        return ()
+    source, library = Path(__file__).with_name("gil_time.c"), directory / "gil.so"
+    subprocess.run(["gcc", "-O2", "-shared", "-fPIC", source, "-o", library], check=True)
+    return f"LD_PRELOAD={library}", f"GIL_DIR={directory}"
+
+
 class Meter:
-    """Starts mounts for transfers of *mib*, and collects the clocks of their workers in *samples*."""
+    """Measures one release with files of *mib*. Each transfer yields after a round, with its samples in `round`."""
 
-    def __init__(self, stack, mib, rounds):
-        self.samples = defaultdict(lambda: defaultdict(list))
-        self._stack, self._mib, self._rounds, self._lab = stack, mib, rounds, None
-        self._loop_share_at_rest = {}
-        self._counters = harness.session_base() / "gil"
-        self._counters.mkdir()
-        self._prefix = ("env",)
-        if sys.version_info[:2] == (3, 11) and shutil.which("gcc"):
-            source, library = Path(__file__).with_name("gil_time.c"), self._counters / "gil.so"
-            subprocess.run(["gcc", "-O2", "-shared", "-fPIC", source, "-o", library], check=True)
-            self._prefix += (f"LD_PRELOAD={library}", f"GIL_DIR={self._counters}")
+    def __init__(self, lab, commit, mib):
+        self.label, self.round = VERSIONS[commit] if commit else "ckptfs", {}
+        self._lab, self._mib, self._shares_at_rest = lab, mib, {}
+        (self.limited_port,) = free_ports(1)
+        self._counters = harness.session_base() / f"gil-{self.label}"
+        self._prefix = "env", f"PYTHONPATH={code_of(commit)}", *count_gil(self._counters)
 
-    @property
-    def lab(self):
-        self._lab = self._lab or Lab(self._stack)
-        return self._lab
-
-    def _mount(self, *options, lane="passthrough", env=None):
-        size = f"{max(1024, self._mib * 3 // 2)}MiB"
-        options = list(map(str, options))
-        return contextlib.closing(harness.Mount.start(size, lane, options, env, self._prefix))
-
-    def _node(self, cluster, name, *options):
-        return self._mount(
-            "--cluster", f"{self.lab.etcd.url}/{cluster}", "--node", name,
-            "--tls", self.lab.certificates / name, *options,
+    def _node(self, cluster, name, *options, lane="passthrough"):
+        lab = self._lab
+        options = (
+            "--cluster", f"{lab.etcd.url}/{cluster}-{self.label}", "--node", name,
+            "--tls", str(lab.certificates / name), *options,
         )  # fmt: skip
+        env = lab.env | {"AWS_CA_BUNDLE": str(lab.authority), "CKPTFS_FIRST_SAVE_FITS": "true"}
+        return contextlib.closing(harness.Mount.start("8GiB", lane, options, env, self._prefix))
 
     def _clocks(self, pid):
+        """Returns the seconds of the event loop, and under the GIL."""
         loop_ns = int(Path(f"/proc/{pid}/task/{pid}/schedstat").read_text().split()[0])
-        clocks = {"event loop": loop_ns / 1e9}
-        if (counter := self._counters / str(pid)).exists():
-            clocks["GIL"] = int.from_bytes(counter.read_bytes(), sys.byteorder) / 1e9
-        process_clock = ~pid << 3 | 2  # as clock_getcpuclockid(3) computes it
-        return clocks | {"worker": time.clock_gettime(process_clock), "elapsed": time.monotonic()}
+        counter = self._counters / str(pid)
+        gil_ns = int.from_bytes(counter.read_bytes(), sys.byteorder) if counter.exists() else 0
+        return loop_ns / 1e9, gil_ns / 1e9
 
     @contextlib.contextmanager
-    def _measure(self, row, mount):
-        pid = mount.worker_pid
-        before = self._clocks(pid)
+    def _timing(self, row):
+        began_s = time.monotonic()
         yield
-        used = {clock: now_s - before[clock] for clock, now_s in self._clocks(pid).items()}
-        used["timers"] = self._loop_share_at_rest[pid] * used["elapsed"]
-        for clock, used_s in used.items():
-            self.samples[row][clock].append(used_s * 1024 / self._mib)
+        self.round[row, "s"] = time.monotonic() - began_s
+
+    @contextlib.contextmanager
+    def _measure(self, row, *mounts, mib=0):
+        """Adds up the serial seconds of *mounts*."""
+        pids = [mount.first_pids[-1] for mount in mounts]
+        before, serial_s = list(map(self._clocks, pids)), 0.0
+        with self._timing(f"elapsed: {row}"):
+            yield
+        elapsed_s = self.round[f"elapsed: {row}", "s"]
+        for pid, first in zip(pids, before, strict=True):
+            clocks = zip(first, self._clocks(pid), self._shares_at_rest[pid], strict=True)
+            serial_s += max(now_s - then_s - share * elapsed_s for then_s, now_s, share in clocks)
+        self.round[row, "s/GiB"] = serial_s * 1024 / (mib or FILES * self._mib)
 
     def _each_round(self, *mounts):
+        """Yields the names of new files. Numbers would make them a series of checkpoints."""
         time.sleep(REST_S / 2)
         before = {mount.worker_pid: self._clocks(mount.worker_pid) for mount in mounts}
         time.sleep(REST_S)
-        for pid, clocks in before.items():
-            used_s = self._clocks(pid)["event loop"] - clocks["event loop"]
-            self._loop_share_at_rest[pid] = used_s / REST_S
-        for number in range(self._rounds):
-            touch_huge_pages(len(mounts) * self._mib + 256)
-            yield f"round-{'x' * number}"  # numbers would make the files a series of checkpoints
+        for pid, first in before.items():
+            clocks = zip(first, self._clocks(pid), strict=True)
+            self._shares_at_rest[pid] = [(now_s - then_s) / REST_S for then_s, now_s in clocks]
+        name = "round-"
+        while True:
+            touch_huge_pages((len(mounts) + 1) * FILES * self._mib)
+            name += "x"
+            yield [f"{name}-{letter}" for letter in "ab"[:FILES]]
+
+    def _until_replicated(self, paths, receiver):
+        wait_until(lambda: used_mib(receiver) >= FILES * self._mib, "a replica", 0.02)
+        for path in paths:
+            wait_for_state(path, b"replicated")
 
     def plain(self):
-        with self._mount(lane="plain") as mount:
-            for files, suffix in ((1, ""), (RANKS, f", {RANKS} files at once")):
-                for name in self._each_round(mount):
-                    paths = [mount.path / f"{name}.{rank}" for rank in range(files)]
-                    with self._measure(f"write in the plain lane{suffix}", mount):
-                        in_threads(save, paths, self._mib)
-                    with self._measure(f"read in the plain lane{suffix}", mount):
-                        in_threads(load, paths, self._mib)
-                    delete(paths, mount)
+        with self._node("plain", "a", lane="plain") as mount:
+            for names in self._each_round(mount):
+                paths, small_mib = [mount.path / name for name in names], min(32, self._mib)
+                for row, work in (("large writes", save), ("reads", load)):
+                    with self._measure(f"plain lane: {row}", mount):
+                        in_processes(work, paths, self._mib)
+                delete(paths, mount)
+                with self._measure("plain lane: small buffered writes", mount, mib=small_mib):
+                    save_pickles(paths[0], small_mib)
+                delete(paths[:1], mount)
+                yield
 
     def replication(self):
         with self._node("copy", "a") as sender, self._node("copy", "b") as receiver:
-            for name in self._each_round(sender, receiver):
-                with open(path := sender.path / name, "wb", buffering=0) as file:
-                    write(file, self._mib)
-                    with (
-                        self._measure("replication, sender", sender),
-                        self._measure("replication, receiver", receiver),
-                    ):
-                        file.close()
-                        wait_until(lambda: used_mib(receiver) >= self._mib, "a replica")
-                        wait_for_state(path, b"replicated")
-                delete([path], sender, receiver)
+            for names in self._each_round(sender, receiver):
+                paths = [sender.path / name for name in names]
+                with self._measure("replicas: sender and receiver together", sender, receiver):
+                    with self._timing("elapsed: the stall of a save"):
+                        in_processes(save, paths, self._mib)
+                    self._until_replicated(paths, receiver)
+                delete(paths, sender, receiver)
+                yield
+
+    def paced(self):
+        limited = "--listen", f"127.0.0.1:{self.limited_port}"
+        with self._node("paced", "a", *limited) as sender, self._node("paced", "b") as receiver:
+            for names in self._each_round(sender, receiver):
+                paths = [sender.path / name for name in names]
+                with self._timing("a paced save"):
+                    in_processes(save_paced, paths, self._mib)
+                with self._timing("from its end until it survives its node"):
+                    self._until_replicated(paths, receiver)
+                delete(paths, sender, receiver)
+                yield
 
     def remote(self):
-        alone = "--replicas", 0
+        alone = "--replicas", "0"
         with self._node("read", "a", *alone) as sender, self._node("read", "b", *alone) as reader:
-            for name in self._each_round(sender, reader):
-                save(sender.path / name, self._mib)
-                with (
-                    self._measure("read from another node, sender", sender),
-                    self._measure("read from another node, reader", reader),
+            for names in self._each_round(sender, reader):
+                # a new suffix makes a file unlike the earlier ones (fs.cache.whole_loads)
+                for row, work, suffix in (
+                    ("whole load from a node", load, "read"),
+                    ("the same by mmap", copy_mapped, "mmap"),
+                    ("the same on demand", load, names[0]),
+                    ("a slice", load_slice, "slice"),
                 ):
-                    load(reader.path / name, self._mib)
-                delete([reader.path / name], sender, reader)
+                    paths = [reader.path / f"{name}.{suffix}" for name in names]
+                    in_processes(save, [sender.path / path.name for path in paths], self._mib)
+                    with self._measure(row, reader):
+                        in_processes(work, paths, self._mib)
+                    delete(paths, sender, reader)
+                yield
 
-    def upload(self):
-        lab, bucket = self.lab, self.lab.rgw.new_bucket()
+    def store(self):
+        lab, bucket = self._lab, self._lab.rgw.new_bucket()
         options = "--durable", f"s3://{bucket}", "--s3-endpoint", lab.endpoint
-        with self._mount(*options, env=lab.env | {"AWS_CA_BUNDLE": str(lab.authority)}) as mount:
-            for name in self._each_round(mount):
-                with open(path := mount.path / name, "wb", buffering=0) as file:
-                    write(file, self._mib)
-                    with self._measure("upload", mount):
-                        file.close()
-                        wait_until(lambda key=name: lab.sizes(bucket, key), "an object", 0.1)
-                        wait_for_state(path, b"durable")
+        with self._node("store", "a", *options) as mount:
+            for name, *_ in self._each_round(mount):
+                with self._measure("upload to S3", mount, mib=self._mib):
+                    save(path := mount.path / name, self._mib)
+                    wait_until(lambda key=name: lab.sizes(bucket, key), "an object", 0.1)
+                    wait_for_state(path, b"durable")
+                mount.cli("evict", str(path))
+                with self._measure("whole load from S3", mount, mib=self._mib):
+                    load(path, self._mib)
                 delete([path], mount)
                 lab.free(bucket)
+                yield
 
 
-TRANSFERS = ("plain", "replication", "remote", "upload")
+TRANSFERS = ("replication", "remote", "store", "plain", "paced")
+
+
+def in_turns(meters, transfer, rounds):
+    """Yields each meter after each of its rounds that counts."""
+    with contextlib.ExitStack() as stack:
+        turns = [(meter, getattr(meter, transfer)()) for meter in meters]
+        for _, steps in turns:
+            stack.callback(steps.close)
+        for number in range(rounds + 1):
+            for meter, steps in turns:
+                meter.round.clear()
+                next(steps)
+                if number:
+                    yield meter
+            turns.reverse()
+
+
+def as_row(name, unit, samples):
+    ours, *others = (statistics.median(samples[label]) for label in sorted(samples, reverse=True))
+    derived = {"ratio": [ours / others[0]]} if others else {}
+    if unit == "s/GiB" and ours > 0:
+        derived["ceiling, GB/s"] = [2**30 / 1e9 / ours]
+    return Row(name, unit, False, dict(sorted(samples.items(), reverse=True)) | derived)
 
 
 @click.command(help=__doc__)
-@click.option(
-    "--mib", default=256, show_default=True, help="size of each transfer, a multiple of 8"
-)
+@click.option("--mib", default=528, show_default=True, help=f"size of each of {FILES} files")
 @click.option("--rounds", default=5, show_default=True)
 @click.option("--only", multiple=True, type=click.Choice(TRANSFERS))
+@click.option("--previous", is_flag=True, help="Measure the previous release too, in turns.")
 @json_option
-def main(as_json, mib, rounds, only):
+def main(as_json, mib, rounds, only, previous):
     def run(progress):
+        samples = defaultdict(lambda: defaultdict(list))
         with contextlib.ExitStack() as stack:
             stack.callback(harness.close_all)
-            meter = Meter(stack, mib, rounds)
-            for transfer in only or TRANSFERS:
+            enter_own_network()
+            lab, commits = Lab(stack), [None, PREVIOUS] if previous else [None]
+            meters = [Meter(lab, commit, mib) for commit in commits]
+            for transfer in sorted({*only} or TRANSFERS, key=TRANSFERS.index):
                 progress(transfer)
-                getattr(meter, transfer)()
-        rows = [Row(name, "s/GiB", False, dict(clocks)) for name, clocks in meter.samples.items()]
+                if transfer == "paced":
+                    limit_ports([meter.limited_port for meter in meters], LINK_MB_S)
+                for meter in in_turns(meters, transfer, rounds):
+                    for row, value in meter.round.items():
+                        samples[row][meter.label].append(value)
+        rows = [as_row(*row, values) for row, values in samples.items()]
         return BenchReport(describe_machine(), {}, rows, [])
 
     run_and_print(run, as_json)

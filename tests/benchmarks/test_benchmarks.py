@@ -169,6 +169,17 @@ def test_databases() -> None:
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.services
+def test_serial_seconds() -> None:
+    command = [sys.executable, *"-m tests.benchmarks.serial --mib 24 --rounds 1".split()]
+    output = subprocess.check_output([*command, "--json"], cwd=harness.REPO_ROOT, timeout=200)
+    rows = json.loads(output)["rows"]
+    assert sum(row["unit"] == "s/GiB" for row in rows) == 10
+    assert all(len(row["samples"]["ckptfs"]) == 1 for row in rows)
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.services
 def test_between_nodes() -> None:
     command = [sys.executable, *"-m tests.benchmarks.between_nodes --mib 56 --rounds 1".split()]
     output = subprocess.check_output([*command, "--json"], cwd=harness.REPO_ROOT, timeout=200)

@@ -37,9 +37,16 @@ def test_results_replace_their_own_figures_and_no_prose():
 
 def test_the_readme_names_the_best_rival_for_each_store():
     def result(ours_s):
-        samples = {"ckptfs": [ours_s], "plain lane": [1], "JuiceFS": [4], "rclone": [2], "s3fs": []}
+        samples = {"ckptfs": [ours_s], "plain lane": [5], "JuiceFS": [4], "rclone": [2], "s3fs": []}
         return Result([Row(name, "s", False, samples) for _, name, _ in page.RIVAL_HEADLINES])
 
-    text = page.beside_rivals({"race": result(3), "ranks": result(3), "ranks_limited": result(1)})
-    assert text.count("| 3.00 s | **2.00 s** (rclone) |") == 6
-    assert text.count("| **1.00 s** | 2.00 s (rclone) |") == 4
+    text = page.beside_rivals(
+        {
+            "kill": result(3),
+            "ranks": result(3),
+            "kill_limited": result(1),
+            "ranks_limited": result(1),
+        }
+    )
+    cells = "| 3.00 s | 5.00 s | **2.00 s** (rclone) | **1.00 s** | 5.00 s | 2.00 s (rclone) |"
+    assert text.count(cells) == 6

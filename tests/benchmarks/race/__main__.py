@@ -37,6 +37,14 @@ def one_file(job, start):
         yield from _failures(job, start, system)
 
 
+def one_kill(job, start):
+    """Like `one_file`, with only the rows of the README."""
+    system = start()
+    yield measures.SMALL_STALL, job.save(system, "small", "small", system.is_durable)[0]
+    job.save(system, "file", "large", system.is_safe)
+    yield measures.MOUNTED, _lose_writer_s(job, system, measures.MOUNTED)
+
+
 def _failures(job, start, system):
     """A rival has nothing left to do when its file is safe, so its first save serves for all failures."""
     for row in (measures.SILENT, measures.KILLED, measures.MOUNTED):
@@ -45,10 +53,17 @@ def _failures(job, start, system):
             job.save(system, "file", "large", system.is_safe)
         else:
             job.prepare_load()
-        spare = system.spare() if row == measures.MOUNTED else None
-        began_s = time.monotonic()
-        system.writer.signal(signal.SIGSTOP if row == measures.SILENT else signal.SIGKILL)
-        yield row, job.loaded_at_s(spare or system.add(), "file", "large") - began_s
+        yield row, _lose_writer_s(job, system, row)
+
+
+def _lose_writer_s(job, system, row):
+    spare = system.spare() if row == measures.MOUNTED else None
+    began_s = time.monotonic()
+    system.writer.signal(signal.SIGSTOP if row == measures.SILENT else signal.SIGKILL)
+    return job.loaded_at_s(spare or system.add(), "file", "large") - began_s
+
+
+ONE_FILE = {"file": one_file, "kill": one_kill}
 
 
 def save_and_load(job, system, form, directory):
@@ -76,7 +91,7 @@ def _start(stack, kind, lab):
 
 def measure(lab, job, names, workload, rounds, progress):
     """The systems take turns. For a series they stay mounted, and round 0 warms them up."""
-    samples, is_series = {}, workload != "file"
+    samples, is_series = {}, workload not in ONE_FILE
     with contextlib.ExitStack() as mounts:
         stacks = {name: mounts.enter_context(contextlib.ExitStack()) for name in names}
         starts = {
@@ -92,7 +107,7 @@ def measure(lab, job, names, workload, rounds, progress):
                     )
                 else:
                     with stacks[name]:
-                        rows = list(one_file(job, starts[name]))
+                        rows = list(ONE_FILE[workload](job, starts[name]))
                 for row, value in rows if number else ():
                     samples.setdefault(row, {each: [] for each in names})[name].append(value)
     order = samples if is_series else filter(samples.__contains__, measures.ONE_FILE)
@@ -101,7 +116,7 @@ def measure(lab, job, names, workload, rounds, progress):
 
 @click.command(help=__doc__)
 @click.option(
-    "--workload", default="file", show_default=True, type=click.Choice(["file", "ranks", "zarr"])
+    "--workload", default="file", show_default=True, type=click.Choice([*ONE_FILE, "ranks", "zarr"])
 )
 @click.option("--mib", default=256, show_default=True, help="size of a checkpoint")
 @click.option("--files", default=500, show_default=True, help="number of small files, of 16 KiB")
@@ -111,7 +126,7 @@ def measure(lab, job, names, workload, rounds, progress):
 @click.option("--also", multiple=True, type=click.Choice(list(SYSTEMS)))
 @json_option
 def main(as_json, workload, mib, files, rounds, store_mb_s, only, also):
-    formats = ("file", "small") if workload == "file" else (workload,)
+    formats = ("file", "small") if workload in ONE_FILE else (workload,)
     wanted = only or ("ckptfs", *also, "JuiceFS", "rclone")
     names = [name for name in wanted if all(map(shutil.which, SYSTEMS[name].programs))]
     notes = [f"{name} is not installed" for name in wanted if name not in names]

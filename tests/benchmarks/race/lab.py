@@ -82,17 +82,21 @@ class Machine:
             harness.detach(point)
 
 
-def _enter_own_network():
+def enter_own_network():
     """Gives this thread and its children a loopback device that no other program uses."""
     if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET):
         raise OSError(ctypes.get_errno(), "cannot create a network namespace")
     subprocess.run("ip link set lo up".split(), check=True)
 
 
-def _limit_port(port, mb_s):
+def limit_ports(ports, mb_s):
+    """Limits all traffic of these ports together."""
     rules = f"""
         qdisc add dev lo root handle 1: htb
         class add dev lo parent 1: classid 1:1 htb rate {8 * mb_s}mbit burst 1m cburst 1m quantum 65536
+    """
+    for port in ports:
+        rules += f"""
         filter add dev lo parent 1: protocol ip u32 match ip sport {port} 0xffff flowid 1:1
         filter add dev lo parent 1: protocol ip u32 match ip dport {port} 0xffff flowid 1:1
     """
@@ -104,7 +108,7 @@ class Lab:
 
     def __init__(self, stack, store_mb_s=0):
         if store_mb_s:
-            _enter_own_network()
+            enter_own_network()
         base = harness.session_base()
         self.certificates = base / "certificates"
         make_authority(self.certificates, 1)
@@ -117,7 +121,7 @@ class Lab:
         self.etcd = stack.enter_context(contextlib.closing(etcd))
         self.rgw = stack.enter_context(contextlib.closing(Rgw.start(base / "rgw", server)))
         if store_mb_s:
-            _limit_port(self.rgw.tls_port, store_mb_s)
+            limit_ports([self.rgw.tls_port], store_mb_s)
         self.endpoint = f"https://127.0.0.1:{self.rgw.tls_port}"
         trust = dict.fromkeys(("SSL_CERT_FILE", "CURL_CA_BUNDLE"), str(self.authority))
         self.env = self.rgw.credentials_env() | trust | {"AWS_CA_BUNDLE": "", "no_proxy": "*"}
