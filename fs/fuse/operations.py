@@ -32,6 +32,8 @@ from fs.types import BLOCK_BYTES, NAME_MAX_BYTES, Attr, Change, Op
 log = logging.getLogger(__name__)
 
 BLOCK_SIZE_BYTES = 4096
+# Programs size their buffers by st_blksize. Only writers get large ones: a reader would fill one after each seek.
+WRITE_BUFFER_BYTES = 1 << 20
 DOT_COOKIE = 1
 DOTDOT_COOKIE = 2
 _FULL = (errno.ENOSPC, errno.EFBIG, errno.EDQUOT)
@@ -120,6 +122,8 @@ class FuseOps(pyfuse3.Operations):
             # else the kernel asks for each directory of a path again, to check permissions
             entry.attr_timeout = self._vfs.shared.valid_s(attr.ino)
         entry.st_blksize = BLOCK_SIZE_BYTES
+        if stat.S_ISREG(attr.mode) and not attr.size:
+            entry.st_blksize = WRITE_BUFFER_BYTES
         entry.st_ino = attr.ino
         entry.st_mode = attr.mode
         entry.st_nlink = attr.nlink
