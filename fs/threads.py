@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import mmap
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from typing import TypeVar, TypeVarTuple
@@ -111,6 +112,11 @@ async def run_in_thread(
             return results.pop()
         _log_shortage()
         await trio.sleep(RETRY_S)
+
+
+def untouched_buffer(size_bytes: int) -> memoryview:
+    """Returns a buffer that takes memory only where it is used. A bytearray would be cleared under the GIL."""
+    return memoryview(mmap.mmap(-1, size_bytes, mmap.MAP_PRIVATE))
 
 
 def _log_shortage() -> None:

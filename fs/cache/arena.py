@@ -83,6 +83,7 @@ class Arena:
         self._watches: dict[Watch, int] = {}
         self.reserved_bytes = 0
         self.replicas: dict[int, int] = {}  # inode -> size of each replica that is being received
+        self.drafts: set[int] = set()  # descriptors of files without a name, which count as used
         self._limit_bytes = size_bytes
         self._credit_bytes = 0  # see admit
         (root / DATA).mkdir(mode=0o700, exist_ok=True)
@@ -136,6 +137,11 @@ class Arena:
         """Creates a file without a name and returns a descriptor. Closing the descriptor frees the memory."""
         flags = os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC
         return os.open(".", flags, 0o600, dir_fd=self._data_fd)
+
+    def give_name(self, fd: int, ino: int) -> None:
+        """Makes a file from `new_unnamed` the backing file of *ino*."""
+        self.remove(ino)
+        os.link(f"/proc/self/fd/{fd}", str(ino), dst_dir_fd=self._data_fd)
 
     def stat(self, ino: int) -> os.stat_result:
         """Returns size, blocks and times of the backing file."""
@@ -275,7 +281,9 @@ class Arena:
     def _measure_used_bytes(self) -> int:
         held = (entry.stat(follow_symlinks=False) for entry in os.scandir(self.root / HELD))
         retired_bytes = sum(each.st_blocks * BLOCK_BYTES for each in held if each.st_nlink == 1)
-        return retired_bytes + sum(self.allocated_bytes(ino) for ino in self.inodes())
+        drafts = map(os.fstat, self.drafts)
+        draft_bytes = sum(each.st_blocks * BLOCK_BYTES for each in drafts if not each.st_nlink)
+        return retired_bytes + draft_bytes + sum(self.allocated_bytes(ino) for ino in self.inodes())
 
 
 def fallocate(fd: int, mode: int, offset: int, length: int) -> None:

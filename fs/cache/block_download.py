@@ -35,6 +35,7 @@ from fs.cache.partial_file import RANGE_BYTES, PartialFile
 from fs.cache.read_buffer import ReadBuffer
 from fs.cache.replica_reader import (
     BAD_ATTEMPTS,
+    FoundBlock,
     ReplicaReader,
     Unreadable,
 )
@@ -49,7 +50,7 @@ log = logging.getLogger("ckptfs.fetch")
 CORRUPT_WAIT_S = 0.2  # the writer may be about to publish a new version
 # Blocks from nodes that are still reading the file arrive one after the other. If they all arrived at the same time,
 # the next node in the chain could not start before.
-SHARED_REQUESTS = 1
+TRANSFERS_PER_SHARED = 8  # a larger node has a faster link, which one request does not fill
 LOCK_WAIT_S = 0.003  # about the time of one pwrite of a range
 
 
@@ -112,14 +113,14 @@ class BlockDownloader:
         self._options = options
         self._room = room
         self.concurrency = options.fetch_concurrency
-        self._shared_slots = RequestSlots(SHARED_REQUESTS)
+        self._shared_slots = RequestSlots(max(1, self.concurrency // TRANSFERS_PER_SHARED))
         self._buffers: dict[int, list[Buffer]] = {RANGE_BYTES: [], WINDOW_BYTES: []}
 
     def free_buffers(self) -> None:
         for spare in self._buffers.values():
             spare.clear()
 
-    def _take_buffer(self, block_bytes: int, size_bytes: int) -> Buffer:
+    def take_buffer(self, block_bytes: int, size_bytes: int) -> Buffer:
         """Returns a shared buffer of *size_bytes*; for a small block, a private one of the block's size."""
         if block_bytes < min(MIN_MOVED_BYTES, size_bytes):
             return bytearray(block_bytes)
@@ -128,7 +129,7 @@ class BlockDownloader:
         except IndexError:
             return new_buffer(size_bytes)
 
-    def _return_buffer(self, buffer: Buffer) -> None:
+    def return_buffer(self, buffer: Buffer) -> None:
         if len(buffer) in self._buffers:
             self._buffers[len(buffer)].append(buffer)
 
@@ -136,21 +137,45 @@ class BlockDownloader:
         """Writes a block while it arrives, and returns its checksum. None: it needs a buffer."""
         if length > RANGE_BYTES or not found.key.startswith(REPLICA_PREFIX):
             return None
-        window = self._take_buffer(length, WINDOW_BYTES)
+        window = self.take_buffer(length, WINDOW_BYTES)
         digest = block.try_receive(
             cast(ReplicaStreamer, self._store), found.key, memoryview(window)
         )
-        self._return_buffer(window)
+        self.return_buffer(window)
         return digest
 
-    async def download(self, file: PartialFile, block: int) -> None:
+    async def name_nodes(self, file: PartialFile, blocks: range) -> int:
+        """Asks the finder about blocks, unless it has answered. Returns how many of the first have one source."""
+        named, finder = file.named, self._options.finder
+        if finder is None or file.digests is None:
+            return len(blocks)
+
+        def count_alike() -> int:
+            first = named.get(blocks.start, "")
+            return len([*itertools.takewhile(lambda block: named.get(block, "") == first, blocks)])
+
+        if blocks.start not in named:
+            offset = file.extent(blocks.start)[0]
+            nodes = await finder.name_nodes(
+                file.ino, file.version, file.size, offset, count_alike()
+            )
+            named.update(zip(blocks, nodes, strict=False))
+        return count_alike()
+
+    async def find(self, file: PartialFile, block: int) -> FoundBlock | None:
+        """Returns the copy of the node that was named for a block, if it has the block."""
+        node, finder = file.named.get(block), self._options.finder
+        if node is None or finder is None:
+            return None
+        return await finder.find(file.ino, file.version, file.size, file.extent(block)[0], node)
+
+    def reader_for(self, file: PartialFile, first: FoundBlock | None) -> ReplicaReader:
+        return file.source.for_block(first, self._shared_slots)
+
+    async def download(self, file: PartialFile, block: int, source: ReplicaReader) -> None:
         """Downloads a block until its checksum is right. Raises Unreadable."""
         offset, length = file.extent(block)
         expected = None if file.digests is None else file.digests.block(block)
-        first, finder = None, self._options.finder
-        if finder is not None and expected is not None:
-            first = await finder.find(file.ino, file.version, file.size, offset)
-        source = file.source.for_block(first, self._shared_slots)
         for attempt in itertools.count(1):
             arena_bytes = 0 if file.is_buffered or file.is_on_disk else length
             if arena_bytes:
@@ -201,7 +226,7 @@ class BlockDownloader:
                 return None
             if digest := self._try_stream(stream, length, found):
                 return digest
-            buffer = self._take_buffer(length, RANGE_BYTES)
+            buffer = self.take_buffer(length, RANGE_BYTES)
             view = memoryview(buffer)[: offset + length - start]
             self._store.read_into(found.key, start, view, found.etag)
             return buffer
@@ -218,7 +243,7 @@ class BlockDownloader:
                 if file.digests is not None:
                     checksum.add(fd, start, view)
             finally:
-                self._return_buffer(answer)
+                self.return_buffer(answer)
                 os.close(fd)
 
         async def download_some() -> None:

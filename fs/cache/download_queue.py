@@ -5,6 +5,8 @@ Invariants:
   ahead. Each block is downloaded once, however many readers wait for it. A reader that stops waiting does not
   cancel the download.
 - The file with the fewest running downloads is next, so a file on a slow node does not keep all requests.
+- Queued neighbours are downloaded as one run (fs.cache.run_download). Runs from the store leave no request unused.
+- A reader that jumps into a run does not wait for the blocks before its own: the run ends there.
 """
 
 from __future__ import annotations
@@ -13,34 +15,51 @@ import contextlib
 import errno
 import logging
 from collections.abc import Iterable
+from functools import partial
 
 import trio
 
+from fs.cache.arena import Arena
 from fs.cache.block_download import BlockDownloader, NoRoom
+from fs.cache.block_run import BlockRun
 from fs.cache.partial_file import RANGE_BYTES, PartialFile, PartialFiles
 from fs.cache.read_buffer import ReadBuffer
 from fs.cache.replica_reader import (
     Unreadable,
 )
+from fs.cache.run_download import RunDownload
 from fs.errors import FsError
+from fs.storage.base import RangeReader
 
 log = logging.getLogger("ckptfs.fetch")
 
 FAILED_KEPT_S = 2.0  # the kernel repeats reads that failed in its readahead
+MAX_RUN_BLOCKS = 32
+NODE_RUN_BLOCKS = 4  # at least: a node sends them in the time that the store needs for one
+NEAR_BLOCKS = 2  # a sequential reader waits for the arriving block of a run, or for the next
+AHEAD_STEPS = 4  # readahead advances by this part of its depth, so that its blocks form runs
 
 
 class DownloadQueue:
     """Starts the blocks that readers wait for at once, and readahead while requests are free."""
 
     def __init__(
-        self, files: PartialFiles, downloader: BlockDownloader, buffer: ReadBuffer
+        self,
+        arena: Arena,
+        store: RangeReader,
+        files: PartialFiles,
+        downloader: BlockDownloader,
+        buffer: ReadBuffer,
     ) -> None:
+        self._arena = arena
+        self._store = store
         self._buffer = buffer
         self._files = files
         self._downloader = downloader
         self._concurrency = downloader.concurrency
         self._queue: dict[PartialFile, dict[int, None]] = {}  # blocks to fetch ahead, in this order
         self._running_requests = 0
+        self._runs: set[BlockRun] = set()
         self.nursery: trio.Nursery | None = None
         self.fetched_bytes = 0
 
@@ -60,7 +79,10 @@ class DownloadQueue:
             file.used_s[block] = now_s
         if file.is_buffered:
             self._buffer.note_read(file, blocks, offset + size)
-        end = min(file.size, offset + size + file.streams.note(offset, size, file.ahead_bytes))
+        ahead_bytes = file.streams.note(offset, size, file.ahead_bytes)
+        end = min(file.size, offset + size + ahead_bytes)
+        if end < file.size and (step := ahead_bytes // AHEAD_STEPS // RANGE_BYTES) > 1:
+            end -= end % (step * RANGE_BYTES)
         if end > offset + size:
             self.fetch_ahead(file, file.blocks(offset + size, end - offset - size))
 
@@ -71,20 +93,32 @@ class DownloadQueue:
         self._start_queued()
 
     def stop_readahead(self, file: PartialFile) -> None:
+        """Ends the downloads of a file after the blocks that are arriving or awaited."""
+        for run in file.runs:
+            self._cut(file, run, max([run.arriving, *run.awaited]) + 1)
         self._queue.pop(file, None)
 
     def _start_queued(self) -> None:
         while self._queue and self._running_requests < self._concurrency:
             file = min(self._queue, key=lambda each: len(each.downloads))
             with contextlib.suppress(FsError):  # its download has just failed
-                self.start_download(file, next(iter(self._queue[file])))
+                self._start(file, next(iter(self._queue[file])), may_run=True)
 
     def start_download(self, file: PartialFile, block: int) -> None:
-        """Starts to download a block, unless that is running. Raises the error of a download that just failed."""
+        """Gets a block for a reader as soon as possible. Raises the error of a download that just failed."""
+        if block in file.downloads and not file.is_closed:
+            run = file.run_of(block)
+            run.note_waiter(block)
+            if block >= run.arriving + NEAR_BLOCKS:
+                self._cut(file, run, block)
+        self._start(file, block, may_run=False)
+
+    def _start(self, file: PartialFile, block: int, *, may_run: bool) -> None:
+        """Starts to download a block, unless that is running. *may_run*: queued neighbours may follow it."""
         queued = self._queue.get(file, {})
         queued.pop(block, None)
         if file.is_closed or not queued:
-            self.stop_readahead(file)
+            self._queue.pop(file, None)
         if file.is_closed or file.valid[block] or block in file.downloads:
             return
         failed_s, failure = file.failed.get(block, (0.0, None))
@@ -96,48 +130,124 @@ class DownloadQueue:
             return  # only readahead: a reader has reserved its blocks
         if self.nursery is None:
             raise FsError(errno.EIO, "cannot download before the worker has started")
-        file.downloads[block] = trio.Event()
+        run = BlockRun(block, 1)
+        most = self._longest_run(file) if may_run and block + 1 in queued else 1
+        while run.end < block + most and run.end in queued:
+            del queued[run.end]
+            run.end += 1
+        if not queued:
+            self._queue.pop(file, None)
+        file.downloads.update({each: trio.Event() for each in range(block, run.end)})
+        file.runs.add(run)
+        self._runs.add(run)
         self._running_requests += self._request_count(file, block)
-        self.nursery.start_soon(self._download, file, block)
+        self.nursery.start_soon(self._download, file, run)
+
+    def _longest_run(self, file: PartialFile) -> int:
+        """Returns how many blocks the next run of a file may have."""
+        if file.is_buffered or file.is_on_disk or file.block_bytes != RANGE_BYTES:
+            return 1
+        if file.failed or file.is_displaced or self._running_requests >= self._concurrency:
+            return 1
+        wanted = (
+            1 + sum(map(len, self._queue.values())) + sum(run.end - run.next for run in self._runs)
+        )
+        # all runs together take at most half of the free space, so none has to make room
+        fitting = self._arena.space().free_bytes // RANGE_BYTES // (2 * self._concurrency)
+        share = -(-wanted // self._concurrency)
+        if file.comes_from_nodes:  # half of the requests fill the link
+            share = max(NODE_RUN_BLOCKS, -(-2 * max(wanted, file.count) // self._concurrency))
+        return min(MAX_RUN_BLOCKS, share, fitting)
+
+    def _cut(self, file: PartialFile, run: BlockRun, end: int) -> None:
+        """Returns the blocks of a run from *end* on to the head of the queue."""
+        if rest := run.cut(end):
+            for block in rest:
+                file.downloads.pop(block).set()
+            self._queue[file] = dict.fromkeys(rest) | self._queue.get(file, {})
 
     def _request_count(self, file: PartialFile, block: int) -> int:
         return min(self._concurrency, -(-file.extent(block)[1] // RANGE_BYTES))
 
-    async def fetch_block(self, file: PartialFile, block: int, deadline_s: float) -> None:
-        """Returns when the block is cached or the file is closed. Raises Unreadable."""
+    async def fetch_block(
+        self, file: PartialFile, block: int, deadline_s: float, *, is_read: bool = True
+    ) -> None:
+        """Returns when the block is cached or the file is closed. *is_read*: a reader waits. Raises Unreadable."""
         while not file.is_closed and not file.valid[block]:
-            self.start_download(file, block)
+            if is_read:
+                self.start_download(file, block)
+            else:
+                self._start(file, block, may_run=True)
             await file.downloads[block].wait()
             _, failure = file.failed.get(block, (0.0, None))
             if failure and not failure.final and trio.current_time() < deadline_s - FAILED_KEPT_S:
                 # the download hit the deadline of an earlier reader; this reader still has time
                 del file.failed[block]
 
-    async def _download(self, file: PartialFile, block: int) -> None:
-        """Downloads a block, records the result and wakes the readers."""
-        file.failed.pop(block, None)
+    async def _download(self, file: PartialFile, run: BlockRun) -> None:
+        """Downloads a run or its first blocks, records the result and wakes the readers."""
+        requests, failure = self._request_count(file, run.next), None
+        file.failed.pop(run.next, None)
         try:
-            await self._downloader.download(file, block)
-            await self._files.write_back(file)
-            if not file.is_closed:
-                file.used_s[block] = trio.current_time()
-                file.valid[block] = 1
-                self.fetched_bytes += file.extent(block)[1]
-                if file.is_buffered:
-                    self._buffer.note_arrival(file, block)
-                elif 0 not in file.valid:
-                    self._files.complete(file)
+            await self._download_blocks(file, run)
         except Unreadable as error:
-            file.failed[block] = trio.current_time(), error
+            failure = error
         except Exception as error:
             log.exception(
-                "cannot download block %d of inode %d; reads fail with EIO", block, file.ino
+                "cannot download block %d of inode %d; reads fail with EIO", run.next, file.ino
             )
             failure = Unreadable(f"{type(error).__name__}: {error}", final=True)
-            file.failed[block] = trio.current_time(), failure
         finally:
-            self._running_requests -= self._request_count(file, block)
-            file.downloads.pop(block).set()
-            self._start_queued()
-            if not self._running_requests:
-                self._downloader.free_buffers()
+            if failure is not None and run.next < run.end:
+                file.failed[run.next] = trio.current_time(), failure
+                _advance(file, run)
+            self._cut(file, run, run.next)
+            file.runs.remove(run)
+            self._runs.remove(run)
+            self._running_requests -= requests
+        self._start_queued()
+        if not self._running_requests:
+            self._downloader.free_buffers()
+
+    async def _download_blocks(self, file: PartialFile, run: BlockRun) -> None:
+        downloader, publish = self._downloader, partial(self._publish, file, run)
+        count = await downloader.name_nodes(file, range(run.next, run.end))
+        self._cut(file, run, run.next + count)
+        self._start_queued()
+        while run.next < run.end and not file.is_closed:
+            first = await downloader.find(file, run.next)
+            source = downloader.reader_for(file, first)
+            # a node that is still downloading passes on one block after the other
+            if run.end - run.next > 1 and not (first and first.is_downloading):
+                if found := source.copy_for_run():
+                    download = RunDownload(self._arena, file, run, source, found)
+                    if await download.run(self._store, downloader, publish):
+                        return
+                self._cut(file, run, run.next + 1)
+                self._start_queued()
+            if run.next < run.end and not file.is_closed:
+                await downloader.download(file, run.next, source)
+                await self._files.write_back(file)
+                publish(run.next + 1)
+
+    def _publish(self, file: PartialFile, run: BlockRun, end: int) -> None:
+        """Lets readers have the blocks of a run before *end*, which are verified."""
+        if file.is_closed:
+            return
+        now_s = trio.current_time()
+        for block in range(run.next, end):
+            file.used_s[block] = now_s
+            file.valid[block] = 1
+            self.fetched_bytes += file.extent(block)[1]
+            if file.is_buffered:
+                self._buffer.note_arrival(file, block)
+            _advance(file, run)
+        if not file.is_buffered and 0 not in file.valid:
+            self._files.complete(file)
+
+
+def _advance(file: PartialFile, run: BlockRun) -> None:
+    """Ends the download of the next block of a run, and wakes its readers."""
+    file.named.pop(run.next, None)
+    file.downloads.pop(run.next).set()
+    run.next += 1

@@ -22,7 +22,7 @@ from fs.cache.download_queue import DownloadQueue
 from fs.cache.hedged_request import CopyRequest, RequestSlots, SlotsBySource
 from fs.cache.open_files import OpenFiles
 from fs.cache.options import CacheOptions, CacheOwner
-from fs.cache.partial_file import PartialFile, PartialFiles
+from fs.cache.partial_file import AHEAD_BYTES, Guess, PartialFile, PartialFiles
 from fs.cache.piece_finder import PieceFinder
 from fs.cache.read_buffer import BUFFER_BYTES, ReadBuffer
 from fs.cache.replica_reader import (
@@ -43,6 +43,8 @@ log = logging.getLogger("ckptfs.fetch")
 
 PEEKS = 16  # concurrent short reads, in addition to the downloads
 PEEK_S = 5.0
+LENT_BLOCKS = 3  # behind those of a read, so that its threads ask less often
+LOAD_CHECK_S = 0.5
 
 Progress = Callable[[int, int], None]
 
@@ -88,7 +90,7 @@ class Fetcher:
         downloader = BlockDownloader(self._arena, store, options, room)
         self._files = PartialFiles(index, open_files, downloader.concurrency)
         self._buffer = ReadBuffer(self._arena)
-        self._downloads = DownloadQueue(self._files, downloader, self._buffer)
+        self._downloads = DownloadQueue(self._arena, store, self._files, downloader, self._buffer)
         self.drop_blocks, self.lend = self._files.drop_blocks, self._files.lend
         self.await_block, self.drop = self._files.await_block, self._files.drop
         self.drop_on_disk, self.missing_bytes = self._files.drop_on_disk, self._files.missing_bytes
@@ -139,6 +141,10 @@ class Fetcher:
         file = self._files.get(ino)
         if file is None or file.overflow is not None or offset + size > file.size:
             return None
+        if file.is_small and file.ahead_bytes >= AHEAD_BYTES:  # else the arena may need them back
+            after = file.blocks(offset, size).stop
+            after += len(file.valid[after : after + LENT_BLOCKS].partition(b"\0")[0])
+            size = min(file.size, after * file.block_bytes) - offset
         fd = held.enter_context(self.lend(ino, file.version, offset, size))
         if fd is None:
             held.close()
@@ -233,12 +239,45 @@ class Fetcher:
                 self._downloads.fetch_ahead(file, range(file.count))
                 for block in range(file.count):
                     deadline_s = trio.current_time() + self._options.read_timeout_s
-                    await self._downloads.fetch_block(file, block, deadline_s)
+                    await self._downloads.fetch_block(file, block, deadline_s, is_read=False)
                     if progress is not None:
                         cached_bytes = file.valid.count(1) * file.block_bytes
                         progress(min(cached_bytes, file.size), file.size)
             finally:
                 file.full_requests -= 1
+
+    async def try_load(self, ino: int, least_bytes_s: float) -> None:
+        """Downloads an open file into RAM as readahead would, while this node receives *least_bytes_s*.
+
+        A failure is left to the first read.
+        """
+        try:
+            file = await self._file(ino)
+        except FsError:
+            return
+        if file is None or file.is_on_disk or not file.is_small:
+            return
+        if not await self._room.try_make(self.missing_bytes(), True, False):
+            return
+        self._downloads.fetch_ahead(file, range(file.count))
+        try:
+            while not (file.is_closed or file.failed):
+                due_bytes = self.fetched_bytes + least_bytes_s * LOAD_CHECK_S
+                with trio.move_on_after(LOAD_CHECK_S):
+                    await file.closed.wait()
+                if self.fetched_bytes < due_bytes:
+                    return
+        finally:
+            if not file.full_requests:
+                self._downloads.stop_readahead(file)
+
+    async def adopt(self, ino: int, guess: Guess) -> None:
+        """Caches the pieces of *guess* that match a file's checksums, unless it is partly cached. Raises OSError."""
+        await self._file(ino, guess)
+
+    def count_fetched(self, size_bytes: int) -> None:
+        """Counts a download by another part, which eviction would otherwise take for a program's writes."""
+        self._downloads.fetched_bytes += size_bytes
 
     def store(self, attr: Attr, data: bytes) -> None:
         """Caches the verified contents of a small file in RAM, unless it is in use. Raises OSError, FsError."""
@@ -336,7 +375,7 @@ class Fetcher:
 
     # one file
 
-    async def _file(self, ino: int) -> PartialFile | None:
+    async def _file(self, ino: int, guess: Guess | None = None) -> PartialFile | None:
         """Returns the state of a partly cached file. None if it is completely cached."""
         while (file := self._files.get(ino)) is None:
             attr = self.attr(ino)
@@ -349,7 +388,8 @@ class Fetcher:
                 continue
             opening = self._opening[ino] = trio.Event()
             try:
-                await self._open(attr)
+                await self._open(attr, guess)
+                guess = None
             finally:
                 del self._opening[ino]
                 opening.set()
@@ -374,7 +414,7 @@ class Fetcher:
     def _count_corrupt(self) -> None:
         self.wrong_answers += 1
 
-    async def _open(self, attr: Attr) -> None:
+    async def _open(self, attr: Attr, guess: Guess | None) -> None:
         """Gets the checksums of a file and creates its backing file, into which blocks can then be downloaded."""
         source = self._source(attr, self._slots)
         digests = None
@@ -386,15 +426,20 @@ class Fetcher:
                     digests = await self._pieces.refine(attr, source, digests)
             except Superseded:
                 return
-        if self._arena.disk is None or self._owner.is_replicated_log(attr.ino):
-            self._add(attr, source, digests, None)
+        if guess or self._arena.disk is None or self._owner.is_replicated_log(attr.ino):
+            self._add(attr, source, digests, None, guess)
             return
         is_replica = attr.ino in self._arena.replicas
         async with self._arena.new_on_disk(attr.size, is_replica=is_replica) as on_disk:
             self._add(attr, source, digests, on_disk)
 
     def _add(
-        self, attr: Attr, source: ReplicaReader, digests: Digests | None, on_disk: str | None
+        self,
+        attr: Attr,
+        source: ReplicaReader,
+        digests: Digests | None,
+        on_disk: str | None,
+        guess: Guess | None = None,
     ) -> None:
         now = self._index.attr(attr.ino)
         if now is None or now.cached or now.version != attr.version or self._is_freed(now):
@@ -404,4 +449,7 @@ class Fetcher:
                 f"inode {attr.ino}: the stored checksums belong to a file of another length",
                 final=True,
             )
-        self._files.add(now, source, digests, on_disk)
+        if guess is not None and digests is not None:
+            self._files.adopt(now, source, digests, guess)
+        else:
+            self._files.add(now, source, digests, on_disk)

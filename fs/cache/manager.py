@@ -15,6 +15,7 @@ from fs.cache.open_files import OpenFiles
 from fs.cache.options import CacheOptions, CacheOwner
 from fs.cache.replica_reader import ReplicaIndex
 from fs.cache.spill import Spiller
+from fs.cache.whole_loads import WholeLoads
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
 from fs.storage.base import RangeReader
@@ -43,6 +44,7 @@ class CacheManager:
 
         room = ArenaRoom(make_room, try_make_room)
         self.fetcher = Fetcher(index, open_files, objects, store, owner, options, room)
+        self.loads = WholeLoads(open_files, paths, self.fetcher, owner, options.program_of)
         self.evictor = Evictor(index, open_files, objects, self.fetcher, owner, options)
         self._places = open_files.arena.places
         self.spiller = None

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import NamedTuple
 
 from fs.cache.eviction_policy import EvictionClass
 from fs.cache.replica_reader import BlockFinder, CopyRank
 from fs.metadata.catalog import no_fault
 from fs.metadata.object_table import StoredObject
-from fs.types import Attr, Fault
+from fs.types import Attr, Fault, Op
 
 
 class CacheOwner:
@@ -65,6 +65,7 @@ class CacheOptions(NamedTuple):
     - *saves_fit*: writers of files with unknown sizes need not be able to wait.
     - *has_copies*: there is an object store or a cluster. Otherwise the cache only serves the local disk.
     - *hold*: asks other nodes to keep the version of a file that is being opened. Raises FsError ESTALE.
+    - *program_of*: see fs.cache.whole_loads.
     """
 
     fetch_concurrency: int = 8
@@ -77,3 +78,4 @@ class CacheOptions(NamedTuple):
     saves_fit: bool = False
     has_copies: bool = True
     hold: Callable[[Attr], Awaitable[None]] | None = None
+    program_of: Callable[[Op], Hashable | None] = lambda op: None

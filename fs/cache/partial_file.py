@@ -13,14 +13,17 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import threading
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
 
 import trio
 
 from fs.cache.arena import data_name
+from fs.cache.block_run import BlockRun
 from fs.cache.open_files import OpenFiles
 from fs.cache.readahead import ReadaheadStreams
 from fs.cache.replica_reader import (
@@ -29,12 +32,20 @@ from fs.cache.replica_reader import (
 )
 from fs.metadata.database import Index
 from fs.storage.checksums import MIN_BLOCK_BYTES, Digests
+from fs.storage.piece_tables import REPLICA_PREFIX
 from fs.syscalls import memfd_create
 from fs.types import Attr
 
 RANGE_BYTES = MIN_BLOCK_BYTES
 AHEAD_BYTES = 128 << 20  # more if that would leave requests unused
 IDLE_FILES_KEPT = 256  # partly cached files that are not open
+
+
+class Guess(NamedTuple):
+    """A file without a name in the arena that may have pieces of a version, and their *checksums* by offset."""
+
+    fd: int
+    checksums: Mapping[int, bytes]
 
 
 class PartialFile:
@@ -70,6 +81,10 @@ class PartialFile:
         self.used_s = [0.0] * self.count  # when each block was last read
         self.pins: Counter[int] = Counter()
         self.downloads: dict[int, trio.Event] = {}
+        self.runs: set[BlockRun] = set()
+        # The finder's answers, until their blocks are tried. Asking twice could make two nodes wait for each other.
+        self.named: dict[int, str | None] = {}
+        self.closed = trio.Event()
         self.failed: dict[int, tuple[float, Unreadable]] = {}
         self.streams = ReadaheadStreams()
         self.full_requests = 0
@@ -85,6 +100,9 @@ class PartialFile:
         self.close_overflow()
         with self._lock:
             self.is_closed = True
+            self.closed.set()
+            for run in self.runs:
+                run.wake()
             for event in self.downloads.values():
                 event.set()  # wakes the readers, which then look at the file again
             os.close(self.fd)
@@ -110,6 +128,11 @@ class PartialFile:
         held_bytes = (self.valid.count(1) + len(self.downloads)) * self.block_bytes
         return held_bytes >= 2 * (self.ahead_bytes + self.block_bytes)
 
+    @functools.cached_property
+    def comes_from_nodes(self) -> bool:
+        found = self.source.copy_for_run()
+        return found is not None and found.key.startswith(REPLICA_PREFIX)
+
     def descriptor(self) -> int | None:
         """Returns a new descriptor for a thread, which closes it. None if the file is closed."""
         with self._lock:
@@ -123,6 +146,10 @@ class PartialFile:
         """Returns the (offset, length) of a block."""
         offset = block * self.block_bytes
         return offset, min(self.block_bytes, self.size - offset)
+
+    def run_of(self, block: int) -> BlockRun:
+        """Returns the run with a block that is being downloaded."""
+        return next(run for run in self.runs if run.next <= block < run.end)
 
     def has(self, blocks: range) -> bool:
         return 0 not in self.valid[blocks.start : blocks.stop]
@@ -158,6 +185,20 @@ class PartialFiles:
         if file.count == 0:
             self.complete(file)
 
+    def adopt(self, attr: Attr, source: ReplicaReader, digests: Digests, guess: Guess) -> None:
+        """Like `add`, with the blocks of *guess* that match *digests*. Raises OSError."""
+        os.ftruncate(guess.fd, attr.size)
+        self._arena.give_name(guess.fd, attr.ino)
+        fd, arena_bytes = self._arena.open(attr.ino), self._arena.space().size_bytes
+        file = PartialFile(attr, source, digests, fd, arena_bytes, self._ahead_bytes)
+        self._files[attr.ino] = file
+        for block in range(file.count):
+            file.valid[block] = guess.checksums.get(block * file.block_bytes) == digests.block(
+                block
+            )
+        if 0 not in file.valid:
+            self.complete(file)
+
     async def write_back(self, file: PartialFile) -> None:
         """Waits until the disk has the new blocks of a file, before they count. Drops the file if that fails."""
         if file.is_on_disk and not file.is_closed:
@@ -190,6 +231,7 @@ class PartialFiles:
         if file is not None and file.version == version and offset < file.size:
             block = offset // file.block_bytes
             if block in file.downloads:
+                file.run_of(block).note_waiter(block)
                 await file.downloads[block].wait()
             if not file.is_closed:
                 return bool(file.valid[block])

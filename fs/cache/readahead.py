@@ -12,6 +12,8 @@ STREAMS_KEPT = 16
 NEAR_BYTES = 2 << 20  # the kernel's own readahead sends requests out of order
 FIRST_BYTES = 8 << 20
 GROWTH = 8
+# Beyond this depth it grows slowly, because the reader of a slice wastes all of it.
+DEEP_BYTES, DEEP_SHARE = 256 << 20, 4
 
 
 class ReadaheadStreams:
@@ -31,4 +33,5 @@ class ReadaheadStreams:
             del self._runs[next(iter(self._runs))]
         if run == size and offset:
             return 0  # the first read of a new stream in the middle of the file: probably random access
-        return max(FIRST_BYTES, min(depth_bytes, run * GROWTH))
+        wanted_bytes = max(min(run * GROWTH, DEEP_BYTES), run // DEEP_SHARE)
+        return max(FIRST_BYTES, min(depth_bytes, wanted_bytes))

@@ -100,8 +100,16 @@ class FoundBlock(NamedTuple):
 class BlockFinder(Protocol):
     """Finds nodes that have cached a block, although they are not in the `ReplicaIndex`."""
 
-    async def find(self, ino: int, version: int, size: int, offset: int) -> FoundBlock | None:
-        """Returns a copy that has the block at *offset*, or None to use those of the `ReplicaIndex`.
+    async def name_nodes(
+        self, ino: int, version: int, size: int, offset: int, count: int
+    ) -> list[str | None]:
+        """Returns the node to read from, for the first one or more of *count* blocks. None: no node has them."""
+        ...
+
+    async def find(
+        self, ino: int, version: int, size: int, offset: int, node: str
+    ) -> FoundBlock | None:
+        """Returns the copy on a named *node* if it has the block at *offset*, or None to use the `ReplicaIndex`.
 
         Waits for a limited time for a node that is just downloading the block.
         """
@@ -165,6 +173,7 @@ class ReplicaReader:
         # the copies that answered since the last corrupt block
         self._used: set[StoredObject] = set()
         self._was_corrupt = False
+        self._slow: set[str] = set()  # keys; the readers of all blocks share them
         self._first: tuple[StoredObject, RequestSlots] | None = None
 
     def for_block(self, first: FoundBlock | None, shared_slots: RequestSlots) -> ReplicaReader:
@@ -203,6 +212,24 @@ class ReplicaReader:
             return None
         unused = (copy for copy in self._copies() if copy not in asked and not self._bad[copy.key])
         return next((copy for copy in unused if rank_of(copy) < rank), None)
+
+    def copy_for_run(self) -> StoredObject | None:
+        """Returns the copy from which to read many blocks at once. None: each block needs its own attempts."""
+        copies = [*(self._first or ())[:1], *self._copies()]
+        prompt = (copy for copy in copies if not self.is_late(copy))
+        return min(prompt, key=lambda copy: copy.key in self._slow, default=None)
+
+    def replace_slow(self, found: StoredObject) -> bool:
+        """Lets runs prefer other copies. Returns whether there is one that has not been slow."""
+        if self._rank_of is None:
+            return False
+        self._slow.add(found.key)
+        other = self.copy_for_run()
+        return other is not None and other.key not in self._slow
+
+    def slots_of(self, found: StoredObject) -> tuple[trio.CapacityLimiter, trio.CapacityLimiter]:
+        """Returns the limiters of the requests to a copy, and of their threads."""
+        return self._slots.of(found), self._slots.threads
 
     def is_late(self, found: StoredObject) -> bool:
         return self._rank_of is not None and self._rank_of(found) is CopyRank.LATE

@@ -16,7 +16,7 @@ import xxhash
 
 from fs.storage.base import StoreError
 
-WINDOW_BYTES = 1 << 20  # a whole record (replicator.transport.records), which saves a copy
+WINDOW_BYTES = 2 << 20  # a whole record (replicator.transport.records), which saves a copy
 
 
 class RangeSink(NamedTuple):
@@ -28,6 +28,11 @@ class RangeSink(NamedTuple):
     size_bytes: int
     window: memoryview
     take: Callable[[int, memoryview], None] = lambda position, data: None
+
+    def part(self, start: int, most_bytes: int) -> RangeSink:
+        """Returns a sink for the bytes from *start* on."""
+        take = (lambda position, data: self.take(start + position, data)) if start else self.take
+        return RangeSink(min(most_bytes, self.size_bytes - start), self.window, take)
 
 
 class ReplicaStreamer(Protocol):
@@ -41,7 +46,7 @@ class Overtaken(Exception):
     """Another call has ended the request."""
 
 
-class _WriteFailed(Exception):
+class WriteFailed(Exception):
     """Carries a local OSError through the client, which would blame it on the other node."""
 
 
@@ -71,7 +76,7 @@ class StreamedBlock:
         except StoreError:
             self._streaming.release()
             raise
-        except _WriteFailed as failure:
+        except WriteFailed as failure:
             raise failure.args[0] from None
         return self._state.digest()
 
@@ -90,4 +95,4 @@ class StreamedBlock:
             try:
                 self._write(data, self._offset + position)
             except OSError as error:
-                raise _WriteFailed(error) from None
+                raise WriteFailed(error) from None

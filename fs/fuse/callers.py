@@ -104,3 +104,12 @@ def is_dying(pid: int) -> bool:
         return False
     pending = [line for line in lines if line.startswith((b"SigPnd:", b"ShdPnd:"))]
     return any(int(line.split()[1], 16) & _SIGKILL_BIT for line in pending)
+
+
+def program_of(pid: int) -> tuple[int, bytes] | None:
+    """Returns the process group and the name of a thread; None if it is unknown."""
+    try:
+        with open(f"/proc/{pid}/comm", "rb") as file:
+            return os.getpgid(pid), file.read()
+    except OSError:
+        return None

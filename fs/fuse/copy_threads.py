@@ -30,7 +30,8 @@ from fs.fuse.permits import Permit, Permits
 from fs.fuse.read_pipe import RangeSender
 from fs.fuse.takeover import ThreadSlot
 
-MAX_THREADS = 8
+MAX_THREADS = 32  # with more, they only wait for the GIL
+FEW_THREADS, CORES_PER_THREAD = 8, 4  # each copies about 1 GB/s without huge pages
 LARGE_BYTES = 128 << 10  # for smaller requests Python takes more time than the copy
 IDLE_S = 0.1  # then unused permits end; with the last one, the threads pause
 RETRY_S = 5.0  # after a thread could not start
@@ -80,7 +81,8 @@ class CopyThreads:
         self._backings = backings
         self._permits = permits
         self._grant = grant
-        self._count = max(2, min(MAX_THREADS, len(os.sched_getaffinity(0))))
+        cores = len(os.sched_getaffinity(0))
+        self._count = max(2, min(cores, FEW_THREADS), min(cores // CORES_PER_THREAD, MAX_THREADS))
         self._limiter = trio.CapacityLimiter(self._count)
         self._copiers: list[_Copier] = []
         self._lock = threading.Lock()  # for the next three
@@ -270,6 +272,7 @@ class CopyThreads:
         opcode, unique, _, offset, size = protocol.TRANSFER.unpack_from(slot.request)
         if opcode == protocol.READ:
             permit.reads.append((offset, size))
+            permit.on_read(size)
             copier.sender.send(unique, permit.fd, offset, size)
         else:
             data, done = protocol.data_of(slot.request), 0

@@ -19,14 +19,15 @@ from fs.types import FH_INO_MASK
 
 WHOLE_FILE = range(1 << 63)
 READS_PER_FILE = 8  # permits; for as many readers of different parts
-NOTED_READS = 64
+NOTED_READS = 512
 
 
 @dataclass(slots=True, eq=False)
 class Permit:
     """Allows requests whose bytes are all in *offsets*, on the descriptor *fd*.
 
-    Threads call *is_current* before each request. *reads*: offset and size of the last requests.
+    Threads call *is_current* before each request, and *on_read* with the size of each read.
+    *reads*: offset and size of the last requests.
     """
 
     fd: int
@@ -34,6 +35,7 @@ class Permit:
     is_current: Callable[[], bool] = lambda: True
     held: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
     reads: deque[tuple[int, int]] = field(default_factory=lambda: deque(maxlen=NOTED_READS))
+    on_read: Callable[[int], None] = lambda size_bytes: None
     users: int = 0
     was_used: bool = True
 
@@ -80,9 +82,15 @@ class Permits:
         self.release_ended()
 
     def pop_reads(self, fh: int) -> list[tuple[int, int]]:
-        """Returns offset and size of the reads that threads have answered since the last call."""
-        permits = self._permits.get((protocol.READ, fh), ())
-        return [permit.reads.popleft() for permit in permits for _ in range(len(permit.reads))]
+        """Returns offset and size of the reads that threads have answered since the last call, joined if adjacent."""
+        joined: list[tuple[int, int]] = []
+        for permit in self._permits.get((protocol.READ, fh), ()):
+            for offset, size in sorted(permit.reads.popleft() for _ in range(len(permit.reads))):
+                if joined and sum(joined[-1]) == offset:
+                    joined[-1] = joined[-1][0], joined[-1][1] + size
+                else:
+                    joined.append((offset, size))
+        return joined
 
     def end_writes(self, fh: int) -> None:
         self._end(lambda key, permit: key == (protocol.WRITE, fh))

@@ -576,7 +576,7 @@ class Vfs:
         """Opens a regular file and returns the handle.
 
         A file that is not in the arena is downloaded now if it is opened for writing. For reading, blocks are
-        downloaded on demand.
+        downloaded on demand, unless the program is known to read all of them.
         """
         if flags & os.O_TRUNC or not self.arena.is_on_disk(ino):
             return await self._open(ino, flags, op)
@@ -604,8 +604,9 @@ class Vfs:
             if not writable and attr.size:
                 with self.keeping_open(ino):
                     await self.hold_version(attr)
+                    is_loaded = self._cache and await self._cache.loads.on_open(attr, op)
                     self.open_files.note_open(ino, flags)
-                return ino
+                return ino | FH_CACHED if is_loaded else ino
             if not flags & os.O_TRUNC:
                 with self.keeping_open(ino):  # another node may rewrite it meanwhile
                     await self.hold_version(attr)

@@ -14,7 +14,9 @@ from __future__ import annotations
 
 import itertools
 import math
+import mmap
 import os
+import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
@@ -24,8 +26,8 @@ import xxhash
 DIGEST_BYTES = 16
 MIN_BLOCK_BYTES = 8 << 20
 MAX_BLOCKS = 64
-HASH_THREADS = max(2, min(32, len(os.sched_getaffinity(0))))  # for one file
-_READ_BYTES = 1 << 20
+HASH_THREADS = max(2, min(16, len(os.sched_getaffinity(0))))  # for one file; each reads over 2 GB/s
+_READ_BYTES = 4 << 20  # each read and each update of a checksum takes the GIL
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,12 +117,18 @@ def hash_file(
     has_pieces = block_bytes > MIN_BLOCK_BYTES
     # no block and no part belongs to two steps
     step_bytes = math.lcm(block_bytes, part_bytes or 1)
+    own = threading.local()
 
     def hash_step(offset: int) -> tuple[list[bytes], list[bytes], list[bytes]]:
         end = min(offset + step_bytes, size)
         blocks, pieces, parts, of_part = [], [], [], b""
         block, piece, part = xxhash.xxh3_128(), xxhash.xxh3_128(), xxhash.xxh3_128()
-        buffer = memoryview(bytearray(min(_READ_BYTES, end - offset)))
+        if not hasattr(own, "buffer"):  # a large bytearray would be cleared under the GIL
+            is_large = size > _READ_BYTES
+            own.buffer = (
+                mmap.mmap(-1, _READ_BYTES, mmap.MAP_PRIVATE) if is_large else bytearray(size)
+            )
+        buffer = memoryview(own.buffer)
         while offset < end:
             left_bytes = MIN_BLOCK_BYTES - offset % MIN_BLOCK_BYTES
             if part_bytes:

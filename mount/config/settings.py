@@ -172,8 +172,8 @@ DESCRIPTIONS = {
         "rules": "which files to upload and replicate: see the table below",
         "part_size": "size of a multipart-upload part; `5MiB` to `64MiB`; in a directory, the default means 256 MiB",
         "transfers": (
-            "parallel uploads of this node, and parallel downloads from the store and from each other node; 1 to 64. "
-            "On larger nodes, the default is one for each core and GiB of RAM that the mount may use, up to 32"
+            "parallel uploads of this node, and parallel downloads from the store and from each other node; 1 to 256. "
+            "On larger nodes, the default is one for each core and GiB of RAM that the mount may use, up to 128"
         ),
         "full_wait_s": "how long a write waits for free memory before it fails with ENOSPC; 0 to 86400",
         "read_timeout_s": (
@@ -254,7 +254,7 @@ _LIMITS = {
     "hang_timeout_s": (0.1, 86400),
     "give_up_s": (0.1, 86400),
     "stop_grace_s": (0.1, 86400),
-    "transfers": (1, 64),
+    "transfers": (1, 256),
     "full_wait_s": (0, 86400),
     "read_timeout_s": (1, 86400),
     "umount_drain_s": (0, 86400),

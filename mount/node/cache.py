@@ -10,6 +10,7 @@ from fs.cache.manager import CacheManager
 from fs.cache.options import CacheOptions
 from fs.cache.replica_reader import CopyRank, ReplicaIndex
 from fs.errors import FsError
+from fs.fuse.callers import program_of
 from fs.integrity.disk_check import DiskCheck
 from fs.integrity.scrubber import Scrubber, ScrubContext
 from fs.metadata.object_table import StoredObject
@@ -76,6 +77,7 @@ class Cache:
                 settings.first_save_fits,
                 core.has_copies,
                 hold,
+                lambda op: program_of(core.kernel.calls.pid_of(op.op_id)),
             ),
         )
         self.scrubber = Scrubber(

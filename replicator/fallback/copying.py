@@ -20,13 +20,14 @@ import trio
 
 from fs.errors import FsError
 from fs.storage.base import ObjectInfo, RangeReader, StoreError, TransferDamaged
-from fs.storage.checksums import MIN_BLOCK_BYTES, hash_file
+from fs.storage.checksums import hash_file
 from fs.storage.object_metadata import parse_metadata
 from fs.threads import run_in_thread
 from fs.types import Attr, InodeNumber
 from replicator.etcd import EtcdError
 from replicator.metadata.inodes import Inodes
 from replicator.metadata.previous_logs import PreviousCopy
+from replicator.replication.drafts import Draft
 from replicator.replication.locations import ReplicaLocations
 from replicator.replication.replica_space import ReplicaSpace
 
@@ -114,19 +115,12 @@ class LogCopier:
     async def snapshot(self, attr: Attr, wanted: PreviousCopy) -> None:
         """Makes a copy of a cached version the previous copy, unless the file changes meanwhile. Raises FsError."""
         async with self.lock(wanted.number):
-            with _as_fs_error(), contextlib.ExitStack() as stack:
-                await self._reserve(stack, wanted, wanted.size)
-                stack.callback(self._arena.reclaimer.close, fd := self._arena.new_unnamed())
-                with self._arena.opened(attr.ino, os.O_RDONLY) as source_fd:
-                    await run_in_thread(_copy_prefix, source_fd, fd, wanted.size)
+            with _as_fs_error(), contextlib.closing(Draft(self._arena, self._space)) as draft:
+                async with draft.growing(wanted.size, is_optional=not wanted.is_log):
+                    with self._arena.opened(attr.ino, os.O_RDONLY) as source_fd:
+                        await draft.copy_from(source_fd, wanted.size)
                 if not self._inodes.open_files.has_unsaved_bytes(attr):
-                    self._previous.put(wanted, fd)
-
-    async def _reserve(self, stack: contextlib.ExitStack, copy: PreviousCopy, size: int) -> None:
-        key = -int(copy.number)  # no node id: the current version may have a reservation too
-        if not await self._space.reserve(key, size, is_previous=not copy.is_log):
-            raise FsError(errno.ENOSPC, "not enough free memory on this node")
-        stack.callback(self._space.release, key)
+                    self._previous.put(wanted, draft.fd)
 
     async def _build(
         self, wanted: PreviousCopy, start: PreviousCopy | None, source: ObjectInfo | None
@@ -134,44 +128,33 @@ class LogCopier:
         """Creates a previous copy from the bytes of *start* and the rest of *source*."""
         offset = 0 if start is None else start.size
         with _as_fs_error(), contextlib.ExitStack() as stack:
-            fd = shared_fd = -1
-            if start is not None:
-                fd = os.open(self._previous.path(start), os.O_RDWR)
-                stack.callback(os.close, fd)
-                if self._previous.is_shared(start):
-                    fd, shared_fd = -1, fd
-            if need_bytes := wanted.size - (0 if fd < 0 else offset):
-                await self._reserve(stack, wanted, need_bytes)
-            if fd < 0:
-                fd = self._arena.new_unnamed()
-                stack.callback(os.close, fd)
-            if shared_fd >= 0:
-                await run_in_thread(_copy_prefix, shared_fd, fd, offset)
-                if not wanted.is_log and self._previous.get(wanted.number) != start:
-                    raise StoreError(f"the previous copy of inode {wanted.number} has changed")
-            if source is not None:
-                await self._append(fd, offset, source)
-            size = min(wanted.size, os.fstat(fd).st_size)  # that process may have truncated it
-            self._previous.put(wanted._replace(size=size), fd)
+            own_fd = shared_fd = None
+            if start is not None and self._previous.is_shared(start):
+                shared_fd = os.open(self._previous.path(start), os.O_RDONLY)
+                stack.callback(os.close, shared_fd)
+            elif start is not None:
+                own_fd = os.open(self._previous.path(start), os.O_RDWR)
+            draft = stack.enter_context(contextlib.closing(Draft(self._arena, self._space, own_fd)))
+            need_bytes = wanted.size - (0 if own_fd is None else offset)
+            async with draft.growing(need_bytes, is_optional=not wanted.is_log):
+                if shared_fd is not None:
+                    await draft.copy_from(shared_fd, offset)
+                    if not wanted.is_log and self._previous.get(wanted.number) != start:
+                        raise StoreError(f"the previous copy of inode {wanted.number} has changed")
+                if source is not None:
+                    await self._append(draft, offset, source)
+            size = min(
+                wanted.size, os.fstat(draft.fd).st_size
+            )  # that process may have truncated it
+            self._previous.put(wanted._replace(size=size), draft.fd)
 
-    async def _append(self, fd: int, start: int, source: ObjectInfo) -> None:
+    async def _append(self, draft: Draft, start: int, source: ObjectInfo) -> None:
         """Fetches *source* from *start* on, and verifies the whole file. Raises StoreError, OSError."""
-        os.ftruncate(fd, source.size)
-        for offset in range(start, source.size, MIN_BLOCK_BYTES):
-            data = memoryview(bytearray(min(MIN_BLOCK_BYTES, source.size - offset)))
-            await run_in_thread(
-                self._reader.read_into,
-                source.key,
-                offset,
-                data,
-                source.etag,
-                abandon_on_cancel=True,
-            )
-            if await run_in_thread(os.pwrite, fd, data, offset) < len(data):
-                raise FsError(errno.ENOSPC, "not enough free memory on this node")
+        os.ftruncate(draft.fd, source.size)
+        await draft.fetch(self._reader, source.key, source.etag, range(start, source.size))
         expected = parse_metadata(source.meta, source.size).digests
         if expected is not None:
-            digests, _ = await run_in_thread(hash_file, fd, source.size)
+            digests, _ = await run_in_thread(hash_file, draft.fd, source.size)
             if digests.blocks != expected.blocks:
                 raise TransferDamaged(f"{self._reader.url(source.key)}: wrong checksum")
 
@@ -217,8 +200,3 @@ def _as_fs_error() -> Iterator[None]:
         yield
     except OSError as error:
         raise FsError(error.errno or errno.EIO, error.strerror or "") from None
-
-
-def _copy_prefix(source_fd: int, fd: int, size: int) -> None:
-    while size and (count := os.sendfile(fd, source_fd, None, size)):
-        size -= count

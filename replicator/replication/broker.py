@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 import xxhash
 
+from fs.storage.checksums import MIN_BLOCK_BYTES
 from fs.types import InodeNumber
 
 MAX_BLOCKS = 4096
@@ -45,6 +46,19 @@ class Broker:
 
     def __init__(self) -> None:
         self._readers: OrderedDict[BlockKey, list[_Reader]] = OrderedDict()
+
+    def name_reader_of_many(
+        self, first: BlockKey, count: int, asking: str
+    ) -> tuple[str | None, int]:
+        """Like `name_reader` for up to *count* neighbours that have had the same readers. Also returns their number."""
+        readers = self._readers.get(first)
+        node = self.name_reader(first, asking)
+        for done in range(1, count):
+            block = first._replace(offset=first.offset + done * MIN_BLOCK_BYTES)
+            if self._readers.get(block) != readers:
+                return node, done
+            self.name_reader(block, asking)
+        return node, count
 
     def name_reader(self, block: BlockKey, asking: str) -> str | None:
         """Returns the node from which *asking* should read a block. None: from the source.

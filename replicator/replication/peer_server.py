@@ -6,6 +6,7 @@ Invariants:
   the receiver rejects the data. The server does not refuse files that are merely mapped, because the writer may be
   waiting in fsync for the replica.
 - Versions of a growing log are prefixes of its backing file (fs.metadata.logs), and are served while it is written.
+- For an early copy, the version GROWING is whatever a file in RAM has now. The receiver verifies it after the close.
 - Peers can read only regular files, by inode number.
 - Files that are only partly cached are served, too: each block as soon as it is verified.
 - Peers can ask for parts of such files to be uploaded to the object store, for a multipart upload that they have begun.
@@ -31,6 +32,7 @@ import stat
 from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable, Container, Iterator
 from dataclasses import replace
+from weakref import WeakKeyDictionary
 
 import msgspec
 import trio
@@ -66,6 +68,8 @@ HASH_ANSWER_S = LATE_S / 2  # so that a node that is hashing does not look silen
 HASH_CHECK_S = 0.5  # between checks whether the version still exists
 UNKNOWN_S = 5.0  # an older file of which a node knows nothing was deleted
 PIECE_BYTES = MIN_BLOCK_BYTES  # sent at a time; each piece costs the event loop
+MAX_PIECES, PIECES_S = 32, 0.2  # a fast link gets as many pieces at once as it takes in this time
+FIRST_PIECES = 4
 COPY_BYTES = 4 << 20  # a request of this size is taken for a part of a whole copy
 PIECES_PER_S = 16  # with a bandwidth limit: small pieces, so that all readers make progress
 MIN_PIECE_BYTES = 64 << 10
@@ -142,6 +146,7 @@ class PeerServer:
         self.sent_bytes = 0
         self._sent_by_file: OrderedDict[int, int] = OrderedDict()
         self._next_send_s = 0.0
+        self._pieces: WeakKeyDictionary[Link, int] = WeakKeyDictionary()
 
     async def run(
         self,
@@ -215,9 +220,10 @@ class PeerServer:
             try:
                 answer = await self._answer(link, message)
             except Refused as error:
-                answer = messages.Failure(error.kind, str(error)[:MAX_TEXT])
-                if not self._knows(link.peer, messages.Failure):
+                answer = messages.Rejection(error.kind, str(error)[:MAX_TEXT])
+                if not self._knows(link.peer, messages.Rejection):
                     answer = earlier_forms.as_refusal(answer)
+            del message  # an idle connection keeps no request
             if answer is not None:
                 await link.send(answer)
             if self._links.statistics().tasks_waiting:
@@ -230,6 +236,9 @@ class PeerServer:
         if isinstance(message, messages.WhoHas):
             # the broker knows files by their number in the cluster
             block = BlockKey(message.ino, message.version, message.offset)
+            if isinstance(message, messages.WhoHasBlocks):
+                named = self._broker.name_reader_of_many(block, message.count, link.peer)
+                return messages.ReadBlocksFrom(*named)
             return messages.ReadFrom(self._broker.name_reader(block, link.peer))
         if isinstance(message, messages.Question | messages.RunCommand | messages.FetchSmall):
             body = await self._body_for(message)
@@ -459,6 +468,9 @@ class PeerServer:
         the checksum.
         """
         offset, count = wanted.offset, wanted.size_bytes
+        if wanted.version == messages.GROWING:
+            await self._send_growing(link, ino, offset, count)
+            return
         with self._blocks.lend(ino, wanted.version, offset, count) as partly_cached:
             if partly_cached is not None:
                 await self._send_file(link, ino, partly_cached, offset, count)
@@ -474,6 +486,15 @@ class PeerServer:
             raise Refused("the range exceeds the end of the file")
         await link.send(messages.Chunk(count), table)
 
+    async def _send_growing(self, link: Link, ino: int, offset: int, count: int) -> None:
+        attr, arena = self._index.attr(ino), self._open_files.arena
+        if attr is None or not attr.cached or arena.allocated_bytes(ino) < count:
+            raise Refused("the file is not in the RAM of this node")
+        with arena.opened(ino, os.O_RDONLY) as fd:
+            if offset + count > os.fstat(fd).st_size:
+                raise Refused("the range exceeds the end of the file")
+            await self._send_file(link, ino, fd, offset, count)
+
     async def _send_file(self, link: Link, ino: int, fd: int, offset: int, count: int) -> None:
         if count <= SMALL_BYTES and not self.rate_bytes_s:
             data = os.pread(fd, count, offset)
@@ -482,17 +503,25 @@ class PeerServer:
             await link.send(messages.Chunk(count), data)
             self._count_sent(ino, count)
             return
-        await link.send(messages.Chunk(count))
-        end = offset + count
+        kind = messages.LongChunk if count > messages.MAX_CHUNK_BYTES else messages.Chunk
+        await link.send(kind(count))
+        end, is_urgent = offset + count, self._is_urgent(link, ino, count)
+        before_uploads = self._priority.serving_peer if is_urgent else contextlib.nullcontext
         while offset < end:
-            piece = await self._limit_rate(min(end - offset, PIECE_BYTES))
-            with self._before_uploads(link, ino, piece), self._while_member(link.peer):
+            piece = await self._limit_rate(
+                min(end - offset, self._pieces.get(link, FIRST_PIECES) * PIECE_BYTES)
+            )
+            began_s = trio.current_time()
+            with before_uploads(), self._while_member(link.peer):
                 await link.send_file(fd, offset, piece)
+            if piece >= PIECE_BYTES:
+                each_s = (trio.current_time() - began_s) * PIECE_BYTES / piece
+                self._pieces[link] = math.ceil(PIECES_S / max(each_s, PIECES_S / MAX_PIECES))
             offset += piece
             self._count_sent(ino, piece)
-        if count >= COPY_BYTES and self._is_urgent(link, ino, count):
-            rest_bytes = os.fstat(fd).st_size - self.sent_bytes_of(ino)
-            self._priority.note_request(ino, count, expects_more=rest_bytes >= COPY_BYTES)
+            if is_urgent and count >= COPY_BYTES:
+                rest_bytes = os.fstat(fd).st_size - self.sent_bytes_of(ino)
+                self._priority.note_request(ino, piece, expects_more=rest_bytes >= COPY_BYTES)
 
     @contextlib.contextmanager
     def _while_member(self, node: str) -> Iterator[None]:

@@ -6,6 +6,7 @@ Invariants:
 - A replica goes to the local disk, if there is one, when RAM is short (fs.cache.spill).
 - Files that are written or prefetched here take precedence over replicas. If no uploaded file can be evicted, replicas
   are dropped, the oldest first.
+- Early copies (replicator.replication.early_copies) yield to local writes and to replicas, before anything else does.
 - The last copy is never dropped, even if several nodes drop theirs at the same time: the transaction that removes this
   node from the holders requires that another one has a complete copy and is alive, and that one has just confirmed its
   copy. Without etcd nothing is dropped.
@@ -31,6 +32,7 @@ from fs.types import BLOCK_BYTES, NO_INODE, InodeNumber
 from replicator.etcd import EtcdError
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.metadata.records import Record, View, copy_key
+from replicator.replication.drafts import Draft
 from replicator.replication.locations import ReplicaLocations
 from replicator.schema import NodeRecord, node_key
 
@@ -76,6 +78,7 @@ class ReplicaSpace:
         self._is_promised = is_promised
         self._refuse_until_s = float("-inf")
         self._refused_bytes = 0
+        self.early: dict[InodeNumber, Draft] = {}
         self._oldest: deque[_Replica] = deque()
         self._scan_again_s = float("-inf")
         # inode numbers of dropped replicas; the scans of their other holders find those that do not fit
@@ -131,6 +134,7 @@ class ReplicaSpace:
         if missing > 0 and fits:
             missing -= await self._evictor.free(missing, for_local_use=False)
         if missing > 0 and fits and not is_previous:
+            missing -= self.drop_early(missing)
             missing -= self._metadata.inodes.previous_logs.give_up(missing)
             await self._arena.reclaimer.wait()
         if missing > 0:
@@ -145,6 +149,15 @@ class ReplicaSpace:
         del self._arena.replicas[ino]
 
     # space from replicas
+
+    def drop_early(self, need_bytes: int) -> int:
+        """Drops early copies, the newest first, until *need_bytes* are freed. Returns the number of bytes freed."""
+        freed_bytes = 0
+        while self.early and freed_bytes < need_bytes:
+            _, draft = self.early.popitem()
+            draft.close()
+            freed_bytes += draft.fetched_bytes
+        return freed_bytes
 
     async def drop_replicas(self, need_bytes: int, *, is_forecast: bool = False) -> int:
         """Drops replicas that other nodes have too, until *need_bytes* are freed. Returns the number of bytes freed."""

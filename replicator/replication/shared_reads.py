@@ -23,6 +23,7 @@ from fs.cache.replica_reader import FoundBlock
 from fs.metadata.node_ids import NodeIds
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import StoreError
+from fs.storage.checksums import MIN_BLOCK_BYTES
 from fs.threads import run_in_thread
 from replicator.membership import Membership
 from replicator.replication.broker import BlockKey, Broker, broker_of
@@ -34,6 +35,7 @@ log = logging.getLogger("ckptfs.peers")
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 MIN_FILE_BYTES = 4 << 20  # takes 1.6 ms or more; a question takes 0.1 ms
+SPAN_BYTES = 128 << 20  # its blocks have the same broker, so that one question covers them
 MAX_WAIT_S = 60.0
 MAX_QUESTIONS = 16  # at a time
 
@@ -58,21 +60,34 @@ class SharedReads:
         self._node_ids = node_ids
         self._slots = RequestSlots(MAX_QUESTIONS)
 
-    async def find(self, ino: int, version: int, size: int, offset: int) -> FoundBlock | None:
-        """Returns a copy on a node that has the block at *offset*. None: read it from the source."""
+    async def name_nodes(
+        self, ino: int, version: int, size: int, offset: int, count: int
+    ) -> list[str | None]:
+        """Returns the node to read from, for the first one or more of *count* blocks. None: the source."""
         members = _sorted(tuple(self._membership.members))
         if size < MIN_FILE_BYTES or len(members) <= len({self._node, *self._locations.live(ino)}):
-            return None  # no other node can have read the file
+            return [None] * count  # no other node can have read the file
         if self._is_last_holder(ino):
-            return None
-        number = self._node_ids.ino(ino)
-        block = BlockKey(number, version, offset)
+            return [None] * count
+        block = BlockKey(self._node_ids.ino(ino), version, offset)
+        broker = broker_of(block._replace(offset=offset - offset % SPAN_BYTES), members)
+        node, count = None, min(count, (SPAN_BYTES - offset % SPAN_BYTES) // MIN_BLOCK_BYTES)
         with trio.move_on_after(MAX_WAIT_S):
             try:
-                node = await self._ask_broker(block, broker_of(block, members))
-                if node is None or node in self._locations.live(ino):
-                    return None
-                key = PeerKey(node, number, version)
+                node, count = await self._ask_broker(block, count, broker)
+            except StoreError as error:
+                log.debug("reading a block of inode %d from its source: %s", ino, error)
+        return [node] * count
+
+    async def find(
+        self, ino: int, version: int, size: int, offset: int, node: str
+    ) -> FoundBlock | None:
+        """Returns the copy on a named *node* when it has the block at *offset*. None: read it from the source."""
+        if node in self._locations.live(ino):
+            return None
+        with trio.move_on_after(MAX_WAIT_S):
+            try:
+                key = PeerKey(node, self._node_ids.ino(ino), version)
                 found = key.as_copy(ino, size)
                 if not self._locations.is_good(found):
                     return None
@@ -101,10 +116,10 @@ class SharedReads:
             await self._locations.look_up([ino])
         return node in self._locations.live(ino)
 
-    async def _ask_broker(self, block: BlockKey, broker: str) -> str | None:
+    async def _ask_broker(self, block: BlockKey, count: int, broker: str) -> tuple[str | None, int]:
         if broker == self._node:
-            return self._broker.name_reader(block, self._node)
-        return await self._ask(broker, self._peers.who_has, broker, *block)
+            return self._broker.name_reader_of_many(block, count, self._node)
+        return await self._ask(broker, self._peers.who_has_blocks, broker, *block, count)
 
     async def _ask(self, node: str, question: Callable[[*Ts], T], *arguments: *Ts) -> T:
         """Returns the answer of a node. Raises StoreError, also as soon as the node is late."""

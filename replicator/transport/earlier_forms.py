@@ -13,7 +13,7 @@ import msgspec
 from msgspec import json, msgpack
 
 from replicator.transport import messages
-from replicator.transport.messages import Failure, Question, Refusal, RefusalKind, RunCommand
+from replicator.transport.messages import Question, Refusal, RefusalKind, Rejection, RunCommand
 
 _STILL_HASHING = "its checksums are not known yet"
 _PART_REFUSED = "the object store refuses the part"
@@ -34,6 +34,10 @@ _FORMS: dict[type[Question], _Form] = {
     messages.HoldRequest: _Form("hold", json, json),
     messages.Poll: _Form("upload", msgpack, msgpack),
 }
+
+
+def has_form(question: Question) -> bool:
+    return type(question) in _FORMS
 
 
 def as_command(question: Question) -> RunCommand:
@@ -60,19 +64,19 @@ def answer_encoding(question: Question) -> ModuleType:
     return _FORMS[type(question)].answer
 
 
-def as_refusal(failure: Failure) -> Refusal:
-    reason = failure.reason
-    if failure.kind is RefusalKind.HASHING:
+def as_refusal(rejection: Rejection) -> Refusal:
+    reason = rejection.reason
+    if rejection.kind is RefusalKind.HASHING:
         reason = _STILL_HASHING
-    elif failure.kind is RefusalKind.STORE and _PART_REFUSED not in reason:
+    elif rejection.kind is RefusalKind.STORE and _PART_REFUSED not in reason:
         reason = f"{_PART_REFUSED}: {reason}"[: messages.MAX_TEXT]
-    return Refusal(reason, retry=failure.kind is not RefusalKind.MISSING)
+    return Refusal(reason, retry=rejection.kind is not RefusalKind.MISSING)
 
 
-def as_failure(refusal: Refusal) -> Failure:
+def as_rejection(refusal: Refusal) -> Rejection:
     kind = RefusalKind.TEMPORARY if refusal.retry else RefusalKind.MISSING
     if refusal.reason == _STILL_HASHING:
         kind = RefusalKind.HASHING
     elif _PART_REFUSED in refusal.reason:
         kind = RefusalKind.STORE
-    return Failure(kind, refusal.reason)
+    return Rejection(kind, refusal.reason)

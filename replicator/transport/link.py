@@ -29,10 +29,10 @@ from replicator.transport.messages import (
 )
 from replicator.transport.record_streams import RecordStream
 from replicator.transport.records import KEYS_BYTES
-from replicator.transport.tls import RECORDS_PROTOCOL, TlsContexts, names_of
+from replicator.transport.tls import RECORD_LIMITS, TlsContexts, names_of
 
 BLOCK_BYTES = 256 << 10
-STALL_S = 60.0  # time limit for each call of `Link.send` and `Link.send_file`
+STALL_S = 60.0
 
 Credentials = TlsContexts | LoopbackSecret
 
@@ -69,10 +69,10 @@ class Link:
         stream = trio.SSLStream(connection, credentials.server, server_side=True)
         await stream.do_handshake()
         link = await cls(stream)._greet(ours, names_of(stream.getpeercert()))
-        if stream.selected_alpn_protocol() == RECORDS_PROTOCOL:
+        if limit_bytes := RECORD_LIMITS.get(stream.selected_alpn_protocol() or ""):
             keys = os.urandom(KEYS_BYTES)
             await stream.send_all(keys)
-            link._stream = RecordStream(connection, keys, senders)
+            link._stream = RecordStream(connection, keys, senders, limit_bytes)
         return link
 
     async def _greet(self, ours: Hello, names: set[str] | None) -> Link:
@@ -102,12 +102,12 @@ class Link:
 
     async def send_file(self, fd: int, offset: int, count: int) -> None:
         """Sends *count* bytes of a file from *offset* on. Raises EOFError if the file is too short."""
-        with trio.fail_after(STALL_S):
-            while count:
+        while count:
+            with trio.fail_after(STALL_S):
                 sent = await self._send_some(fd, offset, count)
-                if not sent:
-                    raise EOFError(f"the file ends {count} bytes early")
-                offset, count = offset + sent, count - sent
+            if not sent:
+                raise EOFError(f"the file ends {count} bytes early")
+            offset, count = offset + sent, count - sent
 
     async def _send_some(self, fd: int, offset: int, count: int) -> int:
         if isinstance(self._stream, RecordStream):

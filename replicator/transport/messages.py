@@ -34,6 +34,7 @@ FRAME = struct.Struct("<4sIQ")  # magic, length and XXH3-64 of the message
 MAX_MESSAGE_BYTES = 8 << 10
 RECEIVE_BYTES = FRAME.size + MAX_MESSAGE_BYTES  # at a time, so that little follows a message
 MAX_CHUNK_BYTES = 16 << 20
+MAX_RANGE_BYTES = 1 << 30
 MAX_FILE_BYTES = 5 << 40
 MAX_TEXT = 1024
 PART_STEP_BYTES = 1 << 20
@@ -44,12 +45,16 @@ MAX_GROUPS = 256
 SMALL_FILE_BYTES = 64 << 10
 MAX_SMALL_FILES = 32  # in one request
 MAX_KEY = 1024  # characters; object keys have at most so many bytes
+MAX_GROWING = 128  # files in one message
+GROWING = (1 << 63) - 1  # in place of a version: the bytes that a file has now
 MAX_ORDERS = 128  # for one node at a time
 
 _Ino = Annotated[InodeNumber, msgspec.Meta(ge=1, le=(1 << 63) - 1)]
 _Version = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 _Size = Annotated[int, msgspec.Meta(ge=0, le=MAX_FILE_BYTES)]
 _ChunkSize = Annotated[int, msgspec.Meta(ge=1, le=MAX_CHUNK_BYTES)]
+_RangeSize = Annotated[int, msgspec.Meta(ge=1, le=MAX_RANGE_BYTES)]
+_BlockCount = Annotated[int, msgspec.Meta(ge=1, le=MAX_BLOCKS)]
 _Text = Annotated[str, msgspec.Meta(max_length=MAX_TEXT)]
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
 _Digest = Annotated[bytes, msgspec.Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
@@ -122,7 +127,7 @@ class Hello(Message, frozen=True, tag=1):
 
 
 class Refusal(Message, frozen=True, tag=2):
-    """Rejects the client, or a request if either node does not know Failure. *retry*: it may succeed later."""
+    """Rejects the client, or a request if either node does not know Rejection. *retry*: it may succeed later."""
 
     reason: _Text
     retry: bool
@@ -255,7 +260,7 @@ def decode_small_files(body: bytes | memoryview, count: int) -> list[SmallFile |
     return files
 
 
-class Failure(Message, frozen=True, tag=17):
+class Rejection(Message, frozen=True, tag=17):
     """Rejects a request. *reason* is only for people."""
 
     kind: RefusalKind
@@ -327,12 +332,52 @@ class Poll(Message, frozen=True, tag=22):
     retries_now: bool = False
 
 
+class FetchRange(Fetch, frozen=True, tag=23):
+    """A Fetch of more than MAX_CHUNK_BYTES. Answered by LongChunk."""
+
+    size_bytes: _RangeSize
+
+
+class LongChunk(Chunk, frozen=True, tag=24):
+    """A Chunk that the receiver passes on while it arrives."""
+
+    size_bytes: _RangeSize
+
+
+class WhoHasBlocks(WhoHas, frozen=True, tag=25):
+    """A WhoHas for *count* neighbouring blocks of MIN_BLOCK_BYTES. Answered by ReadBlocksFrom."""
+
+    count: _BlockCount
+
+
+class ReadBlocksFrom(ReadFrom, frozen=True, tag=26):
+    """A ReadFrom for the first *count* blocks. The broker has ignored the others."""
+
+    count: _BlockCount
+
+
+class GrowingFile(msgspec.Struct, frozen=True, array_like=True):
+    """A file whose first *ready_bytes* are written. *began_ns* changes when its writer starts again."""
+
+    ino: _Ino
+    began_ns: _Version
+    ready_bytes: Annotated[int, msgspec.Meta(ge=0, le=MAX_FILE_BYTES, multiple_of=MIN_BLOCK_BYTES)]
+
+
+class CopyEarly(Message, frozen=True, tag=27):
+    """Names all files of *sender* that the receiver is to copy early (replicator.replication.early_copies)."""
+
+    sender: _Name
+    files: Annotated[list[GrowingFile], msgspec.Meta(max_length=MAX_GROWING)]
+    is_paused: bool
+
+
 # Each is answered by a Chunk with one value in msgpack.
-Question = NamesRequest | PreviousRequest | ProgressRequest | HoldRequest | Poll
+Question = NamesRequest | PreviousRequest | ProgressRequest | HoldRequest | Poll | CopyEarly
 AnyMessage = (
     Hello | Refusal | Done | Describe | Description | Fetch | Chunk | UploadPart | PartUploaded
     | ReportDamage | PinVersion | WhoHas | ReadFrom | AwaitBlock | RunCommand | FetchSmall
-    | Failure | Question
+    | Rejection | FetchRange | LongChunk | WhoHasBlocks | ReadBlocksFrom | Question
 )  # fmt: skip
 _decoder = msgspec.msgpack.Decoder(AnyMessage)
 

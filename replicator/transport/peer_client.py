@@ -36,13 +36,11 @@ from fs.storage.base import (
     RangeReader,
     StoreError,
     StoreRefused,
-    UploadMissing,
 )
-from fs.storage.checksums import Digests, digest
+from fs.storage.checksums import MIN_BLOCK_BYTES, Digests, digest
 from fs.storage.object_metadata import digests_as_metadata
 from fs.storage.piece_tables import REPLICA_PREFIX
 from fs.types import InodeNumber
-from fs.upload.context import RemotePart
 from replicator.transport import earlier_forms, messages
 from replicator.transport.lateness import Lateness
 from replicator.transport.link import Credentials
@@ -57,17 +55,16 @@ from replicator.transport.messages import (
 )
 from replicator.transport.record_streams import RecordSocket
 from replicator.transport.records import KEYS_BYTES
-from replicator.transport.tls import RECORDS_PROTOCOL, TlsContexts, names_of
+from replicator.transport.tls import RECORD_LIMITS, TlsContexts, names_of
 
 CALL_S = 10.0  # time limit for an answer, and for the next bytes of a body
 # a node answers AwaitBlock after this time, if it is still downloading the block
 BLOCK_WAIT_S = 2.0
 HASH_WAIT_S = 5.0  # for checksums that are being computed; less than CALL_S
 MIN_BYTES_PER_S = 32 << 10  # for a whole body that no other node has
-UPLOAD_S = 600.0  # time limit for the upload of one part by another node
 TCP_CONNECT_S = 2.0  # the kernel tries again after 1 s, and then only after 3 s
 CONNECT_S = 3.0  # for each step of the handshake
-POOL_PER_NODE = 32  # the most transfers by default
+POOL_PER_NODE = 128  # the most transfers by default
 PAUSE_S = 2.0  # after a failure
 MAX_PAUSE_S = 16.0  # after repeated timeouts
 FAILURE_SHOWN_S = 120.0  # copies are retried at least every 30 s
@@ -155,7 +152,7 @@ class PeerConnection:
     def _start_records(self) -> None:
         """Receives the keys of the records and leaves TLS, if both nodes have agreed on that."""
         tls = self._socket
-        if isinstance(tls, ssl.SSLSocket) and tls.selected_alpn_protocol() == RECORDS_PROTOCOL:
+        if isinstance(tls, ssl.SSLSocket) and tls.selected_alpn_protocol() in RECORD_LIMITS:
             keys = memoryview(bytearray(KEYS_BYTES))
             self._receive_body(RangeSink(KEYS_BYTES, keys), time.monotonic() + CONNECT_S)
             self._socket = socket.socket(fileno=tls.detach())
@@ -181,9 +178,11 @@ class PeerConnection:
         while (answer := take_message(self._received)) is None:
             self._received += self._buffer[: self._receive(self._buffer, deadline_s)]
         if not isinstance(answer, messages.Chunk):
-            if sink is not None and not isinstance(answer, messages.Refusal | messages.Failure):
+            if sink is not None and not isinstance(answer, messages.Refusal | messages.Rejection):
                 raise ProtocolError(f"unexpected answer: {type(answer).__name__}")
             return answer, memoryview(b"")
+        if sink is None and isinstance(answer, messages.LongChunk):
+            raise ProtocolError("unexpected answer: LongChunk")
         body = memoryview(bytearray(answer.size_bytes if sink is None else 0))
         sink = sink or RangeSink(len(body), body)
         if sink.size_bytes != answer.size_bytes:
@@ -194,12 +193,16 @@ class PeerConnection:
     def _receive_body(
         self, sink: RangeSink, deadline_s: float, may_be_late: Callable[[], bool] = lambda: False
     ) -> None:
-        last_s = deadline_s + sink.size_bytes / MIN_BYTES_PER_S
+        patience_s = min(sink.size_bytes, max(len(sink.window), MIN_BLOCK_BYTES)) / MIN_BYTES_PER_S
+        last_s = deadline_s + patience_s
         for position in range(0, sink.size_bytes, len(sink.window)):
+            if position and not position % MIN_BLOCK_BYTES:  # each block has its own time limits
+                deadline_s = time.monotonic() + CALL_S
+                last_s = deadline_s + patience_s
             window = sink.window[: sink.size_bytes - position]
-            filled = min(len(window), len(self._received))
-            window[:filled] = self._received[:filled]
-            del self._received[:filled]
+            if filled := min(len(window), len(self._received)):
+                window[:filled] = self._received[:filled]
+                del self._received[:filled]
             while filled < len(window):
                 if time.monotonic() >= deadline_s:
                     if not may_be_late():
@@ -219,7 +222,7 @@ class PeerConnection:
             if not (count := self._socket.recv_into(view)):
                 raise ConnectionError("connection closed by peer")
         else:
-            count = self._records.receive_into(view, left_s)
+            count = self._records.receive_into(view, left_s, is_due=view is not self._buffer)
         self._on_bytes()
         return count
 
@@ -338,7 +341,15 @@ class PeerClient:
     def stream(self, key: str, offset: int, sink: RangeSink) -> None:
         """Passes bytes of a replica from *offset* on to *sink*."""
         wanted = PeerKey.parse(key)
-        request = messages.Fetch(*wanted[1:], offset, sink.size_bytes)
+        step_bytes = messages.MAX_RANGE_BYTES
+        if not self.knows(wanted.node, messages.FetchRange):
+            step_bytes = max(MIN_BLOCK_BYTES, len(sink.window))
+        for start in range(0, sink.size_bytes, step_bytes):
+            self._fetch(wanted, offset + start, sink.part(start, step_bytes))
+
+    def _fetch(self, wanted: PeerKey, offset: int, sink: RangeSink) -> None:
+        kind = messages.FetchRange if sink.size_bytes > messages.MAX_CHUNK_BYTES else messages.Fetch
+        request = kind(*wanted[1:], offset, sink.size_bytes)
 
         def is_only_source() -> bool:
             return not self._directory.has_other(wanted)
@@ -349,6 +360,11 @@ class PeerClient:
                 self._reading.add(connection)
             try:
                 return connection.call(request, CALL_S, sink, is_only_source)
+            except OSError as error:
+                if wanted.version == messages.GROWING and connection.body_bytes:
+                    # the node has not failed if a writer there has truncated the file
+                    raise StoreError(f"node {wanted.node}: {_explain(error)}") from None
+                raise
             finally:
                 with self._lock:
                     self._reading.remove(connection)
@@ -386,20 +402,6 @@ class PeerClient:
             self._received_bytes += sum(len(file.data) for file in sent if file)
         return [file.data if file and digest(file.data) == file.whole else None for file in sent]
 
-    def send_part(self, replica: PeerKey, part: RemotePart) -> str:
-        """Asks a node to upload a part of a file to the object store. Returns the part's ETag.
-
-        Raises UploadMissing; ObjectMissing: the node does not have the file.
-        """
-        request = messages.UploadPart(
-            replica.ino, part.version, part.whole, part.key, part.upload_id, part.number,
-            part.part_bytes,
-        )  # fmt: skip
-        answer = self._ask(replica.node, request, messages.PartUploaded, UPLOAD_S, work_s=UPLOAD_S)
-        if answer.etag is None:
-            raise UploadMissing(f"{part.key}: the multipart upload no longer exists")
-        return answer.etag
-
     def report_damage(self, wanted: PeerKey) -> None:
         """Notifies a node that its copy of a file is damaged."""
         self._ask(wanted.node, messages.ReportDamage(*wanted[1:]), messages.Done)
@@ -408,6 +410,16 @@ class PeerClient:
         """Asks the broker of a block which node has it. None: read it from the source."""
         request = messages.WhoHas(ino, version, offset)
         return self._ask(broker, request, messages.ReadFrom).node
+
+    def who_has_blocks(
+        self, broker: str, ino: InodeNumber, version: int, offset: int, count: int
+    ) -> tuple[str | None, int]:
+        """Like `who_has` for neighbouring blocks. Also returns for how many of them the answer holds."""
+        if not self.knows(broker, messages.WhoHasBlocks):
+            return self.who_has(broker, ino, version, offset), 1
+        request = messages.WhoHasBlocks(ino, version, offset, count)
+        answer = self._ask(broker, request, messages.ReadBlocksFrom)
+        return answer.node, min(count, answer.count)
 
     def await_block(self, wanted: PeerKey, offset: int) -> bool:
         """Waits until a node has a block. False: it is still downloading it."""
@@ -440,6 +452,8 @@ class PeerClient:
         request: AnyMessage = question
         decode = msgspec.msgpack.decode
         if not self.knows(node, type(question)):
+            if not earlier_forms.has_form(question):
+                raise StoreError(f"node {node} does not know {type(question).__name__}")
             request = earlier_forms.as_command(question)
             decode = earlier_forms.answer_encoding(question).decode
         _, body = self._send(
@@ -519,8 +533,8 @@ class PeerClient:
             if is_probe:
                 self._probing.discard(node)
         if isinstance(answer, messages.Refusal):
-            answer = earlier_forms.as_failure(answer)
-        if isinstance(answer, messages.Failure):
+            answer = earlier_forms.as_rejection(answer)
+        if isinstance(answer, messages.Rejection):
             raise _ERRORS[answer.kind](answer.reason)
         return answer, body
 

@@ -19,7 +19,7 @@ import time
 
 import trio
 
-from fs.threads import run_in_thread
+from fs.threads import run_in_thread, untouched_buffer
 from replicator.transport.records import (
     KEY_BYTES,
     OVERHEAD_BYTES,
@@ -28,7 +28,8 @@ from replicator.transport.records import (
     record_bytes,
 )
 
-TURN_S = 0.1
+TURN_S = 0.25
+STALLED_S = 0.1  # a turn ends sooner if the client takes no whole record in this time
 PROGRESS_S = 0.1  # a receiver reports a part of a record after this time
 SEND_S = 10.0  # for a request
 
@@ -38,11 +39,11 @@ class _Buffers(threading.local):
 
     @functools.cached_property
     def plaintext(self) -> memoryview:
-        return memoryview(bytearray(RECORD_BYTES))
+        return untouched_buffer(RECORD_BYTES)
 
     @functools.cached_property
     def record(self) -> memoryview:
-        return memoryview(bytearray(RECORD_BYTES + OVERHEAD_BYTES))
+        return untouched_buffer(RECORD_BYTES + OVERHEAD_BYTES)
 
 
 _buffers = _Buffers()
@@ -54,6 +55,10 @@ def _is_ready(fd: int, event: int, timeout_s: float) -> bool:
     return bool(poll.poll(max(0.0, timeout_s) * 1000))
 
 
+def _timeval(time_s: float) -> bytes:
+    return struct.pack("ll", *divmod(round(time_s * 1e6), 1_000_000))
+
+
 class RecordSocket:
     """The client's end, which blocks. One thread reads a whole answer. Raises OSError, ProtocolError."""
 
@@ -63,34 +68,45 @@ class RecordSocket:
         self._answers = RecordCipher(keys[KEY_BYTES:])
         self._filled = 0  # bytes of the next record that have arrived
         self._unread = memoryview(b"")
+        self._last_bytes = 0  # of the plaintext of the last record
         # With the kernel's timeouts, one system call receives a whole record. Python's need two for each packet.
         connection.settimeout(None)
         for option, timeout_s in ((socket.SO_RCVTIMEO, PROGRESS_S), (socket.SO_SNDTIMEO, SEND_S)):
-            timeval = struct.pack("ll", *divmod(round(timeout_s * 1e6), 1_000_000))
-            connection.setsockopt(socket.SOL_SOCKET, option, timeval)
+            connection.setsockopt(socket.SOL_SOCKET, option, _timeval(timeout_s))
 
     def send(self, request: bytes) -> None:
         self._socket.sendall(self._requests.encrypt(request))
 
-    def receive_into(self, view: memoryview, timeout_s: float) -> int:
-        """Fills the start of *view*, and returns its length. 0: bytes have arrived, but no whole record yet."""
+    def receive_into(self, view: memoryview, timeout_s: float, *, is_due: bool = False) -> int:
+        """Fills the start of *view*, and returns its length. 0: bytes have arrived, but no whole record yet.
+
+        *is_due*: the answer will fill all of *view*. Then the header of a record needs no system call of its own.
+        """
         if not self._unread:
-            record = self._receive_record(timeout_s)
+            due_bytes = min(len(view), self._last_bytes) + OVERHEAD_BYTES if is_due else 0
+            record = self._receive_record(timeout_s, due_bytes)
             if record is None:
                 return 0
-            if len(record) - OVERHEAD_BYTES <= len(view):
-                return len(self._answers.decrypt_into(record, view))
-            self._unread = self._answers.decrypt(record)
+            self._last_bytes = len(record) - OVERHEAD_BYTES
+            try:
+                if self._last_bytes <= len(view):
+                    return len(self._answers.decrypt_into(record, view))
+                self._unread = self._answers.decrypt(record)
+            finally:
+                self._filled -= len(record)
+                if self._filled:
+                    _buffers.record[: self._filled] = _buffers.record[len(record) :][: self._filled]
         count = min(len(view), len(self._unread))
         view[:count] = self._unread[:count]
         self._unread = self._unread[count:] or memoryview(b"")  # an empty slice keeps its buffer
         return count
 
-    def _receive_record(self, timeout_s: float) -> memoryview | None:
+    def _receive_record(self, timeout_s: float, due_bytes: int) -> memoryview | None:
         buffer = _buffers.record
         while self._filled < (size := record_bytes(buffer[: self._filled])):
+            end = size if self._filled else max(size, due_bytes)
             try:
-                count = self._socket.recv_into(buffer[self._filled : size], 0, socket.MSG_WAITALL)
+                count = self._socket.recv_into(buffer[self._filled : end], 0, socket.MSG_WAITALL)
             except BlockingIOError:
                 if _is_ready(self._socket.fileno(), select.POLLIN, timeout_s - PROGRESS_S):
                     continue
@@ -98,18 +114,26 @@ class RecordSocket:
             if not count:
                 raise ConnectionError("connection closed by peer")
             self._filled += count
-            if self._filled < size:
+            if self._filled < end:
                 return None
-        self._filled = 0
         return buffer[:size]
 
 
 class RecordStream:
-    """The server's end. *senders* limits the threads of all connections. Raises ProtocolError, and as *stream*."""
+    """The server's end. *senders* limits the threads of all connections. Raises ProtocolError, and as *stream*.
+
+    *limit_bytes*: the largest record that the client accepts.
+    """
 
     def __init__(
-        self, stream: trio.SocketStream, keys: bytes, senders: trio.CapacityLimiter | None
+        self,
+        stream: trio.SocketStream,
+        keys: bytes,
+        senders: trio.CapacityLimiter | None,
+        limit_bytes: int,
     ) -> None:
+        stream.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, _timeval(STALLED_S))
+        self._limit_bytes = limit_bytes
         self._stream = stream
         self._senders = senders
         self._requests = RecordCipher(keys[:KEY_BYTES])
@@ -126,8 +150,10 @@ class RecordStream:
         return bytes(self._requests.decrypt(record))
 
     async def send_all(self, data: bytes) -> None:
-        for start in range(0, len(data), RECORD_BYTES):
-            await self._stream.send_all(self._answers.encrypt(data[start : start + RECORD_BYTES]))
+        for start in range(0, len(data), self._limit_bytes):
+            await self._stream.send_all(
+                self._answers.encrypt(data[start : start + self._limit_bytes])
+            )
 
     async def send_range(self, fd: int, offset: int, size_bytes: int) -> int:
         """Sends the start of a range of a file, and returns its length; 0 at the end of the file."""
@@ -142,20 +168,23 @@ class RecordStream:
     def _send_for_a_turn(self, fd: int, offset: int, size_bytes: int) -> tuple[int, bytes]:
         """Returns how many bytes of the file it has encrypted, and the unsent rest of the last record."""
         socket_fd, end_s = self._stream.socket.fileno(), time.monotonic() + TURN_S
-        plaintext, done = _buffers.plaintext, 0
-        while count := os.preadv(fd, [plaintext[: size_bytes - done]], offset + done):
-            done += count
-            unsent = self._answers.encrypt_into(plaintext[:count], _buffers.record)
-            while unsent := _send_at_once(socket_fd, unsent):
-                if not _is_ready(socket_fd, select.POLLOUT, end_s - time.monotonic()):
+        plaintext, done = _buffers.plaintext[: self._limit_bytes], 0
+        record, encrypt = _buffers.record, self._answers.encrypt_into
+        os.set_blocking(socket_fd, True)  # so that one system call sends a whole record
+        try:
+            while count := os.preadv(fd, [plaintext[: size_bytes - done]], offset + done):
+                done += count
+                if unsent := _send(socket_fd, encrypt(plaintext[:count], record)):
                     return done, bytes(unsent)
-            if done == size_bytes or time.monotonic() > end_s:
-                break
+                if done == size_bytes or time.monotonic() > end_s:
+                    break
+        finally:
+            os.set_blocking(socket_fd, False)
         return done, b""
 
 
-def _send_at_once(socket_fd: int, data: memoryview) -> memoryview:
-    """Returns the bytes for which the socket has no room."""
+def _send(socket_fd: int, data: memoryview) -> memoryview:
+    """Returns the bytes for which the socket has had no room in time."""
     try:
         return data[os.write(socket_fd, data) :]
     except BlockingIOError:

@@ -21,8 +21,9 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from fs.storage.base import Buffer
 from replicator.transport.messages import ProtocolError
 
-RECORD_BYTES = 1 << 20  # of plaintext; smaller records cost more time under the GIL
-RECORDS_PER_KEY = 1 << 15  # 32 GiB
+# of plaintext; smaller records cost more time under the GIL, and tmpfs first clears a huge page that is written in part
+RECORD_BYTES = 2 << 20
+RECORDS_PER_KEY = 1 << 15  # 64 GiB
 KEY_BYTES, NONCE_BYTES, TAG_BYTES = 32, 12, 16
 KEYS_BYTES = 2 * KEY_BYTES  # for requests, and for answers
 HEADER = struct.Struct("<I")  # the length of the plaintext

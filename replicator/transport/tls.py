@@ -14,10 +14,13 @@ from pathlib import Path
 from typing import Any
 
 from fs.errors import CkptfsError
+from replicator.transport.records import RECORD_BYTES
 
 CA, CERTIFICATE, KEY = "ca.pem", "node.pem", "node.key"
 # Nodes agree on replicator.transport.records by ALPN. Releases up to 0.3.0 do not, and stay with TLS.
-RECORDS_PROTOCOL = "ckptfs-records/1"
+RECORDS_PROTOCOL = "ckptfs-records/2"
+# the largest record of each protocol, the preferred one first; 0.4.0 knows only the second
+RECORD_LIMITS = {RECORDS_PROTOCOL: RECORD_BYTES, "ckptfs-records/1": 1 << 20}
 
 
 class InvalidCertificates(CkptfsError):
@@ -48,7 +51,7 @@ class TlsContexts:
     def offer_records(self) -> TlsContexts:
         """Prepares both contexts for the protocol between nodes, and returns them. etcd would refuse them then."""
         for context in (self.server, self.client):
-            context.set_alpn_protocols([RECORDS_PROTOCOL])
+            context.set_alpn_protocols(list(RECORD_LIMITS))
         return self
 
     def check(self, node: str) -> float:

@@ -23,7 +23,7 @@ def test_previous_release_serves_and_reads_a_new_node(site, tmp_path, previous):
     new = mount("new")
     site.command = install(tmp_path / "code", previous)
     old = mount("old")
-    content = random.Random(1).randbytes((17 << 20) + 1)
+    content = random.Random(1).randbytes((41 << 20) + 1)
     for name, writer, reader in (("one", old, new), ("two", new, old)):
         (writer.path / name).write_bytes(content)
         writer.run("wait", "--until", "replicated", path=name)

@@ -144,6 +144,7 @@ class ClusterMember:
         nursery.start_soon(self.etcd_space.run)
         nursery.start_soon(self.restorer.run)
         nursery.start_soon(replicas.copier.run)
+        nursery.start_soon(replicas.growing_files.run)
         nursery.start_soon(replicas.previous_copies.run)
         nursery.start_soon(replicas.holders.run)
         nursery.start_soon(replicas.relocator.run)

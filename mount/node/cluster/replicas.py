@@ -16,6 +16,7 @@ from mount.node.cluster.names import ClusterNames
 from mount.node.core import Core
 from mount.node.cycles import Cycles
 from mount.node.uploads import Uploads
+from mount.system.cores import SpareCores
 from replicator.checkpoints.cluster_site import ClusterSite
 from replicator.checkpoints.holder import Holder
 from replicator.checkpoints.losses import Losses
@@ -30,6 +31,8 @@ from replicator.metadata.records import Record
 from replicator.probes import Probes
 from replicator.replication.broker import Broker
 from replicator.replication.copier import ReplicaCopier
+from replicator.replication.early_copies import EarlyCopies
+from replicator.replication.growing_files import GrowingFiles
 from replicator.replication.hold_requests import HoldServer
 from replicator.replication.holders import HolderManager
 from replicator.replication.locations import ReplicaLocations
@@ -138,6 +141,8 @@ class ClusterReplicas:
                     return self.queues.answer(question)
                 case messages.HoldRequest():
                     return self.hold_server.answer(question)
+                case messages.CopyEarly():
+                    return self.early_copies.answer(question)
                 case messages.Poll():
                     if uploader is None:
                         raise messages.Refused("this node has no object store", retry=True)
@@ -207,6 +212,14 @@ class ClusterReplicas:
             self.rules.any_fsync_waits, transfers=settings.transfers,
         )  # fmt: skip
         self.holders = HolderManager(metadata, locations, membership, self.copier.check_file)
+        has_spare_cores = SpareCores().exist
+        self.growing_files = GrowingFiles(
+            metadata.inodes, locations, self.holders, peers, has_spare_cores
+        )
+        self.early_copies = EarlyCopies(
+            core.open_files, self.space, fetcher, peers, has_spare_cores,
+            names.background.start_soon, settings.transfers,
+        )  # fmt: skip
         self.relocator = Relocator(
             metadata,
             locations,

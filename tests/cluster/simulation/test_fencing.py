@@ -75,6 +75,7 @@ def test_a_frozen_job_finishes_its_save(names):
         await cluster.sleep(1)
         assert await tree_of(cluster.nodes[0]) == before | saves(names, 4)
         assert await job.node.listdir(".ckptfs-aside") == []
+        await cluster.sleep(5)  # the keeper's next review reaches this node
         assert not keeper_warnings(job.node.parts, "")
 
     run(story)

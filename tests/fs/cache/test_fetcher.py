@@ -570,7 +570,10 @@ def test_one_good_object_of_a_file_with_links_is_enough(make: Make, bad: bytes |
 class Finder:
     """Names the object "other" for every block."""
 
-    async def find(self, ino: int, version: int, size: int, offset: int) -> FoundBlock:
+    async def name_nodes(self, *blocks: int) -> list[str]:
+        return ["other"]
+
+    async def find(self, ino: int, version: int, size: int, offset: int, node: str) -> FoundBlock:
         return FoundBlock(StoredObject("other", ino, version, size, "", 0), is_downloading=True)
 
 
@@ -629,8 +632,10 @@ def test_good_copy_is_not_blamed_for_a_mixed_block(make: Make) -> None:
 
 
 def test_complete_copy_of_the_finder_is_read_in_parallel(make: Make) -> None:
-    class CompleteFinder:
-        async def find(self, ino: int, version: int, size: int, offset: int) -> FoundBlock:
+    class CompleteFinder(Finder):
+        async def find(
+            self, ino: int, version: int, size: int, offset: int, node: str
+        ) -> FoundBlock:
             return FoundBlock(other, is_downloading=False)
 
     async def test(node: FetchNode) -> None:

@@ -134,7 +134,7 @@ def test_store_settings_for_the_worker(tmp_path: Path) -> None:
         ('part_size = "65MiB"', "part_size '65MiB': write 5MiB to 64MiB"),
         ('reserve = "90%"', "reserve '90%': write 0% to 50%"),
         ("full_wait_s = -1", "full_wait_s = -1.0: must be 0 to 86400"),
-        ("transfers = 0", "transfers = 0: must be 1 to 64"),
+        ("transfers = 0", "transfers = 0: must be 1 to 256"),
         ('read_timeout_s = "x"', "read_timeout_s: expected a number"),
     ],
 )

@@ -35,9 +35,9 @@ class Peers:
     def is_late(self, node: str) -> bool:
         return self.unanswered > 0
 
-    def who_has(self, broker: str, ino: int, version: int, offset: int) -> str:
+    def who_has_blocks(self, broker: str, *blocks: int) -> tuple[str, int]:
         self._answer("who_has")
-        return "b"
+        return "b", 1
 
     def has_file(self, key: object, size: int) -> bool:
         self._answer("has_file")
@@ -67,6 +67,11 @@ def finder_of(peers: Peers, *, is_b_holder: bool = False) -> SharedReads:
     return SharedReads("me", Broker(), peers, membership, locations, SimpleNamespace(ino=int))
 
 
+async def find(finder: SharedReads, offset: int) -> FoundBlock | None:
+    (node,) = await finder.name_nodes(7, 1, SIZE, offset, 1)
+    return node and await finder.find(7, 1, SIZE, offset, node)
+
+
 @pytest.mark.parametrize("silent_in", ["who_has", "has_file", "await_block"])
 def test_late_node_is_neither_awaited_nor_asked_again(silent_in: str) -> None:
     peers = Peers(silent_in)
@@ -75,7 +80,7 @@ def test_late_node_is_neither_awaited_nor_asked_again(silent_in: str) -> None:
         finder = finder_of(peers)
         with trio.fail_after(DEADLINE_S):
             for offset in range(0, SIZE, 8 << 20):
-                assert await finder.find(7, 1, SIZE, offset) is None
+                assert await find(finder, offset) is None
 
     try:
         trio.run(test)
@@ -99,6 +104,6 @@ def test_only_a_downloading_node_is_read_block_by_block(
     async def test() -> None:
         finder = finder_of(Peers(is_complete=is_complete), is_b_holder=is_holder)
         for offset in (0, 8 << 20):
-            assert await finder.find(7, 1, SIZE, offset) == expected
+            assert await find(finder, offset) == expected
 
     trio.run(test)

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from replicator.transport import earlier_forms, messages
-from replicator.transport.messages import Failure, Refusal, RefusalKind, RunCommand
+from replicator.transport.messages import Refusal, RefusalKind, Rejection, RunCommand
 
 ORDER = messages.FileOrder(7, 3, b"\xff" * 16, "key", "id")
 POLL = {"sender": "a", "wanted": [ORDER.id], "new": [ORDER], "halvings": 0.5, "retries_now": True}
@@ -44,5 +44,5 @@ def test_other_commands_are_no_questions(command):
     ],
 )
 def test_a_refusal_keeps_its_kind(kind, refusal):
-    assert earlier_forms.as_refusal(Failure(kind, "why")) == refusal
-    assert earlier_forms.as_failure(refusal).kind is kind
+    assert earlier_forms.as_refusal(Rejection(kind, "why")) == refusal
+    assert earlier_forms.as_rejection(refusal).kind is kind

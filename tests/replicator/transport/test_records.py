@@ -67,6 +67,18 @@ def test_records_of_any_sizes_arrive_across_new_keys(monkeypatch):
     assert len(set(encrypted([b"the same"] * 10))) == 10
 
 
+def test_a_body_arrives_whatever_the_sizes_of_its_records():
+    for rng in map(random.Random, range(200)):
+        texts = [rng.randbytes(rng.choice([1, 5, 100, 100, 250])) for _ in range(10)]
+        body, done, step = memoryview(bytearray(sum(map(len, texts)))), 0, rng.choice([7, 100, 999])
+        with connected() as (client, server):
+            server.sendall(b"".join(encrypted([*texts, b"the next answer"])))
+            while done < len(body):
+                done += client.receive_into(body[done:][:step], DEADLINE_S, is_due=True)
+            assert body == b"".join(texts)
+            assert not client._filled, "another thread may read the next answer"
+
+
 def test_every_changed_bit_is_refused():
     first, second, third = encrypted(TEXTS)
     for bit in range(8 * len(second)):

@@ -75,6 +75,7 @@ class Cluster:
         self.network, self.clock, self.etcd, self.rng = network, network.clock, network.etcd, rng
         self.store = MemoryStore(now_ns=self.clock.time_ns)
         self.on_store_request: Callable[[], None] = lambda: None
+        self.has_spare_cores = True
         self.nodes: list[Node] = []
         self.errors: list[str] = []
         self.alarms: list[str] = []
@@ -179,6 +180,7 @@ def _replacing(cluster: Cluster) -> Iterator[None]:
         "uuid.uuid4": lambda: uuid.UUID(int=next(numbers) << 96),
         "fs.threads.gc": SimpleNamespace(collect=lambda generation: None),
         "replicator.transport.peer_client.Lateness": lambda: Lateness(clock.monotonic),
+        "mount.system.cores.SpareCores.exist": lambda cores: cluster.has_spare_cores,
         # threads
         "trio.run": processes.block_on,
         "trio.to_thread.run_sync": processes.run_sync,

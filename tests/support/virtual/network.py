@@ -15,6 +15,7 @@ from typing import Any
 import trio
 
 from fs.storage.base import ObjectStore, StoreError
+from fs.storage.checksums import MIN_BLOCK_BYTES
 from fs.threads import run_in_thread
 from replicator import etcd
 from replicator.etcd import Kv
@@ -295,18 +296,19 @@ class ServerEnd:
         data = os.pread(fd, count, offset)
         if len(data) < count:
             raise EOFError(f"the file ends {count - len(data)} bytes early")
-        self._answers.send_nowait(data)
+        for start in range(0, count, MIN_BLOCK_BYTES):
+            self._answers.send_nowait(data[start : start + MIN_BLOCK_BYTES])
 
     async def aclose(self) -> None:
         self._answers.close()
 
 
-def pour(data: bytes, sink: Any) -> None:
-    """Passes the start of a range to a RangeSink."""
+def pour(data: bytes, sink: Any, start: int = 0) -> None:
+    """Passes bytes of a range from *start* on to a RangeSink."""
     for position in range(0, len(data), len(sink.window)):
         window = sink.window[: len(data) - position]
         window[:] = data[position : position + len(window)]
-        sink.take(position, window)
+        sink.take(start + position, window)
 
 
 class ClientEnd:
@@ -371,11 +373,15 @@ class ClientEnd:
                     raise TimeoutError("timed out")
                 self._server.requests.send_nowait(request)
                 answer, body = await self._receive(timeout_s), b""
-                while isinstance(answer, messages.Chunk) and len(body) < answer.size_bytes:
+                done = 0
+                while isinstance(answer, messages.Chunk) and done + len(body) < answer.size_bytes:
                     body += await self._receive(timeout_s)
-                if sink is not None and body:
-                    pour(body, sink)
-                    self.body_bytes = len(body)
+                    if sink is not None:
+                        self.body_bytes = done + len(body)
+                        is_last = self.body_bytes == answer.size_bytes
+                        count = len(body) - (0 if is_last else len(body) % len(sink.window))
+                        pour(body[:count], sink, done)
+                        done, body = done + count, body[count:]
                 return answer, memoryview(body)
             raise ConnectionError("connection closed by peer")
 

@@ -1,0 +1,116 @@
+"""Downloads a file during open(2) if its reader will read all of it. The kernel then reads it without the worker.
+
+Invariants:
+- The only evidence is that the same program of the same job has read *similar* files whole, and none of them in part.
+  Files are similar if they have the same suffix, and their directories differ only in numbers.
+- The reads of such a file are not seen. So after MAX_UNSEEN files, the next one is downloaded on demand again.
+- An open waits for at most MAX_WAIT_S, and only while the download is fast. It never fails because of the download.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from collections import OrderedDict
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass, field
+
+import trio
+
+from fs.cache.fetcher import Fetcher
+from fs.cache.file_sizes import shape_of
+from fs.cache.open_files import OpenFiles
+from fs.cache.options import CacheOwner
+from fs.metadata.paths import ObjectKeys
+from fs.types import Attr, Op
+
+MIN_BYTES = 8 << 20
+WHOLE_SHARE = 0.9
+MAX_GROWTH = 8  # a file says nothing about a much larger one
+MAX_UNSEEN = 32
+MAX_WAIT_S = 10.0
+LEAST_BYTES_S = 128 << 20  # with a slower source, it is better to read while the file arrives
+HABITS_KEPT, LOADS_KEPT = 256, 16
+
+
+@dataclass(slots=True)
+class _Load:
+    """A file whose reads the worker answers."""
+
+    size_bytes: int
+    read_bytes: int = 0
+
+
+@dataclass(slots=True)
+class _Habit:
+    """The last loads of similar files by one program, by inode."""
+
+    loads: OrderedDict[int, _Load] = field(default_factory=OrderedDict)
+    unseen: int = 0
+
+
+class WholeLoads:
+    """Learns how programs read. *program_of* identifies the program and the job behind a request; None: unknown."""
+
+    def __init__(
+        self,
+        open_files: OpenFiles,
+        paths: ObjectKeys,
+        fetcher: Fetcher,
+        owner: CacheOwner,
+        program_of: Callable[[Op], Hashable | None],
+    ) -> None:
+        self._open_files = open_files
+        self._paths = paths
+        self._fetcher = fetcher
+        self._owner = owner
+        self._program_of = program_of
+        self._habits: OrderedDict[Hashable, _Habit] = OrderedDict()
+        self._watched: OrderedDict[int, _Load] = OrderedDict()
+
+    async def on_open(self, attr: Attr, op: Op) -> bool:
+        """Handles an open for reading of a file that is not cached. Returns whether it is in RAM now."""
+        ino = attr.ino
+        if attr.size < MIN_BYTES or not self._owner.has_passthrough():
+            return False
+        if self._owner.uses_passthrough(ino) is not None:
+            return False  # an open file keeps its lane
+        if (habit := self._habit_of(ino, op)) is None:
+            return False
+        if self._expects_whole(habit, attr):
+            habit.unseen += 1
+            with trio.move_on_after(MAX_WAIT_S):
+                await self._fetcher.try_load(ino, LEAST_BYTES_S)
+            if self._fetcher.attr(ino).cached:
+                return not self._open_files.arena.is_on_disk(ino)
+        habit.unseen = 0
+        load = _Load(attr.size)
+        for loads, limit in ((habit.loads, LOADS_KEPT), (self._watched, HABITS_KEPT)):
+            loads[ino] = load
+            if len(loads) > limit:
+                loads.popitem(last=False)
+        return False
+
+    def note_read(self, ino: int, size_bytes: int) -> None:
+        """Counts a read that the worker answers. Threads may call it."""
+        if (load := self._watched.get(ino)) is not None:
+            load.read_bytes += size_bytes
+
+    def _habit_of(self, ino: int, op: Op) -> _Habit | None:
+        program, paths = self._program_of(op), self._paths.keys(ino)
+        if program is None or not paths:
+            return None
+        shape = shape_of(paths[0])
+        key = op.uid, program, posixpath.dirname(shape), posixpath.splitext(shape)[1]
+        habit = self._habits[key] = self._habits.pop(key, _Habit())
+        if len(self._habits) > HABITS_KEPT:
+            self._habits.popitem(last=False)
+        return habit
+
+    def _expects_whole(self, habit: _Habit, attr: Attr) -> bool:
+        largest_bytes = 0
+        for ino, load in habit.loads.items():
+            if load.read_bytes >= WHOLE_SHARE * load.size_bytes:
+                largest_bytes = max(largest_bytes, load.size_bytes)
+            elif ino == attr.ino or not self._open_files.is_open(ino):
+                return False
+        return attr.size <= MAX_GROWTH * largest_bytes and habit.unseen < MAX_UNSEEN
