@@ -177,6 +177,7 @@ def test_tables_follow_their_objects(tmp_path):
             await node.link("b", "c")
             await expect(b=first, c=first)
             await node.unlink("c")
+            await expect(b=first)
             await node.write("b", OTHER)
             await expect(b=second)
             await node.write("b", b"small")
