@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 import trio
 
@@ -81,18 +81,6 @@ class RemoteFiles(Protocol):
     async def digests(self, key: str, attr: Attr) -> Digests:
         """Returns the checksums of the current version of a file. Raises FsError."""
         ...
-
-
-class RemotePart(NamedTuple):
-    """Part *number* (from 1) of one version of a file. *whole* is the checksum of the whole file."""
-
-    key: str
-    upload_id: str
-    number: int
-    part_bytes: int
-    ino: int
-    version: int
-    whole: bytes
 
 
 class UploadRecords(Protocol):
