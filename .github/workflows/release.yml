@@ -23,6 +23,25 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - run: sudo apt-get update && sudo apt-get install -y binutils rpm
       - run: ./examples/deploy/release.sh
+      - name: Install the .deb and the archive, and run a job with each
+        run: |
+          (cd dist && sha256sum --check SHA256SUMS)
+          sudo apt-get install -y ./dist/ckptfs_*.deb
+          tar -C "$RUNNER_TEMP" -xf dist/ckptfs-*.tar.gz
+          for ckptfs in /usr/bin/ckptfs "$RUNNER_TEMP/ckptfs/bin/ckptfs"; do
+            store=$(mktemp -d)
+            "$ckptfs" doctor
+            "$ckptfs" run --durable "$store" -- sh -c "echo weights > \$CKPTFS_DIR/model.pt"
+            grep -x weights "$store/model.pt"
+          done
+      - name: Start a cluster as a service, and save as a user
+        run: |
+          { cat /usr/share/ckptfs/ckpt.toml; echo 'new_cluster = true'; } | sudo tee /etc/ckptfs/ckpt.toml
+          sudo systemctl enable --now ckptfs@ckpt
+          echo weights > /ckpt/model.pt
+          ckptfs report /ckpt
+      - name: Install the .rpm
+        run: docker run --rm -v "$PWD/dist:/dist:ro" rockylinux:9 sh -c 'dnf install -y /dist/*.rpm && ckptfs --version'
       - uses: actions/upload-artifact@v6
         with:
           name: ckptfs-x86_64
