@@ -21,6 +21,7 @@ from mount import lifecycle
 from mount.cli.calls import ask_worker
 from mount.cli.output import (
     Duration,
+    age_text,
     count_text,
     json_option,
     mountpoint_argument,
@@ -105,7 +106,7 @@ def make_node(directory: Path, node: str, days: int) -> Path:
 @mountpoint_or_only
 @json_option
 def nodes(mountpoint: str, as_json: bool) -> None:
-    """List the members of MOUNTPOINT's cluster, as this node sees them.
+    """List the members of MOUNTPOINT's cluster, as this node sees them. A dead node is shown for a day.
 
     Example: ckptfs nodes /ckpt
     """
@@ -114,7 +115,10 @@ def nodes(mountpoint: str, as_json: bool) -> None:
     if as_json:
         print_json(status)
         return
-    print_table(NODE_COLUMNS, node_rows(status["nodes"]), heading="node")
+    rows, blanks = list(node_rows(status["nodes"])), [""] * (len(NODE_COLUMNS) - 3)
+    for name, node in (status.get("dead") or {}).items():
+        rows.append([name, node["address"], *blanks, f"dead for {age_text(node['since_ns'])}"])
+    print_table(NODE_COLUMNS, rows, heading="node")
     for text, colour in cluster_lines(status):
         say_wrapped(text, colour)
     for warning in status["warnings"]:

@@ -39,6 +39,7 @@ MODULES = {
     "mount.cli.checkpoints.rollback": ("rollback",),
     "mount.launcher.job.command": ("run",),
     "mount.cli.logs": ("logs",),
+    "mount.cli.report.command": ("report",),
     "mount.cli.status": ("status",),
     "mount.cli.monitor": ("top", "access-log"),
 }
@@ -46,7 +47,7 @@ _MODULE_OF = {name: module for module, names in MODULES.items() for name in name
 # the sections of --help and of docs/commands.md
 TASKS = {
     "Mount and unmount": ("mount", "umount", "restart", "run"),
-    "See what is going on": ("status", "top", "ls", "unsaved", "logs", "access-log"),
+    "See what is going on": ("status", "report", "top", "ls", "unsaved", "logs", "access-log"),
     "Make checkpoints safe": ("wait", "persist", "policy", "verify", "scrub"),
     "Resume a job": ("latest", "rollback", "restore"),
     "Manage memory": ("prefetch", "evict"),
@@ -127,6 +128,8 @@ def run(command: click.Command, arguments: list[str]) -> int:
             raise
         advice = "set CKPTFS_DEBUG=1 to see the traceback, and please report it"
         text, status = f"bug in ckptfs: {type(error).__name__}: {error}; {advice}", EXIT_FAILED
+        if isinstance(error, ImportError):
+            text = f"a library does not load: {error}; reinstall it, or use the archive of ckptfs"
     text = plain_text(" ".join(text.split("\n")))
     say_error(text)
     if "--json" in arguments:

@@ -44,7 +44,7 @@ def csi(
     """Run the CSI node plugin for the mount at MOUNTPOINT. The Helm chart starts it on each node.
 
     The plugin mounts volumes for pods, and keeps them working while the daemon (`ckptfs mount`) is replaced. It needs
-    root, and the extra `csi`: pip install 'ckptfs[csi]'.
+    root, and the extra `csi`: pip install '.[csi]' in the source of ckptfs.
 
     Example: ckptfs csi /mnt/ckptfs/ckpt --name ckpt
     """

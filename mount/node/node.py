@@ -29,6 +29,7 @@ from mount.node.coordinator import Coordinator
 from mount.node.copies import Copies
 from mount.node.core import Core
 from mount.node.cycles import Cycles
+from mount.node.history import Historian
 from mount.node.keeping import Keeping
 from mount.node.local_arrivals import LocalArrivals
 from mount.node.resources import Resources
@@ -53,7 +54,7 @@ class Node:
     - `cache`: None if files have no copies elsewhere, and there is no local disk.
     - `store`: the object store, or None. `uploads`, `arrivals`: None without one, and on a read-only mount.
     - `bucket`: the catalog of a single mount with an object store.
-    - `keeper`: None if the mount keeps no checkpoints. In a cluster, it runs only on the elected node.
+    - `keeper`, `historian`: None if the mount keeps no checkpoints. In a cluster, they run only on the elected node.
     - `locks`: None without a cluster, where the kernel executes flock(2). The session runs them.
     - `metrics_url`: set by the server of the metrics as soon as it listens.
     """
@@ -82,6 +83,9 @@ class Node:
             core.index, self.keeper, self.cluster, cycles.execute.stand_in()
         )
         self.keeping = Keeping(core, self.keeper, self.cluster, self.coordinator)
+        self.historian: Historian | None = None
+        if self.keeper is not None:
+            self.historian = Historian(core, self.keeper, self.uploads, self.cluster)
         self.copies = Copies(core, self.cache, self.uploads, self.cluster, self.coordinator)
         self.verifier: Verifier | None = None
         if self.store is not None:
@@ -182,6 +186,8 @@ class Node:
 
     async def start(self, nursery: trio.Nursery) -> None:
         """Starts background tasks. Raises CkptfsError if the mount cannot serve."""
+        if self.historian is not None:
+            nursery.start_soon(self.historian.run)
         if self.cluster is not None:
             await self.cluster.start(nursery, self.keeping.delay_mount)
         elif self.cache is not None:
@@ -200,6 +206,8 @@ class Node:
 
     async def leave(self) -> None:
         """Leaves the cluster and releases the object store."""
+        if self.historian is not None:
+            await self.historian.leave()
         if self.cluster is not None:
             await self.cluster.leave()
         elif self.uploads is not None:

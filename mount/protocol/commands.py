@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from mount.protocol import requests
 from mount.protocol.answers import Answer
+from mount.protocol.history import HistoryRequest
 from mount.protocol.requests import Request
 
 ANSWER_S = 60.0  # then another node may have been elected
@@ -63,6 +64,7 @@ COMMANDS: dict[type[Request[Answer]], Command] = {
     requests.UnsavedRequest: Command(_EVERYBODY, Role.PUBLISHER),
     requests.PolicyRequest: Command(_EVERYBODY, Role.PUBLISHER),
     requests.WaitRequest: Command(_EVERYBODY, Role.PUBLISHER),
+    HistoryRequest: Command(_EVERYBODY, Role.KEEPER),
     requests.PrefetchRequest: Command(_OWNERS),
     requests.PersistRequest: Command(_OWNERS, Role.PUBLISHER),
     requests.RetainedRequest: Command(_OWNERS, Role.PUBLISHER),

@@ -11,6 +11,7 @@ from fs.checkpoints.names import ASIDE
 from fs.errors import CkptfsError
 from fs.policy.rules import Rule
 from fs.types import NO_INODE
+from mount.node.cluster.dead_members import dead_members
 from mount.node.job import Job
 from mount.node.node import Node
 from mount.node.paths import PAGE_ENTRIES, key_of, walk
@@ -72,6 +73,7 @@ async def do_nodes(node: Node, request: NodesRequest, job: Job) -> NodesAnswer:
         # other nodes may have copied them in the meantime
         unreplicated = await find_unreplicated(node, unreplicated)
     status = {"nodes": nodes, "warnings": copy_warnings(node), **cluster_status(node, cluster)}
+    status["dead"] = await dead_members(cluster, node.core.tree.now_ns())
     return NodesAnswer(status=status, unsaved=first_reports(node, unreplicated))
 
 

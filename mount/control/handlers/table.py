@@ -16,10 +16,12 @@ from mount.control.handlers import (
     verify,
     wait,
 )
+from mount.node.elected.history import do_history
 from mount.node.job import Job
 from mount.node.node import Node
 from mount.protocol import requests
 from mount.protocol.answers import Answer
+from mount.protocol.history import HistoryRequest
 from mount.protocol.requests import (
     Request,
 )
@@ -27,6 +29,7 @@ from mount.protocol.requests import (
 HANDLERS: dict[type[Request[Answer]], Callable[[Node, Any, Job], Awaitable[Answer]]] = {
     requests.StatusRequest: queries.do_status,
     requests.TopRequest: queries.do_top,
+    HistoryRequest: do_history,
     requests.LsRequest: queries.do_ls,
     requests.AccessRequest: access_log.do_access,
     requests.NodesRequest: cluster.do_nodes,

@@ -17,6 +17,7 @@ from fs.fuse import tether
 from fs.storage.base import ObjectStore
 from fs.syscalls import memfd_create
 from mount.cli.output import count_text, say_error, say_some, say_warnings, warn_of_repeats
+from mount.cli.report.last_line import last_line
 from mount.cli.unsaved import unsaved_line
 from mount.config import loader, toml_file
 from mount.config.settings import ConfigError, Settings, parse_domains
@@ -139,11 +140,16 @@ def run(
             stack.callback(team.close)
         stack.enter_context(processes.guarded(ending.__name__, private.name, lock_fd))
         _start(mount, team)
+        began_ns = time.time_ns()
         status = _run_command(command, mount, view, team if kill_on_bad_exit else None)
         view.close()
         if status and team is not None:
             team.fail()
-        return status if _finish(mount, team, store) else EXIT_NOT_DURABLE
+        return (
+            status
+            if _finish(mount, team, store, began_ns if is_first else None)
+            else EXIT_NOT_DURABLE
+        )
 
 
 def _load_settings(
@@ -265,8 +271,13 @@ def _run_command(
     return status
 
 
-def _finish(mount: JobMount, team: Team | None, store: ObjectStore | None) -> bool:
-    """Uploads and unmounts. Returns whether the object store has the files."""
+def _finish(
+    mount: JobMount, team: Team | None, store: ObjectStore | None, began_ns: int | None
+) -> bool:
+    """Uploads and unmounts. Returns whether the object store has the files.
+
+    *began_ns*: the start of the command, on the node that reports its costs.
+    """
     time.sleep(ending.POLL_S)  # the worker learns how the last writers have ended
     if team is not None:
         team.await_commands()
@@ -289,6 +300,7 @@ def _finish(mount: JobMount, team: Team | None, store: ObjectStore | None) -> bo
             fate += ", and the next `ckptfs run` on this node continues the upload"
         say_error(f"{mount.settings.durable}: {problem}; {fate}")
         say_some([unsaved_line(report) for report in left])
+    costs = last_line(mount.run, began_ns) if began_ns and not problem else ""
     if team is not None:
         team.await_uploads()
     is_last = team is None or team.is_last()
@@ -296,4 +308,6 @@ def _finish(mount: JobMount, team: Team | None, store: ObjectStore | None) -> bo
         mount.close(erase=not problem, owned=store if is_last and not problem else None)
     except (CkptfsError, OSError) as error:
         say_warnings([f"cannot clean up {mount.path}: {error}"])
+    if costs:
+        say_error(costs)
     return not problem

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from mount.node.elected import keeper, preview, publisher, restore
+from mount.node.elected import history, keeper, preview, publisher, restore
 from mount.node.job import Job
 from mount.node.node import Node
 from mount.protocol import requests
 from mount.protocol.answers import Answer
+from mount.protocol.history import HistoryRequest
 from mount.protocol.requests import (
     Request,
 )
@@ -25,6 +26,7 @@ FUNCTIONS: dict[type[Request[Answer]], Callable[[Node, Any, Job], Awaitable[Answ
     requests.PersistRequest: publisher.persist,
     requests.RetainedRequest: restore.list_retained,
     requests.RestoreRequest: restore.restore,
+    HistoryRequest: history.describe_runs,
     requests.AcceptRequest: keeper.accept,
     requests.RecoveredRequest: keeper.recovered,
     requests.LookRequest: keeper.look,

@@ -31,6 +31,9 @@ LIMITS = dict.fromkeys(
     (
         "fs.cache.file_sizes.SHAPES_KEPT",
         "fs.cache.open_files.USED_KEPT",
+        "fs.history.events.MAX_RUNS",
+        "fs.history.events.MAX_RUN_EVENTS",
+        "fs.history.safe_times.MAX_WAITING",
         "fs.metadata.logs.MAX_LOGS",
         "fs.metadata.logs.MAX_VERSIONS",
         "fs.upload.differences.PAGE_ENTRIES",

@@ -33,8 +33,12 @@ class Task:
 
     @property
     def output(self) -> str:
-        """Without the notices that a node waits, which depend on the machine's speed."""
-        return re.sub(r"ckptfs: waiting for .*\n", "", self._output.read_text())
+        """Without the notices that a node waits, and the costs, which depend on the machine's speed."""
+        return re.sub(r"ckptfs: (waiting for|so far,) .*\n", "", self._output.read_text())
+
+    @property
+    def last_line(self) -> str:
+        return self._output.read_text().splitlines()[-1]
 
     def wait(self) -> int:
         return self.process.wait(PROGRAM_S)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -78,7 +79,7 @@ class Account:
             check=False,
         )
         assert done.returncode == status, done.stdout
-        return done.stdout
+        return re.sub(r"ckptfs: so far, .*\n", "", done.stdout)
 
 
 @pytest.fixture

@@ -1,0 +1,275 @@
+"""Computes what the saves and failures of a run have cost. Pure. The fields are the keys of `ckptfs report --json`.
+
+Invariants:
+- A figure that was not measured is None.
+- Lost time is training: it has neither the time of saves, nor any time in which no job ran.
+"""
+
+from __future__ import annotations
+
+import itertools
+import statistics
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from fs.checkpoints.records import replace
+from fs.history.events import FailureEvent, LoadEvent, Period, RunHistory, SaveEvent
+from fs.history.interval import MIN_FAILURES, best_interval_s, waste
+
+RECENT_SAVES = 20  # they show how the job saves today
+
+
+class Spread(msgspec.Struct):
+    median: float
+    max: float
+
+
+class SaveCosts(msgspec.Struct):
+    """*replicated_s*, *durable_s*: from the end of a save. *interval_s*: the training between two recent saves."""
+
+    count: int
+    total_bytes: int
+    total_s: float
+    share: float
+    size_bytes: Spread | None
+    length_s: Spread | None
+    replicated_s: Spread | None
+    durable_s: Spread | None
+    interval_s: float | None
+
+
+class FailureCosts(msgspec.Struct):
+    """*lost_since_ns*: the start of the lost work. *reload_s*: until the next job had loaded a save.
+
+    *lost_steps*: estimated from the pace of the job. *is_counted*: towards the rate of failures.
+    """
+
+    at_ns: int
+    cause: str
+    is_exact: bool
+    is_counted: bool
+    lost_since_ns: int
+    lost_s: float
+    lost_steps: int | None
+    resumed_step: int | None
+    reload_s: float | None
+
+
+class IntervalAdvice(msgspec.Struct):
+    """*waste*, *waste_today*, *gain*: shares of the time. *limited_by*: "replicated", "durable" or ""."""
+
+    mtbf_s: float
+    is_mtbf_given: bool
+    save_s: float
+    interval_s: float
+    interval_steps: int | None
+    limited_by: str
+    waste: float
+    waste_today: float | None
+    gain: float | None
+
+
+class RunCosts(msgspec.Struct):
+    """*running_s*: the length of *alive*. *events*: the saves."""
+
+    running_s: float
+    is_running: bool
+    saves: SaveCosts
+    failures: list[FailureCosts]
+    advice: IntervalAdvice | None
+    alive: list[Period]
+    events: list[SaveEvent]
+
+    @property
+    def lost_s(self) -> float:
+        return sum(failure.lost_s for failure in self.failures)
+
+
+def costs_of(run: RunHistory, since_ns: int = 0, mtbf_s: float | None = None) -> RunCosts:
+    """Returns the costs since a time. *mtbf_s* replaces the mean time between the failures that were seen."""
+    run = replace(run, failures=[_before_restart(run, one) for one in run.failures])
+    run = replace(run, saves=_finished_saves(run))
+    failures = [_failure_costs(run, one) for one in run.failures if one.at_ns >= since_ns]
+    alive = run.after(since_ns).alive
+    running_s = sum(ended_ns - began_ns for began_ns, ended_ns in alive) / 1e9
+    saves = [_part_after(save, since_ns) for save in run.saves if save.ended_ns >= since_ns]
+    recent = replace(run, saves=saves[-RECENT_SAVES:])
+    # the keeper needs a pause, or the next save, to know that a first save is complete
+    timed = saves[1:] if len(saves) == len(run.saves) > 1 else saves
+    total_s = sum(save.busy_ns or 0 for save in saves) / 1e9
+    pauses = _spread(new.began_ns - old.ended_ns for old, new in _neighbours(recent))
+    costs = SaveCosts(
+        count=sum(save.count for save in saves),
+        total_bytes=sum(save.size for save in saves),
+        total_s=total_s,
+        share=min(1.0, total_s / running_s) if running_s else 0.0,
+        size_bytes=_spread((save.size / save.count for save in saves), unit=1),
+        length_s=_lengths(saves),
+        replicated_s=_delays(timed, "replicated"),
+        durable_s=_delays(timed, "durable"),
+        interval_s=pauses.median if pauses else None,
+    )
+    counted = sum(failure.is_counted for failure in failures)
+    seen_s = running_s / counted if counted >= MIN_FAILURES else None
+    advice = _advise(recent, costs, mtbf_s or seen_s, is_given=mtbf_s is not None)
+    return RunCosts(running_s, run.is_running, costs, failures, advice, alive, saves)
+
+
+# saves
+
+
+def _spread(values: Iterable[float], unit: float = 1e9) -> Spread | None:
+    scaled = [max(0, value) / unit for value in values]
+    return Spread(statistics.median(scaled), max(scaled)) if scaled else None
+
+
+def _lengths(saves: Sequence[SaveEvent]) -> Spread | None:
+    return _spread(save.busy_ns / save.count for save in saves if save.busy_ns is not None)
+
+
+def _delays(saves: Sequence[SaveEvent], tier: str) -> Spread | None:
+    times = ((save, getattr(save, f"{tier}_ns")) for save in saves if save.count == 1)
+    return _spread(at_ns - save.ended_ns for save, at_ns in times if at_ns)
+
+
+def _part_after(save: SaveEvent, since_ns: int) -> SaveEvent:
+    """Returns the share of a sum of saves that lies after a time."""
+    if save.count == 1 or save.began_ns >= since_ns:
+        return save
+    count = 1 + (save.count - 1) * (save.ended_ns - since_ns) // (save.ended_ns - save.began_ns)
+    size, busy_ns = (total * count // save.count for total in (save.size, save.busy_ns or 0))
+    return replace(save, began_ns=since_ns, count=count, size=size, busy_ns=busy_ns)
+
+
+def _finished_saves(run: RunHistory) -> list[SaveEvent]:
+    """Drops the last save of a dead job if it has fewer files than those before, and no job has resumed from it."""
+    loaded = {run.save_at(load.saved_ns) for load in run.loads}
+    broken = set()
+    for failure in run.failures:
+        at = run.position(failure.active_ns) - 1
+        before = [run.saves[one].files for one in range(at) if one not in broken][-2:]
+        if before and at not in loaded and run.saves[at].files < min(before):
+            broken.add(at)
+    return [save for at, save in enumerate(run.saves) if at not in broken]
+
+
+def _neighbours(run: RunHistory) -> list[tuple[SaveEvent, SaveEvent]]:
+    """Returns the pairs of saves with only training between them."""
+    breaks_ns = [*(end for _, end in run.alive), *(one.at_ns for one in run.failures)]
+    return [
+        (old, new)
+        for old, new in itertools.pairwise(run.saves)
+        if old.count == new.count == 1
+        and not any(old.ended_ns <= at_ns < new.began_ns for at_ns in breaks_ns)
+    ]
+
+
+def _steps_per_s(run: RunHistory) -> float | None:
+    rates = [
+        (new.step - old.step) * 1e9 / (new.began_ns - old.ended_ns)
+        for old, new in _neighbours(run)
+        if old.step is not None
+        and new.step is not None
+        and new.step > old.step
+        and new.began_ns > old.ended_ns
+    ]
+    return statistics.median(rates) if rates else None
+
+
+# failures
+
+
+def _next_save(run: RunHistory, failure: FailureEvent) -> SaveEvent | None:
+    """Returns the first save of the next job."""
+    return next((save for save in run.saves if save.born_ns > failure.active_ns), None)
+
+
+def _load_after(run: RunHistory, failure: FailureEvent) -> LoadEvent | None:
+    save = _next_save(run, failure)
+    load = next((load for load in run.loads if load.born_ns > failure.active_ns), None)
+    return None if load is None or (save and save.began_ns < load.born_ns) else load
+
+
+def _before_restart(run: RunHistory, failure: FailureEvent) -> FailureEvent:
+    """Corrects the time of a node's death if the next job has started before the cluster noticed it."""
+    restart = _load_after(run, failure) or _next_save(run, failure)
+    if restart is None or not failure.is_of_node:
+        return failure
+    return replace(failure, at_ns=min(failure.at_ns, restart.born_ns))
+
+
+def _failure_costs(run: RunHistory, failure: FailureEvent) -> FailureCosts:
+    load, at_ns = _load_after(run, failure), failure.at_ns
+    before = run.saves[: run.position(at_ns)]
+    survivors = [save for save in run.saves[len(before) :] if save.born_ns <= failure.active_ns]
+    has_gone_on = load is None and sum(save.count for save in survivors) > 1
+    since_ns = at_ns if has_gone_on else _lost_since_ns(run, failure, load)
+    lost_ns = sum(max(0, min(end, at_ns) - max(start, since_ns)) for start, end in run.alive)
+    lost_ns -= sum(save.busy_ns or 0 for save in before if save.began_ns > since_ns)
+    lost_s = max(0, lost_ns) / 1e9
+    pace = _steps_per_s(replace(run, saves=before[-RECENT_SAVES:])) or _steps_per_s(run)
+    return FailureCosts(
+        at_ns=at_ns,
+        cause=failure.cause + (", but the job went on" if has_gone_on else ""),
+        is_exact=failure.is_exact,
+        is_counted=not (failure.is_cancelled or has_gone_on),
+        lost_since_ns=since_ns,
+        lost_s=lost_s,
+        lost_steps=None if pace is None else round(lost_s * pace),
+        resumed_step=None if load is None else load.step,
+        reload_s=None if load is None else max(0, load.ended_ns - at_ns) / 1e9,
+    )
+
+
+def _lost_since_ns(run: RunHistory, failure: FailureEvent, load: LoadEvent | None) -> int:
+    """Returns the end of the save that the next job has loaded, or else of the last one."""
+    at_ns = failure.at_ns
+    before = run.saves[: run.position(at_ns)]
+    if load is None:
+        since_ns = before[-1].ended_ns if before else failure.born_ns
+    elif (at := run.save_at(load.saved_ns)) is not None and run.saves[at].count == 1:
+        since_ns = run.saves[at].ended_ns
+    else:
+        # a copy or a store can change an mtime
+        same = [save for save in before if load.step is not None and save.step == load.step]
+        since_ns = same[-1].ended_ns if same else load.saved_ns
+    # an earlier failure has lost the work before it, and a job trains only after its load
+    starts_ns = [one.at_ns for one in run.failures if one.active_ns < failure.born_ns]
+    starts_ns += [
+        one.ended_ns
+        for one in run.loads
+        if one.born_ns <= failure.active_ns and one.saved_ns <= since_ns
+    ]
+    return min(at_ns, max([since_ns, *starts_ns]))
+
+
+# advice
+
+
+def _advise(
+    recent: RunHistory, costs: SaveCosts, mtbf_s: float | None, *, is_given: bool
+) -> IntervalAdvice | None:
+    lengths = _lengths(recent.saves)
+    if not mtbf_s or lengths is None:
+        return None
+    save_s, limited_by = lengths.median, ""
+    interval_s = best_interval_s(save_s, mtbf_s)
+    # a save protects against the loss of its node only when it has a copy
+    tier = "replicated" if costs.replicated_s else "durable"
+    delays = filter(None, (costs.replicated_s or costs.durable_s, _delays(recent.saves[1:], tier)))
+    if (delay_s := max((delay.median for delay in delays), default=0.0)) > interval_s:
+        interval_s, limited_by = delay_s, tier
+    pace, least = _steps_per_s(recent), waste(interval_s, save_s, mtbf_s)
+    today = None if costs.interval_s is None else waste(costs.interval_s, save_s, mtbf_s)
+    return IntervalAdvice(
+        mtbf_s=mtbf_s,
+        is_mtbf_given=is_given,
+        save_s=save_s,
+        interval_s=interval_s,
+        interval_steps=None if pace is None else int(interval_s * pace) + 1,
+        limited_by=limited_by,
+        waste=least,
+        waste_today=today,
+        gain=None if today is None else max(0.0, today - least),
+    )

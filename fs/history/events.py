@@ -1,0 +1,280 @@
+"""The saves, failures and loads of each run, as they are stored. Pure.
+
+Invariants:
+- Adding an event twice changes nothing, so histories from several sources can be merged.
+- A history has at most MAX_RUNS runs and MAX_EVENTS events. Old saves are summed up first. If that is not enough, a run
+  forgets all its events before some time, so that its rate of failures stays true.
+"""
+
+from __future__ import annotations
+
+import bisect
+import itertools
+from collections.abc import Iterable
+from typing import Annotated
+
+import msgspec
+
+from fs.checkpoints.records import replace
+
+MAX_RUNS, MAX_EVENTS, MAX_RUN_EVENTS = 256, 4096, 1000
+MAX_PARTNERS = 4
+KEPT_NEAR_FAILURE = 3  # saves before it that are not summed up
+
+_Natural = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
+Period = tuple[_Natural, _Natural]  # start and end, in ns since the epoch
+RunId = tuple[str, int]  # a directory ("" or ending in "/"), and a user
+
+
+class SaveEvent(msgspec.Struct, frozen=True, array_like=True):
+    """A save, or the sum of *count* saves in a row.
+
+    *busy_ns*: its length; None if unknown. *born_ns*: the start of its oldest process. *step*: the number in its name.
+    *replicated_ns*, *durable_ns*: when it became the safe checkpoint of a tier; 0 if that was not seen.
+    """
+
+    began_ns: _Natural
+    ended_ns: _Natural
+    busy_ns: _Natural | None
+    size: _Natural
+    files: _Natural = 1
+    born_ns: _Natural = 0
+    step: _Natural | None = None
+    replicated_ns: _Natural = 0
+    durable_ns: _Natural = 0
+    count: Annotated[int, msgspec.Meta(ge=1)] = 1
+
+    def is_same(self, other: SaveEvent) -> bool:
+        """Returns whether two events are about one save. Background saves of different steps can overlap."""
+        if self.began_ns > other.ended_ns or other.began_ns > self.ended_ns:
+            return False
+        return self.step == other.step or None in (self.step, other.step)
+
+
+class FailureEvent(msgspec.Struct, frozen=True, array_like=True):
+    """The death of a job. *active_ns*: its last write. *is_exact*: False if *at_ns* is only its last sign of life."""
+
+    at_ns: _Natural
+    active_ns: _Natural
+    born_ns: _Natural
+    cause: str
+    is_of_node: bool = False
+    is_exact: bool = True
+    is_cancelled: bool = False  # with Ctrl-C
+
+
+class LoadEvent(msgspec.Struct, frozen=True, array_like=True):
+    """A job that started at *born_ns* has read the save with the mtime *saved_ns*, until *ended_ns*."""
+
+    born_ns: _Natural
+    ended_ns: _Natural
+    saved_ns: _Natural
+    step: _Natural | None = None
+
+
+def union(periods: Iterable[Period], gap_ns: int = 0) -> list[Period]:
+    """Joins the periods that overlap, or are at most *gap_ns* apart."""
+    joined: list[Period] = []
+    for began_ns, ended_ns in sorted(periods):
+        if joined and began_ns <= joined[-1][1] + gap_ns:
+            joined[-1] = joined[-1][0], max(ended_ns, joined[-1][1])
+        else:
+            joined.append((began_ns, max(began_ns, ended_ns)))
+    return joined
+
+
+class RunHistory(msgspec.Struct):
+    """The events of one user in one directory, each kind in the order of time.
+
+    *alive*: when a job was running. *partners*: other directories in which its processes have saved.
+    *since_ns*: earlier events are forgotten.
+    """
+
+    directory: str
+    uid: Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
+    saves: list[SaveEvent] = []
+    failures: list[FailureEvent] = []
+    loads: list[LoadEvent] = []
+    alive: list[Period] = []
+    partners: list[str] = []
+    is_running: bool = False
+    since_ns: _Natural = 0
+
+    @property
+    def id(self) -> RunId:
+        return self.directory, self.uid
+
+    @property
+    def seen_ns(self) -> int:
+        """The last sign of life."""
+        return self.alive[-1][1] if self.alive else 0
+
+    def count_events(self) -> int:
+        return len(self.saves) + len(self.failures) + len(self.loads) + len(self.alive)
+
+    def count_saves(self, after_ns: int = 0, before_ns: int = 1 << 62) -> int:
+        saves = self.saves[self.position(after_ns) : self.position(before_ns)]
+        return sum(save.count for save in saves)
+
+    def position(self, at_ns: int) -> int:
+        """Returns the number of entries in `saves` that began until a time."""
+        return bisect.bisect(self.saves, at_ns, key=lambda save: save.began_ns)
+
+    def save_at(self, mtime_ns: int) -> int | None:
+        """Returns the position of the save that has written a file with this mtime."""
+        at = self.position(mtime_ns) - 1
+        return at if at >= 0 and mtime_ns <= self.saves[at].ended_ns else None
+
+    # adding
+
+    def add_save(self, save: SaveEvent) -> None:
+        """Adds a save. Of two views of one save, the larger stays."""
+        if save.began_ns < self.since_ns:
+            return
+        at = self.position(save.began_ns)
+        for known in self.saves[max(0, at - 1) : at + 1]:
+            if not known.is_same(save):
+                continue
+            is_better = known.busy_ns is None or (known.count == 1 and save.size >= known.size)
+            save = replace(
+                save if is_better and save.busy_ns is not None else known,
+                replicated_ns=max(save.replicated_ns, known.replicated_ns),
+                durable_ns=max(save.durable_ns, known.durable_ns),
+            )
+            self.saves.remove(known)
+        self.saves.insert(self.position(save.began_ns), save)
+        self.add_alive((save.began_ns, save.ended_ns))
+
+    def add_alive(self, *periods: Period) -> None:
+        since_ns = self.since_ns
+        kept = ((max(began, since_ns), ended) for began, ended in periods if ended >= since_ns)
+        self.alive = union((*self.alive, *kept))
+
+    def add_failure(self, failure: FailureEvent) -> None:
+        """Adds a death. Those of the ranks of one job are one failure."""
+        if failure.at_ns < self.since_ns:
+            return
+        for known in self.failures:
+            first, second = sorted((known, failure), key=lambda one: (not one.is_exact, one.at_ns))
+            ran_together = known.born_ns <= failure.active_ns and failure.born_ns <= known.active_ns
+            # the other ranks may still write their parts of one save
+            if ran_together and self.count_saves(first.at_ns, second.active_ns) < 2:
+                # they exit before the cluster misses the node that has caused it
+                culprit = second if second.is_of_node and not first.is_of_node else first
+                culprit = culprit if culprit.is_exact else first
+                active_ns = max(known.active_ns, failure.active_ns)
+                failure = replace(culprit, at_ns=first.at_ns, active_ns=active_ns)
+                self.failures.remove(known)
+                break
+        bisect.insort(self.failures, failure, key=lambda one: one.at_ns)
+
+    def add_load(self, load: LoadEvent) -> None:
+        """Adds a load. Those of the ranks of one job last until the slowest has finished."""
+        if load.ended_ns < self.since_ns:
+            return
+        for known in self.loads:
+            early_ns, late_ns = sorted((known.born_ns, load.born_ns))
+            has_failed = any(early_ns < one.active_ns < late_ns for one in self.failures)
+            if not has_failed and not self.count_saves(early_ns, late_ns):
+                newest = max(known, load, key=lambda one: one.saved_ns)  # last.pt, not best.pt
+                ended_ns = max(known.ended_ns, load.ended_ns)
+                load = replace(newest, born_ns=early_ns, ended_ns=ended_ns)
+                self.loads.remove(known)
+                break
+        bisect.insort(self.loads, load, key=lambda one: one.born_ns)
+
+    def add_partners(self, directories: Iterable[str]) -> None:
+        others = (one for one in (*self.partners, *directories) if one != self.directory)
+        self.partners = list(dict.fromkeys(others))[-MAX_PARTNERS:]
+
+    def merge(self, other: RunHistory) -> None:
+        if other.seen_ns > self.seen_ns:
+            self.is_running = other.is_running
+        for save in other.saves:
+            self.add_save(save)
+        for failure in other.failures:
+            self.add_failure(failure)
+        for load in other.loads:
+            self.add_load(load)
+        self.add_alive(*other.alive)
+        self.add_partners(other.partners)
+
+    # limits
+
+    def after(self, since_ns: int) -> RunHistory:
+        """Returns a copy without the events before a time."""
+        return replace(
+            self,
+            saves=self.saves[self.position(since_ns - 1) :],
+            failures=[failure for failure in self.failures if failure.at_ns >= since_ns],
+            loads=[load for load in self.loads if load.ended_ns >= since_ns],
+            alive=[(max(start, since_ns), end) for start, end in self.alive if end >= since_ns],
+            since_ns=max(since_ns, self.since_ns),
+        )
+
+    def smaller(self) -> RunHistory:
+        """Returns a copy with fewer events."""
+        saves = self._with_sums()
+        if len(saves) < len(self.saves):
+            return replace(self, saves=saves)
+        times_ns = [save.ended_ns for save in saves] + [end for _, end in self.alive]
+        times_ns += [one.at_ns for one in self.failures] + [one.ended_ns for one in self.loads]
+        return self.after(sorted(times_ns)[len(times_ns) // 4] + 1)
+
+    def _with_sums(self) -> list[SaveEvent]:
+        """Sums up pairs among the older saves, the shortest first. No sum reaches across the end of a job."""
+        saves = dict(enumerate(self.saves))
+        kept = {at for at, save in saves.items() if save.busy_ns is None}
+        for ended_ns in (*(end for _, end in self.alive), *(one.at_ns for one in self.failures)):
+            at = self.position(ended_ns)
+            kept.update(range(at - KEPT_NEAR_FAILURE, at))
+        older = itertools.pairwise(range(len(saves) * 3 // 4))
+        pairs = [pair for pair in older if kept.isdisjoint(pair)]
+        pairs.sort(key=lambda pair: saves[pair[1]].ended_ns - saves[pair[0]].began_ns)
+        for first, second in pairs[: (len(pairs) + 1) // 2]:
+            if kept.isdisjoint((first, second)):
+                kept.update((first, second))
+                saves[first] = _sum(saves[first], saves.pop(second))
+        return list(saves.values())
+
+
+def _sum(first: SaveEvent, second: SaveEvent) -> SaveEvent:
+    return SaveEvent(
+        first.began_ns,
+        second.ended_ns,
+        (first.busy_ns or 0) + (second.busy_ns or 0),
+        first.size + second.size,
+        second.files,
+        first.born_ns,
+        count=first.count + second.count,
+    )
+
+
+class MountHistory:
+    """The histories of all runs."""
+
+    def __init__(self, runs: Iterable[RunHistory] = ()) -> None:
+        self.runs = {run.id: run for run in runs}
+
+    def of(self, run_id: RunId) -> RunHistory:
+        """Returns the history of a run, which is new if there is none."""
+        if run_id not in self.runs:
+            self.runs[run_id] = RunHistory(*run_id)
+        return self.runs[run_id]
+
+    def trim(self) -> None:
+        """Enforces the limits. Directories that were written once, such as those of a data set, go first."""
+        runs = self.runs
+        by_worth = sorted(runs.values(), key=lambda run: (len(run.saves) > 1, run.seen_ns))
+        if len(runs) > MAX_RUNS:
+            # a new run needs time for its second save
+            newest = sorted(runs, key=lambda run_id: -runs[run_id].seen_ns)[: MAX_RUNS // 4]
+            by_worth.sort(key=lambda run: run.id in newest)
+            for run in by_worth[:-MAX_RUNS]:
+                del runs[run.id]
+        while runs:
+            largest = max(runs.values(), key=RunHistory.count_events)
+            total = sum(run.count_events() for run in runs.values())
+            if largest.count_events() <= MAX_RUN_EVENTS and total <= MAX_EVENTS:
+                return
+            runs[largest.id] = largest.smaller()

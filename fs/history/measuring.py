@@ -1,0 +1,104 @@
+"""Turns the recent changes in one run into its saves. Pure.
+
+Invariant: a window holds the changes of the last two saves, so the cost of a save does not grow with the history.
+"""
+
+from __future__ import annotations
+
+import bisect
+from collections import defaultdict
+from collections.abc import Container, Iterable, Sequence
+
+from fs.checkpoints.bursts import Burst, saves_of
+from fs.checkpoints.records import replace
+from fs.checkpoints.writes import SECOND_NS, GroupOf, Kind, Write, Writer, WriterId
+from fs.history.events import RunHistory, SaveEvent, union
+from fs.history.places import step_of
+
+MAX_WINDOW = 100_000
+PAUSE_NS = 10 * SECOND_NS  # a longer one between two files of a save is other work
+_Changes = dict[tuple[WriterId, Kind, str, int], tuple[Write, int]]
+
+
+class SaveWindow:
+    """The last changes in a run, each with the start of its process."""
+
+    def __init__(self) -> None:
+        self._recorded: dict[WriterId, _Changes] = {}  # as the record of writers has them
+        self._of_saves: _Changes = {}  # it may forget these before their save has ended
+        self._since_ns = 0
+        self._last_ns = 0  # the start of the last recorded save, which further files can change
+
+    def __len__(self) -> int:
+        return len(self._of_saves) + sum(map(len, self._recorded.values()))
+
+    def set(self, writer: Writer, writes: Iterable[Write]) -> None:
+        """Replaces the changes of a process."""
+        self._recorded[writer.id] = {
+            (write.writer, write.kind, write.key, write.began_ns): (write, writer.born_ns)
+            for write in writes
+            if write.began_ns >= self._since_ns
+        }
+
+    def keep_writers(self, ids: Container[WriterId]) -> None:
+        self._recorded = {key: changes for key, changes in self._recorded.items() if key in ids}
+
+    def measure(self, deaths_ns: Sequence[int], group_of: GroupOf) -> list[SaveEvent]:
+        """Returns the saves without open weights. No save has files of jobs before and after a death."""
+        changes, jobs, born_ns = dict(self._of_saves), defaultdict(list), {}
+        for recorded in self._recorded.values():
+            changes |= recorded
+        for write, start_ns in changes.values():
+            if write.began_ns >= self._since_ns:
+                jobs[bisect.bisect_left(deaths_ns, start_ns)].append(write)
+                born_ns[write.writer] = start_ns
+        bursts = [one for writes in jobs.values() for one in saves_of(writes, group_of)]
+        bursts = sorted((one for one in bursts if one.large), key=lambda one: one.began_ns)
+        self._remember(changes, bursts)
+        return [
+            _event_of(burst, born_ns, group_of)
+            for burst in bursts
+            if not any(write.is_open for write in burst.large)
+            and any(write.is_data for write in burst.large)
+        ]
+
+    def _remember(self, changes: _Changes, bursts: list[Burst]) -> None:
+        last = bursts[-2:]
+        if len(bursts) > len(last):
+            self._since_ns = last[0].began_ns
+        self._of_saves = {
+            name: (write, born_ns)
+            for name, (write, born_ns) in changes.items()
+            if not write.is_open
+            and any(save.began_ns <= write.began_ns <= save.ended_ns for save in last)
+        }
+        if len(self._of_saves) > MAX_WINDOW:
+            self._of_saves, self._since_ns = {}, last[-1].ended_ns + 1
+
+    def record(self, run: RunHistory, saves: list[SaveEvent]) -> None:
+        """Adds the result of `measure` to a run."""
+        at = run.save_at(self._last_ns)
+        if at is not None and run.saves[at].count == 1:
+            known = run.saves[at]
+            now = next((save for save in saves if save.began_ns == known.began_ns), None)
+            if now is not None and now.ended_ns < known.ended_ns:
+                # its last files have turned out to begin the next save
+                run.saves[at] = replace(known, ended_ns=now.ended_ns, size=now.size)
+        for save in saves:
+            run.add_save(save)
+            self._last_ns = save.began_ns
+
+
+def _event_of(burst: Burst, born_ns: dict[WriterId, int], group_of: GroupOf) -> SaveEvent:
+    files = burst.files.values()
+    periods = union(((write.began_ns, write.ended_ns) for write in files), PAUSE_NS)
+    steps = (step_of(write.key, group_of) for write in burst.large)
+    return SaveEvent(
+        began_ns=periods[0][0],
+        ended_ns=periods[-1][1],
+        busy_ns=sum(ended_ns - began_ns for began_ns, ended_ns in periods),
+        size=sum(write.size for write in files),
+        files=len(files),
+        born_ns=min(born_ns[write.writer] for write in burst.large),
+        step=next((step for step in steps if step is not None), None),
+    )

@@ -1,0 +1,288 @@
+"""Fills a history from the keeper's record of writers. It changes nothing of the keeper.
+
+Invariants:
+- Only a process that has written weights belongs to a run. An evaluator that crashes is no failure of it.
+- The record has the last saves of each process, so a new keeper finds the events that its predecessor did not store.
+- Time counts only while a job is known to run. If no node has seen a death, its time is the last sign of life.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections import defaultdict
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from fs.checkpoints.names import has_weights_suffix
+from fs.checkpoints.writes import NODE_LOST, SECOND_NS, Kind, Write, Writer, WriterId, role_in_job
+from fs.history.events import (
+    MAX_PARTNERS,
+    FailureEvent,
+    LoadEvent,
+    MountHistory,
+    Period,
+    RunHistory,
+    RunId,
+)
+from fs.history.measuring import PAUSE_NS, SaveWindow
+from fs.history.places import by_home, directories_up, home_of, step_of
+from fs.keeper.book import SeriesBook
+from fs.threads import in_slices, run_in_thread
+
+THREAD_WRITES = 200
+HELPER_NS = 10 * SECOND_NS  # a process that works for longer before it saves is a job
+IDLE_NS = 600 * SECOND_NS  # then a window is dropped; the record of writers can fill it again
+_CTRL_C = signal.SIGINT, (128 + signal.SIGINT) << 8
+MOUNT_LOST = "the job was lost with its mount"
+
+
+class Departure(NamedTuple):
+    """The end of an arena. *cause*: "" if its node has left in order."""
+
+    at_ns: int
+    cause: str
+
+
+class _Member(NamedTuple):
+    """A process, and the runs in which it has saved last, each with the start of its work there."""
+
+    writer: Writer
+    runs: dict[RunId, int]
+    active_ns: int
+
+
+class Observer:
+    """Follows the writers in *book*. *started_ns*: since when this node would have seen the death of another."""
+
+    def __init__(self, book: SeriesBook, history: MountHistory, started_ns: int) -> None:
+        self.history = history
+        self.examined = 0  # changes, in the last update
+        self._book = book
+        self._started_ns = started_ns
+        self._members: dict[WriterId, _Member] = {}
+        self._running: set[WriterId] = set()
+        self._windows: dict[RunId, tuple[SaveWindow, int]] = {}  # and their last changes
+
+    def arenas(self) -> set[int]:
+        """Returns the arenas whose departures `update` needs."""
+        return {arena for arena, _ in self._running} | self._book.writers.arenas()
+
+    async def update(
+        self, now_ns: int, departures: Mapping[int, Departure], active_since_ns: int
+    ) -> set[RunId]:
+        """Adds the new events, and returns their runs.
+
+        *active_since_ns*: a process without a later change may have been dead for long.
+        """
+        self.examined = 0
+        recorded = dict.fromkeys(self._book.writers.ids())
+        news = []
+        async for writer_id in in_slices(recorded):
+            writer, known = self._book.writers.get(writer_id), self._members.get(writer_id)
+            if writer is not None and (known is None or known.writer is not writer):
+                news.append((writer, by_home(writer.writes, self._book.group_of)))
+                self._note_member(*news[-1], now_ns)
+        changed = await self._note_ends(departures, recorded)
+        self._members = {key: one for key, one in self._members.items() if key in recorded}
+        changed |= await self._note_saves(news, now_ns)
+        async for writer, _ in in_slices(news):
+            changed |= self._note_loads(self._members[writer.id])
+        if news:
+            changed |= await self._note_helpers()
+        changed |= await self._note_running(now_ns, active_since_ns)
+        if changed:
+            self.history.trim()
+        self._windows = {
+            run_id: (window, changed_ns)
+            for run_id, (window, changed_ns) in self._windows.items()
+            if now_ns - changed_ns < IDLE_NS and run_id in self.history.runs
+        }
+        return changed & self.history.runs.keys()
+
+    # saves and loads
+
+    def _is_weights(self, write: Write) -> bool:
+        """Returns False for small files, and for those of a data set: shard-0001.tar."""
+        if not write.is_data:
+            return False
+        if has_weights_suffix(write.key) or self._book.group_of(write.key):
+            return True
+        place = self._book.locate(write.key)  # None for a temporary name
+        return place is None or place.series in self._book.series
+
+    def _note_member(self, writer: Writer, homes: dict[str, list[Write]], now_ns: int) -> None:
+        self.examined += len(writer.writes)
+        periods: dict[str, Period] = {}
+        for home, writes in homes.items():
+            if any(map(self._is_weights, writes)):
+                files = [write for write in writes if write.kind is Kind.FILE]
+                periods[home] = files[0].began_ns, max(write.ended_ns for write in files)
+        known, runs = self._members.get(writer.id), {}
+        ends_ns = [ended_ns for _, ended_ns in periods.values()]
+        # a job that has loaded it300/a.pt continues that run with it400/a.pt
+        roles = {write.role for write in writer.writes} if writer.reads else ()
+        resumed = [read.key for read in writer.reads if role_in_job(read.key) in roles]
+        partners = [*(home_of(key, self._book.group_of) for key in resumed), *periods]
+        for home, (began_ns, ended_ns) in periods.items():
+            run = self.history.of((home, writer.uid))
+            # a sweep trains its runs one after the other
+            start_ns = max([writer.born_ns, *(ns for ns in ends_ns if ns < began_ns - PAUSE_NS)])
+            start_ns = known.runs.get(run.id, start_ns) if known else start_ns
+            run.add_alive((start_ns, ended_ns))
+            run.add_partners(partners[-MAX_PARTNERS:])
+            self._windows.setdefault(run.id, (SaveWindow(), now_ns))
+            if ended_ns >= max(ends_ns) - PAUSE_NS:
+                runs[run.id] = start_ns
+        if known is not None and not periods:
+            runs = known.runs  # other files have pushed its weights out of the record
+        self._members[writer.id] = _Member(writer, runs, writer.active_ns)
+        if runs:
+            self._running.add(writer.id)
+
+    async def _note_saves(
+        self, news: list[tuple[Writer, dict[str, list[Write]]]], now_ns: int
+    ) -> set[RunId]:
+        windows = {}
+        async for writer, homes in in_slices(news):
+            for home, writes in homes.items():
+                if (run_id := (home, writer.uid)) in self._windows:
+                    windows[run_id] = self._windows[run_id][0]
+                    windows[run_id].set(writer, writes)
+        async for run_id, window in in_slices(windows.items()):
+            self._windows[run_id] = window, now_ns
+            window.keep_writers(self._members)
+            self.examined += len(window)
+            run = self.history.of(run_id)
+            deaths_ns = sorted(failure.active_ns for failure in run.failures)
+            if len(window) < THREAD_WRITES:
+                saves = window.measure(deaths_ns, self._book.group_of)
+            else:
+                group_of = self._book.grouping_for_threads()
+                saves = await run_in_thread(window.measure, deaths_ns, group_of)
+            window.record(run, saves)
+        return set(windows)
+
+    def _note_loads(self, member: _Member) -> set[RunId]:
+        """Gives each load to the run that it reads. The job may save elsewhere: version_1/ after version_0/."""
+        writer, group_of, changed = member.writer, self._book.group_of, set()
+        for read in writer.reads if member.runs else ():
+            home = home_of(read.key, group_of)
+            for directory in directories_up(home):
+                run = self.history.runs.get((directory, writer.uid))
+                if run and (directory == home or run.save_at(read.mtime_ns) is not None):
+                    saved_ns = max(0, min(read.mtime_ns, read.ended_ns))  # users can set an mtime
+                    step = step_of(read.key, group_of)
+                    run.add_load(LoadEvent(writer.born_ns, read.ended_ns, saved_ns, step))
+                    changed.add(run.id)
+                    break
+        return changed
+
+    # the life of jobs
+
+    async def _note_ends(
+        self, departures: Mapping[int, Departure], recorded: Mapping[WriterId, None]
+    ) -> set[RunId]:
+        changed: set[RunId] = set()
+        async for writer_id in in_slices(sorted(self._running)):
+            member, departure = self._members[writer_id], departures.get(writer_id[0])
+            if member.writer.ended_ns or departure is not None or writer_id not in recorded:
+                self._running.remove(writer_id)
+                for run_id in member.runs:
+                    self._note_end(self.history.of(run_id), member, departure)
+                changed.update(member.runs)
+        return changed
+
+    def _note_end(self, run: RunHistory, member: _Member, departure: Departure | None) -> None:
+        writer, start_ns = member.writer, member.runs[run.id]
+        times_ns = member.active_ns, min(writer.born_ns, member.active_ns)  # a birth is rounded up
+        if writer.status == NODE_LOST:
+            # also a process that has outlived `ckptfs umount`, but then its run was not running
+            if run.is_running and member.active_ns >= run.alive[-1][0]:
+                run.add_failure(FailureEvent(run.seen_ns, *times_ns, MOUNT_LOST, is_exact=False))
+        elif writer.ended_ns:
+            run.add_alive((start_ns, writer.ended_ns))
+            if writer.has_died:
+                cause, is_cancelled = writer.describe_end(), writer.status in _CTRL_C
+                run.add_failure(
+                    FailureEvent(writer.ended_ns, *times_ns, cause, is_cancelled=is_cancelled)
+                )
+        elif departure is not None and departure.cause:
+            seen_ns = next((end for _, end in run.alive if end >= member.active_ns), 0)
+            is_exact = self._started_ns <= seen_ns
+            at_ns = max(member.active_ns, departure.at_ns if is_exact else seen_ns)
+            run.add_alive((start_ns, at_ns))
+            run.add_failure(FailureEvent(at_ns, *times_ns, departure.cause, True, is_exact))
+
+    def _is_job(self, member: _Member, run: RunHistory) -> bool:
+        """Returns False for a process that may exist for one save only: `cp`, or the fork of a trainer."""
+        writer = member.writer
+        if writer.loaded or run.count_saves(writer.born_ns - 1, member.active_ns) > 1:
+            return True
+        return not writer.writes or writer.writes[0].began_ns - writer.born_ns > HELPER_NS
+
+    async def _note_helpers(self) -> set[RunId]:
+        """Takes a process for the job if its children have made several saves for it."""
+        families = defaultdict(list)
+        async for member in in_slices(self._members.values()):
+            writer = member.writer
+            for run_id in member.runs.keys() & self.history.runs.keys():
+                has_ended_well = writer.ended_ns and not writer.has_died
+                if has_ended_well and not self._is_job(member, self.history.of(run_id)):
+                    families[writer.parent, run_id].append(writer)
+        changed = set()
+        for (parent_id, run_id), helpers in families.items():
+            run, parent = self.history.of(run_id), self._book.writers.get(parent_id)
+            began_ns = min(helper.born_ns for helper in helpers)
+            ended_ns = max(helper.ended_ns for helper in helpers)
+            if parent is None or (saves := run.count_saves(began_ns - 1, ended_ns)) < 2:
+                continue
+            run.add_alive((began_ns, ended_ns))
+            # a login shell ends long after the loop that it has run
+            due_ns = ended_ns + 2 * (ended_ns - began_ns) // (saves - 1)
+            if 0 < parent.ended_ns < due_ns:
+                self._note_end(run, _Member(parent, {run_id: began_ns}, ended_ns), None)
+                changed.add(run_id)
+        return changed
+
+    async def _note_running(self, now_ns: int, active_since_ns: int) -> set[RunId]:
+        running, alive, runs = set(), set(), self.history.runs
+        async for writer_id in in_slices(self._running):
+            member = self._members[writer_id]
+            for run_id, start_ns in member.runs.items():
+                if run_id in runs and run_id not in alive and self._is_job(member, runs[run_id]):
+                    running.add(run_id)
+                    if member.active_ns >= active_since_ns:
+                        alive.add(run_id)
+                        runs[run_id].add_alive((start_ns, now_ns))
+        changed = {run.id for run in runs.values() if run.is_running != (run.id in running)}
+        for run_id in changed:
+            runs[run_id].is_running = run_id in running
+        return changed
+
+    def note_orphans(self) -> bool:
+        """Ends the jobs of a stored history that the record of writers lacks. Returns whether there were any."""
+        writers = list(filter(None, map(self._book.writers.get, self._book.writers.ids())))
+        orphans = [
+            run
+            for run in self.history.runs.values()
+            if run.is_running and not any(_has_written(writer, run) for writer in writers)
+        ]
+        for run in orphans:
+            _note_lost_mount(run)
+        return bool(orphans)
+
+
+def _has_written(writer: Writer, run: RunHistory) -> bool:
+    if writer.uid != run.uid or writer.born_ns > run.seen_ns:
+        return False
+    return any(write.key.startswith(run.directory) for write in writer.writes)
+
+
+def _note_lost_mount(run: RunHistory) -> None:
+    """Ends a job that was running when all its nodes were lost."""
+    run.is_running = False
+    if run.saves:
+        last = run.saves[-1]
+        run.add_failure(
+            FailureEvent(run.seen_ns, last.ended_ns, last.born_ns, MOUNT_LOST, is_exact=False)
+        )

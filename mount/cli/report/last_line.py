@@ -1,0 +1,29 @@
+"""The line of the report with which `ckptfs run` ends."""
+
+from __future__ import annotations
+
+from fs.errors import CkptfsError
+from fs.history.costs import costs_of
+from fs.history.joining import join_runs
+from mount.cli.calls import ask_worker
+from mount.cli.report import words
+from mount.protocol.history import HistoryRequest
+from mount.system.run_dir import RunDir
+
+PATIENCE_S = 5.0
+
+
+def last_line(mount: RunDir, began_ns: int) -> str:
+    """Stores the history, and sums up the run in which a job has saved most since *began_ns*; "" if there is none."""
+    try:
+        answer = ask_worker(mount, HistoryRequest(is_final=True), patience_s=PATIENCE_S)
+    except (CkptfsError, OSError):
+        return ""  # the result of the job does not depend on it
+    runs = [run for run in join_runs(answer.runs) if run.seen_ns >= began_ns]
+    if not runs:
+        return ""
+    costs = costs_of(max(runs, key=lambda run: run.count_saves(began_ns)))
+    line = f"so far, {words.saves_text(costs)}; {words.failures_text(costs)}"
+    if costs.advice is not None and (costs.advice.gain or 0) >= words.SMALL_GAIN:
+        line += f"; best: save every {words.seconds_text(costs.advice.interval_s)}"
+    return f"{line} (see `ckptfs report`)"

@@ -1,0 +1,123 @@
+"""The sentences and cells that the text and the page of a report share."""
+
+from __future__ import annotations
+
+import time
+
+from fs.history.costs import FailureCosts, RunCosts
+from fs.history.interval import MIN_FAILURES
+from mount.cli.output import count_text, duration_text, size_text
+from mount.cli.report.figures import CostReport, ReportedRun, SpaceRow
+
+BACKGROUND = (
+    "A save lasts from its first open to its last close. "
+    "A background save may not stall training, and then costs less."
+)
+SMALL_GAIN = 0.001
+
+
+def seconds_text(seconds: float) -> str:
+    """Like `duration_text`, but with fractions of short times."""
+    if seconds >= 59.95:
+        return duration_text(seconds)
+    return f"{seconds:.{3 if 0 < seconds < 0.1 else 2 if 0 < seconds < 1 else 1}f}s"
+
+
+def share_text(share: float) -> str:
+    return f"{share:.2%}" if 0 < share < 0.01 else f"{share:.1%}"
+
+
+def time_text(at_ns: int, layout: str = "%Y-%m-%d %H:%M:%S") -> str:
+    return time.strftime(layout, time.localtime(at_ns / 1e9))
+
+
+def empty_text(report: CostReport) -> str:
+    since = f" since {time_text(report.since_ns)}" if report.since_ns else ""
+    return f"No saves are recorded in {report.path}{since}."
+
+
+def period_text(run: ReportedRun) -> str:
+    costs = run.costs
+    verb = "has been running" if costs.is_running else "ran"
+    since = time_text(costs.alive[0][0], "%Y-%m-%d %H:%M %Z")
+    return f"user {run.user}; {verb} for {seconds_text(costs.running_s)} since {since}"
+
+
+def lost_share(costs: RunCosts) -> float:
+    return min(1.0, costs.lost_s / costs.running_s) if costs.running_s else 0.0
+
+
+def saves_text(costs: RunCosts) -> str:
+    saves = costs.saves
+    return (
+        f"{count_text(saves.count, 'save')} took {seconds_text(saves.total_s)}, "
+        f"{share_text(saves.share)} of the run's time"
+    )
+
+
+def failures_text(costs: RunCosts) -> str:
+    if not costs.failures:
+        return "no failures"
+    bound = "" if all(failure.is_exact for failure in costs.failures) else "at least "
+    return f"{count_text(len(costs.failures), 'failure')} lost {bound}{seconds_text(costs.lost_s)}"
+
+
+def save_rows(costs: RunCosts) -> list[tuple[str, str, str]]:
+    """Returns the median and the maximum of each measure of a save."""
+    saves, rows = costs.saves, []
+    if size := saves.size_bytes:
+        rows.append(("size", size_text(int(size.median)), size_text(int(size.max))))
+    for name, spread in (
+        ("length", saves.length_s),
+        ("then until replicated", saves.replicated_s),
+        ("then until durable", saves.durable_s),
+    ):
+        cells = (seconds_text(spread.median), seconds_text(spread.max)) if spread else ("-", "-")
+        rows.append((name, *cells))
+    if saves.interval_s is not None:
+        rows.append(("training between saves", seconds_text(saves.interval_s), ""))
+    return rows
+
+
+def loss_text(failure: FailureCosts) -> str:
+    steps = failure.lost_steps
+    text = ("" if failure.is_exact else "at least ") + seconds_text(failure.lost_s)
+    return f"{text} (about {count_text(steps, 'step')})" if steps else text
+
+
+def reload_text(failure: FailureCosts) -> str:
+    if failure.reload_s is None:
+        return "no job has loaded and saved since"
+    save = "a save" if failure.resumed_step is None else f"step {failure.resumed_step}"
+    bound = "after" if failure.is_exact else "within"
+    return f"loaded {save} {bound} {seconds_text(failure.reload_s)}"
+
+
+def advice_sentences(costs: RunCosts) -> list[str]:
+    """Returns the advice, the main sentence first."""
+    advice, counted = costs.advice, sum(failure.is_counted for failure in costs.failures)
+    if costs.saves.length_s is None:
+        return ["No save was measured yet."]
+    if advice is None:
+        return [
+            f"Too few failures for a rate: {counted} counted, {MIN_FAILURES} needed.",
+            "Give your cluster's mean time between failures, such as `--mtbf 8h`.",
+        ]
+    steps = f" ({count_text(advice.interval_steps, 'step')})" if advice.interval_steps else ""
+    sentences = [f"Save after every {seconds_text(advice.interval_s)} of training{steps}."]
+    if advice.limited_by:
+        sentences.append(f"A save needs that long until it is {advice.limited_by}.")
+    then = f"Saves and lost work would take {share_text(advice.waste)} of the time"
+    if advice.gain is None or advice.waste_today is None:
+        sentences.append(f"{then}.")
+    elif advice.gain < SMALL_GAIN:
+        sentences.append(f"{then}; today's interval is about as good.")
+    else:
+        today, gain = share_text(advice.waste_today), duration_text(advice.gain * 86_400)
+        sentences.append(f"{then}, not {today}: a gain of {gain} a day.")
+    source = "from --mtbf" if advice.is_mtbf_given else f"the mean of the {counted} seen"
+    return [*sentences, f"This assumes a failure every {seconds_text(advice.mtbf_s)} ({source})."]
+
+
+def space_cells(row: SpaceRow) -> tuple[str, str, str]:
+    return row.name, size_text(row.memory_bytes), size_text(row.store_bytes)

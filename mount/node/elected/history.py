@@ -1,0 +1,87 @@
+"""The answer to `ckptfs report`.
+
+Invariant: users see their own runs, and those in directories that they may list.
+"""
+
+from __future__ import annotations
+
+import stat
+
+from fs.checkpoints.records import replace
+from fs.errors import FsError
+from fs.history.archive import read_history
+from fs.history.events import RunHistory
+from fs.storage.object_metadata import name_of_part
+from fs.threads import run_in_thread
+from mount.node.forwarding import retry_advice
+from mount.node.job import Job
+from mount.node.node import Node
+from mount.node.paths import key_of, walk
+from mount.node.usage import UsageCounter
+from mount.protocol.errors import CommandError, NoElectedNode, NoSuchFile
+from mount.protocol.history import HistoryAnswer, HistoryRequest
+from mount.protocol.permissions import HIDDEN, caller, visible
+
+ELECTION_S = 5.0
+NO_HISTORY = "this mount records no saves; mount with --durable, or in a cluster"
+
+
+async def do_history(node: Node, request: HistoryRequest, job: Job) -> HistoryAnswer:
+    """Handles the request of a user, on any node."""
+    if node.keeper is None:
+        answer = await describe_runs(node, request, job)
+    else:
+        answer = await node.coordinator.ask(request, ELECTION_S)
+    if answer is None:
+        raise NoElectedNode(
+            "the elected node has the history, and does not answer or runs an earlier release; "
+            + retry_advice(request, caller.get())
+        )
+    return job.pass_on(answer)
+
+
+async def describe_runs(node: Node, request: HistoryRequest, job: Job) -> HistoryAnswer | None:
+    """Returns the runs at or below a path. None: ask again."""
+    answer, top, user = HistoryAnswer(), f"{key_of(request.path)}/".lstrip("/"), caller.get()
+    runs: list[RunHistory] | None = []
+    if node.historian is not None:
+        runs = await node.historian.current(is_stored=request.is_final and user.is_manager)
+        answer.remarks += filter(None, [node.historian.problem])
+    elif node.store is not None:
+        stored = await run_in_thread(read_history, node.store, abandon_on_cancel=True)
+        runs = list(stored.runs.values())
+    else:
+        answer.remarks.append(NO_HISTORY)
+    if runs is None:
+        return None
+    runs = [run for run in runs if run.directory.startswith(top) and await _may_see(node, run)]
+    shown = {run.directory for run in runs}
+    answer.runs = [replace(run, partners=sorted(shown.intersection(run.partners))) for run in runs]
+    try:
+        attr, _ = await walk(node.vfs, request.path)
+        if not stat.S_ISDIR(attr.mode):
+            raise CommandError("not a directory; name the directory in which the job saves")
+    except NoSuchFile:
+        if not runs:  # a deleted run keeps its history
+            raise
+    if not request.is_final:
+        counter = UsageCounter(node, top, shown)
+        if not await counter.count():
+            answer.remarks.append(
+                "not all directories could be listed in time, so memory and store are too low; "
+                "try again, or name one run"
+            )
+        answer.usage = list(counter.rows.values())
+    return answer
+
+
+async def _may_see(node: Node, run: RunHistory) -> bool:
+    if caller.get().acts_for(run.uid):
+        return True
+    try:
+        attr, _ = await walk(node.vfs, b"/".join(map(name_of_part, run.directory.split("/"))))
+    except (CommandError, FsError):
+        return False
+    if attr.uid == caller.get().uid:
+        return False  # anybody can make a directory with the name of a deleted run
+    return bool(visible(run.directory, node.core.index, "key") != HIDDEN)

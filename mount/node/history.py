@@ -1,0 +1,270 @@
+"""Keeps the history of saves and failures while the keeper runs on this node.
+
+Invariants:
+- The history is in the object store, or else in etcd. Changes are written once a minute, and after a job ends.
+- It is not written before the stored one was read. No save waits for it, and no error in it ends the worker.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+import trio
+
+from fs.checkpoints.records import pack
+from fs.errors import CkptfsError
+from fs.history import archive
+from fs.history.events import MountHistory, RunHistory
+from fs.history.observer import Departure, Observer
+from fs.history.safe_times import SafeTimes
+from fs.keeper.keeper import Keeper
+from fs.threads import run_in_thread
+from mount.node.core import Core
+from mount.node.uploads import Uploads
+from replicator.checkpoints.dead_nodes import read_dead
+from replicator.etcd import Txn
+from replicator.schema import node_key
+
+if TYPE_CHECKING:
+    from mount.node.cluster.member import ClusterMember
+
+log = logging.getLogger("ckptfs.history")
+
+ETCD_KEY = b"history"
+WRITE_S, MIN_WRITE_S = 60.0, 2.0
+# between two updates: they take a bounded share of the time
+PAUSE_S, PAUSE_PER_WRITE_S, MAX_PAUSE_S, IDLE_S = 0.2, 0.001, 60.0, 2.0
+LOOK_S, LOOK_PER_SERIES_S = 0.01, 100e-6
+READ_S = 5.0  # then events are collected without the stored ones
+LEAVE_S = 0.4  # the rest of the supervisor's patience is for leaving the cluster
+DOUBT_LEASES = 3  # after a restart of etcd, dead nodes have leases again
+
+
+class _Term:
+    """The state while this node is elected."""
+
+    def __init__(self, observer: Observer, safe_times: SafeTimes) -> None:
+        self.observer = observer
+        self.safe_times = safe_times
+        self.departures: dict[int, Departure] = {}
+        self.updating, self.writing = trio.Lock(), trio.Lock()
+        self.has_tried, self.is_due = trio.Event(), trio.Event()
+        self.is_read = False
+        self.written, self.written_ns = pack([]), 0
+        self.scope = trio.CancelScope()
+
+    def runs(self) -> list[RunHistory]:
+        return [run for run in self.observer.history.runs.values() if run.saves or run.failures]
+
+
+class Historian:
+    """Records the jobs that *keeper* sees. `run` must be running. `problem`: why the history is not stored, or ""."""
+
+    def __init__(
+        self, core: Core, keeper: Keeper, uploads: Uploads | None, cluster: ClusterMember | None
+    ) -> None:
+        self.problem = ""
+        self._core = core
+        self._keeper = keeper
+        self._book = keeper.book
+        self._uploads = uploads
+        self._cluster = cluster
+        self._now_ns = core.tree.now_ns
+        self._started_ns = self._now_ns()
+        self._term: _Term | None = None
+        self._has_left = False
+
+    async def run(self) -> None:
+        history = MountHistory()  # an outage of etcd ends a term, and must lose no events
+        while not self._has_left:
+            if not self._book.is_open:
+                await self._book.progress.next.wait()
+                continue
+            now_ns = self._now_ns()
+            observer = Observer(self._book, history, self._started_ns)
+            self._term = term = _Term(observer, SafeTimes(self._book, now_ns, self._has_replicas))
+            with term.scope:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._watch_tiers, term)
+                    nursery.start_soon(self._keep_stored, term)
+                    await self._follow(term)
+                    nursery.cancel_scope.cancel()
+            history, self._term = term.observer.history, None
+
+    async def current(self, *, is_stored: bool = False) -> list[RunHistory] | None:
+        """Returns the runs with all events so far; None if this node is not elected. *is_stored*: also writes them."""
+        if (term := self._term) is None:
+            return None
+        with trio.move_on_after(READ_S):
+            await term.has_tried.wait()
+        await self._update(term)
+        if is_stored:
+            with trio.move_on_after(READ_S):
+                await self._write(term)
+        return [run.after(0) for run in term.runs()]
+
+    async def leave(self) -> None:
+        """Writes the history for the last time. A job that outlives the last node has not failed."""
+        self._has_left = True
+        if (term := self._term) is None:
+            return
+        with trio.move_on_after(LEAVE_S):
+            await self._finish(term)
+
+    async def _finish(self, term: _Term) -> None:
+        await self._update(term)
+        async with term.writing:
+            term.scope.cancel()
+        if self._cluster is None or not self._cluster.handover.has_staying_nodes():
+            for run in term.runs():
+                run.is_running = False
+        await self._write(term)
+
+    # observing
+
+    async def _watch_tiers(self, term: _Term) -> None:
+        while True:
+            progress = self._book.progress.next
+            with _surviving_errors():
+                term.safe_times.look(self._now_ns())
+            await trio.sleep(LOOK_S + LOOK_PER_SERIES_S * len(self._book.series))
+            await progress.wait()
+
+    def _has_replicas(self, key: str) -> bool:
+        if (cluster := self._cluster) is None or not cluster.replicas.rules.replicas_of_path(key):
+            return False
+        return sum(not one.leaving for one in cluster.names.membership.members.values()) > 1
+
+    async def _follow(self, term: _Term) -> None:
+        with trio.move_on_after(READ_S):
+            await term.has_tried.wait()
+        while self._book.is_open:
+            progress = self._book.progress.next
+            await self._update(term)
+            work = term.observer.examined + len(self._book.writers.ids())
+            await trio.sleep(min(PAUSE_S + PAUSE_PER_WRITE_S * work, MAX_PAUSE_S))
+            with trio.move_on_after(IDLE_S):
+                await progress.wait()
+
+    async def _update(self, term: _Term) -> None:
+        async with term.updating:
+            with _surviving_errors():
+                await self._find_departures(term)
+                if self._book.is_open:
+                    with trio.CancelScope(shield=True):  # half an update would lose its events
+                        await self._add_events(term)
+
+    async def _add_events(self, term: _Term) -> None:
+        now_ns, history = self._now_ns(), term.observer.history
+        was_running = [run.id for run in history.runs.values() if run.is_running]
+        active_since_ns = 0
+        if self._cluster is None:
+            self._keeper.site.writers()  # reads the newest rows of the journal
+        elif (now_ns - self._started_ns) / 1e9 < DOUBT_LEASES * self._core.settings.lease_s:
+            active_since_ns = self._started_ns
+        changed = await term.observer.update(now_ns, term.departures, active_since_ns)
+        term.safe_times.look(self._now_ns())
+        directories = term.safe_times.record(history, now_ns - int(WRITE_S * 1e9))
+        directories.update(directory for directory, _ in changed)
+        if not all(history.runs[key].is_running for key in was_running if key in history.runs):
+            term.is_due.set()
+        if self._uploads is not None and directories:
+            recent = self._uploads.publisher.safe.recent_history
+            for directory in recent.keys() - {directory for directory, _ in history.runs}:
+                del recent[directory]
+            for run in sorted(history.runs.values(), key=lambda run: run.seen_ns):
+                if run.directory in directories:
+                    recent[run.directory] = archive.recent_events(run, term.written_ns)
+
+    async def _find_departures(self, term: _Term) -> None:
+        """Finds out how the arenas have ended whose loss the keeper has handled. Raises EtcdError."""
+        if (cluster := self._cluster) is None:
+            return
+        members = cluster.names.membership.arenas.keys() | cluster.replicas.site.losses.known.keys()
+        gone, known = term.observer.arenas() - members, term.departures
+        if gone - known.keys():
+            known = {
+                node.arena: Departure(node.at_ns, f"node {node.name} died")
+                for node in await read_dead(cluster.access.etcd, self._now_ns())
+            }
+        term.departures = {arena: known.get(arena, Departure(0, "")) for arena in gone}
+
+    # storing
+
+    async def _keep_stored(self, term: _Term) -> None:
+        self.problem, pause_s = "the stored history is still being read", MIN_WRITE_S
+        while not term.is_read:
+            with _surviving_errors():
+                await self._read(term)
+            term.has_tried.set()
+            if not term.is_read:
+                await trio.sleep(pause_s := min(2 * pause_s, WRITE_S))
+        written_s = -math.inf
+        while True:
+            with trio.move_on_after(WRITE_S):
+                await term.is_due.wait()
+            await trio.sleep_until(written_s + MIN_WRITE_S)
+            term.is_due, written_s = trio.Event(), trio.current_time()
+            await self._write(term)
+
+    async def _read(self, term: _Term) -> None:
+        try:
+            history = await self._fetch()
+        except CkptfsError as error:
+            self.problem = f"cannot read the stored history: {error}"
+            return
+        async with term.updating:
+            self._keeper.site.writers()
+            observer = Observer(self._book, history, self._started_ns)
+            if observer.note_orphans():
+                term.is_due.set()
+            for run in term.runs():
+                history.of(run.id).merge(run)
+            term.observer, term.is_read, self.problem = observer, True, ""
+
+    async def _write(self, term: _Term) -> None:
+        async with term.writing:
+            with _surviving_errors():
+                data, now_ns = pack(term.runs()), self._now_ns()
+                if not term.is_read or data == term.written or not self._book.is_open:
+                    return
+                try:
+                    await self._send(data)
+                    term.written, term.written_ns, self.problem = data, now_ns, ""
+                except CkptfsError as error:
+                    self.problem = f"cannot store the history: {error}"
+
+    async def _fetch(self) -> MountHistory:
+        if self._uploads is not None:
+            store = self._uploads.transfer.store
+            return await run_in_thread(archive.read_history, store, abandon_on_cancel=True)
+        assert self._cluster is not None  # a keeper needs one of them
+        (kvs,) = (await self._cluster.access.etcd.txn(Txn().get(ETCD_KEY))).found
+        return MountHistory(run for kv in kvs for run in archive.decode_runs(kv.value or b""))
+
+    async def _send(self, data: bytes) -> None:
+        if self._uploads is None:
+            assert self._cluster is not None
+            txn = Txn().put(ETCD_KEY, data)
+            txn.require_lease(node_key(self._cluster.node), self._cluster.names.membership.lease)
+            if (await self._cluster.access.etcd.txn(txn)).succeeded:
+                return
+        elif self._uploads.transfer.may_commit():
+            store = self._uploads.transfer.store
+            await run_in_thread(archive.write_history, store, data, abandon_on_cancel=True)
+            return
+        raise CkptfsError("another node may be elected now")
+
+
+@contextlib.contextmanager
+def _surviving_errors() -> Iterator[None]:
+    try:
+        yield
+    except CkptfsError as error:
+        log.debug("cannot update the history of saves, will retry: %s", error)
+    except Exception:
+        log.exception("cannot update the history of saves")

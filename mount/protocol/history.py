@@ -1,0 +1,32 @@
+"""The request of `ckptfs report`, and its answer."""
+
+from __future__ import annotations
+
+import msgspec
+
+from fs.history.events import RunHistory
+from mount.protocol.answers import Answer
+from mount.protocol.requests import PathRequest
+
+
+class Usage(msgspec.Struct):
+    """The space that the files of one user take in one run. In a cluster, *memory_bytes* counts each replica."""
+
+    directory: str
+    uid: int
+    memory_bytes: int = 0
+    store_bytes: int = 0
+
+
+class HistoryAnswer(Answer):
+    """The runs that the caller may see. *remarks*: sentences about the facts that are missing."""
+
+    runs: list[RunHistory] = msgspec.field(default_factory=list)
+    usage: list[Usage] = msgspec.field(default_factory=list)
+    remarks: list[str] = msgspec.field(default_factory=list)
+
+
+class HistoryRequest(PathRequest[HistoryAnswer], tag="history"):
+    """Asks for the history and the space of runs. *is_final*: a job has ended; store the history, count no space."""
+
+    is_final: bool = False

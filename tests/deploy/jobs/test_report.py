@@ -1,0 +1,66 @@
+"""The figures of `ckptfs report` lie between the times that a real job reads from its own clock."""
+
+import json
+import sys
+import time
+
+import pytest
+
+from mount.cli import main
+
+pytestmark = pytest.mark.mount
+
+JOB = """
+import json, os, sys, time
+first, notes = int(sys.argv[1]), open(sys.argv[2], "a", buffering=1)
+os.chdir(os.environ["CKPTFS_DIR"])
+
+def timed(name, mode, work):
+    times = [time.time()]
+    with open(name, mode) as file:
+        times.append(time.time())
+        work(file)
+        time.sleep(0.1)
+        times.append(time.time())
+    print(json.dumps([*times, time.time()]), file=notes)
+
+if first:
+    timed(f"step_{first}.pt", "rb", lambda file: file.read())
+for step in (first + 10, first + 20):
+    time.sleep(0.3)
+    timed(f"step_{step}.pt", "wb", lambda file: file.write(bytes(1 << 20)))
+if not first:
+    time.sleep(0.2)
+    print(time.time(), file=notes)
+    os.kill(os.getpid(), 9)
+"""
+TICK_S = 0.02  # of the clock of files
+
+
+def test_figures_match_the_clock_of_two_jobs(site, tmp_path, capsys):
+    (tmp_path / "job.py").write_text(JOB)
+    script = f"{sys.executable} {tmp_path}/job.py %d {tmp_path}/notes"
+    assert site.start(script % 0).wait() == 137
+    ended_s = time.time()
+    # the next job has two other nodes, and the first of them reports
+    first, second = site.start_step({"b": "echo idle", "c": script % 20})
+    assert (first.succeeds(), second.succeeds()) == ("idle\n", "")
+    assert "4 saves took" in first.last_line
+    assert "1 failure lost" in first.last_line
+
+    assert main.run(main.cli, ["report", str(site.store), "--json"]) == 0
+    (run,) = json.loads(capsys.readouterr().out)["runs"]
+    *saves, killed_s, load, third, fourth = map(
+        json.loads, (tmp_path / "notes").read_text().splitlines()
+    )
+    for own, save in zip((*saves, third, fourth), run["timeline"]["saves"], strict=True):
+        assert own[0] - TICK_S <= save["began_ns"] / 1e9 <= own[1]
+        assert own[2] - TICK_S <= save["ended_ns"] / 1e9 <= own[3]
+    assert save["ended_ns"] < save["durable_ns"] < time.time_ns()
+    assert run["saves"]["total_bytes"] == 4 << 20
+    (failure,) = run["failures"]
+    died_s = failure["at_ns"] / 1e9
+    assert killed_s - TICK_S <= died_s <= ended_s
+    assert saves[-1][2] - TICK_S <= died_s - failure["lost_s"] <= saves[-1][3]
+    assert load[2] - TICK_S <= died_s + failure["reload_s"] <= third[1]
+    assert (failure["resumed_step"], run["advice"]) == (20, None)

@@ -1,0 +1,107 @@
+"""The costs of a history, its limits, and the advice."""
+
+import copy
+import random
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from fs.checkpoints.records import pack, replace
+from fs.history import archive, events
+from fs.history.costs import costs_of
+from fs.history.events import MountHistory
+from fs.history.interval import best_interval_s, waste
+from fs.history.joining import join_runs
+from tests.fs.history.lib import LOST_S, RELOAD_S, REPLICATE_S, SAVE_S, TRAIN_S, history_of, ns
+
+JOBS = st.lists(st.integers(2, 40), min_size=1, max_size=8)
+
+
+def test_too_few_failures_give_no_rate():
+    assert costs_of(history_of([5] * 3)).advice is None
+    run = history_of([5] * 4)
+    costs = costs_of(run)
+    assert costs.advice.mtbf_s == (20 * (TRAIN_S + SAVE_S) + 3 * LOST_S) / 3
+    assert costs.advice.interval_s == pytest.approx(
+        (2 * SAVE_S * costs.advice.mtbf_s) ** 0.5, rel=0.02
+    )
+    run.failures[0] = replace(run.failures[0], is_cancelled=True)
+    assert costs_of(run).advice is None
+
+
+def test_advice_is_never_shorter_than_replication():
+    advice = costs_of(history_of([5]), mtbf_s=20).advice
+    assert (advice.interval_s, advice.limited_by) == (REPLICATE_S, "replicated")
+
+
+@settings(max_examples=40)
+@given(st.floats(0, 1e3), st.floats(1, 1e7), st.floats(0.1, 10))
+def test_no_other_interval_wastes_less(save_s, mtbf_s, factor):
+    best_s = best_interval_s(save_s, mtbf_s)
+    assert 0 < waste(best_s, save_s, mtbf_s) <= 1.001 * waste(best_s * factor, save_s, mtbf_s)
+
+
+def test_waste_is_that_of_a_simulated_job():
+    rng = random.Random(1)
+    lives_s = [rng.expovariate(1 / 5000) for _ in range(20_000)]
+    trained_s = sum(life_s // (600 + 40) * 600 for life_s in lives_s)
+    assert waste(600, 40, 5000) == pytest.approx(1 - trained_s / sum(lives_s), rel=0.02)
+
+
+def test_a_job_that_loads_an_older_save_has_lost_more():
+    run = history_of([5, 1])
+    run.loads = [replace(run.loads[0], saved_ns=run.saves[2].began_ns)]
+    assert costs_of(run).lost_s == 2 * TRAIN_S + LOST_S
+
+
+def test_since_leaves_out_earlier_events():
+    run = history_of([5, 3, 2])
+    costs = costs_of(run, run.alive[1][0])
+    assert (costs.saves.count, costs.lost_s) == (5, LOST_S)
+    assert costs.running_s == 5 * (TRAIN_S + SAVE_S) + LOST_S
+
+
+@settings(max_examples=25)
+@given(JOBS)
+def test_sums_and_repeated_events_change_no_total(jobs):
+    run = history_of(jobs)
+    while run.count_events() > 8 * len(jobs) + 30:
+        run = run.smaller()
+    run.merge(history_of(jobs))
+    costs = costs_of(run)
+    assert (costs.saves.count, costs.saves.total_s) == (sum(jobs), sum(jobs) * SAVE_S)
+    failures = [(one.lost_s, one.lost_steps, one.reload_s) for one in costs.failures]
+    assert failures == [(LOST_S, LOST_S, RELOAD_S)] * (len(jobs) - 1)
+
+
+def test_history_is_bounded_and_keeps_its_rate(monkeypatch):
+    for name, limit in (("MAX_RUNS", 8), ("MAX_EVENTS", 200)):
+        monkeypatch.setattr(events, name, limit)
+    run = history_of([6] * 100)
+    history = MountHistory([copy.deepcopy(run)])
+    for number in range(50):
+        history.of((f"data/{number}/", 0)).add_alive((ns(10**7), ns(10**7)))
+    history.trim()
+    assert len(history.runs) == 8
+    assert sum(one.count_events() for one in history.runs.values()) <= 200
+    kept = costs_of(history.runs[run.id])
+    assert kept.advice.mtbf_s == pytest.approx(costs_of(run).advice.mtbf_s, rel=0.1)
+
+
+def test_directories_of_one_job_are_one_run():
+    actor, critic = history_of([40], "run/actor/"), history_of([40], "run/critic/")
+    critic.saves = [replace(save, began_ns=save.began_ns + 1) for save in critic.saves]
+    assert len(join_runs([actor, critic])) == 2
+    actor.partners = [critic.directory]
+    (run,) = join_runs([actor.smaller(), critic.smaller()])
+    saves = costs_of(run).saves
+    assert (run.directory, saves.count, saves.total_bytes) == ("run/", 40, 80 << 30)
+    one_after_the_other = replace(actor, saves=actor.saves[:9]), critic.after(ns(20_000))
+    assert len(join_runs(one_after_the_other)) == 2
+
+
+@pytest.mark.parametrize("data", [b"", b"\x01junk", pack([{"directory": "", "uid": -1}])])
+def test_a_damaged_history_is_ignored(data, caplog):
+    assert archive.decode_runs(data) == []
+    assert "ignoring a stored history" in caplog.text
