@@ -26,6 +26,7 @@ from mount.launcher.job.boards import board_in_home, board_in_store
 from mount.launcher.job.claim import JobClaim, had_cluster
 from mount.launcher.job.job_mount import JobMount
 from mount.launcher.job.meeting import Meeting, gather
+from mount.launcher.job.recoveries import RecoveryLines
 from mount.launcher.job.step import MAX_NODES, JobStep, find_step
 from mount.launcher.job.team import Team
 from mount.launcher.job.view import JobView
@@ -96,7 +97,8 @@ def run(
 
     It takes the options of `ckptfs mount`, except those that choose a cluster. Start it once on each node: under
     Slurm, Kubeflow, torchrun, SkyPilot and mpirun, the nodes meet in the store and form one. Signals go to COMMAND.
-    Files that are not uploaded, because of a rule or without --durable, are erased at the end.
+    Files that are not uploaded, because of a rule or without --durable, are erased at the end. With
+    --commit meta.json, a save counts only once COMMAND has written that file.
 
     Exit status: that of COMMAND, or 6 if the upload failed. The files then stay in RAM, unless the message says that
     another program has deleted them.
@@ -139,15 +141,16 @@ def run(
             team = Team(meeting, mount)
             stack.callback(team.close)
         stack.enter_context(processes.guarded(ending.__name__, private.name, lock_fd))
+        lines = RecoveryLines(private, is_quiet=team is not None and not is_first)
         _start(mount, team)
         began_ns = time.time_ns()
-        status = _run_command(command, mount, view, team if kill_on_bad_exit else None)
+        status = _run_command(command, mount, view, team if kill_on_bad_exit else None, lines)
         view.close()
         if status and team is not None:
             team.fail()
         return (
             status
-            if _finish(mount, team, store, began_ns if is_first else None)
+            if _finish(mount, team, store, lines, began_ns if is_first else None)
             else EXIT_NOT_DURABLE
         )
 
@@ -247,7 +250,11 @@ def _start(mount: JobMount, team: Team | None) -> None:
 
 
 def _run_command(
-    arguments: Sequence[str], mount: JobMount, view: JobView, watched: Team | None
+    arguments: Sequence[str],
+    mount: JobMount,
+    view: JobView,
+    watched: Team | None,
+    lines: RecoveryLines,
 ) -> int:
     """Returns the exit status of the command. Stops it if it fails on another node of *watched*."""
     try:
@@ -262,6 +269,7 @@ def _run_command(
         return error.exit_status
     was_deleted = False
     while (status := command.wait(WATCH_S)) is None:
+        lines.print_news()
         if not was_deleted and (was_deleted := mount.is_deleted()):
             say_error(f"{mount.run.path}: deleted, so the job cannot save any more; restart it")
         if watched is not None and (failed := watched.failed_nodes()):
@@ -272,7 +280,11 @@ def _run_command(
 
 
 def _finish(
-    mount: JobMount, team: Team | None, store: ObjectStore | None, began_ns: int | None
+    mount: JobMount,
+    team: Team | None,
+    store: ObjectStore | None,
+    lines: RecoveryLines,
+    began_ns: int | None,
 ) -> bool:
     """Uploads and unmounts. Returns whether the object store has the files.
 
@@ -294,6 +306,7 @@ def _finish(
             problem = f"{count_text(len(left), 'change', 'is')} not uploaded"
     except CkptfsError as error:
         problem = f"cannot upload the remaining files: {error}"
+    lines.print_news(is_last=True)
     if problem:
         fate = "the files stay in RAM"
         if team is None:

@@ -43,7 +43,8 @@ def test_deaths_are_seen_without_help_of_the_kernel(site, before):
             timeout=PROGRAM_S,
             check=False,
         )
-        assert done.returncode == 0 and "warning" not in done.stderr, done.stderr
+        assert done.returncode == 0 and "resumes from killed/step_2" in done.stderr, done.stderr
+        assert "warning" not in done.stderr.replace("warning: a save was undone", "")
         # a process that outlives the job has the tether too, and keeps nothing alive
         assert set(site.leftovers()) <= {int((site.base / "stray").read_text())}
     finally:
