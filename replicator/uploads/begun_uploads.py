@@ -40,21 +40,14 @@ class BegunUploads:
         self._table = table
         self._start_task = start_task
         self._due_s: dict[int, float] = {}  # table entries: when to abort them
-        self._is_sweeping = self._has_resumed = False
-
-    def resume(self) -> None:
-        """Takes over the uploads that an earlier worker has begun."""
-        if not self._has_resumed:
-            self._has_resumed = True
-            for entry in filter(_is_begun, self._table.entries()):
-                self._abort_after(entry, UNUSED_S if entry.upload_id else 0.0)
+        self._is_sweeping = False
 
     async def begin(self, key: str, meta: Meta, part_bytes: int) -> str:
         """Returns the ID of a new upload, which stays until `release`. Raises StoreError."""
         store, limiter = self._store, self._caller.limiter
         for lost in self._entries(key, None):  # later, it could not be told from the new one
             if self._due_s.get(lost.id) != math.inf:
-                await run_in_thread(self._abort_if_empty, lost, limiter=limiter)
+                await run_in_thread(_abort_if_empty, store, lost, limiter=limiter)
                 self._forget(lost)
         before = await run_in_thread(list_upload_ids, store, key, limiter=limiter)
         entry = self._table.begin(key, 0, 0, b"", 0, before, time.time_ns())
@@ -64,7 +57,7 @@ class BegunUploads:
         except BaseException:
             self._abort_after(entry, 0.0)
             raise
-        if self._table.get(entry.id) == entry:  # else this node was elected, and has tidied up
+        if self._table.get(entry.id) == entry:  # else another task has tidied up
             self._table.set_upload_id(entry.id, upload_id)
         return upload_id
 
@@ -102,7 +95,7 @@ class BegunUploads:
                 elif self._due_s.get(entry_id, math.inf) <= trio.current_time():
                     try:
                         await run_in_thread(
-                            self._abort_if_empty, entry, limiter=self._caller.limiter
+                            _abort_if_empty, self._store, entry, limiter=self._caller.limiter
                         )
                         self._forget(entry)
                     except (StoreError, FsError) as error:
@@ -110,15 +103,26 @@ class BegunUploads:
                         await trio.sleep(UNUSED_S)
         self._is_sweeping = False
 
-    def _abort_if_empty(self, entry: UploadEntry) -> None:
-        store, key = self._store, entry.key
-        # uploads may be allowed even if listing and aborting them is not
-        with contextlib.suppress(StoreRefused, UploadMissing):
-            ids = [entry.upload_id] if entry.upload_id else own_orphans(entry, store.uploads(key))
-            for upload_id in ids:
-                if not store.parts(key, upload_id):
-                    store.abort(key, upload_id)
-                    log.info("aborted an upload of %s that the elected node has not used", key)
+
+async def abort_leftovers(store: ObjectStore, table: MultipartTable) -> None:
+    """Aborts the uploads that no order has named, when a worker starts and when its node leaves."""
+    for entry in filter(_is_begun, table.entries()):
+        try:
+            await run_in_thread(_abort_if_empty, store, entry, abandon_on_cancel=True)
+            table.discard(entry)
+        except (StoreError, FsError) as error:
+            log.warning("an upload of %s stays in the store, without parts: %s", entry.key, error)
+
+
+def _abort_if_empty(store: ObjectStore, entry: UploadEntry) -> None:
+    key = entry.key
+    # uploads may be allowed even if listing and aborting them is not
+    with contextlib.suppress(StoreRefused, UploadMissing):
+        ids = [entry.upload_id] if entry.upload_id else own_orphans(entry, store.uploads(key))
+        for upload_id in ids:
+            if not store.parts(key, upload_id):
+                store.abort(key, upload_id)
+                log.info("aborted an upload of %s that the elected node has not used", key)
 
 
 def _is_begun(entry: UploadEntry) -> bool:

@@ -98,7 +98,6 @@ class FileUploader:
 
     async def answer(self, poll: Poll) -> PollAnswer:
         """Starts and ends orders, and returns their reports."""
-        self._begun.resume()
         self._caller.pace.slow_to(poll.halvings)
         if poll.retries_now:
             self._caller.retry_now()

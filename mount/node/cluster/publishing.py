@@ -20,6 +20,7 @@ from mount.node.core import Core
 from mount.node.uploads import Uploads
 from replicator.etcd import EtcdError, Kv
 from replicator.replication.locations import ReplicaLocations
+from replicator.uploads.begun_uploads import abort_leftovers
 from replicator.uploads.bucket_import import Importer
 from replicator.uploads.leader import report_missing
 
@@ -120,13 +121,18 @@ class ClusterPublishing:
 
     async def lead(self) -> None:
         """Takes part in the election, and publishes whenever this node is elected."""
+        self._background.start_soon(self._abort_leftovers)
         await self._kernel.settle()
         self._background.start_soon(self.leader.follow)
         await self.leader.run()
+
+    async def _abort_leftovers(self) -> None:
+        await abort_leftovers(self.uploads.transfer.store, self.uploads.transfer.multipart_table)
 
     async def stop(self) -> None:
         """Lets another node publish to the object store. Raises EtcdError."""
         with trio.move_on_after(RESIGN_TIMEOUT_S):  # a request to the store may take longer
             await self.leader.resign()
+            await self._abort_leftovers()
         if len(self._membership.members) <= 1:
             await self.uploads.claim.ownership.release()

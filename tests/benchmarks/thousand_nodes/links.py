@@ -16,7 +16,7 @@ from replicator.uploads.order_messages import OrderReport
 from tests.benchmarks.thousand_nodes.store import ETAG
 
 LINK_BYTES_S = 10**9
-_NO_UPLOADS = SimpleNamespace(entries=list, of_key=lambda key: [])
+_NO_UPLOADS = SimpleNamespace(of_key=lambda key: [])
 
 
 def digests_of(size: int, ino: int) -> Digests:

@@ -16,7 +16,7 @@ from fs.upload.context import TransferSizes
 from fs.upload.proof import head_or_none
 from mount.node.status import upload_status
 from replicator.schema import UPLOADS
-from replicator.uploads.begun_uploads import UNUSED_S
+from replicator.uploads.begun_uploads import UNUSED_S, BegunUploads
 from tests.support.nodes.durable_node import contents
 from tests.support.nodes.store_faults import FaultPlan
 from tests.support.virtual import processes
@@ -436,6 +436,25 @@ def test_an_upload_that_is_never_recorded_is_aborted(fault):
         assert site.parts.total() == PARTS
 
     play(story, replicas=0)
+
+
+@pytest.mark.parametrize("end", ["restart", "leave"])
+def test_a_sender_aborts_its_unused_upload_without_a_poll(end):
+    async def story(site):
+        _, b = await site.add("ab")
+        transfer = b.parts.uploads.transfer
+        begun = BegunUploads(site.store, transfer.caller, transfer.multipart_table, None)
+        await b._call(lambda: begun.begin("model", {}, PART_BYTES))
+        assert site.store.uploads()
+        if end == "leave":
+            await b._call(b.parts.leave)
+        b.kill()
+        if end == "restart":
+            await b.worker.ended.wait()
+            await b.mount()
+        await site.until_tidy()
+
+    play(story)
 
 
 def test_a_node_keeps_the_upload_that_another_one_continues():
