@@ -96,7 +96,7 @@ class Connection:
         self._decoder = hpack.Decoder(MAX_HEADER_BYTES)
         self._first_window = self._window = self._stream_window = FIRST_WINDOW_BYTES
         self._received_bytes = 0  # since the last WINDOW_UPDATE
-        self._is_closing = False
+        self._is_closing = self._has_settings = False
         self._stream = -1
         self._method = ""
         self._body = bytearray()
@@ -223,7 +223,7 @@ class Connection:
             raise ConnectionError(NOT_GRPC) from None
         if not is_open:
             self._is_closing = True
-            self._end(ConnectionError(CLOSED))
+            self._end(ConnectionError("connection lost" if self._has_settings else CLOSED))
         return True
 
     # frames
@@ -261,7 +261,7 @@ class Connection:
             settings = dict(_SETTING.iter_unpack(payload))
             window = settings.get(INITIAL_WINDOW_SIZE, self._first_window)
             self._stream_window += window - self._first_window
-            self._first_window = window
+            self._first_window, self._has_settings = window, True
             self._unsent += frame(SETTINGS, ACK, 0)
         elif kind == GOAWAY:
             self._is_closing = True

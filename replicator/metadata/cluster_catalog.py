@@ -90,6 +90,7 @@ class ClusterCatalog:
         self.listed, self.entries, self.scan = reader.listed, reader.entries, reader.scan
         self._scans = scans = Scans(access, reader, inodes, calls)
         self.open_directory, self.refresh = scans.open_directory, scans.refresh
+        self.prepare_change = scans.prepare_change
         self.read_inode, self.read_path = reader.read_inode, reader.read_path
         self.read_unknown, self.read_old_names = reader.read_unknown, reader.read_old_names
         self.refresh_listing, self.valid_s = reader.refresh_listing, reader.valid_s

@@ -6,20 +6,24 @@ Invariants:
 - Only that thread gets such answers, and one for each path and listing. They were read after the listing, and are at
   most *cache_s* old.
 - They are always regular files. That a name is missing is never known in advance.
-- open(2) looks such a file up again, like any file of a listing (replicator.metadata.listed_files).
-- Reading ahead ends when few of its answers are used, and after a lookup that was not for attributes. So a loop that
-  creates task-*/lock with O_EXCL gets none.
+- open(2) looks such a file up again, like any file of a listing (replicator.metadata.listed_files). So does a call
+  that changes its attributes, or links it.
+- Reading ahead pauses when few of its answers are used. It ends after a lookup that was not for attributes.
+  So a loop that creates task-*/lock with O_EXCL gets none.
 """
 
 from __future__ import annotations
 
+import errno
 import math
+import re
 import stat
 from collections import OrderedDict
 from dataclasses import dataclass, field
 
 import trio
 
+from fs.errors import FsError
 from fs.fuse.pending_calls import PendingCalls
 from fs.types import Attr, InodeNumber
 from replicator.metadata.inodes import Inodes
@@ -27,7 +31,8 @@ from replicator.metadata.name_reader import NameReader
 from replicator.metadata.offline.etcd_access import EtcdAccess
 
 EVIDENCE = 4  # subdirectories in which the thread has found the name
-MAX_AHEAD = 480  # subdirectories
+# subdirectories that are read at once, if the order of the scan is known, and if not
+AHEAD_IN_ORDER, MAX_AHEAD = 60, 480
 MIN_USED_SHARE = 1 / 8
 MAX_ENTRIES = 4096  # of a listing that are considered
 MAX_SCANS, MAX_NAMES = 64, 8
@@ -41,20 +46,23 @@ class _Search:
     *unconfirmed*: the last file that was found, until the kernel asks for its attributes.
     """
 
-    visited: set[InodeNumber] = field(default_factory=set)
+    visited: dict[InodeNumber, None] = field(default_factory=dict)
     found: int = 0
     unconfirmed: int = 0
     ahead: set[InodeNumber] = field(default_factory=set)
     used: int = 0  # of these
+    missed: int = 0  # lookups in etcd since
     valid_until_s: float = -math.inf
 
     def is_worth_reading(self) -> bool:
-        return self.found >= EVIDENCE and self.used >= MIN_USED_SHARE * len(self.ahead)
+        has_paid = self.used >= MIN_USED_SHARE * len(self.ahead) or self.missed >= len(self.ahead)
+        return self.found >= EVIDENCE and has_paid
 
 
 @dataclass
 class _Scan:
     used_s: float
+    early: int = 0  # the file of the last answer, if that was read in advance
     searches: dict[bytes, _Search] = field(default_factory=dict)
 
 
@@ -92,30 +100,41 @@ class Scans:
         directory = self._inodes.ino(parent)
         if (scanned := self._find_search(directory, name, request)) is None:
             return await self._reader.look_up(parent, name, request), False
-        top, search = scanned
+        top, scan, search = scanned
         if not self._is_ahead(search, directory) and search.is_worth_reading():
             with self._access.noticing_outage():
                 await self._read_ahead(search, top, directory, name)
-        search.visited.add(directory)
+        search.visited[directory] = None
         attr = self._inodes.index.lookup(directory, name)
         is_early = (
             self._is_ahead(search, directory)
             and attr is not None
             and stat.S_ISREG(attr.mode)
+            and not self._inodes.open_files.is_open(attr.ino)
             and not self._calls.creates(request, name)
         )
         if is_early:
             search.used += 1
         else:
+            search.missed += 1
             attr = await self._reader.look_up(parent, name, request)
         if attr is not None and stat.S_ISREG(attr.mode):
             search.found, search.unconfirmed = search.found + 1, attr.ino
+            scan.early = attr.ino if is_early else 0
         return attr, is_early
+
+    def prepare_change(self, node: int, request: int) -> None:
+        """Raises FsError ESTALE if an early answer has led to a file: the kernel then looks up the path again."""
+        for (thread, _), scan in self._scans.items():
+            if scan.early == node and thread == self._calls.pid_of(request):
+                scan.early = 0
+                if not self._inodes.open_files.is_open(node):  # fchmod(2) has no path
+                    raise FsError(errno.ESTALE)
 
     def _find_search(
         self, directory: InodeNumber, name: bytes, request: int
-    ) -> tuple[InodeNumber, _Search] | None:
-        """Returns the listed directory and the search that a lookup continues, if any."""
+    ) -> tuple[InodeNumber, _Scan, _Search] | None:
+        """Returns the listed directory, the scan and the search that a lookup continues, if any."""
         now_s = trio.current_time()
         while self._scans and next(iter(self._scans.values())).used_s < now_s - IDLE_S:
             self._scans.popitem(last=False)
@@ -132,7 +151,7 @@ class Scans:
             return None
         scan.used_s = now_s
         self._scans.move_to_end(key)
-        return top, search
+        return top, scan, search
 
     def _is_ahead(self, search: _Search, directory: InodeNumber) -> bool:
         return directory in search.ahead and trio.current_time() < search.valid_until_s
@@ -150,8 +169,29 @@ class Scans:
         if first not in places:
             search.found = -MAX_ENTRIES  # the listing is too long, so give up
             return
-        wanted = [first, *(ino for ino in places if ino not in search.visited)][:MAX_AHEAD]
+        wanted = _next_directories(
+            {ino: place[1] for ino, place in places.items()}, [*search.visited, first]
+        )
         search.valid_until_s = await self._reader.read_in(
             {ino: places[ino] for ino in wanted}, name
         )
-        search.ahead, search.used = set(wanted), 0
+        search.ahead, search.used, search.missed = set(wanted), 0, 0
+
+
+def _next_directories(
+    names: dict[InodeNumber, bytes], visited: list[InodeNumber]
+) -> list[InodeNumber]:
+    """Returns the last visited directory, and those that are likely to follow. *names*: as they are listed."""
+    recent = visited[-AHEAD_IN_ORDER:]
+    by_text = sorted(names, key=names.__getitem__)
+    by_number = sorted(
+        names, key=lambda ino: re.sub(rb"\d+", lambda digits: digits[0].zfill(20), names[ino])
+    )
+    done, count = set(visited), MAX_AHEAD
+    following = list(names)
+    for order in (following, by_text, by_number, by_text[::-1], by_number[::-1]):
+        end = order.index(recent[-1]) + 1
+        if order[:end][-len(recent) :] == recent:
+            following, count = order[end:], AHEAD_IN_ORDER
+            break
+    return [recent[-1], *(ino for ino in following if ino not in done)][:count]

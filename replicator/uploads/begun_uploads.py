@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from fs.errors import FsError
-from fs.storage.base import Meta, ObjectStore, StoreError, StoreRefused, UploadMissing
+from fs.storage.base import Meta, ObjectStore, StoreError, StoreRefused, UploadMissing, as_directory
 from fs.storage.retry import StoreCaller
 from fs.threads import run_in_thread
 from fs.upload.multipart_table import MultipartTable, UploadEntry, list_upload_ids, own_orphans
@@ -49,7 +49,10 @@ class BegunUploads:
             if self._due_s.get(lost.id) != math.inf:
                 await run_in_thread(_abort_if_empty, store, lost, limiter=limiter)
                 self._forget(lost)
-        before = await run_in_thread(list_upload_ids, store, key, limiter=limiter)
+        before: list[str] | None = []
+        # a directory has no uploads of other programs, and its listing reads those of all nodes
+        if as_directory(store) is None:
+            before = await run_in_thread(list_upload_ids, store, key, limiter=limiter)
         entry = self._table.begin(key, 0, 0, b"", 0, before, time.time_ns())
         self._due_s[entry.id] = math.inf
         try:

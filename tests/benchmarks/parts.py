@@ -130,9 +130,9 @@ PARTS = {
         "python -m tests.benchmarks.thousand_nodes.etcd_check", "--each 2 --saves 1"
     ),
     "large_uploads": Part(
-        "python -m tests.benchmarks.thousand_nodes.large_files --nodes 128",
+        "python -m tests.benchmarks.thousand_nodes.large_files --nodes 1000",
         "--nodes 3 --each 2 --mib 600",
-        limit_s=400,
+        limit_s=900,
     ),
     "uploads_check": Part("python -m tests.benchmarks.thousand_nodes.check", "--each 1"),
 }

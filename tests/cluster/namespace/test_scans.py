@@ -38,3 +38,19 @@ def test_a_scan_reads_ahead_and_keeps_close_to_open(nodes):
     open(reader / claimed, "x").close()
     os.listdir(reader)
     assert not (reader / relisted).exists()
+
+    for change, has_worked in (
+        (lambda path: path.chmod(0o600), lambda path: path.stat().st_mode & 0o777 == 0o600),
+        (lambda path: os.utime(path, (7, 7)), lambda path: path.stat().st_mtime == 7),
+        (
+            lambda path: os.setxattr(path, "user.a", b""),
+            lambda path: "user.a" in os.listxattr(path),
+        ),
+        (lambda path: os.link(path, reader / "link"), lambda path: path.stat().st_nlink == 2),
+    ):
+        os.listdir(reader)
+        assert all((reader / marker).exists() for marker in markers[:6])
+        (writer / "next").write_text("other")
+        (writer / "next").rename(writer / markers[6])
+        change(reader / markers[6])
+        assert has_worked(writer / markers[6])

@@ -71,6 +71,9 @@ def test_a_scan_asks_once_for_ten_checkpoints_at_most(play):
     async def story(run):
         assert await run.scan() <= 20
         assert await run.scan(pause_s=0.005) <= 30  # longer than answers stay valid
+        run.names.sort()
+        assert await run.scan(pause_s=0.005) <= 30
+        assert await run.scan(pause_s=0.05) <= 100
 
     play(300, story)
 
