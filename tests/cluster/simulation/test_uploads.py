@@ -524,4 +524,4 @@ def test_a_damaged_replica_is_not_uploaded_after_the_version_before():
         await site.until_stored("run/last.ckpt")
         assert not site.parts["a"]
 
-    play(story)
+    play(story, bytes_per_s=1_000_000)  # the first upload begins before its replica has arrived
