@@ -38,7 +38,7 @@ INHERITED = "the cluster"  # the origin of values that `ckptfs mount --join` has
 KEY_SIMILARITY, VARIABLE_SIMILARITY = 0.6, 0.85  # difflib's ratio: finds typos, but not other words
 MAX_RULES = 1000
 FEWEST_DEFAULT_TRANSFERS = 8
-MOST_DEFAULT_TRANSFERS = 32  # the default size of the pool of connections to S3
+MOST_DEFAULT_TRANSFERS = 128  # 12 GB/s from a store that gives each connection about 100 MB/s
 MAX_SETTINGS_BYTES = 120 << 10  # workers get them in one argument, which Linux limits to 128 KiB
 
 

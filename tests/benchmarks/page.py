@@ -17,6 +17,8 @@ SHOWN = {
     "ranks_limited": _NO_CPU,
     "zarr": _NO_CPU,
     "race": "",
+    "serial_nodes": "(?!elapsed|a slice)",
+    "serial_others": "(?!elapsed)",
     "passthrough": r"write (4 K|1 M)|read 1 M|torch|create\+close|pause, kill|memory per file$",
     "plain": "write (4 K|1 M)|read 1 M|torch",
     "store": "close to durable$|read, not cached|worker's peak",

@@ -184,7 +184,7 @@ class Meter:
             self._shares_at_rest[pid] = [(now_s - then_s) / REST_S for then_s, now_s in clocks]
         name = "round-"
         while True:
-            touch_huge_pages((len(mounts) + 1) * FILES * self._mib)
+            touch_huge_pages(len(mounts) * FILES * self._mib + 256)
             name += "x"
             yield [f"{name}-{letter}" for letter in "ab"[:FILES]]
 

@@ -31,10 +31,10 @@ def machine(monkeypatch):
     [
         (2, {}, 8),
         (20, {}, 20),
-        (192, {}, 32),
-        (192, V2 | {"/cg/pod/c/cpu.max": "max 100000\n"}, 32),
+        (192, {}, 128),
+        (192, V2 | {"/cg/pod/c/cpu.max": "max 100000\n"}, 128),
         (192, V2 | {"/cg/pod/c/cpu.max": "max 100000\n", "/cg/pod/cpu.max": "1150000 100000"}, 12),
-        (192, V1 | {"/cg/pod/cpu.cfs_quota_us": "-1\n"}, 32),
+        (192, V1 | {"/cg/pod/cpu.cfs_quota_us": "-1\n"}, 128),
         (192, V1 | {"/cg/pod/cpu.cfs_quota_us": "1000000\n"}, 10),
         (192, V2 | {"/cg/pod/memory.max": str(14 << 30)}, 14),
         (192, V2 | {"/cg/pod/memory.max": str(1 << 30)}, 8),
