@@ -19,6 +19,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 from fs.checkpoints.completeness import covers, objection
+from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import has_temporary, is_staged
 from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.records import SMALL_BYTES, replace
@@ -264,8 +265,8 @@ class _Divider:
             for position, (old, new) in enumerate(itertools.pairwise(trail)):
                 has_risen = any(column[position] < column[position + 1] for column in rising)
                 has_paused = new.began_ns - old.ended_ns >= MIN_PAUSE_NS
-                # 5/a.pt may follow 4/a.pt at once, as when a handler of SIGTERM saves.
-                is_step = has_paused or old in steps or new.is_open
+                # 5/model.pt may follow 4/model.pt at once, as when a handler of SIGTERM saves.
+                is_step = has_paused or old in steps or (new.is_open and is_named_like_state(new.key))
                 if has_risen and is_step and new.key not in rewritten:
                     steps[new] = old
         return steps
@@ -316,6 +317,7 @@ class _Divider:
                 by_checkpoint.setdefault(self._checkpoint(write), after)
             for position, change in enumerate(between):
                 is_after = position >= cut and not (before and self._ends_a_save(change))
+                is_after = is_after and not (before and _is_numbered_like(change, before[0], write))
                 by_checkpoint.get(self._checkpoint(change), after if is_after else before).append(
                     change
                 )
@@ -458,6 +460,12 @@ class _Divider:
             is_large = role_in_job(write.source or write.key) in self._large_roles
             return is_large or (write.kind is Kind.DELETE and self._groups[write.key] is not None)
         return bool(self._checkpoint(write))
+
+
+def _is_numbered_like(change: Write, earlier: Write, later: Write) -> bool:
+    """Returns whether a small file has the numbers of the weights before it: text_3.idx before text_6.bin."""
+    own, old, new = (_NUMBER.findall(write.key) for write in (change, earlier, later))
+    return change.kind is Kind.FILE and bool(own) and own == old != new and earlier.role == later.role
 
 
 def _in_turns(rounds: list[list[Write]]) -> list[list[Write]]:

@@ -25,7 +25,7 @@ from fs.checkpoints.jobs import WritingJob
 from fs.checkpoints.judge import FileVerdict
 from fs.checkpoints.lacks import missing_roles
 from fs.checkpoints.learning import is_named_like_data, is_named_like_state
-from fs.checkpoints.names import has_temporary, is_result, is_staged, recognise
+from fs.checkpoints.names import has_temporary, has_weights_suffix, is_result, is_staged, recognise
 from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.records import SMALL_BYTES, may_hold_weights
 from fs.checkpoints.writes import NODE_LOST, SECOND_NS, GroupOf, Kind, Write, WriterId, role_in_job
@@ -84,6 +84,7 @@ class ComparedSave:
         self.first_end = job.first_end
         self.sizes = {**facts.unrecorded, **_sizes_of(save)}
         self._loaded_roles = set(map(role_in_job, job.loaded))
+        self._read_roles = set(map(role_in_job, job.resumed_from))
         earlier = job.saves[: job.saves.index(save)]
         self._alike = [other for other in earlier if self._is_like(other.files)]
         self._own = self._alike[-PRECEDENTS:]
@@ -93,6 +94,10 @@ class ComparedSave:
             self._own, self.precedents = [], [facts.loaded]
         self.usual = _by_role(self.precedents[-1].sizes if self.precedents else {})
         self.sizes |= {file.key: file.size for file in save.writes if self._was_pruned(file)}
+        for later in job.saves[len(earlier) + 1 :]:
+            if later.kind.isdisjoint(save.kind):
+                # An export has come between step_5/ and its `latest`.
+                self.sizes |= {key: one.size for key, one in later.files.items() if is_tracker(key)}
         self.present = _by_role(self.sizes)
         self.known_roles = {file.role for other in earlier for file in other.files.values()}
         self.known_roles |= {*self.usual, *self._loaded_roles, *map(role_in_job, facts.saved_keys)}
@@ -160,8 +165,10 @@ class ComparedSave:
     def is_data(self) -> bool:
         """Whether the names say data (shard_5.bin), and the job does not write the same ones in each save."""
         keys = {file.key for save in (self.save, *self._own[-1:]) for file in save.large}
-        repeated = self.job.loaded.union(*(other.files for other in self._own))
-        if any(file.key in repeated for file in self.save.large) and self.precedents:
+        repeated = (self.job.loaded & self.job.resumed_from).union(
+            *(other.files for other in self._own)
+        )
+        if any(file.key in repeated for file in self.save.large):
             return False
         return bool(keys) and all(map(is_named_like_data, keys)) and not self.checkpoints_of(keys)
 
@@ -176,6 +183,13 @@ class ComparedSave:
         return not all(
             new.role == old.role and covers([new.size], [old.size]) for new, old in pairs
         )
+
+    def is_output(self, key: str) -> bool:
+        """Returns whether no job resumes from a file: preds_5.npz, but not predictions_model.pt."""
+        is_state = role_in_job(key) in self._read_roles or (
+            has_weights_suffix(key) and is_named_like_state(key)
+        )
+        return is_result(key) and not is_state
 
     def checkpoints_of(self, keys: Iterable[str]) -> set[str]:
         return {group.name for group in map(self.facts.group_of, keys) if group}
@@ -303,7 +317,7 @@ class ComparedSave:
         keys = []
         for role in missing_roles(shape_of(self.present), earlier, ranks=ranks):
             key = max(self.usual[role].keys() - self.sizes.keys())
-            is_by_product = self.job.is_best(key) or is_result(key)
+            is_by_product = self.job.is_best(key) or self.is_output(key)
             has_all_ranks = role in self.present and ranks is not None and self._has_last_file
             if is_by_product or has_all_ranks:
                 continue
@@ -356,11 +370,7 @@ class ComparedSave:
     def follows_other_work(self, key: str) -> bool:
         """Returns whether a missing file may be the result of a validation: it comes after a pause."""
         role = role_in_job(key)
-        if (
-            not self._own
-            or role in {*self.present, *self._loaded_roles}
-            or is_named_like_state(key)
-        ):
+        if not self._own or role in {*self.present, *self._read_roles} or is_named_like_state(key):
             return False
         files = self._own[-1].files
         begun_ns = [file.ended_ns for file in self._own[-1].large if file.role in self.present]

@@ -69,6 +69,11 @@ class WritingJob(NamedTuple):
     def loaded(self) -> set[str]:
         return {key for writer in self.writers for key in writer.loaded}
 
+    @property
+    def resumed_from(self) -> set[str]:
+        """The weights that it has read before its first save. `loaded` also has those of its old saves."""
+        return {read.key for writer in self.writers for read in writer.reads}
+
     def is_best(self, key: str) -> bool:
         """Returns whether a file is a copy of the best save. A whole run may be named best_lr/ too."""
         directory = posixpath.dirname(key)
@@ -159,7 +164,9 @@ def _coordinators(members: list[_Trace], writers: Mapping[WriterId, Writer]) -> 
         loaded = tuple(key for key in parent.loaded if key not in results)
         if (loaded or writes) and not any(write.is_data for write in parent.writes):
             # a script can fail after its job has ended well
-            coordinators.append(replace(parent, status=0, loaded=loaded, writes=writes))
+            coordinators.append(
+                replace(parent, status=0, is_status_unknown=False, loaded=loaded, writes=writes)
+            )
     return coordinators
 
 
@@ -247,6 +254,7 @@ class _Trace:
         """Whether each of its files has a new name, and several differ only in numbers."""
         roles = {write.role for write in self.weights}
         is_new = len(roles) < len(self.keys) == len(self.weights)
+        is_new &= roles.isdisjoint(role_in_job(read.key) for read in self.writer.reads)
         return is_new and all(
             write.replaced_ns is None
             for write in self.writer.writes

@@ -134,7 +134,7 @@ def _damaged_with(case: ComparedSave, file: Write) -> list[Write]:
     """Returns the changes that are undone because of a lost or torn file."""
     save, is_lost = case.save, file in case.facts.lost
     is_shard = case.is_data and save.is_committed is None
-    is_output = file.is_data and is_result(file.key) and not case.missing
+    is_output = file.is_data and case.is_output(file.key) and not case.missing
     if is_shard or (is_output and save.is_committed is not False):
         # shard_4.bin or preds_5.npz is torn, and the files before it are finished work.
         # A lost one stays and gives EIO, because nobody would miss it.

@@ -116,7 +116,7 @@ class Writer(msgspec.Struct, frozen=True, array_like=True):
     writes: tuple[Write, ...] = ()
     uid: int = 0
     handled: int = 0
-    reads: tuple[FileRead, ...] = ()  # one for each role; only fs.history uses them
+    reads: tuple[FileRead, ...] = ()  # one for each role
     is_status_unknown: bool = False
     edits: tuple[Write, ...] = ()  # numbered weights that it has open to change them in place
 

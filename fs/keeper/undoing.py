@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import posixpath
 from collections.abc import Callable, Iterable
 
 from fs.checkpoints.bursts import saves_of
 from fs.checkpoints.comparison import DUE_NS, Facts, Precedent
+from fs.checkpoints.frameworks import FINAL_MARKERS
 from fs.checkpoints.jobs import WritingJob
 from fs.checkpoints.judge import FileVerdict
 from fs.checkpoints.last_save import Decision, decide, running_saves
 from fs.checkpoints.mixtures import with_partners
-from fs.checkpoints.names import without_ranks
+from fs.checkpoints.names import has_weights_suffix, without_ranks
 from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.records import MAX_FILES, Restoration, SavedFile, WholeSave
 from fs.checkpoints.undo import Kept, Scene, UndoRefusal, directories_of, plan_undo
@@ -59,7 +61,7 @@ class LastSaves:
         """Returns a job with its commits, and the facts for which no file must be read."""
         job, record = await self._commits.apply(series, job), series.record
         loaded = self._loaded(series, job)
-        unrecorded = await self._unrecorded(series, job) + self._new_trackers(job, loaded)
+        unrecorded = await self._unrecorded(series, job) + self._new_markers(job, loaded)
         return job, Facts(
             loaded=loaded,
             unrecorded={file.key: file.size for file in unrecorded},
@@ -70,13 +72,24 @@ class LastSaves:
             commit=self._commits.name_for(job),
         )
 
-    def _new_trackers(self, job: WritingJob, loaded: Precedent | None) -> list[SavedFile]:
-        """Returns the usual trackers that any process has set since the last save began."""
+    def _new_markers(self, job: WritingJob, loaded: Precedent | None) -> list[SavedFile]:
+        """Returns the usual trackers and markers that any process has set since the last save began."""
         keys = {key for save in job.saves[-2:-1] for key in save.files}
         keys.update(loaded.sizes if loaded else ())
-        files = filter(None, map(self._names.find, filter(is_tracker, keys)))
-        since_ns = job.saves[-1].began_ns
-        return [one for one in files if one.size and not one.is_data and one.mtime_ns > since_ns]
+        markers = (
+            key
+            for key in keys
+            if is_tracker(key) or FINAL_MARKERS.fullmatch(posixpath.basename(key))
+        )
+        files = filter(None, map(self._names.find, markers))
+        new = (file for file in files if file.size and file.mtime_ns > job.saves[-1].began_ns)
+        # last.pt holds weights, and step_4/.metadata can come after step_5/ has begun.
+        return [
+            one
+            for one in new
+            if not (has_weights_suffix(one.key) and one.is_data)
+            and not self._book.group_of(one.key)
+        ]
 
     async def _with_contents(self, series: KeptSeries, job: WritingJob, facts: Facts) -> Facts:
         """Adds which files are lost, and what the formats of the others show."""

@@ -106,7 +106,10 @@ class Kernel:
         """Returns whether the process behind a request has started since a writer has died, a short time ago."""
         journal = self._entries.journal
         since_s = 0.0 if self.has_unreported_end() else (journal.now_ns() - journal.died_ns) / 1e9
-        return since_s < RESTART_S and age_s(self.calls.pid_of(request)) < since_s + REPORT_S
+        return (
+            since_s < RESTART_S
+            and age_s(process_of(self.calls.pid_of(request))) < since_s + REPORT_S
+        )
 
     def note_written(self, ino: int) -> None:
         """Tells the journal of writers that the last writer of a file is done."""

@@ -55,8 +55,10 @@ STORIES = {
     "a rank without a file": f"{resumed(4, 'step_#/rank_@.pt')} | {ranks(3, 'step_4/rank_@.pt')} "
     f"20s 3:!kill {ranks(3, '!kill')}",
     "workers with a counter": "m_0.pkl 1:m_1.pkl 9s m_2.pkl 1:m_3.pkl 9s m_4.pkl 1:m_5.pkl 9s m_6.pkl !kill 1:!kill",
+    "the index of a shard": "t_1.bin t_1.idx 2s t_2.bin 0.1s t_2.idx | t_3.bin... !kill",
     "workers that drift": "m_0_1.pkl 2s 1:m_1_1.pkl 9s m_0_2.pkl 4s 1:m_1_2.pkl 7s m_0_3.pkl 1s !kill 1:!kill",
     "a validation": f"{saves(STEP + ' 12s step_#/fid.pkl')} {saves(STEP, [4], 2)} !kill",
+    "a validation of a long job": f"{saves(STEP + ' 6s step_#/fid.pkl', range(20), 8)} {saves(STEP, [20], 2)} !kill",
     "a slow optimizer": f"{saves('step_#/model.pt 12s step_#/optim.pt')} | step_4/model.pt 8s !kill",
     # certain
     "named like data": f"{saves('dense.pt 3s embeddings.pt')} | dense.pt 3s embeddings.pt... !kill",
@@ -70,12 +72,13 @@ STORIES = {
     "close to a save": f"{saves(PAIR)} {PAIR} 0.2s | {PAIR}... !kill",
     "close to a step": f"{saves(STEP)} {saves(STEP, [4], 0)} | step_5/model.pt... !kill",
     "close to a number": f"{saves('#/a.pt #/b.pt')} 4/a.pt 4/b.pt | 5/a.pt... !kill",
-    "close to a first number": "1/a.pt 1/b.pt | 2/a.pt... !kill",
+    "close to a first number": "1/model.pt 1/b.pt | 2/model.pt... !kill",
     "close to a second save": f"{PAIR} 2s {PAIR} 1s | {PAIR}... !kill",
     "close to another series": f"{saves('last.pt')} epoch_4.pt | last.pt... !kill",
     # declared by a framework
     "no tracker": f"{saves(STEP + ' latest=step_#')} | step_4/model.pt 90s !1",
     "no tracker, on purpose": f"{saves(STEP + ' latest=step_#')} step_4/model.pt 90s !0",
+    "an export before the tracker": f"{saves(STEP + ' latest=step_#')} {saves(STEP, [4])} final.pt latest=step_4 !1",
     "a tracker": f"{saves(STEP + ' latest=step_#')} step_4/model.pt latest=step_4 !kill",
     "the tracker of another process": f"{saves(STEP + ' latest=step_#')} {saves(STEP + ' 1:latest=step_#', [4])} !kill",
 }
@@ -118,13 +121,13 @@ def play(text, place, **settings):
 
 
 @PLACES
-@pytest.mark.parametrize("name", STORIES)
+@pytest.mark.parametrize("name", mostly_long(list(STORIES), *list(STORIES)[::2]))
 def test_the_strongest_evidence_decides(name, place):
     play(STORIES[name], place)
 
 
 @PLACES
-@pytest.mark.parametrize("name", WITH_COMMIT)
+@pytest.mark.parametrize("name", mostly_long(list(WITH_COMMIT), *list(WITH_COMMIT)[:9]))
 def test_a_commit_ends_a_save(name, place):
     play(WITH_COMMIT[name], place, rules=COMMIT)
 
