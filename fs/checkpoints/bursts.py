@@ -41,6 +41,7 @@ class Burst:
     writes: list[Write]
     large_roles: Collection[str]
     is_committed: bool | None = None
+    after_commit: Collection[str] = ()  # the roles that have followed that file
 
     @functools.cached_property
     def files(self) -> dict[str, Write]:
@@ -266,7 +267,9 @@ class _Divider:
                 has_risen = any(column[position] < column[position + 1] for column in rising)
                 has_paused = new.began_ns - old.ended_ns >= MIN_PAUSE_NS
                 # 5/model.pt may follow 4/model.pt at once, as when a handler of SIGTERM saves.
-                is_step = has_paused or old in steps or (new.is_open and is_named_like_state(new.key))
+                is_step = (
+                    has_paused or old in steps or (new.is_open and is_named_like_state(new.key))
+                )
                 if has_risen and is_step and new.key not in rewritten:
                     steps[new] = old
         return steps
@@ -465,7 +468,9 @@ class _Divider:
 def _is_numbered_like(change: Write, earlier: Write, later: Write) -> bool:
     """Returns whether a small file has the numbers of the weights before it: text_3.idx before text_6.bin."""
     own, old, new = (_NUMBER.findall(write.key) for write in (change, earlier, later))
-    return change.kind is Kind.FILE and bool(own) and own == old != new and earlier.role == later.role
+    return (
+        change.kind is Kind.FILE and bool(own) and own == old != new and earlier.role == later.role
+    )
 
 
 def _in_turns(rounds: list[list[Write]]) -> list[list[Write]]:

@@ -10,47 +10,80 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import posixpath
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Callable
+from typing import NamedTuple
 
 from fs.checkpoints.bursts import Burst, under_final_names
 from fs.checkpoints.jobs import WritingJob
+from fs.checkpoints.names import is_best
 from fs.checkpoints.writes import Kind, Write, role_in_job
 
 
-def with_commits(job: WritingJob, own_ns: Collection[int], found_ns: Collection[int]) -> WritingJob:
-    """Returns a job whose saves know whether they are committed.
+class Commit(NamedTuple):
+    """A file with the declared name. *is_own*: the record shows that the job has written it."""
 
-    *own_ns*: when the job has written that file. *found_ns*: the times of such files beside its weights, or above.
-    """
-    last_ns = max([*own_ns, *found_ns], default=0)
+    key: str
+    at_ns: int
+    size: int
+    is_own: bool = False
+
+    def covers(self, save: Burst) -> bool:
+        """Returns whether it lies beside the weights of a save, or above. best/meta.json does not end step_5/."""
+        directory = self.key[: self.key.rfind("/") + 1]
+        keys = [one.key for one in save.large if not is_best(posixpath.dirname(one.key))]
+        keys = keys or [one.key for one in save.large]
+        return not keys or any(key.startswith(directory) for key in keys)
+
+
+def with_commits(
+    job: WritingJob, is_commit: Callable[[str], bool], found: list[Commit]
+) -> WritingJob:
+    """Returns a job whose saves know whether they are committed. *found*: the commits that the names show."""
     changes = under_final_names({write for writer in job.writers for write in writer.writes})
     files = [write for write in changes if write.kind in (Kind.FILE, Kind.LINK)]
+    commits = _commits_of([file for file in files if is_commit(file.key)], found)
     saves, usual = [], set[str]()
-    for save in job.saves:
-        next_ns = _next_start_ns(save, job.saves)
-        # A file that comes just before the next save is the commit of another job.
-        limit_ns = (save.ended_ns + next_ns) / 2
-        times_ns = [ns for ns in own_ns if ns < next_ns] + [ns for ns in found_ns if ns < limit_ns]
-        commit_ns = max(times_ns, default=0)
-        if not save.large or commit_ns < save.large[0].began_ns:
+    for position, save in enumerate(job.saves, 1):
+        following = next((one for one in job.saves[position:] if one.kind & save.kind), None)
+        commit_ns = max((one.at_ns for one in commits if _ends(one, save, following)), default=0)
+        if not commit_ns:
             saves.append(save)
             continue
+        next_ns = following.large[0].began_ns if following else math.inf
         period = [file for file in files if save.began_ns <= file.began_ns < next_ns]
         writes = _with_late_files(save.writes, period, commit_ns)
         usual.update(write.role for write in writes if write.began_ns <= commit_ns)
-        saves.append(Burst(writes, save.large_roles, is_committed=True))
-    if not usual and last_ns:
+        later = {write.role for write in writes} - usual
+        saves.append(Burst(writes, save.large_roles, is_committed=True, after_commit=later))
+    if not usual and commits:
         # The job has resumed from a committed save.
         usual = set(map(role_in_job, job.loaded))
-    return job._replace(saves=_with_uncommitted(saves, usual, last_ns)) if usual else job
+    return job._replace(saves=_with_uncommitted(saves, usual, commits)) if usual else job
 
 
-def _next_start_ns(save: Burst, saves: list[Burst]) -> float:
-    for later in saves[saves.index(save) + 1 :]:
-        if save.kind & later.kind:
-            return later.large[0].began_ns
-    return math.inf
+def _commits_of(written: list[Write], found: list[Commit]) -> list[Commit]:
+    commits = [
+        Commit(one.key, one.ended_ns, one.size, is_own=True) for one in written if not one.is_open
+    ]
+    # A job that writes a/meta.json is not committed by the meta.json of its sweep.
+    roles = {write.role for write in written}
+    commits += [one for one in found if not roles or role_in_job(one.key) in roles]
+    # An exception has left meta.json empty.
+    filled = {role_in_job(one.key) for one in commits if one.size}
+    return [one for one in commits if one.size or role_in_job(one.key) not in filled]
+
+
+def _ends(commit: Commit, save: Burst, following: Burst | None) -> bool:
+    if not save.large or not commit.covers(save) or commit.at_ns < save.large[0].began_ns:
+        return False
+    if following is None or not commit.covers(following):
+        # step_4/meta.json can come after step_5/ has begun.
+        return True
+    # The file of another process that comes just before the next save belongs to another job.
+    next_ns = following.large[0].began_ns
+    return commit.at_ns < (next_ns if commit.is_own else (save.ended_ns + next_ns) / 2)
 
 
 def _with_late_files(writes: list[Write], period: list[Write], commit_ns: int) -> list[Write]:
@@ -64,11 +97,13 @@ def _with_late_files(writes: list[Write], period: list[Write], commit_ns: int) -
     return sorted(dict.fromkeys(writes + late), key=lambda write: write.began_ns)
 
 
-def _with_uncommitted(saves: list[Burst], usual: set[str], commit_ns: int) -> list[Burst]:
+def _with_uncommitted(saves: list[Burst], usual: set[str], commits: list[Commit]) -> list[Burst]:
     """Makes one save of all that follows the last commit under *usual* roles."""
-    others: list[Burst] = []
+    first = max((at for at, save in enumerate(saves) if save.is_committed), default=0)
+    others = saves[:first]
     pending: list[Write] = []
-    for save in saves:
+    for save in saves[first:]:
+        commit_ns = max((one.at_ns for one in commits if one.covers(save)), default=0)
         before = dataclasses.replace(
             save, writes=[write for write in save.writes if write.began_ns <= commit_ns]
         )

@@ -13,12 +13,12 @@ import functools
 import itertools
 import posixpath
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Container, Iterable, Mapping
 from types import MappingProxyType
 from typing import NamedTuple
 
-from fs.checkpoints.bursts import Burst
+from fs.checkpoints.bursts import Burst, under_final_names
 from fs.checkpoints.completeness import covers, has_final_marker, rank_metadata_of, shape_of
 from fs.checkpoints.frameworks import FINAL_MARKERS
 from fs.checkpoints.jobs import WritingJob
@@ -32,6 +32,7 @@ from fs.checkpoints.writes import NODE_LOST, SECOND_NS, GroupOf, Kind, Write, Wr
 
 # a job that lives on for the longer of these has finished its save
 DUE_NS, DUE_SAVES = 5 * SECOND_NS, 3
+NOTICED_NS = 30 * SECOND_NS  # the loss of a node shows within this time
 PRECEDENTS = 3
 _NUMBER = re.compile(r"\d+")
 Sizes = Mapping[str, int]  # by key
@@ -61,7 +62,7 @@ class Facts(NamedTuple):
     unrecorded: files of the last save without an entry
     accepted_ns: when `ckptfs wait` has last succeeded for the run
     saved_keys: the fixed names that any job usually saves here
-    node_lost_ns: when a node that has written the run was last lost
+    node_lost_ns: when a node was last lost that has written the run, but not this save
     commit: the setting of its rule
     """
 
@@ -194,6 +195,30 @@ class ComparedSave:
     def checkpoints_of(self, keys: Iterable[str]) -> set[str]:
         return {group.name for group in map(self.facts.group_of, keys) if group}
 
+    def distant_files(self) -> list[Write]:
+        """Returns the small files that the job overwrites once for each save, but seconds before or after it."""
+        if not self._own or not self.save.large:
+            return []
+        before, writes = (
+            self._own[-1],
+            {one for writer in self.job.writers for one in writer.writes},
+        )
+        lead_ns = (self.save.began_ns - before.ended_ns) // 4
+        old: Counter[str] = Counter()
+        new: defaultdict[str, list[Write]] = defaultdict(list)
+        for write in under_final_names(writes):
+            if (
+                write.kind is not Kind.FILE
+                or write.role in self.save.large_roles
+                or is_result(write.key)
+            ):
+                continue
+            if write.began_ns > self.save.began_ns - lead_ns:
+                new[write.key].append(write)
+            elif write.began_ns > before.began_ns - lead_ns:
+                old[write.key] += 1
+        return [files[0] for key, files in new.items() if len(files) == old[key] == 1]
+
     # contents
 
     def verdict_of(self, file: Write) -> FileVerdict:
@@ -295,13 +320,19 @@ class ComparedSave:
     @functools.cached_property
     def _has_lost_rank(self) -> bool:
         """Whether a rank has died before its first file. The save of another job does not show that."""
-        if self.facts.node_lost_ns > self.save.began_ns and self.first_end.status != NODE_LOST:
+        since_ns, until_ns = self.save.began_ns - DUE_NS, self.save.ended_ns + DUE_NS
+        if self.save.began_ns < self.facts.node_lost_ns < until_ns + NOTICED_NS:
             return True
-        born_ns = max(writer.born_ns for writer in self.job.writers)
+        since_ns = max(since_ns, *(writer.born_ns for writer in self.job.writers))
         for other in self.job.neighbours:
             has_resumed = not self.usual.keys().isdisjoint(map(role_in_job, other.loaded))
             has_saved = any(write.kind is Kind.FILE for write in other.writes)
-            if has_resumed and not has_saved and other.has_died and other.ended_ns > born_ns:
+            if (
+                has_resumed
+                and not has_saved
+                and other.has_died
+                and since_ns < other.ended_ns < until_ns
+            ):
                 return True
         return False
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import enum
 import functools
+import itertools
 import math
 import posixpath
 import re
@@ -33,7 +34,6 @@ from fs.checkpoints.writes import (
 )
 
 HELPER_NS = 10 * SECOND_NS  # a child that first works for longer is a job of its own
-TOGETHER_NS = 45 * SECOND_NS  # launchers kill the other ranks within 30 s
 COMPARED_WRITES = 64
 _NUMBER = re.compile(r"\d+")
 _LONE_NUMBER = re.compile(r"(?<![a-z\d])\d+", re.IGNORECASE)  # in optim_1.pt, not in resnet18.pt
@@ -105,6 +105,9 @@ def job_of(
         parent = writers.get(child.parent) if child.parent else None
         if parent is not None and _is_helper(child, parent, group_of):
             helpers[parent.id].append(child)
+    for children in helpers.values():
+        if _is_pool(children, group_of):
+            children.clear()
     families = {one.id: _with_helpers(one, helpers.get(one.id, [])) for one in writers.values()}
     keys = {write.key for writer in writers.values() for write in writer.writes}
     committed = set(map(posixpath.dirname, filter(is_commit, keys))) if is_commit else set()
@@ -114,7 +117,7 @@ def job_of(
     for member in found:
         for other in others:
             bond = _bond(member, other)
-            if bond and not (_has_gone_on(other, bond, first) or _died_apart(member, other, bond)):
+            if bond and not _has_gone_on(other, bond, first):
                 found.append(other)
                 bonds[other.writer.id] = bond
         others = [other for other in others if other.writer.id not in bonds]
@@ -134,6 +137,17 @@ def job_of(
     neighbours = [writer for writer in writers.values() if writer.id not in own]
     saves = saves_of(writes.values(), group_of, loaded)
     return WritingJob(members, saves, awaited, helping, neighbours)
+
+
+def _is_pool(children: list[Writer], group_of: GroupOf) -> bool:
+    """Returns whether children work side by side through numbered files, which are no save of their parent."""
+    traces = (_Trace(child, group_of, ()) for child in children)
+    pairs = itertools.pairwise(trace for trace in traces if trace.weights)
+    return any(
+        max(one.writer.born_ns, other.writer.born_ns) < min(one.until_ns, other.until_ns)
+        and _share_a_counter(one, other)
+        for one, other in pairs
+    )
 
 
 def _is_writing(writer: Writer) -> bool:
@@ -335,14 +349,6 @@ def _meets(write: Write, others: Iterable[Write]) -> bool:
     margin_ns = max(2 * MIN_PAUSE_NS, write.ended_ns - write.began_ns)
     since_ns, until_ns = write.began_ns - margin_ns, write.ended_ns + margin_ns
     return any(other.ended_ns >= since_ns and other.began_ns <= until_ns for other in others)
-
-
-def _died_apart(one: _Trace, other: _Trace, bond: _Bond) -> bool:
-    """Returns whether model_1.pt and model_2.pt are of two jobs, which neither save nor die at the same time."""
-    if bond is not _Bond.NUMBERS or min(one.writer.status, other.writer.status) <= 0:
-        return False
-    is_apart = abs(one.writer.ended_ns - other.writer.ended_ns) > TOGETHER_NS
-    return is_apart and not _is_in_step(one.weights, other.weights)
 
 
 def _has_gone_on(other: _Trace, bond: _Bond, first: Writer) -> bool:

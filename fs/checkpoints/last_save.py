@@ -11,6 +11,7 @@ Invariants:
 from __future__ import annotations
 
 import enum
+import fnmatch
 import posixpath
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -139,6 +140,9 @@ def _damaged_with(case: ComparedSave, file: Write) -> list[Write]:
         # shard_4.bin or preds_5.npz is torn, and the files before it are finished work.
         # A lost one stays and gives EIO, because nobody would miss it.
         return [] if is_lost else [file]
+    if file.role in save.after_commit:
+        # The job writes export.pt after meta.json, so the save is complete without it.
+        return [file]
     if not case.has_precedent:
         # `cp -r` has lost 5/model.pt. Its other files stay, but 5/done must not outlive the weights.
         lost = [weights for weights in save.large if weights in case.facts.lost]
@@ -153,9 +157,10 @@ def _damaged_with(case: ComparedSave, file: Write) -> list[Write]:
 
 def _by_declaration(case: ComparedSave) -> Decision | None:
     if case.save.is_committed:
-        if role_in_job(case.last_file) in case.present and case.lacks(case.last_file):
-            # Each rank writes its own done_3, so the first one declares nothing.
-            return None
+        is_commit = fnmatch.fnmatchcase(posixpath.basename(case.last_file), case.facts.commit)
+        if is_commit and role_in_job(case.last_file) in case.present and case.lacks(case.last_file):
+            # Each rank writes its own done_3, and one is missing.
+            return _without_end(case, f"before all ranks had written {case.facts.commit}")
         return _complete(case, Evidence.DECLARED, f"the save has its {case.facts.commit}")
     if case.is_conversion or not case.has_precedent:
         return None
@@ -260,6 +265,8 @@ def _whole_save(case: ComparedSave) -> list[Write]:
     for later in case.job.saves[case.job.saves.index(save) :]:
         if later.kind & save.kind or not later.kind:
             writes += later.writes
+    # state.json must not keep the step of a save that is undone.
+    writes = list(dict.fromkeys(writes + case.distant_files()))
     if not case.exports:
         return writes
     # final/model.pt stays with final/config.json. A first step_5/ema.pt goes with step_5/.

@@ -290,6 +290,14 @@ def is_named_like_state(key: str) -> bool:
     return is_tracker(name) or (_says_state(name) and not _says_data(name))
 
 
+def without_part(directory: str) -> str:
+    """Returns the directory of a whole save: run for run/actor, run/stage1 and run/0, but not for run/lr_1."""
+    above, _, name = directory.rpartition("/")
+    word = name.rstrip("0123456789#_-").lower()
+    is_part = word in ("", "stage") or (_STATE.fullmatch(word) and word == name.lower())
+    return above if is_part and above else directory
+
+
 def _says_state(name: str) -> bool:
     return name.endswith(".pth") or any(map(_STATE.fullmatch, _words(name)))
 

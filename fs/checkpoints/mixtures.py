@@ -10,6 +10,8 @@ import posixpath
 
 from fs.checkpoints.bursts import MIN_PAUSE_NS, Burst, saves_of
 from fs.checkpoints.last_save import Decision
+from fs.checkpoints.learning import without_part
+from fs.checkpoints.names import jobs_in
 from fs.checkpoints.writes import SECOND_NS, GroupOf, Write, Writer
 
 PARTNER_NS = 12 * SECOND_NS  # a process that outlives a death for longer is another job
@@ -40,14 +42,14 @@ def _saved_together(decision: Decision, other: Writer, saves: list[Burst]) -> di
         return {}
     own = [one for one in job.saves if one.kind & save.kind]
     margin_ns = 2 * MIN_PAUSE_NS
-    if _directories(theirs) & _directories(save.large):
-        if save.kind & saves[-1].kind:
-            # model_0.pt lies beside model_1.pt.
-            since_ns = own[-2].ended_ns if len(own) > 1 else job.first_end.born_ns
-            margin_ns = max(margin_ns, int(LAG_SHARE * (save.began_ns - since_ns)))
-    elif not any(file.role in save.kind and "/#/" in f"/{file.role}" for file in theirs):
-        # 0/model.pt and 1/model.pt may be one save. lr_1/last.pt and lr_2/last.pt are two runs.
+    if _runs(theirs).isdisjoint(_runs(save.large)):
+        # lr_1/last.pt and lr_2/last.pt are two runs, and so are seed_1.pt and seed_2.pt.
         return {}
+    has_optimizer = [any("optim" in role for role in one.kind) for one in (save, saves[-1])]
+    if save.kind & saves[-1].kind or sum(has_optimizer) == 1:
+        # model_1.pt or optim.pt may follow model_0.pt late. vit.pt after cnn.pt is another job.
+        since_ns = own[-2].ended_ns if len(own) > 1 else job.first_end.born_ns
+        margin_ns = max(margin_ns, int(LAG_SHARE * (save.began_ns - since_ns)))
     pairs = {}
     for one in own:
         nearest = min(saves, key=lambda candidate: _distance_ns(one, candidate))
@@ -59,8 +61,8 @@ def _saved_together(decision: Decision, other: Writer, saves: list[Burst]) -> di
     return pairs if is_usual and pairs.get(save) is saves[-1] else {}
 
 
-def _directories(files: list[Write]) -> set[str]:
-    return {posixpath.dirname(file.key) for file in files}
+def _runs(files: list[Write]) -> set[tuple[str, ...]]:
+    return {(without_part(posixpath.dirname(file.key)), *jobs_in(file.key)) for file in files}
 
 
 def _distance_ns(one: Burst, other: Burst) -> int:

@@ -82,7 +82,7 @@ def plan_undo(decision: Decision, scene: Scene) -> Restoration | UndoRefusal:
 def _plan(decision: Decision, scene: Scene) -> Restoration | UndoRefusal:
     job, undone = decision.job, set(decision.writes)
     writes = [write for write in decision.save.writes if write in undone]
-    began_ns = decision.save.began_ns
+    began_ns, is_alone = decision.save.began_ns, len(undone) == 1 < len(decision.save.large)
     decision = decision._replace(save=Burst(writes, decision.save.large_roles))
     for write in decision.save.large:
         if _was_taken_over(write, scene):
@@ -99,6 +99,10 @@ def _plan(decision: Decision, scene: Scene) -> Restoration | UndoRefusal:
             skipped = earlier[earlier.index(base.save) + 1 :]
         elif base.kept:
             skipped = [save for save in earlier if save.ended_ns > base.kept.checkpoint.saved_ns]
+        if is_alone and any(len(save.large) > 1 for save in skipped):
+            # A torn preds.npz must not take last.pt back.
+            obstacles.append(f"the earlier version of {decision.key} cannot return")
+            continue
         try:
             return _Undo(job, decision, scene, base, skipped).plan()
         except _Impossible as obstacle:

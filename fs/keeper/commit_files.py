@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import glob
 from collections.abc import Iterable
+from functools import partial
 
-from fs.checkpoints.commits import with_commits
+from fs.checkpoints.commits import Commit, with_commits
 from fs.checkpoints.jobs import WritingJob
 from fs.checkpoints.names import is_best, is_staged
 from fs.checkpoints.records import SavedFile
 from fs.checkpoints.save import Save
-from fs.checkpoints.writes import Kind
+from fs.checkpoints.writes import role_in_job
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
 from fs.keeper.site import Names
 from fs.metadata.paths import paths_above
@@ -37,15 +38,13 @@ class CommitFiles:
         """Returns a job whose saves know whether they are committed."""
         if not (name := self.name_for(job)):
             return job
-        own_ns = [
-            write.ended_ns
-            for writer in job.writers
-            for write in writer.writes
-            if write.kind is not Kind.DELETE and not write.is_open and _ends_a_save(name, write.key)
-        ]
         keys = {write.key for save in job.saves for write in save.large} | job.loaded
         files = await self._find(name, keys) + _kept(name, series)
-        return await run_in_thread(with_commits, job, own_ns, [file.mtime_ns for file in files])
+        # A symlink has no size in the record.
+        found = [
+            Commit(one.key, one.mtime_ns, one.size if one.text is None else 0) for one in files
+        ]
+        return await run_in_thread(with_commits, job, partial(_ends_a_save, name), found)
 
     async def lacking(self, series: KeptSeries) -> dict[Save, str]:
         """Returns the name that each new save of a series still lacks, or "" if it is committed."""
@@ -55,10 +54,16 @@ class CommitFiles:
             keys = [file.key for file in weights if not is_best(file.key)]
             if not (name := self._policy.commit_for(keys)):
                 continue
-            files = await self._find(name, keys)
+            # A new mount has not listed the directories above a series yet.
+            is_found = not self._book.writers.authors(weights[:1])
+            files, kept = await self._find(name, keys, lists=is_found), _kept(name, series)
+            if roles := {role_in_job(file.key) for file in kept}:
+                files = [file for file in files if role_in_job(file.key) in roles]
+            if any(file.size for file in kept):
+                files = [file for file in files if file.size]  # an exception has left it empty
             if any(file.mtime_ns >= self._began_ns(weights) for file in files):
                 lacking[save] = ""
-            elif self._must_commit(series, save, files + _kept(name, series)):
+            elif self._must_commit(series, save, files + kept):
                 lacking[save] = name
         return lacking
 
@@ -85,12 +90,14 @@ class CommitFiles:
         # A job that no longer commits must not stay without a safe checkpoint.
         return history.saves.index(save) - history.saves.index(before) <= 2
 
-    async def _find(self, name: str, keys: Iterable[str]) -> list[SavedFile]:
+    async def _find(
+        self, name: str, keys: Iterable[str], *, lists: bool = False
+    ) -> list[SavedFile]:
         """Returns the closed files with a name in the directories of some keys, and above."""
         files: list[SavedFile] = []
         for path in {path for home in set(map(directory_of, keys)) for path in paths_above(home)}:
             directory = f"{path}/".lstrip("/")
-            if glob.has_magic(name):
+            if lists or glob.has_magic(name):
                 entries = await self._names.entries(directory)
                 files += [entry for entry in entries if _ends_a_save(name, entry.key)]
             elif (file := self._names.find(directory + name)) is not None:

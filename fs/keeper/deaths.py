@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable
 from functools import partial
 
+from fs.checkpoints.comparison import NOTICED_NS
 from fs.checkpoints.jobs import WritingJob, job_of
 from fs.checkpoints.names import has_temporary, is_staged
 from fs.checkpoints.records import EVERY_ARENA, NO_TIME, Ending, SeriesRecord, replace
@@ -24,7 +25,6 @@ from fs.threads import in_slices, run_in_thread
 
 MAX_WAITING, MAX_HOMES = 256, 4
 THREAD_WRITES = 500
-NOTICED_NS = 30 * SECOND_NS  # the loss of a node shows within this time
 JOB_DIED = "the death of its job"
 
 

@@ -101,10 +101,13 @@ class Previewer:
         forecast = Forecast(Evidence.NONE, "no file of the last save would be lost")
         for series in self.series_of(job):
             async with series.lock:
+                saves = series.history.current.values()
+                await site.look_up([one for save in saves for one in save.listing.files.values()])
                 outcome, _ = await recoverer.plan_for(series, [job], endings)
             if (plan := outcome.plan) is not None:
                 evidence = outcome.answers[0][0].evidence if outcome.writers else Evidence.CERTAIN
-                report = recoverer.describe(series, plan, [file.key for file, _ in plan.restored])
+                replaced = [file.key for file, _ in plan.restored if self._names.find(file.key)]
+                report = recoverer.describe(series, plan, replaced)
                 return Forecast(evidence, plan.reason, is_undone=True, report=report)
             if outcome.answers and not forecast.is_warning:
                 forecast = _without_plan(*outcome.answers[0])

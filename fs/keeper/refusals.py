@@ -35,13 +35,17 @@ class Refusals:
         end, path = decision.job.first_end, _path_of(decision)
         if refusal is None:
             self._undone.append(end.id)
-            self._pending.pop(end.id, None)
+            self._pending = {
+                key: one for key, one in self._pending.items() if key != end.id and one.path != path
+            }
             self._drop(path)
             return
         reason, is_warning = refusal.reason, not refusal.is_harmless
         if end.has_ended_well and not is_warning:
             log.debug("the last save in %s stays: %s", path or "./", reason)
-        elif end.id not in self._undone and (is_warning or end.id not in self._pending):
+        elif not any(one.id in self._undone for one in decision.job.writers) and (
+            is_warning or end.id not in self._pending
+        ):
             if end.describe_end() not in reason:
                 reason = f"{end.describe_end()}, and {reason}"
             self._pending[end.id] = RefusalReport(self._names.now_ns(), path, reason, is_warning)

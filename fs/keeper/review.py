@@ -167,7 +167,7 @@ class Reviewer:
         if until_ns <= series.record.outlived_ns or any(save.listing.writing for save in doubted):
             return
         quiet_ns, arenas = now_ns - history.changed_ns, self.writers(saves)
-        if series.deaths or quiet_ns < DUE_NS:
+        if series.deaths or quiet_ns < DUE_NS or any(save.lacks_commit for save in doubted):
             return
         authors = self._book.writers.authors(
             file for save in saves for file in save.written.values()

@@ -62,13 +62,14 @@ class LastSaves:
         job, record = await self._commits.apply(series, job), series.record
         loaded = self._loaded(series, job)
         unrecorded = await self._unrecorded(series, job) + self._new_markers(job, loaded)
+        idle = (one for one in record.absences if one.seen_ns < job.saves[-1].began_ns - SECOND_NS)
         return job, Facts(
             loaded=loaded,
             unrecorded={file.key: file.size for file in unrecorded},
             group_of=self._book.grouping_for_threads(),
             accepted_ns=record.accepted_ns,
             saved_keys=series.history.habit.names if record.is_fixed else (),
-            node_lost_ns=max((one.loss.at_ns for one in record.absences), default=0),
+            node_lost_ns=max((one.loss.at_ns for one in idle), default=0),
             commit=self._commits.name_for(job),
         )
 
@@ -160,7 +161,8 @@ class LastSaves:
         files = [
             file
             for file in checkpoint.files
-            if name_of(file.key) in usual or (checkpoint.label and not usual)
+            if name_of(file.key) in usual
+            or (not usual and (checkpoint.label or role_in_job(file.key) in roles))
         ]
         if not checkpoint.label or any(
             one.key.count("/") == series.record.homes[0].count("/") for one in files

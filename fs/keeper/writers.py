@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from fs.checkpoints.completeness import role_of
+from fs.checkpoints.learning import without_part
 from fs.checkpoints.records import SavedFile, replace
 from fs.checkpoints.writes import Kind, Write, Writer, WriterId
 from fs.keeper.journal import decode_row
@@ -165,6 +166,7 @@ class KnownWriters:
             if rows.writer is not None and rows.writer.has_died and not keys:
                 keys += rows.writer.loaded  # a rank may have died before its first file
             directories = set(map(role_of, set(map(posixpath.dirname, keys))))
+            directories |= set(map(without_part, directories))
             # step_5/model/ and step_5/optim/ are one place
             rows.places = directories | {
                 one.rpartition("#")[0] for one in directories if "#" in one

@@ -167,10 +167,14 @@ def _outcome_text(outcome: FailureOutcome) -> str:
         effects.append(f"{names or 'the last save'} would be undone")
     if outcome.path:
         age = age_text(outcome.saved_ns)
-        effects.append(f"the job would resume from {path_of(outcome.path)}, saved {age} ago")
+        effects.append(
+            f"the job would resume from the save of {age} ago, with {path_of(outcome.path)}"
+        )
     if not effects:
         effects.append(
-            "the job may not be able to resume" if outcome.is_warning else "nothing would change"
+            "the job may fail to resume, or load parts of two saves"
+            if outcome.is_warning
+            else "nothing would change"
         )
     return f"{', and '.join(effects)} ({why})"
 

@@ -14,11 +14,12 @@ from typing import TYPE_CHECKING
 import trio
 
 from fs.checkpoints.bursts import saves_of
+from fs.checkpoints.comparison import NOTICED_NS
 from fs.checkpoints.names import is_log
 from fs.checkpoints.records import SavedFile, SeriesRecord, WholeSave
 from fs.errors import FsError
 from fs.keeper.book import directory_of
-from fs.keeper.deaths import NOTICED_NS, unknown_homes
+from fs.keeper.deaths import unknown_homes
 from fs.keeper.listing import is_pointer
 from fs.keeper.writers import KnownWriters
 from fs.metadata.bucket_entries import path_of_key

@@ -54,7 +54,7 @@ async def _describe(
         JobProcess(one.pid, one.name, nodes.get(one.id[0], ""), is_running=not one.ended_ns)
         for one in job.writers[:MAX_LISTED]
     ]
-    is_committed = case.save.is_committed is not None
+    is_committed = any(save.is_committed is not None for save in case.job.saves[-2:])
     last_file = case.facts.commit if is_committed else posixpath.basename(case.marker)
     return JobPreview(
         processes,
@@ -86,8 +86,10 @@ def _without_any_node(
         return FailureOutcome(key, nodes, Evidence.CERTAIN.value, reason, is_warning=True)
     safe = max(stored, key=lambda one: (not is_best(one.largest().key), one.saved_ns))
     group = keeper.book.group_of(path := safe.largest().key)
-    reason = "a new mount has the last safe checkpoint of the object store"
+    reason = (
+        "it is the last safe checkpoint of the object store; without `commit`, newer files may stay"
+    )
     path = group.entry if group else path
     return FailureOutcome(
-        key, nodes, Evidence.CERTAIN.value, reason, path=path, saved_ns=safe.saved_ns
+        key, nodes, Evidence.NONE.value, reason, path=path, saved_ns=safe.saved_ns
     )

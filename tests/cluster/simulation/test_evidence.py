@@ -44,6 +44,10 @@ STORIES = {
     "actor and critic": f"{saves('actor.pt 1:critic.pt')} | actor.pt 1:critic.pt... 1:!kill 1s !0",
     "nothing moves alone": f"{saves('0/a.pt 1:1/a.pt')} 0/a.pt 1:1/a.pt... 1:!kill | 2s !0",
     "resumed ranks": f"{resumed(2, 'model_@.pt')} | {RANKS}... 1s 1:!kill !0",
+    "a late optimizer": f"{saves('a.pt 2s 1:optim.pt')} | a.pt 2s 1:optim.pt... 1:!kill 1s !kill",
+    "an early step file": f"{saves('s.json 3s a.pt', pause_s=30)} | s.json 3s a.pt... !kill",
+    "a moved run": f"{saves('a/x.pt a/y.pt')} !0 1:a>b 1:!0 9s <b/x.pt <b/y.pt 9s | b/x.pt !kill",
+    "two seeds": f"{saves('seed_0.pt 1:seed_1.pt')} | +seed_0.pt !0 1:seed_1.pt... 1:!kill",
     "a sweep": f"{saves('0/a.pt 1:1/a.pt')} | +0/a.pt 1:1/a.pt... 1:!kill 15s",
     "another job": f"{saves('vit.pt 3s 1:cnn.pt')} | +vit.pt 3s 1:cnn.pt... 1:!kill !0",
     # finished work
@@ -53,7 +57,7 @@ STORIES = {
     "fewer with a tracker": shrunk("step_#/rank_@.pt", last="latest=step_#", after_s=1),
     "fewer with a last file": shrunk("step_#/rank_@.pt", last="step_#/info.json", after_s=1),
     "a rank without a file": f"{resumed(4, 'step_#/rank_@.pt')} | {ranks(3, 'step_4/rank_@.pt')} "
-    f"20s 3:!kill {ranks(3, '!kill')}",
+    f"1s 3:!kill 20s {ranks(3, '!kill')}",
     "workers with a counter": "m_0.pkl 1:m_1.pkl 9s m_2.pkl 1:m_3.pkl 9s m_4.pkl 1:m_5.pkl 9s m_6.pkl !kill 1:!kill",
     "the index of a shard": "t_1.bin t_1.idx 2s t_2.bin 0.1s t_2.idx | t_3.bin... !kill",
     "workers that drift": "m_0_1.pkl 2s 1:m_1_1.pkl 9s m_0_2.pkl 4s 1:m_1_2.pkl 7s m_0_3.pkl 1s !kill 1:!kill",
@@ -103,6 +107,9 @@ WITH_COMMIT = {
     "in the checkpoint": f"{saves(STEP + ' step_#/meta.json')} | -step_3 {saves(STEP, [4])} !1",
     "above the checkpoint": f"{saves(STEP + ' meta.json')} | {saves(STEP, [4])} !1",
     "numbered commits": f"{saves('a_#.pt meta_#.json')} | a_4.pt 20s !1",
+    "of an older save": f"{saves(STEP + ' step_#/meta.json')} | step_4/model.pt 1:+step_3/meta.json 9s !1",
+    "of a sweep": f"{saves('a/last.pt a/meta.json')} | a/last.pt 2s 1:+meta.json 9s !kill",
+    "torn after it": f"{saves(META + ' 5s out_#.pt')} {META} 5s | out_4.pt... !kill",
     "a rotation": f"{saves(STEP + ' step_#/meta.json')} -step_1 -step_2 !kill",
     "by another process": f"{saves(PAIR + ' 1:meta.json')} | model.pt 20s !1",
     "committed by another process": f"{saves(PAIR + ' 1:meta.json')} model.pt 1:meta.json !1",
@@ -136,7 +143,7 @@ def test_a_save_without_its_commit_goes_with_its_node():
     play(f"{saves(META)} | {PAIR} 70s !lost", "cluster", rules=COMMIT)
 
 
-@pytest.mark.parametrize("names", [PAIR, STEP])
+@pytest.mark.parametrize("names", [PAIR, STEP, "x/w.pt y/w.pt"])
 def test_only_a_committed_save_is_safe(names):
     async def story(cluster):
         job = Story(cluster, node := await cluster.add())
