@@ -110,7 +110,7 @@ def job_of(
             children.clear()
     families = {one.id: _with_helpers(one, helpers.get(one.id, [])) for one in writers.values()}
     keys = {write.key for writer in writers.values() for write in writer.writes}
-    committed = set(map(posixpath.dirname, filter(is_commit, keys))) if is_commit else set()
+    committed = set(filter(is_commit, keys)) if is_commit else set()
     found = [_Trace(families.pop(first.id), group_of, committed)]
     bonds = {first.id: _Bond.RANKS}
     others = [_Trace(writer, group_of, committed) for writer in families.values() if writer.writes]
@@ -216,7 +216,7 @@ def _is_helper(child: Writer, parent: Writer, group_of: GroupOf) -> bool:
 
 
 class _Trace:
-    """The weights that a process has written. *committed*: the directories that have got the file of a `commit`."""
+    """The weights that a process has written. *committed*: the keys of all files of a `commit`."""
 
     def __init__(self, writer: Writer, group_of: GroupOf, committed: Collection[str]) -> None:
         self._committed = committed
@@ -256,12 +256,16 @@ class _Trace:
     @functools.cached_property
     def commits(self) -> set[str]:
         """The directories of the files that end its saves."""
-        directories = set()
+        directories, committed = set(), set(map(posixpath.dirname, self._committed))
         for path in self.keys if self._committed and self.repeats else ():
-            while path and path not in self._committed:
+            while path and path not in committed:
                 path = posixpath.dirname(path)
             directories.add(path)
-        return directories.intersection(self._committed)
+        return directories & committed
+
+    @functools.cached_property
+    def own_commits(self) -> set[str]:
+        return {write.role for write in self.writer.writes if write.key in self._committed}
 
     @functools.cached_property
     def takes_numbers(self) -> bool:
@@ -296,6 +300,8 @@ class _Trace:
 def _bond(one: _Trace, other: _Trace) -> _Bond:
     if one.until_ns < other.writer.born_ns or other.until_ns < one.writer.born_ns:
         return _Bond.NONE
+    if one.own_commits and other.own_commits and one.own_commits.isdisjoint(other.own_commits):
+        return _Bond.NONE  # done_vit and done_cnn end the saves of two jobs
     has_same_commit = not one.commits.isdisjoint(other.commits)
     if not (has_same_commit or one.places & other.places) or one.keys & other.keys:
         return _Bond.NONE

@@ -61,11 +61,30 @@ class CommitFiles:
                 files = [file for file in files if role_in_job(file.key) in roles]
             if any(file.size for file in kept):
                 files = [file for file in files if file.size]  # an exception has left it empty
-            if any(file.mtime_ns >= self._began_ns(weights) for file in files):
+            if history.predecessor_of(save) is None and self._is_half_replaced(weights, files):
+                lacking[save] = name
+            elif any(file.mtime_ns >= self._began_ns(weights) for file in files):
                 lacking[save] = ""
             elif self._must_commit(series, save, files + kept):
                 lacking[save] = name
         return lacking
+
+    def _is_half_replaced(self, weights: list[SavedFile], commits: list[SavedFile]) -> bool:
+        """Returns whether a run was renamed inside a save: model.pt has replaced a committed version."""
+        commit_ns = max((file.mtime_ns for file in commits), default=0)
+        for file in weights:
+            write = self._book.writers.last_write(file.ino)
+            writer = self._book.writers.get(write.writer) if write else None
+            if (
+                write is None
+                or writer is None
+                or writer.has_ended_well
+                or self._book.is_kept(file.id)
+            ):
+                continue
+            if write.replaced_ns is not None and write.replaced_ns <= commit_ns < write.began_ns:
+                return True
+        return False
 
     def _began_ns(self, weights: list[SavedFile]) -> int:
         first = min(weights, key=lambda file: file.mtime_ns)

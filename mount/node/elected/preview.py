@@ -84,7 +84,9 @@ def _without_any_node(
     if not stored:
         reason = "no save is known to be complete in an object store"
         return FailureOutcome(key, nodes, Evidence.CERTAIN.value, reason, is_warning=True)
-    safe = max(stored, key=lambda one: (not is_best(one.largest().key), one.saved_ns))
+    safe = max(
+        stored, key=lambda one: (not any(map(is_best, one.largest().key.split("/"))), one.saved_ns)
+    )
     group = keeper.book.group_of(path := safe.largest().key)
     reason = (
         "it is the last safe checkpoint of the object store; without `commit`, newer files may stay"

@@ -110,6 +110,7 @@ WITH_COMMIT = {
     "of an older save": f"{saves(STEP + ' step_#/meta.json')} | step_4/model.pt 1:+step_3/meta.json 9s !1",
     "of a sweep": f"{saves('a/last.pt a/meta.json')} | a/last.pt 2s 1:+meta.json 9s !kill",
     "torn after it": f"{saves(META + ' 5s out_#.pt')} {META} 5s | out_4.pt... !kill",
+    "two jobs": f"{saves('v.pt meta_v.json 3s 1:c.pt 1:meta_c.json')} v.pt meta_v.json 3s | 1:c.pt... 1:!kill",
     "a rotation": f"{saves(STEP + ' step_#/meta.json')} -step_1 -step_2 !kill",
     "by another process": f"{saves(PAIR + ' 1:meta.json')} | model.pt 20s !1",
     "committed by another process": f"{saves(PAIR + ' 1:meta.json')} model.pt 1:meta.json !1",
@@ -154,6 +155,15 @@ def test_only_a_committed_save_is_safe(names):
         assert await tree_of(node) == job.wanted
         await Story(cluster, node).play(saves(names.split()[0] + " meta.json", [4]))
         assert not (await status_of(node, "run")).problems
+
+    run(story, **ALONE, rules=COMMIT)
+
+
+def test_a_run_that_was_renamed_inside_a_save_is_not_safe():
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(f"{saves('a/x.pt a/y.pt a/meta.json')} a/x.pt 1s 1:a>b 1:!0 1s !kill 90s")
+        assert "not complete" in (await status_of(node, "run/b")).problems[0]
 
     run(story, **ALONE, rules=COMMIT)
 

@@ -250,3 +250,14 @@ def test_a_finished_copy_is_no_precedent_for_its_shell(status, is_undone):
     shell = Writer((0, 9), 9, "bash", 1, ended_ns=child.ended_ns, status=NODE_LOST)
     job = job_of(shell, {one.id: one for one in (child, shell)}, recognise)
     assert bool(decide(job, Facts()).writes) == is_undone
+
+
+def test_the_workers_of_a_pool_are_no_helpers_of_their_parent():
+    workers = played("t_0.bin 1:t_1.bin t_2.bin 1:t_3.bin").end(SIGKILL, 1).values()
+    parent = Writer(
+        (0, 9), 9, "python", 1, ended_ns=max(one.ended_ns for one in workers), status=FAILURE
+    )
+    writers = {
+        one.id: replace(one, parent=parent.id, born_ns=one.writes[0].began_ns) for one in workers
+    }
+    assert not job_of(parent, writers | {parent.id: parent}, recognise).saves
