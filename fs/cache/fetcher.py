@@ -272,7 +272,13 @@ class Fetcher:
                 self._downloads.stop_readahead(file)
 
     async def adopt(self, ino: int, guess: Guess) -> None:
-        """Caches the pieces of *guess* that match a file's checksums, unless it is partly cached. Raises OSError."""
+        """Caches the pieces of *guess* that match a file's checksums, unless more are cached. Raises OSError."""
+        while ino in self._opening:
+            await self._opening[ino].wait()
+        if (file := self._files.get(ino)) is not None and file.valid.count(1) < len(
+            guess.checksums
+        ):
+            self.drop(ino)  # its readers continue in the new backing file
         await self._file(ino, guess)
 
     def count_fetched(self, size_bytes: int) -> None:

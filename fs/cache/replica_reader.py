@@ -173,7 +173,8 @@ class ReplicaReader:
         # the copies that answered since the last corrupt block
         self._used: set[StoredObject] = set()
         self._was_corrupt = False
-        self._slow: set[str] = set()  # keys; the readers of all blocks share them
+        # by key: whether even a copy of a worse rank is preferred; the readers of all blocks share it
+        self._slow: dict[str, bool] = {}
         self._first: tuple[StoredObject, RequestSlots] | None = None
 
     def for_block(self, first: FoundBlock | None, shared_slots: RequestSlots) -> ReplicaReader:
@@ -217,15 +218,18 @@ class ReplicaReader:
         """Returns the copy from which to read many blocks at once. None: each block needs its own attempts."""
         copies = [*(self._first or ())[:1], *self._copies()]
         prompt = (copy for copy in copies if not self.is_late(copy))
-        return min(prompt, key=lambda copy: copy.key in self._slow, default=None)
+        return min(prompt, key=self._order_for_runs, default=None)
 
-    def replace_slow(self, found: StoredObject) -> bool:
-        """Lets runs prefer other copies. Returns whether there is one that has not been slow."""
+    def _order_for_runs(self, found: StoredObject) -> tuple[bool, int, bool]:
+        rank = self._rank_of(found) if self._rank_of else 0
+        return self._slow.get(found.key, False), rank, found.key in self._slow
+
+    def replace_slow(self, found: StoredObject, *, by_any_rank: bool) -> bool:
+        """Lets runs prefer the other copies of the same rank, or of any. Returns whether one is better now."""
         if self._rank_of is None:
             return False
-        self._slow.add(found.key)
-        other = self.copy_for_run()
-        return other is not None and other.key not in self._slow
+        self._slow[found.key] = by_any_rank or self._slow.get(found.key, False)
+        return self._order_for_runs(self.copy_for_run() or found) < self._order_for_runs(found)
 
     def slots_of(self, found: StoredObject) -> tuple[trio.CapacityLimiter, trio.CapacityLimiter]:
         """Returns the limiters of the requests to a copy, and of their threads."""

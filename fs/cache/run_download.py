@@ -32,7 +32,7 @@ from fs.threads import run_in_thread
 
 log = logging.getLogger("ckptfs.fetch")
 
-SLOW_S = 2.0  # for one block
+SLOW_S, VERY_SLOW_S = 0.5, 2.0  # for one block; then another node is tried, and then the store
 
 
 class RunDownload:
@@ -117,7 +117,9 @@ class RunDownload:
                 self._has_trouble = self._arena.space().free_bytes < RANGE_BYTES
             elif source.is_late(self._found):
                 self._has_trouble = True
-            elif trio.current_time() > arrived_s + SLOW_S and source.replace_slow(self._found):
+            elif (waited_s := trio.current_time() - arrived_s) > SLOW_S and source.replace_slow(
+                self._found, by_any_rank=waited_s > VERY_SLOW_S
+            ):
                 break
         receiving.cancel()
 

@@ -2,13 +2,16 @@
 
 Invariants:
 - The only evidence is that the same program of the same job has read *similar* files whole, and none of them in part.
-  Files are similar if they have the same suffix, and their directories differ only in numbers.
-- The reads of such a file are not seen. So after MAX_UNSEEN files, the next one is downloaded on demand again.
+  Similar files have the same suffix, and directories that differ only in numbers. A file that was read whole speaks
+  only for those of about its size, and for those whose names differ from its own only in numbers.
+- The reads of such a file are not seen. So after UNSEEN_PER_LOAD files for each one that was, the next is downloaded on
+  demand again.
 - An open waits for at most MAX_WAIT_S, and only while the download is fast. It never fails because of the download.
 """
 
 from __future__ import annotations
 
+import math
 import posixpath
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
@@ -26,7 +29,7 @@ from fs.types import Attr, Op
 MIN_BYTES = 8 << 20
 WHOLE_SHARE = 0.9
 MAX_GROWTH = 8  # a file says nothing about a much larger one
-MAX_UNSEEN = 32
+UNSEEN_PER_LOAD = 4
 MAX_WAIT_S = 10.0
 LEAST_BYTES_S = 128 << 20  # with a slower source, it is better to read while the file arrives
 HABITS_KEPT, LOADS_KEPT = 256, 16
@@ -36,8 +39,14 @@ HABITS_KEPT, LOADS_KEPT = 256, 16
 class _Load:
     """A file whose reads the worker answers."""
 
+    shape: str
     size_bytes: int
     read_bytes: int = 0
+
+    def speaks_for(self, other: _Load) -> bool:
+        if other.shape == self.shape:
+            return other.size_bytes <= MAX_GROWTH * self.size_bytes
+        return math.isclose(other.size_bytes, self.size_bytes, rel_tol=1 - WHOLE_SHARE)
 
 
 @dataclass(slots=True)
@@ -74,16 +83,18 @@ class WholeLoads:
             return False
         if self._owner.uses_passthrough(ino) is not None:
             return False  # an open file keeps its lane
-        if (habit := self._habit_of(ino, op)) is None:
+        program, paths = self._program_of(op), self._paths.keys(ino)
+        if program is None or not paths:
             return False
-        if self._expects_whole(habit, attr):
+        load = _Load(shape_of(paths[0]), attr.size)
+        habit = self._habit_of((op.uid, program), load.shape)
+        if self._expects_whole(habit, ino, load):
             habit.unseen += 1
             with trio.move_on_after(MAX_WAIT_S):
                 await self._fetcher.try_load(ino, LEAST_BYTES_S)
             if self._fetcher.attr(ino).cached:
                 return not self._open_files.arena.is_on_disk(ino)
         habit.unseen = 0
-        load = _Load(attr.size)
         for loads, limit in ((habit.loads, LOADS_KEPT), (self._watched, HABITS_KEPT)):
             loads[ino] = load
             if len(loads) > limit:
@@ -95,22 +106,18 @@ class WholeLoads:
         if (load := self._watched.get(ino)) is not None:
             load.read_bytes += size_bytes
 
-    def _habit_of(self, ino: int, op: Op) -> _Habit | None:
-        program, paths = self._program_of(op), self._paths.keys(ino)
-        if program is None or not paths:
-            return None
-        shape = shape_of(paths[0])
-        key = op.uid, program, posixpath.dirname(shape), posixpath.splitext(shape)[1]
+    def _habit_of(self, program: Hashable, shape: str) -> _Habit:
+        key = program, posixpath.dirname(shape), posixpath.splitext(shape)[1]
         habit = self._habits[key] = self._habits.pop(key, _Habit())
         if len(self._habits) > HABITS_KEPT:
             self._habits.popitem(last=False)
         return habit
 
-    def _expects_whole(self, habit: _Habit, attr: Attr) -> bool:
-        largest_bytes = 0
-        for ino, load in habit.loads.items():
+    def _expects_whole(self, habit: _Habit, ino: int, new: _Load) -> bool:
+        whole_loads = 0
+        for earlier, load in habit.loads.items():
             if load.read_bytes >= WHOLE_SHARE * load.size_bytes:
-                largest_bytes = max(largest_bytes, load.size_bytes)
-            elif ino == attr.ino or not self._open_files.is_open(ino):
+                whole_loads += load.speaks_for(new)
+            elif earlier == ino or not self._open_files.is_open(earlier):
                 return False
-        return attr.size <= MAX_GROWTH * largest_bytes and habit.unseen < MAX_UNSEEN
+        return habit.unseen < UNSEEN_PER_LOAD * whole_loads

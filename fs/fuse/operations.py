@@ -12,6 +12,7 @@ from __future__ import annotations
 import errno
 import functools
 import logging
+import os
 import stat
 import time
 from collections.abc import Awaitable, Callable
@@ -20,6 +21,7 @@ from typing import Any, TypeVar, cast
 import pyfuse3
 from pyfuse3 import EntryAttributes, FileInfo, FUSEError, RequestContext
 
+from fs.checkpoints.names import is_log
 from fs.errors import FsError
 from fs.fuse.first_looks import FirstLooks
 from fs.fuse.protocol import NAME_ONLY, RESENT_PID
@@ -32,7 +34,6 @@ from fs.types import BLOCK_BYTES, NAME_MAX_BYTES, Attr, Change, Op
 log = logging.getLogger(__name__)
 
 BLOCK_SIZE_BYTES = 4096
-# Programs size their buffers by st_blksize. Only writers get large ones: a reader would fill one after each seek.
 WRITE_BUFFER_BYTES = 1 << 20
 DOT_COOKIE = 1
 DOTDOT_COOKIE = 2
@@ -93,10 +94,12 @@ class FuseOps(pyfuse3.Operations):
         stats: RequestStats,
         looks: FirstLooks | None = None,
         recording: RecordingVfs | None = None,
+        has_passthrough: Callable[[], bool] = lambda: False,
     ) -> None:
         super().__init__()
         self._vfs = vfs
         self._looks = looks
+        self._has_passthrough = has_passthrough
         self._changes = recording or vfs
         self.stats = stats
         self._timeout_s = vfs.catalog.cache_timeout_s
@@ -114,6 +117,21 @@ class FuseOps(pyfuse3.Operations):
         # a write error of the disk undoes an edit
         return vfs.open_files.has_writers(attr.ino) and vfs.arena.is_on_disk(attr.ino)
 
+    def _wants_large_buffer(self, ino: int) -> bool:
+        """Returns whether the writers of an empty file should get a large st_blksize, which sizes their buffers.
+
+        A reader would fill such a buffer after each seek, and a killed program would lose that much of its log.
+        """
+        open_files = self._vfs.open_files
+        if open_files.writer_flags(ino) & (os.O_ACCMODE | os.O_APPEND) != os.O_WRONLY:
+            return False
+        is_plain = ino in open_files.plain_writers or not self._has_passthrough()
+        return (
+            is_plain
+            and ino not in open_files.logs
+            and not any(is_log(os.fsdecode(name)) for _, name in self._vfs.index.names(ino))
+        )
+
     def _entry(self, attr: Attr, timeout_s: float | None = None) -> EntryAttributes:
         entry = EntryAttributes()
         entry.entry_timeout = self._timeout_s if timeout_s is None else timeout_s
@@ -122,7 +140,7 @@ class FuseOps(pyfuse3.Operations):
             # else the kernel asks for each directory of a path again, to check permissions
             entry.attr_timeout = self._vfs.shared.valid_s(attr.ino)
         entry.st_blksize = BLOCK_SIZE_BYTES
-        if stat.S_ISREG(attr.mode) and not attr.size:
+        if not attr.size and self._wants_large_buffer(attr.ino):
             entry.st_blksize = WRITE_BUFFER_BYTES
         entry.st_ino = attr.ino
         entry.st_mode = attr.mode

@@ -285,7 +285,13 @@ def main() -> None:
         recording = RecordingVfs(
             node.vfs, open_file, core.paths, core.own_files.entries, core.kernel.writer_of
         )
-    ops = FuseOps(node.vfs, session.stats, None if access is None else looks, recording)
+    ops = FuseOps(
+        node.vfs,
+        session.stats,
+        None if access is None else looks,
+        recording,
+        node.core.kernel.has_passthrough,
+    )
     if access is None and recording is not None:
         ops = LoneOps(
             node.vfs, session.stats, looks, recording, core.paths, core.kernel.is_restarted

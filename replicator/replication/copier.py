@@ -422,8 +422,7 @@ class ReplicaCopier:
             with contextlib.closing(draft):
                 draft.stop()
                 rest_bytes = max(0, attr.size - draft.fetched_bytes)
-                is_useful = draft.checksums and not self._fetcher.is_fetching(ino)
-                if is_useful and await self._space.reserve(ino, rest_bytes, is_previous=True):
+                if draft.checksums and await self._space.reserve(ino, rest_bytes, is_previous=True):
                     stack.callback(self._space.release, ino)
                     await self._fetcher.adopt(ino, Guess(draft.fd, draft.checksums))
                     reserved[ino] = attr.size  # its backing file counts towards this

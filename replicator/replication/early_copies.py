@@ -4,6 +4,7 @@ Invariants:
 - An early copy is a draft. When the file is closed, the copier keeps the pieces that match its checksums, and fetches
   the others. Until then nobody can read it, and no state counts it.
 - It ends when the writer's node no longer names it, dies, or is silent for EXPIRY_S; and when its space is needed.
+- It pauses while this node downloads closed files. Its requests are few and short, so those soon have the link.
 - After a failure it stops growing. It never retries: the copier does.
 """
 
@@ -19,6 +20,7 @@ import trio
 from fs.cache.fetcher import Fetcher
 from fs.cache.open_files import OpenFiles
 from fs.storage.base import StoreError
+from fs.storage.checksums import MIN_BLOCK_BYTES
 from fs.threads import for_each
 from fs.types import InodeNumber
 from replicator.replication.drafts import Draft
@@ -29,8 +31,8 @@ from replicator.transport.peer_client import PeerClient, PeerKey
 log = logging.getLogger("ckptfs.copies")
 
 EXPIRY_S, CHECK_S = 10.0, 0.5
-STEP_BYTES = 64 << 20  # of one request; a pause begins after it
-FILES_AT_FULL_SPEED = 8  # they share the transfers
+STEP_BYTES, STEP_S = 64 << 20, 0.25  # limits of one request; a pause begins after it
+TRANSFERS_PER_TURN, MAX_FLOWS = 8, 4  # a turn fetches from one file
 MAX_COPIES = 2 * MAX_GROWING
 
 
@@ -42,6 +44,7 @@ class _EarlyCopy:
     file: GrowingFile
     draft: Draft
     is_paused: bool = False
+    step_bytes: int = MIN_BLOCK_BYTES
     has_news: trio.Event = field(default_factory=trio.Event)
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
@@ -67,7 +70,8 @@ class EarlyCopies:
         self._has_spare_cores = has_spare_cores
         self._start_task = start_task
         self._limiter = trio.CapacityLimiter(transfers)
-        self._flows = max(1, transfers // FILES_AT_FULL_SPEED)
+        turns = max(1, transfers // TRANSFERS_PER_TURN)
+        self._turns, self._flows = trio.CapacityLimiter(turns), min(turns, MAX_FLOWS)
         self._copies: dict[InodeNumber, _EarlyCopy] = {}
 
     def answer(self, request: CopyEarly) -> list[InodeNumber]:
@@ -116,34 +120,38 @@ class EarlyCopies:
             self._end(copy)
 
     async def _fill(self, copy: _EarlyCopy) -> None:
-        done = 0
         try:
             while not copy.draft.is_stopped:
-                copy.has_news = trio.Event()
-                end = min(copy.file.ready_bytes, done + self._flows * STEP_BYTES)
-                if end <= done or copy.is_paused or self._would_slow_a_writer():
-                    await copy.has_news.wait()
-                elif await self._arena.wants_disk(end - done, True):
-                    return
-                else:
-                    await self._fetch(copy, range(done, end))
-                    done = end
+                async with self._turns:
+                    copy.has_news, done = trio.Event(), copy.draft.fetched_bytes
+                    end = min(copy.file.ready_bytes, done + self._flows * copy.step_bytes)
+                    if done < end and not (copy.is_paused or self._would_slow_others()):
+                        if await self._arena.wants_disk(end - done, True):
+                            return
+                        await self._fetch(copy, range(done, end))
+                        continue
+                await copy.has_news.wait()
         except (StoreError, OSError) as error:
             log.debug("the early copy of inode %d stops: %s", copy.file.ino, error)
         except Exception:
             log.exception("the early copy of inode %d stops", copy.file.ino)
 
-    def _would_slow_a_writer(self) -> bool:
+    def _would_slow_others(self) -> bool:
+        if self._fetcher.is_busy:
+            return True
         return bool(self._open_files.writing_inodes()) and not self._has_spare_cores()
 
     async def _fetch(self, copy: _EarlyCopy, offsets: range) -> None:
         key = PeerKey(copy.sender, copy.file.ino, GROWING).text()
 
         async def fetch_step(start: int) -> None:
-            step = range(start, min(offsets.stop, start + STEP_BYTES))
+            step = range(start, min(offsets.stop, start + copy.step_bytes))
             await copy.draft.fetch(self._peers, key, None, step, self._limiter)
             if not copy.draft.is_stopped:
                 self._fetcher.count_fetched(len(step))
 
+        began_s = trio.current_time()
         async with copy.draft.growing(len(offsets), is_optional=True):
-            await for_each(offsets[::STEP_BYTES], fetch_step, self._flows)
+            await for_each(offsets[:: copy.step_bytes], fetch_step, self._flows)
+        is_fast = trio.current_time() < began_s + STEP_S
+        copy.step_bytes = min(2 * copy.step_bytes, STEP_BYTES) if is_fast else MIN_BLOCK_BYTES

@@ -33,6 +33,7 @@ from replicator.transport.peer_client import PeerClient
 log = logging.getLogger("ckptfs.copies")
 
 MIN_BYTES = 2 * MIN_BLOCK_BYTES
+GAP_BYTES = MIN_BLOCK_BYTES  # a writer may leave room for a header
 LAG_BYTES = 2 << 20  # a mapping gets a whole huge page with its first store
 POLL_S, RENEW_S = 0.1, 2.0
 QUIET_POLL_S = 1.0  # no file is followed, and none was opened for RENEW_S
@@ -130,7 +131,8 @@ class GrowingFiles:
     def _keeps(self, ino: int, file: _Followed) -> bool:
         """Returns whether the early copies of a file can still be of use, and notes its close."""
         attr = self._inodes.index.attr(ino)
-        if attr is None or not attr.nlink or self._arena.allocated_bytes(ino) < file.ready_bytes:
+        least_bytes = max(MIN_BYTES, file.ready_bytes - GAP_BYTES)
+        if attr is None or not attr.nlink or self._arena.allocated_bytes(ino) < least_bytes:
             return False  # deleted, truncated, or moved to the disk
         if self._open_files.has_writers(ino):
             file.closed_s = math.inf
@@ -149,7 +151,8 @@ class GrowingFiles:
             return
         status = self._arena.stat(ino)
         end = status.st_size
-        is_appended = file.size_bytes < end <= status.st_blocks * BLOCK_BYTES
+        hole_bytes = end - status.st_blocks * BLOCK_BYTES
+        is_appended = hole_bytes <= GAP_BYTES and (file.size_bytes < end or hole_bytes > 0)
         file.size_bytes = end
         if not is_appended and end >= file.ready_bytes + MIN_BLOCK_BYTES + LAG_BYTES:
             # it may have got its size in advance; lseek waits for a running write
@@ -179,6 +182,8 @@ class GrowingFiles:
             )
         except StoreError as error:
             log.debug("node %s makes no early copies: %s", node, error)
+            if self._peers.is_member(node):
+                return  # its worker may be restarting
             kept = set()
         for file in files:
             if file.number not in kept:

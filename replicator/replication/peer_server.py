@@ -488,7 +488,7 @@ class PeerServer:
 
     async def _send_growing(self, link: Link, ino: int, offset: int, count: int) -> None:
         attr, arena = self._index.attr(ino), self._open_files.arena
-        if attr is None or not attr.cached or arena.allocated_bytes(ino) < count:
+        if attr is None or not attr.cached or not arena.allocated_bytes(ino):
             raise Refused("the file is not in the RAM of this node")
         with arena.opened(ino, os.O_RDONLY) as fd:
             if offset + count > os.fstat(fd).st_size:

@@ -23,8 +23,8 @@ SHOWN = {
     "plain": "write (4 K|1 M)|read 1 M|torch",
     "store": "close to durable$|read, not cached|worker's peak",
     "large_uploads": "size|until it is|the same|elected node: (CPU|most)",
-    "uploads_check": "",
-    "thousand_nodes": "etcd requests|loss of a node: until",
+    "etcd_load": "(create|close)[^,]*$|create between|saves|etcd: (CPU|the same|size|most)",
+    "etcd_check": "",
 }
 HIDDEN_COLUMNS = "arena", "pyfuse3"
 # the name in the README, the row, and the parts with a fast store and with a limited one

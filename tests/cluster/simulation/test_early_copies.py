@@ -71,6 +71,37 @@ def test_only_pieces_that_match_the_closed_file_stay(edit):
     run(story)
 
 
+def test_a_reader_on_the_holder_does_not_waste_the_early_copy():
+    async def story(cluster):
+        writer, holder, fh = await begin(cluster)
+        copier, turn = holder.parts.cluster.replicas.copier, trio.Event()
+        copier._turn = lambda record: turn
+        await writer.close_file(fh)
+        cluster.network.bytes_per_s = 8 * MIB
+        ino, fetcher = (await holder.stat("model")).ino, holder.parts.cache.manager.fetcher
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(holder.worker.call, fetcher.fetch_range, ino, 9 * MIB, 9)
+            await cluster.until(lambda: fetcher.is_fetching(ino))
+            turn.set()
+        is_equal = await holder.read("model") == DATA
+        assert is_equal and received_bytes(holder) <= len(DATA) + 8 * MIB
+
+    run(story)
+
+
+def test_a_closed_file_passes_the_early_copies():
+    async def story(cluster):
+        holder, writer = await cluster.add(), await cluster.add()
+        cluster.nursery.start_soon(cluster.keep_timers_exact)
+        for name in "abcdef":
+            writer.append(await writer.open(name), DATA)
+        await cluster.until(lambda: early_bytes(holder))
+        await writer.write("closed", DATA[: 8 * MIB])
+        assert not (await writer.ask("wait", "closed", until="replicated", timeout_s=1.5)).timed_out
+
+    run(story, peer_mib_s=20)
+
+
 def test_an_early_copy_is_no_replica():
     async def story(cluster):
         writer, holder, fh = await begin(cluster)
@@ -121,7 +152,7 @@ def test_an_early_copy_reserves_its_space():
         holder, writer = await cluster.add(), await cluster.add()
         writer.append(await writer.open("model"), DATA)
         await cluster.until(lambda: early_bytes(holder))
-        assert holder.parts.vfs.arena.incoming_bytes() >= EARLY_BYTES - early_bytes(holder) > 0
+        assert holder.parts.vfs.arena.incoming_bytes() >= 8 * MIB
 
     run(story, bytes_per_s=8 * MIB)
 
@@ -161,9 +192,12 @@ def test_the_holder_may_restart_during_the_save():
         writer, holder, fh = await begin(cluster)
         holder.kill()
         await holder.worker.ended.wait()
+        writer.append(fh, DATA[: 8 * MIB])
+        await cluster.sleep(0.5)
         await holder.mount()
-        await cluster.sleep(5)
-        is_equal = await survivor_of(writer, holder, fh) == DATA
+        await cluster.sleep(10)
+        assert early_bytes(holder) > EARLY_BYTES
+        is_equal = await survivor_of(writer, holder, fh) == DATA + DATA[: 8 * MIB]
         assert is_equal
 
     run(story)

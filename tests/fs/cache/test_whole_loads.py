@@ -53,7 +53,9 @@ def opens(node, *loads):
         pytest.param([["a.pt", 0.5], ["b.pt"]], False, id="slice"),
         pytest.param([["a.pt", 0.5], ["b.pt"], ["c.pt"]], False, id="slices and whole files"),
         pytest.param([["a.pt"], ["b.npy"]], False, id="other suffix"),
-        pytest.param([["a.pt"], ["b.pt", 1, 9 * SIZE]], False, id="much larger"),
+        pytest.param([["a1.pt"], ["a2.pt", 1, 9 * SIZE]], False, id="much larger"),
+        pytest.param([["a1.pt"], ["a2.pt", 1, 2 * SIZE]], True, id="next shard"),
+        pytest.param([["common.pt"], ["a2.pt", 1, 2 * SIZE]], False, id="other kind"),
         pytest.param([["a.pt"], ["b.pt", 1, SIZE, "head"]], False, id="other program"),
         pytest.param([["a.pt", 1, SIZE, None], ["b.pt", 1, SIZE, None]], False, id="unknown"),
     ],
@@ -63,7 +65,7 @@ def test_an_open_fetches_only_after_whole_loads(node, loads, is_fetched):
 
 
 def test_a_program_that_turns_to_slices_is_noticed(node, monkeypatch):
-    monkeypatch.setattr(whole_loads, "MAX_UNSEEN", 2)
+    monkeypatch.setattr(whole_loads, "UNSEEN_PER_LOAD", 2)
     slices = [(f"{name}.pt", 0.1) for name in "bcde"]
     assert opens(node, ["a.pt"], *slices) == [False, True, True, False, False]
 
