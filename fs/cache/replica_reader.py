@@ -231,6 +231,10 @@ class ReplicaReader:
         self._slow[found.key] = by_any_rank or self._slow.get(found.key, False)
         return self._order_for_runs(self.copy_for_run() or found) < self._order_for_runs(found)
 
+    def ask_first(self, found: StoredObject) -> None:
+        """Tries a copy once before the others."""
+        self._first = found, self._slots
+
     def slots_of(self, found: StoredObject) -> tuple[trio.CapacityLimiter, trio.CapacityLimiter]:
         """Returns the limiters of the requests to a copy, and of their threads."""
         return self._slots.of(found), self._slots.threads

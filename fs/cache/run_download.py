@@ -95,10 +95,14 @@ class RunDownload:
         try:
             await run_in_thread(receive, limiter=self._threads, abandon_on_cancel=True)
         except StoreError as error:
-            level = logging.WARNING if isinstance(error, TransferDamaged) else logging.DEBUG
+            self._has_trouble, is_damaged = True, isinstance(error, TransferDamaged)
+            if is_damaged and found.key.startswith(REPLICA_PREFIX):
+                # A writer there may have changed the file since the request. Then it refuses the next one.
+                self._source.ask_first(found)
+                return
+            level = logging.WARNING if is_damaged else logging.DEBUG
             log.log(level, "%s: %s; retrying", store.url(found.key), error)
             self._source.note_failure(Failure(found, error))
-            self._has_trouble = True
         except Unreadable:  # another writer took the space
             self._has_trouble = True
 

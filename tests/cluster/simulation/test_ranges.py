@@ -6,6 +6,7 @@ import random
 import pytest
 import trio
 
+from fs.types import FH_INO_MASK
 from mount.node.cluster import presence
 from replicator.replication.peer_server import PeerServer
 from replicator.transport import messages
@@ -93,6 +94,29 @@ def test_a_source_is_replaced_in_the_middle_of_a_range(fetches, monkeypatch, tro
         assert await has_data(reader)
         others = [fetch.offset for fetch in fetches if fetch != fetches[0]]
         assert fetches[0].size_bytes == len(DATA) and min(others) == 2 * BLOCK
+
+    run(story, transfers=1)
+
+
+def test_a_write_during_a_range_is_not_taken_for_damage(monkeypatch):
+    async def story(cluster):
+        holder, writer = await cluster.add(), await cluster.add()
+        send_file = ServerEnd.send_file
+
+        async def edit_and_send(*arguments):
+            monkeypatch.setattr(ServerEnd, "send_file", send_file)
+            with writer.parts.vfs.arena.opened(fh & FH_INO_MASK) as fd:
+                os.pwrite(fd, b"edit", 2 * BLOCK)
+            writer.append(fh, b"more")
+            await send_file(*arguments)
+
+        cluster.has_spare_cores = False
+        monkeypatch.setattr(ServerEnd, "send_file", edit_and_send)
+        writer.append(fh := await writer.open("model"), DATA)
+        await writer.worker.call(writer.parts.vfs.flush, fh)
+        await cluster.sleep(5)
+        fetcher = holder.parts.cache.manager.fetcher
+        assert (fetcher.fetched_bytes, fetcher.wrong_answers) == (2 * BLOCK, 0)
 
     run(story, transfers=1)
 
