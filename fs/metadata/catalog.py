@@ -148,9 +148,6 @@ class SharedCatalog(Catalog, Protocol):
         """Notes entries of a directory that are about to be sent to the kernel."""
         ...
 
-    def prepare_change(self, node: int, request: int) -> None:
-        """Raises FsError ESTALE if the kernel must look up an inode again before it changes or links it."""
-
     async def open_file(self, attr: Attr, request: int = 0) -> None:
         """Checks a file that is being opened. Raises FsError ESTALE if the path leads elsewhere now.
 

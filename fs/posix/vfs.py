@@ -229,7 +229,6 @@ class Vfs:
 
     async def setattr(self, ino: int, change: Change, op: Op) -> Attr:
         """Implements chmod, chown, truncate and utimens, in any combination."""
-        self._require_current_path(ino, op)
         attr = self._attr_with_contents(ino)
         if change.size and attr.cached and self._copies is not None:  # truncate(2) needs no open
             await self._copies.check_contents(attr, os.O_WRONLY)
@@ -261,10 +260,6 @@ class Vfs:
             self.open_files.note_new_version(attr)
             await self._wait_freed(queued, op)
         return attr
-
-    def _require_current_path(self, ino: int, op: Op) -> None:
-        if self.shared is not None:
-            self.shared.prepare_change(ino, op.op_id)
 
     def _notice_change(self, current: Attr) -> None:
         """Notes that the contents have changed, before new attributes hide it.
@@ -471,7 +466,6 @@ class Vfs:
 
     async def link(self, ino: int, parent: int, name: bytes, op: Op) -> Attr:
         """Adds a name to an inode, also to an open one that has none (O_TMPFILE)."""
-        self._require_current_path(ino, op)
         await self.admit_name(parent, name, op)
         attr = await self.catalog.link(ino, parent, name, self.arena.now_ns(), op)
         return self._current(attr)
@@ -944,7 +938,6 @@ class Vfs:
         return [name for name in names if op.uid == 0 or not name.startswith(b"trusted.")]
 
     async def setxattr(self, ino: int, name: bytes, value: bytes, op: Op) -> None:
-        self._require_current_path(ino, op)
         _require_xattr_namespace(name)
         if name.startswith(VIRTUAL_XATTRS) and not await self.virtual_xattrs.before_set(
             self.getattr(ino), name, value
@@ -955,7 +948,6 @@ class Vfs:
 
     async def removexattr(self, ino: int, name: bytes, op: Op) -> None:
         """Removes an extended attribute; ENODATA if there is none."""
-        self._require_current_path(ino, op)
         _require_xattr_namespace(name)
         self.virtual_xattrs.before_remove(name)
         await self.catalog.set_xattr(ino, name, None, self.arena.now_ns(), op)

@@ -89,8 +89,7 @@ class ClusterCatalog:
         self.reader = reader = NameReader(access, transactions, inodes, calls, cache_s)
         self.listed, self.entries, self.scan = reader.listed, reader.entries, reader.scan
         self._scans = scans = Scans(access, reader, inodes, calls)
-        self.open_directory, self.refresh = scans.open_directory, scans.refresh
-        self.prepare_change = scans.prepare_change
+        self.open_directory, self.refresh = scans.open_directory, reader.refresh
         self.read_inode, self.read_path = reader.read_inode, reader.read_path
         self.read_unknown, self.read_old_names = reader.read_unknown, reader.read_old_names
         self.refresh_listing, self.valid_s = reader.refresh_listing, reader.valid_s
@@ -118,9 +117,7 @@ class ClusterCatalog:
 
     async def lookup(self, parent: int, name: bytes, request: int = 0) -> Attr | None:
         found, is_early = await self._scans.look_up(parent, name, request)
-        if found is not None and is_early:
-            self._listed.note_unchecked([found.ino])
-        elif found is not None:
+        if found is not None and not is_early:
             self._listed.note_lookup(found.ino)
         return found
 

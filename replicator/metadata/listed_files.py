@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import stat
 from collections import OrderedDict
-from collections.abc import Iterable
 
 import trio
 
@@ -41,16 +40,11 @@ class ListedFiles:
 
     def note_listing(self, node: int, entries: list[DirEntry]) -> None:
         """Notes the files of a listing: the kernel then uses them for *cache_s* without a lookup."""
-        self.note_unchecked(
-            entry.attr.ino for entry in entries if not stat.S_ISDIR(entry.attr.mode)
-        )
-
-    def note_unchecked(self, nodes: Iterable[int]) -> None:
-        """Notes files that must be looked up in etcd before they are opened."""
         now_s, unchecked = trio.current_time(), self._unchecked
-        for node in nodes:
-            unchecked[node] = now_s, NO_THREAD
-            unchecked.move_to_end(node)
+        for entry in entries:
+            if not stat.S_ISDIR(entry.attr.mode):
+                unchecked[entry.attr.ino] = now_s, NO_THREAD
+                unchecked.move_to_end(entry.attr.ino)
         while unchecked and (
             len(unchecked) > MAX_REMEMBERED
             or next(iter(unchecked.values()))[0] < now_s - 2 * self._cache_s

@@ -6,16 +6,15 @@ Invariants:
 - Only that thread gets such answers, and one for each path and listing. They were read after the listing, and are at
   most *cache_s* old.
 - They are always regular files. That a name is missing is never known in advance.
-- open(2) looks such a file up again, like any file of a listing (replicator.metadata.listed_files). So does a call
-  that changes its attributes, or links it.
-- Reading ahead pauses when few of its answers are used. It ends after a lookup that was not for attributes.
-  So a loop that creates task-*/lock with O_EXCL gets none.
+- Only a call that /proc shows to be stat(2) or access(2) gets one, and the kernel does not cache it. So a call that
+  opens, creates or changes a file always asks etcd. Without the permission to trace the thread, every call does.
+- Reading ahead pauses when few of its answers are used.
 """
 
 from __future__ import annotations
 
-import errno
 import math
+import os
 import re
 import stat
 from collections import OrderedDict
@@ -23,7 +22,6 @@ from dataclasses import dataclass, field
 
 import trio
 
-from fs.errors import FsError
 from fs.fuse.pending_calls import PendingCalls
 from fs.types import Attr, InodeNumber
 from replicator.metadata.inodes import Inodes
@@ -37,18 +35,30 @@ MIN_USED_SHARE = 1 / 8
 MAX_ENTRIES = 4096  # of a listing that are considered
 MAX_SCANS, MAX_NAMES = 64, 8
 IDLE_S = 5.0  # then a scan has ended
+# stat, lstat, access, and their later forms
+_STAT_CALLS = {"x86_64": (4, 6, 21, 262, 269, 332, 439), "aarch64": (48, 79, 291, 439)}
+
+
+def only_stats(pid: int) -> bool:
+    """Returns whether thread *pid* is known to be in stat(2) or access(2)."""
+    for _ in range(3):
+        try:
+            with open(f"/proc/{pid}/syscall", "rb", buffering=0) as file:
+                number = file.read(16).partition(b" ")[0]
+        except OSError:
+            return False
+        if number.isdigit():
+            return int(number) in _STAT_CALLS.get(os.uname().machine, ())
+        os.sched_yield()  # it has not begun to wait for its answer yet
+    return False
 
 
 @dataclass
 class _Search:
-    """The search for one name. *ahead*: the directories in which it was read in advance.
-
-    *unconfirmed*: the last file that was found, until the kernel asks for its attributes.
-    """
+    """The search for one name. *ahead*: the directories in which it was read in advance."""
 
     visited: dict[InodeNumber, None] = field(default_factory=dict)
     found: int = 0
-    unconfirmed: int = 0
     ahead: set[InodeNumber] = field(default_factory=set)
     used: int = 0  # of these
     missed: int = 0  # lookups in etcd since
@@ -62,7 +72,6 @@ class _Search:
 @dataclass
 class _Scan:
     used_s: float
-    early: int = 0  # the file of the last answer, if that was read in advance
     searches: dict[bytes, _Search] = field(default_factory=dict)
 
 
@@ -88,30 +97,19 @@ class Scans:
             if len(self._scans) > MAX_SCANS:
                 self._scans.popitem(last=False)
 
-    async def refresh(self, node: int) -> None:
-        for scan in self._scans.values():
-            for search in scan.searches.values():
-                if search.unconfirmed == node:
-                    search.unconfirmed = 0
-        await self._reader.refresh(node)
-
     async def look_up(self, parent: int, name: bytes, request: int) -> tuple[Attr | None, bool]:
         """Returns the inode of a name, and whether it was read in advance."""
         directory = self._inodes.ino(parent)
         if (scanned := self._find_search(directory, name, request)) is None:
             return await self._reader.look_up(parent, name, request), False
-        top, scan, search = scanned
+        top, search = scanned
         if not self._is_ahead(search, directory) and search.is_worth_reading():
             with self._access.noticing_outage():
                 await self._read_ahead(search, top, directory, name)
         search.visited[directory] = None
         attr = self._inodes.index.lookup(directory, name)
         is_early = (
-            self._is_ahead(search, directory)
-            and attr is not None
-            and stat.S_ISREG(attr.mode)
-            and not self._inodes.open_files.is_open(attr.ino)
-            and not self._calls.creates(request, name)
+            self._is_ahead(search, directory) and attr is not None and stat.S_ISREG(attr.mode)
         )
         if is_early:
             search.used += 1
@@ -119,22 +117,13 @@ class Scans:
             search.missed += 1
             attr = await self._reader.look_up(parent, name, request)
         if attr is not None and stat.S_ISREG(attr.mode):
-            search.found, search.unconfirmed = search.found + 1, attr.ino
-            scan.early = attr.ino if is_early else 0
+            search.found += 1
         return attr, is_early
-
-    def prepare_change(self, node: int, request: int) -> None:
-        """Raises FsError ESTALE if an early answer has led to a file: the kernel then looks up the path again."""
-        for (thread, _), scan in self._scans.items():
-            if scan.early == node and thread == self._calls.pid_of(request):
-                scan.early = 0
-                if not self._inodes.open_files.is_open(node):  # fchmod(2) has no path
-                    raise FsError(errno.ESTALE)
 
     def _find_search(
         self, directory: InodeNumber, name: bytes, request: int
-    ) -> tuple[InodeNumber, _Scan, _Search] | None:
-        """Returns the listed directory, the scan and the search that a lookup continues, if any."""
+    ) -> tuple[InodeNumber, _Search] | None:
+        """Returns the listed directory and the search that a lookup continues, if any."""
         now_s = trio.current_time()
         while self._scans and next(iter(self._scans.values())).used_s < now_s - IDLE_S:
             self._scans.popitem(last=False)
@@ -147,11 +136,13 @@ class Scans:
         if scan is None or (name not in scan.searches and len(scan.searches) >= MAX_NAMES):
             return None
         search = scan.searches.setdefault(name, _Search())
-        if search.unconfirmed or directory in search.visited or len(search.visited) >= MAX_ENTRIES:
+        if directory in search.visited or len(search.visited) >= MAX_ENTRIES:
+            return None
+        if not only_stats(key[0]):
             return None
         scan.used_s = now_s
         self._scans.move_to_end(key)
-        return top, scan, search
+        return top, search
 
     def _is_ahead(self, search: _Search, directory: InodeNumber) -> bool:
         return directory in search.ahead and trio.current_time() < search.valid_until_s

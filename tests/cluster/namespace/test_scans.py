@@ -1,6 +1,7 @@
 """A job looks for a marker in each of its checkpoints, while another node changes them."""
 
 import os
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -32,7 +33,8 @@ def test_a_scan_reads_ahead_and_keeps_close_to_open(nodes):
     assert (reader / replaced).read_text() == "other"
     with pytest.raises(FileNotFoundError):
         (reader / deleted).read_text()
-    assert [(reader / polled).exists() for _ in range(2)] == [True, False]
+    (reader / polled).exists()
+    assert not (reader / polled).exists()
     with ThreadPoolExecutor() as other_thread:
         assert not other_thread.submit((reader / shared).exists).result()
     open(reader / claimed, "x").close()
@@ -54,3 +56,24 @@ def test_a_scan_reads_ahead_and_keeps_close_to_open(nodes):
         (writer / "next").rename(writer / markers[6])
         change(reader / markers[6])
         assert has_worked(writer / markers[6])
+
+
+def test_only_stat_gets_early_answers(nodes, tmp_path):
+    nodes.settings = "directory_cache_s = 10\nreplicas = 0\n"
+    writer, reader = (nodes.add(name).path / "run" for name in "ab")
+    markers = [f"step_{number}/state" for number in range(COUNT)]
+    for marker in markers:
+        (writer / marker).parent.mkdir(parents=True)
+        (writer / marker).write_text("x")
+    for command in ("cat */*", "tar c . | tar xO", f"cp -r . {tmp_path}; cat {tmp_path}/*/state"):
+        assert subprocess.check_output(["sh", "-ec", command], cwd=reader) == b"x" * COUNT
+    for top, _, names in os.walk(reader):
+        for path in (reader / top / name for name in names):
+            assert not path.is_symlink() and path.read_text() == "x"
+
+    os.listdir(reader)
+    assert all((reader / marker).exists() for marker in markers[:10])
+    for marker in markers[10:]:
+        (writer / marker).unlink()
+    assert any((reader / marker).exists() for marker in markers[10:])
+    subprocess.run(["rm", "-r", reader], check=True)

@@ -8,7 +8,9 @@ import trio
 import trio.testing
 
 from fs.fuse.pending_calls import PendingCalls
+from replicator.metadata import scans
 from replicator.metadata.cluster_metadata import ClusterMetadata
+from replicator.metadata.scans import only_stats
 from tests.support.nodes.etcd_model import EtcdModel
 from tests.support.nodes.offline_nodes import OP, Node
 
@@ -32,7 +34,7 @@ class Run:
             await self.a.vfs.release(handle)
         random.Random(0).shuffle(self.names)
 
-    async def scan(self, pause_s=0.0, asks_attributes=True):
+    async def scan(self, pause_s=0.0):
         """Makes the calls of the kernel. Returns the number of requests."""
         await trio.sleep(2)
         self.requests.reset_mock()
@@ -40,8 +42,7 @@ class Run:
         for name in self.names:
             marker = await self.b.catalog.lookup((await self.b.find(name)).ino, MARKER)
             assert marker is not None
-            if asks_attributes:
-                await self.b.catalog.refresh(marker.ino)
+            await self.b.catalog.refresh(marker.ino)
             await trio.sleep(pause_s)
         return self.requests.call_count
 
@@ -49,6 +50,7 @@ class Run:
 @pytest.fixture
 def play(tmp_path, monkeypatch):
     monkeypatch.setattr(PendingCalls, "pid_of", lambda calls, number: -1)
+    monkeypatch.setattr(scans, "only_stats", lambda pid: True)
     monkeypatch.setattr(ClusterMetadata, "_refresh_listings", mock.AsyncMock())
 
     async def main(count, story):
@@ -78,9 +80,11 @@ def test_a_scan_asks_once_for_ten_checkpoints_at_most(play):
     play(300, story)
 
 
-def test_lookups_that_are_no_stat_always_ask_etcd(play):
+def test_lookups_that_are_no_stat_always_ask_etcd(play, monkeypatch):
+    monkeypatch.setattr(scans, "only_stats", only_stats)  # /proc does not show this thread
+
     async def story(run):
-        assert await run.scan(asks_attributes=False) > 20
+        assert await run.scan() > 20
 
     play(20, story)
 
