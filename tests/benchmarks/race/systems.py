@@ -4,6 +4,7 @@ import os
 import re
 import shutil
 import subprocess
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 from mount.system import isolated
@@ -102,7 +103,7 @@ class Ckptfs(System):
         return {each: shutil.disk_usage(*each.base.glob("run/*/arena")).used for each in others}
 
     def note_usage(self):
-        self._usage_before, self._has_looked = self._usage(), False
+        self._usage_before, self._next_look_s = self._usage(), 0.0
 
     def _growth(self):
         return {each: used - self._usage_before[each] for each, used in self._usage().items()}
@@ -119,9 +120,11 @@ class Ckptfs(System):
     def is_safe(self, directory, sizes):
         """Looks at the other arenas first: each question to the mount costs requests to etcd."""
         # a process waits for the keeper when it first looks into a directory
-        if self._has_looked and sum(self._growth().values()) < sum(sizes.values()):
+        # A node may also free older files meanwhile, so the mount is asked once a second anyway.
+        grown = sum(max(0, growth) for growth in self._growth().values())
+        if time.monotonic() < self._next_look_s and grown < sum(sizes.values()):
             return False
-        self._has_looked = True
+        self._next_look_s = time.monotonic() + 1
         paths = (self.writer.path / directory / name for name in reversed(sizes))
         states = (os.getxattr(path, "user.ckptfs.state") for path in paths)
         return all(state in (b"replicated", b"durable") for state in states)
