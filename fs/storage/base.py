@@ -31,6 +31,7 @@ PIECE_TABLES = f"{HIDDEN}/pieces/"  # fs.storage.piece_tables
 PROBES = f"{HIDDEN}/probes/"  # short-lived objects that show which requests the store accepts
 ABSENT = ""  # the ETag of a key without an object
 OWNER_BYTES = 4096  # limit of an owner record
+MAX_HALVINGS = 5.0  # of the rate of uploads (fs.storage.pace)
 
 Meta = Mapping[str, str]
 Buffer = bytes | bytearray | memoryview

@@ -15,7 +15,8 @@ from collections.abc import AsyncIterator
 
 import trio
 
-MAX_HALVINGS = 5.0
+from fs.storage.base import MAX_HALVINGS
+
 STEP_HALVINGS = 0.25
 DOUBLING_S = 10.0
 MAX_PAUSE_S = 10.0

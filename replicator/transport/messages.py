@@ -24,8 +24,8 @@ import msgspec
 import xxhash
 
 from fs.errors import CkptfsError
+from fs.storage.base import MAX_HALVINGS
 from fs.storage.checksums import DIGEST_BYTES, MAX_BLOCKS, MIN_BLOCK_BYTES
-from fs.storage.pace import MAX_HALVINGS
 from fs.types import InodeNumber
 
 VERSION = 6
