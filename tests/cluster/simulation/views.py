@@ -9,6 +9,7 @@ import msgspec
 
 from fs.checkpoints.aside import is_aside
 from fs.checkpoints.names import ASIDE
+from fs.history.archive import HISTORY_KEY
 from fs.posix.orphans import LINGERING_BYTES
 from fs.storage.base import MANIFESTS, OWNER_KEY
 from fs.storage.manifests import LESSONS_KEY, Manifest
@@ -101,6 +102,7 @@ def leftovers(cluster):
     left = [key for key in records if not is_aside(key)]
     in_ram = _large_files(cluster).keys() - {record.mtime_ns for record in records.values()}
     left += [f"the version of {at_ns} in RAM" for at_ns in in_ram]
-    left += cluster.store._objects.keys() - records.keys() - {OWNER_KEY, LESSONS_KEY, ASIDE + "/"}
+    of_mount = {OWNER_KEY, LESSONS_KEY, HISTORY_KEY, ASIDE + "/"}
+    left += cluster.store._objects.keys() - records.keys() - of_mount
     keys = {kv.key.decode() for kv in cluster.etcd.model.between(*below(b"keeper/"))}
     return [*left, *keys - {"keeper/notes", "keeper/followed", "keeper/members"}]

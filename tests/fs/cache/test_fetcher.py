@@ -103,7 +103,7 @@ def test_random_reads_download_few_blocks(make: Make, digests: bool) -> None:
 
 
 def test_sequential_reads_download_ahead_in_parallel(make: Make) -> None:
-    data = random.Random(3).randbytes(96 * MIB)
+    data = random.Random(3).randbytes(136 * MIB)
 
     async def test(node: FetchNode) -> None:
         ino = await node.remote("f", data)
@@ -112,14 +112,14 @@ def test_sequential_reads_download_ahead_in_parallel(make: Make) -> None:
         def before(offset: int, size: int) -> None:
             if node.store.at_once >= 4:
                 four_at_once.set()
-            if offset >= 64 * MIB:  # readahead has grown by now
+            if offset >= 64 * MIB:  # readahead has grown, and four runs of two blocks are left
                 four_at_once.wait(DEADLINE_S)
 
         node.store.before = before
         fh = await node.open(ino)
         assert await node.read_all(fh, len(data)) == data
         assert 4 <= node.store.most_at_once <= 8
-        assert len(node.store.reads) == 12, "each block once"
+        assert sum(size for _, _, size in node.store.reads) == len(data), "each byte once"
 
     run(make(), test)
 

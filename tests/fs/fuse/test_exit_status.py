@@ -131,5 +131,5 @@ def test_polling_keeps_a_status_that_proc_has_shown(before_6_15, monkeypatch, ca
         if status is not None:
             trio.run(poll)
     trio.run(watcher._report, job.pid, watcher._writers[job.pid])
-    entries.journal.end.assert_called_once_with(number, (status or 0) << 8)
+    entries.journal.end.assert_called_once_with(number, None if status is None else status << 8)
     assert ("is unknown" in caplog.text) == (status is None)

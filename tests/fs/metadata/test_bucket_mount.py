@@ -137,7 +137,8 @@ def test_a_new_worker_finishes_deletions_that_had_to_wait(
     make_mount: MakeMount, kept: Path
 ) -> None:
     mount = mounted(make_mount, kept)
-    sh("rm -r step_100 step_200 && sleep 2", mount.path)
+    saves = "printf '%2000000s' x > export.pt"  # the deletions of a user would not wait
+    sh(f"{saves} && rm -r step_100 step_200 && sleep 2", mount.path)
     assert list(kept.glob("step_*/*"))
     mount.wait_new_worker(mount.kill_worker())
     sh("ls && sleep 2", mount.path)
