@@ -20,7 +20,7 @@ Every command has `--help`. `--json` prints JSON for scripts, and `-q` (`--quiet
 is one line on stderr that says what failed, on what, and what to do. With `--json` it is also
 `{"error": ..., "exit_status": ...}` on stdout.
 `mount` adds the `code` `store_owned` if another mount has claimed the store, or `store_changed` if one has used it
-since this arena was mounted. For shell completion: `ckptfs completion bash > /etc/bash_completion.d/ckptfs`.
+since this arena was mounted.
 
 | exit status | meaning |
 | --- | --- |
@@ -57,6 +57,8 @@ def format_section(name: str, command: click.Command) -> str:
     """Returns the section about one command: usage, description and options."""
     context = click.Context(command, info_name=name)
     text = re.sub(r"\n *(?=\S)", "\n", (command.help or "").replace("\b\n", "").strip())
+    # an example with at most one argument only repeats the usage
+    text = re.sub(rf"\n+Example: {name}( \S+)?$", "", text)
     text = re.sub(r"^Example: (.+)$", r"Example: `\1`", text, flags=re.MULTILINE)
     options = [
         record
@@ -73,17 +75,17 @@ def format_section(name: str, command: click.Command) -> str:
     usage = " ".join([name, *common, *pieces])
     lines = [f"## {name.removeprefix('ckptfs ')}", "", f"`{usage}`", "", text, ""]
     if options:
-        lines += ["| option | meaning |", "| --- | --- |"]
-        lines += [
-            f"| `{escape_cell(option)}` | {escape_cell(meaning)} |" for option, meaning in options
-        ]
+        lines += [format_option(option, meaning) for option, meaning in options]
         lines.append("")
     return "\n".join(lines)
 
 
-def escape_cell(text: str) -> str:
-    """Escapes text for a cell of a table."""
-    return re.sub(r"\s+", " ", text).replace("|", "\\|")
+def format_option(option: str, meaning: str) -> str:
+    """Returns an item of a list, with ranges and defaults in words instead of click's notation."""
+    meaning = re.sub(r"; x>=[01](?=\])| +\[x>=[01]\]", "", meaning)
+    meaning = re.sub(r"(\d+)<=x<=(\d+)", r"\1 to \2", meaning)
+    meaning = re.sub(r"default: \((\w+)\)", r"default: \1", meaning)
+    return f"- `{option.replace('INTEGER RANGE', 'INTEGER')}`: {' '.join(meaning.split())}"
 
 
 def page() -> str:

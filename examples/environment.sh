@@ -45,7 +45,7 @@ if [[ ! -x $daemon_venv/bin/ckptfs ]]; then
     install_packages "${packages[@]}"
     python=${python:-python3}
     "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||
-        die "Python 3.11 or later is needed; get one as in docs/getting-started.md, and put it first on PATH"
+        die "Python 3.11 or later is needed; get one from conda-forge, and put it first on PATH"
     say "installing ckptfs into $daemon_venv"
     "$python" -m venv --clear "$daemon_venv"
     "$daemon_venv/bin/pip" install -q -e "$repo"

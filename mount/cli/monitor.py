@@ -196,7 +196,7 @@ def _tables(
     ]
 
 
-@click.command(short_help="Live view of saves, nodes and unsafe files.")
+@click.command(short_help="Live view of saves, nodes and pending copies.")
 @mountpoint_or_only
 @click.option(
     "--interval",
@@ -208,7 +208,7 @@ def _tables(
 )
 @click.option("--once", is_flag=True, help="Print the current state and exit.")
 def top(mountpoint: str, interval_s: float, once: bool) -> None:
-    """Show nodes, saves in progress and files that are not safe yet, refreshed live. Press q to quit.
+    """Show nodes, saves in progress and files that wait for copies, refreshed live. Press q to quit.
 
     MOUNTPOINT defaults to the only mount. In scripts use `ckptfs status --json`; for monitoring use /metrics.
 

@@ -16,20 +16,11 @@ from mount.config.settings import DESCRIPTIONS, RELOADABLE, Settings
 
 _HEAD = """# Configuration
 
-All settings. `ckptfs config reference` generates this page from the code. Most mounts need three: `size`, `durable`
+`ckptfs config reference` generates this page. Most mounts need three settings: `size`, `durable`
 and, for several nodes, `new_cluster` or `join`. Example:
 [examples/deploy/systemd/ckpt.toml](../examples/deploy/systemd/ckpt.toml).
 
-Settings come from a TOML file, from environment variables and from flags. Flags override variables, and variables
-override the file.
-
-<!-- not run: three ways -->
-
-    ckptfs mount /ckpt --config /etc/ckptfs/ckptfs.toml      # or CKPTFS_CONFIG=/etc/ckptfs/ckptfs.toml
-    CKPTFS_SIZE=50% ckptfs mount /ckpt
-    ckptfs mount /ckpt --size 50%
-
-To check a file, and to see or change the settings of a mount:
+Flags override environment variables, and these override the TOML file of `--config` or `CKPTFS_CONFIG`.
 
 <!-- before: echo 'size = "50%"' > /etc/ckptfs/ckptfs.toml -->
 <!-- before: ckptfs mount /ckpt --config /etc/ckptfs/ckptfs.toml -->
@@ -100,16 +91,11 @@ _CLUSTER_RULES = """
 A cluster keeps one set of rules in etcd, relative to the mount. `ckptfs config show` lists them on any node. A node
 that brings other rules applies those of the cluster, and says so when it mounts, in its log and in `ckptfs status`.
 
-| event | rules of the cluster |
-| --- | --- |
-| the first node mounts | become those of this node |
-| `ckptfs config reload` | become those of the file, unless only other settings changed or the file had and has none |
-| `ckptfs config reload --rules` | become those of the file in any case |
-| all nodes are mounted again with new rules, together or one by one | change when no live node has other ones |
-| the same with no rules, or with rules that a reload has replaced | stay |
-| a worker restarts | stay |
-| etcd is unreachable | each node applies the last ones that it saw, also after a new mount; a reload of rules fails |
-| etcd loses data | the nodes write the newest ones back |
+- The first node sets the rules. To change them, edit the file on one node, and run `ckptfs config reload --rules`.
+  A reload without `--rules` [usually does the same](commands.md#config-reload).
+- Mounting all nodes again with new rules also changes them, once no live node has the old ones. This cannot remove
+  all rules, or bring back those that a reload has replaced.
+- While etcd is unreachable, each node applies the last rules that it saw, and they cannot be changed.
 
 A reload takes at most 48 KiB of rules. A changed `replicas` reaches existing files in about 30 seconds.
 """
