@@ -13,7 +13,7 @@ LABELS = {MOUNT: "ckptfs", two_nodes.TLS: "ckptfs with TLS", two_nodes.COPY: "pl
 _NO_CPU = "(?!CPU time)"
 # the parts that docs/benchmarks.md shows, each with a pattern for the start of its rows
 SHOWN = {
-    "ranks": "(?!CPU time of the load)",
+    "ranks": _NO_CPU,
     "ranks_limited": _NO_CPU,
     "zarr": _NO_CPU,
     "race": "",
@@ -21,12 +21,10 @@ SHOWN = {
     "serial_others": "(?!elapsed)",
     "passthrough": r"write (4 K|1 M)|read 1 M|torch|create\+close|pause, kill|memory per file$",
     "plain": "write (4 K|1 M)|read 1 M|torch",
-    "store": "close to durable$|read, not cached|worker's peak",
     "large_uploads": "size|until it is|the same|elected node: (CPU|most)",
-    "etcd_load": "(create|close)[^,]*$|create between|saves|etcd: (CPU|the same|size|most)",
-    "etcd_check": "",
+    "etcd_load": "(create|close)[^,]*$|create between|etcd: (CPU b|extra|size|most)",
 }
-HIDDEN_COLUMNS = "arena", "pyfuse3"
+HIDDEN_COLUMNS = "arena", "pyfuse3", "0.4.0", "ratio"
 # the name in the README, the row, and the parts with a fast store and with a limited one
 _STORES = "ranks", "ranks_limited"
 _KILLS = "kill", "kill_limited"
@@ -65,7 +63,7 @@ def table(result, shown=""):
         [row.name, row.unit, *(cell(row.samples.get(target)) for target in targets)] for row in rows
     ]
     text = "\n".join(f"| {' | '.join(line)} |" for line in lines)
-    machine = "{cpus}, {memory} of RAM, Linux {kernel}, Python {python}".format(**result.machine)
+    machine = "{cpus}, Python {python}".format(**result.machine)
     machine = machine.replace(" x ", " cores of ", 1)  # "2 x" reads as two sockets
     notes = "; ".join([f"Measured on {result.date} with {machine}", *result.notes])
     return f"`{result.command}`\n\n{text}\n\n{notes}."

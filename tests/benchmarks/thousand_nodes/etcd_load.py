@@ -133,9 +133,7 @@ class Measurement:
             samples["a save, until it is durable", "s"].append(busy.time_s)
             samples["etcd: CPU time in a save, per node", "ms"].append(1000 * busy.cpu_s / nodes)
             extra_s = busy.cpu_s - busy.time_s * idle.cpu_s / idle.time_s
-            samples["etcd: the same, beyond its use between saves", "ms"].append(
-                1000 * extra_s / nodes
-            )
+            samples["etcd: extra CPU time of a save, per node", "ms"].append(1000 * extra_s / nodes)
             samples["etcd: requests per file", ""].append(busy.requests / nodes / each)
             samples["etcd: changes per file", ""].append(busy.changes / nodes / each)
 
