@@ -154,9 +154,8 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=False):
     refuses_bytes: int = 0  # it has no room for replicas of this size or larger (0: no limit)
     unreachable: dict[str, str] = {}
     arena: int = 0  # number of its arena
-    rules: str = ""  # fingerprint of the rules in its settings; empty: it ignores the cluster's
+    rules: str = ""  # fingerprint of the rules in its settings
     release: str = ""  # its version of ckptfs; 0.1.0 does not report one
-    # 0.2.0 and earlier do not report the following
     mounted_ns: int = 0
     settled_ns: int = 0  # since when it has had this lease and no changes for etcd; 0: it has some
     lease: int = 0
@@ -165,11 +164,10 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=False):
     # the part of `arena_bytes` and `used_bytes` that is on a local disk; other nodes place replicas by the totals
     disk_bytes: int = 0
     disk_used_bytes: int = 0
-    sends_small_files: bool = False  # it answers FetchSmall (replicator.transport.messages)
-    uploads_files: bool = (
-        False  # it takes orders (replicator.uploads.order_messages); 0.3.0 does not
-    )
-    reports_copies: bool = False  # while it is elected (replicator.replication.report)
+    # only nodes of 0.4.0 read these three
+    sends_small_files: bool = True
+    uploads_files: bool = True
+    reports_copies: bool = True
     last_tag: int = 0  # of the messages that it knows (replicator.transport.messages)
 
 

@@ -37,7 +37,6 @@ from mount.config.loader import load_with_overrides, variables
 from mount.config.reference import reference
 from mount.config.settings import ConfigError, path_below
 from mount.protocol import wire
-from mount.protocol.errors import UnknownCommand
 from mount.protocol.requests import PolicyRequest, RulesRequest
 from mount.system import run_dir
 
@@ -115,7 +114,7 @@ def _other_cluster_rules(run: run_dir.RunDir) -> active.EffectiveValue | None:
     try:
         shared = ask_worker(run, RulesRequest())
     except CkptfsError:
-        return None  # unmounted, or a worker of an older release
+        return None  # unmounted
     origin = f"the cluster (node {shared.node})"
     return None if shared.are_own else active.EffectiveValue("rules", shared.rules, origin, True)
 
@@ -160,10 +159,6 @@ def reload(mountpoint: str, timeout_s: float, with_rules: bool, as_json: bool) -
     with_rules = with_rules or "rules" in changed or (bool(rules) and not changed)
     is_shared = with_rules and bool(loaded.settings.cluster) and _share_rules(run, rules)
     changed = lifecycle.reload(mountpoint, timeout_s=timeout_s)
-    if is_shared is None:  # the reload may have started a worker of this release
-        is_shared = _share_rules(run, rules)
-    if is_shared is None:
-        say_warnings(["this node runs an older release, so its rules apply only here: upgrade it"])
     if is_shared and "rules" not in changed:
         changed.append("rules")
     if as_json:
@@ -174,11 +169,8 @@ def reload(mountpoint: str, timeout_s: float, with_rules: bool, as_json: bool) -
         say("the rules apply to the whole cluster", err=True)
 
 
-def _share_rules(run: run_dir.RunDir, rules: list[Rule]) -> bool | None:
-    """Replaces the rules of the cluster. Returns whether it had other ones. Raises CkptfsError.
-
-    Returns None if the worker is of a release that does not share rules.
-    """
+def _share_rules(run: run_dir.RunDir, rules: list[Rule]) -> bool:
+    """Replaces the rules of the cluster. Returns whether it had other ones. Raises CkptfsError."""
     request = RulesRequest([rule.given() for rule in rules])
     if len(wire.encode_request(request)) >= wire.LINE_BYTES:
         limit_kib = wire.LINE_BYTES * 3 // 4 >> 10  # base64
@@ -187,8 +179,6 @@ def _share_rules(run: run_dir.RunDir, rules: list[Rule]) -> bool | None:
         )
     try:
         answer = ask_worker(run, request)
-    except UnknownCommand:
-        return None
     except CkptfsError as error:
         raise CkptfsError(
             f"{run.mountpoint()}: cannot change the rules of the cluster: {error}; reload again later"

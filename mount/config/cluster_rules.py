@@ -12,7 +12,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from typing import Annotated
 
 import msgspec
@@ -55,14 +55,14 @@ def fingerprint(rules: list[Rule]) -> str:
 
 def after_start(
     current: RulesRecord | None, own: list[Rule], node: str, others: Collection[str], now_ns: int
-) -> RulesRecord | None:
+) -> RulesRecord:
     """Returns the record that applies after a node has started with the rules *own*.
 
-    *others*: the fingerprints of the other live nodes; "" for a release that does not share its rules.
+    *others*: the fingerprints of the other live nodes.
     """
     if current is None:
         # the serial is low: if etcd has lost a record, a node that remembers it wins
-        return RulesRecord(own, node, int(bool(own))) if own or all(others) else None
+        return RulesRecord(own, node, int(bool(own)))
     mine = fingerprint(own)
     if not own or own == current.rules or mine in current.outdated or set(others) - {mine}:
         return current
@@ -193,10 +193,8 @@ class ClusterRules:
             log.info("applying the rules from node %s: %s", record.node, _summary(record.rules))
             self._on_change()
 
-    def warnings(
-        self, members: Mapping[str, NodeRecord], *, with_paths: bool = True, inherits: bool = False
-    ) -> list[str]:
-        """Says which rules apply if they are not this node's, and which *members* ignore them.
+    def warnings(self, *, with_paths: bool = True, inherits: bool = False) -> list[str]:
+        """Says which rules apply if they are not this node's.
 
         *inherits*: this node takes its settings from the cluster, so it needs no rules of its own.
         """
@@ -212,12 +210,6 @@ class ClusterRules:
                 f"the rules of this node differ from those of the cluster, which apply (set by node {record.node}"
                 f"{summary}); `ckptfs config show` lists them, `ckptfs config reload --rules` replaces them with this "
                 "node's"
-            )
-        old = sorted({name for name, member in members.items() if not member.rules} - {self._node})
-        if old and (record.rules or record.outdated):
-            warnings.append(
-                f"nodes with an older release apply their own rules, not those of the cluster ({_some(old)}): "
-                "upgrade them, or give them the same rules"
             )
         return warnings
 

@@ -18,7 +18,7 @@ import trio
 from fs.keeper.keeper import Keeper
 from fs.metadata.database import Index
 from fs.storage.object_metadata import name_of_part
-from mount.node.forwarding import CHECK_OWNERS, Forwarder, retry_advice
+from mount.node.forwarding import CHECK_OWNERS, Forwarder
 from mount.node.job import Job, outcome_of
 from mount.node.paths import key_of
 from mount.protocol import wire
@@ -79,11 +79,10 @@ class Coordinator:
         return names.membership.members.get(names.election.elected_name())
 
     def has_keeper(self) -> bool:
-        """Returns whether a keeper may answer. Without etcd there is none, and the first releases have none."""
+        """Returns whether a keeper may answer. Without etcd there is none."""
         if self._cluster is None:
             return self._keeper is not None
-        elected = self.elected()
-        return not self._cluster.catalog.is_offline and (elected is None or bool(elected.release))
+        return not self._cluster.catalog.is_offline
 
     # asking
 
@@ -120,8 +119,7 @@ class Coordinator:
         node = self._leader and self._leader.node
         reason = f"node {node} does not answer" if node else "there is none"
         raise NoElectedNode(
-            f"only the node that publishes to the object store knows this, and {reason}; "
-            + retry_advice(request, caller.get())
+            f"only the node that publishes to the object store knows this, and {reason}; try again"
         )
 
     async def is_recovered(self, directory: str) -> bool:

@@ -26,13 +26,6 @@ def needs_owner_check(request: Request[Answer], user: Caller) -> bool:
     return type(request) in FOR_OWNERS and not user.is_manager
 
 
-def retry_advice(request: Request[Answer], user: Caller) -> str:
-    """Returns the remedy for a forwarded command without an answer."""
-    if needs_owner_check(request, user):
-        return "try again, or ask root if that node runs an earlier release"
-    return "try again"
-
-
 class Forwarder:
     """Sends commands to other nodes."""
 

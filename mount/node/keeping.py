@@ -233,12 +233,11 @@ class Keeping:
         return True
 
     def _may_look(self) -> bool:
-        """Returns whether the elected node may answer a look. One of 0.2.0 does not, and reports no lease."""
+        """Returns whether the elected node may answer a look."""
         elected, (lease, until_s) = self._coordinator.elected(), self._pause
         if not self._coordinator.has_keeper():
             return False
-        is_paused = elected is not None and elected.lease == lease and trio.current_time() < until_s
-        return elected is None or (bool(elected.lease) and not is_paused)
+        return elected is None or elected.lease != lease or trio.current_time() >= until_s
 
 
 def _look_into(directory: str) -> LookRequest:

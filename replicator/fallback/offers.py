@@ -9,13 +9,13 @@ import contextlib
 import posixpath
 
 from fs.metadata.object_table import ObjectTable
-from fs.storage.base import ObjectMissing, StoreError
+from fs.storage.base import ObjectMissing
 from fs.storage.object_metadata import FILE, parse_metadata
 from fs.threads import run_in_thread
 from replicator.fallback.plan import File, Offer
 from replicator.metadata.inodes import Inodes
 from replicator.metadata.origins import Origin
-from replicator.metadata.previous_logs import ANY_VERSION, PreviousCopy
+from replicator.metadata.previous_logs import PreviousCopy
 from replicator.metadata.records import Record
 from replicator.metadata.versions import closed_ns
 from replicator.replication.locations import ReplicaLocations
@@ -53,15 +53,9 @@ class Offers:
 
     async def of_node(self, node: str, record: Record) -> Offer | None:
         ask, request = self._peers.ask, PreviousRequest(record.ino)
-        try:
-            copy: PreviousCopy | None = await run_in_thread(
-                ask, node, request, PreviousCopy | None, ANSWER_S, abandon_on_cancel=True
-            )
-        except StoreError:
-            # an earlier release keeps only logs, and publishes them by itself
-            if await self.has(PeerKey(node, record.ino, ANY_VERSION)):
-                raise StoreError(f"node {node} has a previous copy") from None
-            return None
+        copy: PreviousCopy | None = await run_in_thread(
+            ask, node, request, PreviousCopy | None, ANSWER_S, abandon_on_cancel=True
+        )
         if copy is None or copy.number != record.ino:
             return None
         return Offer(copy, PeerKey(node, record.ino, copy.version).text())

@@ -21,7 +21,7 @@ from fs.cache.arena import Arena, data_name
 from fs.types import BLOCK_BYTES, InodeNumber
 from replicator.metadata.records import Place
 
-ANY_VERSION = 0  # in a request of another node: the previous copy, whatever its version is
+ANY_VERSION = 0  # in a request of release 0.4.0: the previous copy, whatever its version is
 DIRECTORY = "logs"
 KEPT_SHARE = 0.01  # of the arena, when memory is short
 _NAME = re.compile(r"\d+-\d+-\d+(?:-\d+-\d+-\d+)?")

@@ -324,7 +324,7 @@ class OpenVersions:
                 self._nursery.start_soon(self._read_record, reading)
 
     async def _ask(self, node: str, request: HoldRequest) -> list[Holding]:
-        """Returns the answer of a node; none if it fails, or is of an earlier release."""
+        """Returns the answer of a node; none if it fails."""
         try:
             if node == self._me:
                 return self._server.answer(request)

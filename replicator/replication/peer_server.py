@@ -53,7 +53,7 @@ from replicator.transport.lateness import LATE_S
 from replicator.transport.link import Link
 from replicator.transport.messages import MAX_TEXT, AnyMessage, ProtocolError, RefusalKind, Refused
 from replicator.transport.part_upload import PartSender
-from replicator.transport.peer_client import BLOCK_WAIT_S, HASH_WAIT_S
+from replicator.transport.peer_client import BLOCK_WAIT_S
 
 log = logging.getLogger("ckptfs.peers")
 
@@ -97,7 +97,6 @@ class PeerServer:
     *on_question* returns the answer to a question, or raises Refused.
     *knows* returns whether a node knows a message.
     *is_replicating* returns whether a node fetches a file as one of its holders, and not for a reader.
-    *asks_again* returns whether a node repeats its request at once while a file is being hashed. 0.3.0 backs off.
     """
 
     def __init__(
@@ -114,9 +113,7 @@ class PeerServer:
         on_question: Callable[[messages.Question], Awaitable[object]] = _refuse_question,
         knows: Callable[[str, type[messages.Message]], bool] = lambda node, kind: True,
         is_replicating: Callable[[str, int], bool] = lambda node, ino: True,
-        asks_again: Callable[[str], bool] = lambda node: False,
     ) -> None:
-        self._asks_again = asks_again
         self._is_replicating = is_replicating
         self._on_question = on_question
         self._knows = knows
@@ -254,11 +251,9 @@ class PeerServer:
             return await self._describe(link, ino, version)
         if isinstance(message, messages.AwaitBlock):
             return await self._await_block(ino, version, message.offset)
-        if isinstance(message, messages.UploadPart):
+        if isinstance(message, messages.UploadPart):  # from an elected node of 0.4.0
             return await self.upload_part(message)
-        if isinstance(message, messages.PinVersion):  # from a publishing node of an earlier release
-            os.close(self._find(ino, version)[0])
-        elif isinstance(message, messages.ReportDamage):
+        if isinstance(message, messages.ReportDamage):
             self._on_damage(ino, version)
         return messages.Done()
 
@@ -396,10 +391,12 @@ class PeerServer:
         with self._open(ino, version) as (_, size):
             digests = self._known_digests(ino, version)
         if digests is None:
-            wait_s = HASH_ANSWER_S if self._asks_again(link.peer) else HASH_WAIT_S
             # repeated requests would pause the uploads for as long as the hashing takes
             new_bytes = 0 if (ino, version) in self._hashing else size
-            with trio.move_on_after(wait_s) as waiting, self._before_uploads(link, ino, new_bytes):
+            with (
+                trio.move_on_after(HASH_ANSWER_S) as waiting,
+                self._before_uploads(link, ino, new_bytes),
+            ):
                 await self._compute_digests(ino, version)
             digests = self._known_digests(ino, version)
             if digests is None and waiting.cancelled_caught:

@@ -1,6 +1,6 @@
 """Asks the holders of a file whether their queues of copies advance, for an fsync that waits behind other files.
 
-Only a holder knows that: its queue also has the files of other writers. A node of 0.3.0 gives no answer.
+Only a holder knows that: its queue also has the files of other writers.
 """
 
 from __future__ import annotations

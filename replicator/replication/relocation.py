@@ -259,11 +259,9 @@ class Relocator:
 
     async def _resign(self, file: Record, nodes: Collection[str]) -> bool:
         """Stops being a holder of a file if etcd proves that *nodes* have it. Returns whether this node did."""
-        members, version = self._membership.members, (file.ino, file.version)
-        arenas = self._arenas_of(nodes)
-        holding = [members[name].arena for name in nodes if members[name].release]
+        version, arenas = (file.ino, file.version), self._arenas_of(nodes)
         if self._safe.protects(version) and not (
-            holding and await self._safe.is_held_by(version, holding)
+            arenas and await self._safe.is_held_by(version, arenas)
         ):
             return False
         for arena in arenas:

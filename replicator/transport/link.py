@@ -5,8 +5,7 @@ Invariants:
   machine share (replicator.transport.loopback).
 - After Hello, a connection with TLS continues with records (replicator.transport.records). Their keys are the last
   bytes that TLS carries, and the client sends nothing until it has them. So TLS never reads a record.
-- For a client of an earlier release, file contents pass through TLS in blocks of BLOCK_BYTES. Without TLS, they are
-  sent with sendfile(2).
+- Without TLS, file contents are sent with sendfile(2).
 - If a client accepts no data for STALL_S, the connection ends. The server does not wait forever or keep files open.
 - After a send that was cancelled or failed, the connection must be closed.
 """
@@ -29,9 +28,8 @@ from replicator.transport.messages import (
 )
 from replicator.transport.record_streams import RecordStream
 from replicator.transport.records import KEYS_BYTES
-from replicator.transport.tls import RECORD_LIMITS, TlsContexts, names_of
+from replicator.transport.tls import TlsContexts, names_of, record_limit
 
-BLOCK_BYTES = 256 << 10
 STALL_S = 60.0
 
 Credentials = TlsContexts | LoopbackSecret
@@ -68,11 +66,11 @@ class Link:
             return await cls(connection)._greet(ours, None)
         stream = trio.SSLStream(connection, credentials.server, server_side=True)
         await stream.do_handshake()
+        limit_bytes = record_limit(stream.selected_alpn_protocol())
         link = await cls(stream)._greet(ours, names_of(stream.getpeercert()))
-        if limit_bytes := RECORD_LIMITS.get(stream.selected_alpn_protocol() or ""):
-            keys = os.urandom(KEYS_BYTES)
-            await stream.send_all(keys)
-            link._stream = RecordStream(connection, keys, senders, limit_bytes)
+        keys = os.urandom(KEYS_BYTES)
+        await stream.send_all(keys)
+        link._stream = RecordStream(connection, keys, senders, limit_bytes)
         return link
 
     async def _greet(self, ours: Hello, names: set[str] | None) -> Link:
@@ -112,10 +110,7 @@ class Link:
     async def _send_some(self, fd: int, offset: int, count: int) -> int:
         if isinstance(self._stream, RecordStream):
             return await self._stream.send_range(fd, offset, count)
-        if isinstance(self._stream, trio.SSLStream):
-            data = os.pread(fd, min(count, BLOCK_BYTES), offset)
-            await self._stream.send_all(data)
-            return len(data)
+        assert isinstance(self._stream, trio.SocketStream)  # TLS carries only Hello
         await trio.lowlevel.checkpoint()
         while True:
             try:

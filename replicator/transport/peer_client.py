@@ -55,7 +55,7 @@ from replicator.transport.messages import (
 )
 from replicator.transport.record_streams import RecordSocket
 from replicator.transport.records import KEYS_BYTES
-from replicator.transport.tls import RECORD_LIMITS, TlsContexts, names_of
+from replicator.transport.tls import TlsContexts, names_of, record_limit
 
 CALL_S = 10.0  # time limit for an answer, and for the next bytes of a body
 # a node answers AwaitBlock after this time, if it is still downloading the block
@@ -145,14 +145,15 @@ class PeerConnection:
             on_error.pop_all()
 
     def _start_tls(self, plain: socket.socket, contexts: TlsContexts) -> set[str]:
-        """Returns the names in the server's certificate."""
+        """Returns the names in the server's certificate. Refuses a server without records."""
         encrypted = self._socket = contexts.client.wrap_socket(plain)
+        record_limit(encrypted.selected_alpn_protocol())
         return names_of(encrypted.getpeercert())
 
     def _start_records(self) -> None:
-        """Receives the keys of the records and leaves TLS, if both nodes have agreed on that."""
+        """Receives the keys of the records, and leaves TLS."""
         tls = self._socket
-        if isinstance(tls, ssl.SSLSocket) and tls.selected_alpn_protocol() in RECORD_LIMITS:
+        if isinstance(tls, ssl.SSLSocket):
             keys = memoryview(bytearray(KEYS_BYTES))
             self._receive_body(RangeSink(KEYS_BYTES, keys), time.monotonic() + CONNECT_S)
             self._socket = socket.socket(fileno=tls.detach())
@@ -252,9 +253,6 @@ class PeerDirectory(Protocol):
 
     def address_of(self, node: str) -> tuple[str, int] | None:
         """Returns the address of a node; None if it is not alive."""
-
-    def sends_small_files(self, node: str) -> bool:
-        """Returns whether a node answers FetchSmall."""
 
     def last_tag(self, node: str) -> int:
         """Returns the tag of the last message that a node knows; 0 if it does not say."""
@@ -390,8 +388,6 @@ class PeerClient:
 
         None stands for a file that was not sent, or is damaged. `describe` and `read_into` then find the reason.
         """
-        if not self._directory.sends_small_files(node):
-            return [None] * len(files)
         request = messages.FetchSmall(files)
         _, body = self._send(node, lambda connection: connection.call(request, CALL_S))
         try:

@@ -14,10 +14,11 @@ from pathlib import Path
 from typing import Any
 
 from fs.errors import CkptfsError
+from replicator.transport.messages import ProtocolError
 from replicator.transport.records import RECORD_BYTES
 
 CA, CERTIFICATE, KEY = "ca.pem", "node.pem", "node.key"
-# Nodes agree on replicator.transport.records by ALPN. Releases up to 0.3.0 do not, and stay with TLS.
+# Nodes agree on replicator.transport.records by ALPN.
 RECORDS_PROTOCOL = "ckptfs-records/2"
 # the largest record of each protocol, the preferred one first; 0.4.0 knows only the second
 RECORD_LIMITS = {RECORDS_PROTOCOL: RECORD_BYTES, "ckptfs-records/1": 1 << 20}
@@ -81,6 +82,13 @@ class TlsContexts:
             )
         assert certificate is not None
         return ssl.cert_time_to_seconds(str(certificate["notAfter"]))
+
+
+def record_limit(protocol: str | None) -> int:
+    """Returns the largest record of the protocol that a handshake has chosen. Raises ProtocolError."""
+    if protocol not in RECORD_LIMITS:
+        raise ProtocolError("it offers no protocol of ckptfs 0.4.0 or later: upgrade it")
+    return RECORD_LIMITS[protocol]
 
 
 def etcd_context(directory: Path) -> ssl.SSLContext:

@@ -12,7 +12,6 @@ import trio
 from fs.checkpoints.aside import ROLLBACK, folder_name
 from fs.types import Op
 from mount.node.elected.restore import ASIDE_MODE, reserved_directory
-from mount.node.forwarding import retry_advice
 from mount.node.job import Job
 from mount.node.keeping import MARK_S
 from mount.node.node import Node
@@ -93,8 +92,7 @@ async def _ask_keeper(node: Node, request: Request[AnswerT], timeout_s: float) -
         raise Unsupported("this mount keeps no earlier saves; mount with --durable or --cluster")
     answer = await node.keeping.ask(request, timeout_s)
     if answer is None:
-        advice = retry_advice(request, caller.get())
-        raise NoElectedNode(f"the node that keeps the checkpoints does not answer; {advice}")
+        raise NoElectedNode("the node that keeps the checkpoints does not answer; try again")
     return answer
 
 

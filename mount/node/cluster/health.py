@@ -60,9 +60,7 @@ class NodeHealth:
 
     def warnings(self) -> list[str]:
         """Returns problems that the operator should fix, each with its cause and remedy."""
-        found = self._rules.warnings(
-            self._membership.members, with_paths=caller.get().is_manager, inherits=self._runs_etcd
-        )
+        found = self._rules.warnings(with_paths=caller.get().is_manager, inherits=self._runs_etcd)
         if problem := describe_old_nodes(self._membership.members, self._settings.node):
             found.append(problem)
         if self.etcd_state() == "full":

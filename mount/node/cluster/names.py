@@ -149,10 +149,6 @@ class LivePeers:
             return None
         return parse_address("address", record.address, 0, "HOST:PORT")
 
-    def sends_small_files(self, node: str) -> bool:
-        record = self._membership.members.get(node)
-        return record is not None and record.sends_small_files
-
     def last_tag(self, node: str) -> int:
         record = self._membership.members.get(node)
         return 0 if record is None else record.last_tag

@@ -148,10 +148,6 @@ class ClusterReplicas:
                         raise messages.Refused("this node has no object store", retry=True)
                     return await uploader.answer(question)
 
-        def asks_again(node: str) -> bool:
-            record = names.membership.members.get(node)
-            return record is not None and record.uploads_files  # both came with the same release
-
         senders = trio.CapacityLimiter(max(MIN_SENDERS, settings.transfers))
         self.peer_server = PeerServer(
             metadata.inodes,
@@ -165,7 +161,6 @@ class ClusterReplicas:
             on_question=on_question,
             knows=peers.knows,
             is_replicating=self._is_replicating,
-            asks_again=asks_again,
         )
         uploader: FileUploader | None = (
             None

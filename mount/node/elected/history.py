@@ -13,7 +13,6 @@ from fs.history.archive import read_history
 from fs.history.events import RunHistory
 from fs.storage.object_metadata import name_of_part
 from fs.threads import run_in_thread
-from mount.node.forwarding import retry_advice
 from mount.node.job import Job
 from mount.node.node import Node
 from mount.node.paths import key_of, walk
@@ -28,15 +27,16 @@ NO_HISTORY = "this mount records no saves; mount with --durable, or in a cluster
 
 async def do_history(node: Node, request: HistoryRequest, job: Job) -> HistoryAnswer:
     """Handles the request of a user, on any node."""
+    if (elected := node.coordinator.elected()) is not None and not elected.last_tag:
+        raise NoElectedNode(
+            f"the elected node runs ckptfs {elected.release}, which keeps no history; upgrade all nodes"
+        )
     if node.keeper is None:
         answer = await describe_runs(node, request, job)
     else:
         answer = await node.coordinator.ask(request, ELECTION_S)
     if answer is None:
-        raise NoElectedNode(
-            "the elected node has the history, and does not answer or runs an earlier release; "
-            + retry_advice(request, caller.get())
-        )
+        raise NoElectedNode("the elected node has the history, and does not answer; try again")
     return job.pass_on(answer)
 
 

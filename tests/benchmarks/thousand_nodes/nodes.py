@@ -141,7 +141,7 @@ class SimulatedNode(Node):
             port = await self._tasks.start(self._listen)
             self.record = NodeRecord(
                 f"{HOST}:{port}", self.name, arena_bytes=1 << 40, arena=self.number,
-                release=mount.VERSION, sends_small_files=True, uploads_files=True,
+                release=mount.VERSION,
                 last_tag=messages.tag_of(messages.Poll),
             )  # fmt: skip
             self._lease = await leases.grant(LEASE_S)

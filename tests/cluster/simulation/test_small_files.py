@@ -10,7 +10,6 @@ import trio
 
 from replicator.gathering import GATHER_S
 from replicator.replication.peer_server import PeerServer
-from replicator.schema import NodeRecord
 from replicator.transport.messages import SMALL_FILE_BYTES
 from tests.support.virtual.cluster import LEASE_S, run
 
@@ -85,21 +84,14 @@ def test_no_copy_is_delayed_if_fsync_may_wait_for_it(asked):
     run(story, rules=[{"path": "d/**", "fsync": "replicated"}])
 
 
-@pytest.mark.parametrize("writer_is", ["of an earlier release", "limited in bandwidth"])
-def test_files_are_copied_alone_if_batches_are_not_sent(asked, monkeypatch, writer_is):
+def test_files_are_copied_alone_if_batches_are_not_sent(asked):
     files = dict(list(FILES.items())[:40])
-    is_old = writer_is == "of an earlier release"
-    if is_old:
-        monkeypatch.setattr(
-            "mount.node.cluster.presence.NodeRecord",
-            lambda *args, sends_small_files, **fields: NodeRecord(*args, **fields),
-        )
 
     async def story(cluster):
-        holder, writer = await cluster.add(), await cluster.add(peer_mib_s=0 if is_old else 1)
+        holder, writer = await cluster.add(), await cluster.add(peer_mib_s=1)
         await save(writer, files)
         await survive(cluster, writer, holder, files)
-        assert asked["Fetch"] == len(files) and not (is_old and asked["FetchSmall"])
+        assert asked["Fetch"] == len(files)
 
     run(story)
 

@@ -57,9 +57,9 @@ def nodes(etcd, tmp_path):
 def test_joining_node_gets_the_rules_and_a_warning(nodes, first, second):
     a, b = nodes.mount("a", first), nodes.mount("b", second)
     assert nodes.applied(a) == nodes.applied(b) == first
-    assert a.warnings({}) == []
-    assert "set by node a" in b.warnings({})[0]
-    assert "'run'" not in b.warnings({}, with_paths=False)[0]
+    assert a.warnings() == []
+    assert "set by node a" in b.warnings()[0]
+    assert "'run'" not in b.warnings(with_paths=False)[0]
 
 
 def test_new_worker_knows_the_rules_without_etcd(nodes):
@@ -93,7 +93,7 @@ def test_outdated_file_does_not_undo_a_reload(nodes):
     assert trio.run(nodes.mount("a", OLD).reload, nodes.etcd, NEW)
     a = nodes.mount("a", OLD)
     assert nodes.applied(a) == NEW
-    assert a.warnings({})
+    assert a.warnings()
     assert trio.run(a.reload, nodes.etcd, OLD)
     assert nodes.applied(a) == OLD
 
@@ -108,14 +108,6 @@ def test_rules_return_after_etcd_lost_them(nodes, has_backup):
     assert nodes.applied(a) == nodes.applied(b) == NEW
 
 
-def test_upgrade_keeps_the_rules_of_older_nodes(nodes):
-    old_release = NodeRecord("", "")
-    nodes.put(node_key("a"), encode(old_release))
-    b = nodes.mount("b", [])
-    assert nodes.applied(nodes.worker("a", OLD)) == nodes.applied(b) == OLD
-    assert "older release" in b.warnings({"c": old_release})[-1]
-
-
 @pytest.mark.parametrize(
     "value", [b"\xff", b'{"rules":[{"path":"a","new":1}],"node":"c","serial":5}']
 )
@@ -123,7 +115,7 @@ def test_unreadable_rules_stay_until_a_reload(nodes, value):
     a = nodes.mount("a", OLD)
     nodes.put(RULES_KEY, value)
     assert nodes.applied(a) == OLD
-    assert "cannot read the rules" in a.warnings({})[0]
+    assert "cannot read the rules" in a.warnings()[0]
     assert trio.run(nodes.etcd.get, RULES_KEY)[0].value == value
     trio.run(a.reload, nodes.etcd, OLD)
-    assert a.warnings({}) == []
+    assert a.warnings() == []

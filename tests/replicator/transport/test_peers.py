@@ -338,7 +338,7 @@ def test_client_that_receives_nothing_is_disconnected(
 def test_client_asks_again_for_slow_checksums(
     holder: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(serving_module, "HASH_WAIT_S", 0.0)
+    monkeypatch.setattr(serving_module, "HASH_ANSWER_S", 0.0)
     monkeypatch.setattr("replicator.transport.peer_client.HASH_WAIT_S", 0.0)
     a = holder(os.urandom(20 * MIB))
 

@@ -128,17 +128,16 @@ def connect(a, tls):
     return contextlib.closing(PeerConnection(a.address, hello("b"), "a", tls["b"]))
 
 
-@pytest.mark.parametrize("offering", ["a", "b", "ab"])
-def test_records_are_used_only_if_both_offer_them(tmp_path, tls, offering):
-    for name in offering:
-        tls[name].offer_records()
+@pytest.mark.parametrize("offering", "ab")
+def test_a_node_without_records_is_refused(tmp_path, tls, offering, caplog):
+    tls[offering].offer_records()
     a = Holder(tmp_path, DATA, tls["a"])
 
     def test():
-        with connect(a, tls) as connection:
-            _, body = connection.call(Fetch(INO, FILE_VERSION, 5, MIB + 1), DEADLINE_S)
-            assert bytes(body) == DATA[5 : MIB + 6]
-            assert (connection._records is not None) == (offering == "ab")
+        with pytest.raises(ProtocolError, match="upgrade it"):
+            connect(a, tls)
+        with tls["b"].client.wrap_socket(socket.create_connection(a.address)):
+            wait_until(lambda: "refused a connection" in caplog.text, "the refusal")
 
     a.serve(test)
 
