@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import os
 import re
 import shutil
 from concurrent.futures import ThreadPoolExecutor
@@ -24,6 +25,7 @@ from tests.cluster.recovery.jobs import (
     JOBS,
     SIZE,
     InPlace,
+    Linked,
     Numbered,
     Patched,
     resume_all,
@@ -34,7 +36,7 @@ from tests.cluster.recovery.test_node_loss import SLOW_LINK, TOO_LARGE_TO_COPY
 from tests.support.local_disk import is_on_disk, wait_sealed
 from tests.support.tiers import only_long
 from tests.support.waiting import DEADLINE, wait_until
-from tests.upgrade.files import describe, expected, fill
+from tests.upgrade.files import change, describe, expected, fill
 from tests.upgrade.installing import PREVIOUS, VERSIONS, has_history, install
 from tests.upgrade.test_restart import job
 
@@ -217,6 +219,56 @@ def test_upgrade_under_a_job_keeps_the_disk_and_a_flock(site):
     c.run("wait")
     c.run("verify", "--from", "durable")
     cluster.check_logs()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("order", ["abc", "cba"], ids=["elected first", "elected last"])
+def test_upgrade_under_a_job_keeps_symlinks_in_a_directory(site, order):
+    """Release 0.4.0 stores a symlink as a regular file, and this one as a symlink."""
+    cluster, linked, steps = Cluster(site, "directory"), Linked(), iter(range(1, 100))
+    cluster.start("abc", PREVIOUS)
+    a, b, c = (cluster[name] for name in "abc")
+
+    def train() -> int:
+        linked.save([b.path, c.path], step := next(steps), 16 * SIZE)
+        wait(b, "durable", linked.name)
+        assert linked.resume([a.path] * 2) == linked.resume([site.store] * 2) == step
+        return step
+
+    fill(b.path / "before")
+    b.run("wait")
+    train()
+    assert not (site.store / "linked/latest").is_symlink()
+    with job(b, c, "run"):
+        for name in order:
+            cluster.restart(name)
+            train()
+            elected = c.status()["durable"]["publishing_node"]
+            report = cluster[name].run("report", check=False)
+            if c.json("nodes")["nodes"][elected]["version"] == VERSION:
+                assert report.returncode == 0 and "linked" in report.stdout
+            else:
+                assert "runs ckptfs 0.4.0, which keeps no history" in report.stderr
+            assert describe(cluster[name].path / "before") == expected(fill)
+    # a node of 0.4.0 that is elected later finds real symlinks
+    for commit in (PREVIOUS, None):
+        for name in order:
+            cluster.restart(name, commit)
+        step = train()
+    change(c.path / "before")
+    c.run("wait")
+    c.run("verify", "--from", "durable")
+    assert os.readlink(site.store / "linked/latest") == f"step_{step}"
+    assert os.readlink(site.store / "before/run/latest") == "step_2"
+    assert not list(site.store.rglob("*.conflict-*"))
+    assert c.status()["checkpoints"]["recoveries"] == 0
+    assert {len(run["failures"]) for run in c.json("report")["runs"]} == {0}
+    cluster.check_logs()
+    for name in "bca":
+        cluster[name].run("umount", "--force", "--discard")
+    alone = site.mount("alone", "directory").path
+    assert describe(alone / "before", from_store=True) == expected(fill, change, from_store=True)
+    assert linked.resume([alone] * 2) == step
 
 
 @pytest.mark.parametrize("commit", ["b944206", only_long(RELEASE_0_2), only_long("ffa58dc")])
