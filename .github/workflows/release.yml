@@ -40,6 +40,12 @@ jobs:
           sudo systemctl enable --now ckptfs@ckpt
           echo weights > /ckpt/model.pt
           ckptfs report /ckpt
+      - name: Install the wheel
+        run: |
+          sudo apt-get install -y libfuse3-dev pkg-config python3-dev python3-venv
+          python3 -m venv "$RUNNER_TEMP/venv"
+          "$RUNNER_TEMP/venv/bin/pip" install dist/wheels/*.whl
+          "$RUNNER_TEMP/venv/bin/ckptfs" status /ckpt
       - name: Install the .rpm
         run: docker run --rm -v "$PWD/dist:/dist:ro" rockylinux:9 sh -c 'dnf install -y /dist/*.rpm && ckptfs --version'
       - uses: actions/upload-artifact@v6
