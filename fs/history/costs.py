@@ -15,9 +15,12 @@ import msgspec
 
 from fs.checkpoints.records import replace
 from fs.history.events import FailureEvent, LoadEvent, Period, RunHistory, SaveEvent
-from fs.history.interval import MIN_FAILURES, best_interval_s, waste
+from fs.history.interval import MIN_FAILURES, MIN_SAVE_S, best_interval_s, waste
 
 RECENT_SAVES = 20  # they show how the job saves today
+EXIT_S = 60.0  # a job that ends in a save, or because of one, has ended by then
+EXIT_SHARE = 0.1  # of its interval, if that is less
+CUT_SHARE = 0.9  # of the usual size; a smaller save may be cut off
 
 
 class Spread(msgspec.Struct):
@@ -90,15 +93,17 @@ def costs_of(run: RunHistory, since_ns: int = 0, mtbf_s: float | None = None) ->
     """Returns the costs since a time. *mtbf_s* replaces the mean time between the failures that were seen."""
     run = replace(run, failures=[_before_restart(run, one) for one in run.failures])
     run = replace(run, saves=_finished_saves(run))
-    failures = [_failure_costs(run, one) for one in run.failures if one.at_ns >= since_ns]
+    ends = [
+        (one, _failure_costs(run, one, since_ns)) for one in run.failures if one.at_ns >= since_ns
+    ]
+    failures = [cost for end, cost in ends if cost.is_counted or not end.is_doubtful]
     alive = run.after(since_ns).alive
     running_s = sum(ended_ns - began_ns for began_ns, ended_ns in alive) / 1e9
     saves = [_part_after(save, since_ns) for save in run.saves if save.ended_ns >= since_ns]
-    recent = replace(run, saves=saves[-RECENT_SAVES:])
+    recent = replace(run, saves=run.saves[-RECENT_SAVES:])
     # the keeper needs a pause, or the next save, to know that a first save is complete
     timed = saves[1:] if len(saves) == len(run.saves) > 1 else saves
     total_s = sum(save.busy_ns or 0 for save in saves) / 1e9
-    pauses = _spread(new.began_ns - old.ended_ns for old, new in _neighbours(recent))
     costs = SaveCosts(
         count=sum(save.count for save in saves),
         total_bytes=sum(save.size for save in saves),
@@ -108,7 +113,7 @@ def costs_of(run: RunHistory, since_ns: int = 0, mtbf_s: float | None = None) ->
         length_s=_lengths(saves),
         replicated_s=_delays(timed, "replicated"),
         durable_s=_delays(timed, "durable"),
-        interval_s=pauses.median if pauses else None,
+        interval_s=_interval_s(replace(run, saves=saves[-RECENT_SAVES:])) or _interval_s(recent),
     )
     counted = sum(failure.is_counted for failure in failures)
     seen_s = running_s / counted if counted >= MIN_FAILURES else None
@@ -143,15 +148,29 @@ def _part_after(save: SaveEvent, since_ns: int) -> SaveEvent:
 
 
 def _finished_saves(run: RunHistory) -> list[SaveEvent]:
-    """Drops the last save of a dead job if it has fewer files than those before, and no job has resumed from it."""
+    """Drops the last save of a dead job if it is smaller than those before, and the death is the likely reason."""
     loaded = {run.save_at(load.saved_ns) for load in run.loads}
     broken = set()
     for failure in run.failures:
         at = run.position(failure.active_ns) - 1
-        before = [run.saves[one].files for one in range(at) if one not in broken][-2:]
-        if before and at not in loaded and run.saves[at].files < min(before):
+        before = [run.saves[one] for one in range(at) if one not in broken][-2:]
+        if not before or at in loaded or not _is_smaller(last := run.saves[at], before):
+            continue
+        # a job that has trained on had finished its last.pt, and only had no new best.pt
+        limit_s = EXIT_S
+        if not failure.is_of_node:
+            limit_s = min(limit_s, (last.ended_ns - before[-1].ended_ns) / 2e9)
+        has_died_in_it = not failure.is_doubtful and (failure.at_ns - last.ended_ns) / 1e9 < limit_s
+        if has_died_in_it or _load_after(run, failure):
             broken.add(at)
     return [save for at, save in enumerate(run.saves) if at not in broken]
+
+
+def _is_smaller(save: SaveEvent, others: list[SaveEvent]) -> bool:
+    return all(
+        save.files < other.files or save.size < CUT_SHARE * other.size / other.count
+        for other in others
+    )
 
 
 def _neighbours(run: RunHistory) -> list[tuple[SaveEvent, SaveEvent]]:
@@ -163,6 +182,11 @@ def _neighbours(run: RunHistory) -> list[tuple[SaveEvent, SaveEvent]]:
         if old.count == new.count == 1
         and not any(old.ended_ns <= at_ns < new.began_ns for at_ns in breaks_ns)
     ]
+
+
+def _interval_s(run: RunHistory) -> float | None:
+    pauses = _spread(new.began_ns - old.ended_ns for old, new in _neighbours(run))
+    return pauses.median if pauses else None
 
 
 def _steps_per_s(run: RunHistory) -> float | None:
@@ -199,21 +223,38 @@ def _before_restart(run: RunHistory, failure: FailureEvent) -> FailureEvent:
     return replace(failure, at_ns=min(failure.at_ns, restart.born_ns))
 
 
-def _failure_costs(run: RunHistory, failure: FailureEvent) -> FailureCosts:
-    load, at_ns = _load_after(run, failure), failure.at_ns
+def _training_s(run: RunHistory, since_ns: int, until_ns: int) -> float:
+    alive_ns = sum(max(0, min(end, until_ns) - max(start, since_ns)) for start, end in run.alive)
+    saves = run.saves[run.position(since_ns) : run.position(until_ns)]
+    return max(0, alive_ns - sum(save.busy_ns or 0 for save in saves)) / 1e9
+
+
+def _failure_costs(run: RunHistory, failure: FailureEvent, report_since_ns: int) -> FailureCosts:
+    load, at_ns, cause = _load_after(run, failure), failure.at_ns, failure.cause
     before = run.saves[: run.position(at_ns)]
+    recent = replace(run, saves=before[-RECENT_SAVES:])
     survivors = [save for save in run.saves[len(before) :] if save.born_ns <= failure.active_ns]
-    has_gone_on = load is None and sum(save.count for save in survivors) > 1
-    since_ns = at_ns if has_gone_on else _lost_since_ns(run, failure, load)
-    lost_ns = sum(max(0, min(end, at_ns) - max(start, since_ns)) for start, end in run.alive)
-    lost_ns -= sum(save.busy_ns or 0 for save in before if save.began_ns > since_ns)
-    lost_s = max(0, lost_ns) / 1e9
-    pace = _steps_per_s(replace(run, saves=before[-RECENT_SAVES:])) or _steps_per_s(run)
+    since_ns, is_counted = _lost_since_ns(run, failure, load), not failure.is_cancelled
+    exit_s = min(EXIT_S, EXIT_SHARE * (_interval_s(recent) or (at_ns - failure.born_ns) / 1e9))
+    may_be_planned = failure.is_terminated or failure.is_doubtful
+    if sum(save.count for save in survivors) > 1:
+        # An export has crashed beside the job.
+        cause, is_counted, since_ns, load = f"{cause}, but the job went on", False, at_ns, None
+    elif may_be_planned and _training_s(run, since_ns, at_ns) < exit_s:
+        # The job saves when it is preempted, so no interval would have lost less.
+        cause, is_counted = f"{cause}, just after a save", False
+    elif failure.is_doubtful and load is None:
+        # No job repeats its work, so it may have finished.
+        is_counted = False
+    elif failure.dead_node:
+        cause += f"; node {failure.dead_node} died at about that time"
+    since_ns = max(since_ns, report_since_ns)
+    lost_s, pace = _training_s(run, since_ns, at_ns), _steps_per_s(recent) or _steps_per_s(run)
     return FailureCosts(
         at_ns=at_ns,
-        cause=failure.cause + (", but the job went on" if has_gone_on else ""),
+        cause=cause,
         is_exact=failure.is_exact,
-        is_counted=not (failure.is_cancelled or has_gone_on),
+        is_counted=is_counted,
         lost_since_ns=since_ns,
         lost_s=lost_s,
         lost_steps=None if pace is None else round(lost_s * pace),
@@ -223,10 +264,13 @@ def _failure_costs(run: RunHistory, failure: FailureEvent) -> FailureCosts:
 
 
 def _lost_since_ns(run: RunHistory, failure: FailureEvent, load: LoadEvent | None) -> int:
-    """Returns the end of the save that the next job has loaded, or else of the last one."""
+    """Returns the end of the save that the next job has loaded, or else of the last one that it does not repeat."""
     at_ns = failure.at_ns
     before = run.saves[: run.position(at_ns)]
     if load is None:
+        if (first := _next_save(run, failure)) is not None and first.step is not None:
+            # a job that saves step_10 again has not continued from step_30
+            before = [save for save in before if save.step is None or save.step < first.step]
         since_ns = before[-1].ended_ns if before else failure.born_ns
     elif (at := run.save_at(load.saved_ns)) is not None and run.saves[at].count == 1:
         since_ns = run.saves[at].ended_ns
@@ -239,7 +283,9 @@ def _lost_since_ns(run: RunHistory, failure: FailureEvent, load: LoadEvent | Non
     starts_ns += [
         one.ended_ns
         for one in run.loads
-        if one.born_ns <= failure.active_ns and one.saved_ns <= since_ns
+        if one.born_ns <= failure.active_ns
+        and one.saved_ns <= since_ns
+        and not run.count_saves(failure.born_ns, one.born_ns)  # that of an export
     ]
     return min(at_ns, max([since_ns, *starts_ns]))
 
@@ -256,12 +302,17 @@ def _advise(
     save_s, limited_by = lengths.median, ""
     interval_s = best_interval_s(save_s, mtbf_s)
     # a save protects against the loss of its node only when it has a copy
-    tier = "replicated" if costs.replicated_s else "durable"
-    delays = filter(None, (costs.replicated_s or costs.durable_s, _delays(recent.saves[1:], tier)))
+    tier = "replicated" if costs.replicated_s or _delays(recent.saves, "replicated") else "durable"
+    delays = filter(None, (getattr(costs, f"{tier}_s"), _delays(recent.saves[1:], tier)))
     if (delay_s := max((delay.median for delay in delays), default=0.0)) > interval_s:
         interval_s, limited_by = delay_s, tier
     pace, least = _steps_per_s(recent), waste(interval_s, save_s, mtbf_s)
-    today = None if costs.interval_s is None else waste(costs.interval_s, save_s, mtbf_s)
+    today = None
+    if costs.interval_s is not None:
+        # of saves that come faster than their copies, only some protect, but all take time
+        copied_s = max(costs.interval_s, delay_s)
+        saves = max(1.0, delay_s / max(costs.interval_s, MIN_SAVE_S))
+        today = waste(copied_s, saves * save_s, mtbf_s)
     return IntervalAdvice(
         mtbf_s=mtbf_s,
         is_mtbf_given=is_given,

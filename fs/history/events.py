@@ -61,6 +61,9 @@ class FailureEvent(msgspec.Struct, frozen=True, array_like=True):
     is_of_node: bool = False
     is_exact: bool = True
     is_cancelled: bool = False  # with Ctrl-C
+    is_terminated: bool = False  # with SIGTERM, which lets a job save first
+    is_doubtful: bool = False  # its exit status is unknown
+    dead_node: str = ""  # one without a process that saves, which died at about that time
 
 
 class LoadEvent(msgspec.Struct, frozen=True, array_like=True):
@@ -155,7 +158,9 @@ class RunHistory(msgspec.Struct):
         if failure.at_ns < self.since_ns:
             return
         for known in self.failures:
-            first, second = sorted((known, failure), key=lambda one: (not one.is_exact, one.at_ns))
+            first, second = sorted(
+                (known, failure), key=lambda one: (one.is_doubtful, not one.is_exact, one.at_ns)
+            )
             ran_together = known.born_ns <= failure.active_ns and failure.born_ns <= known.active_ns
             # the other ranks may still write their parts of one save
             if ran_together and self.count_saves(first.at_ns, second.active_ns) < 2:

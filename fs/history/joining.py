@@ -1,4 +1,4 @@
-"""Joins the histories of directories that are one run: run/actor/ and run/critic/, or it100/ and it200/. Pure."""
+"""Joins the directories that are one run: run/actor/ and run/critic/, it100/ and it200/, or restarts. Pure."""
 
 from __future__ import annotations
 
@@ -25,7 +25,36 @@ def join_runs(runs: Sequence[RunHistory]) -> list[RunHistory]:
             if len(parts[0].saves) < 2:
                 groups.remove(parts)
                 linked[0] += parts
-    return list(map(_joined, groups))
+    wholes: list[RunHistory] = []
+    for parts in sorted(groups, key=lambda parts: parts[0].alive[:1]):
+        run, read = _joined(parts), {partner for part in parts for partner in part.partners}
+        for at, failed in enumerate(wholes):
+            if read.intersection(failed.partners) and _is_restart(run, failed):
+                wholes[at] = _chained(failed, run)
+                break
+        else:
+            wholes.append(run)
+    return wholes
+
+
+def _is_restart(run: RunHistory, failed: RunHistory) -> bool:
+    """Returns whether version_1/ continues version_0/, which has ended with a failure."""
+    if run.uid != failed.uid or not (run.saves and failed.failures):
+        return False
+    active_ns, first = failed.failures[-1].active_ns, run.saves[0]
+    has_loaded = any(active_ns < load.born_ns <= first.began_ns for load in failed.loads)
+    return has_loaded and not failed.count_saves(active_ns)
+
+
+def _common(directories: Sequence[str]) -> str:
+    return f"{posixpath.commonpath(directories)}/".lstrip("/")
+
+
+def _chained(failed: RunHistory, restart: RunHistory) -> RunHistory:
+    run = failed.after(0)
+    run.merge(restart)
+    directory = _common([failed.directory, restart.directory])
+    return replace(run, directory=directory, partners=failed.partners + restart.partners)
 
 
 def _belongs_to(run: RunHistory, larger: RunHistory) -> bool:
@@ -43,7 +72,7 @@ def _joined(parts: list[RunHistory]) -> RunHistory:
     if len(parts) == 1:
         return replace(parts[0], partners=directories)
     main = [part.directory for part in parts if 2 * part.count_saves() >= parts[0].count_saves()]
-    run = RunHistory(f"{posixpath.commonpath(main)}/".lstrip("/"), parts[0].uid)
+    run = RunHistory(_common(main), parts[0].uid)
     saves = [(save, part.directory) for part in parts for save in part.saves if save.count == 1]
     homes: set[str] = set()  # of the last save
     for save, home in sorted(saves, key=lambda pair: pair[0].began_ns):

@@ -1,7 +1,8 @@
 """Fills a history from the keeper's record of writers. It changes nothing of the keeper.
 
 Invariants:
-- Only a process that has written weights belongs to a run. An evaluator that crashes is no failure of it.
+- A process belongs to a run if it has written weights, or has loaded them while the run awaited its restart. So an
+  evaluator that crashes beside a job, or after its end, is no failure.
 - The record has the last saves of each process, so a new keeper finds the events that its predecessor did not store.
 - Time counts only while a job is known to run. If no node has seen a death, its time is the last sign of life.
 """
@@ -10,10 +11,12 @@ from __future__ import annotations
 
 import signal
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
+from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import has_weights_suffix
+from fs.checkpoints.records import replace
 from fs.checkpoints.writes import NODE_LOST, SECOND_NS, Kind, Write, Writer, WriterId, role_in_job
 from fs.history.events import (
     MAX_PARTNERS,
@@ -33,14 +36,17 @@ THREAD_WRITES = 200
 HELPER_NS = 10 * SECOND_NS  # a process that works for longer before it saves is a job
 IDLE_NS = 600 * SECOND_NS  # then a window is dropped; the record of writers can fill it again
 _CTRL_C = signal.SIGINT, (128 + signal.SIGINT) << 8
+_TERMINATED = signal.SIGTERM, (128 + signal.SIGTERM) << 8
+# how long after the death of a node the cluster notices it, and the ranks on other nodes give up
+NOTICE_NS, HANG_NS = 60 * SECOND_NS, 1900 * SECOND_NS
 MOUNT_LOST = "the job was lost with its mount"
 
 
 class Departure(NamedTuple):
-    """The end of an arena. *cause*: "" if its node has left in order."""
+    """The end of an arena. *dead_node*: "" if its node has left in order."""
 
     at_ns: int
-    cause: str
+    dead_node: str
 
 
 class _Member(NamedTuple):
@@ -85,8 +91,9 @@ class Observer:
         changed = await self._note_ends(departures, recorded)
         self._members = {key: one for key, one in self._members.items() if key in recorded}
         changed |= await self._note_saves(news, now_ns)
-        async for writer, _ in in_slices(news):
+        async for writer, _ in in_slices(sorted(news, key=lambda pair: pair[0].born_ns)):
             changed |= self._note_loads(self._members[writer.id])
+        changed |= self._note_dead_nodes(departures, now_ns)
         if news:
             changed |= await self._note_helpers()
         changed |= await self._note_running(now_ns, active_since_ns)
@@ -125,6 +132,10 @@ class Observer:
         partners = [*(home_of(key, self._book.group_of) for key in resumed), *periods]
         for home, (began_ns, ended_ns) in periods.items():
             run = self.history.of((home, writer.uid))
+            has_forgotten = writer.loaded and not writer.reads
+            if has_forgotten and writer.born_ns < self._started_ns and not run.alive:
+                # the job is older than the history, and the record has only its last saves
+                run.since_ns = began_ns
             # a sweep trains its runs one after the other
             start_ns = max([writer.born_ns, *(ns for ns in ends_ns if ns < began_ns - PAUSE_NS)])
             start_ns = known.runs.get(run.id, start_ns) if known else start_ns
@@ -163,19 +174,36 @@ class Observer:
         return set(windows)
 
     def _note_loads(self, member: _Member) -> set[RunId]:
-        """Gives each load to the run that it reads. The job may save elsewhere: version_1/ after version_0/."""
-        writer, group_of, changed = member.writer, self._book.group_of, set()
-        for read in writer.reads if member.runs else ():
+        writer, changed = member.writer, set()
+        for run, load in self._loads_of(writer):
+            if not member.runs:
+                if not _is_failed_restart(writer, run):
+                    continue
+                run.add_alive((writer.born_ns, writer.ended_ns))
+                run.add_failure(_failure_of(writer, writer.ended_ns))
+            run.add_load(load)
+            changed.add(run.id)
+        return changed
+
+    def _loads_of(self, writer: Writer) -> Iterator[tuple[RunHistory, LoadEvent]]:
+        """Yields each load with the run that it reads. The job may save elsewhere: version_1/ after version_0/."""
+        group_of, roles = self._book.group_of, {write.role for write in writer.writes}
+        # beside these, train.bin is a data set
+        states = [
+            read
+            for read in writer.reads
+            if group_of(read.key) or is_named_like_state(read.key) or role_in_job(read.key) in roles
+        ]
+        for read in states or writer.reads:
             home = home_of(read.key, group_of)
             for directory in directories_up(home):
                 run = self.history.runs.get((directory, writer.uid))
-                if run and (directory == home or run.save_at(read.mtime_ns) is not None):
+                is_home = states and directory == home
+                if run and (is_home or run.save_at(read.mtime_ns) is not None):
                     saved_ns = max(0, min(read.mtime_ns, read.ended_ns))  # users can set an mtime
                     step = step_of(read.key, group_of)
-                    run.add_load(LoadEvent(writer.born_ns, read.ended_ns, saved_ns, step))
-                    changed.add(run.id)
+                    yield run, LoadEvent(writer.born_ns, read.ended_ns, saved_ns, step)
                     break
-        return changed
 
     # the life of jobs
 
@@ -201,17 +229,32 @@ class Observer:
                 run.add_failure(FailureEvent(run.seen_ns, *times_ns, MOUNT_LOST, is_exact=False))
         elif writer.ended_ns:
             run.add_alive((start_ns, writer.ended_ns))
-            if writer.has_died:
-                cause, is_cancelled = writer.describe_end(), writer.status in _CTRL_C
-                run.add_failure(
-                    FailureEvent(writer.ended_ns, *times_ns, cause, is_cancelled=is_cancelled)
-                )
-        elif departure is not None and departure.cause:
+            if writer.has_died or (writer.is_status_unknown and self._is_job(member, run)):
+                run.add_failure(_failure_of(writer, member.active_ns))
+        elif departure is not None and departure.dead_node:
             seen_ns = next((end for _, end in run.alive if end >= member.active_ns), 0)
             is_exact = self._started_ns <= seen_ns
             at_ns = max(member.active_ns, departure.at_ns if is_exact else seen_ns)
             run.add_alive((start_ns, at_ns))
-            run.add_failure(FailureEvent(at_ns, *times_ns, departure.cause, True, is_exact))
+            cause = f"node {departure.dead_node} died"
+            run.add_failure(FailureEvent(at_ns, *times_ns, cause, True, is_exact))
+
+    def _note_dead_nodes(self, departures: Mapping[int, Departure], now_ns: int) -> set[RunId]:
+        """Names the node that may have caused a recent failure. Often only rank 0 saves, on another node."""
+        changed = set()
+        for run in self.history.runs.values():
+            if not run.failures or now_ns - (failure := run.failures[-1]).at_ns > IDLE_NS:
+                continue
+            since_ns = max(failure.active_ns, failure.at_ns - HANG_NS)
+            near = [
+                one
+                for one in departures.values()
+                if since_ns < one.at_ns < failure.at_ns + NOTICE_NS
+            ]
+            if near and not (failure.dead_node or failure.is_of_node):
+                run.failures[-1] = replace(failure, dead_node=min(near).dead_node)
+                changed.add(run.id)
+        return changed
 
     def _is_job(self, member: _Member, run: RunHistory) -> bool:
         """Returns False for a process that may exist for one save only: `cp`, or the fork of a trainer."""
@@ -270,6 +313,26 @@ class Observer:
         for run in orphans:
             _note_lost_mount(run)
         return bool(orphans)
+
+
+def _failure_of(writer: Writer, active_ns: int) -> FailureEvent:
+    return FailureEvent(
+        writer.ended_ns,
+        active_ns,
+        min(writer.born_ns, active_ns),
+        writer.describe_end(),
+        is_cancelled=writer.status in _CTRL_C,
+        is_terminated=writer.status in _TERMINATED,
+        is_doubtful=writer.is_status_unknown,
+    )
+
+
+def _is_failed_restart(reader: Writer, run: RunHistory) -> bool:
+    """Returns whether a process has started after a failure of a run, and has died before its next save."""
+    before = [failure for failure in run.failures if failure.active_ns < reader.born_ns]
+    if reader.status <= 0 or not before or before[-1].is_cancelled or before[-1].is_doubtful:
+        return False
+    return not run.count_saves(before[-1].active_ns, reader.ended_ns)
 
 
 def _has_written(writer: Writer, run: RunHistory) -> bool:

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 
-from fs.checkpoints.names import is_rank_directory, is_staged
+from fs.checkpoints.names import is_rank_directory, is_staged, recognise
 from fs.checkpoints.writes import GroupOf, Kind, Write
+from fs.history.events import RunHistory
 
-MAX_STEP_DIGITS = 12  # a longer number is a time
+_STEP = re.compile(r"(?:step|iter|iteration|update)s?[-_=.]?(\d{1,12})(?!\d)", re.IGNORECASE)
+# epoch_3, ckpt_1790000000, ckpt_2026-12-29_15-55 and ckpt_20261229_155501
+_EPOCH_OR_TIME = re.compile(
+    r"(?<![a-z])(?:e|ep|epochs?)[-_=.]?\d+\D*$|\d{10}|\d{4}-\d\d-\d\d|\d{8}[-_T]\d{6}",
+    re.IGNORECASE,
+)
 
 
 def _parent(key: str) -> str:
@@ -33,11 +40,25 @@ def home_of(key: str, group_of: GroupOf) -> str:
 
 
 def step_of(key: str, group_of: GroupOf) -> int | None:
-    """Returns the number of the checkpoint that a key belongs to."""
-    group = group_of(key)
-    if group is None or not group.last.isdecimal() or len(group.last) > MAX_STEP_DIGITS:
+    """Returns the step of the checkpoint that a key belongs to; None if its name has none."""
+    if (group := group_of(key)) is None:
         return None
-    return int(group.last)
+    if named := _STEP.search(group.label):
+        return int(named[1])
+    is_step = group.last.isdecimal() and not _EPOCH_OR_TIME.search(group.label)
+    return int(group.last) if is_step else None
+
+
+def runs_at(runs: Sequence[RunHistory], top: str) -> list[RunHistory]:
+    """Returns the runs at or below a directory. For run/step_5/ that is run/."""
+    below = [run for run in runs if run.directory.startswith(top)]
+    return below or [run for run in runs if run.directory == home_of(top, recognise)]
+
+
+def account_of(directory: str, top: str, runs: Container[str]) -> str:
+    """Returns the row in which the files of a directory count: the nearest of *runs*, or else an entry of *top*."""
+    above = [one for one in directories_up(directory) if one.startswith(top)]
+    return next((one for one in above if one in runs), above[-2:][0])
 
 
 def by_home(writes: Sequence[Write], group_of: GroupOf) -> dict[str, list[Write]]:

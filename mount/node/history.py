@@ -51,6 +51,7 @@ class _Term:
         self.observer = observer
         self.safe_times = safe_times
         self.departures: dict[int, Departure] = {}
+        self.members: set[int] = set()  # when the departures were read
         self.updating, self.writing = trio.Lock(), trio.Lock()
         self.has_tried, self.is_due = trio.Event(), trio.Event()
         self.is_read = False
@@ -185,13 +186,15 @@ class Historian:
         if (cluster := self._cluster) is None:
             return
         members = cluster.names.membership.arenas.keys() | cluster.replicas.site.losses.known.keys()
-        gone, known = term.observer.arenas() - members, term.departures
-        if gone - known.keys():
-            known = {
-                node.arena: Departure(node.at_ns, f"node {node.name} died")
-                for node in await read_dead(cluster.access.etcd, self._now_ns())
+        gone = term.observer.arenas() - members
+        if members != term.members or gone - term.departures.keys():
+            dead = await read_dead(cluster.access.etcd, self._now_ns())
+            term.members = members
+            term.departures = dict.fromkeys(gone, Departure(0, "")) | {
+                node.arena: Departure(node.at_ns, node.name)
+                for node in dead
+                if node.arena not in members
             }
-        term.departures = {arena: known.get(arena, Departure(0, "")) for arena in gone}
 
     # storing
 

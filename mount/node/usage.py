@@ -2,7 +2,7 @@
 
 Invariants:
 - It counts only in directories that the caller may list. A deleted directory counts only for the owners of its files.
-- It ends after LIMIT_S, and then says that it is incomplete.
+- It ends after COUNT_S, and then says that it is incomplete.
 """
 
 from __future__ import annotations
@@ -15,16 +15,15 @@ import trio
 
 from fs.checkpoints.records import SMALL_BYTES, SavedFile, VersionId
 from fs.errors import CkptfsError, FsError
-from fs.history.places import directories_up
+from fs.history.places import account_of
 from fs.keeper.book import directory_of
 from fs.threads import in_slices
 from fs.types import BLOCK_BYTES, PROVISIONAL, ROOT_INO
 from mount.node.node import Node
 from mount.node.paths import PAGE_ENTRIES
-from mount.protocol.history import Usage
+from mount.protocol.history import COUNT_S, Usage
 from mount.protocol.permissions import READ, SEARCH, caller
 
-LIMIT_S = 15.0
 MAX_ROWS = 2000  # then further directories count for the top one
 
 
@@ -42,7 +41,7 @@ class UsageCounter:
     async def count(self) -> bool:
         """Fills `rows`. Returns whether they are complete."""
         is_complete = False
-        with trio.move_on_after(LIMIT_S), contextlib.suppress(CkptfsError, FsError):
+        with trio.move_on_after(COUNT_S), contextlib.suppress(CkptfsError, FsError):
             await self._count_names()
             is_complete = True
         await self._count_held()
@@ -50,8 +49,7 @@ class UsageCounter:
         return is_complete
 
     def _row(self, key: str, uid: int) -> Usage:
-        above = [one for one in directories_up(directory_of(key)) if one.startswith(self._top)]
-        directory = next((one for one in above if one in self._runs), above[-2:][0])
+        directory = account_of(directory_of(key), self._top, self._runs)
         is_known = directory in self._runs or (directory, uid) in self.rows
         if not is_known and len(self.rows) >= MAX_ROWS:
             directory = self._top

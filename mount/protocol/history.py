@@ -8,6 +8,12 @@ from fs.history.events import RunHistory
 from mount.protocol.answers import Answer
 from mount.protocol.requests import PathRequest
 
+COUNT_S = 15.0  # for adding up the space
+INCOMPLETE = (
+    "not all directories could be listed in time, so memory and store are too low; "
+    "try again, or name one run"
+)
+
 
 class Usage(msgspec.Struct):
     """The space that the files of one user take in one run. In a cluster, *memory_bytes* counts each replica."""
@@ -24,6 +30,7 @@ class HistoryAnswer(Answer):
     runs: list[RunHistory] = msgspec.field(default_factory=list)
     usage: list[Usage] = msgspec.field(default_factory=list)
     remarks: list[str] = msgspec.field(default_factory=list)
+    is_from_store: bool = False  # a job that runs in it may have died since
 
 
 class HistoryRequest(PathRequest[HistoryAnswer], tag="history"):

@@ -10,17 +10,13 @@ from pathlib import Path
 import click
 
 from fs.errors import CkptfsError
-from fs.storage.base import HIDDEN
-from fs.storage.object_metadata import key_part
 from mount.cli.calls import ask_worker, path_of
 from mount.cli.output import (
     Duration,
-    age_text,
     json_option,
     or_only_mount,
     print_json,
     say,
-    say_warnings,
 )
 from mount.cli.report import figures
 from mount.protocol import client
@@ -94,7 +90,8 @@ def report(
         return
     for line in text.report_lines(result):
         say(line)
-    say_warnings(result.remarks)
+    for line in text.warning_lines(result):
+        say(line, "yellow", err=True)
 
 
 def _ask_mount(path: str) -> _Source:
@@ -111,23 +108,15 @@ def _ask_mount(path: str) -> _Source:
 
 def _read_store(path: str) -> _Source | None:
     """Returns the history of the directory store that a path lies in, or None. Raises CkptfsError."""
-    from fs.history.archive import read_history
-    from fs.storage.directory.store import DirectoryStore
+    from mount.cli.report.last_line import command_for_bucket
+    from mount.cli.report.unmounted import describe_store, store_above  # slow to import
 
     if path.startswith("s3://"):
-        command = f"ckptfs run --read-only --durable {path} -- ckptfs report"
-        raise click.UsageError(f"{path}: a bucket must be mounted: {command}")
+        raise click.UsageError(f"{path}: a bucket must be mounted: {command_for_bucket(path)}")
     real = Path(os.path.realpath(path))
-    top = next((one for one in (real, *real.parents) if os.path.isdir(one / HIDDEN)), None)
-    if top is None:
+    if (store := store_above(real)) is None:
         return None
-    relative = real.relative_to(top)
-    below = "".join(f"{key_part(os.fsencode(name))}/" for name in relative.parts)
-    stored = read_history(DirectoryStore(str(top))).runs.values()
-    runs = [run for run in stored if run.directory.startswith(below)]
-    if not runs and not real.is_dir():
+    answer = describe_store(store, real)
+    if not answer.runs and not real.is_dir():
         raise CkptfsError(f"{path}: no such directory; name the one in which the job saves")
-    answer = HistoryAnswer(runs)
-    if seen_ns := max((run.seen_ns for run in runs if run.is_running), default=0):
-        answer.remarks.append(f"the store last heard of a running job {age_text(seen_ns)} ago")
-    return answer, str(relative), lambda inside: os.path.join(top, inside)
+    return answer, str(real.relative_to(store)), lambda inside: os.path.join(store, inside)

@@ -10,6 +10,7 @@ import msgspec
 
 from fs.history.costs import RunCosts, costs_of
 from fs.history.joining import join_runs
+from mount.cli.output import age_text
 from mount.protocol.history import HistoryAnswer, Usage
 from mount.system.run_dir import user_name
 
@@ -58,7 +59,13 @@ def make_report(
     for usage in answer.usage:
         by_run[path_of(wholes.get(usage.directory, usage.directory))].append(usage)
         by_user[user_name(usage.uid)].append(usage)
-    return CostReport(path, since_ns, runs, _sums(by_run), _sums(by_user), answer.remarks)
+    remarks = list(answer.remarks)
+    if answer.is_from_store and (running := [run for run in joined if run.is_running]):
+        remarks.append(
+            f"the store last heard of a running job {age_text(running[0].seen_ns)} ago; "
+            "if it has died since, the next job records that"
+        )
+    return CostReport(path, since_ns, runs, _sums(by_run), _sums(by_user), remarks)
 
 
 def _sums(groups: Mapping[str, list[Usage]]) -> list[SpaceRow]:

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import shlex
+
 from fs.errors import CkptfsError
 from fs.history.costs import costs_of
 from fs.history.joining import join_runs
 from mount.cli.calls import ask_worker
 from mount.cli.report import words
+from mount.config.settings import Settings
 from mount.protocol.history import HistoryRequest
 from mount.system.run_dir import RunDir
 
 PATIENCE_S = 5.0
 
 
-def last_line(mount: RunDir, began_ns: int) -> str:
+def last_line(mount: RunDir, settings: Settings, began_ns: int) -> str:
     """Stores the history, and sums up the run in which a job has saved most since *began_ns*; "" if there is none."""
     try:
         answer = ask_worker(mount, HistoryRequest(is_final=True), patience_s=PATIENCE_S)
@@ -26,4 +29,12 @@ def last_line(mount: RunDir, began_ns: int) -> str:
     line = f"so far, {words.saves_text(costs)}; {words.failures_text(costs)}"
     if costs.advice is not None and (costs.advice.gain or 0) >= words.SMALL_GAIN:
         line += f"; best: save every {words.seconds_text(costs.advice.interval_s)}"
-    return f"{line} (see `ckptfs report`)"
+    if directory := settings.store_directory:
+        line += f" (see `ckptfs report {shlex.quote(str(directory))}`)"
+    elif settings.durable:
+        line += f" (see `{command_for_bucket(settings.durable)}`)"
+    return line
+
+
+def command_for_bucket(url: str) -> str:
+    return f"ckptfs run --read-only --durable {shlex.quote(url)} -- ckptfs report"

@@ -102,6 +102,8 @@ def report_page(report: CostReport) -> str:
         _tag("style", " ".join(STYLE.split())),
     )
     body = _tag("body", _tag("h1", title))
+    if len(report.runs) > 1:
+        body.append(_tag("p", words.total_text(report)))
     body.extend([_tag("p.warning", f"Warning: {remark}") for remark in report.remarks])
     body.extend(list(map(_run_section, report.runs)) or [_tag("section", words.empty_text(report))])
     if report.by_run:

@@ -31,6 +31,10 @@ def report_lines(report: CostReport) -> list[str]:
     return lines
 
 
+def warning_lines(report: CostReport) -> list[str]:
+    return [line for remark in report.remarks for line in _paragraph(f"warning: {remark}", 0)]
+
+
 def _paragraph(text: str, indent: int = 2) -> list[str]:
     width = COLUMNS - indent
     lines = textwrap.wrap(plain_text(text), width, break_on_hyphens=False)
@@ -94,6 +98,7 @@ def _overview_lines(report: CostReport) -> Iterator[str]:
         for path, _, costs in report.runs
     ]
     yield from _paragraph(report.path, 0)
+    yield from _paragraph(words.total_text(report))
     yield ""
     yield from _table(
         ("Runs", "time", "saves", "saving", "failures", "lost", "interval", "advice"), rows

@@ -62,6 +62,18 @@ def failures_text(costs: RunCosts) -> str:
     return f"{count_text(len(costs.failures), 'failure')} lost {bound}{seconds_text(costs.lost_s)}"
 
 
+def total_text(report: CostReport) -> str:
+    """Sums up several runs."""
+    costs = [run.costs for run in report.runs]
+    saves = count_text(sum(one.saves.count for one in costs), "save")
+    failures = count_text(sum(len(one.failures) for one in costs), "failure")
+    return (
+        f"{len(costs)} runs ran for {seconds_text(sum(one.running_s for one in costs))} in all. "
+        f"{saves} took {seconds_text(sum(one.saves.total_s for one in costs))}, "
+        f"and {failures} lost {seconds_text(sum(one.lost_s for one in costs))}."
+    )
+
+
 def save_rows(costs: RunCosts) -> list[tuple[str, str, str]]:
     """Returns the median and the maximum of each measure of a save."""
     saves, rows = costs.saves, []
@@ -87,7 +99,7 @@ def loss_text(failure: FailureCosts) -> str:
 
 def reload_text(failure: FailureCosts) -> str:
     if failure.reload_s is None:
-        return "no job has loaded and saved since"
+        return "no load is recorded since"
     save = "a save" if failure.resumed_step is None else f"step {failure.resumed_step}"
     bound = "after" if failure.is_exact else "within"
     return f"loaded {save} {bound} {seconds_text(failure.reload_s)}"
@@ -107,6 +119,8 @@ def advice_sentences(costs: RunCosts) -> list[str]:
     sentences = [f"Save after every {seconds_text(advice.interval_s)} of training{steps}."]
     if advice.limited_by:
         sentences.append(f"A save needs that long until it is {advice.limited_by}.")
+    elif not (costs.saves.replicated_s or costs.saves.durable_s):
+        sentences.append("No copy of a save was timed yet; wait at least as long as one takes.")
     then = f"Saves and lost work would take {share_text(advice.waste)} of the time"
     if advice.gain is None or advice.waste_today is None:
         sentences.append(f"{then}.")

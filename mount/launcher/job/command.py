@@ -313,7 +313,7 @@ def _finish(
             fate += ", and the next `ckptfs run` on this node continues the upload"
         say_error(f"{mount.settings.durable}: {problem}; {fate}")
         say_some([unsaved_line(report) for report in left])
-    costs = last_line(mount.run, began_ns) if began_ns and not problem else ""
+    costs = last_line(mount.run, mount.settings, began_ns) if began_ns and not problem else ""
     if team is not None:
         team.await_uploads()
     is_last = team is None or team.is_last()

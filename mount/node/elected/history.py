@@ -11,6 +11,7 @@ from fs.checkpoints.records import replace
 from fs.errors import FsError
 from fs.history.archive import read_history
 from fs.history.events import RunHistory
+from fs.history.places import runs_at
 from fs.storage.object_metadata import name_of_part
 from fs.threads import run_in_thread
 from mount.node.job import Job
@@ -18,7 +19,7 @@ from mount.node.node import Node
 from mount.node.paths import key_of, walk
 from mount.node.usage import UsageCounter
 from mount.protocol.errors import CommandError, NoElectedNode, NoSuchFile
-from mount.protocol.history import HistoryAnswer, HistoryRequest
+from mount.protocol.history import INCOMPLETE, HistoryAnswer, HistoryRequest
 from mount.protocol.permissions import HIDDEN, caller, visible
 
 ELECTION_S = 5.0
@@ -49,12 +50,12 @@ async def describe_runs(node: Node, request: HistoryRequest, job: Job) -> Histor
         answer.remarks += filter(None, [node.historian.problem])
     elif node.store is not None:
         stored = await run_in_thread(read_history, node.store, abandon_on_cancel=True)
-        runs = list(stored.runs.values())
+        runs, answer.is_from_store = list(stored.runs.values()), True
     else:
         answer.remarks.append(NO_HISTORY)
     if runs is None:
         return None
-    runs = [run for run in runs if run.directory.startswith(top) and await _may_see(node, run)]
+    runs = [run for run in runs_at(runs, top) if await _may_see(node, run)]
     shown = {run.directory for run in runs}
     answer.runs = [replace(run, partners=sorted(shown.intersection(run.partners))) for run in runs]
     try:
@@ -67,10 +68,7 @@ async def describe_runs(node: Node, request: HistoryRequest, job: Job) -> Histor
     if not request.is_final:
         counter = UsageCounter(node, top, shown)
         if not await counter.count():
-            answer.remarks.append(
-                "not all directories could be listed in time, so memory and store are too low; "
-                "try again, or name one run"
-            )
+            answer.remarks.append(INCOMPLETE)
         answer.usage = list(counter.rows.values())
     return answer
 

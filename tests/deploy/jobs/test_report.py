@@ -3,6 +3,7 @@
 import json
 import sys
 import time
+import uuid
 
 import pytest
 
@@ -47,6 +48,7 @@ def test_figures_match_the_clock_of_two_jobs(site, tmp_path, capsys):
     assert (first.succeeds(), second.succeeds()) == ("idle\n", "")
     assert "4 saves took" in first.last_line
     assert "1 failure lost" in first.last_line
+    assert f"`ckptfs report {site.store}`" in first.last_line
 
     assert main.run(main.cli, ["report", str(site.store), "--json"]) == 0
     (run,) = json.loads(capsys.readouterr().out)["runs"]
@@ -64,3 +66,29 @@ def test_figures_match_the_clock_of_two_jobs(site, tmp_path, capsys):
     assert saves[-1][2] - TICK_S <= died_s - failure["lost_s"] <= saves[-1][3]
     assert load[2] - TICK_S <= died_s + failure["reload_s"] <= third[1]
     assert (failure["resumed_step"], run["advice"]) == (20, None)
+
+
+@pytest.mark.long
+def test_history_in_s3_continues_across_jobs(site, rgw, tmp_path):
+    rgw.owner.create_bucket(Bucket=(bucket := f"report-{uuid.uuid4().hex[:8]}"))
+    site.config.write_text(
+        f'[s3]\nendpoint_url = "{rgw.endpoint_url}"\naddressing_style = "path"\n'
+    )
+    (tmp_path / "job.py").write_text(JOB)
+    job = f"{sys.executable} {tmp_path}/job.py %d {tmp_path}/notes"
+    crash = f"""{sys.executable} -c 'open("step_20.pt", "rb").read(); exit(1)'"""
+
+    def start(node, script, *options):
+        url = f"s3://{bucket}/run"
+        return site.start(script, "--durable", url, *options, node=node, **rgw.credentials_env())
+
+    assert start("a", job % 0).wait() == 137
+    assert start("b", f"cd $CKPTFS_DIR; {crash}").wait() == 1
+    start("c", job % 20).succeeds()
+    report = json.loads(
+        start("d", f"{sys.prefix}/bin/ckptfs report --json", "--read-only").succeeds()
+    )
+    (run,) = report["runs"]
+    assert run["saves"]["count"] == 4 and run["saves"]["durable_s"]
+    assert [failure["resumed_step"] for failure in run["failures"]] == [20, 20]
+    assert report["space_by_run"][0]["store_bytes"] == 4 << 20

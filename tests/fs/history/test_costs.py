@@ -7,12 +7,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from fs.checkpoints.names import recognise
 from fs.checkpoints.records import pack, replace
 from fs.history import archive, events
 from fs.history.costs import costs_of
 from fs.history.events import MountHistory
 from fs.history.interval import best_interval_s, waste
 from fs.history.joining import join_runs
+from fs.history.places import step_of
 from tests.fs.history.lib import LOST_S, RELOAD_S, REPLICATE_S, SAVE_S, TRAIN_S, history_of, ns
 
 JOBS = st.lists(st.integers(2, 40), min_size=1, max_size=8)
@@ -60,6 +62,32 @@ def test_since_leaves_out_earlier_events():
     costs = costs_of(run, run.alive[1][0])
     assert (costs.saves.count, costs.lost_s) == (5, LOST_S)
     assert costs.running_s == 5 * (TRAIN_S + SAVE_S) + LOST_S
+
+
+def test_since_counts_no_loss_before_it():
+    run = history_of([5, 3])
+    assert costs_of(run, run.failures[0].at_ns - 60 * 10**9).lost_s == 60
+
+
+def test_since_does_not_hide_the_time_to_replicate():
+    run = history_of([5])
+    run.saves[-1] = replace(run.saves[-1], replicated_ns=0)
+    assert costs_of(run, run.saves[-1].began_ns, mtbf_s=20).advice.interval_s == REPLICATE_S
+
+
+def test_saves_that_outrun_their_copies_are_not_as_good():
+    run = history_of([5])
+    delay_ns = 3 * TRAIN_S * 10**9
+    run.saves = [replace(save, replicated_ns=save.ended_ns + delay_ns) for save in run.saves]
+    advice = costs_of(run, mtbf_s=86_400).advice
+    assert advice.gain == pytest.approx(2 * SAVE_S / (3 * TRAIN_S), rel=0.1)
+
+
+def test_an_epoch_or_a_time_is_no_step():
+    for name in ("epoch_3.pt", "ckpt_1790000000.pt", "ckpt_20261229_155501/a.pt", "ckpt_ep3.pt"):
+        assert step_of(name, recognise) is None
+    for name in ("epoch=3-step=70.ckpt", "step=70-epoch=3.ckpt", "checkpoint-70/a", "ep3-ba70.pt"):
+        assert step_of(name, recognise) == 70
 
 
 @settings(max_examples=25)

@@ -58,6 +58,18 @@ def test_text_fits_80_columns(report, run):
     assert "oo few failures for a rate" in report(run=run)
 
 
+def test_several_runs_have_a_total(report):
+    assert "20 saves took 3m 20s, and 4 failures lost 1h" in " ".join(report().split())
+
+
+def test_a_store_that_is_not_mounted_shows_its_space(report, tmp_path):
+    (save := tmp_path / MARKUP / "step_1").mkdir(parents=True)
+    (save / "a.pt").write_bytes(bytes(1000))
+    os.link(save / "a.pt", save.parent / "last.pt")
+    (row,) = json.loads(report("--json"))["space_by_run"]
+    assert (row["name"], row["store_bytes"]) == (str(save.parent), 1000)
+
+
 def test_json_has_the_exact_names(report):
     runs = json.loads(report("--json"))["runs"]
     assert os.fsencode(runs[-1]["path"]).endswith(b"/two\nlines\x1b[31m\xff")

@@ -1,0 +1,48 @@
+"""Reads the history and the space of runs from a directory store that is not mounted."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from pathlib import Path
+
+from fs.history.archive import read_history
+from fs.history.places import account_of, runs_at
+from fs.storage.base import HIDDEN
+from fs.storage.directory.store import DirectoryStore
+from fs.storage.object_metadata import key_part
+from mount.protocol.history import COUNT_S, INCOMPLETE, HistoryAnswer, Usage
+
+
+def store_above(path: Path) -> Path | None:
+    return next((one for one in (path, *path.parents) if os.path.isdir(one / HIDDEN)), None)
+
+
+def describe_store(store: Path, path: Path) -> HistoryAnswer:
+    """Returns the runs at or below a path in a store. Raises StoreError."""
+
+    def key_of(directory: Path) -> str:
+        names = directory.relative_to(store).parts
+        return "".join(f"{key_part(os.fsencode(name))}/" for name in names)
+
+    top, stored = key_of(path), read_history(DirectoryStore(str(store)))
+    answer = HistoryAnswer(runs_at(list(stored.runs.values()), top), is_from_store=True)
+    runs, deadline_s = {run.directory for run in answer.runs}, time.monotonic() + COUNT_S
+    rows: dict[tuple[str, int], Usage] = {}
+    counted: set[tuple[int, int]] = set()
+    for directory, below, names in os.walk(path):
+        below[:] = [name for name in below if name != HIDDEN]
+        account = account_of(key_of(Path(directory)), top, runs)
+        for name in names:
+            if time.monotonic() > deadline_s:
+                answer.remarks.append(INCOMPLETE)
+                return answer
+            with contextlib.suppress(OSError):
+                status = os.lstat(os.path.join(directory, name))
+                if (row := (account, status.st_uid)) not in rows:
+                    answer.usage.append(rows.setdefault(row, Usage(*row)))
+                if (inode := (status.st_dev, status.st_ino)) not in counted:
+                    counted.add(inode)
+                    rows[row].store_bytes += status.st_size
+    return answer
