@@ -25,7 +25,7 @@ from mount.protocol.answers import AcceptAnswer
 from mount.protocol.commands import ACCEPT_S
 from mount.protocol.errors import CommandError
 from mount.protocol.requests import AcceptRequest, AnswerT, LookRequest, RecoveredRequest, Request
-from replicator.etcd import EtcdError
+from replicator.etcd import REQUEST_S, EtcdError
 from replicator.probes import DEAD_AFTER_S
 
 if TYPE_CHECKING:
@@ -39,7 +39,8 @@ GRACE_LEASES = 1.5  # the lease of a dead node ends within one
 MARKS_S = PROGRESS_S = 2.0
 MARK_S = 0.5  # the mark of a closed file disappears within this time
 LOOK_S = DEAD_AFTER_S + 5.0  # for the verdict on a silent node, and the recovery
-ELECTION_S = 3.0  # of etcd, beyond the time for which a request is repeated
+# An election of etcd, beyond the time for which a request is repeated. One that was sent just before its end times out.
+ELECTION_S = 3.0 + REQUEST_S
 LOOK_PAUSE_S = 30.0  # after a look without an answer, none waits during this pause
 
 
