@@ -194,10 +194,6 @@ class ReportDamage(FileRequest, frozen=True, tag=10):
     """Reports that the receiver's copy of a file does not match its checksums. Answered by Done."""
 
 
-class PinVersion(FileRequest, frozen=True, tag=11):
-    """Asks the receiver to keep a version of a file for a minute. Answered by Done."""
-
-
 class WhoHas(FileRequest, frozen=True, tag=12):
     """Asks the broker of a block from which node to read it (replicator.replication.broker). Answered by ReadFrom.
 
@@ -234,10 +230,7 @@ class RunCommand(Message, frozen=True, tag=15):
 
 
 class FetchSmall(Message, frozen=True, tag=16):
-    """Asks for whole files of at most SMALL_FILE_BYTES, by inode and version. Answered by a Chunk of `SmallFile`s.
-
-    Releases up to 0.2.0 close the connection instead. The record of a node says whether it answers.
-    """
+    """Asks for whole files of at most SMALL_FILE_BYTES, by inode and version. Answered by a Chunk of `SmallFile`s."""
 
     files: Annotated[list[tuple[_Ino, _Version]], msgspec.Meta(max_length=MAX_SMALL_FILES)]
 
@@ -376,7 +369,7 @@ class CopyEarly(Message, frozen=True, tag=27):
 Question = NamesRequest | PreviousRequest | ProgressRequest | HoldRequest | Poll | CopyEarly
 AnyMessage = (
     Hello | Refusal | Done | Describe | Description | Fetch | Chunk | UploadPart | PartUploaded
-    | ReportDamage | PinVersion | WhoHas | ReadFrom | AwaitBlock | RunCommand | FetchSmall
+    | ReportDamage | WhoHas | ReadFrom | AwaitBlock | RunCommand | FetchSmall
     | Rejection | FetchRange | LongChunk | WhoHasBlocks | ReadBlocksFrom | Question
 )  # fmt: skip
 _decoder = msgspec.msgpack.Decoder(AnyMessage)
