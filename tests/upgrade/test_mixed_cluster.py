@@ -244,9 +244,9 @@ def test_upgrade_under_a_job_keeps_symlinks_in_a_directory(site, order):
             cluster.restart(name)
             train()
             elected = c.status()["durable"]["publishing_node"]
-            report = cluster[name].run("report", check=False)
+            report = cluster[name].run("report", path=linked.name, check=False)
             if c.json("nodes")["nodes"][elected]["version"] == VERSION:
-                assert report.returncode == 0 and "linked" in report.stdout
+                assert report.returncode == 0 and " took " in report.stdout
             else:
                 assert "runs ckptfs 0.4.0, which keeps no history" in report.stderr
             assert describe(cluster[name].path / "before") == expected(fill)
@@ -257,7 +257,7 @@ def test_upgrade_under_a_job_keeps_symlinks_in_a_directory(site, order):
         step = train()
     change(c.path / "before")
     c.run("wait")
-    c.run("verify", "--from", "durable")
+    c.run("verify", "--from", "durable", path="before")
     assert os.readlink(site.store / "linked/latest") == f"step_{step}"
     assert os.readlink(site.store / "before/run/latest") == "step_2"
     assert not list(site.store.rglob("*.conflict-*"))
