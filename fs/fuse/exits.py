@@ -33,6 +33,7 @@ from fs.types import FH_INO_MASK, FH_WRITABLE
 log = logging.getLogger("ckptfs.fuse")
 
 MAX_PROCESSES = 256
+SHELL_S = 1.0  # a younger parent may exist only to start its child
 ANCESTORS = 3  # python, sh -c, cp
 POLL_S, IDLE_POLL_S = 0.005, 0.05  # an idle rank can die while others save
 ACTIVE_S = 60.0  # after a writer's last request
@@ -123,6 +124,9 @@ class ExitWatcher:
         for _ in range(ANCESTORS):
             known = self._writers.get(ancestor)
             if known is not None and self._journal.has_saved(known.number):
+                # the launcher of another job does not stand for a trainer that forks for its saves
+                if not self._journal.entries_of(known.number) and age_s(parent) > SHELL_S:
+                    break
                 return known.number
             ancestor = _status_field(ancestor, b"PPid")
         if parent in self._writers:

@@ -68,6 +68,28 @@ def test_figures_match_the_clock_of_two_jobs(site, tmp_path, capsys):
     assert (failure["resumed_step"], run["advice"]) == (20, None)
 
 
+FORKING = """
+import os, time
+for step in (1, 2, 3):
+    time.sleep(1.5)
+    if not os.fork():
+        with open(f"forking/step_{step}.pt", "wb") as file:
+            file.write(bytes(1 << 20))
+        os._exit(0)
+    os.wait()
+os.kill(os.getpid(), 9)
+"""
+
+
+@pytest.mark.long
+def test_death_of_a_forking_job_is_seen_beside_another_job(site, tmp_path):
+    (tmp_path / "job.py").write_text(FORKING)
+    other = "cd $CKPTFS_DIR; dd if=/dev/zero of=other.pt bs=1M count=1; /bin/mkdir forking"
+    task = site.start(f"{other}; {sys.executable} {tmp_path}/job.py || true")
+    task.succeeds()
+    assert "1 failure lost" in task.last_line
+
+
 @pytest.mark.long
 def test_history_in_s3_continues_across_jobs(site, rgw, tmp_path):
     rgw.owner.create_bucket(Bucket=(bucket := f"report-{uuid.uuid4().hex[:8]}"))
