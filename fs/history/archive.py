@@ -11,7 +11,7 @@ import contextlib
 import logging
 
 from fs.checkpoints.names import recognise
-from fs.checkpoints.records import UnreadableRecord, pack, replace, unpack
+from fs.checkpoints.records import UnreadableRecord, may_hold_weights, pack, replace, unpack
 from fs.history.events import MountHistory, RunHistory, SaveEvent
 from fs.history.places import step_of
 from fs.storage.base import MANIFESTS, ObjectMissing, ObjectStore, StoreRefused
@@ -83,13 +83,20 @@ def _add_manifest(history: MountHistory, manifest: Manifest) -> None:
             run.merge(recent)
     carried = set(manifest.carried)
     files = [file for file in manifest.files if file.path not in carried]
-    if run is not None and run.saves and files and manifest.saved_ns > run.saves[-1].ended_ns:
-        # a small save can be uploaded before it is measured
-        times_ns = [max(file.mtime_ns, manifest.saved_ns) for file in files]
-        size, step = sum(max(0, file.size) for file in files), step_of(files[0].path, recognise)
-        if run.is_running:
-            run.add_alive((run.seen_ns, max(times_ns)))
-        last = run.saves[-1]
+    if run is None or not run.saves or not files:
+        return
+    # a small save can be uploaded before it is measured, or when only its first files are
+    weights = [file for file in files if may_hold_weights(file.path, file.size)]
+    ended_ns = max([manifest.saved_ns, *(file.mtime_ns for file in weights)])
+    if ended_ns <= (last := run.saves[-1]).ended_ns:
+        return
+    size, step = sum(max(0, file.size) for file in files), step_of(files[0].path, recognise)
+    if run.is_running:
+        run.add_alive((run.seen_ns, ended_ns))
+    if manifest.saved_ns > last.ended_ns:
         run.add_save(
-            SaveEvent(min(times_ns), max(times_ns), None, size, last.files, last.born_ns, step)
+            SaveEvent(manifest.saved_ns, ended_ns, None, size, last.files, last.born_ns, step)
         )
+    elif manifest.saved_ns >= last.began_ns and last.busy_ns is not None:
+        busy_ns = last.busy_ns + ended_ns - last.ended_ns
+        run.add_save(replace(last, ended_ns=ended_ns, busy_ns=busy_ns, size=size, files=len(files)))

@@ -2,6 +2,7 @@
 
 Invariants:
 - A figure that was not measured is None.
+- A best.pt between the saves adds to the totals, and to nothing else.
 - Lost time is training: it has neither the time of saves, nor any time in which no job ran.
 """
 
@@ -46,11 +47,13 @@ class FailureCosts(msgspec.Struct):
     """*lost_since_ns*: the start of the lost work. *reload_s*: until the next job had loaded a save.
 
     *lost_steps*: estimated from the pace of the job. *is_counted*: towards the rate of failures.
+    *is_exact*: if not, *at_ns* is the last sign of life or, with *is_late*, the time when the death was noticed.
     """
 
     at_ns: int
     cause: str
     is_exact: bool
+    is_late: bool
     is_counted: bool
     lost_since_ns: int
     lost_s: float
@@ -92,9 +95,17 @@ class RunCosts(msgspec.Struct):
 def costs_of(run: RunHistory, since_ns: int = 0, mtbf_s: float | None = None) -> RunCosts:
     """Returns the costs since a time. *mtbf_s* replaces the mean time between the failures that were seen."""
     run = replace(run, failures=[_before_restart(run, one) for one in run.failures])
-    run = replace(run, saves=_finished_saves(run))
+    extras = [save for save in run.saves if save.is_extra]
+    if usual := [save for save in run.saves if not save.is_extra]:
+        run = replace(run, saves=usual)
+    else:
+        extras = []
+    broken = _broken_saves(run)
+    run = replace(run, saves=[save for save in run.saves if save not in broken])
     ends = [
-        (one, _failure_costs(run, one, since_ns)) for one in run.failures if one.at_ns >= since_ns
+        (one, _failure_costs(run, one, broken, since_ns))
+        for one in run.failures
+        if one.at_ns >= since_ns
     ]
     failures = [cost for end, cost in ends if cost.is_counted or not end.is_doubtful]
     alive = run.after(since_ns).alive
@@ -103,10 +114,12 @@ def costs_of(run: RunHistory, since_ns: int = 0, mtbf_s: float | None = None) ->
     recent = replace(run, saves=run.saves[-RECENT_SAVES:])
     # the keeper needs a pause, or the next save, to know that a first save is complete
     timed = saves[1:] if len(saves) == len(run.saves) > 1 else saves
-    total_s = sum(save.busy_ns or 0 for save in saves) / 1e9
+    events = saves + [_part_after(save, since_ns) for save in extras if save.ended_ns >= since_ns]
+    events.sort(key=lambda save: save.began_ns)
+    total_s = sum(save.busy_ns or 0 for save in events) / 1e9
     costs = SaveCosts(
-        count=sum(save.count for save in saves),
-        total_bytes=sum(save.size for save in saves),
+        count=sum(save.count for save in events),
+        total_bytes=sum(save.size for save in events),
         total_s=total_s,
         share=min(1.0, total_s / running_s) if running_s else 0.0,
         size_bytes=_spread((save.size / save.count for save in saves), unit=1),
@@ -118,7 +131,7 @@ def costs_of(run: RunHistory, since_ns: int = 0, mtbf_s: float | None = None) ->
     counted = sum(failure.is_counted for failure in failures)
     seen_s = running_s / counted if counted >= MIN_FAILURES else None
     advice = _advise(recent, costs, mtbf_s or seen_s, is_given=mtbf_s is not None)
-    return RunCosts(running_s, run.is_running, costs, failures, advice, alive, saves)
+    return RunCosts(running_s, run.is_running, costs, failures, advice, alive, events)
 
 
 # saves
@@ -147,23 +160,23 @@ def _part_after(save: SaveEvent, since_ns: int) -> SaveEvent:
     return replace(save, began_ns=since_ns, count=count, size=size, busy_ns=busy_ns)
 
 
-def _finished_saves(run: RunHistory) -> list[SaveEvent]:
-    """Drops the last save of a dead job if it is smaller than those before, and the death is the likely reason."""
-    loaded = {run.save_at(load.saved_ns) for load in run.loads}
+def _broken_saves(run: RunHistory) -> set[SaveEvent]:
+    """Returns the last save of each dead job if it is smaller than those before, probably through the death."""
     broken = set()
     for failure in run.failures:
         at = run.position(failure.active_ns) - 1
         before = [run.saves[one] for one in range(at) if one not in broken][-2:]
-        if not before or at in loaded or not _is_smaller(last := run.saves[at], before):
+        if not before or not _is_smaller(last := run.saves[at], before):
             continue
         # a job that has trained on had finished its last.pt, and only had no new best.pt
         limit_s = EXIT_S
         if not failure.is_of_node:
             limit_s = min(limit_s, (last.ended_ns - before[-1].ended_ns) / 2e9)
         has_died_in_it = not failure.is_doubtful and (failure.at_ns - last.ended_ns) / 1e9 < limit_s
-        if has_died_in_it or _load_after(run, failure):
+        load = _load_after(run, failure)
+        if load.saved_ns < last.began_ns if load else has_died_in_it:
             broken.add(at)
-    return [save for at, save in enumerate(run.saves) if at not in broken]
+    return {run.saves[at] for at in broken}
 
 
 def _is_smaller(save: SaveEvent, others: list[SaveEvent]) -> bool:
@@ -229,7 +242,9 @@ def _training_s(run: RunHistory, since_ns: int, until_ns: int) -> float:
     return max(0, alive_ns - sum(save.busy_ns or 0 for save in saves)) / 1e9
 
 
-def _failure_costs(run: RunHistory, failure: FailureEvent, report_since_ns: int) -> FailureCosts:
+def _failure_costs(
+    run: RunHistory, failure: FailureEvent, broken: Iterable[SaveEvent], report_since_ns: int
+) -> FailureCosts:
     load, at_ns, cause = _load_after(run, failure), failure.at_ns, failure.cause
     before = run.saves[: run.position(at_ns)]
     recent = replace(run, saves=before[-RECENT_SAVES:])
@@ -250,14 +265,19 @@ def _failure_costs(run: RunHistory, failure: FailureEvent, report_since_ns: int)
         cause += f"; node {failure.dead_node} died at about that time"
     since_ns = max(since_ns, report_since_ns)
     lost_s, pace = _training_s(run, since_ns, at_ns), _steps_per_s(recent) or _steps_per_s(run)
+    steps_s = lost_s
+    for save in broken:
+        if since_ns < save.began_ns < at_ns and (lengths := _lengths(recent.saves)):
+            steps_s = max(0, steps_s - min(lengths.median, (at_ns - save.began_ns) / 1e9))
     return FailureCosts(
         at_ns=at_ns,
         cause=cause,
-        is_exact=failure.is_exact,
+        is_exact=failure.is_exact and not failure.is_of_node,
+        is_late=failure.is_exact and failure.is_of_node,
         is_counted=is_counted,
         lost_since_ns=since_ns,
         lost_s=lost_s,
-        lost_steps=None if pace is None else round(lost_s * pace),
+        lost_steps=None if pace is None else round(steps_s * pace),
         resumed_step=None if load is None else load.step,
         reload_s=None if load is None else max(0, load.ended_ns - at_ns) / 1e9,
     )

@@ -43,6 +43,7 @@ class SaveEvent(msgspec.Struct, frozen=True, array_like=True):
     replicated_ns: _Natural = 0
     durable_ns: _Natural = 0
     count: Annotated[int, msgspec.Meta(ge=1)] = 1
+    is_extra: bool = False  # only a best.pt, which comes at times of its own
 
     def is_same(self, other: SaveEvent) -> bool:
         """Returns whether two events are about one save. Background saves of different steps can overlap."""
@@ -252,6 +253,7 @@ def _sum(first: SaveEvent, second: SaveEvent) -> SaveEvent:
         second.files,
         first.born_ns,
         count=first.count + second.count,
+        is_extra=first.is_extra and second.is_extra,
     )
 
 

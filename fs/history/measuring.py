@@ -13,7 +13,7 @@ from fs.checkpoints.bursts import Burst, saves_of
 from fs.checkpoints.records import replace
 from fs.checkpoints.writes import SECOND_NS, GroupOf, Kind, Write, Writer, WriterId
 from fs.history.events import RunHistory, SaveEvent, union
-from fs.history.places import step_of
+from fs.history.places import is_best_copy, step_of
 
 MAX_WINDOW = 100_000
 PAUSE_NS = 10 * SECOND_NS  # a longer one between two files of a save is other work
@@ -101,4 +101,5 @@ def _event_of(burst: Burst, born_ns: dict[WriterId, int], group_of: GroupOf) -> 
         files=len(files),
         born_ns=min(born_ns[write.writer] for write in burst.large),
         step=next((step for step in steps if step is not None), None),
+        is_extra=all(is_best_copy(write.key, group_of) for write in burst.large),
     )

@@ -280,6 +280,8 @@ class Observer:
             if parent is None or (saves := run.count_saves(began_ns - 1, ended_ns)) < 2:
                 continue
             run.add_alive((began_ns, ended_ns))
+            for loaded, load in self._loads_of(parent):
+                loaded.add_load(load)
             # a login shell ends long after the loop that it has run
             due_ns = ended_ns + 2 * (ended_ns - began_ns) // (saves - 1)
             if 0 < parent.ended_ns < due_ns:

@@ -6,7 +6,7 @@ import re
 from collections import defaultdict
 from collections.abc import Container, Iterator, Sequence
 
-from fs.checkpoints.names import is_rank_directory, is_staged, recognise
+from fs.checkpoints.names import is_best, is_rank_directory, is_staged, recognise
 from fs.checkpoints.writes import GroupOf, Kind, Write
 from fs.history.events import RunHistory
 
@@ -47,6 +47,12 @@ def step_of(key: str, group_of: GroupOf) -> int | None:
         return int(named[1])
     is_step = group.last.isdecimal() and not _EPOCH_OR_TIME.search(group.label)
     return int(group.last) if is_step else None
+
+
+def is_best_copy(key: str, group_of: GroupOf) -> bool:
+    """Returns True for run/best.pt, run/best_step_5/a.pt and run/best/a.pt, but not for best_lr/step_5.pt."""
+    group, names = group_of(key), key.split("/")
+    return is_best(group.label) if group else any(map(is_best, names[-2:]))
 
 
 def runs_at(runs: Sequence[RunHistory], top: str) -> list[RunHistory]:

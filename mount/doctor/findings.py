@@ -119,7 +119,7 @@ def judge_privileges(
         return [warn(name, found, f"`ckptfs mount` needs {other}")]
     if uid == 0:
         return [ok(name, "root, with CAP_SYS_ADMIN")]
-    found = f"uid {uid} can mount, but only in the slower plain lane"
+    found = f"a mount of uid {uid} gets only the slower plain lane"
     advice = "mount as root for passthrough and a tmpfs of its own instead of /dev/shm"
     findings = [warn(name, found, advice)]
     if refusal is not None:

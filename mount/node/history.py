@@ -236,8 +236,8 @@ class Historian:
                 if not term.is_read or data == term.written or not self._book.is_open:
                     return
                 try:
-                    await self._send(data)
-                    term.written, term.written_ns, self.problem = data, now_ns, ""
+                    if await self._send(data):
+                        term.written, term.written_ns, self.problem = data, now_ns, ""
                 except CkptfsError as error:
                     self.problem = f"cannot store the history: {error}"
 
@@ -249,18 +249,18 @@ class Historian:
         (kvs,) = (await self._cluster.access.etcd.txn(Txn().get(ETCD_KEY))).found
         return MountHistory(run for kv in kvs for run in archive.decode_runs(kv.value or b""))
 
-    async def _send(self, data: bytes) -> None:
+    async def _send(self, data: bytes) -> bool:
+        """Returns False if another node may be elected now. Raises CkptfsError."""
         if self._uploads is None:
             assert self._cluster is not None
             txn = Txn().put(ETCD_KEY, data)
             txn.require_lease(node_key(self._cluster.node), self._cluster.names.membership.lease)
-            if (await self._cluster.access.etcd.txn(txn)).succeeded:
-                return
-        elif self._uploads.transfer.may_commit():
-            store = self._uploads.transfer.store
-            await run_in_thread(archive.write_history, store, data, abandon_on_cancel=True)
-            return
-        raise CkptfsError("another node may be elected now")
+            return (await self._cluster.access.etcd.txn(txn)).succeeded
+        if not self._uploads.transfer.may_commit():
+            return False
+        store = self._uploads.transfer.store
+        await run_in_thread(archive.write_history, store, data, abandon_on_cancel=True)
+        return True
 
 
 @contextlib.contextmanager

@@ -28,7 +28,7 @@ def last_line(mount: RunDir, settings: Settings, began_ns: int) -> str:
     costs = costs_of(max(runs, key=lambda run: run.count_saves(began_ns)))
     line = f"so far, {words.saves_text(costs)}; {words.failures_text(costs)}"
     if costs.advice is not None and (costs.advice.gain or 0) >= words.SMALL_GAIN:
-        line += f"; best: save every {words.seconds_text(costs.advice.interval_s)}"
+        line += f"; at this rate, save about every {words.seconds_text(costs.advice.interval_s)}"
     if directory := settings.store_directory:
         line += f" (see `ckptfs report {shlex.quote(str(directory))}`)"
     elif settings.durable:

@@ -71,7 +71,8 @@ def _run_lines(run: ReportedRun) -> Iterator[str]:
         yield from _paragraph(words.BACKGROUND)
     yield from ("", "Failures")
     share = words.share_text(words.lost_share(costs))
-    summary = f"{words.failures_text(costs)} of training, {share} of the run's time."
+    summary = f"{words.failures_text(costs)} of training"
+    summary += "." if words.UNKNOWN in summary else f", {share} of the run's time."
     yield from _paragraph(summary if costs.failures else "None.")
     if len(costs.failures) > LISTED_FAILURES:
         yield f"  These are the last {LISTED_FAILURES}; --json and --html have all."

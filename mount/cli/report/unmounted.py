@@ -7,12 +7,14 @@ import os
 import time
 from pathlib import Path
 
-from fs.history.archive import read_history
+from fs.errors import CkptfsError
+from fs.history.archive import HISTORY_KEY, read_history
 from fs.history.places import account_of, runs_at
 from fs.storage.base import HIDDEN
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.object_metadata import key_part
 from mount.protocol.history import COUNT_S, INCOMPLETE, HistoryAnswer, Usage
+from mount.system.run_dir import user_name
 
 
 def store_above(path: Path) -> Path | None:
@@ -20,12 +22,17 @@ def store_above(path: Path) -> Path | None:
 
 
 def describe_store(store: Path, path: Path) -> HistoryAnswer:
-    """Returns the runs at or below a path in a store. Raises StoreError."""
+    """Returns the runs at or below a path in a store. Raises CkptfsError."""
 
     def key_of(directory: Path) -> str:
         names = directory.relative_to(store).parts
         return "".join(f"{key_part(os.fsencode(name))}/" for name in names)
 
+    if not os.access(history := store / HISTORY_KEY, os.R_OK) and os.path.exists(history):
+        raise CkptfsError(
+            f"{store}: its history names the runs of all users, so it is private; run this command "
+            f"on a mount of the store, or as {user_name(history.stat().st_uid)}"
+        )
     top, stored = key_of(path), read_history(DirectoryStore(str(store)))
     answer = HistoryAnswer(runs_at(list(stored.runs.values()), top), is_from_store=True)
     runs, deadline_s = {run.directory for run in answer.runs}, time.monotonic() + COUNT_S

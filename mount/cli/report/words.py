@@ -13,7 +13,9 @@ BACKGROUND = (
     "A save lasts from its first open to its last close. "
     "A background save may not stall training, and then costs less."
 )
+UNKNOWN = "an unknown amount"
 SMALL_GAIN = 0.001
+ROUGH_FAILURES = 10  # the rate of fewer can be wrong by half
 
 
 def seconds_text(seconds: float) -> str:
@@ -58,8 +60,15 @@ def saves_text(costs: RunCosts) -> str:
 def failures_text(costs: RunCosts) -> str:
     if not costs.failures:
         return "no failures"
-    bound = "" if all(failure.is_exact for failure in costs.failures) else "at least "
-    return f"{count_text(len(costs.failures), 'failure')} lost {bound}{seconds_text(costs.lost_s)}"
+    return f"{count_text(len(costs.failures), 'failure')} lost {_lost_text(costs.failures)}"
+
+
+def _lost_text(failures: list[FailureCosts]) -> str:
+    lost_s = sum(failure.lost_s for failure in failures)
+    bounds = {"up to " if one.is_late else "at least " for one in failures if not one.is_exact}
+    if bounds == {"at least "} and lost_s < 1:
+        return UNKNOWN
+    return ("about " if len(bounds) > 1 else "".join(bounds)) + seconds_text(lost_s)
 
 
 def total_text(report: CostReport) -> str:
@@ -92,16 +101,15 @@ def save_rows(costs: RunCosts) -> list[tuple[str, str, str]]:
 
 
 def loss_text(failure: FailureCosts) -> str:
-    steps = failure.lost_steps
-    text = ("" if failure.is_exact else "at least ") + seconds_text(failure.lost_s)
-    return f"{text} (about {count_text(steps, 'step')})" if steps else text
+    text, steps = _lost_text([failure]), failure.lost_steps
+    return f"{text} (about {count_text(steps, 'step')})" if steps and text != UNKNOWN else text
 
 
 def reload_text(failure: FailureCosts) -> str:
     if failure.reload_s is None:
         return "no load is recorded since"
     save = "a save" if failure.resumed_step is None else f"step {failure.resumed_step}"
-    bound = "after" if failure.is_exact else "within"
+    bound = "after" if failure.is_exact else "after at least" if failure.is_late else "within"
     return f"loaded {save} {bound} {seconds_text(failure.reload_s)}"
 
 
@@ -113,7 +121,8 @@ def advice_sentences(costs: RunCosts) -> list[str]:
     if advice is None:
         return [
             f"Too few failures for a rate: {counted} counted, {MIN_FAILURES} needed.",
-            "Give your cluster's mean time between failures, such as `--mtbf 8h`.",
+            "Give this job's mean time between failures, such as `--mtbf 8h`.",
+            "It is about that of one node, divided by the nodes of the job.",
         ]
     steps = f" ({count_text(advice.interval_steps, 'step')})" if advice.interval_steps else ""
     sentences = [f"Save after every {seconds_text(advice.interval_s)} of training{steps}."]
@@ -121,15 +130,17 @@ def advice_sentences(costs: RunCosts) -> list[str]:
         sentences.append(f"A save needs that long until it is {advice.limited_by}.")
     elif not (costs.saves.replicated_s or costs.saves.durable_s):
         sentences.append("No copy of a save was timed yet; wait at least as long as one takes.")
-    then = f"Saves and lost work would take {share_text(advice.waste)} of the time"
+    then = f"Saves and the expected losses would take {share_text(advice.waste)} of the time"
     if advice.gain is None or advice.waste_today is None:
         sentences.append(f"{then}.")
     elif advice.gain < SMALL_GAIN:
         sentences.append(f"{then}; today's interval is about as good.")
     else:
         today, gain = share_text(advice.waste_today), duration_text(advice.gain * 86_400)
-        sentences.append(f"{then}, not {today}: a gain of {gain} a day.")
+        sentences.append(f"{then}, not {today} as at today's interval: a gain of {gain} a day.")
     source = "from --mtbf" if advice.is_mtbf_given else f"the mean of the {counted} seen"
+    if not advice.is_mtbf_given and counted < ROUGH_FAILURES:
+        source += ", so only a rough figure"
     return [*sentences, f"This assumes a failure every {seconds_text(advice.mtbf_s)} ({source})."]
 
 

@@ -7,6 +7,7 @@ import pytest
 from fs.history import archive
 from fs.history.costs import costs_of
 from fs.history.joining import join_runs
+from fs.history.observer import Observer
 from fs.storage.base import StoreError
 from fs.types import Op
 from mount.protocol.errors import Denied, NoSuchFile
@@ -108,6 +109,7 @@ def test_an_interrupted_save_is_lost_work():
 
     costs = run(story, **ALONE)
     assert [save.step for save in costs.events] == [10, 20, 30, 40]
+    assert costs.failures[0].lost_steps == 10
     assert (costs.saves.length_s.max, costs.lost_s) == pytest.approx(
         (SAVE_S, TRAIN_S + SAVE_S), abs=0.3
     )
@@ -133,6 +135,7 @@ def test_a_dead_node_is_named_and_history_survives(victim, has_store):
     costs = run(story, has_store=has_store)
     (failure,) = costs.failures
     assert (failure.cause, costs.saves.count) == (f"node n0{victim} died", 5)
+    assert failure.is_late and not failure.is_exact
     assert (failure.lost_s, failure.reload_s) == pytest.approx((3, 3 * LEASE_S), abs=1)
     assert 0 < costs.saves.replicated_s.median < 3
     assert bool(costs.saves.durable_s) == has_store
@@ -156,6 +159,23 @@ def test_history_survives_the_loss_of_all_nodes(options):
     (failure,) = costs.failures
     assert (costs.saves.count, failure.resumed_step, failure.is_exact) == (9, 80, False)
     assert costs.running_s == pytest.approx(46, abs=2)
+
+
+def test_a_manifest_completes_a_half_measured_save():
+    async def story(cluster):
+        rank = Process(node := await cluster.add())
+        for step in (1, 2, 3):
+            await train(cluster, [rank], [step])
+            await cluster.sleep(0.8)
+            with mock.patch.object(Observer, "update", return_value=set()):
+                await rank.write(f"run/step_{step}0/optim.pt", bytes(SIZE))
+                await cluster.sleep(2)
+        node.power_off()
+        await node.reboot()
+        return (await costs_on(node))["run/"].saves
+
+    saves = run(story, **ALONE)
+    assert (saves.count, saves.total_bytes) == (3, 6 * SIZE)
 
 
 def test_neither_unmount_nor_evaluator_is_a_failure():

@@ -138,6 +138,21 @@ def test_a_save_without_a_new_best_is_no_broken_one():
     assert (costs.saves.count, losses(costs)) == (4, [3])
 
 
+def test_a_best_model_between_saves_changes_no_advice():
+    async def story(cluster):
+        rank = Process(cluster.nodes[0])
+        for step in (1, 2, 3, 4):
+            await train(cluster, [rank], [step])
+            for _ in range(2):
+                await cluster.sleep(3)
+                await rank.write("run/best.pt", bytes(SIZE))
+        await rank.kill()
+
+    costs = costs_after(story)
+    assert (round(costs.saves.length_s.median), round(costs.saves.interval_s)) == (SAVE_S, 10)
+    assert (losses(costs), costs.failures[0].lost_steps) == ([6], 6)
+
+
 def test_a_file_that_an_exception_has_closed_is_no_save():
     async def story(cluster):
         rank = Process(cluster.nodes[0])
