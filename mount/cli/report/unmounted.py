@@ -14,11 +14,21 @@ from fs.storage.base import HIDDEN
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.object_metadata import key_part
 from mount.protocol.history import COUNT_S, INCOMPLETE, HistoryAnswer, Usage
-from mount.system.run_dir import user_name
 
 
 def store_above(path: Path) -> Path | None:
     return next((one for one in (path, *path.parents) if os.path.isdir(one / HIDDEN)), None)
+
+
+def _require_readable(store: Path) -> None:
+    try:
+        with contextlib.suppress(FileNotFoundError):
+            os.close(os.open(store / HISTORY_KEY, os.O_RDONLY | os.O_NONBLOCK))
+    except PermissionError:
+        raise CkptfsError(
+            f"{store}: its history names the runs of all users, so it is private; "
+            "run this command on a mount of the store, or as the user who has mounted it"
+        ) from None
 
 
 def describe_store(store: Path, path: Path) -> HistoryAnswer:
@@ -28,11 +38,7 @@ def describe_store(store: Path, path: Path) -> HistoryAnswer:
         names = directory.relative_to(store).parts
         return "".join(f"{key_part(os.fsencode(name))}/" for name in names)
 
-    if not os.access(history := store / HISTORY_KEY, os.R_OK) and os.path.exists(history):
-        raise CkptfsError(
-            f"{store}: its history names the runs of all users, so it is private; run this command "
-            f"on a mount of the store, or as {user_name(history.stat().st_uid)}"
-        )
+    _require_readable(store)
     top, stored = key_of(path), read_history(DirectoryStore(str(store)))
     answer = HistoryAnswer(runs_at(list(stored.runs.values()), top), is_from_store=True)
     runs, deadline_s = {run.directory for run in answer.runs}, time.monotonic() + COUNT_S
