@@ -3,7 +3,7 @@
 Invariants:
 - A save is the files with the names of an earlier committed save, numbers ignored. So an export is none, nor is a file
   that the job always writes after its commit.
-- If the job saves again without a commit, the declaration does not describe it, and other evidence decides.
+- If the job goes on after a whole save without a commit, the declaration does not describe it, and is ignored.
 """
 
 from __future__ import annotations
@@ -101,6 +101,8 @@ def _with_uncommitted(saves: list[Burst], usual: set[str], commits: list[Commit]
     """Makes one save of all that follows the last commit under *usual* roles."""
     first = max((at for at, save in enumerate(saves) if save.is_committed), default=0)
     others = saves[:first]
+    weights = usual & saves[first].kind
+    has_retried = False
     pending: list[Write] = []
     for save in saves[first:]:
         commit_ns = max((one.at_ns for one in commits if one.covers(save)), default=0)
@@ -112,11 +114,14 @@ def _with_uncommitted(saves: list[Burst], usual: set[str], commits: list[Commit]
         )
         # The clock of another node can put rank_1.pt after the commit of rank_0.pt.
         begun = (after.kind - before.kind) & usual
+        written = {write.role for write in pending if write.kind is Kind.FILE}
         if not begun and (save.large or before.writes):
             others.append(save)
-        elif any(write.kind is Kind.FILE and write.role in begun for write in pending):
+        elif begun & written and (weights <= written or has_retried):
+            # The job no longer commits: step_4/ has all its weights, or step_6/ is the third attempt.
             return saves
         else:
+            has_retried |= bool(begun & written)
             pending += after.writes
             others += [before] if before.large else []
     if pending:

@@ -28,7 +28,16 @@ from fs.checkpoints.learning import is_named_like_data, is_named_like_state
 from fs.checkpoints.names import has_temporary, has_weights_suffix, is_result, is_staged, recognise
 from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.records import SMALL_BYTES, may_hold_weights
-from fs.checkpoints.writes import NODE_LOST, SECOND_NS, GroupOf, Kind, Write, WriterId, role_in_job
+from fs.checkpoints.writes import (
+    NODE_LOST,
+    SECOND_NS,
+    GroupOf,
+    Kind,
+    Write,
+    Writer,
+    WriterId,
+    role_in_job,
+)
 
 # a job that lives on for the longer of these has finished its save
 DUE_NS, DUE_SAVES = 5 * SECOND_NS, 3
@@ -62,6 +71,7 @@ class Facts(NamedTuple):
     unrecorded: files of the last save without an entry
     accepted_ns: when `ckptfs wait` has last succeeded for the run
     saved_keys: the fixed names that any job usually saves here
+    numbered_keys: the weights of the checkpoint before, if the series is numbered
     node_lost_ns: when a node was last lost that has written the run, but not this save
     commit: the setting of its rule
     """
@@ -73,6 +83,7 @@ class Facts(NamedTuple):
     group_of: GroupOf = recognise
     accepted_ns: int = 0
     saved_keys: Collection[str] = ()
+    numbered_keys: Collection[str] = ()
     node_lost_ns: int = 0
     commit: str = ""
 
@@ -82,7 +93,6 @@ class ComparedSave:
 
     def __init__(self, job: WritingJob, save: Burst, facts: Facts) -> None:
         self.job, self.save, self.facts = job, save, facts
-        self.first_end = job.first_end
         self.sizes = {**facts.unrecorded, **_sizes_of(save)}
         self._loaded_roles = set(map(role_in_job, job.loaded))
         self._read_roles = set(map(role_in_job, job.resumed_from))
@@ -99,6 +109,10 @@ class ComparedSave:
             if later.kind.isdisjoint(save.kind):
                 # An export has come between step_5/ and its `latest`.
                 self.sizes |= {key: one.size for key, one in later.files.items() if is_tracker(key)}
+        self._due_ns = max([DUE_NS, *(DUE_SAVES * one.length_ns for one in self.precedents)])
+        self._savers = {write.writer for write in save.files.values()}
+        self._ranks = [writer for writer in job.writers if not self._has_left(writer)]
+        self.first_end = job._replace(writers=self._ranks or job.writers).first_end
         self.present = _by_role(self.sizes)
         self.known_roles = {file.role for other in earlier for file in other.files.values()}
         self.known_roles |= {*self.usual, *self._loaded_roles, *map(role_in_job, facts.saved_keys)}
@@ -271,15 +285,14 @@ class ComparedSave:
     @functools.cached_property
     def has_ended_in_time(self) -> bool:
         """Whether the first end came inside the usual time of a save. Work on a temporary file counts."""
-        limit_ns = max([DUE_NS, *(DUE_SAVES * one.length_ns for one in self.precedents)])
         is_unfinished = is_staged if any(map(has_temporary, self.save.files)) else has_temporary
         busy_ns = self.save.ended_ns
         for writer in self.job.writers:
             for write in writer.writes:
-                is_near = write.began_ns <= self.save.ended_ns + limit_ns
+                is_near = write.began_ns <= self.save.ended_ns + self._due_ns
                 if is_near and write.size > SMALL_BYTES and is_unfinished(write.key):
                     busy_ns = max(busy_ns, write.ended_ns)
-        return self.first_end.ended_ns <= busy_ns + limit_ns
+        return self.first_end.ended_ns <= busy_ns + self._due_ns
 
     @property
     def is_accepted(self) -> bool:
@@ -315,7 +328,22 @@ class ComparedSave:
         role = role_in_job(key)
         if role not in self.present or not self.is_large(key):
             return False
-        return len(self.job.writers) > 1 if self._own else self._has_lost_rank
+        return self._needs_more_ranks and (len(self._ranks) > 1 or not self._own)
+
+    def _has_left(self, writer: Writer) -> bool:
+        """Returns whether a process had ended long before this save, so that the job has gone on without it."""
+        # The record has only the earliest time at which a node may have died.
+        ended_ns = self.facts.node_lost_ns if writer.status == NODE_LOST else writer.ended_ns
+        return writer.id not in self._savers and 0 < ended_ns < self.save.began_ns - self._due_ns
+
+    @property
+    def _needs_more_ranks(self) -> bool:
+        """Whether the job may have more ranks than have written this save."""
+        if not self._own:
+            return self._has_lost_rank
+        earlier = {file.writer for file in self._own[-1].files.values()}
+        staying = earlier & {writer.id for writer in self._ranks}
+        return staying == earlier or not staying <= self._savers
 
     @functools.cached_property
     def _has_lost_rank(self) -> bool:
@@ -341,13 +369,15 @@ class ComparedSave:
     @functools.cached_property
     def missing(self) -> list[str]:
         """One file of the precedent for each usual role of which the save has less, the weights first."""
-        ranks = None
-        if not (self._own or self._has_lost_rank):
-            ranks = len({file.writer for file in self.save.files.values()})
+        ranks = None if self._needs_more_ranks else len(self._savers)
         earlier = [shape_of(_by_role(precedent.sizes)) for precedent in self.precedents]
         keys = []
-        for role in missing_roles(shape_of(self.present), earlier, ranks=ranks):
-            key = max(self.usual[role].keys() - self.sizes.keys())
+        has_idle_rank = not self._own and self._has_lost_rank and len(self._savers) > 1
+        shape = shape_of(self.present)
+        for role in missing_roles(
+            shape, earlier, ranks=ranks, has_idle_rank=has_idle_rank and not self._has_last_file
+        ):
+            key = max(self.usual[role].keys() - self.sizes.keys() or self.usual[role])
             is_by_product = self.job.is_best(key) or self.is_output(key)
             has_all_ranks = role in self.present and ranks is not None and self._has_last_file
             if is_by_product or has_all_ranks:
@@ -407,13 +437,14 @@ class ComparedSave:
         begun_ns = [file.ended_ns for file in self._own[-1].large if file.role in self.present]
         later_ns = [file.began_ns for file in files.values() if file.role not in self.present]
         pause_ns = min(later_ns) - max(begun_ns, default=min(later_ns))
-        if is_named_like_data(posixpath.basename(key)):
-            return pause_ns > SECOND_NS
         # Without step_5/b.pt a job fails loudly. With an old b.pt it would load a mixture.
         return pause_ns > DUE_NS and files[key].replaced_ns is None
 
     def next_name(self, key: str) -> str:
         """Returns the name that a file of the precedent would have in this save."""
+        role = role_in_job(key)
+        if len(self.present.get(role, ())) > len(self.usual.get(role, ())):
+            return f"all files like {max(self.present[role])}"
         old = self.facts.group_of(key)
         for file in self.save.large:
             new = self.facts.group_of(file.key)

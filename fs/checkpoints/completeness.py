@@ -127,6 +127,8 @@ def shortfall(
         new, olds = own[role].values(), [roles[role].values() for roles in earlier]
         if is_confirmed or any(covers(new, old) for old in olds):
             continue
+        if role in missing and len(new) > len(files):
+            return f"its files like {min(files)} hold fewer bytes than those that {others}"
         if role in missing:
             return (
                 f"it has only {len(new)} of the {len(files)} files like {min(files)} that {others}"

@@ -19,7 +19,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from fs.checkpoints.bursts import MIN_PAUSE_NS, Burst, saves_of
+from fs.checkpoints.bursts import MIN_PAUSE_NS, Burst, saves_of, under_final_names
 from fs.checkpoints.names import is_best, jobs_in, without_ranks
 from fs.checkpoints.records import replace
 from fs.checkpoints.writes import (
@@ -74,6 +74,13 @@ class WritingJob(NamedTuple):
         """The weights that it has read before its first save. `loaded` also has those of its old saves."""
         return {read.key for writer in self.writers for read in writer.reads}
 
+    @property
+    def last_weights(self) -> list[Write]:
+        """The weights that it has begun in or after its last save, also those that are in no save."""
+        since_ns = self.saves[-1].began_ns if self.saves else 0
+        writes = under_final_names({write for one in self.writers for write in one.writes})
+        return [write for write in writes if write.is_data and write.began_ns >= since_ns]
+
     def is_best(self, key: str) -> bool:
         """Returns whether a file is a copy of the best save. A whole run may be named best_lr/ too."""
         directory = posixpath.dirname(key)
@@ -105,8 +112,8 @@ def job_of(
         parent = writers.get(child.parent) if child.parent else None
         if parent is not None and _is_helper(child, parent, group_of):
             helpers[parent.id].append(child)
-    for children in helpers.values():
-        if _is_pool(children, group_of):
+    for parent_id, children in helpers.items():
+        if _is_pool(children, group_of) or _is_launcher(writers[parent_id], children):
             children.clear()
     families = {one.id: _with_helpers(one, helpers.get(one.id, [])) for one in writers.values()}
     keys = {write.key for writer in writers.values() for write in writer.writes}
@@ -148,6 +155,12 @@ def _is_pool(children: list[Writer], group_of: GroupOf) -> bool:
         and _share_a_counter(one, other)
         for one, other in pairs
     )
+
+
+def _is_launcher(parent: Writer, children: list[Writer]) -> bool:
+    """Returns whether several children have resumed and died, as ranks do. A script runs one command at a time."""
+    resumed = [child for child in children if child.loaded and child.has_died]
+    return len(resumed) > 1 and not any(write.is_data for write in parent.writes)
 
 
 def _is_writing(writer: Writer) -> bool:

@@ -39,6 +39,7 @@ class Decision(NamedTuple):
     is_loss: that file has no copy
     is_doubt: the save stays, but may be incomplete
     is_complete: the save stays, and no file of it will follow
+    is_new_name: the torn file is unlike those of earlier saves
     """
 
     job: WritingJob
@@ -50,6 +51,7 @@ class Decision(NamedTuple):
     is_loss: bool = False
     is_doubt: bool = False
     is_complete: bool = False
+    is_new_name: bool = False
 
 
 def decide(job: WritingJob, facts: Facts) -> Decision:
@@ -68,7 +70,7 @@ def decide(job: WritingJob, facts: Facts) -> Decision:
             # A thread still wrote step_4/, and step_5/ is not complete either.
             other = _decide(case)
             decision = other if other.writes else decision
-    return decision
+    return decision if decision.writes else _by_torn_new_name(last) or decision
 
 
 def running_saves(job: WritingJob) -> list[Burst]:
@@ -115,6 +117,37 @@ def _by_certain_evidence(case: ComparedSave) -> Decision | None:
         reason = f"no copy of {lost[0].key} is left, and the job has no earlier save like it"
         return _keep(case, Evidence.CERTAIN, reason)
     return None
+
+
+def _by_torn_new_name(case: ComparedSave) -> Decision | None:
+    """Undoes step_4_interrupted.pt, which the job would prefer to step_3.pt. The save before it stays."""
+    job, facts = case.job, case.facts
+    for file in () if case.is_evaluation else job.last_weights:
+        checkpoint, text = case.checkpoints_of([file.key]), _how_torn(case, file)
+        # Rows that the job has flushed to tokens.bin are finished work, although that file is open.
+        is_torn = text and (checkpoint or case.verdict_of(file).is_proof)
+        if not is_torn or file.role in case.known_roles or file.replaced_ns is not None:
+            continue
+        writes = [file]
+        if is_next := file.role in map(role_in_job, facts.numbered_keys):
+            # A job that has loaded nothing continues the series of another one with step_4/.
+            writes += [
+                one for one in case.save.writes if checkpoint & case.checkpoints_of([one.key])
+            ]
+        torn = Burst(list(dict.fromkeys(writes)), {*case.save.large_roles, file.role})
+        rest = Burst([one for one in case.save.writes if one not in writes], torn.large_roles)
+        saves = [*job.saves[:-1], *([rest] if rest.writes else []), torn]
+        if is_next or any(save.large for save in job.saves[:-1]) or _has_loaded_beside(job, file):
+            reason = f"{case.first_end.describe_end()} {text}"
+            job = job._replace(saves=saves)
+            return Decision(
+                job, torn, Evidence.CERTAIN, reason, torn.writes, file.key, is_new_name=True
+            )
+    return None
+
+
+def _has_loaded_beside(job: WritingJob, file: Write) -> bool:
+    return posixpath.dirname(file.key) in map(posixpath.dirname, job.loaded)
 
 
 def _how_torn(case: ComparedSave, file: Write) -> str:
@@ -166,7 +199,7 @@ def _by_declaration(case: ComparedSave) -> Decision | None:
         return None
     if case.save.is_committed is False:
         return _without_end(case, f"before it had written {case.facts.commit}")
-    if case.is_accepted or case.exports:
+    if case.is_accepted:
         return None
     if case.marker and not case.lacks(case.marker):
         # Two ranks have written step_5/ and `latest`, although step_4/ has four files.

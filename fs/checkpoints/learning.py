@@ -14,6 +14,7 @@ Invariants:
 
 from __future__ import annotations
 
+import functools
 import itertools
 import posixpath
 import re
@@ -23,15 +24,18 @@ from typing import TypeVar
 
 from fs.checkpoints.completeness import role_of
 from fs.checkpoints.names import (
+    NAMES_CACHED,
     Group,
     Lessons,
     is_best,
     is_log,
+    is_rank_directory,
     is_staged,
     readings,
     recognise,
     series_of_stems,
     stems_of,
+    without_ranks,
 )
 from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.records import SavedFile
@@ -55,6 +59,7 @@ _DATA = re.compile(
     r"|cache|sample|example|image|img|frame|clip|token|label|target|id|input|output|out|result|pred|prediction"
     r"|logit|score|feat|feature|emb|embed|embedding|latent|act|activation|grad|gradient|rollout|traj|x|y)(?:e?s)?"
 )
+_PART = re.compile(r"(?:stage)?[-_\d#]*|encoder|decoder|teacher|student|gen|disc|g|d")
 _RUNS = re.compile(r"runs|multirun|sweeps?|seeds|folds|trials|jobs|experiments")
 _MODEL = re.compile(r".*\.(?:pth?|pth?\.tar|ckpt|safetensors|keras|h5|hdf5|msgpack|nemo|pdparams)")
 # looked up by name, because a directory of data is too large to list
@@ -290,12 +295,14 @@ def is_named_like_state(key: str) -> bool:
     return is_tracker(name) or (_says_state(name) and not _says_data(name))
 
 
+@functools.lru_cache(4 * NAMES_CACHED)
 def without_part(directory: str) -> str:
-    """Returns the directory of a whole save: run for run/actor, run/stage1 and run/0, but not for run/lr_1."""
+    """Returns the directory of a whole save: run for run/actor, run/rank1 and run/0, but not for run/lr_1."""
     above, _, name = directory.rpartition("/")
-    word = name.rstrip("0123456789#_-").lower()
-    is_part = word in ("", "stage") or (_STATE.fullmatch(word) and word == name.lower())
-    return above if is_part and above else directory
+    if above and is_rank_directory(name.replace("#", "0")):
+        return without_part(above)
+    is_part = _PART.fullmatch(name.lower()) or _STATE.fullmatch(name.lower())
+    return without_ranks(above if is_part and above else directory)
 
 
 def _says_state(name: str) -> bool:

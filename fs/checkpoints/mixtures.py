@@ -14,7 +14,7 @@ from fs.checkpoints.learning import without_part
 from fs.checkpoints.names import jobs_in
 from fs.checkpoints.writes import SECOND_NS, GroupOf, Write, Writer
 
-PARTNER_NS = 12 * SECOND_NS  # a process that outlives a death for longer is another job
+PARTNER_NS = 12 * SECOND_NS
 LAG_SHARE = 0.25  # of the time between two saves; a slow rank can be this late
 
 
@@ -74,7 +74,9 @@ def _with_partner(
 ) -> Decision:
     job, theirs = decision.job, pairs[decision.save]
     if not partner.ended_ns:
-        if now_ns > job.first_end.ended_ns + PARTNER_NS:
+        directory = posixpath.basename(posixpath.dirname(theirs.large[0].key))
+        if directory.isdigit() and now_ns > job.first_end.ended_ns + PARTNER_NS:
+            # 0/ and 1/ may be the runs of a sweep. The writer of actor/ may hang for long without its critic.
             return decision
         job = job._replace(awaited=[*job.awaited, partner])
     large_roles = {*decision.save.large_roles, *theirs.large_roles}

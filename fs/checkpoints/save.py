@@ -20,7 +20,7 @@ class SaveListing:
     """The names that one checkpoint has now. *entries*: its files and directories beside the other checkpoints.
 
     *temporary*: the files below these that have a temporary name, and are not among *files*. *evaluations*: the keys
-    that readers of the checkpoint have written.
+    that readers of the checkpoint have written. *replaced_ns*: the mtime of the version before each fixed name.
     """
 
     numbers: tuple[int, ...] = ()
@@ -31,6 +31,7 @@ class SaveListing:
     pointers: list[SavedFile] = field(default_factory=list)
     writing: list[OpenWriter] = field(default_factory=list)
     evaluations: set[str] = field(default_factory=set)
+    replaced_ns: dict[str, int] = field(default_factory=dict)
 
     def has_replaced(self, directories: Iterable[SavedFile]) -> bool:
         """Returns whether one of these directories was removed, and made again."""

@@ -22,7 +22,7 @@ from fs.checkpoints.flaws import examine_save
 from fs.checkpoints.habit import learn_habit, small_names
 from fs.checkpoints.judge import FileVerdict
 from fs.checkpoints.lacks import Shape, missing_roles
-from fs.checkpoints.records import MAX_FILES, Habit, SavedFile, VersionId, WholeSave
+from fs.checkpoints.records import MAX_FILES, Habit, SavedFile, VersionId, WholeSave, replace
 from fs.checkpoints.save import SAME_WRITE_NS, Save, SaveListing
 
 PATIENCE_NS = 600 * 10**9
@@ -169,10 +169,13 @@ class SaveHistory:
             if is_same and file.key in save.written:
                 save.written[file.key] = file
             elif not is_same and self._counts(file):
+                replaced_ns = listing.replaced_ns.get(file.key, 0)
+                if replaced_ns > (before.mtime_ns if before else 0):
+                    _add_unseen(save, file, replaced_ns)
                 save = self._add(save, file, now_ns - seen_ns, now_ns)
                 has_grown = True
             elif not is_same:
-                save.rewrites[file.key] += bool(file.size and not writing)
+                save.rewrites[file.key] += bool(file.size and save.written and not writing)
                 save.is_learned = False
         if save.written.keys() & (save.listing.files.keys() - listing.files.keys()):
             save.changed_ns = now_ns
@@ -462,6 +465,17 @@ class SaveHistory:
             return []
         unfinished = [save for save in saves[1:] if self.current.get(save.label) is save]
         return unfinished or (saves[:1] if self._is_last_deleted else [])
+
+
+def _add_unseen(save: Save, file: SavedFile, replaced_ns: int) -> None:
+    """Adds the version that *file* has replaced between two listings, if that is nearer in time to a save.
+
+    Otherwise a busy keeper would take optim.pt of step 4 and model.pt of step 5 for one save.
+    """
+    if not save.written or file.key in save.written:
+        return
+    if file.mtime_ns - save.last_ns > max(MIN_BREAK_NS, save.first_ns - replaced_ns):
+        save.written[file.key] = replace(file, version=0, mtime_ns=replaced_ns)
 
 
 def _repeats(save: Save, previous: Save) -> bool:

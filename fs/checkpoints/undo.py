@@ -16,10 +16,10 @@ from typing import NamedTuple
 from fs.checkpoints.bursts import Burst
 from fs.checkpoints.jobs import WritingJob
 from fs.checkpoints.last_save import Decision
-from fs.checkpoints.names import has_temporary, is_log
+from fs.checkpoints.names import has_temporary, is_log, is_result
 from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.records import Restoration, SavedFile, WholeSave, replace
-from fs.checkpoints.writes import GroupOf, Kind, Write, role_in_job
+from fs.checkpoints.writes import SECOND_NS, GroupOf, Kind, Write, role_in_job
 from fs.types import NO_INODE
 
 
@@ -39,6 +39,7 @@ class Scene(NamedTuple):
 
     *own*: the checkpoints of the series that makes the plan, the newest first. *others*: those of other series.
     *unrecorded*: files of the last save without an entry. *last_write*: the newest entry of any process for a file.
+    *unproven*: kept versions of saves that have not counted as complete.
     """
 
     now: Mapping[str, SavedFile]
@@ -49,6 +50,7 @@ class Scene(NamedTuple):
     is_lost: Callable[[SavedFile], bool]
     last_write: Callable[[SavedFile], Write | None]
     group_of: GroupOf
+    unproven: Sequence[SavedFile] = ()
 
 
 class _Base(NamedTuple):
@@ -92,6 +94,8 @@ def _plan(decision: Decision, scene: Scene) -> Restoration | UndoRefusal:
     if all(job.is_best(write.key) for write in writes):
         # An older best.pt must not take last.pt back.
         earlier = []
+    if decision.is_new_name:
+        earlier = [save for save in job.saves[:-1] if save.large][-1:]
     obstacles = []
     for base in _bases(earlier, decision, scene):
         skipped = earlier
@@ -171,7 +175,8 @@ class _Undo:
         self._roles = {write.role for save in job.saves for write in save.writes}
         self._roles |= set(map(role_in_job, job.loaded))
         self._versions: dict[str, list[SavedFile]] = {}
-        for file in (file for kept in (*scene.own, *scene.others) for file in kept.files()):
+        files = (file for kept in (*scene.own, *scene.others) for file in kept.files())
+        for file in (*files, *scene.unproven):
             self._versions.setdefault(file.key, []).append(file)
         self._removals = {
             write.source or write.key: write
@@ -206,7 +211,37 @@ class _Undo:
         is_previous &= not any(now.is_data and self._scene.is_lost(now) for now in others if now)
         for key in sorted(self._needed.keys() - self._restored.keys()):
             self._complete(key, is_previous=is_previous)
+        self._restored |= {file.key: file for file in self._step_files()}
         return self._restoration()
+
+    def _step_files(self) -> Iterator[SavedFile]:
+        """Yields the old version of each state.json that a process without weights writes with each save."""
+        save, scene = self._decision.save, self._scene
+        kept = (one.checkpoint for one in (*scene.own, *scene.others))
+        trainers = {one.id for one in self._job.neighbours if any(w.is_data for w in one.writes)}
+        for checkpoint in kept:
+            if checkpoint.label or not self._returns(checkpoint):
+                continue
+            margin_ns = max(SECOND_NS, checkpoint.habit.length_ns)
+            usual = set(checkpoint.habit.names) - self._restored.keys() - save.files.keys()
+            for old in checkpoint.files:
+                now = scene.now.get(old.key)
+                if now is None or old.is_data or old.key not in usual or is_result(old.key):
+                    continue
+                last = scene.last_write(now)
+                is_near = save.began_ns - margin_ns <= now.mtime_ns <= save.ended_ns + margin_ns
+                if is_near and not (last and last.writer in trainers):
+                    yield old
+
+    def _returns(self, checkpoint: WholeSave) -> bool:
+        """Returns whether the plan restores weights of a checkpoint, and leaves no newer version of the others."""
+        weights = [
+            one for one in checkpoint.files if one.is_data and one.key not in checkpoint.carried
+        ]
+        others = [file for file in weights if self._restored.get(file.key) != file]
+        return len(others) < len(weights) and all(
+            self._scene.now.get(file.key, file).mtime_ns == file.mtime_ns for file in others
+        )
 
     def _find_needed(self) -> dict[str, SavedFile | None]:
         """Returns the version of each file of the base; None if it has no copy."""
@@ -233,7 +268,9 @@ class _Undo:
         elif save is None:
             roles = {write.role for write in self._writes}
             keys = self._job.loaded - {write.key for write in self._writes}
-            needed = {key: self._scene.now.get(key) for key in keys if role_in_job(key) in roles}
+            if not self._decision.is_new_name:
+                keys = {key for key in keys if role_in_job(key) in roles}
+            needed = {key: self._scene.now.get(key) for key in keys}
         for key, write in save.files.items() if save else ():
             if key not in needed:
                 now = self._scene.now.get(key)

@@ -16,6 +16,7 @@ from fs.checkpoints.records import SavedFile
 from fs.checkpoints.save import Save
 from fs.checkpoints.writes import role_in_job
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
+from fs.keeper.listing import is_pointer
 from fs.keeper.site import Names
 from fs.metadata.paths import paths_above
 from fs.policy.rules import is_commit
@@ -57,6 +58,7 @@ class CommitFiles:
             # A new mount has not listed the directories above a series yet.
             is_found = not self._book.writers.authors(weights[:1])
             files, kept = await self._find(name, keys, lists=is_found), _kept(name, series)
+            files = [file for file in files if not self._is_unlisted(series, save, file)]
             if roles := {role_in_job(file.key) for file in kept}:
                 files = [file for file in files if role_in_job(file.key) in roles]
             if any(file.size for file in kept):
@@ -68,6 +70,13 @@ class CommitFiles:
             elif self._must_commit(series, save, files + kept):
                 lacking[save] = name
         return lacking
+
+    def _is_unlisted(self, series: KeptSeries, save: Save, commit: SavedFile) -> bool:
+        """Returns whether a commit is newer than the listing of its save, which may then lack weights too."""
+        place, listed = self._book.locate(commit.key), save.listing.files.get(commit.key)
+        if place is None or place.series != series.record.name or is_pointer(commit):
+            return False
+        return listed is None or listed.mtime_ns < commit.mtime_ns
 
     def _is_half_replaced(self, weights: list[SavedFile], commits: list[SavedFile]) -> bool:
         """Returns whether a run was renamed inside a save: model.pt has replaced a committed version."""

@@ -3,15 +3,19 @@
 A job may write state.pt and then step_5/. If it dies in step_5/, state.pt must return as it was with step_4/, although
 its own series has gone on. So the series of step_4/ keeps that version as a companion.
 
+The first save of fewer ranks under fixed names looks unfinished, and only the next one proves it complete. That one
+overwrites it, so its files are kept in the same way.
+
 Invariant: a checkpoint loses its companions when its job has saved twice without its series.
 """
 
 from __future__ import annotations
 
 from fs.checkpoints.bursts import Burst, saves_of
+from fs.checkpoints.habit import small_names
 from fs.checkpoints.names import is_best, is_staged
-from fs.checkpoints.records import SavedFile, WholeSave, replace
-from fs.checkpoints.writes import Kind, Write, Writer
+from fs.checkpoints.records import SavedFile, SeriesRecord, WholeSave, replace
+from fs.checkpoints.writes import SECOND_NS, Kind, Write, Writer, role_in_job
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
 from fs.keeper.site import Names
 from fs.threads import in_slices
@@ -51,8 +55,27 @@ class Companions:
                     break
             if files:
                 companions[checkpoint.saved_ns] = tuple(file for _, file in sorted(files.items()))
+        if series.record.is_fixed and checkpoints:
+            companions |= self._unproven(series, checkpoints[-1])
         if companions != series.record.companions:
             series.record = replace(series.record, companions=companions)
+
+    def _unproven(self, series: KeptSeries, last: WholeSave) -> dict[int, tuple[SavedFile, ...]]:
+        """Returns the files of the first save after the checkpoint *last*, if it lacks no kind of weights."""
+        saves = series.history.since_complete()
+        if len(saves) > 1 and saves[1] is saves[-1] and not saves[1].problem:
+            save, before = saves[1], saves[0]
+            has_roles = {*map(role_in_job, save.written)} >= {*map(role_in_job, before.written)}
+            is_quiet = self._names.now_ns() - save.changed_ns >= SECOND_NS
+            if has_roles and is_quiet and save.last_ns not in series.record.companions:
+                keys = sorted(
+                    {*save.written, *small_names(save, before)} & save.listing.files.keys()
+                )
+                return {save.last_ns: tuple(save.listing.files[key] for key in keys)}
+        ended_ns = max(
+            (file.mtime_ns for file in last.files if file.is_data), default=last.saved_ns
+        )
+        return {ns: files for ns, files in series.record.companions.items() if ns > ended_ns}
 
     def _is_beyond(self, series: KeptSeries, write: Write) -> bool:
         if write.key in series.trackers or is_staged(write.key) or is_best(write.key):
@@ -83,6 +106,12 @@ class Companions:
                 while (above := directory_of(above)) and (directory := self._names.find(above)):
                     files[above] = replace(directory, mtime_ns=0)
         return files
+
+
+def unproven_files(record: SeriesRecord) -> list[SavedFile]:
+    """Returns the kept versions that belong to no checkpoint."""
+    others = record.companions.keys() - {one.saved_ns for one in record.checkpoints()}
+    return [file for saved_ns in others for file in record.companions[saved_ns]]
 
 
 def _made_by(writes: list[Write], files: dict[str, SavedFile]) -> list[str]:

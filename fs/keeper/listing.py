@@ -77,6 +77,8 @@ class SeriesReader:
                 and mentions(each.key, each.text.decode(errors="replace"), groups[label])
             ]
         self._add_writers(series, listings)
+        if (fixed := listings.get("")) is not None:
+            fixed.replaced_ns = self._book.writers.replaced_ns(fixed.files)
         seen = (
             each
             for one in listings.values()

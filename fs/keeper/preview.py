@@ -12,7 +12,15 @@ from typing import NamedTuple
 from fs.checkpoints.comparison import ComparedSave
 from fs.checkpoints.jobs import WritingJob, job_of
 from fs.checkpoints.last_save import Decision, Evidence
-from fs.checkpoints.records import Ending, RecoveryReport, SeriesRecord, replace
+from fs.checkpoints.names import is_best
+from fs.checkpoints.records import (
+    Ending,
+    RecoveryReport,
+    Restoration,
+    SavedFile,
+    SeriesRecord,
+    replace,
+)
 from fs.checkpoints.saves import SaveHistory
 from fs.checkpoints.undo import UndoRefusal
 from fs.checkpoints.writes import NODE_LOST, Writer
@@ -21,6 +29,7 @@ from fs.keeper.deaths import unknown_homes
 from fs.keeper.recovering import Recoverer
 from fs.keeper.review import Reviewer
 from fs.keeper.site import Names, Site, StoreSide
+from fs.metadata.paths import paths_above
 
 MAX_JOBS = 8
 
@@ -112,6 +121,53 @@ class Previewer:
             if outcome.answers and not forecast.is_warning:
                 forecast = _without_plan(*outcome.answers[0])
         return forecast
+
+    async def forecast_new_mount(self, case: ComparedSave) -> Forecast:
+        """Returns what a new mount of the store does after the loss of all nodes. It has no record of writers."""
+        reviewer = _StoreReviewer(self._book, self._names, self._site, self._store)
+        recoverer = Recoverer(self._book, reviewer, self._names, self._site, self._store)
+        files = filter(
+            None, (self._names.find(one.key) for one in case.save.large if not one.is_open)
+        )
+        staying = {file.key for file in files if not reviewer.is_lost(file)}
+        reports = []
+        for series in self.series_of(case.job):
+            async with series.lock:
+                plan, safe = await recoverer.plan_new_mount(series), series.record.store.safe
+            if plan is not None:
+                replaced = [file.key for file, _ in plan.restored if self._names.find(file.key)]
+                aside = {entry.key.rstrip("/") for entry in plan.aside}.union(replaced)
+                staying = {key for key in staying if aside.isdisjoint([key, *paths_above(key)])}
+                reports.append(recoverer.describe(series, plan, replaced))
+            elif safe is not None:
+                reports.append(recoverer.describe(series, Restoration(safe, (), ()), []))
+        if not reports:
+            reason = "no save is known to be complete in an object store"
+            return Forecast(Evidence.CERTAIN, reason, is_warning=True)
+        is_partial = case.missing if case.save.is_committed is None else not case.save.is_committed
+        if staying and (is_partial or len(staying) < len(case.save.large)):
+            reason = f"a new mount would keep {min(staying)}, and not find the rest of that save"
+            return Forecast(Evidence.NONE, reason, is_warning=True)
+        report = max(
+            reports,
+            key=lambda one: (
+                not any(map(is_best, one.path.split("/"))),
+                bool(one.paths),
+                one.saved_ns,
+            ),
+        )
+        reason = "it is the newest complete save in the object store"
+        return Forecast(Evidence.NONE, reason, is_undone=bool(report.paths), report=report)
+
+
+class _StoreReviewer(Reviewer):
+    """Sees only the copies in the object store."""
+
+    def has_copy(self, file: SavedFile) -> bool:
+        return not file.has_bytes or self.is_stored(file)
+
+    def is_lost(self, file: SavedFile) -> bool:
+        return not self.has_copy(file)
 
 
 def _without_plan(decision: Decision, refusal: UndoRefusal | None) -> Forecast:

@@ -51,6 +51,7 @@ log = logging.getLogger("ckptfs.keeper")
 
 ASIDE_NS = 86_400 * 10**9
 HOLD_S, HOLD_PER_FILE_S, POLL_S = 10.0, 0.001, 0.02
+DOUBT_S = 15.0  # after the death of the publishing node, its objects are in doubt for one lease
 MAX_REPORTS = MAX_LISTED = 20
 MAX_REVERSALS = 4
 
@@ -97,7 +98,7 @@ class Recoverer:
 
     async def plan(self, series: KeptSeries, endings: Collection[Ending]) -> NextRecovery:
         """Returns the next recovery that a series needs after the ends of processes and arenas."""
-        deadline_s = trio.current_time() + HOLD_S
+        deadline_s = trio.current_time() + DOUBT_S
         while True:
             began_s = trio.current_time()
             await self._reviewer.judge(series, is_recovery=True)
@@ -118,11 +119,16 @@ class Recoverer:
     async def plan_rollback(self, series: KeptSeries) -> Restoration | None:
         """Returns the changes that a user asks for, whose job was interrupted."""
         await self._reviewer.judge(series, is_recovery=True)
-        deadline_s = trio.current_time() + HOLD_S
+        deadline_s = trio.current_time() + DOUBT_S
         while plan := await self._plan_by_names(series, (), (), is_requested=True):
             if await self._is_certain(series, plan, deadline_s):
                 return self._with_pointers(series, plan)
         return None
+
+    async def plan_new_mount(self, series: KeptSeries) -> Restoration | None:
+        """Returns the changes that would follow if all writers were lost now, with their record."""
+        plan = await self._plan_by_names(series, (), (), is_abandoned=True)
+        return plan if plan is not None and self.is_allowed(plan) else None
 
     async def plan_for(
         self, series: KeptSeries, jobs: list[WritingJob], endings: Collection[Ending]
@@ -143,6 +149,8 @@ class Recoverer:
             if not _is_news(decision, endings):
                 continue
             touched, awaited = last_saves.series_of(decision.writes), decision.job.awaited
+            if decision.is_new_name:
+                touched.add(series)
             plan = await self._plan_by_writers(series, decision, touched)
             if decision.writes:
                 rivals |= touched | self._with_unknown_names(job)
@@ -183,7 +191,9 @@ class Recoverer:
             refusal = UndoRefusal("that has replaced no checkpoint", is_harmless=True)
         else:
             kept_of = partial(self._kept_of, decision.job)
-            plan = await self._reviewer.last_saves.plan(series, decision, kept_of)
+            plan = await self._reviewer.last_saves.plan(
+                series, decision, kept_of, self._reviewer.has_copy
+            )
             if isinstance(plan, Restoration) and self.is_allowed(plan):
                 return self._with_lost_saves(series, plan)
             refusal = (
@@ -200,6 +210,7 @@ class Recoverer:
         untouchable: Container[str],
         *,
         is_requested: bool = False,
+        is_abandoned: bool = False,
     ) -> Restoration | None:
         """Plans without the record of writers. *untouchable*: keys of saves that must not be undone in part."""
         reviewer, history, record = self._reviewer, series.history, series.record
@@ -217,7 +228,7 @@ class Recoverer:
             self._numbers_of,
             lambda save: (
                 save.touched_ns > record.outlived_ns
-                and reviewer.deaths.has_ended_unrecorded(series, save, endings)
+                and (is_abandoned or reviewer.deaths.has_ended_unrecorded(series, save, endings))
             ),
             is_requested,
             record.accepted_ns,
@@ -410,7 +421,7 @@ class Recoverer:
         if (plan := series.record.restoration) is None:
             return
         await self._reviewer.commit(series)
-        deadline_s = trio.current_time() + HOLD_S
+        deadline_s = trio.current_time() + DOUBT_S
         while not await self._is_certain(series, plan, deadline_s):
             pass  # only a round of uploads ends a doubt, and none begins during `_finish`
         await self._finish(series, plan)

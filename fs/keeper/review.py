@@ -35,6 +35,7 @@ from fs.keeper.deaths import Deaths
 from fs.keeper.habits import Habits
 from fs.keeper.journal import MAX_WRITES
 from fs.keeper.listing import SeriesReader
+from fs.keeper.parts import late_part
 from fs.keeper.removals import pruned_saves, was_removed
 from fs.keeper.resetting import start_again
 from fs.keeper.site import Names, Site, StoreSide
@@ -64,7 +65,12 @@ class Reviewer:
 
     async def review(self, series: KeptSeries) -> None:
         """Reviews a series. Raises CkptfsError, FsError."""
+        changed_ns = series.changed_ns
         await self.judge(series)
+        while (
+            series.early_parts and series.history.candidates() and series.changed_ns != changed_ns
+        ):
+            series.early_parts.pop().wake()
         await self._note_outlived(series)
         await self._release_if_unused(series)
         await self._choose_targets(series)
@@ -253,7 +259,9 @@ class Reviewer:
         candidates = list(map(self.available, history.candidates()))
         if candidates and candidates[0] not in (record.ram.safe, record.store.safe):
             is_closed = await is_true_of_all(partial(self._was_closed, series), candidates[0].files)
-            is_closed = is_closed and not self._awaits_exception(series)
+            is_closed = is_closed and not (
+                self._awaits_exception(series) or self._awaits_part(series)
+            )
             candidates = candidates if is_closed else candidates[1:]
         ram, stored = record.ram, record.store
 
@@ -290,6 +298,15 @@ class Reviewer:
         if not self._book.writers.was_closed_by_death(file):
             return True
         return not series.deaths and self._names.now_ns() - series.changed_ns > DUE_NS
+
+    def _awaits_part(self, series: KeptSeries) -> bool:
+        """Returns whether the last save goes on in another directory."""
+        old = max(series.record.checkpoints(), key=lambda one: one.saved_ns, default=None)
+        if old is None or not series.record.is_fixed:
+            return False
+        if (late := late_part(self._book, series, old, self._names.now_ns())) is not None:
+            late.early_parts.add(series)
+        return late is not None
 
     def _awaits_exception(self, series: KeptSeries) -> bool:
         """Returns whether the last save has just shrunk a file like step.json, so that its job may be about to fail."""

@@ -19,6 +19,7 @@ from fs.checkpoints.undo import Kept, Scene, UndoRefusal, directories_of, plan_u
 from fs.checkpoints.writes import NODE_LOST, SECOND_NS, Kind, Write, role_in_job
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
 from fs.keeper.commit_files import CommitFiles
+from fs.keeper.companions import unproven_files
 from fs.keeper.listing import READS_AT_ONCE, SeriesReader
 from fs.keeper.site import Names, Site
 from fs.threads import for_each, in_slices, run_in_thread
@@ -63,12 +64,15 @@ class LastSaves:
         loaded = self._loaded(series, job)
         unrecorded = await self._unrecorded(series, job) + self._new_markers(job, loaded)
         idle = (one for one in record.absences if one.seen_ns < job.saves[-1].began_ns - SECOND_NS)
+        earlier = _checkpoint_before(series, job)
+        keys = [file.key for file in earlier.files if file.is_data] if earlier else []
         return job, Facts(
             loaded=loaded,
             unrecorded={file.key: file.size for file in unrecorded},
             group_of=self._book.grouping_for_threads(),
             accepted_ns=record.accepted_ns,
-            saved_keys=series.history.habit.names if record.is_fixed else (),
+            saved_keys=series.history.habit.names or keys if record.is_fixed else (),
+            numbered_keys=() if record.is_fixed else keys,
             node_lost_ns=max((one.loss.at_ns for one in idle), default=0),
             commit=self._commits.name_for(job),
         )
@@ -106,8 +110,11 @@ class LastSaves:
             write in lost or (write.is_open and write.is_data and write not in files)
             for write in job.saves[-1].files.values()
         )
-        if is_certain or not (len(job.saves) > 1 or job.loaded or facts.saved_keys):
+        has_earlier = len(job.saves) > 1 or job.loaded or facts.saved_keys or facts.numbered_keys
+        if is_certain or not has_earlier:
             return facts._replace(lost=lost)
+        left_open = (one for writer in job.writers for one in writer.writes[-1:] if one.is_open)
+        files |= await self._files_of(write for write in left_open if write.is_data)
         closed = {write: file for write, file in files.items() if write.size or not write.is_open}
         return facts._replace(lost=lost, verdicts=await self._verdicts(series, job, closed))
 
@@ -151,9 +158,7 @@ class LastSaves:
         """Returns the last whole save of a series, if the job has read one of the series."""
         if series not in self._loaded_series(job):
             return self._loaded_by_record(job) if series.has_unknown_names else None
-        known = (*(save.checkpoint for save in series.history.saves), *series.record.checkpoints())
-        earlier = (one for one in known if one and one.saved_ns < job.saves[-1].began_ns)
-        checkpoint = max(earlier, key=lambda one: one.saved_ns, default=None)
+        checkpoint = _checkpoint_before(series, job)
         if checkpoint is None:
             return None
         habit, roles = checkpoint.habit, set(map(role_in_job, job.loaded))
@@ -250,6 +255,7 @@ class LastSaves:
         series: KeptSeries,
         decision: Decision,
         kept_of: Callable[[KeptSeries], list[Kept]],
+        has_copy: Callable[[SavedFile], bool],
     ) -> Restoration | UndoRefusal:
         """Returns the changes that a decision needs. *kept_of*: the checkpoints of a series that can return."""
         book, job = self._book, decision.job
@@ -260,9 +266,16 @@ class LastSaves:
         related = self.series_of(writes) | self._loaded_series(job)
         related.update(filter(None, map(book.series.get, deleted)))
         others = [kept for other in related - {series} for kept in kept_of(other)]
+        unproven = [file for one in {series, *related} for file in unproven_files(one.record)]
         directories = directories_of(writes, book.group_of)
         keys = {*directories, *job.loaded, *(write.key for write in writes)}
         keys |= {file.key for kept in own for file in kept.files()}
+        keys |= {
+            key
+            for kept in others
+            if not kept.checkpoint.label
+            for key in kept.checkpoint.habit.names
+        }
         below = {key: await self._files_below(key) for key in directories}
         is_last = not set(job.saves[-1].writes).isdisjoint(decision.writes)
         unrecorded = await self._unrecorded(series, job) if is_last else []
@@ -283,6 +296,7 @@ class LastSaves:
             lost.__contains__,
             last_writes.get,
             book.grouping_for_threads(),
+            list(filter(has_copy, unproven)),
         )
         if len(files) + len(keys) > THREAD_FILES:
             return await run_in_thread(plan_undo, decision, scene)
@@ -296,6 +310,13 @@ class LastSaves:
             directories += [entry.key for entry in entries if entry.key.endswith("/")]
             files += [entry for entry in entries if not entry.key.endswith("/")]
         return files
+
+
+def _checkpoint_before(series: KeptSeries, job: WritingJob) -> WholeSave | None:
+    """Returns the newest checkpoint of a series that is older than the last save of a job."""
+    known = (*(save.checkpoint for save in series.history.saves), *series.record.checkpoints())
+    earlier = (one for one in known if one and one.saved_ns < job.saves[-1].began_ns)
+    return max(earlier, key=lambda one: one.saved_ns, default=None)
 
 
 def _last_of(files: list[SavedFile]) -> str:

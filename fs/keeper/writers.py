@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import posixpath
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 import msgspec
@@ -123,6 +123,18 @@ class KnownWriters:
         write = self._overwrites.get(key)
         writer = self._rows[write.writer].writer if write else None
         return writer is not None and key in writer.loaded
+
+    def replaced_ns(self, files: Mapping[str, SavedFile]) -> dict[str, int]:
+        """Returns the times of the versions that some files have replaced, by key."""
+        times_ns = {}
+        for key in files.keys() & self._overwrites.keys():
+            write, file = self._overwrites[key], files[key]
+            if write.has_made(file):
+                times_ns[key] = write.replaced_ns or 0
+            elif write.kind is Kind.FILE and write.ended_ns < file.mtime_ns:
+                # The entry of the newest version has not arrived yet.
+                times_ns[key] = write.began_ns
+        return times_ns
 
     def was_closed_by_death(self, file: SavedFile) -> bool:
         write = self.last_write(file.ino)

@@ -6,9 +6,6 @@ import posixpath
 
 from fs.checkpoints.comparison import Precedent
 from fs.checkpoints.jobs import WritingJob
-from fs.checkpoints.last_save import Evidence
-from fs.checkpoints.names import is_best
-from fs.keeper.book import KeptSeries
 from fs.keeper.keeper import Keeper
 from fs.keeper.preview import Forecast
 from mount.node.job import Job
@@ -49,7 +46,7 @@ async def _describe(
         if lost and lost != nodes.keys():
             outcomes.append(_outcome(keys[0], names, await previewer.forecast(job, lost)))
         else:
-            outcomes.append(_without_any_node(keeper, keys[0], names, series))
+            outcomes.append(_outcome(keys[0], names, await previewer.forecast_new_mount(case)))
     processes = [
         JobProcess(one.pid, one.name, nodes.get(one.id[0], ""), is_running=not one.ended_ns)
         for one in job.writers[:MAX_LISTED]
@@ -74,24 +71,3 @@ def _outcome(key: str, nodes: list[str], forecast: Forecast) -> FailureOutcome:
         outcome.path, outcome.paths = report.path, list(report.paths)
         outcome.saved_ns = report.saved_ns
     return outcome
-
-
-def _without_any_node(
-    keeper: Keeper, key: str, nodes: list[str], series: list[KeptSeries]
-) -> FailureOutcome:
-    """Describes a new mount of the store, which has only the manifests."""
-    stored = [one.record.store.safe for one in series if one.record.store.safe]
-    if not stored:
-        reason = "no save is known to be complete in an object store"
-        return FailureOutcome(key, nodes, Evidence.CERTAIN.value, reason, is_warning=True)
-    safe = max(
-        stored, key=lambda one: (not any(map(is_best, one.largest().key.split("/"))), one.saved_ns)
-    )
-    group = keeper.book.group_of(path := safe.largest().key)
-    reason = (
-        "it is the last safe checkpoint of the object store; without `commit`, newer files may stay"
-    )
-    path = group.entry if group else path
-    return FailureOutcome(
-        key, nodes, Evidence.NONE.value, reason, path=path, saved_ns=safe.saved_ns
-    )

@@ -16,6 +16,8 @@ pytestmark = pytest.mark.slow
 
 PAIR, STEP = "model.pt optim.pt", "step_#/model.pt step_#/optim.pt"
 RANKS = "model_0.pt 1:model_1.pt"
+DIRECTORIES, PARTS = "rank0/a.pt 1:rank1/a.pt", "actor/a.pt 1:critic/a.pt"
+SHARD = "step_#/rank_@.pt"
 COMMIT = [{"path": "run", "commit": "meta*.json"}]
 PLACES = pytest.mark.parametrize("place", mostly_long(["alone", "cluster"], "alone"))
 
@@ -36,13 +38,20 @@ def shrunk(own, first="", last="", after_s=20):
     return f"{resumed(2, own, first, last)} {new} !kill 1:!kill"
 
 
+GROWN = f"{saves(ranks(2, SHARD))} !0 1:!0 5s {ranks(4, '<step_3/rank_0.pt')} 9s"
 STORIES = {
     # no mixture
     "a rank ends well": f"{saves(RANKS)} | {RANKS}... 1s 1:!kill !0",
     "a rank has ended well before": f"{saves(RANKS)} | model_0.pt !0 1:model_1.pt... 1s 1:!kill",
     "a slow rank": f"{saves('a_0.pt s.json 2s 1:a_1.pt')} | a_0.pt s.json 2s 1:a_1.pt... 1:!kill !0",
     "actor and critic": f"{saves('actor.pt 1:critic.pt')} | actor.pt 1:critic.pt... 1:!kill 1s !0",
-    "nothing moves alone": f"{saves('0/a.pt 1:1/a.pt')} 0/a.pt 1:1/a.pt... 1:!kill | 2s !0",
+    "numbered parts": f"{saves('0/a.pt 1:1/a.pt')} | 0/a.pt 1:1/a.pt... 1:!kill 2s !0",
+    "a directory for each rank": f"{saves(DIRECTORIES)} | {DIRECTORIES}... 9s 1:!kill !kill",
+    "a directory without its rank": f"{saves(DIRECTORIES)} | rank0/a.pt 1s 1:!kill 90s !kill",
+    "a part whose writer hangs": f"{saves(PARTS)} | {PARTS}... 1:!kill 60s !1",
+    "the step file of another process": f"{saves('s.json 1:a.pt')} | s.json 1:a.pt... !kill 1:!kill",
+    "the step file of another job": f"{saves('v.pt s.json 0.8s 1:c.pt')} v.pt s.json 0.8s | 1:c.pt... 1:!kill",
+    "a status file": f"{saves('s.json 3s s.json 3s s.json 1:a.pt')} s.json | 1:a.pt... 1:!kill",
     "resumed ranks": f"{resumed(2, 'model_@.pt')} | {RANKS}... 1s 1:!kill !0",
     "a late optimizer": f"{saves('a.pt 2s 1:optim.pt')} | a.pt 2s 1:optim.pt... 1:!kill 1s !kill",
     "an early step file": f"{saves('s.json 3s a.pt', pause_s=30)} | s.json 3s a.pt... !kill",
@@ -58,6 +67,12 @@ STORIES = {
     "fewer with a last file": shrunk("step_#/rank_@.pt", last="step_#/info.json", after_s=1),
     "a rank without a file": f"{resumed(4, 'step_#/rank_@.pt')} | {ranks(3, 'step_4/rank_@.pt')} "
     f"1s 3:!kill 20s {ranks(3, '!kill')}",
+    "ranks that go on alone": f"{saves(ranks(3, SHARD))} 2:!kill 20s {saves(ranks(2, SHARD), [4])} !kill 1:!kill",
+    "one of them is missing": f"{saves(ranks(3, SHARD))} 2:!kill 20s | step_4/rank_0.pt 1:!kill 20s !kill",
+    "fewer ranks, then torn": f"{resumed(2, 'model_@.pt')} {RANKS} 30s | model_0.pt 2s 1:model_1.pt... !kill 1:!kill",
+    "more ranks": f"{GROWN} {saves(ranks(4, SHARD), [4], 1)} {ranks(4, '!kill')}",
+    "more ranks, one missing": f"{GROWN} | {saves(ranks(3, SHARD), [4], 1)} 3:!kill {ranks(3, '!kill')}",
+    "readers without files": f"{GROWN} {saves(ranks(2, SHARD), [4], 1)} 3:!kill {ranks(3, '!kill')}",
     "workers with a counter": "m_0.pkl 1:m_1.pkl 9s m_2.pkl 1:m_3.pkl 9s m_4.pkl 1:m_5.pkl 9s m_6.pkl !kill 1:!kill",
     "the index of a shard": "t_1.bin t_1.idx 2s t_2.bin 0.1s t_2.idx | t_3.bin... !kill",
     "workers that drift": "m_0_1.pkl 2s 1:m_1_1.pkl 9s m_0_2.pkl 4s 1:m_1_2.pkl 7s m_0_3.pkl 1s !kill 1:!kill",
@@ -72,6 +87,14 @@ STORIES = {
     "before an export": f"{saves(PAIR)} | {PAIR}~ 15s +out/final.pt +out/config.json 9s !kill",
     "long before the end": f"{saves('last.pt')} | last.pt~ 700s !kill",
     "without a load": f"{saves(PAIR)} !0 5s | {PAIR}... !kill",
+    "a step without a load": f"{saves(STEP)} !0 9s | step_4/model.pt step_4/optim.pt... !kill",
+    "renamed under its job": f"{saves('a/m.pt a/o.pt')} 1:a>b 1:!0 9s | b/m.pt b/o.pt... !kill",
+    "the name of a handler": f"{saves('step_#.pt')} | step_4_interrupted.pt... !kill",
+    "names with hashes": "ckpt-1-ab.pt 9s ckpt-2-fe.pt 9s | ckpt-3-cd.pt... !kill",
+    "a resumed job with hashes": "ckpt-1-ab.pt 9s !0 <ckpt-1-ab.pt 9s | ckpt-2-fe.pt... !kill",
+    "a torn export": f"{saves(PAIR)} {PAIR} | final.pkl... !kill",
+    "a first save": "step_1.pt... !kill |",
+    "rows in an open file": f"{saves(PAIR)} tokens.bin=rows... !kill |",
     "torn predictions": f"{saves('last.pt 9s preds_#.pkl')} last.pt 9s | preds_4.pkl... !kill",
     "close to a save": f"{saves(PAIR)} {PAIR} 0.2s | {PAIR}... !kill",
     "close to a step": f"{saves(STEP)} {saves(STEP, [4], 0)} | step_5/model.pt... !kill",
@@ -115,6 +138,10 @@ WITH_COMMIT = {
     "by another process": f"{saves(PAIR + ' 1:meta.json')} | model.pt 20s !1",
     "committed by another process": f"{saves(PAIR + ' 1:meta.json')} model.pt 1:meta.json !1",
     "two directories": f"{saves('x/a.pt 3s 1:y/b.pt meta.json')} | x/a.pt 20s 1:!kill !0",
+    "one for each directory": f"{saves(DIRECTORIES + ' ' + ranks(2, 'rank@/meta.json'))} | "
+    "rank0/a.pt rank0/meta.json 20s 1:!kill !kill",
+    "a step file of another process": f"{saves('s.json 1:a.pt meta.json')} | s.json 1:a.pt... !kill 1:!kill",
+    "two failed saves": f"{saves(STEP + ' meta.json')} | {saves('step_#/model.pt', (4, 5))} !1",
     "a job that never commits": f"{saves(PAIR)} !kill",
     "a job that has stopped committing": f"{saves(META)} {saves(PAIR)} !kill",
 }
@@ -166,6 +193,63 @@ def test_a_run_that_was_renamed_inside_a_save_is_not_safe():
         assert "not complete" in (await status_of(node, "run/b")).problems[0]
 
     run(story, **ALONE, rules=COMMIT)
+
+
+@pytest.mark.parametrize("rules", [[], COMMIT], ids=["guessed", "declared"])
+def test_a_busy_keeper_takes_no_mixture_for_a_save(rules):
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(saves(META))
+        async with node.parts.keeper.book.series["run/*"].lock:
+            await job.play(f"{META} 5s model.pt")
+        await job.play("3s")
+        assert "not complete" in (await status_of(node, "run")).problems[0]
+        await job.play("optim.pt meta.json 3s")
+        assert not (await status_of(node, "run")).problems
+
+    run(story, **ALONE, rules=rules)
+
+
+def test_a_part_becomes_safe_with_the_others_or_with_its_next_save():
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(saves(PARTS))
+        keeper = node.parts.keeper
+        for word, is_safe in (
+            ("actor", False),
+            ("1:critic", True),
+            ("actor", False),
+            ("actor", True),
+        ):
+            await job.play(f"{word}/a.pt 0.5s")
+            safe = keeper.book.series["run/actor/*"].record.store.safe
+            assert (safe.files == (keeper.names.find("run/actor/a.pt"),)) == is_safe
+            await job.play("9s" * is_safe)
+
+    run(story, **ALONE)
+
+
+@pytest.mark.parametrize(
+    ("usual", "last", "is_undone", "is_warning"),
+    [
+        (STEP, "", False, False),
+        (STEP, "step_4/model.pt", True, False),
+        (PAIR, PAIR + "...", True, False),
+        (PAIR, "model.pt 30s", False, True),
+        ("x/a.pt y/a.pt", "x/a.pt", False, True),
+    ],
+)
+def test_whatif_foretells_a_new_mount(usual, last, is_undone, is_warning):
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(f"{saves(usual)} | {last} 2s")
+        (preview,) = (await node.ask("preview", "run")).jobs
+        outcome = preview.outcomes[-1]
+        assert (outcome.is_undone, outcome.is_warning) == (is_undone, is_warning)
+        node.power_off()
+        assert (await tree_of(await cluster.add()) != job.wanted) == is_warning
+
+    run(story, **ALONE)
 
 
 def test_the_save_of_fewer_ranks_becomes_safe():

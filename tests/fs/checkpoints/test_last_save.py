@@ -261,3 +261,13 @@ def test_the_workers_of_a_pool_are_no_helpers_of_their_parent():
         one.id: replace(one, parent=parent.id, born_ns=one.writes[0].began_ns) for one in workers
     }
     assert not job_of(parent, writers | {parent.id: parent}, recognise).saves
+
+
+def test_resumed_ranks_are_no_helpers_of_their_launcher():
+    ranks = played("step_2/rank_0.pt 1:step_2/rank_1.pt").end(NODE_LOST, 1).values()
+    parent = Writer(
+        (0, 9), 9, "torchrun", 1, ended_ns=max(one.ended_ns for one in ranks), status=NODE_LOST
+    )
+    resumed = {"parent": parent.id, "loaded": ("run/step_1/rank_0.pt",)}
+    writers = {one.id: replace(one, born_ns=one.writes[0].began_ns, **resumed) for one in ranks}
+    assert not job_of(parent, writers | {parent.id: parent}, recognise).saves
