@@ -248,8 +248,8 @@ def _doubt_about(case: ComparedSave, key: str) -> str:
     """Returns why a job may have left out a file on purpose, or ""."""
     if not case.first_end.has_died:
         return "the exit status of the job is unknown"
-    if case.exports or case.is_edit:
-        # The job has written model.pt and final.pt, and no optim.pt.
+    if case.is_edit:
+        # A notebook has written model.pt and optim.pt once, and now a smaller model.pt.
         return "the job has saved in another way than before"
     if not case.is_in_step:
         return "its writers do not save in step"
@@ -261,8 +261,8 @@ def _doubt_about(case: ComparedSave, key: str) -> str:
     if case.follows_other_work(key):
         # step_5/fid_stats.npz comes after a validation.
         return "that file comes only after other work"
-    if not (case.is_large(key) or case.first_end.has_died_suddenly):
-        # A handler of SIGTERM saves last.pt, and no history.json.
+    if not case.first_end.has_died_suddenly and (case.exports or not case.is_large(key)):
+        # A handler of SIGTERM saves last.pt and final.pt, or last.pt without history.json.
         return "the job had the time to end in order"
     return ""
 

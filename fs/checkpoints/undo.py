@@ -260,6 +260,9 @@ class _Undo:
                 if one.key[-1] != "/"
             }
             needed |= dict.fromkeys(kept.lost_companions)
+            if save is None and self._has_replaced_unproven():
+                # The job has resumed from the final model.pt of the job before it.
+                needed |= {one.key: one for one in self._scene.unproven if one.key in needed}
             # A series can take a small file for a part of the save before.
             for write in self._writes:
                 version = needed.get(write.key)
@@ -278,6 +281,11 @@ class _Undo:
                 versions = (*present, *self._versions.get(key, ()))
                 needed[key] = next(filter(write.has_made, versions), None)
         return needed
+
+    def _has_replaced_unproven(self) -> bool:
+        replaced_ns = {write.key: write.replaced_ns for write in reversed(self._writes)}
+        weights = (file for file in self._scene.unproven if file.is_data)
+        return any(replaced_ns.get(file.key) == file.mtime_ns for file in weights)
 
     def _is_optional(self, key: str) -> bool:
         """Returns whether a file may stay as the undone save has left it. A pointer gets a new text instead."""

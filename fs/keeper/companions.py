@@ -3,8 +3,8 @@
 A job may write state.pt and then step_5/. If it dies in step_5/, state.pt must return as it was with step_4/, although
 its own series has gone on. So the series of step_4/ keeps that version as a companion.
 
-The first save of fewer ranks under fixed names looks unfinished, and only the next one proves it complete. That one
-overwrites it, so its files are kept in the same way.
+Under fixed names, the first save of fewer ranks looks unfinished, and so does a final model.pt without optim.pt. The
+next save overwrites such an *unproven* one, so its files are kept in the same way.
 
 Invariant: a checkpoint loses its companions when its job has saved twice without its series.
 """
@@ -61,13 +61,19 @@ class Companions:
             series.record = replace(series.record, companions=companions)
 
     def _unproven(self, series: KeptSeries, last: WholeSave) -> dict[int, tuple[SavedFile, ...]]:
-        """Returns the files of the first save after the checkpoint *last*, if it lacks no kind of weights."""
+        """Returns the files of the first save after the checkpoint *last*, if it may be finished."""
         saves = series.history.since_complete()
         if len(saves) > 1 and saves[1] is saves[-1] and not saves[1].problem:
             save, before = saves[1], saves[0]
             has_roles = {*map(role_in_job, save.written)} >= {*map(role_in_job, before.written)}
+            authors = self._book.writers.authors(save.data())
+            is_final = bool(authors) and all(writer.has_ended_well for writer in authors)
             is_quiet = self._names.now_ns() - save.changed_ns >= SECOND_NS
-            if has_roles and is_quiet and save.last_ns not in series.record.companions:
+            if (
+                (has_roles or is_final)
+                and is_quiet
+                and save.last_ns not in series.record.companions
+            ):
                 keys = sorted(
                     {*save.written, *small_names(save, before)} & save.listing.files.keys()
                 )

@@ -54,11 +54,13 @@ class Deaths:
 
     async def saving_under_unknown_names(self, directory: str, now_ns: int) -> list[Writer]:
         """Returns some processes that may be inside a save under unknown numbered names in a directory."""
-        writers = in_slices(
-            self._writers.last_active_below(directory, now_ns - NOTICED_NS)[:MAX_WAITING]
-        )
+        writers = self._writers.last_active_below(directory, now_ns - NOTICED_NS)[:MAX_WAITING]
+        # The record of a lost node never shows the ends of its processes.
+        recent = [one for one in writers if one.ended_ns or self.is_running(one)]
         return [
-            one async for one in writers if directory in unknown_homes([one], self._book.group_of)
+            one
+            async for one in in_slices(recent)
+            if directory in unknown_homes([one], self._book.group_of)
         ]
 
     def _written_by(self, ending: Ending) -> set[KeptSeries]:

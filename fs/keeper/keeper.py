@@ -541,7 +541,13 @@ async def _until_reviewed(series: KeptSeries) -> None:
 def is_at_rest(series: KeptSeries, now_ns: int) -> bool:
     """Returns whether the news of a death would change nothing in a series. A file may just have been closed by one."""
     is_recent = now_ns - series.history.changed_ns < SAME_WRITE_NS
-    return not series.history.saves or (bool(_files_to_resume(series)) and not is_recent)
+    # After a recovery, neither checkpoints/? nor checkpoints/5/* has files.
+    is_empty = series.has_unknown_names or not (
+        series.history.current or series.record.checkpoints()
+    )
+    return not series.history.saves or (
+        (is_empty or bool(_files_to_resume(series))) and not is_recent
+    )
 
 
 def _files_to_resume(series: KeptSeries) -> list[SavedFile]:

@@ -41,6 +41,20 @@ def late_part(
     return None
 
 
+def may_have_more_ranks(book: SeriesBook, series: KeptSeries, now_ns: int) -> bool:
+    """Returns whether a new job has just replaced rank_0.pt and rank_1.pt, so that rank_2.pt may follow."""
+    save = series.history.saves[-1]
+    before = series.history.predecessor_of(save)
+    if before is None or save.is_committed or save.markers():
+        return False
+    if save.last_ns <= series.record.accepted_ns or now_ns - save.changed_ns >= DUE_NS:
+        return False
+    ranks = book.writers.authors(save.data())
+    return len(ranks) > 1 and all(
+        one.born_ns > before.last_ns and not one.has_ended_well for one in ranks
+    )
+
+
 def _other_parts(book: SeriesBook, series: KeptSeries) -> Iterator[KeptSeries]:
     if not series.record.name.endswith("/*"):
         return

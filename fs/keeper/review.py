@@ -35,7 +35,7 @@ from fs.keeper.deaths import Deaths
 from fs.keeper.habits import Habits
 from fs.keeper.journal import MAX_WRITES
 from fs.keeper.listing import SeriesReader
-from fs.keeper.parts import late_part
+from fs.keeper.parts import late_part, may_have_more_ranks
 from fs.keeper.removals import pruned_saves, was_removed
 from fs.keeper.resetting import start_again
 from fs.keeper.site import Names, Site, StoreSide
@@ -152,7 +152,12 @@ class Reviewer:
         if save.is_complete or save.listing.writing or len(save.written) > MAX_WRITES:
             return None
         authors = self._book.writers.authors(save.data())
-        if not authors or len(saves_of(authors[0].writes, self._book.group_of)) < 2:
+        keys = [
+            write.key for one in authors[:1] for write in one.writes if write.key in save.written
+        ]
+        if not authors or (not save.label and len(set(keys)) == len(keys)):
+            return None  # 4/model.pt was written only once
+        if len(saves_of(authors[0].writes, self._book.group_of)) < 2:
             return None
         jobs = await self.deaths.jobs_of(authors, {})
         if len(jobs) != 1 or len(jobs[0].saves) < 2:
@@ -300,10 +305,12 @@ class Reviewer:
         return not series.deaths and self._names.now_ns() - series.changed_ns > DUE_NS
 
     def _awaits_part(self, series: KeptSeries) -> bool:
-        """Returns whether the last save goes on in another directory."""
+        """Returns whether the last save may go on in another directory, or with more ranks."""
         old = max(series.record.checkpoints(), key=lambda one: one.saved_ns, default=None)
         if old is None or not series.record.is_fixed:
             return False
+        if may_have_more_ranks(self._book, series, self._names.now_ns()):
+            return True
         if (late := late_part(self._book, series, old, self._names.now_ns())) is not None:
             late.early_parts.add(series)
         return late is not None

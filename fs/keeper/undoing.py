@@ -296,7 +296,7 @@ class LastSaves:
             lost.__contains__,
             last_writes.get,
             book.grouping_for_threads(),
-            list(filter(has_copy, unproven)),
+            unproven if all(map(has_copy, unproven)) else [],
         )
         if len(files) + len(keys) > THREAD_FILES:
             return await run_in_thread(plan_undo, decision, scene)

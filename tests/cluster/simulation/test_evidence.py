@@ -72,7 +72,11 @@ STORIES = {
     "fewer ranks, then torn": f"{resumed(2, 'model_@.pt')} {RANKS} 30s | model_0.pt 2s 1:model_1.pt... !kill 1:!kill",
     "more ranks": f"{GROWN} {saves(ranks(4, SHARD), [4], 1)} {ranks(4, '!kill')}",
     "more ranks, one missing": f"{GROWN} | {saves(ranks(3, SHARD), [4], 1)} 3:!kill {ranks(3, '!kill')}",
+    "more ranks, one torn": f"{saves(RANKS)} !0 1:!0 5s {ranks(3, '<model_0.pt')} 9s | {RANKS} 2s "
+    f"2:model_2.pt... {ranks(3, '!kill')}",
     "readers without files": f"{GROWN} {saves(ranks(2, SHARD), [4], 1)} 3:!kill {ranks(3, '!kill')}",
+    "the final weights of the job before": f"{saves(PAIR)} model.pt !0 9s <model.pt <optim.pt 9s | {PAIR}... !kill",
+    "a first average": f"{saves(PAIR)} | +ema.pt model.pt !kill",
     "workers with a counter": "m_0.pkl 1:m_1.pkl 9s m_2.pkl 1:m_3.pkl 9s m_4.pkl 1:m_5.pkl 9s m_6.pkl !kill 1:!kill",
     "the index of a shard": "t_1.bin t_1.idx 2s t_2.bin 0.1s t_2.idx | t_3.bin... !kill",
     "workers that drift": "m_0_1.pkl 2s 1:m_1_1.pkl 9s m_0_2.pkl 4s 1:m_1_2.pkl 7s m_0_3.pkl 1s !kill 1:!kill",
