@@ -7,6 +7,8 @@ import fcntl
 import os
 import re
 import shutil
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
@@ -33,6 +35,7 @@ from tests.cluster.recovery.jobs import (
     wait,
 )
 from tests.cluster.recovery.test_node_loss import SLOW_LINK, TOO_LARGE_TO_COPY
+from tests.support.harness import REPO_ROOT
 from tests.support.local_disk import is_on_disk, wait_sealed
 from tests.support.tiers import only_long
 from tests.support.waiting import DEADLINE, wait_until
@@ -96,6 +99,17 @@ def remove_broken_saves(mount) -> None:
         shutil.rmtree(folder)
 
 
+def begin_patched_job(ranks) -> None:
+    """Creates its files in an unrelated process. Release 0.4.0 cannot undo them as part of another job's save."""
+    code = (
+        "import pathlib, sys; from tests.cluster.recovery.jobs import Patched; "
+        "Patched().save(list(map(pathlib.Path, sys.argv[1:])), 0); print('saved')"
+    )
+    command = ["setsid", "--fork", sys.executable, "-c", code, *(rank.path for rank in ranks)]
+    assert subprocess.check_output(command, cwd=REPO_ROOT) == b"saved\n"
+    wait(ranks[0], "replicated")
+
+
 def save_safely(ranks, step: int) -> None:
     save_all(ranks, step)
     wait(ranks[0], "replicated")
@@ -120,6 +134,8 @@ def test_job_resumes_after_a_loss_during_the_upgrade(site, upgraded, victim, def
     cluster = Cluster(site)
     cluster.start("abc", PREVIOUS)
     ranks = [cluster["b"], cluster[victim]]
+    if defect == "not copied":
+        begin_patched_job(ranks)
     for step in (1, 2):
         save_safely(ranks, step)
     for name in upgraded:
