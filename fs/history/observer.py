@@ -279,12 +279,14 @@ class Observer:
             ended_ns = max(helper.ended_ns for helper in helpers)
             if parent is None or (saves := run.count_saves(began_ns - 1, ended_ns)) < 2:
                 continue
-            run.add_alive((began_ns, ended_ns))
             for loaded, load in self._loads_of(parent):
                 loaded.add_load(load)
-            # a login shell ends long after the loop that it has run
-            due_ns = ended_ns + 2 * (ended_ns - began_ns) // (saves - 1)
-            if 0 < parent.ended_ns < due_ns:
+            # a login shell starts long before the loop that it runs, and ends long after it
+            margin_ns = 2 * (ended_ns - began_ns) // (saves - 1)
+            if parent.reads or began_ns - parent.born_ns < margin_ns:
+                began_ns = parent.born_ns
+            run.add_alive((began_ns, ended_ns))
+            if 0 < parent.ended_ns < ended_ns + margin_ns:
                 self._note_end(run, _Member(parent, {run_id: began_ns}, ended_ns), None)
                 changed.add(run_id)
         return changed

@@ -50,6 +50,7 @@ section { background: var(--card); border: 1px solid var(--line); border-radius:
 .warning { border: 1px solid var(--lost) }
 table { border-collapse: collapse; width: 100%; font-size: 13px; font-variant-numeric: tabular-nums }
 td, th { text-align: left; vertical-align: top; padding: 4px 12px 4px 0; border-bottom: 1px solid var(--line) }
+.wide td { min-width: 5em }
 .figures :is(td, th) + * { text-align: right; white-space: nowrap; padding: 4px 0 4px 12px }
 .timeline { position: relative; height: 64px; margin-top: 18px; border-bottom: 1px solid var(--dim) }
 .timeline i { position: absolute; top: 12px; height: 30px; min-width: 2px }

@@ -197,6 +197,7 @@ def test_neither_unmount_nor_evaluator_is_a_failure():
 def test_a_job_may_save_in_child_processes():
     async def story(cluster):
         parent = Process(await cluster.add())
+        await cluster.sleep(5)
         for step in (1, 2, 3):
             await train(cluster, [child := Process(parent.node, parent)], [step])
             await child.exit()
@@ -205,7 +206,7 @@ def test_a_job_may_save_in_child_processes():
         return (await costs_on(parent.node))["run/"]
 
     costs = run(story, **ALONE)
-    assert (costs.saves.count, costs.running_s, costs.lost_s) == pytest.approx((3, 30, 5), abs=0.5)
+    assert (costs.saves.count, costs.running_s, costs.lost_s) == pytest.approx((3, 35, 5), abs=0.5)
 
 
 def test_an_unread_history_is_not_overwritten():
