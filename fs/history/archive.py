@@ -44,9 +44,9 @@ def recent_events(run: RunHistory, written_ns: int) -> bytes:
     return pack([replace(run.after(since_ns), partners=[])])  # its readers may not see those
 
 
-def write_history(store: ObjectStore, data: bytes) -> None:
-    """Stores a packed history. It names the runs of all users, so it is private. Blocks. Raises StoreError."""
-    store.put(HISTORY_KEY, data, {PREFIX + "mode": "0600"})
+def write_history(store: ObjectStore, data: bytes, readers: int = 0) -> None:
+    """Stores a packed history. *readers*: the read bits that all its runs have. Blocks. Raises StoreError."""
+    store.put(HISTORY_KEY, data, {PREFIX + "mode": f"{0o600 | readers:04o}"})
 
 
 def read_history(store: ObjectStore) -> MountHistory:

@@ -16,6 +16,7 @@ from typing import Annotated
 import msgspec
 
 from fs.checkpoints.records import replace
+from fs.storage.object_metadata import ALL_READERS
 
 MAX_RUNS, MAX_EVENTS, MAX_RUN_EVENTS = 256, 4096, 1000
 MAX_PARTNERS = 4
@@ -91,7 +92,7 @@ class RunHistory(msgspec.Struct):
     """The events of one user in one directory, each kind in the order of time.
 
     *alive*: when a job was running. *partners*: other directories in which its processes have saved.
-    *since_ns*: earlier events are forgotten.
+    *since_ns*: earlier events are forgotten. *readers*: the read bits of those who could list it when it was seen last.
     """
 
     directory: str
@@ -103,6 +104,7 @@ class RunHistory(msgspec.Struct):
     partners: list[str] = []
     is_running: bool = False
     since_ns: _Natural = 0
+    readers: int = ALL_READERS
 
     @property
     def id(self) -> RunId:
@@ -196,6 +198,7 @@ class RunHistory(msgspec.Struct):
     def merge(self, other: RunHistory) -> None:
         if other.seen_ns > self.seen_ns:
             self.is_running = other.is_running
+        self.readers &= other.readers
         for save in other.saves:
             self.add_save(save)
         for failure in other.failures:
@@ -261,7 +264,11 @@ class MountHistory:
     """The histories of all runs."""
 
     def __init__(self, runs: Iterable[RunHistory] = ()) -> None:
-        self.runs = {run.id: run for run in runs}
+        self.runs: dict[RunId, RunHistory] = {}
+        for run in runs:
+            # in a container, two colleagues are one user
+            if (known := self.runs.setdefault(run.id, run)) is not run:
+                known.merge(run)
 
     def of(self, run_id: RunId) -> RunHistory:
         """Returns the history of a run, which is new if there is none."""

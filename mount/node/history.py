@@ -2,6 +2,7 @@
 
 Invariants:
 - The history is in the object store, or else in etcd. Changes are written once a minute, and after a job ends.
+- In a directory store, its readers are those who may list all its runs.
 - It is not written before the stored one was read. No save waits for it, and no error in it ends the worker.
 """
 
@@ -15,14 +16,17 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from fs.checkpoints.records import pack
+from fs.checkpoints.records import pack, replace
 from fs.errors import CkptfsError
 from fs.history import archive
 from fs.history.events import MountHistory, RunHistory
 from fs.history.observer import Departure, Observer
+from fs.history.places import directories_up
 from fs.history.safe_times import SafeTimes
 from fs.keeper.keeper import Keeper
+from fs.storage.object_metadata import ALL_READERS, readers_of
 from fs.threads import run_in_thread
+from fs.types import ROOT_INO
 from mount.node.core import Core
 from mount.node.uploads import Uploads
 from replicator.checkpoints.dead_nodes import read_dead
@@ -179,7 +183,17 @@ class Historian:
                 del recent[directory]
             for run in sorted(history.runs.values(), key=lambda run: run.seen_ns):
                 if run.directory in directories:
+                    self._note_readers(run)
                     recent[run.directory] = archive.recent_events(run, term.written_ns)
+
+    def _note_readers(self, run: RunHistory) -> None:
+        """A private run stays so after its deletion, also if another user takes its name."""
+        top = self._core.index.attr(ROOT_INO)
+        attrs = [self._core.paths.find(key) for key in directories_up(run.directory) if key]
+        if attrs and attrs[0] is not None and attrs[0].uid == run.uid:
+            run.readers = ALL_READERS
+        for attr in filter(None, attrs):
+            run.readers &= readers_of(attr.mode, has_group=top is not None and attr.gid == top.gid)
 
     async def _find_departures(self, term: _Term) -> None:
         """Finds out how the arenas have ended whose loss the keeper has handled. Raises EtcdError."""
@@ -232,14 +246,25 @@ class Historian:
     async def _write(self, term: _Term) -> None:
         async with term.writing:
             with _surviving_errors():
-                data, now_ns = pack(term.runs()), self._now_ns()
+                (data, readers), now_ns = self._packed(term.runs()), self._now_ns()
                 if not term.is_read or data == term.written or not self._book.is_open:
                     return
                 try:
-                    if await self._send(data):
+                    if await self._send(data, readers):
                         term.written, term.written_ns, self.problem = data, now_ns, ""
                 except CkptfsError as error:
                     self.problem = f"cannot store the history: {error}"
+
+    def _packed(self, runs: list[RunHistory]) -> tuple[bytes, int]:
+        """Returns a history that names only the directories of its runs, and their common readers."""
+        directories, readers, stored = {run.directory for run in runs}, ALL_READERS, []
+        for run in runs:
+            self._note_readers(run)
+            readers &= run.readers
+            stored.append(
+                replace(run, partners=[one for one in run.partners if one in directories])
+            )
+        return pack(stored), readers
 
     async def _fetch(self) -> MountHistory:
         if self._uploads is not None:
@@ -249,7 +274,7 @@ class Historian:
         (kvs,) = (await self._cluster.access.etcd.txn(Txn().get(ETCD_KEY))).found
         return MountHistory(run for kv in kvs for run in archive.decode_runs(kv.value or b""))
 
-    async def _send(self, data: bytes) -> bool:
+    async def _send(self, data: bytes, readers: int) -> bool:
         """Returns False if another node may be elected now. Raises CkptfsError."""
         if self._uploads is None:
             assert self._cluster is not None
@@ -259,7 +284,7 @@ class Historian:
         if not self._uploads.transfer.may_commit():
             return False
         store = self._uploads.transfer.store
-        await run_in_thread(archive.write_history, store, data, abandon_on_cancel=True)
+        await run_in_thread(archive.write_history, store, data, readers, abandon_on_cancel=True)
         return True
 
 

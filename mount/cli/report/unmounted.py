@@ -26,7 +26,7 @@ def _require_readable(store: Path) -> None:
             os.close(os.open(store / HISTORY_KEY, os.O_RDONLY | os.O_NONBLOCK))
     except PermissionError:
         raise CkptfsError(
-            f"{store}: its history names the runs of all users, so it is private; "
+            f"{store}: its history is private, because it names the runs of all users; "
             "run this command on a mount of the store, or as the user who has mounted it"
         ) from None
 

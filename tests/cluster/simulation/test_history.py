@@ -247,6 +247,25 @@ def test_users_see_only_the_runs_that_they_may_list():
     assert spaces == {0: (2, 1), 1003: (4, 2)}
 
 
+def test_history_has_the_readers_that_all_its_runs_have():
+    async def story(cluster):
+        async def readers():
+            with mock.patch.object(archive, "write_history") as write:
+                await node.ask("history", is_final=True)
+            return write.call_args.args[-1]
+
+        node = await cluster.add()
+        for name, mode, bits in (("all", 0o755, 0o44), ("team", 0o750, 0o40), ("own", 0o700, 0)):
+            await node.makedirs(name, mode)
+            await train(cluster, [Process(node)], (1, 2), name + "/run/last.pt")
+            assert await readers() == bits
+        await node.remove("own")
+        await cluster.sleep(1)
+        assert await readers() == 0
+
+    run(story, **ALONE)
+
+
 def test_nodes_shows_a_dead_node_for_a_day():
     async def story(cluster):
         async def dead_on(node):

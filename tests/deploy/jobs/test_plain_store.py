@@ -9,8 +9,10 @@ import subprocess
 
 import pytest
 
+from fs.history.archive import read_history
 from fs.storage.base import HIDDEN
 from fs.storage.directory.permissions import ACCESS_ACL, DEFAULT_ACL, read_acl
+from fs.storage.directory.store import DirectoryStore
 from tests.mount.test_lifecycle import readable_python
 from tests.support.harness import DROP_OTHER_MOUNTS, Mount
 from tests.support.waiting import PROGRAM_S
@@ -163,6 +165,9 @@ def test_colleague_copies_and_continues_a_run(base, filesystem):
     script = f"cat latest/model.pt; {save.format(2)}; upload; rm -r step_1"
     assert site.run(store, script, COLLEAGUE, store) == "1\n"
     assert site.run(store, "ls; cat latest/model.pt") == "latest\nstep_2\n2\n"
+    runs = read_history(DirectoryStore(str(store))).runs.values()
+    assert sorted(save.step for run in runs for save in run.saves) == [1, 2]
+    assert not list(store.rglob("*conflict*"))
 
 
 def test_user_works_on_a_login_node_during_the_job(base):
