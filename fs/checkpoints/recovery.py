@@ -112,9 +112,11 @@ class _Planner:
         if save.is_complete or save.checkpoint is not None:
             return False  # it stays whole, whatever a user has edited or deleted since
         is_last = save in self._history.since_complete() and not is_accepted
-        is_unfinished = save.flaw or (
-            is_last and (save.lacks_commit or self._history.missing_names(save))
+        history = self._history
+        is_partial = (
+            save.lacks_commit or history.missing_names(save) or history.is_out_of_order(save)
         )
+        is_unfinished = save.flaw or (is_last and is_partial)
         return bool(is_unfinished) and facts.is_abandoned(save)
 
     def _usual_names(self, save: Save) -> Counter[str]:

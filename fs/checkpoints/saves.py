@@ -329,6 +329,7 @@ class SaveHistory:
         if save.changed_ns - save.last_ns > SAME_WRITE_NS:
             wait_ns = self._settle_ns  # no keeper has watched it, and its job may be dead
         may_be_two = self.is_fixed and self._is_break(break_ns) and not is_followed
+        may_be_two |= not is_followed and self.is_out_of_order(save)
         if may_be_two and not self._has_paused(save, facts, wait_ns):
             return False
         is_alike = predecessor and not predecessor.markers() and self._covers(save, predecessor)
@@ -429,6 +430,21 @@ class SaveHistory:
     def habit(self) -> Habit:
         whole = (each for each in reversed(self.saves) if each.is_complete or each.checkpoint)
         return next((each.habit for each in whole), Habit())
+
+    def is_out_of_order(self, save: Save) -> bool:
+        """Returns whether the first fixed name of the save before has now come last, after an unusual pause.
+
+        The store then has optim.pt of step 4 and model.pt of step 5, while its manifest names step 3.
+        """
+        before = self.predecessor_of(save) if self.is_fixed else None
+        if before is None or not before.data():
+            return False
+        first = save.written.get(min(before.data(), key=lambda file: file.mtime_ns).key)
+        break_ns, start_ns = save.longest_break()
+        is_unusual = break_ns > max(MIN_BREAK_NS, BREAK_RATIO * (before.last_ns - before.first_ns))
+        early = (key for key, file in save.written.items() if file.mtime_ns <= start_ns)
+        is_late = first is not None and first.mtime_ns > start_ns
+        return is_unusual and is_late and not before.written.keys().isdisjoint(early)
 
     def missing_names(self, save: Save, *, needs_habit: bool = True) -> list[str]:
         """Returns the names of the job's habit that a save lacks. A save with other data files is no such save.

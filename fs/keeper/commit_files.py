@@ -14,6 +14,7 @@ from fs.checkpoints.jobs import WritingJob
 from fs.checkpoints.names import is_best, is_staged
 from fs.checkpoints.records import SavedFile
 from fs.checkpoints.save import Save
+from fs.checkpoints.saves import MIN_BREAK_NS
 from fs.checkpoints.writes import role_in_job
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
 from fs.keeper.listing import is_pointer
@@ -63,9 +64,13 @@ class CommitFiles:
                 files = [file for file in files if role_in_job(file.key) in roles]
             if any(file.size for file in kept):
                 files = [file for file in files if file.size]  # an exception has left it empty
+            since_ns = self._began_ns(weights)
+            if is_found and history.is_out_of_order(save):
+                # meta.json of step 4 does not commit model.pt of step 5.
+                since_ns = save.last_ns - MIN_BREAK_NS
             if history.predecessor_of(save) is None and self._is_half_replaced(weights, files):
                 lacking[save] = name
-            elif any(file.mtime_ns >= self._began_ns(weights) for file in files):
+            elif any(file.mtime_ns >= since_ns for file in files):
                 lacking[save] = ""
             elif self._must_commit(series, save, files + kept):
                 lacking[save] = name

@@ -35,6 +35,7 @@ class Deaths:
         self._book = book
         self._writers = book.writers
         self._site = site
+        self._launcher: list[Writer] = []  # the last parent without saves, and its children
 
     def note(self, ending: Ending) -> None:
         """Notes that a process has ended, and wakes the series that it may have written, or that wait for it."""
@@ -142,11 +143,20 @@ class Deaths:
                 (parent, seed) if parent and self._as_ended(parent, lost_ns).has_died else (seed,)
             ):
                 if first.id not in seen and seed.id not in seen:
+                    family = [] if first is seed else self._family_of(first, lost_ns)
+                    if family and family == self._launcher:
+                        seen.add(first.id)
+                        continue  # each series of each of its children would examine them all again
                     jobs.append(job := await self._job_of(first, lost_ns))
+                    if family and not (job.saves or job.helpers):
+                        self._launcher = family
                     # a child that has resumed may be a job of its own, whatever its parent has run before
                     helpers = (one for one in job.helpers if not (one.loaded and one.has_died))
                     seen |= {writer.id for writer in (*job.writers, *helpers)}
         return [job for job in jobs if job.saves]
+
+    def _family_of(self, parent: Writer, lost_ns: dict[int, int]) -> list[Writer]:
+        return [self._as_ended(one, lost_ns) for one in self._writers.with_children(parent)]
 
     async def _job_of(self, first: Writer, lost_ns: dict[int, int]) -> WritingJob:
         commit = self._book.grouping.policy.commit_for(write.key for write in first.writes)

@@ -554,7 +554,7 @@ def _files_to_resume(series: KeptSeries) -> list[SavedFile]:
     """Returns the files and trackers that the job reads; none if a recovery may prefer another save to its newest."""
     history = series.history
     saves = history.since_complete()
-    if series.needs_listing or series.record.restoration or len(saves) != 1:
+    if series.needs_listing or series.record.restoration or series.late_part or len(saves) != 1:
         return []
     (save,) = saves
     is_only = history.saves == saves and not series.record.checkpoints()

@@ -144,7 +144,10 @@ class Previewer:
         if not reports:
             reason = "no save is known to be complete in an object store"
             return Forecast(Evidence.CERTAIN, reason, is_warning=True)
-        is_partial = case.missing if case.save.is_committed is None else not case.save.is_committed
+        is_partial = case.save.is_committed is False or bool(case.missing)
+        if case.save.is_committed:
+            # Each rank may write a commit of its own.
+            is_partial = case.lacks(case.last_file)
         if staying and (is_partial or len(staying) < len(case.save.large)):
             reason = f"a new mount would keep {min(staying)}, and not find the rest of that save"
             return Forecast(Evidence.NONE, reason, is_warning=True)

@@ -222,8 +222,12 @@ class Recoverer:
         lost = [file for file in lost if file.key not in results and self._is_of_save(series, file)]
         unfilled = await reviewer.unfilled.find(series, endings)
         lost += unfilled
+        # A version that was made in place is in no recorded save, although its first one was.
+        own_lost = {
+            file for file in lost if file.key not in untouchable or self._site.is_edited(file)
+        }
         damage = Aftermath(
-            {file for file in lost if file.key not in untouchable}.__contains__,
+            own_lost.__contains__,
             lambda checkpoint: self._can_return(series, checkpoint, replaces_home=is_requested),
             self._numbers_of,
             lambda save: (

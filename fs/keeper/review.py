@@ -262,11 +262,12 @@ class Reviewer:
     async def _choose_targets(self, series: KeptSeries) -> None:
         history, store, record = series.history, self._store, series.record
         candidates = list(map(self.available, history.candidates()))
-        if candidates and candidates[0] not in (record.ram.safe, record.store.safe):
+        is_new = bool(candidates) and candidates[0] not in (record.ram.safe, record.store.safe)
+        series.late_part = None
+        awaits_part = is_new and self._awaits_part(series)
+        if is_new:
             is_closed = await is_true_of_all(partial(self._was_closed, series), candidates[0].files)
-            is_closed = is_closed and not (
-                self._awaits_exception(series) or self._awaits_part(series)
-            )
+            is_closed = is_closed and not (self._awaits_exception(series) or awaits_part)
             candidates = candidates if is_closed else candidates[1:]
         ram, stored = record.ram, record.store
 
@@ -312,6 +313,7 @@ class Reviewer:
         if may_have_more_ranks(self._book, series, self._names.now_ns()):
             return True
         if (late := late_part(self._book, series, old, self._names.now_ns())) is not None:
+            series.late_part = late
             late.early_parts.add(series)
         return late is not None
 

@@ -7,7 +7,7 @@ from functools import partial
 
 import trio
 
-from fs.checkpoints.names import is_best
+from fs.checkpoints.names import is_best, without_ranks
 from fs.checkpoints.records import SavedFile, WholeSave
 from fs.checkpoints.save import Save
 from fs.keeper.book import KeptSeries, directory_of
@@ -177,6 +177,9 @@ async def _unwritten(node: Node, series: KeptSeries, save: Save) -> list[str]:
     keeper, files = _keeper(node), save.data()[:SAMPLED_FILES]
     if save.lacks_commit:
         return [directory_of(min(save.written)) + save.lacks_commit]
+    late = series.late_part
+    if late is not None and without_ranks(late.record.name) == without_ranks(series.record.name):
+        return [key for whole in late.history.since_complete()[:1] for key in whole.written]
     if save.is_committed:
         return []
     if series.history.current.get("") is save:

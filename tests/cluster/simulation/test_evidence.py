@@ -2,15 +2,19 @@
 
 import pytest
 
+from fs.upload.store_side import SafeStore
 from mount.node.status import checkpoints_status
 from mount.node.warnings import keeper_warnings
 from tests.cluster.simulation.ledger import tree_of
 from tests.cluster.simulation.stories import Story, saves
 from tests.cluster.simulation.test_first_looks import look
 from tests.cluster.simulation.test_last_saves import ALONE, second_node
+from tests.cluster.simulation.test_lost_versions import edit
 from tests.support.tiers import mostly_long
 from tests.support.virtual.cluster import run
 from tests.support.virtual.commands import status_of
+from tests.support.virtual.network import PEERS
+from tests.support.virtual.writer import Process
 
 pytestmark = pytest.mark.slow
 
@@ -212,6 +216,56 @@ def test_a_busy_keeper_takes_no_mixture_for_a_save(rules):
         assert not (await status_of(node, "run")).problems
 
     run(story, **ALONE, rules=rules)
+
+
+@pytest.mark.parametrize("rules", [[], COMMIT], ids=["guessed", "declared"])
+@pytest.mark.parametrize("last", ["", "model.pt"])
+def test_a_new_mount_takes_no_mixture_for_a_save(monkeypatch, rules, last):
+    async def never(*arguments):
+        return False
+
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(f"{saves(META)} |")
+        with monkeypatch.context() as patch:
+            patch.setattr(SafeStore, "is_due", never)  # the manifest lags behind the objects
+            await job.play(f"{META} 10s {last or '|'} 2s")
+            node.power_off()
+        await cluster.sleep(5)
+        assert await tree_of(await cluster.add()) == job.wanted
+
+    run(story, **ALONE, rules=rules)
+
+
+def test_an_early_rank_is_not_safe_and_a_look_waits_for_its_recovery():
+    async def story(cluster):
+        node, other = await second_node(cluster), cluster.nodes[0]
+        job = Story(cluster, node, other)
+        await job.play(f"{saves(DIRECTORIES)} | rank0/a.pt 3s")
+        assert "not complete" in (await status_of(other, "run")).problems[0]
+        node.kill()
+        await look(cluster, other, "run/rank0/")
+        assert await tree_of(other) == job.wanted
+
+    run(story)
+
+
+def test_lost_changes_in_place_go_back_beside_a_numbered_save():
+    async def story(cluster):
+        job = Process(node := await second_node(cluster))
+        for step in (1, 2, 3, 4):
+            before, data = await tree_of(node), bytes([step]) * 140_000
+            if step == 4:
+                node.cut(PEERS)
+            await job.write(f"run/step_{step}.pt", data)
+            for key in ("patched/optim_0.pt", "patched/optim_1.pt"):
+                await (job.write(key, data) if step == 1 else edit(node, key, data))
+            await cluster.sleep(5)
+        node.power_off()
+        await cluster.sleep(60)
+        assert await tree_of(cluster.nodes[0]) == before
+
+    run(story)
 
 
 def test_a_part_becomes_safe_with_the_others_or_with_its_next_save():
