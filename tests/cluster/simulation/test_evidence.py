@@ -253,13 +253,15 @@ def test_an_early_rank_is_not_safe_and_a_look_waits_for_its_recovery():
 def test_lost_changes_in_place_go_back_beside_a_numbered_save():
     async def story(cluster):
         job = Process(node := await second_node(cluster))
+        other = Process(cluster.nodes[0])
         for step in (1, 2, 3, 4):
             before, data = await tree_of(node), bytes([step]) * 140_000
             if step == 4:
                 node.cut(PEERS)
-            await job.write(f"run/step_{step}.pt", data)
-            for key in ("patched/optim_0.pt", "patched/optim_1.pt"):
-                await (job.write(key, data) if step == 1 else edit(node, key, data))
+            await (job.write if step < 4 else job.begin)(f"run/step_{step}.pt", data)
+            for rank, process in enumerate((job, other)):
+                key = f"patched/optim_{rank}.pt"
+                await (process.write(key, data) if step == 1 else edit(process.node, key, data))
             await cluster.sleep(5)
         node.power_off()
         await cluster.sleep(60)
