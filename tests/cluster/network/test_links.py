@@ -17,6 +17,7 @@ import pytest
 
 from mount.cli.cluster import make_authority, make_node
 from replicator.transport.messages import VERSION, Hello, encode, take_message
+from replicator.transport.tls import RECORDS_PROTOCOL
 from tests.cluster.conftest import NodeMaker
 from tests.cluster.network import net
 from tests.cluster.network.net import Net
@@ -179,6 +180,7 @@ def test_peer_without_a_certificate_gets_no_data(site: Site) -> None:
     of_b = site.nodes.certificates / "b"
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
+    context.set_alpn_protocols([RECORDS_PROTOCOL])
     context.load_verify_locations(of_b / "ca.pem")
     # TLS itself ends the connection, so there is not even a refusal
     with contextlib.suppress(ssl.SSLError, ConnectionError):
