@@ -134,7 +134,8 @@ def test_job_resumes_after_a_loss_during_the_upgrade(site, upgraded, victim, def
     cluster = Cluster(site)
     cluster.start("abc", PREVIOUS)
     ranks = [cluster["b"], cluster[victim]]
-    if defect == "not copied":
+    is_keeper_upgraded = ("b" if victim == "a" else "a") in upgraded
+    if defect == "not copied" and not is_keeper_upgraded:
         begin_patched_job(ranks)
     for step in (1, 2):
         save_safely(ranks, step)
