@@ -16,9 +16,11 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
+from fs.checkpoints.names import without_ranks
 from fs.checkpoints.records import Restoration, SavedFile, WholeSave, replace
 from fs.checkpoints.save import Save, SaveListing
 from fs.checkpoints.saves import SaveHistory
+from fs.checkpoints.undo import UndoRefusal
 from fs.types import NO_INODE
 
 
@@ -27,7 +29,7 @@ class Aftermath(NamedTuple):
 
     *is_lost*: whether reading a file by its name fails. *can_return*: whether all files of a checkpoint have a copy.
     *numbers_of*: the numbers in the name of a checkpoint. *accepted_ns*: see SeriesRecord.
-    *is_abandoned*: whether a save has lost a writer that has no record.
+    *is_abandoned*: whether a save has lost a writer that has no record. *outlived_ns*: see SeriesRecord.
     """
 
     is_lost: Callable[[SavedFile], bool]
@@ -36,6 +38,10 @@ class Aftermath(NamedTuple):
     is_abandoned: Callable[[Save], bool] = lambda save: False
     is_requested: bool = False
     accepted_ns: int = 0
+    outlived_ns: int = 0
+
+    def is_interrupted(self, save: Save) -> bool:
+        return save.touched_ns > self.outlived_ns and self.is_abandoned(save)
 
 
 def plan_recovery(
@@ -43,14 +49,14 @@ def plan_recovery(
     complete: Iterable[WholeSave],
     trackers: Mapping[str, SavedFile],
     facts: Aftermath,
-) -> Restoration | None:
-    """Returns the changes after which the job finds a whole checkpoint; None: none are needed, or none help.
+) -> Restoration | UndoRefusal:
+    """Returns the changes after which the job finds a whole checkpoint, or why there are none.
 
     *complete*: all known checkpoints. *trackers*: the pointers that exist now. New inodes have number 0.
     """
     planner = _Planner(history, facts)
     plan = planner.plan(complete, trackers)
-    if plan is None or not planner.broken:
+    if isinstance(plan, UndoRefusal) or not planner.broken:
         return plan
     if _Planner(history, facts._replace(is_lost=lambda file: False)).broken:
         return plan
@@ -62,21 +68,21 @@ class _Planner:
         self._history = history
         self._facts = facts
         self._is_interrupted = facts.is_requested or any(
-            map(facts.is_abandoned, history.saves[-1:])
+            map(facts.is_interrupted, history.saves[-1:])
         )
         self._saves = [save for save in history.saves if history.current.get(save.label) is save]
         self.broken = [save for save in self._saves if self._is_broken(save)]
 
     def plan(
         self, complete: Iterable[WholeSave], trackers: Mapping[str, SavedFile]
-    ) -> Restoration | None:
+    ) -> Restoration | UndoRefusal:
         facts, broken = self._facts, self.broken
         if not (broken or self._is_interrupted or any(map(facts.is_lost, trackers.values()))):
-            return None
+            return self._without_proof()
         known = sorted(complete, key=lambda checkpoint: checkpoint.saved_ns, reverse=True)
         back = next(filter(facts.can_return, known), None)
         if back is None:
-            return None
+            return self._refusal("no complete checkpoint has a copy")
         own = self._history.current.get(back.label)
         numbers = facts.numbers_of(back)
         later = [
@@ -96,8 +102,25 @@ class _Planner:
             if self._is_misleading(pointer, trackers.get(pointer.key), later, bool(restored))
         ]
         if not restored and not aside:
-            return None
+            return self._refusal("no earlier checkpoint can take its place")
         return Restoration(back, tuple((file, NO_INODE) for file in restored), tuple(aside))
+
+    def _refusal(self, obstacle: str) -> UndoRefusal:
+        if not self._saves or (save := self._saves[-1]) not in self.broken:
+            return self._without_proof()
+        # Lost files have a warning of their own.
+        is_known = not self._facts.is_abandoned(save)
+        return UndoRefusal(f"{save.problem or 'it lacks a file'}, but {obstacle}", is_known)
+
+    def _without_proof(self) -> UndoRefusal:
+        missing = self._history.stale_names(self._facts.accepted_ns)
+        if missing and self._facts.is_abandoned(self._history.saves[-1]):
+            # model.pt was written a minute before the nodes were lost, and optim.pt was not.
+            return UndoRefusal(
+                f"{missing[0]} is from an earlier save, but the job has not died while it saved; "
+                "`ckptfs rollback` brings back that save, and a rule with `commit` settles such cases"
+            )
+        return UndoRefusal("no file of it is lost, torn or missing", is_harmless=True)
 
     # proof
 
@@ -117,7 +140,7 @@ class _Planner:
             save.lacks_commit or history.missing_names(save) or history.is_out_of_order(save)
         )
         is_unfinished = save.flaw or (is_last and is_partial)
-        return bool(is_unfinished) and facts.is_abandoned(save)
+        return bool(is_unfinished) and facts.is_interrupted(save)
 
     def _usual_names(self, save: Save) -> Counter[str]:
         """Returns the names of the job's habit; without one, the data files of the only whole save."""
@@ -154,12 +177,17 @@ class _Planner:
             for key, file in kept.items()
             if key in listing.files and is_replaced(file, listing.files[key])
         ]
-        added = [
-            now
-            for key, now in listing.files.items()
-            if key not in kept
-            and (facts.is_lost(now) or (not history.is_fixed and is_of_save(now)))
-        ]
+        ranks = {without_ranks(file.key) for file in replaced}
+
+        def is_added(now: SavedFile) -> bool:
+            if facts.is_lost(now):
+                return True
+            if history.is_fixed:
+                # optim_rank2.pt of a grown job goes with optim_rank1.pt. An export stays.
+                return is_other_save and now.key in save.written and without_ranks(now.key) in ranks
+            return is_of_save(now)
+
+        added = [now for key, now in listing.files.items() if key not in kept and is_added(now)]
         return replaced, added
 
     def _deleted(self, back: WholeSave, own: Save | None, later: list[Save]) -> list[SavedFile]:

@@ -467,6 +467,13 @@ class SaveHistory:
         model = self._shape_by_name(before, usual)
         return sorted(missing_roles(shape, [model], ranks=1 if save.is_complete else None))
 
+    def stale_names(self, accepted_ns: int) -> list[str]:
+        """Returns the usual fixed names that the last save has not replaced, unless a user has waited for it."""
+        save = self.current.get("") if self.is_fixed else None
+        if save is None or save.is_complete or save.last_ns <= accepted_ns:
+            return []
+        return [key for key in self.missing_names(save) if key in save.listing.files]
+
     def _shape_by_name(self, save: Save, names: Counter[str]) -> Shape:
         """Returns the sizes of the files with some names. Only those of weights are known."""
         sizes: dict[str, list[int]] = {}

@@ -164,6 +164,7 @@ class SeriesBook:
         self.wakeup = Signal()
         self.progress = Signal()
         self.is_open = False  # the keeper runs, and has read its records
+        self.has_followed = False  # the series that an earlier mount left are recovered
         self.opened_ns = 0
         self.restoring = 0
         self._changes = itertools.count(1)
@@ -175,7 +176,7 @@ class SeriesBook:
 
     def close(self) -> None:
         """Forgets everything: another node keeps the series now."""
-        self.is_open = False
+        self.is_open = self.has_followed = False
         for table in (self.series, self.noted, self._kept, self._watching):
             table.clear()
         self.writers.take_over(KnownWriters())

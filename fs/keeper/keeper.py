@@ -32,6 +32,7 @@ from fs.checkpoints.records import (
     unpack,
 )
 from fs.checkpoints.save import SAME_WRITE_NS
+from fs.checkpoints.undo import UndoRefusal
 from fs.checkpoints.writes import WriterId
 from fs.errors import CkptfsError, FsError
 from fs.keeper.absences import Absences
@@ -39,6 +40,8 @@ from fs.keeper.advice import Advice
 from fs.keeper.batches import in_batches, is_true_of_all
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
 from fs.keeper.listing import is_pointer
+from fs.keeper.new_mount import plan_together
+from fs.keeper.parts import grouped
 from fs.keeper.preview import Previewer
 from fs.keeper.recovering import MAX_LISTED, Recoverer
 from fs.keeper.refusals import Refusals
@@ -50,6 +53,7 @@ T = TypeVar("T")
 log = logging.getLogger("ckptfs.keeper")
 
 NOTES, FOLLOWED = "notes", "followed"  # ids of records
+NEW_MOUNT = "the end of the previous mount"
 GATHER_S = 0.02  # changes that come together are reviewed together
 # the pause after a review; beyond MAX_PAUSE_S, and if a process waits, only the shorter one
 PAUSE_PER_FILE_S, MIN_PAUSE_PER_FILE_S, MAX_PAUSE_S = 500e-6, 20e-6, 10.0
@@ -68,7 +72,6 @@ class Keeper:
         self.book = book
         self.site = site
         self.names = names
-        self.has_followed = False  # whether the series that an earlier mount left are recovered
         self._store = store
         self._reviewer = Reviewer(book, names, site, store)
         self._recoverer = Recoverer(book, self._reviewer, names, site, store)
@@ -100,11 +103,10 @@ class Keeper:
                     await trio.sleep(GATHER_S)
         finally:
             book.close()
-            self.has_followed = False
 
     async def _open(self, records: dict[str, bytes]) -> None:
         book, now_ns = self.book, self.names.now_ns()
-        self.has_followed = records.pop(FOLLOWED, None) is not None or self._store is None
+        book.has_followed = records.pop(FOLLOWED, None) is not None or self._store is None
         for record_id, data in records.items():
             try:
                 if record_id == NOTES:
@@ -238,7 +240,7 @@ class Keeper:
 
     async def _follow_manifests(self) -> None:
         """Recovers the series whose uploads an earlier mount on this store did not finish."""
-        if self.has_followed or self._store is None:
+        if self.book.has_followed or self._store is None:
             return
         began_ns = self.names.now_ns()
         found = [self.book.add(record) for record in await self._store.find_unfinished()]
@@ -248,10 +250,35 @@ class Keeper:
                 await series.reviewed.next.wait()
         unused = [each for each in found if not self._is_in_use(each, began_ns)]
         everyone = Ending(EVERY_ARENA, self.names.now_ns(), has_died=True)
-        await self._recover_all(unused, [everyone], "the end of the previous mount")
+        await self._recover_all(await self._recover_parts(unused), [everyone], NEW_MOUNT)
+        self._refusals.publish()
         await self.site.save(FOLLOWED, b"")
-        self.has_followed = True
+        self.book.has_followed = True
+        for series in found:
+            series.wake()
         self.book.progress.send()
+
+    async def _recover_parts(self, unused: list[KeptSeries]) -> list[KeptSeries]:
+        """Recovers the series that are parts of one save, on a new mount. Returns the others."""
+
+        async def recover(parts: list[KeptSeries]) -> None:
+            try:
+                for series in parts:
+                    async with series.lock:
+                        await self._reviewer.judge(series, is_recovery=True)
+                for series, plan in (await plan_together(self._recoverer, parts)).items():
+                    if isinstance(plan, UndoRefusal):
+                        self._refusals.note_series(series, plan)
+                        continue
+                    async with series.lock:
+                        await self._recoverer.begin(series, plan, NEW_MOUNT)
+            except (CkptfsError, FsError) as error:  # one run must not hold up the mount
+                self._refusals.note_series(parts[0], UndoRefusal(f"its recovery failed: {error}"))
+
+        groups = grouped(self.book, unused)
+        await for_each([parts for parts in groups if len(parts) > 1], recover, RECOVERIES_AT_ONCE)
+        await self._save_notes()
+        return [parts[0] for parts in groups if len(parts) == 1]
 
     def _is_in_use(self, series: KeptSeries, since_ns: int) -> bool:
         """Returns whether the job of a series runs here: the store has answered late, or only etcd was lost."""
@@ -280,7 +307,11 @@ class Keeper:
         deaths = list(series.deaths)
         undone: set[WriterId] = set()
         for _ in range(JOBS_OF_A_SERIES):
-            plan, writers, is_waiting, answers = await self._recoverer.plan(series, deaths)
+            plan, writers, is_waiting, answers, by_names = await self._recoverer.plan(
+                series, deaths
+            )
+            if by_names is not None and not undone:
+                self._refusals.note_series(series, by_names)
             for decision, refusal in answers:
                 self._refusals.note(decision, refusal)
             if plan is None or any(writer.id in undone for writer in writers[:1]):

@@ -26,6 +26,8 @@ from fs.checkpoints.undo import UndoRefusal
 from fs.checkpoints.writes import NODE_LOST, Writer
 from fs.keeper.book import UNKNOWN_NAMES, KeptSeries, SeriesBook
 from fs.keeper.deaths import unknown_homes
+from fs.keeper.new_mount import plan_together
+from fs.keeper.parts import parts_of
 from fs.keeper.recovering import Recoverer
 from fs.keeper.review import Reviewer
 from fs.keeper.site import Names, Site, StoreSide
@@ -131,10 +133,14 @@ class Previewer:
         )
         staying = {file.key for file in files if not reviewer.is_lost(file)}
         reports = []
+        plans: dict[KeptSeries, Restoration | UndoRefusal] = {}
         for series in self.series_of(case.job):
-            async with series.lock:
-                plan, safe = await recoverer.plan_new_mount(series), series.record.store.safe
-            if plan is not None:
+            if series not in plans:
+                plans |= await plan_together(recoverer, list(parts_of(self._book, series)))
+            plan, safe = plans[series], series.record.store.safe
+            if isinstance(plan, UndoRefusal) and not plan.is_harmless:
+                return Forecast(Evidence.NONE, plan.reason, is_warning=True)
+            if isinstance(plan, Restoration):
                 replaced = [file.key for file, _ in plan.restored if self._names.find(file.key)]
                 aside = {entry.key.rstrip("/") for entry in plan.aside}.union(replaced)
                 staying = {key for key in staying if aside.isdisjoint([key, *paths_above(key)])}

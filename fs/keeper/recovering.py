@@ -62,12 +62,14 @@ class NextRecovery(NamedTuple):
     writers: the job whose save *plan* undoes
     is_waiting: a job has processes that may still finish its save
     answers: the decision about each job, and why its save stays; None if it is undone
+    by_names: why the last save stays, if no job has an answer
     """
 
     plan: Restoration | None
     writers: Sequence[Writer] = ()
     is_waiting: bool = False
     answers: Sequence[tuple[Decision, UndoRefusal | None]] = ()
+    by_names: UndoRefusal | None = None
 
 
 def _is_news(decision: Decision, endings: Collection[Ending]) -> bool:
@@ -120,15 +122,30 @@ class Recoverer:
         """Returns the changes that a user asks for, whose job was interrupted."""
         await self._reviewer.judge(series, is_recovery=True)
         deadline_s = trio.current_time() + DOUBT_S
-        while plan := await self._plan_by_names(series, (), (), is_requested=True):
+        while True:
+            plan = await self._plan_by_names(series, (), (), is_requested=True)
+            if isinstance(plan, UndoRefusal):
+                return None
             if await self._is_certain(series, plan, deadline_s):
                 return self._with_pointers(series, plan)
-        return None
 
-    async def plan_new_mount(self, series: KeptSeries) -> Restoration | None:
+    async def plan_new_mount(self, series: KeptSeries) -> Restoration | UndoRefusal:
         """Returns the changes that would follow if all writers were lost now, with their record."""
-        plan = await self._plan_by_names(series, (), (), is_abandoned=True)
-        return plan if plan is not None and self.is_allowed(plan) else None
+        return self._if_allowed(await self._plan_by_names(series, (), (), is_abandoned=True))
+
+    def plan_return(self, series: KeptSeries) -> Restoration | UndoRefusal:
+        """Returns the changes that replace a save of fixed names by the checkpoint of the manifest."""
+        record, save = series.record, series.history.current.get("")
+        if record.store.safe is None or save is None:
+            return UndoRefusal("the object store has no earlier save")
+        if save.last_ns <= max(record.accepted_ns, record.outlived_ns):
+            return UndoRefusal("its job has not died while it saved")
+        safe = self._reviewer.available(record.store.safe)
+        before = {file.key: file.id for file in safe.files}
+        newer = {file for file in save.data() if before.get(file.key, file.id) != file.id}
+        can_return = partial(self._can_return, series, replaces_home=False)
+        facts = Aftermath(newer.__contains__, can_return, self._numbers_of)
+        return self._if_allowed(plan_recovery(series.history, [safe], {}, facts))
 
     async def plan_for(
         self, series: KeptSeries, jobs: list[WritingJob], endings: Collection[Ending]
@@ -164,9 +181,11 @@ class Recoverer:
         if self._reviewer.unfilled.suspects(series, endings):
             # Other ranks may still fill their slices.
             is_waiting |= bool(series.history.saves[-1].listing.writing)
-        by_names = await self._plan_by_names(series, endings, untouchable) if has_died else None
-        if by_names is None or not self.is_allowed(by_names):
+        if not has_died:
             return NextRecovery(None, (), is_waiting, answers), rivals
+        by_names = self._if_allowed(await self._plan_by_names(series, endings, untouchable))
+        if isinstance(by_names, UndoRefusal):
+            return NextRecovery(None, (), is_waiting, answers, None if jobs else by_names), rivals
         answers = [(decision, None) for decision, _ in answers]
         return NextRecovery(by_names, (), is_waiting, answers), rivals
 
@@ -194,13 +213,9 @@ class Recoverer:
             plan = await self._reviewer.last_saves.plan(
                 series, decision, kept_of, self._reviewer.has_copy
             )
-            if isinstance(plan, Restoration) and self.is_allowed(plan):
+            if isinstance(plan := self._if_allowed(plan), Restoration):
                 return self._with_lost_saves(series, plan)
-            refusal = (
-                plan
-                if isinstance(plan, UndoRefusal)
-                else UndoRefusal('a rule has on_loss = "fail"')
-            )
+            refusal = plan
         return refusal._replace(reason=f"{decision.reason}, but {refusal.reason}")
 
     async def _plan_by_names(
@@ -211,7 +226,7 @@ class Recoverer:
         *,
         is_requested: bool = False,
         is_abandoned: bool = False,
-    ) -> Restoration | None:
+    ) -> Restoration | UndoRefusal:
         """Plans without the record of writers. *untouchable*: keys of saves that must not be undone in part."""
         reviewer, history, record = self._reviewer, series.history, series.record
         files = [each for save in history.current.values() for each in save.listing.files.values()]
@@ -231,17 +246,17 @@ class Recoverer:
             lambda checkpoint: self._can_return(series, checkpoint, replaces_home=is_requested),
             self._numbers_of,
             lambda save: (
-                save.touched_ns > record.outlived_ns
-                and (is_abandoned or reviewer.deaths.has_ended_unrecorded(series, save, endings))
+                is_abandoned or reviewer.deaths.has_ended_unrecorded(series, save, endings)
             ),
             is_requested,
             record.accepted_ns,
+            record.outlived_ns,
         )
         known = map(reviewer.available, [*history.candidates(), *record.checkpoints()])
         own = (one for one in known if self._book.is_of_series(one, series))
         own = (one for one in own if not unfilled or one.label != history.saves[-1].label)
         plan = plan_recovery(history, own, series.trackers, damage)
-        if plan is None or not lost:
+        if isinstance(plan, UndoRefusal) or not lost:
             return plan
         if unfilled:
             return replace(plan, reason=unfilled[lost[-1]], is_only_lost=False)
@@ -392,6 +407,11 @@ class Recoverer:
         rule_for = self._book.grouping.policy.rule_for
         files = *plan.back.files, *plan.aside, *(file for file, _ in plan.restored)
         return all(rule_for(file.key).rule.on_loss != "fail" for file in files)
+
+    def _if_allowed(self, plan: Restoration | UndoRefusal) -> Restoration | UndoRefusal:
+        if isinstance(plan, Restoration) and not self.is_allowed(plan):
+            return UndoRefusal('a rule has on_loss = "fail"')
+        return plan
 
     async def begin(self, series: KeptSeries, plan: Restoration, cause: str) -> RecoveryReport:
         """Records a plan, and executes it."""

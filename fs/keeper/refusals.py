@@ -12,7 +12,7 @@ from fs.checkpoints.last_save import Decision
 from fs.checkpoints.records import RefusalReport
 from fs.checkpoints.undo import UndoRefusal
 from fs.checkpoints.writes import WriterId
-from fs.keeper.book import SeriesBook, directory_of
+from fs.keeper.book import KeptSeries, SeriesBook, directory_of
 from fs.keeper.site import Names
 
 log = logging.getLogger("ckptfs.keeper")
@@ -27,7 +27,7 @@ class Refusals:
     def __init__(self, book: SeriesBook, names: Names) -> None:
         self._book = book
         self._names = names
-        self._pending: dict[WriterId, RefusalReport] = {}
+        self._pending: dict[WriterId | str, RefusalReport] = {}
         self._undone: deque[WriterId] = deque(maxlen=MAX_REMEMBERED)
 
     def note(self, decision: Decision, refusal: UndoRefusal | None) -> None:
@@ -49,6 +49,14 @@ class Refusals:
             if end.describe_end() not in reason:
                 reason = f"{end.describe_end()}, and {reason}"
             self._pending[end.id] = RefusalReport(self._names.now_ns(), path, reason, is_warning)
+
+    def note_series(self, series: KeptSeries, refusal: UndoRefusal) -> None:
+        """Notes the answer for a save that has no record of writers."""
+        path = min(series.record.homes, default="")
+        if refusal.is_harmless:
+            log.debug("the last save in %s stays: %s", path or "./", refusal.reason)
+        else:
+            self._pending[path] = RefusalReport(self._names.now_ns(), path, refusal.reason, True)
 
     def publish(self) -> None:
         notes, pending, self._pending = self._book.notes, self._pending, {}

@@ -35,7 +35,7 @@ from fs.keeper.deaths import Deaths
 from fs.keeper.habits import Habits
 from fs.keeper.journal import MAX_WRITES
 from fs.keeper.listing import SeriesReader
-from fs.keeper.parts import late_part, may_have_more_ranks
+from fs.keeper.parts import late_part, learn_parts, may_have_more_ranks
 from fs.keeper.removals import pruned_saves, was_removed
 from fs.keeper.resetting import start_again
 from fs.keeper.site import Names, Site, StoreSide
@@ -264,6 +264,8 @@ class Reviewer:
         candidates = list(map(self.available, history.candidates()))
         is_new = bool(candidates) and candidates[0] not in (record.ram.safe, record.store.safe)
         series.late_part = None
+        if is_new and store is not None:
+            learn_parts(self._book, series)
         awaits_part = is_new and self._awaits_part(series)
         if is_new:
             is_closed = await is_true_of_all(partial(self._was_closed, series), candidates[0].files)
@@ -310,6 +312,8 @@ class Reviewer:
         old = max(series.record.checkpoints(), key=lambda one: one.saved_ns, default=None)
         if old is None or not series.record.is_fixed:
             return False
+        if series.record.parts and not self._book.has_followed:
+            return True  # the store may lack the rest
         if may_have_more_ranks(self._book, series, self._names.now_ns()):
             return True
         if (late := late_part(self._book, series, old, self._names.now_ns())) is not None:

@@ -79,6 +79,8 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     carried: tuple[str, ...] = ()
     habit: Habit = Habit()
     history: tuple[bytes, ...] = ()  # the latest events of its run (fs.history.archive)
+    outlived_ns: _Number = 0
+    parts: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         if not all(file.path.startswith(self.homes) for file in self.files):

@@ -4,6 +4,7 @@ Invariants:
 - A series is marked as unfinished before an object of it changes, and until the store has only whole saves of it. A
   new mount reads only these series.
 - A target becomes safe when its manifest is written. Only then can the objects of its predecessor be deleted.
+- The manifests of the parts of one save (fs.keeper.parts) are written when all parts are uploaded.
 - A store that refuses manifests stops no upload. `problem` says so.
 """
 
@@ -24,6 +25,7 @@ from fs.checkpoints.saves import PATIENCE_NS
 from fs.keeper.batches import in_batches
 from fs.keeper.book import KeptSeries, directory_of
 from fs.keeper.habits import MAX_LESSONS
+from fs.keeper.parts import may_follow, parts_of
 from fs.keeper.site import Names
 from fs.metadata.bucket_entries import MAX_VERSION
 from fs.metadata.object_table import StoredObject
@@ -181,6 +183,7 @@ class SafeStore(StoreTargets):
         notes = self._book.notes
         return Manifest(
             1, record.name, record.is_fixed, record.homes, accepted_ns=record.accepted_ns,
+            outlived_ns=record.outlived_ns, parts=record.parts,
             rotated=tuple({record.name}.intersection(notes.rotated)),
             rewritten=tuple(each for each in notes.rewritten if directory_of(each) in record.homes),
             joined=tuple(each for each, whole in notes.joined.items() if whole == record.name),
@@ -257,7 +260,7 @@ class SafeStore(StoreTargets):
                 await self._load(series)
             elif not self._lessons.issuperset(self._book.notes.rotated):
                 await self._write_lessons()
-            elif target is not None and await self.is_uploaded(target):
+            elif target is not None and await self._has_all_parts(series, target):
                 await self._write(key, await self._manifest_of(series.record, target))
                 state.has_manifest, now = True, series.record.store.target
                 if (
@@ -278,6 +281,17 @@ class SafeStore(StoreTargets):
                 self._book.progress.send()
                 await reviewed.wait()
 
+    async def _has_all_parts(self, series: KeptSeries, target: WholeSave) -> bool:
+        """Returns whether a target is uploaded, and so is the rest of its save in other series."""
+        for part in parts_of(self._book, series):
+            theirs = target if part is series else part.record.store.target
+            if theirs is None:
+                if may_follow(part, series, target, self._names.now_ns()):
+                    return False
+            elif not await self.is_uploaded(theirs):
+                return False
+        return True
+
     async def _write_lessons(self) -> None:
         """Stores the learned series. A new mount cannot find the manifest of a series before it knows its name."""
         async with self._writing_lessons:
@@ -297,6 +311,8 @@ class SafeStore(StoreTargets):
         is_outlived = doubted and all(each.touched_ns <= record.outlived_ns for each in doubted)
         if is_busy or not (is_idle or is_outlived or 0 < series.changed_ns <= record.accepted_ns):
             return False
+        if series.history.stale_names(record.accepted_ns):
+            return False  # a new mount must warn of them
         for save in list(series.history.current.values()):
             stored: set[bool] = set()
             async for batch in in_batches(list(save.written.values())):
@@ -317,7 +333,19 @@ class SafeStore(StoreTargets):
             if mark is not None and found is not None:
                 self._learn(found)
                 homes = tuple(dict.fromkeys(found.homes + mark.homes))
-                records.append(SeriesRecord(found.series, found.is_fixed, homes))
+                records.append(SeriesRecord(found.series, found.is_fixed, homes, parts=mark.parts))
+        return records + await self._parts_at_rest(records)
+
+    async def _parts_at_rest(self, unfinished: list[SeriesRecord]) -> list[SeriesRecord]:
+        """Returns the other parts of some series. Their uploads had not begun."""
+        seen, records = {record.name for record in unfinished}, []
+        names = {name for record in unfinished for name in record.parts} - seen
+        while names:
+            seen.add(name := names.pop())
+            if (part := await self._read(manifest_key(name))) is not None:
+                self._learn(part)
+                records.append(SeriesRecord(name, part.is_fixed, part.homes, parts=part.parts))
+                names |= {*part.parts} - seen
         return records
 
     async def _read_lessons(self) -> None:
@@ -359,6 +387,8 @@ class SafeStore(StoreTargets):
                     homes=homes,
                     store=TierRecord(safe),
                     accepted_ns=max(accepted_ns, series.record.accepted_ns),
+                    outlived_ns=max((mark or manifest).outlived_ns, series.record.outlived_ns),
+                    parts=(mark or manifest).parts,
                 )
                 series.history.pause_ns = manifest.pause_ns
                 series.history.adopt(series.record.checkpoints(), self._names.now_ns())
@@ -441,4 +471,5 @@ class SafeStore(StoreTargets):
 
 def _facts_of_mark(series: KeptSeries) -> object:
     """Returns the facts whose change makes the mark of a series outdated."""
-    return series.record.accepted_ns, series.record.is_fixed and series.history.habit.names
+    record, names = series.record, series.history.habit.names
+    return record.accepted_ns, record.is_fixed and (names, record.outlived_ns, record.parts)

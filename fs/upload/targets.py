@@ -153,6 +153,8 @@ class StoreTargets:
         if series is None or found.new is None or series.record.store.target is None:
             return False
         record = series.record
+        if record.parts:
+            return False
         keys = (file.key for file in record.files() if file.is_data or not record.is_fixed)
         if next(keys, None) != found.key or any(key != found.key for key in keys):
             return False

@@ -12,6 +12,7 @@ from fs.checkpoints.records import SavedFile, WholeSave
 from fs.checkpoints.save import Save
 from fs.keeper.book import KeptSeries, directory_of
 from fs.keeper.keeper import Keeper, is_at_rest
+from fs.keeper.parts import older_part
 from fs.threads import in_slices
 from mount.node.job import Job
 from mount.node.node import Node
@@ -113,7 +114,7 @@ async def _is_pending(
     keeper.site.suspect(keeper.writers_of(found))
     if await keeper.site.find_silent(keeper.writers_of(found - whole) | suspects):
         return True
-    return not keeper.has_followed
+    return not keeper.book.has_followed
 
 
 async def whole_saves(node: Node, request: CheckpointsRequest, job: Job) -> CheckpointsAnswer:
@@ -178,7 +179,9 @@ async def _unwritten(node: Node, series: KeptSeries, save: Save) -> list[str]:
     if save.lacks_commit:
         return [directory_of(min(save.written)) + save.lacks_commit]
     late = series.late_part
-    if late is not None and without_ranks(late.record.name) == without_ranks(series.record.name):
+    if late is None or without_ranks(late.record.name) != without_ranks(series.record.name):
+        late = older_part(keeper.book, series, save)
+    if late is not None:
         return [key for whole in late.history.since_complete()[:1] for key in whole.written]
     if save.is_committed:
         return []

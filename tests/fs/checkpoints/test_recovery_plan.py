@@ -1,6 +1,7 @@
 """Which files a recovery brings back, and which it sets aside."""
 
 from fs.checkpoints.recovery import Aftermath, plan_recovery
+from fs.checkpoints.undo import UndoRefusal
 from tests.fs.checkpoints.scripted import Script
 
 
@@ -13,7 +14,10 @@ def plan(script, lost=(), *, is_interrupted=True):
         lambda save: is_interrupted,
     )
     changes = plan_recovery(script.history, script.recorded, script.trackers, damage)
-    return changes and (
+    if isinstance(changes, UndoRefusal):
+        assert changes.reason
+        return None
+    return (
         {file.key: file.version for file, _ in changes.restored},
         [entry.key for entry in changes.aside],
     )

@@ -1,0 +1,119 @@
+"""After the loss of all nodes, fixed names are of one save, or `status` warns. On the virtual clock."""
+
+from functools import partial
+
+import pytest
+
+from mount.node.warnings import keeper_warnings
+from tests.cluster.simulation.ledger import tree_of
+from tests.cluster.simulation.stories import Story, saves
+from tests.cluster.simulation.test_evidence import COMMIT, DIRECTORIES, META, PAIR, PARTS, ranks
+from tests.cluster.simulation.test_last_saves import ALONE
+from tests.support.tiers import mostly_long
+from tests.support.virtual.cluster import run
+from tests.support.virtual.commands import status_of
+
+pytestmark = pytest.mark.slow
+
+OWN_COMMITS = "rank0/a.pt rank0/meta.json 1:rank1/a.pt 1:rank1/meta.json"
+LAYOUTS = {
+    "parts": (PARTS, []),
+    "one process": ("model/w.pt 1s optim/w.pt", []),
+    "two files in each": ("actor/a.pt actor/b.pt critic/a.pt critic/b.pt", []),
+    "weights above the ranks": (f"model.pt {DIRECTORIES}", []),
+    "eight ranks": (ranks(8, "rank@/a.pt"), []),
+    "a commit for each rank": (OWN_COMMITS, COMMIT),
+    "a commit above": ("G/net.pt 1:D/net.pt meta.json", COMMIT),
+}
+
+
+async def replace_node(cluster, node):
+    node.power_off()
+    await cluster.sleep(5)
+    cluster.store.plan.clear()
+    node = await cluster.add()
+    await cluster.sleep(3)
+    return node
+
+
+def doubts(node):
+    return [text for text in keeper_warnings(node.parts, "run") if "the last save stays" in text]
+
+
+@pytest.mark.parametrize(
+    ("name", "pause_s"),
+    mostly_long([("parts", 700), *((name, 10) for name in LAYOUTS)], ("parts", 10)),
+)
+def test_parts_are_of_one_save_wherever_their_upload_ends(name, pause_s):
+    words, rules = LAYOUTS[name]
+    calls, outcomes = [], []
+
+    async def story(answered, cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(f"{saves(words, pause_s=pause_s)} |")
+        cluster.store.plan.calls.clear()
+        cluster.store.plan.fail(times=-1, skip=answered)
+        await job.play(f"{words} 8s")
+        calls[:] = cluster.store.plan.calls
+        new = await tree_of(node)
+        tree = await tree_of(node := await replace_node(cluster, node))
+        assert tree in (job.wanted, new), answered
+        assert not doubts(node) and not (await status_of(node, "run")).problems
+        outcomes.append(tree == new)
+
+    run(partial(story, 10_000), **ALONE, rules=rules)
+    for answered, call in enumerate(list(calls)):
+        if call.operation in ("put", "complete"):
+            run(partial(story, answered), **ALONE, rules=rules)
+    assert outcomes[:2] == [True, False] and outcomes[-1]
+
+
+RESUMED = f"!0 1:!0 2:!0 9s {ranks(2, '<rank@/a.pt')} 9s"
+SHARDS = f"{ranks(2, 'optim_rank@.pt')} meta.json"
+STORIES = {
+    "a part alone": (f"{saves(PARTS)} | actor/a.pt", []),
+    "a part after a long pause": (f"{saves(PARTS, pause_s=700)} | actor/a.pt", []),
+    "an open part": (f"{saves(PARTS)} | {PARTS}... 30s", []),
+    "one rank has committed": (f"{saves(OWN_COMMITS)} | rank0/a.pt rank0/meta.json", COMMIT),
+    "a new rank": (f"{saves(SHARDS)} | {ranks(3, 'optim_rank@.pt')}", COMMIT),
+    "an export": (f"{saves(META)} | +export.pt model.pt", COMMIT),
+    "fewer ranks": (f"{saves(ranks(3, 'rank@/a.pt'))} {RESUMED} {DIRECTORIES} |", []),
+    "a sweep": (f"{saves('0/a.pt 1:1/a.pt')} 0/a.pt |", []),
+    "two runs": (f"{saves('lr_1/a.pt 1:lr_2/a.pt')} lr_1/a.pt |", COMMIT),
+    "a rarer part": (f"{saves('actor/a.pt 10s ' + PARTS)} actor/a.pt |", []),
+    "a part that is no longer saved": (f"{saves(PARTS)} {saves('actor/a.pt')} |", []),
+}
+
+
+@pytest.mark.parametrize("name", STORIES)
+def test_a_new_mount_undoes_half_a_save_and_nothing_else(name):
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(f"{STORIES[name][0]} 2s")
+        before, previews = await tree_of(node), (await node.ask("preview", "run")).jobs
+        node = await replace_node(cluster, node)
+        assert await tree_of(node) == job.wanted
+        assert not doubts(node)
+        outcomes = [preview.outcomes[-1] for preview in previews]
+        assert before == job.wanted or any(one.is_undone or one.is_warning for one in outcomes)
+
+    run(story, **ALONE, rules=STORIES[name][1])
+
+
+@pytest.mark.parametrize("has_waited", [False, True])
+@pytest.mark.parametrize(
+    "words", [f"{saves(PAIR)} model.pt", f"{saves(PARTS)} actor/a.pt !0 1:!0"], ids=["file", "part"]
+)
+def test_a_mixture_that_stays_is_not_called_safe(words, has_waited):
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(f"{words} 60s |")
+        if has_waited:
+            await node.parts.keeper.accept("run")
+            await cluster.sleep(2)
+        node = await replace_node(cluster, node)
+        assert await tree_of(node) == job.wanted
+        assert len(doubts(node)) == (not has_waited)
+        assert bool((await status_of(node, "run")).problems) == (not has_waited)
+
+    run(story, **ALONE)
