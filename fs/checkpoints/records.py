@@ -195,7 +195,7 @@ class SeriesRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     *pause_ns*: between its last two saves. *accepted_ns*: a user has waited for all files that are not newer.
     *outlived_ns*: no death would undo the saves that are not newer. It stands in for the time of a death that nobody
     has seen. *reversals*: the recoveries since the last save, the oldest first. *companions*: see
-    fs.keeper.companions; by the `saved_ns` of their checkpoint. *parts*: see fs.keeper.parts.
+    fs.keeper.companions; by the `saved_ns` of their checkpoint. *parts*, *whole_ns*: see fs.keeper.parts.
     """
 
     name: str
@@ -211,6 +211,7 @@ class SeriesRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     absences: tuple[Absence, ...] = ()
     companions: dict[int, tuple[SavedFile, ...]] = {}
     parts: tuple[str, ...] = ()
+    whole_ns: int = 0
 
     def checkpoints(self) -> list[WholeSave]:
         """Returns the checkpoints whose files must not be freed."""

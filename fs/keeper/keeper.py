@@ -41,7 +41,7 @@ from fs.keeper.batches import in_batches, is_true_of_all
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
 from fs.keeper.listing import is_pointer
 from fs.keeper.new_mount import plan_together
-from fs.keeper.parts import grouped
+from fs.keeper.parts import grouped, parts_of
 from fs.keeper.preview import Previewer
 from fs.keeper.recovering import MAX_LISTED, Recoverer
 from fs.keeper.refusals import Refusals
@@ -245,9 +245,10 @@ class Keeper:
         began_ns = self.names.now_ns()
         found = [self.book.add(record) for record in await self._store.find_unfinished()]
         await self._save_notes()
-        for series in found:
+        for series in parts_of(self.book, *found):  # each manifest can name further parts
             while not series.is_loaded or series.needs_review:
                 await series.reviewed.next.wait()
+        found = list(parts_of(self.book, *found))
         unused = [each for each in found if not self._is_in_use(each, began_ns)]
         everyone = Ending(EVERY_ARENA, self.names.now_ns(), has_died=True)
         await self._recover_all(await self._recover_parts(unused), [everyone], NEW_MOUNT)
@@ -266,7 +267,9 @@ class Keeper:
                 for series in parts:
                     async with series.lock:
                         await self._reviewer.judge(series, is_recovery=True)
-                for series, plan in (await plan_together(self._recoverer, parts)).items():
+                for series, plan in (
+                    await plan_together(self.book, self._recoverer, parts)
+                ).items():
                     if isinstance(plan, UndoRefusal):
                         self._refusals.note_series(series, plan)
                         continue

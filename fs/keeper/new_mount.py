@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from fs.checkpoints.records import Restoration, replace
 from fs.checkpoints.undo import UndoRefusal
-from fs.keeper.book import KeptSeries
-from fs.keeper.parts import same_save_ns
+from fs.keeper.book import KeptSeries, SeriesBook
+from fs.keeper.parts import apart_from, is_committed_above
 from fs.keeper.recovering import Recoverer
 
 
 async def plan_together(
-    recoverer: Recoverer, parts: list[KeptSeries]
+    book: SeriesBook, recoverer: Recoverer, parts: list[KeptSeries]
 ) -> dict[KeptSeries, Restoration | UndoRefusal]:
     """Returns the changes for each part, or why it has none. Takes their locks. Raises CkptfsError, FsError."""
     plans: dict[KeptSeries, Restoration | UndoRefusal] = {}
@@ -28,22 +28,34 @@ async def plan_together(
                 saved_ns[series] = save.saved_ns
     if len(saved_ns) < 2:
         return plans
-    oldest, margin_ns = min(saved_ns, key=saved_ns.__getitem__), same_save_ns(parts)
-    reason = f"the object store lacks the part of that save in {oldest.record.homes[0]}"
-    newer = [series for series in saved_ns if saved_ns[series] - saved_ns[oldest] > margin_ns]
-    is_whole = not any(isinstance(plan, Restoration) for plan in plans.values())
-    if is_whole and all(saved_ns[series] <= series.record.accepted_ns for series in newer):
-        # All are of one save, or the job has ended with actor/ alone, and a user has waited for that.
+    whole_ns = max(part.record.whole_ns for part in parts)
+    newer = [part for part in saved_ns if saved_ns[part] > max(whole_ns, part.record.accepted_ns)]
+    older = apart_from(saved_ns, max(saved_ns.values()))
+    committed = [part for part in newer if is_committed_above(book, part.history.current.get(""))]
+    if not older or len(committed) == len(saved_ns):
         return plans
-    for series in newer:
-        async with series.lock:
-            plan = recoverer.plan_return(series)
-        if isinstance(plan, UndoRefusal) or abs(plan.back.saved_ns - saved_ns[oldest]) > margin_ns:
+    reason = f"the object store lacks the part of that save in {older[0].record.homes[0]}"
+    if committed:
+        # run/meta.json is in no manifest, so it could not go back with G/.
+        return _refuse(parts, committed[0], reason)
+    for part in older:
+        save = part.history.current.get("")
+        if isinstance(plans[part], Restoration) and save and 0 < save.last_ns <= whole_ns:
+            # Only the commit above G/ and D/ is missing, and the manifest of G/ has gone on.
+            return _refuse(parts, part, "the object store lacks the end of that save")
+    for part in newer:
+        async with part.lock:
+            plan = recoverer.plan_return(part)
+        if isinstance(plan, UndoRefusal) or plan.back.saved_ns > whole_ns:
             # The store has step 5 of actor/, step 3 of critic/, and no step of both.
-            refusal = UndoRefusal(
-                f"{reason}, and no whole save can return: check the files before you resume"
-            )
-            return {part: refusal._replace(is_harmless=part is not series) for part in parts}
+            return _refuse(parts, part, reason)
         # actor/ of step 5 was uploaded, and critic/ was not.
-        plans[series] = replace(plan, reason=reason, is_only_lost=False)
+        plans[part] = replace(plan, reason=reason, is_only_lost=False)
     return plans
+
+
+def _refuse(
+    parts: list[KeptSeries], warned: KeptSeries, reason: str
+) -> dict[KeptSeries, Restoration | UndoRefusal]:
+    reason += ", and no whole save can return: check the files before you resume"
+    return {part: UndoRefusal(reason, is_harmless=part is not warned) for part in parts}

@@ -2,7 +2,7 @@
 
 Each directory is a series. If actor/ freed its last safe checkpoint while critic/ is still being written, a recovery
 could not take both back. A new mount has no record of writers, so the record and the manifest of a series name the
-parts that have saved in step with it.
+`parts` that have saved in step with it, and `whole_ns`: the time of the last save of which the store has had all parts.
 
 Invariant: a part waits only for those that were saved with its last safe checkpoint, and only until its next save.
 """
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import functools
 import posixpath
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from fs.checkpoints.comparison import DUE_NS
@@ -89,12 +89,12 @@ def learn_parts(book: SeriesBook, series: KeptSeries) -> None:
 
     def has_kept_step(other: KeptSeries | None) -> bool:
         if other is None or not (theirs := _last_saves(other)):
-            return False
+            return other is not None and not other.is_loaded
         is_rank = without_ranks(other.record.name) == without_ranks(series.record.name)
         if is_new_job and is_rank and not _is_saving(other):
             # The job may have resumed without rank_3/.
             return is_near(saves[-1], theirs[-1])
-        return any(is_near(own, save) for own in saves for save in theirs)
+        return is_new_job or theirs[-1].saved_ns >= saves[0].saved_ns - margin_ns
 
     def is_in_step(other: KeptSeries) -> bool:
         theirs = _last_saves(other) if other.record.name.endswith("/*") else []
@@ -111,9 +111,11 @@ def learn_parts(book: SeriesBook, series: KeptSeries) -> None:
     names = sorted(part.record.name for part in {*in_step, *filter(has_kept_step, known)})
     ring, count = names * 2, min(NAMED_PARTS, len(names) - 1)
     following = {name: tuple(ring[at + 1 : at + 1 + count]) for at, name in enumerate(names)}
+    before_ns = max(_last_saves(part)[0].saved_ns for part in in_step)
     for part in known:
         if (parts := following.get(part.record.name, ())) != part.record.parts:
-            part.record = replace(part.record, parts=parts)
+            whole_ns = part.record.whole_ns if part.record.parts else before_ns
+            part.record = replace(part.record, parts=parts, whole_ns=whole_ns)
             part.wake()
 
 
@@ -131,16 +133,19 @@ class _Whole(NamedTuple):
 def _whole_of(book: SeriesBook, series: KeptSeries, save: Save) -> _Whole:
     directory, uid = series.record.name.removesuffix("/*"), save.data()[0].uid
     above, name = posixpath.split(directory)
-    commit = book.grouping.policy.commit_for(save.written) if save.is_committed else ""
-    if (
-        commit
-        and not is_best(name)
-        and not any(is_commit(commit, key) for key in save.listing.files)
-    ):
+    if is_committed_above(book, save) and not is_best(name):
         # run/meta.json ends the saves of run/G/ and run/D/.
         return _Whole(_without_part(above), uid)
     # 0/ and 1/ may be the runs of a sweep.
     return _Whole(directory if name.isdigit() else _without_part(directory), uid)
+
+
+def is_committed_above(book: SeriesBook, save: Save | None) -> bool:
+    """Returns whether a save has its `commit`, and that lies outside its series."""
+    if save is None or not save.is_committed:
+        return False
+    commit = book.grouping.policy.commit_for(save.written)
+    return not any(is_commit(commit, key) for key in save.listing.files)
 
 
 def _last_saves(series: KeptSeries) -> list[Save]:
@@ -154,7 +159,7 @@ def _is_saving(series: KeptSeries) -> bool:
 
 def parts_of(book: SeriesBook, *first: KeptSeries) -> Iterator[KeptSeries]:
     """Yields some series, and then all that are recorded as their parts."""
-    waiting, seen = list(first), set(first)
+    waiting, seen = list(dict.fromkeys(first)), set(first)
     while waiting:
         yield (series := waiting.pop())
         for part in filter(None, map(book.series.get, series.record.parts)):
@@ -166,39 +171,77 @@ def parts_of(book: SeriesBook, *first: KeptSeries) -> Iterator[KeptSeries]:
 def grouped(book: SeriesBook, chosen: list[KeptSeries]) -> list[list[KeptSeries]]:
     """Divides some series into the parts of each save."""
     groups, left = [], set(chosen)
-    for series in sorted(chosen, key=lambda one: not one.record.parts):
+    for series in chosen:
         if series in left:
-            groups.append([part for part in parts_of(book, series) if part in left])
+            named = filter(None, map(book.series.get, series.record.parts))
+            ring = [part for part in parts_of(book, *named) if part in left]
+            # The manifest of rank_3/ still names the ranks that have gone on without it.
+            groups.append(ring if series in ring else [series])
             left.difference_update(groups[-1])
     return groups
 
 
-def same_save_ns(parts: Iterable[KeptSeries]) -> int:
-    """Returns how far apart the parts of one save can be: half the time between two saves."""
-    histories = (part.history for part in parts if part.history.pause_ns)
-    return min((one.pause_ns + one.habit.length_ns for one in histories), default=DUE_NS) // 2
+def apart_from(saved_ns: Mapping[KeptSeries, int], time_ns: int) -> list[KeptSeries]:
+    """Returns the parts whose saves are earlier than a time by more than half the usual interval."""
+    intervals_ns = []
+    for part in saved_ns:
+        for pause_ns in filter(None, (part.history.pause_ns, part.stored_pause_ns)):
+            intervals_ns.append(pause_ns + part.history.habit.length_ns)
+    interval_ns = min(intervals_ns, default=DUE_NS)
+    return [part for part in saved_ns if time_ns - saved_ns[part] > interval_ns / 2]
 
 
-def may_follow(part: KeptSeries, series: KeptSeries, target: WholeSave, now_ns: int) -> bool:
-    """Returns whether a part without a target may still get one of the save that *target* of a series belongs to."""
-    safe = part.record.store.safe
-    if safe is None or target.saved_ns - safe.saved_ns <= same_save_ns([part, series]):
-        return False
-    if target.saved_ns <= series.record.accepted_ns or now_ns - target.saved_ns >= PATIENCE_NS:
-        return False
-    is_writing = any(save.listing.writing for save in part.history.saves[-1:])
-    return is_writing or now_ns - max(target.saved_ns, part.history.changed_ns) < DUE_NS
+def _is_meant(book: SeriesBook, series: KeptSeries) -> bool:
+    """Returns whether no part of the last save will follow: a user has waited, or the job has ended well."""
+    save = series.history.current.get("")
+    if save is None or save.last_ns <= series.record.accepted_ns:
+        return True
+    saves = (last for part in parts_of(book, series) for last in part.history.saves[-1:])
+    authors = (author for last in saves for author in book.writers.authors(last.data()))
+    return bool(book.writers.authors(save.data())) and all(one.has_ended_well for one in authors)
 
 
-def older_part(book: SeriesBook, series: KeptSeries, save: Save) -> KeptSeries | None:
-    """Returns a part that lacks its share of a save, unless that save was meant so."""
-    if not series.record.parts or save.last_ns <= series.record.accepted_ns:
-        return None
-    authors = book.writers.authors(save.data())
-    if authors and all(author.has_ended_well for author in authors):
-        return None
+def conclude_upload(
+    book: SeriesBook, series: KeptSeries, uploaded: Mapping[KeptSeries, WholeSave], now_ns: int
+) -> bool:
+    """Returns whether the manifest of a series may name its target, and advances `whole_ns` if no part is missing."""
+    own_ns, stored_ns = uploaded[series].saved_ns, {}
     for part in parts_of(book, series):
-        theirs = part.history.current.get("")
-        if theirs is not None and save.saved_ns - theirs.saved_ns > same_save_ns([part, series]):
+        if (checkpoint := uploaded.get(part) or part.record.store.safe) is not None:
+            stored_ns[part] = checkpoint.saved_ns
+    whole_ns, newest_ns = max(part.record.whole_ns for part in stored_ns), max(stored_ns.values())
+    can_wait = series.record.accepted_ns < own_ns and now_ns - own_ns < PATIENCE_NS
+    is_whole = True
+    for part in apart_from(stored_ns, newest_ns):
+        last = part.history.saves[-1:]
+        has_more = any(one.listing.writing or one.saved_ns > stored_ns[part] for one in last)
+        is_new = stored_ns[part] > whole_ns
+        if is_new and not has_more and any(book.writers.authors(one.data()) for one in last):
+            # critic/ has come unusually long after actor/.
+            continue
+        if not has_more and _is_meant(book, series):
+            # The job has ended with actor/ alone.
+            continue
+        if can_wait and part not in uploaded and (has_more or now_ns - own_ns < DUE_NS):
+            # critic/ is still being written, or is about to be.
+            return False
+        is_whole = False
+    for part in stored_ns if is_whole else ():
+        part.record = replace(part.record, whole_ns=newest_ns)
+    return True
+
+
+def older_part(book: SeriesBook, series: KeptSeries) -> KeptSeries | None:
+    """Returns a part that lacks its share of the last save of a series."""
+    save, whole_ns = series.history.current.get(""), series.record.whole_ns
+    if not series.record.parts or save is None or save.saved_ns <= whole_ns:
+        return None
+    if _is_meant(book, series):
+        return None
+    saves = {part: part.history.current.get("") for part in parts_of(book, series)}
+    saved_ns = {part: one.saved_ns for part, one in saves.items() if one is not None}
+    is_recorded = bool(book.writers.authors(save.data()))
+    for part in apart_from(saved_ns, save.saved_ns):
+        if saved_ns[part] <= whole_ns or not is_recorded:
             return part
     return None

@@ -136,7 +136,9 @@ class Previewer:
         plans: dict[KeptSeries, Restoration | UndoRefusal] = {}
         for series in self.series_of(case.job):
             if series not in plans:
-                plans |= await plan_together(recoverer, list(parts_of(self._book, series)))
+                plans |= await plan_together(
+                    self._book, recoverer, list(parts_of(self._book, series))
+                )
             plan, safe = plans[series], series.record.store.safe
             if isinstance(plan, UndoRefusal) and not plan.is_harmless:
                 return Forecast(Evidence.NONE, plan.reason, is_warning=True)

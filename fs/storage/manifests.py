@@ -81,10 +81,14 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     history: tuple[bytes, ...] = ()  # the latest events of its run (fs.history.archive)
     outlived_ns: _Number = 0
     parts: tuple[str, ...] = ()
+    whole_ns: _Number = 0
 
     def __post_init__(self) -> None:
         if not all(file.path.startswith(self.homes) for file in self.files):
             raise ValueError("it names a file of another series")
+        for part in self.parts:
+            if not (part.endswith("/*") and all(map(is_usable_part, part.split("/")))):
+                raise ValueError(f"{part!r} is no series of a mount")
 
 
 class RetainingRules(msgspec.Struct, frozen=True):

@@ -25,7 +25,7 @@ from fs.checkpoints.saves import PATIENCE_NS
 from fs.keeper.batches import in_batches
 from fs.keeper.book import KeptSeries, directory_of
 from fs.keeper.habits import MAX_LESSONS
-from fs.keeper.parts import may_follow, parts_of
+from fs.keeper.parts import conclude_upload, older_part, parts_of
 from fs.keeper.site import Names
 from fs.metadata.bucket_entries import MAX_VERSION
 from fs.metadata.object_table import StoredObject
@@ -183,7 +183,7 @@ class SafeStore(StoreTargets):
         notes = self._book.notes
         return Manifest(
             1, record.name, record.is_fixed, record.homes, accepted_ns=record.accepted_ns,
-            outlived_ns=record.outlived_ns, parts=record.parts,
+            outlived_ns=record.outlived_ns, parts=record.parts, whole_ns=record.whole_ns,
             rotated=tuple({record.name}.intersection(notes.rotated)),
             rewritten=tuple(each for each in notes.rewritten if directory_of(each) in record.homes),
             joined=tuple(each for each, whole in notes.joined.items() if whole == record.name),
@@ -262,6 +262,7 @@ class SafeStore(StoreTargets):
                 await self._write_lessons()
             elif target is not None and await self._has_all_parts(series, target):
                 await self._write(key, await self._manifest_of(series.record, target))
+                series.stored_pause_ns = 0
                 state.has_manifest, now = True, series.record.store.target
                 if (
                     now is not None
@@ -283,14 +284,17 @@ class SafeStore(StoreTargets):
 
     async def _has_all_parts(self, series: KeptSeries, target: WholeSave) -> bool:
         """Returns whether a target is uploaded, and so is the rest of its save in other series."""
+        if not await self.is_uploaded(target):
+            return False
+        if not series.record.parts or target.saved_ns <= series.record.whole_ns:
+            return True
+        uploaded = {series: target}
         for part in parts_of(self._book, series):
-            theirs = target if part is series else part.record.store.target
-            if theirs is None:
-                if may_follow(part, series, target, self._names.now_ns()):
+            if part is not series and (theirs := part.record.store.target) is not None:
+                if not await self.is_uploaded(theirs):
                     return False
-            elif not await self.is_uploaded(theirs):
-                return False
-        return True
+                uploaded[part] = theirs
+        return conclude_upload(self._book, series, uploaded, self._names.now_ns())
 
     async def _write_lessons(self) -> None:
         """Stores the learned series. A new mount cannot find the manifest of a series before it knows its name."""
@@ -311,7 +315,7 @@ class SafeStore(StoreTargets):
         is_outlived = doubted and all(each.touched_ns <= record.outlived_ns for each in doubted)
         if is_busy or not (is_idle or is_outlived or 0 < series.changed_ns <= record.accepted_ns):
             return False
-        if series.history.stale_names(record.accepted_ns):
+        if series.history.stale_names(record.accepted_ns) or older_part(self._book, series):
             return False  # a new mount must warn of them
         for save in list(series.history.current.values()):
             stored: set[bool] = set()
@@ -333,19 +337,7 @@ class SafeStore(StoreTargets):
             if mark is not None and found is not None:
                 self._learn(found)
                 homes = tuple(dict.fromkeys(found.homes + mark.homes))
-                records.append(SeriesRecord(found.series, found.is_fixed, homes, parts=mark.parts))
-        return records + await self._parts_at_rest(records)
-
-    async def _parts_at_rest(self, unfinished: list[SeriesRecord]) -> list[SeriesRecord]:
-        """Returns the other parts of some series. Their uploads had not begun."""
-        seen, records = {record.name for record in unfinished}, []
-        names = {name for record in unfinished for name in record.parts} - seen
-        while names:
-            seen.add(name := names.pop())
-            if (part := await self._read(manifest_key(name))) is not None:
-                self._learn(part)
-                records.append(SeriesRecord(name, part.is_fixed, part.homes, parts=part.parts))
-                names |= {*part.parts} - seen
+                records.append(SeriesRecord(found.series, found.is_fixed, homes))
         return records
 
     async def _read_lessons(self) -> None:
@@ -389,8 +381,11 @@ class SafeStore(StoreTargets):
                     accepted_ns=max(accepted_ns, series.record.accepted_ns),
                     outlived_ns=max((mark or manifest).outlived_ns, series.record.outlived_ns),
                     parts=(mark or manifest).parts,
+                    whole_ns=max(manifest.whole_ns, mark.whole_ns if mark else 0),
                 )
-                series.history.pause_ns = manifest.pause_ns
+                for name in series.record.parts:
+                    self._book.add(SeriesRecord(name, is_fixed=True, homes=(directory_of(name),)))
+                series.history.pause_ns = series.stored_pause_ns = manifest.pause_ns
                 series.history.adopt(series.record.checkpoints(), self._names.now_ns())
                 self._book.keep(series, series.kept | {file.id for file in safe.files})
                 series.wake(has_changed=True)

@@ -180,7 +180,7 @@ async def _unwritten(node: Node, series: KeptSeries, save: Save) -> list[str]:
         return [directory_of(min(save.written)) + save.lacks_commit]
     late = series.late_part
     if late is None or without_ranks(late.record.name) != without_ranks(series.record.name):
-        late = older_part(keeper.book, series, save)
+        late = older_part(keeper.book, series)
     if late is not None:
         return [key for whole in late.history.since_complete()[:1] for key in whole.written]
     if save.is_committed:

@@ -4,6 +4,7 @@ from functools import partial
 
 import pytest
 
+from fs.upload.store_side import SafeStore
 from mount.node.warnings import keeper_warnings
 from tests.cluster.simulation.ledger import tree_of
 from tests.cluster.simulation.stories import Story, saves
@@ -16,6 +17,7 @@ from tests.support.virtual.commands import status_of
 pytestmark = pytest.mark.slow
 
 OWN_COMMITS = "rank0/a.pt rank0/meta.json 1:rank1/a.pt 1:rank1/meta.json"
+ABOVE = "G/net.pt 1:D/net.pt meta.json"
 LAYOUTS = {
     "parts": (PARTS, []),
     "one process": ("model/w.pt 1s optim/w.pt", []),
@@ -23,7 +25,7 @@ LAYOUTS = {
     "weights above the ranks": (f"model.pt {DIRECTORIES}", []),
     "eight ranks": (ranks(8, "rank@/a.pt"), []),
     "a commit for each rank": (OWN_COMMITS, COMMIT),
-    "a commit above": ("G/net.pt 1:D/net.pt meta.json", COMMIT),
+    "a commit above": (ABOVE, COMMIT),
 }
 
 
@@ -68,6 +70,7 @@ def test_parts_are_of_one_save_wherever_their_upload_ends(name, pause_s):
     assert outcomes[:2] == [True, False] and outcomes[-1]
 
 
+LOAD = "<actor/a.pt 1:<critic/a.pt 10s"
 RESUMED = f"!0 1:!0 2:!0 9s {ranks(2, '<rank@/a.pt')} 9s"
 SHARDS = f"{ranks(2, 'optim_rank@.pt')} meta.json"
 STORIES = {
@@ -78,6 +81,14 @@ STORIES = {
     "a new rank": (f"{saves(SHARDS)} | {ranks(3, 'optim_rank@.pt')}", COMMIT),
     "an export": (f"{saves(META)} | +export.pt model.pt", COMMIT),
     "fewer ranks": (f"{saves(ranks(3, 'rank@/a.pt'))} {RESUMED} {DIRECTORIES} |", []),
+    "a late part": (f"{saves(PARTS)} actor/a.pt 20s 1:critic/a.pt |", []),
+    "half a save after a late part": (
+        f"{saves(PARTS)} actor/a.pt 7s 1:critic/a.pt 20s | actor/a.pt",
+        [],
+    ),
+    "a late part and its commit": (f"{saves(ABOVE)} G/net.pt 20s 1:D/net.pt meta.json |", COMMIT),
+    "a final part": (f"{saves(PARTS)} actor/a.pt !0 1:!0 9s |", []),
+    "torn after a final part": (f"{saves(PARTS)} actor/a.pt !0 1:!0 20s {LOAD} | actor/a.pt~", []),
     "a sweep": (f"{saves('0/a.pt 1:1/a.pt')} 0/a.pt |", []),
     "two runs": (f"{saves('lr_1/a.pt 1:lr_2/a.pt')} lr_1/a.pt |", COMMIT),
     "a rarer part": (f"{saves('actor/a.pt 10s ' + PARTS)} actor/a.pt |", []),
@@ -102,7 +113,9 @@ def test_a_new_mount_undoes_half_a_save_and_nothing_else(name):
 
 @pytest.mark.parametrize("has_waited", [False, True])
 @pytest.mark.parametrize(
-    "words", [f"{saves(PAIR)} model.pt", f"{saves(PARTS)} actor/a.pt !0 1:!0"], ids=["file", "part"]
+    "words",
+    [f"{saves(PAIR)} model.pt", f"{saves(PARTS)} actor/a.pt !kill 1:!kill"],
+    ids=["file", "part"],
 )
 def test_a_mixture_that_stays_is_not_called_safe(words, has_waited):
     async def story(cluster):
@@ -115,5 +128,46 @@ def test_a_mixture_that_stays_is_not_called_safe(words, has_waited):
         assert await tree_of(node) == job.wanted
         assert len(doubts(node)) == (not has_waited)
         assert bool((await status_of(node, "run")).problems) == (not has_waited)
+
+    run(story, **ALONE)
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (PARTS, f"{LOAD} | actor/a.pt"),
+        (ranks(3, "rank@/a.pt"), f"{ranks(2, '<rank@/a.pt')} 10s {DIRECTORIES} |"),
+    ],
+    ids=["half a save", "fewer ranks"],
+)
+@pytest.mark.parametrize("is_clean", [False, True])
+def test_the_parts_of_a_resumed_job_are_known_from_the_mount_before(first, second, is_clean):
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(saves(first))
+        if is_clean:
+            await node.ask("wait", timeout_s=30)
+        job.nodes = [node := await replace_node(cluster, node)]
+        job._processes.clear()
+        await job.play(f"{second} 2s")
+        node = await replace_node(cluster, node)
+        assert {key: await node.read(key) for key in job.wanted} == job.wanted
+
+    run(story, **ALONE)
+
+
+@pytest.mark.parametrize("last", ["", "actor/a.pt"])
+def test_manifests_that_lag_by_several_saves_give_no_mixture(monkeypatch, last):
+    async def never(*arguments):
+        return False
+
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(f"{saves(PARTS)} |")
+        with monkeypatch.context() as patch:
+            patch.setattr(SafeStore, "is_due", never)
+            await job.play(f"{saves(PARTS)} {last or '|'} 2s")
+            node.power_off()
+        assert await tree_of(await cluster.add()) == job.wanted
 
     run(story, **ALONE)
