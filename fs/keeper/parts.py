@@ -192,13 +192,15 @@ def apart_from(saved_ns: Mapping[KeptSeries, int], time_ns: int) -> list[KeptSer
 
 
 def _is_meant(book: SeriesBook, series: KeptSeries) -> bool:
-    """Returns whether no part of the last save will follow: a user has waited, or the job has ended well."""
+    """Returns whether no part of the last save will follow: after `wait`, a commit or the job's good end."""
     save = series.history.current.get("")
     if save is None or save.last_ns <= series.record.accepted_ns:
         return True
+    if not book.writers.authors(save.data()):
+        return False
     saves = (last for part in parts_of(book, series) for last in part.history.saves[-1:])
     authors = (author for last in saves for author in book.writers.authors(last.data()))
-    return bool(book.writers.authors(save.data())) and all(one.has_ended_well for one in authors)
+    return is_committed_above(book, save) or all(one.has_ended_well for one in authors)
 
 
 def conclude_upload(
