@@ -242,8 +242,9 @@ def older_part(book: SeriesBook, series: KeptSeries) -> KeptSeries | None:
         return None
     saves = {part: part.history.current.get("") for part in parts_of(book, series)}
     saved_ns = {part: one.saved_ns for part, one in saves.items() if one is not None}
-    is_recorded = bool(book.writers.authors(save.data()))
+    # Without either, the store may have skipped a save of one part.
+    is_known = bool(book.writers.authors(save.data())) or is_committed_above(book, save)
     for part in apart_from(saved_ns, save.saved_ns):
-        if saved_ns[part] <= whole_ns or not is_recorded:
+        if saved_ns[part] <= whole_ns or not is_known:
             return part
     return None
