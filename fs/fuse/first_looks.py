@@ -37,6 +37,7 @@ class FirstLooks:
         self._processes: dict[int, int] = {}  # by thread
         self._seen: dict[tuple[int, int], None] = {}  # process and directory
         self._waited: dict[int, tuple[float, float]] = {}  # by process: how long, and until when
+        self._sent_back: dict[int, bool] = {}  # by thread: whether its last open has got ESTALE
         self._waiting: dict[int, trio.Event] = {}
         # by directory: when its last wait began, and until when it is shared
         self._answered: dict[int, tuple[float, float]] = {}
@@ -51,6 +52,14 @@ class FirstLooks:
         if (process, directory) not in self._seen and not self._shares_answer(process, directory):
             await self._wait_within_limit(process, directory)
         _remember(self._seen, (process, directory), None)
+
+    def must_look_again(self, request: int, *, may_be_stale: bool) -> bool:
+        """Returns whether an open gets ESTALE. The kernel repeats it only once, so never two in a row do."""
+        thread = self._calls.pid_of(request)
+        is_repeated = self._sent_back.pop(thread, False)
+        if may_be_stale and thread and not is_repeated:
+            _remember(self._sent_back, thread, True)
+        return thread in self._sent_back
 
     async def _wait_within_limit(self, process: int, directory: int) -> None:
         began_s = trio.current_time()

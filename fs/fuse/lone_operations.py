@@ -13,13 +13,16 @@ from collections.abc import Callable
 
 from pyfuse3 import FileInfo, RequestContext
 
+from fs.checkpoints.aside import is_aside, original_key
 from fs.errors import FsError
 from fs.fuse.first_looks import FirstLooks
 from fs.fuse.operations import FuseOps, _op, maps_errors
 from fs.fuse.request_stats import RequestStats
+from fs.keeper.book import directory_of
 from fs.keeper.recording import RecordingVfs
 from fs.metadata.paths import ObjectKeys
 from fs.posix.vfs import Vfs
+from fs.types import ROOT_INO
 
 
 class LoneOps(FuseOps):
@@ -54,7 +57,11 @@ class LoneOps(FuseOps):
     @maps_errors
     async def _look(self, inode: int, directories: list[int], request: int) -> None:
         keys = self._paths.keys(inode)
-        for directory in directories:
+        # A recovery may have moved the file since the kernel has found it under its old name.
+        old_keys = [original_key(key) for key in keys if is_aside(key)]
+        homes = (self._paths.find(directory_of(key)) for key in old_keys)
+        for directory in (*directories, *(home.ino if home else ROOT_INO for home in homes)):
             await self._first_looks.note(directory, request)
-        if self._paths.keys(inode) != keys:
+        may_be_stale = bool(old_keys) or self._paths.keys(inode) != keys
+        if self._first_looks.must_look_again(request, may_be_stale=may_be_stale):
             raise FsError(errno.ESTALE)

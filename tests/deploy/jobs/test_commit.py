@@ -40,6 +40,38 @@ def test_a_job_restarts_at_once_from_its_committed_save(site):
     assert output.count("a save was undone") == 1
 
 
+RESTARTS = """import glob, os, subprocess, sys, time
+def start(function, *arguments):
+    return os.fork() or os._exit(function(*arguments))
+def save(step, *names):
+    for name in names:
+        with open(name, "w") as file:
+            file.write(step * (1 if name == "meta.json" else 200_000))
+def train():
+    save("1", "model.pt", "optim.pt", "meta.json")
+    subprocess.run([sys.argv[1], "wait", "."], check=True)
+    save("2", "model.pt", "optim.pt")
+    return 1
+def load(delay_s):
+    time.sleep(delay_s)
+    steps = {open(name).read(1) for name in ("model.pt", "optim.pt")}
+    aside = {open(name).read(1) for name in glob.glob(".ckptfs-aside/*/model.pt")}
+    return (steps, aside) != ({"1"}, {"2"})
+for _ in range(3):
+    os.waitpid(start(train), 0)
+    ranks = [start(load, rank * 0.002) for rank in range(40)]
+    print("wrong:", sum(bool(os.waitpid(pid, 0)[1]) for pid in ranks), flush=True)
+"""
+
+
+@pytest.mark.mount
+def test_an_open_at_any_moment_of_a_recovery_finds_the_whole_save(site):
+    (site.base / "job.py").write_text(RESTARTS)
+    script = f'cd "$CKPTFS_DIR"; {sys.executable} "$SHARED/job.py" {sys.prefix}/bin/ckptfs'
+    output = site.start(script, "--commit", "meta.json").succeeds()
+    assert output.count("wrong: 0") == 3, output
+
+
 def test_the_flag_applies_where_no_rule_has_a_commit(tmp_path):
     (path := tmp_path / "c.toml").write_text(
         '[[rules]]\npath = "a"\ncommit = "done"\n[[rules]]\npath = "b"\nkeep = 1'
