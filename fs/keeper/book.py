@@ -44,11 +44,13 @@ from fs.checkpoints.records import (
 from fs.checkpoints.saves import SaveHistory
 from fs.checkpoints.writes import GroupOf, Writer, WriterId
 from fs.keeper.writers import KnownWriters
+from fs.metadata import sidecars
 from fs.policy.grouping import Grouping
 from fs.storage.base import HIDDEN
 from fs.types import InodeNumber
 
 MAX_ORDERED = 100_000
+_SIDECARS = tuple(suffix.decode() for suffix in sidecars.SUFFIXES)
 UNKNOWN_NAMES = "?"  # ends the name of a series without files (fs.keeper.deaths)
 
 
@@ -196,6 +198,8 @@ class SeriesBook:
             return SeriesPlace(name, directory_of(group.entry), group)
         if key.endswith("/") or is_staged(key) or is_log(key):
             return None
+        if key.endswith(_SIDECARS):
+            return None  # a kept metrics.db-journal would undo a later commit of its database
         home = directory_of(key)
         is_best_file = is_best(posixpath.basename(key))
         return SeriesPlace(home + ("best*" if is_best_file else "*"), home, None)

@@ -20,6 +20,7 @@ import trio
 
 from fs.checkpoints.aside import is_aside
 from fs.metadata.paths import ObjectKeys
+from fs.metadata.sidecars import sidecars_of
 from fs.policy.grouping import Grouping
 from fs.storage.base import StoreError
 from fs.storage.object_metadata import key_part
@@ -52,7 +53,6 @@ from replicator.metadata.records import (
     place_of,
     replace,
 )
-from replicator.metadata.sidecars import sidecars_of
 from replicator.metadata.versions import arena_of
 from replicator.replication.locations import FILES_PER_READ, ReplicaLocations
 from replicator.transport.peer_client import PeerKey

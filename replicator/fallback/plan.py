@@ -17,11 +17,11 @@ from fs.checkpoints.names import has_weights_suffix, is_log, is_rank_directory
 from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.records import may_hold_weights
 from fs.checkpoints.writes import Write, role_in_job
+from fs.metadata.sidecars import WRITE_AHEAD_LOGS, database_of
 from fs.types import InodeNumber
 from replicator.metadata.origins import Origin
 from replicator.metadata.previous_logs import PreviousCopy
 from replicator.metadata.records import Record
-from replicator.metadata.sidecars import WRITE_AHEAD_LOGS, database_of
 from replicator.metadata.versions import arena_of, closed_ns
 
 BURST_GAP_NS = 5 * 10**9  # between the files of one save, whichever processes write them

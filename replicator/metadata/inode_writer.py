@@ -12,6 +12,7 @@ from typing import Protocol
 
 from fs.errors import FsError, exists
 from fs.metadata.catalog import EditOvertaken, LocalCatalog
+from fs.metadata.sidecars import JOURNAL, WRITE_AHEAD_LOGS
 from fs.types import BLOCK_BYTES, NO_INODE, Attr, InodeNumber, Op
 from replicator.metadata.changes import Namespace
 from replicator.metadata.edits import Edits, has_same_bytes
@@ -31,7 +32,6 @@ from replicator.metadata.records import (
     time_key,
     where_key,
 )
-from replicator.metadata.sidecars import JOURNAL, WRITE_AHEAD_LOGS
 from replicator.metadata.transactions import NO_OP, Transactions
 from replicator.metadata.versions import next_version
 

@@ -10,9 +10,9 @@ from typing import NamedTuple
 
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys, paths_above
+from fs.metadata.sidecars import JOURNAL, SHARED_MEMORY
 from fs.types import InodeNumber
 from replicator.metadata.records import Record
-from replicator.metadata.sidecars import JOURNAL, SHARED_MEMORY
 from replicator.metadata.versions import age_s
 
 log = logging.getLogger("ckptfs.logs")

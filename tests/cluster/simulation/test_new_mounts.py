@@ -171,3 +171,15 @@ def test_manifests_that_lag_by_several_saves_give_no_mixture(monkeypatch, last):
         assert await tree_of(await cluster.add()) == job.wanted
 
     run(story, **ALONE)
+
+
+@pytest.mark.parametrize("name", ["metrics.db-journal", "metrics.db-wal", "metrics.duckdb.wal"])
+@pytest.mark.parametrize("is_usual", [False, True])
+def test_the_journal_of_a_database_is_kept_with_no_save(name, is_usual):
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        save = f"last.pt {name}=x 0.5s -{name}"
+        await job.play(f"{saves(save if is_usual else 'last.pt')} {save} 20s |")
+        assert (await tree_of(await replace_node(cluster, node))).keys() == job.wanted.keys()
+
+    run(story, **ALONE)
