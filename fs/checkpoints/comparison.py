@@ -237,6 +237,9 @@ class ComparedSave:
 
     def verdict_of(self, file: Write) -> FileVerdict:
         """Returns what the contents of a file show, unless those of its precedent show the same."""
+        if file.kind is Kind.LINK:
+            # A link such as `latest` has no size in the record, and appears at once.
+            return FileVerdict()
         verdicts, usual_size = self.facts.verdicts, self.usual_size(file)
         # The exception that has ended the job has closed step.json.
         is_last = file is self.save.writes[-1] and not is_result(file.key)

@@ -23,7 +23,7 @@ import trio
 from fs.checkpoints.aside import RECOVERY, ROLLBACK, folder_name, folder_time_ns, is_aside
 from fs.checkpoints.jobs import WritingJob
 from fs.checkpoints.last_save import Decision
-from fs.checkpoints.names import ASIDE
+from fs.checkpoints.names import ASIDE, Group
 from fs.checkpoints.pointers import mentions, retarget
 from fs.checkpoints.records import (
     Ending,
@@ -206,6 +206,8 @@ class Recoverer:
             refusal = UndoRefusal(
                 f"process {awaited[0].pid} ({awaited[0].name}) still runs", is_harmless=True
             )
+        elif self._is_removed(decision, touched):
+            refusal = UndoRefusal("its run has been removed since", is_harmless=True)
         elif series not in touched and not series.has_unknown_names:
             refusal = UndoRefusal("that has replaced no checkpoint", is_harmless=True)
         else:
@@ -217,6 +219,14 @@ class Recoverer:
                 return self._with_lost_saves(series, plan)
             refusal = plan
         return refusal._replace(reason=f"{decision.reason}, but {refusal.reason}")
+
+    def _is_removed(self, decision: Decision, touched: set[KeptSeries]) -> bool:
+        """Returns whether the run of a file that was open at a death is gone. No save has removed it, then."""
+        torn = decision.save.files.get(decision.key)
+        homes = [home for one in touched for home in one.record.homes]
+        if torn is None or not torn.is_open or not homes:
+            return False
+        return all(home and self._names.find(home) is None for home in homes)
 
     async def _plan_by_names(
         self,
@@ -397,10 +407,23 @@ class Recoverer:
         for key, tracker in series.trackers.items():
             text = (tracker.text or b"").decode(errors="surrogateescape")
             named = next((group for group in leaving if mentions(key, text, group)), None)
+            if leaving and not tracker.size:
+                # The job was killed inside `latest`, so an older text shows its form.
+                text, named = self._last_text(series, key)
             new = named and back and retarget(key, text, named, back)
             if new and key not in restored:
                 restored[key] = replace(tracker, text=new.encode(errors="surrogateescape"))
         return replace(plan, restored=tuple((file, 0) for file in restored.values()))
+
+    def _last_text(self, series: KeptSeries, key: str) -> tuple[str, Group | None]:
+        """Returns a text that a pointer has had, and the checkpoint that it named."""
+        seen = filter(None, (save.checkpoint for save in reversed(series.history.saves)))
+        for checkpoint in (*seen, *series.record.checkpoints()):
+            for pointer in checkpoint.pointers:
+                if pointer.key == key and pointer.text:
+                    text = pointer.text.decode(errors="surrogateescape")
+                    return text, self._book.group_of(checkpoint.files[0].key)
+        return "", None
 
     def is_allowed(self, plan: Restoration) -> bool:
         """Returns whether the rules let a plan be executed without a request."""

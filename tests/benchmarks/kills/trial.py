@@ -89,6 +89,17 @@ def kill_once(site: Site, number: int, layout: str, rng: random.Random, *, with_
         if not status or is_final or failed_starts == MAX_RESTARTS - 1:
             break
         failed_starts += 1
+        lines = (
+            line for mount in site.nodes.values() for line in mount.log(LOG_BYTES).splitlines()
+        )
+        about_run = [line for line in lines if f"{run}/" in line]
+        print(
+            f"kill {number}: a start failed:",
+            output.read_text(),
+            *about_run,
+            sep="\n",
+            file=sys.stderr,
+        )
     loaded, failure = _last(output, "loaded"), ""
     logs = "\n".join(f"--- {name}\n{mount.log(LOG_BYTES)}" for name, mount in site.nodes.items())
     if status or loaded < SAFE_SAVES:

@@ -237,6 +237,34 @@ def test_a_new_mount_takes_no_mixture_for_a_save(monkeypatch, rules, last):
     run(story, **ALONE, rules=rules)
 
 
+@pytest.mark.parametrize("text", ["step_#", "#"])
+def test_an_emptied_tracker_names_a_save_that_a_busy_keeper_has_not_seen(text):
+    async def story(cluster):
+        job, save = Story(cluster, node := await cluster.add()), f"{STEP} latest={text}"
+        await job.play(saves(save))
+        async with node.parts.keeper.book.series_of("run/step_1/model.pt").lock:
+            await job.play(f"{saves(save, [4], 1)} | {saves(STEP, [5], 0)} latest=5... !kill")
+        await cluster.sleep(3)
+        assert await tree_of(node) == job.wanted
+
+    run(story, **ALONE)
+
+
+def test_a_symlink_that_ends_the_first_save_of_a_resumed_job_is_no_empty_file():
+    async def story(cluster):
+        job = Story(cluster, await cluster.add())
+        for step, start in enumerate(
+            ["", "10s", "10s !0 5s <step_2/model.pt <step_2/optim.pt 5s"], 1
+        ):
+            await job.play(f"{start} {saves(STEP, [step], 0)}")
+            await job._process(0).symlink(f"step_{step}", "run/latest.tmp")
+            await job.play("latest.tmp>latest")
+        await job.play("!kill 3s")
+        assert "step_3/" in await job.nodes[0].listdir("run")
+
+    run(story, **ALONE)
+
+
 def test_an_early_rank_is_not_safe_and_a_look_waits_for_its_recovery():
     async def story(cluster):
         node, other = await second_node(cluster), cluster.nodes[0]

@@ -7,6 +7,8 @@ import pytest
 from fs.checkpoints.saves import PATIENCE_NS
 from fs.keeper import keeper
 from tests.cluster.simulation.growth import DATA, LIMITS
+from tests.cluster.simulation.ledger import tree_of
+from tests.cluster.simulation.stories import Story, saves
 from tests.support.virtual.census import take_census
 from tests.support.virtual.cluster import run
 from tests.support.virtual.writer import Process
@@ -71,3 +73,23 @@ def test_nothing_stays_of_removed_runs(options, monkeypatch):
     for name, limit in (LIMITS | limits).items():
         monkeypatch.setattr(name, limit)
     assert run(story, is_traced=False, **options) == {}
+
+
+@pytest.mark.parametrize("pause_s", [0.5, 30])
+def test_no_loss_brings_back_a_run_that_the_launcher_has_removed_after_a_torn_save(pause_s):
+    async def story(cluster):
+        keeper = await cluster.add()
+        await cluster.elected()
+        first, second = await cluster.add(), await cluster.add()
+        launcher = Process(first)
+        job = Story(cluster, first, second)
+        job._processes[0] = Process(first, parent=launcher)
+        ranks = "optim_0.pt 1:optim_1.pt"
+        await job.play(f"{saves(ranks)} {ranks}... 1:!lost {pause_s}s")
+        await launcher.remove("run")
+        await cluster.sleep(30)
+        first.power_off()
+        await cluster.sleep(60)
+        assert not await tree_of(keeper)
+
+    run(story, has_store=True)
