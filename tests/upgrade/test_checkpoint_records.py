@@ -134,6 +134,7 @@ OldManifest = shape(
     rewritten=Texts, joined=Texts, label=str, saved_ns=int, pause_ns=int, accepted_ns=int,
     files=OldListing, pointers=OldListing, directories=OldListing, carried=Texts,
 )  # fmt: skip
+ADDED = {"outlived_ns": 9, "parts": ("run/critic/*",), "whole_ns": 8}
 OldRules = shape("OldRules", rules=tuple[tuple[str, str, str], ...], until_ns=(int, 0))
 OldRetention = shape("OldRetention", format=Literal[1], periods=tuple[OldRules, ...])
 
@@ -141,7 +142,7 @@ OldRetention = shape("OldRetention", format=Literal[1], periods=tuple[OldRules, 
 @pytest.mark.parametrize(
     ("name", "kind", "record"),
     [
-        ("series.bin", OldSeries, replace(series_with(replace(SAVE, habit=HABIT)), outlived_ns=9)),
+        ("series.bin", OldSeries, replace(series_with(replace(SAVE, habit=HABIT)), **ADDED)),
         ("notes.bin", OldNotes, NOTES),
     ],
 )
@@ -156,7 +157,7 @@ def test_the_release_opens_records_of_today(name, kind, record):
 @pytest.mark.parametrize(
     ("name", "kind", "record"),
     [
-        ("manifest.json", OldManifest, replace(MANIFEST, habit=HABIT)),
+        ("manifest.json", OldManifest, replace(MANIFEST, habit=HABIT, **ADDED)),
         ("retention.json", OldRetention, RETENTION),
     ],
 )

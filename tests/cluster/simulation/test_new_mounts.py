@@ -156,6 +156,18 @@ def test_the_parts_of_a_resumed_job_are_known_from_the_mount_before(first, secon
     run(story, **ALONE)
 
 
+def test_rollback_brings_back_the_save_that_the_warning_names():
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(f"{saves(PAIR)} | model.pt 60s")
+        node = await replace_node(cluster, node)
+        assert "`ckptfs rollback`" in doubts(node)[0]
+        await node._call(partial(node.parts.keeper.bring_back, "run/model.pt", is_dry_run=False))
+        assert await tree_of(node) == job.wanted
+
+    run(story, **ALONE)
+
+
 @pytest.mark.parametrize("last", ["", "actor/a.pt"])
 def test_manifests_that_lag_by_several_saves_give_no_mixture(monkeypatch, last):
     async def never(*arguments):
