@@ -105,7 +105,7 @@ class KeptSeries:
     bursts: dict[WriterId, tuple[Writer, list[Burst]]] = field(default_factory=dict)  # a cache
     # recoveries of other series that have changed its files
     foreign_plans: list[Restoration] = field(default_factory=list)
-    late_part: KeptSeries | None = None  # its newest save waits for that one (fs.keeper.parts)
+    late_part: KeptSeries | None = None  # its newest save waits for it (fs.keeper.late_parts)
     early_parts: set[KeptSeries] = field(default_factory=set)  # they wait for its save
     failed_recoveries: int = 0
     kept: set[VersionId] = field(default_factory=set)

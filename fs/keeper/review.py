@@ -34,8 +34,9 @@ from fs.keeper.companions import Companions
 from fs.keeper.deaths import Deaths
 from fs.keeper.habits import Habits
 from fs.keeper.journal import MAX_WRITES
+from fs.keeper.late_parts import late_part, may_have_more_ranks
 from fs.keeper.listing import SeriesReader
-from fs.keeper.parts import late_part, learn_parts, may_have_more_ranks
+from fs.keeper.parts import learn_parts
 from fs.keeper.removals import pruned_saves, was_removed
 from fs.keeper.resetting import start_again
 from fs.keeper.site import Names, Site, StoreSide
