@@ -263,23 +263,27 @@ class Keeper:
         """Recovers the series that are parts of one save, on a new mount. Returns the others."""
 
         async def recover(parts: list[KeptSeries]) -> None:
-            try:
-                for series in parts:
-                    async with series.lock:
-                        await self._reviewer.judge(series, is_recovery=True)
-                for series, plan in (
-                    await plan_together(self.book, self._recoverer, parts)
-                ).items():
-                    if isinstance(plan, UndoRefusal):
-                        self._refusals.note_series(series, plan)
-                        continue
-                    async with series.lock:
-                        await self._recoverer.begin(series, plan, NEW_MOUNT)
-            except (CkptfsError, FsError) as error:  # one run must not hold up the mount
+            for series in parts:
+                async with series.lock:
+                    await self._recoverer.resume(series)
+                    await self._reviewer.judge(series, is_recovery=True)
+            # All plans are recorded first, so that reviews finish them if every attempt fails.
+            for series, plan in (await plan_together(self.book, self._recoverer, parts)).items():
+                if isinstance(plan, UndoRefusal):
+                    self._refusals.note_series(series, plan)
+                    continue
+                async with series.lock:
+                    self._recoverer.record(series, plan, NEW_MOUNT)
+            for series in parts:
+                async with series.lock:
+                    await self._recoverer.resume(series)
+
+        async def attempt(parts: list[KeptSeries]) -> None:
+            if error := await _attempt_recovery(parts[0], partial(recover, parts)):
                 self._refusals.note_series(parts[0], UndoRefusal(f"its recovery failed: {error}"))
 
         groups = grouped(self.book, unused)
-        await for_each([parts for parts in groups if len(parts) > 1], recover, RECOVERIES_AT_ONCE)
+        await for_each([parts for parts in groups if len(parts) > 1], attempt, RECOVERIES_AT_ONCE)
         await self._save_notes()
         return [parts[0] for parts in groups if len(parts) == 1]
 
@@ -349,24 +353,17 @@ class Keeper:
             return True
 
         async def until_recovered(series: KeptSeries) -> None:
-            for attempt in range(1, RECOVERY_ATTEMPTS + 1):
-                try:
-                    while not await recover(series):  # noqa: ASYNC110 (the grace ends by time)
-                        await trio.sleep(REVIEW_S)
-                    return
-                except Exception as error:  # one series must not delay the next recovery for ever
-                    is_bug = not isinstance(error, CkptfsError | FsError)
-                    text = "cannot recover %s (attempt %d of %d): %s"
-                    log.error(
-                        text, series.record.name, attempt, RECOVERY_ATTEMPTS, error, exc_info=is_bug
-                    )
-                    await trio.sleep(RETRY_S)
+            while not await recover(series):  # noqa: ASYNC110 (the grace ends by time)
+                await trio.sleep(REVIEW_S)
+
+        async def attempt(series: KeptSeries) -> None:
+            await _attempt_recovery(series, partial(until_recovered, series))
 
         for series in found:
             series.deaths |= dict.fromkeys(dead, cause)
             self._absences.note(series, dead)
         found.sort(key=lambda series: -series.changed_ns)
-        await for_each(found, until_recovered, RECOVERIES_AT_ONCE)
+        await for_each(found, attempt, RECOVERIES_AT_ONCE)
 
     async def bring_back(
         self,
@@ -596,6 +593,23 @@ def _files_to_resume(series: KeptSeries) -> list[SavedFile]:
     if save.listing.writing or not (is_ready or is_only):
         return []
     return [*save.listing.files.values(), *series.trackers.values()]
+
+
+async def _attempt_recovery(
+    series: KeptSeries, recover: Callable[[], Awaitable[None]]
+) -> Exception | None:
+    """Tries a recovery a few times, because it must not delay the next one for ever. Returns the last error."""
+    for attempt in range(1, RECOVERY_ATTEMPTS + 1):
+        try:
+            await recover()
+        except Exception as error:
+            last, is_bug = error, not isinstance(error, CkptfsError | FsError)
+            text = "cannot recover %s (attempt %d of %d): %s"
+            log.error(text, series.record.name, attempt, RECOVERY_ATTEMPTS, error, exc_info=is_bug)
+        else:
+            return None
+        await trio.sleep(RETRY_S)
+    return last
 
 
 async def _retried(action: str, step: Callable[[], Awaitable[T]]) -> T:

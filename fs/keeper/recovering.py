@@ -438,6 +438,10 @@ class Recoverer:
 
     async def begin(self, series: KeptSeries, plan: Restoration, cause: str) -> RecoveryReport:
         """Records a plan, and executes it."""
+        return await self._finish(series, self.record(series, plan, cause))
+
+    def record(self, series: KeptSeries, plan: Restoration, cause: str) -> Restoration:
+        """Records a plan for `resume`, which each review calls."""
         restored = self._with_inodes([file for file, _ in plan.restored])
         folder = folder_name(self._names.now_ns(), RECOVERY)
         keys = (each.key for each in (*plan.back.directories, *(file for file, _ in restored)))
@@ -445,7 +449,7 @@ class Recoverer:
         cause = f"{cause} ({plan.reason})" if plan.reason else cause
         plan = replace(plan, restored=restored, folder=folder, cause=cause, created=created)
         series.record = replace(series.record, restoration=plan)
-        return await self._finish(series, plan)
+        return plan
 
     def _with_inodes(self, files: list[SavedFile]) -> tuple[tuple[SavedFile, InodeNumber], ...]:
         """Chooses the inode of each file that returns. Hard links of a file that was overwritten return with it."""

@@ -1,9 +1,11 @@
 """After the loss of all nodes, fixed names are of one save, or `status` warns. On the virtual clock."""
 
+import itertools
 from functools import partial
 
 import pytest
 
+from fs.errors import CkptfsError
 from fs.upload.store_side import SafeStore
 from mount.node.warnings import keeper_warnings
 from tests.cluster.simulation.ledger import tree_of
@@ -193,5 +195,26 @@ def test_the_journal_of_a_database_is_kept_with_no_save(name, is_usual):
         save = f"last.pt {name}=x 0.5s -{name}"
         await job.play(f"{saves(save if is_usual else 'last.pt')} {save} 20s |")
         assert (await tree_of(await replace_node(cluster, node))).keys() == job.wanted.keys()
+
+    run(story, **ALONE)
+
+
+@pytest.mark.parametrize("failures", [1, 60])
+def test_an_error_between_two_parts_leaves_no_mixture(monkeypatch, failures):
+    reassign, calls = SafeStore.reassign, itertools.count()
+
+    async def fail_after_the_first(*arguments):
+        if 0 < next(calls) <= failures:
+            raise CkptfsError("the store does not answer")
+        await reassign(*arguments)
+
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(f"{saves(ranks(4, 'rank@/a.pt'))} | {ranks(3, 'rank@/a.pt')} 2s")
+        monkeypatch.setattr(SafeStore, "reassign", fail_after_the_first)
+        node = await replace_node(cluster, node)
+        await cluster.sleep(failures)
+        assert await tree_of(node) == job.wanted
+        assert next(calls) > failures and len(doubts(node)) == (failures > 1)
 
     run(story, **ALONE)
