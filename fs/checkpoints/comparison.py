@@ -400,6 +400,10 @@ class ComparedSave:
         """Returns whether files like one of the precedent are missing."""
         return role_in_job(key) in map(role_in_job, self.missing)
 
+    def can_replace(self, other: ComparedSave) -> bool:
+        """Returns whether this save has all files that an unfinished one before it should have had."""
+        return not missing_roles(shape_of(self.present), [shape_of(other.usual)])
+
     def is_large(self, key: str) -> bool:
         role = role_in_job(key)
         if role in self.save.large_roles:

@@ -66,7 +66,7 @@ def decide(job: WritingJob, facts: Facts) -> Decision:
             other = decision if decision.writes else _decide(case)
             if other.writes and other.evidence is not Evidence.GUESSED:
                 decision = other
-        elif decision.writes or last.missing or not case.usual.keys() <= last.present.keys():
+        elif decision.writes or not last.can_replace(case):
             # A thread still wrote step_4/, and step_5/ is not complete either.
             other = _decide(case)
             decision = other if other.writes else decision
@@ -156,7 +156,7 @@ def _how_torn(case: ComparedSave, file: Write) -> str:
     if file.is_open and case.first_end.has_died and not verdict.is_whole:
         # The job was killed inside optim.pt. It may also have forgotten to close a whole file long ago.
         is_short = not covers([file.size], [case.usual_size(file) or 1])
-        if verdict.is_proof or is_short or case.has_ended_in_time:
+        if is_short or case.has_ended_in_time:
             return f"while {file.key} was open"
     if verdict.is_proof:
         # An exception has closed half of optim.pt.

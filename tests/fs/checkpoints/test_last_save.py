@@ -271,3 +271,25 @@ def test_resumed_ranks_are_no_helpers_of_their_launcher():
     resumed = {"parent": parent.id, "loaded": ("run/step_1/rank_0.pt",)}
     writers = {one.id: replace(one, born_ns=one.writes[0].began_ns, **resumed) for one in ranks}
     assert not job_of(parent, writers | {parent.id: parent}, recognise).saves
+
+
+@pytest.mark.parametrize(
+    ("last", "work_s", "is_helper"),
+    [
+        ("model.pt 1:optim.pt", 0, True),
+        ("model.pt 30s 1:probe.pt", 0, False),
+        ("model.pt 30s 1:probe.pt", 30, False),
+    ],
+)
+def test_a_child_helps_only_if_it_writes_at_once_and_during_a_save(last, work_s, is_helper):
+    parent, child = played("model.pt", last).end(SIGKILL, 1).values()
+    born_ns = child.writes[0].began_ns - work_s * SECOND_NS
+    child = replace(child, parent=parent.id, born_ns=born_ns)
+    job = job_of(parent, {one.id: one for one in (parent, child)}, recognise)
+    assert bool(job.helpers) == is_helper
+
+
+@pytest.mark.parametrize(("accepted_ns", "is_undone"), [(0, True), (2**62, False)])
+def test_a_wait_confirms_a_save_without_its_marker(accepted_ns, is_undone):
+    replay = played(*[f"{STEP} step_#/trainer_state.json"] * 3, STEP)
+    assert bool(decided(replay, NODE_LOST, 60, accepted_ns=accepted_ns)) == is_undone

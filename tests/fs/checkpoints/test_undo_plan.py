@@ -51,6 +51,7 @@ def planned(usual, last, kept, *, lost="", deleted="", edited=""):
         (PAIR, f"final.pt {TORN}", [3], {}, "model.pt@3 optim.pt@3"),
         (PAIR, "model.pt", [3], {"edited": "optim.pt"}, "model.pt@3"),
         (PAIR, TORN, [3], {"edited": "model.pt"}, "another process has written run/model.pt since"),
+        ("a.pt preds.npz", "a.pt preds.npz...", [2], {}, NO_COPY.replace("model.pt", "preds.npz")),
         ("a.tmp>a.pt b.tmp>b.pt", "a.tmp>a.pt", [3], {}, "a.pt@3"),
         (STEP, STEP + "...", [], {}, "-step_4/model.pt -step_4/optim.pt"),
         (
