@@ -151,3 +151,28 @@ def test_job_changes_files_with_the_group_of_a_project(account):
     account.run(line, "rm -r old; echo x >> last.pt; echo y > new.pt")
     groups = {path.name: path.stat().st_gid for path in account.store.glob("[!.]*")}
     assert groups == {"last.pt": PROJECT, "new.pt": PROJECT}
+
+
+PARTS = """import os, pathlib, subprocess, sys, time
+def save(step, *parts):
+    for part in parts:
+        os.makedirs(f"run/{part}", exist_ok=True)
+        pathlib.Path(f"run/{part}/w.pt").write_text(step * 200_000)
+os.chdir(os.environ["CKPTFS_DIR"])
+for step in "123":
+    save(step, "actor", "critic")
+    subprocess.run(["ckptfs", "wait", "."], check=True)
+    time.sleep(3)
+critic = open("run/critic/w.pt", "w")
+save("4", "actor")
+time.sleep(600)
+"""
+
+
+@pytest.mark.long
+def test_the_next_job_finds_no_mixture_of_parts_after_the_loss_of_its_node(account):
+    run = f'{RUN} --durable "$PWD" --mountpoint ../mnt'
+    is_stored = "grep -qs 4 run/actor/w.pt"
+    account.run(f"{run} -- python3 ../job & until {is_stored}; do sleep 0.1; done", PARTS)
+    output = account.run(f"{run} -- $JOB", 'echo "loaded $(head -qc1 ../mnt/run/*/w.pt)"')
+    assert "loaded 33" in output
