@@ -100,9 +100,6 @@ class ComparedSave:
         self._alike = [other for other in earlier if self._is_like(other.files)]
         self._own = self._alike[-PRECEDENTS:]
         self.precedents = list(map(Precedent.of, self._own)) or self._loaded_precedents()
-        if facts.loaded and len(facts.unrecorded) > len(save.files) > 1:
-            # Its saves are too large for the record.
-            self._own, self.precedents = [], [facts.loaded]
         self.usual = _by_role(self.precedents[-1].sizes if self.precedents else {})
         self.sizes |= {file.key: file.size for file in save.writes if self._was_pruned(file)}
         for later in job.saves[len(earlier) + 1 :]:

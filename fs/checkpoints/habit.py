@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from fs.checkpoints.records import Habit
+from fs.checkpoints.records import Habit, SavedFile, WholeSave
 from fs.checkpoints.save import SAME_WRITE_NS, Save
 
 
@@ -40,3 +40,11 @@ def learn_habit(save: Save, before: Save | None, names: Counter[str]) -> None:
         max(each.last_ns - each.first_ns for each in (save, before)),
         save.follows_deletion and before.follows_deletion,
     )
+
+
+def opening_files(checkpoint: WholeSave) -> list[SavedFile]:
+    """Returns the usual small files of fixed names that were written before the weights ended: state.json."""
+    names = set(checkpoint.habit.names)
+    usual = [file for file in checkpoint.files if file.key in names]
+    ended_ns = max((file.mtime_ns for file in usual if file.is_data), default=0)
+    return [file for file in usual if not file.is_data and file.mtime_ns < ended_ns]

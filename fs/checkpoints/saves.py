@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from fs.checkpoints.completeness import covers, objection, role_of
 from fs.checkpoints.flaws import examine_save
-from fs.checkpoints.habit import learn_habit, small_names
+from fs.checkpoints.habit import learn_habit, opening_files, small_names
 from fs.checkpoints.judge import FileVerdict
 from fs.checkpoints.lacks import Shape, missing_roles
 from fs.checkpoints.records import MAX_FILES, Habit, SavedFile, VersionId, WholeSave, replace
@@ -372,10 +372,12 @@ class SaveHistory:
             until_ns = max(save.last_ns + self._near_ns(), facts.accepted_ns)
             earlier = {file.key: file for file in known.files if not file.is_data}
             earlier = {key: each for key, each in earlier.items() if key in files or not has_rested}
+            opening = _opening_names(known, self.predecessor_of(save))
+            ended_ns = max(save.last_ns, facts.accepted_ns)
             files = earlier | {
                 key: file
                 for key, file in files.items()
-                if file.is_data or file.mtime_ns <= until_ns
+                if file.is_data or file.mtime_ns <= (ended_ns if key in opening else until_ns)
             }
         if files:
             save.checkpoint = WholeSave(
@@ -488,6 +490,17 @@ class SaveHistory:
             return []
         unfinished = [save for save in saves[1:] if self.current.get(save.label) is save]
         return unfinished or (saves[:1] if self._is_last_deleted else [])
+
+
+def _opening_names(checkpoint: WholeSave, before: Save | None) -> set[str]:
+    """Returns the small files with which saves begin. Their next versions belong to the next save, however soon."""
+    files = opening_files(checkpoint)
+    if before is None or not files:
+        return {file.key for file in files}
+    # Without a pause between two saves, the last file of one looks like the first of the next.
+    earlier = before.checkpoint.files if before.checkpoint else ()
+    usual = {file.key for file in earlier if file.mtime_ns < before.last_ns}
+    return usual & {file.key for file in files if file.mtime_ns > before.last_ns + MIN_BREAK_NS}
 
 
 def _add_unseen(save: Save, file: SavedFile, replaced_ns: int) -> None:

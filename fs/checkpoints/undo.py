@@ -274,12 +274,15 @@ class _Undo:
             if not self._decision.is_new_name:
                 keys = {key for key in keys if role_in_job(key) in roles}
             needed = {key: self._scene.now.get(key) for key in keys}
-        for key, write in save.files.items() if save else ():
-            if key not in needed:
+        unknown = save.files.keys() - needed.keys() if save else ()
+        for write in save.writes if save else ():
+            if (key := write.key) in unknown and write.kind in (Kind.FILE, Kind.LINK):
                 now = self._scene.now.get(key)
                 present = [now] if now is not None and not self._scene.is_lost(now) else []
                 versions = (*present, *self._versions.get(key, ()))
-                needed[key] = next(filter(write.has_made, versions), None)
+                # Of a state.json that the save has written twice, only the first version may be kept.
+                first = None if write.is_data else needed.get(key)
+                needed[key] = next(filter(write.has_made, versions), first)
         return needed
 
     def _has_replaced_unproven(self) -> bool:

@@ -40,7 +40,7 @@ async def plan_together(
         return _refuse(parts, committed[0], reason)
     for part in older:
         save = part.history.current.get("")
-        if isinstance(plans[part], Restoration) and save and 0 < save.last_ns <= whole_ns:
+        if save and saved_ns[part] != save.saved_ns and 0 < save.last_ns <= whole_ns:
             # Only the commit above G/ and D/ is missing, and the manifest of G/ has gone on.
             return _refuse(parts, part, "the object store lacks the end of that save")
     for part in newer:

@@ -26,6 +26,7 @@ from fs.checkpoints.last_save import Decision
 from fs.checkpoints.names import ASIDE, Group
 from fs.checkpoints.pointers import mentions, retarget
 from fs.checkpoints.records import (
+    EVERY_ARENA,
     Ending,
     RecoveryReport,
     Restoration,
@@ -39,6 +40,7 @@ from fs.checkpoints.undo import Kept, UndoRefusal, outermost
 from fs.checkpoints.writes import NODE_LOST, Kind, Writer, role_in_job
 from fs.errors import CkptfsError
 from fs.keeper.batches import BATCH_FILES, keep_if
+from fs.keeper.begun_saves import doubt_about_beginning, files_without_weights
 from fs.keeper.book import UNKNOWN_NAMES, KeptSeries, SeriesBook, directory_of
 from fs.keeper.deaths import unknown_homes
 from fs.keeper.resetting import start_again
@@ -246,7 +248,9 @@ class Recoverer:
         )
         lost = [file for file in lost if file.key not in results and self._is_of_save(series, file)]
         unfilled = await reviewer.unfilled.find(series, endings)
-        lost += unfilled
+        is_new_mount = is_abandoned or any(one.arena == EVERY_ARENA for one in endings)
+        reasons = (files_without_weights(series) if is_new_mount else {}) | unfilled
+        lost += reasons
         # A version that was made in place is in no recorded save, although its first one was.
         own_lost = {
             file for file in lost if file.key not in untouchable or self._site.is_edited(file)
@@ -266,10 +270,12 @@ class Recoverer:
         own = (one for one in known if self._book.is_of_series(one, series))
         own = (one for one in own if not unfilled or one.label != history.saves[-1].label)
         plan = plan_recovery(history, own, series.trackers, damage)
+        if isinstance(plan, UndoRefusal) and plan.is_harmless and is_new_mount:
+            return doubt_about_beginning(series) or plan
         if isinstance(plan, UndoRefusal) or not lost:
             return plan
-        if unfilled:
-            return replace(plan, reason=unfilled[lost[-1]], is_only_lost=False)
+        if reasons:
+            return replace(plan, reason=reasons[lost[-1]], is_only_lost=False)
         return replace(plan, reason=f"{lost[-1].key} has no copy")
 
     def _is_of_save(self, series: KeptSeries, file: SavedFile) -> bool:

@@ -28,6 +28,7 @@ from fs.checkpoints.save import Save
 from fs.checkpoints.saves import PATIENCE_NS, Circumstances
 from fs.checkpoints.tiers import choose_target
 from fs.keeper.batches import in_batches, is_true_of_all, keep_if
+from fs.keeper.begun_saves import note_begun_save
 from fs.keeper.book import KeptSeries, SeriesBook
 from fs.keeper.commit_files import CommitFiles
 from fs.keeper.companions import Companions
@@ -73,6 +74,7 @@ class Reviewer:
         ):
             series.early_parts.pop().wake()
         await self._note_outlived(series)
+        note_begun_save(self._book, series)
         await self._release_if_unused(series)
         await self._choose_targets(series)
         tier = series.record.ram if self._site.has_replicas else series.record.store

@@ -82,6 +82,7 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     outlived_ns: _Number = 0
     parts: tuple[str, ...] = ()
     whole_ns: _Number = 0
+    begun_ns: _Number = 0  # only in marks (fs.keeper.begun_saves)
 
     def __post_init__(self) -> None:
         if not all(file.path.startswith(self.homes) for file in self.files):

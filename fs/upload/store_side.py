@@ -23,6 +23,7 @@ import trio
 from fs.checkpoints.records import SavedFile, SeriesRecord, TierRecord, WholeSave, replace
 from fs.checkpoints.saves import PATIENCE_NS
 from fs.keeper.batches import in_batches
+from fs.keeper.begun_saves import files_without_weights
 from fs.keeper.book import KeptSeries, directory_of
 from fs.keeper.habits import MAX_LESSONS
 from fs.keeper.parts import conclude_upload, older_part, parts_of
@@ -243,7 +244,7 @@ class SafeStore(StoreTargets):
             if is_outdated and (is_unfinished or not state.rounds):
                 state.is_marked, state.facts = None, _facts_of_mark(series)
                 manifest = replace(self._manifest(series.record), habit=series.history.habit)
-                mark = manifest if is_unfinished else None
+                mark = replace(manifest, begun_ns=series.begun_ns) if is_unfinished else None
                 if await self._write(unfinished_key(series.record.name), mark) or not mark:
                     state.is_marked = is_unfinished
 
@@ -317,6 +318,8 @@ class SafeStore(StoreTargets):
             return False
         if series.history.stale_names(record.accepted_ns) or older_part(self._book, series):
             return False  # a new mount must warn of them
+        if files_without_weights(series):
+            return False
         for save in list(series.history.current.values()):
             stored: set[bool] = set()
             async for batch in in_batches(list(save.written.values())):
@@ -383,6 +386,7 @@ class SafeStore(StoreTargets):
                     parts=(mark or manifest).parts,
                     whole_ns=max(manifest.whole_ns, mark.whole_ns if mark else 0),
                 )
+                series.begun_ns = mark.begun_ns if mark else 0
                 for name in series.record.parts:
                     self._book.add(SeriesRecord(name, is_fixed=True, homes=(directory_of(name),)))
                 series.history.pause_ns = series.stored_pause_ns = manifest.pause_ns
@@ -467,4 +471,5 @@ class SafeStore(StoreTargets):
 def _facts_of_mark(series: KeptSeries) -> object:
     """Returns the facts whose change makes the mark of a series outdated."""
     record, names = series.record, series.history.habit.names
-    return record.accepted_ns, record.is_fixed and (names, record.outlived_ns, record.parts)
+    of_fixed_names = names, record.outlived_ns, record.parts, series.begun_ns
+    return record.accepted_ns, record.is_fixed and of_fixed_names

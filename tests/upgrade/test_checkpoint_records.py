@@ -157,7 +157,7 @@ def test_the_release_opens_records_of_today(name, kind, record):
 @pytest.mark.parametrize(
     ("name", "kind", "record"),
     [
-        ("manifest.json", OldManifest, replace(MANIFEST, habit=HABIT, **ADDED)),
+        ("manifest.json", OldManifest, replace(MANIFEST, habit=HABIT, begun_ns=7, **ADDED)),
         ("retention.json", OldRetention, RETENTION),
     ],
 )

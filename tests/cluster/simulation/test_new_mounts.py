@@ -218,3 +218,49 @@ def test_an_error_between_two_parts_leaves_no_mixture(monkeypatch, failures):
         assert next(calls) > failures and len(doubts(node)) == (failures > 1)
 
     run(story, **ALONE)
+
+
+OPENED = "state.json 0.3s last.pt"
+CONFIGURED = "actor/s.json 0.3s actor/a.pt critic/s.json 0.3s critic/a.pt"
+STEP_FILES = {
+    "a handler saves soon": f"{saves(OPENED)} {OPENED} 4s | {OPENED}...",
+    "a handler saves at once": f"{saves(OPENED)} {OPENED} 0.8s | {OPENED}...",
+    "it is updated once": f"{saves(OPENED)} {OPENED} | 0.3s state.json 9s {OPENED}...",
+    "slow weights": f"{saves(OPENED)} | {OPENED}... 700s",
+    "a temporary name": f"{saves(OPENED + '.tmp last.pt.tmp>last.pt')} | {OPENED}.tmp...",
+    "parts": f"{saves(CONFIGURED)} | {CONFIGURED}...",
+    "a whole save": f"{saves(OPENED)} {OPENED} |",
+    "an edit": f"{saves(OPENED)} 1:state.json 1:!0 |",
+    "an export": f"{saves(OPENED)} state.json final.pt 9s |",
+    "it comes last": f"{saves('last.pt 0.3s state.json')} | last.pt...",
+    "its update ends the job": f"{saves(OPENED)} {OPENED} 3s state.json 9s |",
+}
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+@pytest.mark.parametrize("name", mostly_long(list(STEP_FILES), "a handler saves soon"))
+def test_the_step_file_of_the_next_save_is_no_part_of_a_checkpoint(name, is_lost):
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(f"{STEP_FILES[name]} 2s {'' if is_lost else '!kill 9s'}")
+        tree = await tree_of(node := await replace_node(cluster, node))
+        tree.pop("run/last.pt.tmp", None)
+        assert tree == job.wanted
+        assert len(doubts(node)) == (name in ("an edit", "its update ends the job"))
+
+    run(story, **ALONE)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("answered", range(12))
+def test_a_step_file_without_its_weights_is_undone_or_warned_of(answered):
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(f"{saves(OPENED)} |")
+        cluster.store.plan.fail(times=-1, skip=answered)
+        await job.play(f"{OPENED} 8s")
+        new = await tree_of(node)
+        tree = await tree_of(node := await replace_node(cluster, node))
+        assert len(doubts(node)) == (tree not in (job.wanted, new))
+
+    run(story, **ALONE)

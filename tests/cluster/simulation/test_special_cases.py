@@ -5,8 +5,10 @@ A special case without a story is deleted.
 
 import pytest
 
-from tests.cluster.simulation.stories import saves
+from fs.keeper import journal
+from tests.cluster.simulation.stories import Story, saves
 from tests.cluster.simulation.test_evidence import COMMIT, PAIR, STEP, play
+from tests.support.virtual.cluster import run
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 
@@ -72,3 +74,28 @@ def test_a_story_needs_a_special_case(name):
 @pytest.mark.parametrize("name", WITH_COMMIT)
 def test_a_story_with_a_commit_needs_a_special_case(name):
     play(WITH_COMMIT[name], "alone", rules=COMMIT)
+
+
+def shards(name, count=9):
+    return " ".join(name.replace("@", str(number)) for number in range(count))
+
+
+@pytest.mark.parametrize("name", ["rank_@.pt", "step_#_rank_@.pt", "step_#/rank_@.pt"])
+@pytest.mark.parametrize("last", ["whole", "short", "torn"])
+def test_a_save_may_be_larger_than_the_record_of_its_writer(monkeypatch, name, last):
+    monkeypatch.setattr(journal, "MIN_WRITES", 2)
+    monkeypatch.setattr(journal, "MAX_WRITES", 3)
+    words = {"whole": shards(name), "short": f"| {shards(name, 8)}", "torn": f"| {shards(name)}..."}
+    play(f"{saves(shards(name))} {saves(words[last], [4], 0)} !kill", "alone")
+
+
+def test_a_resumed_rank_is_lost_before_its_first_file():
+    async def story(cluster):
+        nodes = [await cluster.add() for _ in range(3)]
+        load = "!0 1:!0 9s <step_3/rank_0.pt 1:<step_3/rank_1.pt 9s"
+        usual = saves("step_#/rank_0.pt 1:step_#/rank_1.pt")
+        await Story(cluster, *nodes[1:]).check(
+            f"{usual} {load} | 1:step_4/rank_1.pt !lost 90s 1:!1"
+        )
+
+    run(story)
