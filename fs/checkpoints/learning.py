@@ -296,7 +296,6 @@ def is_named_like_state(key: str) -> bool:
 
 
 @functools.lru_cache(4 * NAMES_CACHED)
-@functools.lru_cache(maxsize=4096)
 def without_part(directory: str) -> str:
     """Returns the directory of a whole save: run for run/actor, run/rank1 and run/0, but not for run/lr_1."""
     above, _, name = directory.rpartition("/")

@@ -8,9 +8,9 @@ Invariant: a file counts only if its own writer has gone on to the weights, so a
 from __future__ import annotations
 
 from fs.checkpoints.habit import opening_files
-from fs.checkpoints.names import is_staged
 from fs.checkpoints.records import SavedFile
 from fs.checkpoints.undo import UndoRefusal
+from fs.checkpoints.writes import role_in_job
 from fs.keeper.book import KeptSeries, SeriesBook
 
 
@@ -23,9 +23,11 @@ def note_begun_save(book: SeriesBook, series: KeptSeries) -> None:
         now = save.listing.files.get(old.key, old)
         if now.mtime_ns > max(old.mtime_ns, series.begun_ns):
             weights = {file.key for file in safe.files if file.is_data}
-            writes = (write for author in book.writers.authors([now]) for write in author.writes)
+            writes = [write for author in book.writers.authors([now]) for write in author.writes]
+            # last.tmp has become last.pt before.
+            staged = {role_in_job(write.source) for write in writes if write.key in weights}
             later = (write for write in writes if write.began_ns >= now.mtime_ns)
-            if any(one.key in weights or (one.is_open and is_staged(one.key)) for one in later):
+            if any(write.key in weights or write.role in staged for write in later):
                 series.begun_ns = now.mtime_ns
 
 

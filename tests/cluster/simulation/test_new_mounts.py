@@ -232,6 +232,7 @@ STEP_FILES = {
     "a whole save": f"{saves(OPENED)} {OPENED} |",
     "an edit": f"{saves(OPENED)} 1:state.json 1:!0 |",
     "an export": f"{saves(OPENED)} state.json final.pt 9s |",
+    "half an export": f"{saves(OPENED)} state.json | 0.3s final.pt.tmp... 20s",
     "it comes last": f"{saves('last.pt 0.3s state.json')} | last.pt...",
     "its update ends the job": f"{saves(OPENED)} {OPENED} 3s state.json 9s |",
 }
@@ -244,9 +245,10 @@ def test_the_step_file_of_the_next_save_is_no_part_of_a_checkpoint(name, is_lost
         job = Story(cluster, node := await cluster.add())
         await job.play(f"{STEP_FILES[name]} 2s {'' if is_lost else '!kill 9s'}")
         tree = await tree_of(node := await replace_node(cluster, node))
-        tree.pop("run/last.pt.tmp", None)
-        assert tree == job.wanted
-        assert len(doubts(node)) == (name in ("an edit", "its update ends the job"))
+        assert {key: tree[key] for key in tree if not key.endswith(".tmp")} == job.wanted
+        assert len(doubts(node)) == (
+            name in ("an edit", "half an export", "its update ends the job")
+        )
 
     run(story, **ALONE)
 
