@@ -321,7 +321,13 @@ class ComparedSave:
             for file in save.large:
                 starts_ns.setdefault(file.writer, file.began_ns)
             lags_ns.append(max(starts_ns.values(), default=0) - min(starts_ns.values(), default=0))
-        return not lags_ns or min(min(lags_ns), max(lags_ns) - min(lags_ns)) <= SECOND_NS
+        if not lags_ns:
+            return True
+        # Ranks with large files begin seconds apart. They still write together, and then pause together.
+        before = self._own[-1]
+        write_ns = max((file.ended_ns - file.began_ns for file in before.large), default=0)
+        margin_ns = max(SECOND_NS, min(write_ns, self.save.began_ns - before.ended_ns))
+        return min(min(lags_ns), max(lags_ns) - min(lags_ns)) <= margin_ns
 
     def is_of_missing_rank(self, key: str) -> bool:
         """Returns whether a rank of this job should have written a file like one of the precedent."""
