@@ -197,10 +197,22 @@ class SeriesReader:
 
         wanted = await keep_if(is_wanted, unjudged)
 
-        async def check(file: SavedFile) -> None:
+        def is_needless(file: SavedFile) -> bool:
             # a read can wait behind replicas, and most recoveries need none
-            if not (series.deaths and self._book.writers.was_closed_by_death(file)):
-                await self.verdict_of(series, file)
+            return bool(series.deaths) and self._book.writers.was_closed_by_death(file)
+
+        async def cancel_if_needless(file: SavedFile, reading: trio.CancelScope) -> None:
+            # The news of a death can come after the file that it has closed.
+            while not is_needless(file):
+                await series.hurry.next.wait()
+            reading.cancel()
+
+        async def check(file: SavedFile) -> None:
+            if not is_needless(file):
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(cancel_if_needless, file, nursery.cancel_scope)
+                    await self.verdict_of(series, file)
+                    nursery.cancel_scope.cancel()
 
         if wanted:
             await for_each(wanted, check, READS_AT_ONCE)
