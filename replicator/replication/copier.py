@@ -56,6 +56,7 @@ log = logging.getLogger("ckptfs.copies")
 MAX_RETRY_S = 30.0
 HOPELESS_ATTEMPTS = 8  # their delays add up to about 25 s
 NOTES_PER_TXN = 40
+LATE_NOTES_S = 30.0  # after a partition, a watch that has outlasted it brings the old notes
 REPAIR_WAIT_S = 1.0  # publish new copies of a dead node's files together: no fsync waits for them
 
 
@@ -80,6 +81,7 @@ class ReplicaCopier:
     *logs* copies logs; without it, they are copied like other files.
     *may_fsync_wait* returns whether any rule makes fsync(2) wait for replicas.
     *transfers*: the number of concurrent downloads, which grows with the cores.
+    *has_lapsed* returns whether this node's lease has ended in the last seconds.
     """
 
     def __init__(
@@ -93,6 +95,7 @@ class ReplicaCopier:
         turn: Callable[[Record], trio.Event | None] = lambda record: None,
         may_fsync_wait: Callable[[], bool] = lambda: True,
         transfers: int = 0,
+        has_lapsed: Callable[[float], bool] = lambda within_s: False,
     ) -> None:
         copies = max(MIN_COPIES, transfers // 2)
         self._hash_waits = 0
@@ -101,6 +104,7 @@ class ReplicaCopier:
         self._gathering = Gathering(is_large_file)
         self._small_copies = SmallCopies(metadata.index, locations, fetcher, peers, space)
         self._turn = turn
+        self._has_lapsed = has_lapsed
         self._etcd = metadata.etcd
         self._index = metadata.index
         self._metadata = metadata
@@ -171,6 +175,7 @@ class ReplicaCopier:
         metadata = self._metadata
         known = metadata.cache.published(record.ino)
         is_waiting = metadata.cache.has_changed_inode(record.ino)
+        was_away = urgency == REPAIR or self._has_lapsed(LATE_NOTES_S)
         if not is_waiting and (known is None or known.version <= record.version):
             metadata.inodes.superseding.note_message(record)
             with metadata.inodes.transaction(2):
@@ -178,7 +183,7 @@ class ReplicaCopier:
                     metadata.inodes.delete(record.ino)
                 elif self._me.arena in record.holders:
                     metadata.inodes.apply_stored_file(record)
-                elif self._has_useless_copy(record, was_away=urgency == REPAIR):
+                elif self._has_useless_copy(record, was_away=was_away):
                     metadata.inodes.delete(record.ino)
                 metadata.cache.note(record, revision)
         self._notes[record.ino] = record, revision

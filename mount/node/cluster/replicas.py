@@ -204,7 +204,7 @@ class ClusterReplicas:
         log_copier = LogCopier(metadata.inodes, locations, peers, self.space, fetcher.drop)
         self.copier = ReplicaCopier(
             metadata, locations, fetcher, peers, self.space, log_copier, self._turn_of,
-            self.rules.any_fsync_waits, transfers=settings.transfers,
+            self.rules.any_fsync_waits, transfers=settings.transfers, has_lapsed=membership.has_lapsed,
         )  # fmt: skip
         self.holders = HolderManager(metadata, locations, membership, self.copier.check_file)
         has_spare_cores = SpareCores().exist
