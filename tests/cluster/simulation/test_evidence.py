@@ -135,7 +135,7 @@ WITH_COMMIT = {
     "a resumed job commits": f"{saves(META)} !0 <model.pt <optim.pt 9s model.pt meta.json !1",
     "after a smaller save": f"{saves(META)} model.pt meta.json 9s | {PAIR} 20s !1",
     "deleted first": f"{saves('-meta.json ' + META)} | -meta.json model.pt 20s !1",
-    "in the checkpoint": f"{saves(STEP + ' step_#/meta.json')} | -step_3 {saves(STEP, [4])} !1",
+    "in the checkpoint": f"{saves(STEP + ' step_#/meta.json')} -step_1 -step_2 | -step_3 {saves(STEP, [4])} !1",
     "above the checkpoint": f"{saves(STEP + ' meta.json')} | {saves(STEP, [4])} !1",
     "numbered commits": f"{saves('a_#.pt meta_#.json')} | a_4.pt 20s !1",
     "of an older save": f"{saves(STEP + ' step_#/meta.json')} | step_4/model.pt 1:+step_3/meta.json 9s !1",
