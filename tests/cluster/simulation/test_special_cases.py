@@ -32,7 +32,8 @@ STORIES = {
     "metrics before a save": f"{saves('metrics.json 3s a.pt', pause_s=30)} metrics.json 3s | a.pt... !kill",
     "metrics of another process": f"{saves('metrics.json 1:a.pt')} metrics.json | 1:a.pt... 1:!kill",
     # who belongs to the job
-    "an idle notebook": f"{saves('a_0.pt')} 2:<a_0.pt 2:!0 {saves('1:a_1.pt')} | 1:a_1.pt... 1:!kill",
+    "an idle notebook": f"{saves('a_0.pt')} 2:<a_0.pt 2:!0 {saves('1:a_1.pt', pause_s=70)} "
+    "| 1:a_1.pt... 1:!kill",
     "a notebook beside a job": f"{saves('a_0.pt')} | a_0.pt~ 9s 2:<a_0.pt 2:!0 1:+a_1.pt !kill",
     "a quick evaluator": f"{saves(EVALUATED)} | step_4/model.pt... !kill",
     "a killed evaluator": f"{saves(EVALUATED)} step_4/model.pt 1:!kill !kill",
