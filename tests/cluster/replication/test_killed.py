@@ -39,6 +39,7 @@ class Saver(threading.Thread):
         self._mount = mount
         self._name = name
         self._over = over
+        (mount.path / f"of-{name}").mkdir()
 
     def run(self) -> None:
         for step in itertools.count():
@@ -58,7 +59,7 @@ class Saver(threading.Thread):
         return f"{directory.relative_to(self._mount.path)}/model"
 
     def _save(self, directory: Path) -> None:
-        directory.mkdir(parents=True)
+        directory.mkdir()  # without its parent, so that it fails on a bare mountpoint
         data = os.urandom(30_000)
         with open(directory / "tmp", "wb") as file:
             file.write(data)
