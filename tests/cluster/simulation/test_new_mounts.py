@@ -239,7 +239,7 @@ STEP_FILES = {
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
-@pytest.mark.parametrize("name", mostly_long(list(STEP_FILES), "a handler saves soon"))
+@pytest.mark.parametrize("name", mostly_long(list(STEP_FILES), "a handler saves soon", "an edit"))
 def test_the_step_file_of_the_next_save_is_no_part_of_a_checkpoint(name, is_lost):
     async def story(cluster):
         job = Story(cluster, node := await cluster.add())

@@ -1,7 +1,4 @@
-"""The story that needs each special case of a recovery, unless another test tells it. On the virtual clock.
-
-A special case without a story is deleted.
-"""
+"""Stories that need a special case of the recovery. On the virtual clock."""
 
 import pytest
 

@@ -176,3 +176,25 @@ def test_the_next_job_finds_no_mixture_of_parts_after_the_loss_of_its_node(accou
     account.run(f"{run} -- python3 ../job & until {is_stored}; do sleep 0.1; done", PARTS)
     output = account.run(f"{run} -- $JOB", 'echo "loaded $(head -qc1 ../mnt/run/*/w.pt)"')
     assert "loaded 33" in output
+
+
+STEP_FILE = """import os, pathlib, subprocess, time
+os.chdir(os.environ["CKPTFS_DIR"])
+for step in "1234":
+    pathlib.Path("state.json").write_text(step)
+    time.sleep(0.05)
+    with open("last.pt", "w") as file:
+        time.sleep(600 if step == "4" else 1)
+        file.write(step * 200_000)
+    subprocess.run(["ckptfs", "wait", "."], check=True)
+    time.sleep(3)
+"""
+
+
+@pytest.mark.long
+def test_the_next_job_finds_the_step_file_of_its_weights_after_the_loss_of_its_node(account):
+    run = f'{RUN} --durable "$PWD" --mountpoint ../mnt'
+    is_stored = "grep -qs 4 state.json && grep -qrs $(date -r state.json +%s%N) .ckptfs-tier/manifests/unfinished"
+    account.run(f"{run} -- python3 ../job & until {is_stored}; do sleep 0.1; done", STEP_FILE)
+    load = 'echo "loaded $(head -qc1 ../mnt/state.json ../mnt/last.pt)"'
+    assert "loaded 33" in account.run(f"{run} -- $JOB", load)
