@@ -11,9 +11,9 @@ from mount.node.warnings import keeper_warnings
 from tests.cluster.simulation.ledger import tree_of
 from tests.cluster.simulation.stories import Story, saves
 from tests.cluster.simulation.test_evidence import COMMIT, DIRECTORIES, META, PAIR, PARTS, ranks
-from tests.cluster.simulation.test_last_saves import ALONE
+from tests.cluster.simulation.test_last_saves import ALONE, second_node
 from tests.support.tiers import mostly_long
-from tests.support.virtual.cluster import run
+from tests.support.virtual.cluster import LEASE_S, run
 from tests.support.virtual.commands import status_of
 
 pytestmark = pytest.mark.slow
@@ -266,3 +266,21 @@ def test_a_step_file_without_its_weights_is_undone_or_warned_of(answered):
         assert len(doubts(node)) == (tree not in (job.wanted, new))
 
     run(story, **ALONE)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", STEP_FILES)
+def test_a_step_file_matches_its_weights_after_the_loss_of_a_cluster(name):
+    async def story(cluster):
+        job = Story(cluster, await second_node(cluster))
+        await job.play(f"{STEP_FILES[name]} 4s")
+        for node in cluster.reachable():
+            node.power_off()
+        cluster.etcd.lose_data()
+        await cluster.sleep(3 * LEASE_S)
+        node = await cluster.add()
+        await cluster.sleep(3 * LEASE_S)
+        tree = await tree_of(node)
+        assert {key: data for key, data in tree.items() if ".tmp" not in key} == job.wanted
+
+    run(story, has_store=True)

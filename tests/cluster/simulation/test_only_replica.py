@@ -6,7 +6,7 @@ import pytest
 
 from fs.storage.base import StoreError
 from fs.types import SpaceUse
-from tests.support.virtual.cluster import ARENA_BYTES, run
+from tests.support.virtual.cluster import ARENA_BYTES, LEASE_S, run
 
 pytestmark = pytest.mark.slow
 
@@ -101,3 +101,24 @@ def test_a_file_moves_only_to_a_node_that_confirms_its_copy():
         assert not await has(full, PLAIN)
 
     run(story, replicas=0)
+
+
+@pytest.mark.parametrize("leases", [2, 6], ids=["the watch lasts", "the watch ends"])
+def test_a_replica_that_was_replaced_during_a_partition_is_freed(leases):
+    async def story(cluster):
+        writer, others = await start(cluster, 3)
+        number = writer.parts.cluster.names.metadata.inodes.ino((await writer.stat(PLAIN)).ino)
+
+        def holders():
+            attrs = {node: node.parts.core.index.attr_by_number(number) for node in others}
+            return [node for node, attr in attrs.items() if attr and attr.cached]
+
+        (away,) = holders()
+        away.cut()
+        await cluster.sleep(leases * LEASE_S)
+        assert holders() == others
+        away.heal()
+        await cluster.sleep(60)
+        assert holders() == [node for node in others if node is not away]
+
+    run(story)
