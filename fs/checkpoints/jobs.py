@@ -201,6 +201,7 @@ def _with_helpers(parent: Writer, helpers: list[Writer]) -> Writer:
     adopted = (replace(write, writer=parent.id) for child in helpers for write in child.writes)
     writes = tuple(sorted((*parent.writes, *adopted), key=lambda one: one.began_ns))
     if any(write.is_data for write in parent.writes):
+        # What a child has read for a validation is no load of its trainer.
         return replace(parent, writes=writes)
     # a command that has died with its shell may have resumed by itself
     loaded = (key for child in helpers if child.has_died for key in child.loaded)
@@ -311,17 +312,12 @@ class _Trace:
 
 
 def _bond(one: _Trace, other: _Trace) -> _Bond:
-    if one.until_ns < other.writer.born_ns or other.until_ns < one.writer.born_ns:
+    if not (_saves_beside(one, other) and _saves_beside(other, one)):
         return _Bond.NONE
     if one.own_commits and other.own_commits and one.own_commits.isdisjoint(other.own_commits):
         return _Bond.NONE  # done_vit and done_cnn end the saves of two jobs
     has_same_commit = not one.commits.isdisjoint(other.commits)
     if not (has_same_commit or one.places & other.places) or one.keys & other.keys:
-        return _Bond.NONE
-    if (
-        one.weights[-1].ended_ns < other.writer.born_ns
-        or other.weights[-1].ended_ns < one.writer.born_ns
-    ):
         return _Bond.NONE
     if _share_a_counter(one, other):
         return _Bond.NONE
@@ -333,6 +329,11 @@ def _bond(one: _Trace, other: _Trace) -> _Bond:
         return _Bond.NONE
     is_in_step = _is_in_step(one.weights, other.weights) or _is_in_step(other.weights, one.weights)
     return _Bond.TIMES if is_in_step else _Bond.NONE
+
+
+def _saves_beside(one: _Trace, other: _Trace) -> bool:
+    """Returns whether a process has written weights since the other has started."""
+    return any(write.ended_ns >= other.writer.born_ns for write in one.weights[-1:])
 
 
 def _share_a_counter(one: _Trace, other: _Trace) -> bool:

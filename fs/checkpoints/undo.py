@@ -220,13 +220,13 @@ class _Undo:
         kept = (one.checkpoint for one in (*scene.own, *scene.others))
         trainers = {one.id for one in self._job.neighbours if any(w.is_data for w in one.writes)}
         for checkpoint in kept:
-            if checkpoint.label or not self._returns(checkpoint):
+            if not self._returns(checkpoint):
                 continue
             margin_ns = max(SECOND_NS, checkpoint.habit.length_ns)
             usual = set(checkpoint.habit.names) - self._restored.keys() - save.files.keys()
             for old in checkpoint.files:
                 now = scene.now.get(old.key)
-                if now is None or old.is_data or old.key not in usual or is_result(old.key):
+                if now is None or old.key not in usual or is_result(old.key):
                     continue
                 last = scene.last_write(now)
                 is_near = save.began_ns - margin_ns <= now.mtime_ns <= save.ended_ns + margin_ns

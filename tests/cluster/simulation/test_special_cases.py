@@ -13,6 +13,7 @@ TRACKED, MARKED = f"{STEP} latest=step_#", f"{STEP} step_#/trainer_state.json"
 STAGED = "tmp/a.pt.tmp tmp/b.pt.tmp 3s tmp/a.pt.tmp>tmp/a.pt"
 LOAD = "!0 9s <step_3/model.pt <step_3/optim.pt 9s"
 EVALUATED = "step_#/model.pt 1:<step_#/model.pt 1:step_#/probe.pt"
+SHARDED = "step_#/model.pt step_#/optim_0.pt step_#/optim_1.pt"
 
 
 def drifting(name):
@@ -28,6 +29,8 @@ STORIES = {
     "a resumed job cleans up": f"{saves(STEP)} {LOAD} -step_3/optim.pt !kill",
     "metrics before a save": f"{saves('metrics.json 3s a.pt', pause_s=30)} metrics.json 3s | a.pt... !kill",
     "metrics of another process": f"{saves('metrics.json 1:a.pt')} metrics.json | 1:a.pt... 1:!kill",
+    "a trace that stays open": f"{saves(PAIR)} trace.json... | {PAIR}... !kill",
+    "the directory of a launcher": f"{saves(STEP)} | 1:step_4/args.json 1:!0 step_4/model.pt... !kill",
     # who belongs to the job
     "an idle notebook": f"{saves('a_0.pt')} 2:<a_0.pt 2:!0 {saves('1:a_1.pt', pause_s=70)} "
     "| 1:a_1.pt... 1:!kill",
@@ -48,6 +51,13 @@ STORIES = {
     "a conversion": f"{saves(TRACKED)} !0 9s <step_3/model.pt 9s step_3/model.pt 90s !1",
     # guessed
     "an unknown status": f"{saves(PAIR)} model.pt !unknown",
+    "ranks in another order": "step_1/a_0.pt step_1/b_0.pt 1:step_1/a_1.pt 1:step_1/b_1.pt 70s "
+    "| step_2/a_0.pt 1:step_2/a_1.pt !kill 1:!kill",
+    "a shard of what was not loaded": f"{saves(SHARDED)} !0 9s <step_3/model.pt 9s "
+    "| step_4/model.pt step_4/optim_0.pt !kill",
+    "final weights, then an export": f"{saves(PAIR)} model.pt 3s final.pt !kill",
+    "an error after the final export": f"{saves(PAIR)} model.pt final.pt !1",
+    "a notebook saves its head again": "encoder.pt head.pt optim.pt 70s head.pt !kill",
     "a rare milestone": "last.pt epoch_0.pt 10s last.pt !kill",
     "a slow temporary file": f"{saves('a.pt b.tmp b.tmp>b.pt')} | a.pt 4s +b.tmp 4s !kill",
     "slow ranks of a checkpoint": drifting("step_#/@.pt"),
@@ -57,9 +67,13 @@ STORIES = {
     "a_0.pt s_0.json 1:a_1.pt 60s !kill 1:!kill",
 }
 COMMITTED = f"{STEP} step_#/meta.json"
+READER = "actor.pt 1:critic.pt meta.json 2s <critic.pt"
 WITH_COMMIT = {
+    "a rank reads the weights of another": f"{saves(READER)} | actor.pt 1s !kill 1:!kill",
+    "both have written": f"{saves(READER)} | actor.pt 1:critic.pt 1s !kill 1:!kill",
     "a commit after the next save has begun": f"{saves(COMMITTED)} {saves(STEP, [4])} | step_5/model.pt "
     "+step_4/meta.json 20s !1",
+    "a resumed job cleans up": f"{saves(COMMITTED)} {LOAD} -step_3/optim.pt !kill",
     "a conversion": f"{saves(COMMITTED)} !0 9s <step_3/model.pt 9s step_3/model.pt 90s !1",
 }
 

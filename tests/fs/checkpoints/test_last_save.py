@@ -8,6 +8,7 @@ from fs.checkpoints.comparison import Facts
 from fs.checkpoints.jobs import job_of
 from fs.checkpoints.judge import FileVerdict
 from fs.checkpoints.last_save import decide
+from fs.checkpoints.mixtures import with_partners
 from fs.checkpoints.names import recognise
 from fs.checkpoints.records import replace
 from fs.checkpoints.writes import NODE_LOST, SECOND_NS, Kind, Write, Writer
@@ -19,15 +20,22 @@ CUT, WHOLE = FileVerdict("it is cut off", is_proof=True), FileVerdict(is_whole=T
 
 
 def played(*saves):
-    """Plays saves that are a minute apart. Words: `a.pt`, `a.pt...` (left open), `a>b`, `1:a.pt` (process 1), `9s`."""
+    """Plays saves that are a minute apart.
+
+    Words: `a.pt`, `a.pt...` (left open), `...a.pt` (closed now), `-a.pt`, `a>b`, `1:a.pt` (process 1), `9s`.
+    """
     replay = Replay(Pace(0))
     for number, save in enumerate(saves, 1):
         for word in f"60s {save}".replace("#", str(number)).split():
             process, _, name = word.rpartition(":")
-            key, _, target = f"run/{name.removesuffix('...')}".partition(">")
-            call = Call(int(process or 0), "open", key, size=99 if "json" in key else 1 << 20)
+            key, _, target = f"run/{name.strip('.-')}".partition(">")
+            size = 0 if key.endswith("done") else 99 if "json" in key else 1 << 20
+            call = Call(int(process or 0), "open", key, size=size)
             if word[:-1].isdigit():
                 replay.now_ns += int(word[:-1]) * SECOND_NS
+                continue
+            if name[0] in ".-":
+                replay.save([call._replace(name="close" if name[0] == "." else "delete")])
                 continue
             replay.save([call] if word.endswith("...") else [call, call._replace(name="close")])
             if target:
@@ -293,3 +301,56 @@ def test_a_child_helps_only_if_it_writes_at_once_and_during_a_save(last, work_s,
 def test_a_wait_confirms_a_save_without_its_marker(accepted_ns, is_undone):
     replay = played(*[f"{STEP} step_#/trainer_state.json"] * 3, STEP)
     assert bool(decided(replay, NODE_LOST, 60, accepted_ns=accepted_ns)) == is_undone
+
+
+@pytest.mark.parametrize(("open_s", "is_undone"), [(0, True), (1, False)])
+def test_a_file_that_stays_open_across_weights_is_in_no_save(open_s, is_undone):
+    first = f"step.json... {open_s}s a.pt... b.pt... ...step.json ...a.pt ...b.pt"
+    assert bool(decided(played(first, "a.pt b.pt"), SIGKILL)) == is_undone
+
+
+def test_predictions_that_are_lost_while_open_stay():
+    usual = f"{STEP} step_#/preds.npz"
+    assert not decided(played(usual, usual, usual + "..."), NODE_LOST, lost="step_3/preds.npz")
+
+
+@pytest.mark.parametrize(("last", "wanted"), [("5/done", "5/model.pt 5/done"), ("5/a.json", None)])
+def test_the_marker_of_a_copy_leaves_with_its_lost_weights(last, wanted):
+    replay = played(f"5/ema.pt 5/model.pt {last}")
+    assert undone(decided(replay, 0, lost="5/model.pt")) == wanted
+
+
+def test_no_recovery_waits_for_the_shell_of_a_rank():
+    first, second = played("step_2/rank_0.pt 1:step_2/rank_1.pt...").end(SIGKILL, 1).values()
+    shell = Writer((0, 9), 9, "bash", 1)
+    second = replace(second, parent=shell.id, born_ns=first.writes[0].began_ns)
+    job = job_of(first, {one.id: one for one in (first, second, shell)}, recognise)
+    assert job.writers == [first, second] and not job.awaited
+
+
+@pytest.mark.parametrize(("name", "is_partner"), [("last.pt", False), ("optim.pt", True)])
+def test_a_restarted_job_is_no_partner_of_the_dead_one(name, is_partner):
+    replay = played("2:last.pt 2:optim.pt", f"last.pt... 1:{name}")
+    dead, other, _ = replay.end(SIGKILL, 1).values()
+    loaded = "run/last.pt", "run/optim.pt"
+    dead, other = replace(dead, loaded=loaded), replace(other, loaded=loaded, status=0)
+    decision = decide(job_of(dead, {dead.id: dead, other.id: other}, recognise), Facts())
+    assert len(with_partners(decision, recognise, replay.now_ns).writes) == 1 + is_partner
+
+
+@pytest.mark.parametrize(("pause_s", "is_undone"), [(60, True), (1, False)])
+def test_slow_writers_are_in_step_only_if_they_pause_together(pause_s, is_undone):
+    usual = (
+        f"m_0_{n}.pt... {2 * n}s 1:m_1_{n}.pt... 9s ...m_0_{n}.pt 1:...m_1_{n}.pt {pause_s}s"
+        for n in (1, 2, 3)
+    )
+    assert bool(decided(played(f"{' '.join(usual)} m_0_4.pt"), SIGKILL)) == is_undone
+
+
+def test_a_rank_is_no_evaluator_because_its_child_is_one():
+    both = "model.pt 1:optim.pt"
+    first, second, child = played(both, f"{both} 2:eval.json", "model.pt").end(SIGKILL, 1).values()
+    born_ns, loaded = child.writes[0].began_ns, ("run/model.pt", "run/optim.pt")
+    child = replace(child, parent=first.id, born_ns=born_ns, loaded=loaded)
+    job = job_of(first, {one.id: one for one in (first, second, child)}, recognise)
+    assert undone(decide(job, Facts())) == "model.pt"
