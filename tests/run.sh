@@ -21,6 +21,7 @@ repo=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 cd "$repo"
 venv=${CKPTFS_TEST_VENV:-$repo/.venv-test}
 timeout_s=${CKPTFS_TEST_TIMEOUT_S:-7200}
+unset CKPTFS_TEST_TIMEOUT_S # ckptfs would take it for a misspelt setting
 needs=all
 for argument in "$@"; do [[ $argument != --quick ]] || needs=quick; done
 apart= # a run apart from the default suite: a package in tests/deploy
