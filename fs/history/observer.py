@@ -220,7 +220,19 @@ class Observer:
                 changed.update(member.runs)
         return changed
 
+    def _with_forks(self, member: _Member, run: RunHistory) -> _Member:
+        """Returns a process as active for as long as its children have saved for it."""
+        family = self._book.writers.with_children(member.writer)
+        children = (self._members.get(one.id) for one in family if one.id != member.writer.id)
+        times_ns = (
+            max(child.active_ns, child.writer.born_ns)  # a birth is rounded up
+            for child in children
+            if child and run.id in child.runs and not self._is_job(child, run)
+        )
+        return member._replace(active_ns=max([member.active_ns, *times_ns]))
+
     def _note_end(self, run: RunHistory, member: _Member, departure: Departure | None) -> None:
+        member = self._with_forks(member, run)
         writer, start_ns = member.writer, member.runs[run.id]
         times_ns = member.active_ns, min(writer.born_ns, member.active_ns)  # a birth is rounded up
         if writer.status == NODE_LOST:

@@ -2,15 +2,18 @@
 
 The store has that file long before the weights. So the mark of the series tells a new mount that they were begun.
 
-Invariant: a file counts only if its own writer has gone on to the weights, so an edit by a user stays.
+Invariant: a file counts only if its writer, or a fork of it, has gone on to the weights, so an edit by a user stays.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from fs.checkpoints.habit import opening_files
+from fs.checkpoints.jobs import HELPER_NS
 from fs.checkpoints.records import SavedFile
 from fs.checkpoints.undo import UndoRefusal
-from fs.checkpoints.writes import role_in_job
+from fs.checkpoints.writes import Write, role_in_job
 from fs.keeper.book import KeptSeries, SeriesBook
 
 
@@ -23,12 +26,21 @@ def note_begun_save(book: SeriesBook, series: KeptSeries) -> None:
         now = save.listing.files.get(old.key, old)
         if now.mtime_ns > max(old.mtime_ns, series.begun_ns):
             weights = {file.key for file in safe.files if file.is_data}
-            writes = [write for author in book.writers.authors([now]) for write in author.writes]
+            writes = list(_writes_of_author(book, now))
             # last.tmp has become last.pt before.
             staged = {role_in_job(write.source) for write in writes if write.key in weights}
             later = (write for write in writes if write.began_ns >= now.mtime_ns)
             if any(write.key in weights or write.role in staged for write in later):
                 series.begun_ns = now.mtime_ns
+
+
+def _writes_of_author(book: SeriesBook, file: SavedFile) -> Iterator[Write]:
+    for author in book.writers.authors([file]):
+        yield from author.writes
+        for child in book.writers.with_children(author)[1:]:
+            # A shell may edit state.json, and then start a job, which loads or trains first.
+            if not child.reads:
+                yield from (one for one in child.writes if one.began_ns < file.mtime_ns + HELPER_NS)
 
 
 def files_without_weights(series: KeptSeries) -> dict[SavedFile, str]:

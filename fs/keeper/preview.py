@@ -67,7 +67,9 @@ class Previewer:
         ]
         writers.sort(key=lambda writer: -writer.active_ns)
         running = [writer for writer in writers if self._reviewer.deaths.is_running(writer)]
-        return (await self._reviewer.deaths.jobs_of(running or writers[:1], {}))[:MAX_JOBS]
+        jobs = await self._reviewer.deaths.jobs_of(running or writers[:1], {})
+        helpers = {child.id for job in jobs for child in job.helpers}
+        return [job for job in jobs if job.writers[0].id not in helpers][:MAX_JOBS]
 
     def series_of(self, job: WritingJob) -> list[KeptSeries]:
         """Returns the series that would hear of the end of a job, the numbered ones first."""

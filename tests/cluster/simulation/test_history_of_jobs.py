@@ -214,3 +214,25 @@ def test_a_checkpoint_stands_for_its_run():
         return (await node.ask("history", "run/step_20")).runs
 
     assert [one.directory for one in run(story, **ALONE)] == ["run/"]
+
+
+@pytest.mark.parametrize("is_torn", [False, True])
+@pytest.mark.parametrize("own", ["run/model.pt", only_long("run/state.json")])
+def test_a_trainer_and_its_forks_are_one_job(own, is_torn):
+    async def story(cluster):
+        trainer = Process(node := cluster.nodes[0])
+        for step in (1, 2, 3, 4):
+            await cluster.sleep(TRAIN_S)
+            await trainer.write(own, bytes(SIZE) if own.endswith(".pt") else b"{}")
+            await cluster.sleep(0.1)
+            await (child := Process(node, trainer)).begin("run/optim.pt", bytes(SIZE))
+            await cluster.sleep(0.2)
+            previews.append(await node.ask("preview", "run"))
+            await (child.kill() if is_torn and step == 4 else child.exit())
+        await cluster.sleep(0.1)
+        await trainer.exit(ERROR)
+        await cluster.sleep(3)
+
+    previews = []
+    costs = costs_after(story)
+    assert (costs.saves.count, len(costs.failures), len(previews[-1].jobs)) == (4 - is_torn, 1, 1)

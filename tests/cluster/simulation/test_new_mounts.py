@@ -15,6 +15,7 @@ from tests.cluster.simulation.test_last_saves import ALONE, second_node
 from tests.support.tiers import mostly_long
 from tests.support.virtual.cluster import LEASE_S, run
 from tests.support.virtual.commands import status_of
+from tests.support.virtual.writer import Process
 
 pytestmark = pytest.mark.slow
 
@@ -284,3 +285,22 @@ def test_a_step_file_matches_its_weights_after_the_loss_of_a_cluster(name):
         assert {key: data for key, data in tree.items() if ".tmp" not in key} == job.wanted
 
     run(story, has_store=True)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("child_does", ["save", "load", "train"])
+def test_a_fork_may_begin_the_weights_of_a_step_file(child_does):
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(f"{saves(OPENED)} | !0")
+        await (parent := Process(node)).write("run/state.json", b"4")
+        child = Process(node, parent)
+        if child_does == "load":
+            await child.read("run/last.pt")
+        await cluster.sleep(60 if child_does == "train" else 0.3)
+        await child.begin("run/last.pt", b"half")
+        await cluster.sleep(2)
+        edit = {} if child_does == "save" else {"run/state.json": b"4"}
+        assert await tree_of(await replace_node(cluster, node)) == job.wanted | edit
+
+    run(story, **ALONE)
