@@ -63,3 +63,12 @@ trainer=$train_venv/bin/python
 # Print the address for --join, and the process ids, of the node that is mounted at $1.
 address_of() { "$ckptfs" status "$1" --json | sed -n 's/.*"join": *"\([^"]*\)".*/\1/p'; }
 daemons_of() { "$ckptfs" status "$1" --json | sed -n 's/.*"\(supervisor\|worker\|agent\|etcd\)_pid": *\([0-9]*\).*/\2/p'; }
+
+# Waits until the node that is mounted at $2 shows node $1 as dead.
+wait_for_death() {
+    local members deadline=$((SECONDS + 60))
+    until members=$("$ckptfs" nodes "$2") && grep -q "^ *$1 .*dead for" <<<"$members"; do
+        ((SECONDS < deadline)) || die "node $1 is not shown as dead after a minute"
+        sleep 0.1
+    done
+}

@@ -120,11 +120,7 @@ discard_node a || die "cannot free the memory of node a"
 
 say "the new node d takes its place, and the cluster recovers"
 mount_node d "$mountpoint" --join "$(address_of "$base/b")"
-for _ in {1..300}; do
-    members=$("$ckptfs" nodes "$mountpoint")
-    if ! grep -q '^ *a ' <<<"$members"; then break; fi
-    sleep 0.1
-done
+wait_for_death a "$base/b"
 "$ckptfs" latest "$run" # only to show it: the job would wait for the recovery by itself
 "$ckptfs" status "$mountpoint" || true
 

@@ -88,11 +88,7 @@ print(f"  every value is as it was saved\n  took {took:.2f} s")
 PY
 
 say "when the lease of node a expires, the other nodes create a new replica"
-for _ in {1..300}; do
-    members=$("$ckptfs" nodes "$base/b")
-    if ! grep -q '^ *a ' <<<"$members"; then break; fi
-    sleep 0.1
-done
+wait_for_death a "$base/b"
 "$ckptfs" wait "$base/b/model.pt" --until replicated --timeout 60s
 "$ckptfs" nodes "$base/b"
 
