@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import hashlib
-import select
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from multiprocessing import connection
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -51,7 +51,7 @@ class ReplyServer:
                 outer.requests.append((self.command, self.path, dict(self.headers)))
                 reply = outer.replies.pop(0) if len(outer.replies) > 1 else outer.replies[0]
                 # silent until the client gives up; one that ignores its time limit gets the reply
-                if reply.is_silent and select.select([self.connection], [], [], 10)[0]:
+                if reply.is_silent and connection.wait([self.connection], 10):
                     return
                 self.send_response(reply.status)
                 for name, value in reply.headers.items():

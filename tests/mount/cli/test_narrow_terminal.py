@@ -4,10 +4,10 @@ import contextlib
 import os
 import random
 import re
-import select
 import subprocess
 import sys
 import termios
+from multiprocessing import connection
 
 import pytest
 
@@ -33,7 +33,7 @@ def on_terminal(mount, *arguments, quit_after=None):
         os.close(theirs)
         try:
             with contextlib.suppress(OSError):  # EIO when the command has ended
-                while select.select([ours], [], [], 30)[0]:
+                while connection.wait([ours], 30):
                     output += os.read(ours, 1 << 16)
                     if quit_after and quit_after in output:
                         os.write(ours, b"xq")

@@ -9,12 +9,12 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-import select
 import shlex
 import signal
 import socket
 import sys
 import threading
+from multiprocessing import connection
 from pathlib import Path
 
 from tests.support import harness
@@ -73,7 +73,7 @@ def _serve(link: socket.socket) -> None:
                 arguments, server=server, env=env, cwd=cwd, stdout=stdout, stderr=stderr
             )
             _running[link] = script.pid
-        select.select([script, link], [], [])
+        connection.wait([script, link])  # select(2) refuses descriptors above 1023
         with _lock:
             _kill_orphans()
             del _running[link]
@@ -84,6 +84,6 @@ def _serve(link: socket.socket) -> None:
 
 def _kill_orphans() -> None:
     """Kills the programs whose clients were killed."""
-    for link in select.select(list(_running), [], [], 0)[0]:
+    for link in connection.wait(list(_running), 0):
         with contextlib.suppress(ProcessLookupError):
             os.killpg(_running[link], signal.SIGKILL)

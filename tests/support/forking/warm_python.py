@@ -15,13 +15,13 @@ import importlib
 import json
 import os
 import runpy
-import select
 import signal
 import socket
 import subprocess
 import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
+from multiprocessing import connection
 from pathlib import Path
 from typing import IO, NoReturn
 
@@ -62,7 +62,7 @@ class Script:
 
     def poll(self) -> int | None:
         """Returns the exit status; None while the script runs."""
-        if self.returncode is None and select.select([self._link], [], [], 0)[0]:
+        if self.returncode is None and connection.wait([self._link], 0):
             self.wait()
         return self.returncode
 
