@@ -110,9 +110,18 @@ class ComparedSave:
         self._savers = {write.writer for write in save.files.values()}
         self._ranks = [writer for writer in job.writers if not self._has_left(writer)]
         self.first_end = job._replace(writers=self._ranks or job.writers).first_end
+        if not self.first_end.has_died:
+            # A trainer can end well without a look at the status of its fork.
+            self.first_end = next(filter(self._has_died_in_save, job.helpers), self.first_end)
         self.present = _by_role(self.sizes)
         self.known_roles = {file.role for other in earlier for file in other.files.values()}
         self.known_roles |= {*self.usual, *self._loaded_roles, *map(role_in_job, facts.saved_keys)}
+
+    def _has_died_in_save(self, helper: Writer) -> bool:
+        if not helper.has_died or helper.loaded:
+            return False
+        weights = {(file.ino, file.began_ns) for file in self.save.large}
+        return any((write.ino, write.began_ns) in weights for write in helper.writes)
 
     def _was_pruned(self, file: Write) -> bool:
         """Returns whether the job has finished a file, and then removed it on purpose."""

@@ -1,7 +1,7 @@
 """Finds the processes that form one job: they write a run at the same time, and die together. Pure.
 
 Invariants:
-- Processes that write the same file, or of which one has read the other's, are no ranks of one job.
+- Processes that write the same file, or of which one evaluates the other's, are no ranks of one job.
 - A process that saves on after a death is another job. So is one that ends well, unless its names say "rank",
   or one `commit` ends the saves of both.
 - Workers that share one counter (text_3.bin, text_4.bin) are no ranks.
@@ -208,6 +208,12 @@ def _with_helpers(parent: Writer, helpers: list[Writer]) -> Writer:
     return replace(parent, writes=writes, loaded=(*parent.loaded, *loaded))
 
 
+def is_fork(child: Writer, parent: Writer, group_of: GroupOf) -> bool:
+    """Returns whether a child writes weights from the memory of its parent. `cp` reads them first."""
+    has_weights = any(write.is_data for write in child.writes)
+    return has_weights and not child.loaded and _is_helper(child, parent, group_of)
+
+
 def _is_helper(child: Writer, parent: Writer, group_of: GroupOf) -> bool:
     if not child.writes or child.writes[0].began_ns - child.born_ns > HELPER_NS:
         return False
@@ -354,9 +360,15 @@ def _share_a_counter(one: _Trace, other: _Trace) -> bool:
 
 
 def _evaluates(reader: _Trace, trainer: _Trace) -> bool:
-    """Returns whether a process has read a file that the other has created. Ranks read only those of earlier jobs."""
+    """Returns whether a process has read a file that the other has created, before they have saved together."""
     created = {write.key for write in trainer.weights if write.replaced_ns is None}
-    return not created.isdisjoint(reader.writer.loaded)
+    if created.isdisjoint(reader.writer.loaded):
+        return False
+    read_first = {role_in_job(read.key) for read in reader.writer.reads}
+    if not read_first.isdisjoint(map(role_in_job, created)):
+        return True
+    # An actor loads critic.pt after both have saved. An evaluator has written its cache at some other time.
+    return not any(_meets(first, trainer.weights) for first in reader.weights[:1])
 
 
 def _is_in_step(writes: list[Write], others: list[Write]) -> bool:

@@ -7,11 +7,12 @@ or none: a torn file that fails loudly is better than a mixture that loads.
 from __future__ import annotations
 
 import posixpath
+from collections.abc import Container
 
 from fs.checkpoints.bursts import MIN_PAUSE_NS, Burst, saves_of
 from fs.checkpoints.last_save import Decision
 from fs.checkpoints.learning import without_part
-from fs.checkpoints.names import jobs_in
+from fs.checkpoints.names import is_best, is_result, jobs_in
 from fs.checkpoints.writes import SECOND_NS, GroupOf, Write, Writer
 
 PARTNER_NS = 12 * SECOND_NS
@@ -57,8 +58,31 @@ def _saved_together(decision: Decision, other: Writer, saves: list[Burst]) -> di
             pairs[one] = nearest
     has_resumed = any(file.key in other.loaded for file in theirs)
     is_usual = 2 * len(pairs) > max(len(own), len(saves)) and (len(pairs) > 1 or has_resumed)
+    if min(len(own), len(saves)) == 1:
+        # A process that exists for one save has no habit, but its files have one.
+        is_usual |= _were_saved_together(
+            _state_in(save, other.loaded), _state_in(saves[-1], job.loaded)
+        )
     # A process that has saved again since did not depend on the job.
     return pairs if is_usual and pairs.get(save) is saves[-1] else {}
+
+
+def _state_in(save: Burst, read_by_other: Container[str]) -> list[Write]:
+    """Returns the weights that a save has overwritten, without by-products. None if the other process copies them."""
+    files = _overwritten(save)
+    if any(file.key in read_by_other for file in files):
+        return []
+    return [file for file in files if not (is_best(file.key) or is_result(file.key))]
+
+
+def _were_saved_together(own: list[Write], theirs: list[Write]) -> bool:
+    """Returns whether two processes have replaced the versions of one save."""
+    if not (own and theirs):
+        return False
+    first_ns, last_ns = sorted(
+        max(file.replaced_ns or 0 for file in files) for files in (own, theirs)
+    )
+    return last_ns - first_ns <= LAG_SHARE * (own[0].began_ns - last_ns)
 
 
 def _runs(files: list[Write]) -> set[tuple[str, ...]]:

@@ -86,8 +86,10 @@ def _plan(decision: Decision, scene: Scene) -> Restoration | UndoRefusal:
     writes = [write for write in decision.save.writes if write in undone]
     began_ns, is_alone = decision.save.began_ns, len(undone) == 1 < len(decision.save.large)
     decision = decision._replace(save=Burst(writes, decision.save.large_roles))
+    newest = {write.key: write for write in decision.writes if write.kind is Kind.FILE}
     for write in decision.save.large:
-        if _was_taken_over(write, scene):
+        # The job itself may have begun model.pt again after a torn optim.pt.
+        if all(_was_taken_over(one, scene) for one in (write, newest.get(write.key, write))):
             return UndoRefusal(f"another process has written {write.key} since", is_harmless=True)
     roles = decision.save.kind or set(decision.save.large_roles)
     earlier = [save for save in job.saves if save.began_ns < began_ns and save.kind & roles]

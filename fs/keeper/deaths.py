@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable
 from functools import partial
 
 from fs.checkpoints.comparison import NOTICED_NS
-from fs.checkpoints.jobs import WritingJob, job_of
+from fs.checkpoints.jobs import WritingJob, is_fork, job_of
 from fs.checkpoints.names import has_temporary, is_staged
 from fs.checkpoints.records import EVERY_ARENA, NO_TIME, Ending, SeriesRecord, replace
 from fs.checkpoints.save import Save
@@ -137,11 +137,7 @@ class Deaths:
         jobs: list[WritingJob] = []
         seen: set[WriterId] = set()
         for seed in sorted(seeds, key=lambda writer: -writer.active_ns):
-            parent = self._writers.get(seed.parent)
-            # a child that has written one file of a save belongs to its parent
-            for first in (
-                (parent, seed) if parent and self._as_ended(parent, lost_ns).has_died else (seed,)
-            ):
+            for first in self._with_parent(seed, lost_ns):
                 if first.id not in seen and seed.id not in seen:
                     family = [] if first is seed else self._family_of(first, lost_ns)
                     if family and family == self._launcher:
@@ -154,6 +150,15 @@ class Deaths:
                     helpers = (one for one in job.helpers if not (one.loaded and one.has_died))
                     seen |= {writer.id for writer in (*job.writers, *helpers)}
         return [job for job in jobs if job.saves]
+
+    def _with_parent(self, child: Writer, lost_ns: dict[int, int]) -> list[Writer]:
+        """Returns a process, after its parent if it may have written a file for that one's save."""
+        parent = self._writers.get(child.parent)
+        if parent is None:
+            return [child]
+        has_died = self._as_ended(parent, lost_ns).has_died
+        may_help = has_died or is_fork(child, parent, self._book.group_of)
+        return [parent, child] if may_help else [child]
 
     def _family_of(self, parent: Writer, lost_ns: dict[int, int]) -> list[Writer]:
         return [self._as_ended(one, lost_ns) for one in self._writers.with_children(parent)]

@@ -4,7 +4,7 @@ a.pt       write a file          a.pt...    leave half of it open      a.pt~   c
 <a.pt      read it               -a.pt      remove it                  a>b     rename it
 9s         pause                 !kill      end (see ENDS)             !lost   lose the node
 |          all that follows must be undone                             +a.pt   write a file that stays all the same
-latest=a   write a text
+latest=a   write a text          1:^0       start 1 as a child of 0
 """
 
 import itertools
@@ -35,11 +35,16 @@ class Story:
 
     async def play(self, text):
         words = [word.rpartition(":")[::2] for word in text.split()]
+        children = {number for number, word in words if word[0] == "^"}
         for position, (number, word) in enumerate(words):
             # the ranks of a job start together
             for rank, _ in itertools.takewhile(lambda one: one[1][0] != "!", words[position:]):
-                self._process(int(rank or 0))
-            if word[0] == "!":
+                if rank not in children:
+                    self._process(int(rank or 0))
+            if word[0] == "^":
+                parent = self._process(int(word[1:]))
+                self._processes[int(number)] = Process(parent.node, parent)
+            elif word[0] == "!":
                 await self._end(int(number or 0), word)
             else:
                 await self._do(self._process(int(number or 0)), word)
