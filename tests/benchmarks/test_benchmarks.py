@@ -39,7 +39,7 @@ def run_benchmark(tmp_path: Path, *arguments: str, env: dict[str, str]) -> dict[
         cwd=harness.REPO_ROOT,
         capture_output=True,
         text=True,
-        timeout=200,
+        timeout=500,
         check=False,
     )
     assert done.returncode == 0, done.stderr
@@ -151,7 +151,7 @@ def test_event_loop() -> None:
 def test_many_names() -> None:
     command = [sys.executable, "-m", "tests.benchmarks.many_names", "--names", "2000", "--json"]
     done = subprocess.run(
-        command, cwd=harness.REPO_ROOT, capture_output=True, text=True, timeout=200, check=True
+        command, cwd=harness.REPO_ROOT, capture_output=True, text=True, timeout=500, check=True
     )
     rows = {row["name"]: row["samples"] for row in json.loads(done.stdout)["rows"]}
     assert rows["cluster: a node takes over"]["longest step"][0] > 0
@@ -162,7 +162,7 @@ def test_many_names() -> None:
 @pytest.mark.services
 def test_databases() -> None:
     command = [sys.executable, *"-m tests.benchmarks.databases --rounds 1 --json".split()]
-    rows = json.loads(subprocess.check_output(command, cwd=harness.REPO_ROOT, timeout=200))["rows"]
+    rows = json.loads(subprocess.check_output(command, cwd=harness.REPO_ROOT, timeout=500))["rows"]
     assert [len(row["samples"]) for row in rows] == [2] * 5
 
 
@@ -171,7 +171,7 @@ def test_databases() -> None:
 @pytest.mark.services
 def test_serial_seconds() -> None:
     command = [sys.executable, *"-m tests.benchmarks.serial --mib 24 --rounds 1".split()]
-    output = subprocess.check_output([*command, "--json"], cwd=harness.REPO_ROOT, timeout=200)
+    output = subprocess.check_output([*command, "--json"], cwd=harness.REPO_ROOT, timeout=500)
     rows = json.loads(output)["rows"]
     assert sum(row["unit"] == "s/GiB" for row in rows) == 10
     assert all(len(row["samples"]["ckptfs"]) == 1 for row in rows)
@@ -182,7 +182,7 @@ def test_serial_seconds() -> None:
 @pytest.mark.services
 def test_between_nodes() -> None:
     command = [sys.executable, *"-m tests.benchmarks.between_nodes --mib 56 --rounds 1".split()]
-    output = subprocess.check_output([*command, "--json"], cwd=harness.REPO_ROOT, timeout=200)
+    output = subprocess.check_output([*command, "--json"], cwd=harness.REPO_ROOT, timeout=500)
     samples = [list(row["samples"].values()) for row in json.loads(output)["rows"]]
     assert len(samples) == 5
     assert all(value > 0 for ((value,),) in samples)

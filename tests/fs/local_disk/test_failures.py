@@ -165,9 +165,9 @@ def test_a_disk_that_others_have_filled_is_used_again_later(device, make_mount):
 def test_a_disk_that_hangs_does_not_stop_the_mount(device, make_mount, disk, lane):
     options = ("--disk", str(device.directory), *disk.option)
     mount = make_mount(size="32MiB", lane=lane, extra_args=options)
-    wait_sealed(
-        mount, old := save(mount.path / "old", SIZE), gone := save(mount.path / "gone", SIZE)
-    )
+    # One at a time: a full arena may evict an uploaded file before it is on the disk.
+    wait_sealed(mount, old := save(mount.path / "old", SIZE))
+    wait_sealed(mount, gone := save(mount.path / "gone", SIZE))
     worker = mount.worker_pid
     with device.frozen():
         gone.unlink()
