@@ -21,7 +21,7 @@ from typing import NamedTuple
 from fs.checkpoints.bursts import Burst, under_final_names
 from fs.checkpoints.completeness import covers, has_final_marker, rank_metadata_of, shape_of
 from fs.checkpoints.frameworks import FINAL_MARKERS
-from fs.checkpoints.jobs import WritingJob
+from fs.checkpoints.jobs import WritingJob, state_of_child
 from fs.checkpoints.judge import FileVerdict
 from fs.checkpoints.lacks import missing_roles
 from fs.checkpoints.learning import is_named_like_data, is_named_like_state
@@ -118,10 +118,10 @@ class ComparedSave:
         self.known_roles |= {*self.usual, *self._loaded_roles, *map(role_in_job, facts.saved_keys)}
 
     def _has_died_in_save(self, helper: Writer) -> bool:
-        if not helper.has_died or helper.loaded:
+        if not helper.has_died:
             return False
         weights = {(file.ino, file.began_ns) for file in self.save.large}
-        return any((write.ino, write.began_ns) in weights for write in helper.writes)
+        return any((write.ino, write.began_ns) in weights for write in state_of_child(helper))
 
     def _was_pruned(self, file: Write) -> bool:
         """Returns whether the job has finished a file, and then removed it on purpose."""

@@ -20,7 +20,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from fs.checkpoints.bursts import MIN_PAUSE_NS, Burst, saves_of, under_final_names
-from fs.checkpoints.names import is_best, jobs_in, without_ranks
+from fs.checkpoints.names import is_best, is_result, jobs_in, without_ranks
 from fs.checkpoints.records import replace
 from fs.checkpoints.writes import (
     NODE_LOST,
@@ -35,6 +35,7 @@ from fs.checkpoints.writes import (
 
 HELPER_NS = 10 * SECOND_NS  # a child that first works for longer is a job of its own
 COMPARED_WRITES = 64
+_EXPORTS = (".onnx", ".gguf")
 _NUMBER = re.compile(r"\d+")
 _LONE_NUMBER = re.compile(r"(?<![a-z\d])\d+", re.IGNORECASE)  # in optim_1.pt, not in resnet18.pt
 
@@ -208,10 +209,19 @@ def _with_helpers(parent: Writer, helpers: list[Writer]) -> Writer:
     return replace(parent, writes=writes, loaded=(*parent.loaded, *loaded))
 
 
+def state_of_child(child: Writer) -> list[Write]:
+    """Returns the fixed names that a process overwrites as soon as it is born, without copies and by-products."""
+    first = next((write for write in child.writes if write.is_data), None)
+    if child.loaded or first is None or first.began_ns - child.born_ns > HELPER_NS:
+        return []
+    weights = (write for write in under_final_names(child.writes) if write.is_data)
+    files = (one for one in weights if one.replaced_ns and not one.key.endswith(_EXPORTS))
+    return [file for file in files if not (is_best(file.key) or is_result(file.key))]
+
+
 def is_fork(child: Writer, parent: Writer, group_of: GroupOf) -> bool:
-    """Returns whether a child writes weights from the memory of its parent. `cp` reads them first."""
-    has_weights = any(write.is_data for write in child.writes)
-    return has_weights and not child.loaded and _is_helper(child, parent, group_of)
+    """Returns whether a child overwrites a file of its parent's last save, so that it cannot go back alone."""
+    return bool(state_of_child(child)) and _is_helper(child, parent, group_of)
 
 
 def _is_helper(child: Writer, parent: Writer, group_of: GroupOf) -> bool:
@@ -360,15 +370,20 @@ def _share_a_counter(one: _Trace, other: _Trace) -> bool:
 
 
 def _evaluates(reader: _Trace, trainer: _Trace) -> bool:
-    """Returns whether a process has read a file that the other has created, before they have saved together."""
+    """Returns whether a process has read a file that the other has created, and may write what follows from it."""
     created = {write.key for write in trainer.weights if write.replaced_ns is None}
-    if created.isdisjoint(reader.writer.loaded):
+    return not created.isdisjoint(reader.writer.loaded) and not _leads(reader, trainer)
+
+
+def _leads(reader: _Trace, other: _Trace) -> bool:
+    """Returns whether a process begins actor.pt before the critic.pt of the same save can be read."""
+    read = set(map(role_in_job, reader.writer.loaded))
+    theirs = [write for write in other.weights if write.role in read][:COMPARED_WRITES]
+    own = reader.weights[:COMPARED_WRITES]
+    if not own or own[0].began_ns >= theirs[0].ended_ns:
         return False
-    read_first = {role_in_job(read.key) for read in reader.writer.reads}
-    if not read_first.isdisjoint(map(role_in_job, created)):
-        return True
-    # An actor loads critic.pt after both have saved. An evaluator has written its cache at some other time.
-    return not any(_meets(first, trainer.weights) for first in reader.weights[:1])
+    is_led = [_meets(one, (w for w in own if w.began_ns < one.ended_ns)) for one in theirs]
+    return 2 * sum(is_led) > len(is_led)
 
 
 def _is_in_step(writes: list[Write], others: list[Write]) -> bool:

@@ -66,7 +66,7 @@ def decide(job: WritingJob, facts: Facts) -> Decision:
             other = decision if decision.writes else _decide(case)
             if other.writes and other.evidence is not Evidence.GUESSED:
                 decision = other
-        elif decision.writes or not last.can_replace(case):
+        elif decision.writes or not (last.can_replace(case) or last.first_end.has_ended_well):
             # A thread still wrote step_4/, and step_5/ is not complete either.
             other = _decide(case)
             decision = other if other.writes else decision

@@ -7,12 +7,13 @@ or none: a torn file that fails loudly is better than a mixture that loads.
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Container
 
 from fs.checkpoints.bursts import MIN_PAUSE_NS, Burst, saves_of
+from fs.checkpoints.comparison import DUE_SAVES
+from fs.checkpoints.jobs import HELPER_NS, state_of_child
 from fs.checkpoints.last_save import Decision
 from fs.checkpoints.learning import without_part
-from fs.checkpoints.names import is_best, is_result, jobs_in
+from fs.checkpoints.names import jobs_in
 from fs.checkpoints.writes import SECOND_NS, GroupOf, Write, Writer
 
 PARTNER_NS = 12 * SECOND_NS
@@ -26,7 +27,47 @@ def with_partners(decision: Decision, group_of: GroupOf, now_ns: int) -> Decisio
             saves = saves_of(neighbour.writes, group_of, neighbour.loaded)
             if pairs := _saved_together(decision, neighbour, saves):
                 decision = _with_partner(decision, neighbour, pairs, now_ns)
+    return _beside_siblings(decision, now_ns)
+
+
+def _beside_siblings(decision: Decision, now_ns: int) -> Decision:
+    """Keeps the file of a dead command from returning alone, if its script runs one command for each file.
+
+    They may as well be independent, as vit.pt and cnn.pt are. So the finished file stays too.
+    """
+    job, child = decision.job, decision.job.first_end
+    own = [file for file in state_of_child(child) if file.key == decision.key]
+    if len(own) != 1 or child.parent is None or decision.is_loss:
+        return decision
+    (torn,), undone = own, {write.key for write in decision.writes}
+    siblings = (
+        one
+        for one in job.neighbours
+        if one.parent == child.parent or 0 < one.ended_ns < child.born_ns
+    )
+    files = [file for one in siblings for file in state_of_child(one) if file.key not in undone]
+    files = [file for file in files if _runs([file]) == _runs(own)]
+    for file in files:
+        if _was_beside(torn, file, file.replaced_ns or 0):
+            reason = (
+                f"{decision.reason}, but another process has written {file.key}; "
+                f"if both are one save, `ckptfs rollback` of {torn.key} takes them back"
+            )
+            return decision._replace(writes=(), reason=reason, is_doubt=True)
+    may_follow = any(_was_beside(torn, file, file.ended_ns) for file in files)
+    if may_follow and now_ns < child.ended_ns + PARTNER_NS:
+        # The script may go on to optim.pt.
+        known = (*job.writers, *job.neighbours)
+        parents = (one for one in known if one.id == child.parent and not one.ended_ns)
+        return decision._replace(job=job._replace(awaited=[*job.awaited, *parents]))
     return decision
+
+
+def _was_beside(torn: Write, other: Write, mtime_ns: int) -> bool:
+    """Returns whether a version of another file was written together with the one that *torn* has replaced."""
+    old_ns = torn.replaced_ns or 0
+    longest_ns = HELPER_NS + DUE_SAVES * (other.ended_ns - other.began_ns)
+    return abs(mtime_ns - old_ns) <= min(longest_ns, LAG_SHARE * (torn.began_ns - old_ns))
 
 
 def _overwritten(save: Burst) -> list[Write]:
@@ -58,31 +99,8 @@ def _saved_together(decision: Decision, other: Writer, saves: list[Burst]) -> di
             pairs[one] = nearest
     has_resumed = any(file.key in other.loaded for file in theirs)
     is_usual = 2 * len(pairs) > max(len(own), len(saves)) and (len(pairs) > 1 or has_resumed)
-    if min(len(own), len(saves)) == 1:
-        # A process that exists for one save has no habit, but its files have one.
-        is_usual |= _were_saved_together(
-            _state_in(save, other.loaded), _state_in(saves[-1], job.loaded)
-        )
     # A process that has saved again since did not depend on the job.
     return pairs if is_usual and pairs.get(save) is saves[-1] else {}
-
-
-def _state_in(save: Burst, read_by_other: Container[str]) -> list[Write]:
-    """Returns the weights that a save has overwritten, without by-products. None if the other process copies them."""
-    files = _overwritten(save)
-    if any(file.key in read_by_other for file in files):
-        return []
-    return [file for file in files if not (is_best(file.key) or is_result(file.key))]
-
-
-def _were_saved_together(own: list[Write], theirs: list[Write]) -> bool:
-    """Returns whether two processes have replaced the versions of one save."""
-    if not (own and theirs):
-        return False
-    first_ns, last_ns = sorted(
-        max(file.replaced_ns or 0 for file in files) for files in (own, theirs)
-    )
-    return last_ns - first_ns <= LAG_SHARE * (own[0].began_ns - last_ns)
 
 
 def _runs(files: list[Write]) -> set[tuple[str, ...]]:

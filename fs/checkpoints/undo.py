@@ -86,9 +86,10 @@ def _plan(decision: Decision, scene: Scene) -> Restoration | UndoRefusal:
     writes = [write for write in decision.save.writes if write in undone]
     began_ns, is_alone = decision.save.began_ns, len(undone) == 1 < len(decision.save.large)
     decision = decision._replace(save=Burst(writes, decision.save.large_roles))
-    newest = {write.key: write for write in decision.writes if write.kind is Kind.FILE}
+    # After a torn optim.pt, the job may have begun its next save with model.pt. A second optim.pt is a retry.
+    files = (write for write in decision.writes if write.kind is Kind.FILE)
+    newest = {file.key: file for file in files if file.is_open or file.key != decision.key}
     for write in decision.save.large:
-        # The job itself may have begun model.pt again after a torn optim.pt.
         if all(_was_taken_over(one, scene) for one in (write, newest.get(write.key, write))):
             return UndoRefusal(f"another process has written {write.key} since", is_harmless=True)
     roles = decision.save.kind or set(decision.save.large_roles)

@@ -2,9 +2,11 @@
 
 import pytest
 
-from tests.cluster.simulation.stories import saves
-from tests.cluster.simulation.test_evidence import COMMIT, PLACES, play
+from mount.node.warnings import keeper_warnings
+from tests.cluster.simulation.stories import Story, saves
+from tests.cluster.simulation.test_evidence import ALONE, COMMIT, PLACES, play
 from tests.support.tiers import mostly_long
+from tests.support.virtual.cluster import run
 
 pytestmark = pytest.mark.slow
 
@@ -24,18 +26,21 @@ def stays_torn(name):
 FORKED, FORKED_FIRST = f"model.pt {child('optim.pt')}", f"{child('optim.pt')} model.pt"
 MODEL = child("model.pt")
 BOTH = f"{MODEL} {child('optim.pt')}"
+RESUME = "!0 9s <model.pt <optim.pt 9s"
+TRAINS_ON = "10s +last.pt 10s +last.pt 5s !0"
 PROBED = "step_#/model.pt 1:<step_#/model.pt 1:step_#/probe.pt"
 STORIES = {
     "the trainer ends well": f"{saves(FORKED)} | model.pt {killed_in('optim.pt')} 30s !0",
-    "a fork for each file": f"{saves(BOTH)} | {MODEL} {killed_in('optim.pt')} 5s",
+    "a fork for each file": f"{saves(BOTH)} | {MODEL} {killed_in('optim.pt')} 5s !1",
     "a rank reads a later file": f"{saves('actor.pt 1:critic.pt 2s <critic.pt')} | actor.pt 1s !kill 1:!kill",
-    "a rank reads an earlier file": f"{saves('actor.pt 1:critic.pt 2s 1:<actor.pt')} | actor.pt 1s !kill 1:!kill",
     "the trainer fails later": f"{saves(FORKED)} | model.pt {killed_in('optim.pt')} 30s !1",
     "the fork comes first": f"{saves(FORKED_FIRST)} | {killed_in('optim.pt')} 0.3s model.pt 5s !0",
     "the next save is cut off too": f"{saves(FORKED)} | model.pt {killed_in('optim.pt')} 10s model.pt 2s !kill",
     "a fork dies between its files": f"{saves('model.pt ' + child('optim.pt', 'ema.pt'))} "
     f"| model.pt {child('optim.pt', end='!kill')} 5s !0",
-    "a resumed job": f"{saves(BOTH)} !0 9s <model.pt <optim.pt 9s | {MODEL} {killed_in('optim.pt')} 5s",
+    "a resumed trainer": f"{saves(FORKED)} {RESUME} | model.pt {killed_in('optim.pt')} 5s !0",
+    "the retry is torn too": f"{saves(FORKED)} | model.pt {killed_in('optim.pt')} 1s optim.pt... !kill",
+    "a script stops at its first file": f"{saves(BOTH)} | {killed_in('model.pt')} 30s",
     # finished work stays
     "the trainer saves again": f"{saves(FORKED)} model.pt {killed_in('optim.pt')} 10s {FORKED} 5s !kill",
     "a copy is killed": f"{saves(MODEL + ' ' + child('<model.pt', 'copy.pt'))} "
@@ -45,7 +50,15 @@ STORIES = {
     "a by-product is killed": f"{saves(MODEL + ' ' + child('best.pt'))} {MODEL} | {killed_in('best.pt')} 5s !0",
     "two commands meet by chance": f"{saves(child('vit.pt') + ' 9s ' + child('cnn.pt'))} "
     f"{child('vit.pt')} | {killed_in('cnn.pt')} 5s !0",
-    "an evaluator with a cache": f"1:cache.pt 9s {saves(PROBED)} step_4/model.pt 1:!kill !kill",
+    "an evaluator with a cache": f"1:cache.pt {saves(PROBED)} step_4/model.pt 1:!kill !kill",
+    "an averager": f"1:avg.pt model.pt 10s {saves('model.pt 1:<model.pt 1:avg.pt')} model.pt 1:!kill !kill",
+    "a retry": f"{saves(FORKED)} model.pt {killed_in('optim.pt')} 1s optim.pt 30s !kill",
+    "final weights": f"{saves(FORKED)} model.pt {killed_in('optim.pt')} 60s model.pt 1s !0",
+    "the best weights": f"{saves('last.pt ' + child('best.pt'))} last.pt | {killed_in('best.pt')} {TRAINS_ON}",
+    "a milestone": f"{saves('last.pt ' + child('epoch_#.pt'))} last.pt | {killed_in('epoch_4.pt')} {TRAINS_ON}",
+    "an export": f"{saves('last.pt ' + child('a.onnx'))} last.pt | {killed_in('a.onnx')} 5s !0",
+    "commands that train first": f"{saves(child('a.pt') + ' ' + child('b.pt'))} "
+    "8:^0 9:^0 20s 8:a.pt 8:!0 | 9:b.pt... 9:!kill 5s",
 }
 
 
@@ -57,6 +70,25 @@ def test_the_files_of_a_save_go_back_together(name, place):
 
 def test_nothing_moves_while_the_parent_of_a_dead_fork_runs():
     play(f"{saves(FORKED)} model.pt {stays_torn('optim.pt')} 30s", "alone")
+
+
+SCRIPTS = {
+    "the second dies": f"{MODEL} 9:^0 9:optim.pt... 9:!kill",
+    "the first dies": f"{killed_in('model.pt')} 2s {child('optim.pt')}",
+    "after a resume": f"{RESUME} {MODEL} 3s {killed_in('optim.pt')}",
+    "the first after a resume": f"{RESUME} {killed_in('model.pt')} 2s {child('optim.pt')}",
+}
+
+
+@pytest.mark.parametrize("name", mostly_long(list(SCRIPTS), "the first dies"))
+def test_a_user_decides_about_the_commands_of_a_script(name):
+    async def story(cluster):
+        node = await cluster.add()
+        await Story(cluster, node).play(f"{saves(BOTH)} {SCRIPTS[name]} 20s")
+        assert not node.parts.keeping.notes.reports
+        assert "if both are one save" in str(keeper_warnings(node.parts, "run"))
+
+    run(story, **ALONE)
 
 
 @pytest.mark.long
