@@ -19,14 +19,27 @@ def examine_save(
         file for key, file in save.written.items() if is_examined(key) or file.id in verdicts
     ]
     known = {file.key: verdicts[file.id] for file in examined if file.id in verdicts}
-    files = (*save.listing.files.values(), *save.listing.temporary)
-    found = judge({file.key: file.size for file in files}, known)
-    if before is not None and not (found and found.is_proof):
-        flaw = _empty_weights(save, before) or _old_metadata(save, before)
-        found = Objection(flaw, is_proof=True) if flaw else found
+    found = _objection(save, before, known)
     save.flaw = found.describe() if found and found.is_proof else ""
     save.is_doubted = found is not None
     save.is_spotless = found is None and len(known) == len(examined)
+    save.is_flaw_foreign = False
+    if save.flaw and not save.label and before is not None and before.habit.names:
+        # A `cp` to copy.pt was killed beside the job's model.pt.
+        usual = set(map(role_of, before.habit.names))
+        own = _objection(save, before, {key: known[key] for key in known if role_of(key) in usual})
+        save.is_flaw_foreign = not (own and own.is_proof)
+
+
+def _objection(
+    save: Save, before: Save | None, verdicts: Mapping[str, FileVerdict]
+) -> Objection | None:
+    files = (*save.listing.files.values(), *save.listing.temporary)
+    found = judge({file.key: file.size for file in files}, verdicts)
+    if before is not None and not (found and found.is_proof):
+        flaw = _empty_weights(save, before) or _old_metadata(save, before)
+        return Objection(flaw, is_proof=True) if flaw else found
+    return found
 
 
 def _empty_weights(save: Save, before: Save) -> str:

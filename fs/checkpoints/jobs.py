@@ -67,6 +67,13 @@ class WritingJob(NamedTuple):
         )
 
     @property
+    def awaits_parent(self) -> bool:
+        """Whether a fork has died, and its parent may start the next one."""
+        running = {writer.id for writer in self.awaited}
+        children = (one for one in (*self.writers, *self.helpers) if one.parent in running)
+        return any(child.has_died and state_of_child(child) for child in children)
+
+    @property
     def loaded(self) -> set[str]:
         return {key for writer in self.writers for key in writer.loaded}
 

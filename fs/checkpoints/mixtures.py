@@ -48,7 +48,8 @@ def _beside_siblings(decision: Decision, now_ns: int) -> Decision:
     files = [file for one in siblings for file in state_of_child(one) if file.key not in undone]
     files = [file for file in files if _runs([file]) == _runs(own)]
     for file in files:
-        if _was_beside(torn, file, file.replaced_ns or 0):
+        is_new = file.ended_ns > (torn.began_ns + (torn.replaced_ns or 0)) // 2
+        if is_new and _was_beside(torn, file, file.replaced_ns or 0):
             reason = (
                 f"{decision.reason}, but another process has written {file.key}; "
                 f"if both are one save, `ckptfs rollback` of {torn.key} takes them back"
@@ -67,7 +68,8 @@ def _was_beside(torn: Write, other: Write, mtime_ns: int) -> bool:
     """Returns whether a version of another file was written together with the one that *torn* has replaced."""
     old_ns = torn.replaced_ns or 0
     longest_ns = HELPER_NS + DUE_SAVES * (other.ended_ns - other.began_ns)
-    return abs(mtime_ns - old_ns) <= min(longest_ns, LAG_SHARE * (torn.began_ns - old_ns))
+    lag_ns = min(longest_ns, LAG_SHARE * (torn.began_ns - old_ns))
+    return abs(mtime_ns - old_ns) <= max(2 * MIN_PAUSE_NS, lag_ns)
 
 
 def _overwritten(save: Burst) -> list[Write]:
@@ -81,6 +83,10 @@ def _saved_together(decision: Decision, other: Writer, saves: list[Burst]) -> di
         return {}
     if any(file.key in save.files for file in theirs):
         # The restarted job writes the same last.pt.
+        return {}
+    reads = (read for writer in job.writers for read in writer.reads)
+    if any(read.key in saves[-1].files and read.mtime_ns >= saves[0].began_ns for read in reads):
+        # An exporter has read the trainer's new model.pt before it has written anything.
         return {}
     own = [one for one in job.saves if one.kind & save.kind]
     margin_ns = 2 * MIN_PAUSE_NS

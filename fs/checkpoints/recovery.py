@@ -139,7 +139,7 @@ class _Planner:
         is_partial = (
             save.lacks_commit or history.missing_names(save) or history.is_out_of_order(save)
         )
-        is_unfinished = save.flaw or (is_last and is_partial)
+        is_unfinished = (save.flaw and not save.is_flaw_foreign) or (is_last and is_partial)
         return bool(is_unfinished) and facts.is_interrupted(save)
 
     def _usual_names(self, save: Save) -> Counter[str]:

@@ -62,6 +62,7 @@ class Save:
     checkpoint: WholeSave | None = None
     problem: str = ""
     flaw: str = ""
+    is_flaw_foreign: bool = False  # only files unlike those of earlier saves are torn
     is_doubted: bool = False  # the judge objects
     is_spotless: bool = False  # the judge has seen all its files, and does not object
     names: Counter[str] = field(default_factory=Counter)

@@ -42,6 +42,7 @@ class Deaths:
         for series in self._written_by(ending):
             if len(series.deaths) < MAX_WAITING and ending.at_ns > series.record.outlived_ns:
                 series.deaths[ending] = JOB_DIED
+                series.awaits_parent = False
                 series.hurry.send()
         for series in self._book.series.values():
             if series.deaths:

@@ -332,6 +332,7 @@ class Keeper:
             await self._recoverer.begin(series, replace(plan, arenas=arenas), cause)
             if not writers:
                 break
+        series.awaits_parent = is_waiting and any(one.job.awaits_parent for one, _ in answers)
         if not is_waiting:
             series.deaths = {one: why for one, why in series.deaths.items() if one not in deaths}
             if plan is None and any(ending.has_died for ending in deaths):

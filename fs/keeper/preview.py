@@ -130,8 +130,12 @@ class Previewer:
         """Returns what a new mount of the store does after the loss of all nodes. It has no record of writers."""
         reviewer = _StoreReviewer(self._book, self._names, self._site, self._store)
         recoverer = Recoverer(self._book, reviewer, self._names, self._site, self._store)
-        files = filter(
-            None, (self._names.find(one.key) for one in case.save.large if not one.is_open)
+        found = {one: self._names.find(one.key) for one in case.save.large if not one.is_open}
+        # After a recovery, the names show an earlier save.
+        files = (
+            now
+            for one, now in found.items()
+            if now and (now.mtime_ns >= one.began_ns or one.has_made(now))
         )
         staying = {file.key for file in files if not reviewer.is_lost(file)}
         reports = []

@@ -41,7 +41,8 @@ class Refusals:
             self._drop(path)
             return
         reason, is_warning = refusal.reason, not refusal.is_harmless
-        if end.has_ended_well and not is_warning:
+        goes_on = not end.ended_ns or decision.job.awaits_parent
+        if goes_on or (end.has_ended_well and not is_warning):
             log.debug("the last save in %s stays: %s", path or "./", reason)
         elif not any(one.id in self._undone for one in decision.job.writers) and (
             is_warning or end.id not in self._pending

@@ -97,7 +97,10 @@ async def look(node: Node, request: LookRequest, job: Job) -> LookAnswer:
     # a recovery also waits for the last rank of a job, which may hang for ever
     since_ns = keeper.names.now_ns() - RECENT_NS
     deaths = (
-        each for series in found for each in series.deaths if each.writer or series not in whole
+        each
+        for series in found
+        for each in series.deaths
+        if (not series.awaits_parent if each.writer else series not in whole)
     )
     return LookAnswer(
         is_pending=is_pending or any(each.at_ns > since_ns for each in deaths),

@@ -3,8 +3,11 @@
 import pytest
 
 from mount.node.warnings import keeper_warnings
+from tests.cluster.simulation.ledger import tree_of
 from tests.cluster.simulation.stories import Story, saves
 from tests.cluster.simulation.test_evidence import ALONE, COMMIT, PLACES, play
+from tests.cluster.simulation.test_first_looks import look
+from tests.cluster.simulation.test_new_mounts import replace_node
 from tests.support.tiers import mostly_long
 from tests.support.virtual.cluster import run
 
@@ -38,6 +41,7 @@ STORIES = {
     "the next save is cut off too": f"{saves(FORKED)} | model.pt {killed_in('optim.pt')} 10s model.pt 2s !kill",
     "a fork dies between its files": f"{saves('model.pt ' + child('optim.pt', 'ema.pt'))} "
     f"| model.pt {child('optim.pt', end='!kill')} 5s !0",
+    "a reading rank is torn": f"{saves('actor.pt 1:critic.pt 1:<actor.pt')} | actor.pt 1:critic.pt... 1:!kill !0",
     "a resumed trainer": f"{saves(FORKED)} {RESUME} | model.pt {killed_in('optim.pt')} 5s !0",
     "the retry is torn too": f"{saves(FORKED)} | model.pt {killed_in('optim.pt')} 1s optim.pt... !kill",
     "a script stops at its first file": f"{saves(BOTH)} | {killed_in('model.pt')} 30s",
@@ -51,6 +55,8 @@ STORIES = {
     "two commands meet by chance": f"{saves(child('vit.pt') + ' 9s ' + child('cnn.pt'))} "
     f"{child('vit.pt')} | {killed_in('cnn.pt')} 5s !0",
     "an evaluator with a cache": f"1:cache.pt {saves(PROBED)} step_4/model.pt 1:!kill !kill",
+    "an exporter is killed": f"{saves('model.pt 1:<model.pt 1:export.pt')} model.pt 1:<model.pt "
+    "| 1:export.pt... 1:!kill 5s !0",
     "an averager": f"1:avg.pt model.pt 10s {saves('model.pt 1:<model.pt 1:avg.pt')} model.pt 1:!kill !kill",
     "a retry": f"{saves(FORKED)} model.pt {killed_in('optim.pt')} 1s optim.pt 30s !kill",
     "final weights": f"{saves(FORKED)} model.pt {killed_in('optim.pt')} 60s model.pt 1s !0",
@@ -95,3 +101,46 @@ def test_a_user_decides_about_the_commands_of_a_script(name):
 def test_a_fork_dies_before_the_commit():
     usual = f"model.pt {child('optim.pt', 'meta.json')}"
     play(f"{saves(usual)} | model.pt {child('optim.pt', end='!1')} 70s !0", "alone", rules=COMMIT)
+
+
+@pytest.mark.parametrize(
+    ("usual", "last"),
+    [(FORKED, f"model.pt {killed_in('optim.pt')}"), (BOTH, killed_in("model.pt"))],
+    ids=["trainer", "script"],
+)
+def test_the_next_fork_does_not_wait_for_the_end_of_its_parent(usual, last):
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(f"{saves(usual)} {last} 1s")
+        assert await look(cluster, node) < 1
+        await job.play(f"{saves(usual)}")
+        assert "still runs" not in str(node.parts.keeping.notes.refusals)
+
+    run(story, **ALONE)
+
+
+@pytest.mark.parametrize(
+    "last",
+    [
+        "model.pt 1:copy.pt~ 1:!1 optim.pt !0 |",
+        "1:copy.pt~ 1:!1 | model.pt optim.pt~",
+        "1:copy.pt~ 1:!1 | model.pt",
+    ],
+)
+def test_a_torn_copy_does_not_decide_on_a_new_mount(last):
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(f"{saves('model.pt optim.pt')} {last} 3s")
+        assert await tree_of(await replace_node(cluster, node)) == job.wanted
+
+    run(story, **ALONE)
+
+
+def test_whatif_does_not_warn_of_a_save_that_is_undone():
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.check(f"{saves('model.pt optim.pt')} | model.pt !kill 20s")
+        (preview,) = (await node.ask("preview", "run")).jobs
+        assert not preview.outcomes[-1].is_warning
+
+    run(story, **ALONE)
