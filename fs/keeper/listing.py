@@ -175,7 +175,7 @@ class SeriesReader:
 
     async def examine(self, series: KeptSeries, *, is_recovery: bool) -> set[VersionId]:
         """Checks the formats of saves that are not complete yet. Returns the needed versions that cannot be read."""
-        history = series.history
+        history, safe = series.history, series.record.store.safe
         known = {file.id for save in history.saves for file in save.written.values()}
         series.verdicts = {key: each for key, each in series.verdicts.items() if key in known}
         unjudged = [
@@ -193,7 +193,9 @@ class SeriesReader:
             # agent.state has no known suffix, and may lack only its last bytes
             has_shrunk = file.is_data and file.size < usual_sizes.get(history.name_of(file.key), 0)
             is_known = stat.S_ISREG(file.mode) and (is_examined(file.key) or has_shrunk)
-            return is_known and (is_recovery or not self._is_only_stored(file))
+            # The previous mount has not confirmed what is newer than its manifest.
+            is_new = safe is not None and file.mtime_ns > safe.saved_ns
+            return is_known and (is_recovery or is_new or not self._is_only_stored(file))
 
         wanted = await keep_if(is_wanted, unjudged)
 

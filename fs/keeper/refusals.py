@@ -74,7 +74,7 @@ class Refusals:
             notes.refusals = reports[-MAX_REPORTS:]
 
     def expire(self) -> None:
-        """Forgets the answers after which the job has saved again, or its files were removed."""
+        """Forgets the answers after which the job has saved again, or its files were rolled back or removed."""
         for report in self._book.notes.refusals:
             is_removed = bool(report.path) and self._names.find(report.path) is None
             is_old = self._names.now_ns() - report.at_ns > SHOWN_NS
@@ -89,7 +89,9 @@ class Refusals:
             if report.path in series.record.homes or (place and place.series == name)
         )
         return any(
-            one.saved_ns > report.at_ns for record in records for one in record.checkpoints()
+            any(one.saved_ns > report.at_ns for one in record.checkpoints())
+            or any(one.at_ns > report.at_ns for one in record.reversals)
+            for record in records
         )
 
     def _drop(self, path: str) -> None:

@@ -1,5 +1,7 @@
 """Saves whose files come from short-lived processes, or from ranks that read each other. On the virtual clock."""
 
+from functools import partial
+
 import pytest
 
 from mount.node.warnings import keeper_warnings
@@ -7,7 +9,6 @@ from tests.cluster.simulation.ledger import tree_of
 from tests.cluster.simulation.stories import Story, saves
 from tests.cluster.simulation.test_evidence import ALONE, COMMIT, PLACES, play
 from tests.cluster.simulation.test_first_looks import look
-from tests.cluster.simulation.test_new_mounts import replace_node
 from tests.support.tiers import mostly_long
 from tests.support.virtual.cluster import run
 
@@ -89,10 +90,15 @@ SCRIPTS = {
 @pytest.mark.parametrize("name", mostly_long(list(SCRIPTS), "the first dies"))
 def test_a_user_decides_about_the_commands_of_a_script(name):
     async def story(cluster):
-        node = await cluster.add()
-        await Story(cluster, node).play(f"{saves(BOTH)} {SCRIPTS[name]} 20s")
+        job = Story(cluster, node := await cluster.add())
+        await job.play(f"{saves(BOTH)} | {SCRIPTS[name]} 20s")
         assert not node.parts.keeping.notes.reports
         assert "if both are one save" in str(keeper_warnings(node.parts, "run"))
+        keeper = node.parts.keeper
+        await node.worker.call(partial(keeper.bring_back, "run/optim.pt", is_dry_run=False))
+        await cluster.sleep(5)
+        assert await tree_of(node) == job.wanted
+        assert "if both are one save" not in str(keeper_warnings(node.parts, "run"))
 
     run(story, **ALONE)
 
@@ -115,32 +121,5 @@ def test_the_next_fork_does_not_wait_for_the_end_of_its_parent(usual, last):
         assert await look(cluster, node) < 1
         await job.play(f"{saves(usual)}")
         assert "still runs" not in str(node.parts.keeping.notes.refusals)
-
-    run(story, **ALONE)
-
-
-@pytest.mark.parametrize(
-    "last",
-    [
-        "model.pt 1:copy.pt~ 1:!1 optim.pt !0 |",
-        "1:copy.pt~ 1:!1 | model.pt optim.pt~",
-        "1:copy.pt~ 1:!1 | model.pt",
-    ],
-)
-def test_a_torn_copy_does_not_decide_on_a_new_mount(last):
-    async def story(cluster):
-        job = Story(cluster, node := await cluster.add())
-        await job.play(f"{saves('model.pt optim.pt')} {last} 3s")
-        assert await tree_of(await replace_node(cluster, node)) == job.wanted
-
-    run(story, **ALONE)
-
-
-def test_whatif_does_not_warn_of_a_save_that_is_undone():
-    async def story(cluster):
-        job = Story(cluster, node := await cluster.add())
-        await job.check(f"{saves('model.pt optim.pt')} | model.pt !kill 20s")
-        (preview,) = (await node.ask("preview", "run")).jobs
-        assert not preview.outcomes[-1].is_warning
 
     run(story, **ALONE)

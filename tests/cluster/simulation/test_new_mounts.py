@@ -1,6 +1,8 @@
 """After the loss of all nodes, fixed names are of one save, or `status` warns. On the virtual clock."""
 
+import io
 import itertools
+import zipfile
 from functools import partial
 
 import pytest
@@ -302,5 +304,54 @@ def test_a_fork_may_begin_the_weights_of_a_step_file(child_does):
         await cluster.sleep(2)
         edit = {} if child_does == "save" else {"run/state.json": b"4"}
         assert await tree_of(await replace_node(cluster, node)) == job.wanted | edit
+
+    run(story, **ALONE)
+
+
+def cut_archive():
+    """Returns a torn file of torch that is larger than the whole files of a story."""
+    with zipfile.ZipFile(archive := io.BytesIO(), "w") as writer:
+        writer.writestr("archive/data.pkl", bytes(200_000))
+    return archive.getvalue()[:150_000]
+
+
+@pytest.mark.parametrize("name", ["last.pt", "step_#.pt", "step_#/model.pt"])
+@pytest.mark.parametrize("down_s", mostly_long([0, 3600], 3600))
+def test_a_new_mount_undoes_a_torn_file_of_the_usual_size(name, down_s):
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(f"{saves(name)} |")
+        await Process(node).write(f"run/{name.replace('#', '4')}", cut_archive())
+        await cluster.sleep(3)
+        node.power_off()
+        await cluster.sleep(down_s)
+        assert await tree_of(await replace_node(cluster, node)) == job.wanted
+
+    run(story, **ALONE)
+
+
+@pytest.mark.parametrize("last", ["whole", "torn", "missing"])
+def test_a_torn_copy_does_not_decide_on_a_new_mount(last):
+    torn = cut_archive()
+
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(f"{saves('model.pt optim.pt')} | model.pt")
+        await Process(node).write("run/copy.pt", torn)
+        if last == "torn":
+            await Process(node).write("run/optim.pt", torn)
+        await job.play("optim.pt !0 | 3s" if last == "whole" else "3s")
+        tree = await tree_of(await replace_node(cluster, node))
+        assert tree == job.wanted | {"run/copy.pt": torn}
+
+    run(story, **ALONE)
+
+
+def test_whatif_does_not_warn_of_a_save_that_is_undone():
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.check(f"{saves('model.pt optim.pt')} | model.pt !kill 20s")
+        (preview,) = (await node.ask("preview", "run")).jobs
+        assert not preview.outcomes[-1].is_warning
 
     run(story, **ALONE)
