@@ -309,18 +309,20 @@ class _Divider:
         by_checkpoint: dict[str, list[Write]] = {}
         before: list[Write] = []
         between: list[Write] = []
+        last_of_role: dict[str, Write] = {}
         for write in self._writes:
             if write not in round_of:
                 between.append(write)
                 continue
-            after = round_of[write]
+            after, alike = round_of[write], last_of_role.get(write.role)
+            last_of_role[write.role] = write
             pauses_ns = [self._pauses_ns[change] for change in (*between, write)]
             cut = pauses_ns.index(max(pauses_ns)) if before else 0
             if self._checkpoint(write):
                 by_checkpoint.setdefault(self._checkpoint(write), after)
             for position, change in enumerate(between):
                 is_after = position >= cut and not (before and self._ends_a_save(change))
-                is_after = is_after and not (before and _is_numbered_like(change, before[0], write))
+                is_after = is_after and not (alike and _is_numbered_like(change, alike, write))
                 by_checkpoint.get(self._checkpoint(change), after if is_after else before).append(
                     change
                 )
@@ -468,9 +470,7 @@ class _Divider:
 def _is_numbered_like(change: Write, earlier: Write, later: Write) -> bool:
     """Returns whether a small file has the numbers of the weights before it: text_3.idx before text_6.bin."""
     own, old, new = (_NUMBER.findall(write.key) for write in (change, earlier, later))
-    return (
-        change.kind is Kind.FILE and bool(own) and own == old != new and earlier.role == later.role
-    )
+    return change.kind is Kind.FILE and bool(own) and own == old != new
 
 
 def _in_turns(rounds: list[list[Write]]) -> list[list[Write]]:

@@ -82,6 +82,7 @@ STORIES = {
     "the final weights of the job before": f"{saves(PAIR)} model.pt !0 9s <model.pt <optim.pt 9s | {PAIR}... !kill",
     "a first average": f"{saves(PAIR)} | +ema.pt model.pt !kill",
     "workers with a counter": "m_0.pkl 1:m_1.pkl 9s m_2.pkl 1:m_3.pkl 9s m_4.pkl 1:m_5.pkl 9s m_6.pkl !kill 1:!kill",
+    "the index of a quick shard": "t_1.bin t_1.idx t_2.bin 0.3s t_2.idx | t_3.bin... !kill",
     "the index of a shard": "t_1.bin t_1.idx 2s t_2.bin 0.1s t_2.idx | t_3.bin... !kill",
     "workers that drift": "m_0_1.pkl 2s 1:m_1_1.pkl 9s m_0_2.pkl 4s 1:m_1_2.pkl 7s m_0_3.pkl 1s !kill 1:!kill",
     "a validation": f"{saves(STEP + ' 12s step_#/fid.pkl')} {saves(STEP, [4], 2)} !kill",
