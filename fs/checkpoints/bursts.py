@@ -20,7 +20,7 @@ from dataclasses import dataclass
 
 from fs.checkpoints.completeness import covers, objection
 from fs.checkpoints.learning import is_named_like_state
-from fs.checkpoints.names import has_temporary, is_staged
+from fs.checkpoints.names import Group, has_temporary, is_staged
 from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.records import SMALL_BYTES, replace
 from fs.checkpoints.writes import SECOND_NS, GroupOf, Kind, Write, WriterId, role_in_job
@@ -28,6 +28,7 @@ from fs.checkpoints.writes import SECOND_NS, GroupOf, Kind, Write, WriterId, rol
 MIN_PAUSE_NS = SECOND_NS // 4  # between two saves under unknown numbered names
 # between two slots such as a.pt and b.pt: at least this long, and this share of the pause before the first one
 MIN_TURN_NS, TURN_SHARE = 10 * SECOND_NS, 0.75
+COUNTS_CACHED = 64
 _NUMBER = re.compile(r"\d+")
 
 
@@ -75,6 +76,17 @@ class Burst:
 def saves_of(writes: Iterable[Write], group_of: GroupOf, loaded: Iterable[str] = ()) -> list[Burst]:
     """Returns the saves of a job, the oldest first. *loaded*: the keys of weights that it has read."""
     return _Divider(under_final_names(writes), group_of, set(map(role_in_job, loaded))).divide()
+
+
+def count_saves(writes: Iterable[Write], group_of: GroupOf) -> int:
+    """Returns the number of saves. Each series asks for that of each child of its launcher, so it is cached."""
+    final = tuple(under_final_names(writes))
+    return _count_saves(final, frozenset((write.key, group_of(write.key)) for write in final))
+
+
+@functools.lru_cache(COUNTS_CACHED)
+def _count_saves(writes: tuple[Write, ...], groups: frozenset[tuple[str, Group | None]]) -> int:
+    return len(_Divider(list(writes), dict(groups).get, set()).divide())
 
 
 def under_final_names(writes: Iterable[Write]) -> list[Write]:

@@ -19,7 +19,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from fs.checkpoints.bursts import MIN_PAUSE_NS, Burst, saves_of, under_final_names
+from fs.checkpoints.bursts import MIN_PAUSE_NS, Burst, count_saves, saves_of, under_final_names
 from fs.checkpoints.names import is_best, is_result, jobs_in, without_ranks
 from fs.checkpoints.records import replace
 from fs.checkpoints.writes import (
@@ -249,7 +249,7 @@ def _is_helper(child: Writer, parent: Writer, group_of: GroupOf) -> bool:
         return False  # the shell has outlived its death
     elif child.loaded and child.writes[-1].began_ns - child.born_ns > HELPER_NS:
         return False  # a trainer that has written its arguments at its start
-    return len(saves_of(child.writes, group_of)) < 2
+    return count_saves(child.writes, group_of) < 2
 
 
 class _Trace:
