@@ -201,6 +201,7 @@ class ExitWatcher:
             self._forget(pid)
         if status is None and writer.status is None and self._journal.has_saved(writer.number):
             log.info("the exit status of process %d is unknown", pid)
+        self._entries.note_exit(writer.number)
         self._journal.end(
             writer.number, status if writer.status is None else status or writer.status
         )

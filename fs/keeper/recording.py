@@ -121,6 +121,18 @@ class OpenEntries:
         if node in self._filling:
             self._end(node, is_by_death=False)
 
+    def note_exit(self, writer: int) -> None:
+        """Ends the entries of a process's mappings that are not torn. Their release can come after its end."""
+        finished = []
+        for node in self._filling:
+            write = (
+                self.journal.get(self._entries[node]) if self.writer_of(node) == writer else None
+            )
+            if write and (not self._is_unfilled(node) or self._may_be_sparse(write)):
+                finished.append(node)
+        for node in finished:
+            self._end(node, is_by_death=False)
+
     def _is_unfilled(self, node: int) -> bool:
         return self._open_files.may_be_mapped(node) and self._open_files.has_holes(node)
 

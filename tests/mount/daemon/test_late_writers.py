@@ -5,12 +5,14 @@ import mmap
 import os
 import signal
 import subprocess
+import time
 
 import pytest
 
 from tests.fs.posix.lib import spawn
 from tests.support.disk import Disk
 from tests.support.harness import Mount
+from tests.support.tiers import only_long
 from tests.support.waiting import wait_until
 from tests.support.workloads.bare_mapping import bare_mapping
 
@@ -97,7 +99,8 @@ def test_a_reader_does_not_prolong_a_mapping(mount, path):
 
 
 @pytest.mark.parametrize("story", ["torn", "whole", "always sparse", "synced", "followed"])
-def test_a_death_undoes_only_a_mapping_that_is_not_filled(mount, path, story):
+@pytest.mark.parametrize("late_s", [0, only_long(1.5)])
+def test_a_death_undoes_only_a_mapping_that_is_not_filled(mount, path, story, late_s):
     filled = SIZE if story == "whole" else SIZE // 3
     files = [path.with_name(f"step_{step}") / "weight.memmap" for step in (1, 2, 3)]
 
@@ -112,6 +115,9 @@ def test_a_death_undoes_only_a_mapping_that_is_not_filled(mount, path, story):
                 if story == "followed":
                     file.with_name("meta.json").write_text("{}")
                 if file == files[-1]:
+                    if late_s and not os.fork():  # the mapping ends after the news of the death
+                        time.sleep(late_s)
+                        os._exit(0)
                     os.kill(os.getpid(), signal.SIGKILL)
                 if story != "always sparse":
                     mapping[:] = b"\1" * SIZE
