@@ -37,13 +37,14 @@ def run(mount: Mount, request: pytest.FixtureRequest) -> Path:
     return directory
 
 
-def save(directory: Path, ranks: int = 2) -> None:
+def save(directory: Path, ranks: int = 2, *, is_finished: bool = True) -> None:
     """Writes a checkpoint in the layout of torch.distributed.checkpoint."""
     directory.mkdir(parents=True)
     names = [f"__{rank}_0.distcp" for rank in range(ranks)]
     for name in names:
         (directory / name).write_bytes(os.urandom(100_000))
-    (directory / ".metadata").write_bytes(pickle.dumps(names))
+    if is_finished:
+        (directory / ".metadata").write_bytes(pickle.dumps(names))
 
 
 def drill(mount: Mount, path: Path) -> tuple[int, dict[str, object], dict[str, str]]:
@@ -95,8 +96,7 @@ def test_drill_reads_everything_from_the_object_store(mount: Mount, store: Path,
 def test_drill_fails_for_missing_or_partial_checkpoints(mount: Mount, run: Path) -> None:
     done = mount.cli("verify", "--from", "durable", str(run), check=False)
     assert (done.returncode, "no files to verify" in done.stderr) == (1, True)
-    save(run / "step-1")
-    (run / "step-1/.metadata").unlink()
+    save(run / "step-1", is_finished=False)
     mount.cli("wait", str(run), "--timeout", DEADLINE, "-q")
     assert drill(mount, run)[2][f"{run.name}/step-1"] == "incomplete"
 

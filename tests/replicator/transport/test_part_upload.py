@@ -14,6 +14,12 @@ from tests.replicator.transport.test_peers import FILE_VERSION, INO, MIB, Holder
 LINK = SimpleNamespace(peer="b")
 
 
+@pytest.fixture(autouse=True)
+def patient_holder(monkeypatch):
+    """These tests do not ask again, as a peer does if the hashing is slow."""
+    monkeypatch.setattr("replicator.replication.peer_server.HASH_ANSWER_S", 120.0)
+
+
 @pytest.fixture
 def passes(monkeypatch):
     """The passes over a whole file that the sender of parts makes."""
