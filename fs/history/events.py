@@ -151,6 +151,12 @@ class RunHistory(msgspec.Struct):
         self.saves.insert(self.position(save.began_ns), save)
         self.add_alive((save.began_ns, save.ended_ns))
 
+    def withdraw_save(self, began_ns: int) -> None:
+        """Removes the save with this start, unless it has been a safe checkpoint."""
+        for save in self.saves[self.position(began_ns - 1) : self.position(began_ns)]:
+            if save.count == 1 and not (save.replicated_ns or save.durable_ns):
+                self.saves.remove(save)
+
     def add_alive(self, *periods: Period) -> None:
         since_ns = self.since_ns
         kept = ((max(began, since_ns), ended) for began, ended in periods if ended >= since_ns)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import bisect
 from collections import defaultdict
 from collections.abc import Container, Iterable, Sequence
+from typing import NamedTuple
 
 from fs.checkpoints.bursts import Burst, saves_of
 from fs.checkpoints.records import replace
@@ -17,7 +18,14 @@ from fs.history.places import is_best_copy, step_of
 
 MAX_WINDOW = 100_000
 PAUSE_NS = 10 * SECOND_NS  # a longer one between two files of a save is other work
-_Changes = dict[tuple[WriterId, Kind, str, int], tuple[Write, int]]
+
+
+class _Birth(NamedTuple):
+    at_ns: int
+    parent: WriterId | None
+
+
+_Changes = dict[tuple[WriterId, Kind, str, int], tuple[Write, _Birth]]
 
 
 class SaveWindow:
@@ -28,14 +36,16 @@ class SaveWindow:
         self._of_saves: _Changes = {}  # it may forget these before their save has ended
         self._since_ns = 0
         self._last_ns = 0  # the start of the last recorded save, which further files can change
+        self._unfinished_ns: set[int] = set()  # the starts of saves with open weights
 
     def __len__(self) -> int:
         return len(self._of_saves) + sum(map(len, self._recorded.values()))
 
     def set(self, writer: Writer, writes: Iterable[Write]) -> None:
         """Replaces the changes of a process."""
+        birth = _Birth(writer.born_ns, writer.parent)
         self._recorded[writer.id] = {
-            (write.writer, write.kind, write.key, write.began_ns): (write, writer.born_ns)
+            (write.writer, write.kind, write.key, write.began_ns): (write, birth)
             for write in writes
             if write.began_ns >= self._since_ns
         }
@@ -48,13 +58,23 @@ class SaveWindow:
         changes, jobs, born_ns = dict(self._of_saves), defaultdict(list), {}
         for recorded in self._recorded.values():
             changes |= recorded
-        for write, start_ns in changes.values():
-            if write.began_ns >= self._since_ns:
-                jobs[bisect.bisect_left(deaths_ns, start_ns)].append(write)
-                born_ns[write.writer] = start_ns
+        recent = [change for change in changes.values() if change[0].began_ns >= self._since_ns]
+        savers: dict[WriterId | None, _Birth] = {
+            write.writer: birth for write, birth in recent if write.is_data
+        }
+        for write, birth in recent:
+            # A trainer that has outlived one of its forks saves on with the next ones.
+            start_ns = savers.get(birth.parent, birth).at_ns
+            jobs[bisect.bisect_left(deaths_ns, start_ns)].append(write)
+            born_ns[write.writer] = birth.at_ns
         bursts = [one for writes in jobs.values() for one in saves_of(writes, group_of)]
         bursts = sorted((one for one in bursts if one.large), key=lambda one: one.began_ns)
         self._remember(changes, bursts)
+        self._unfinished_ns = {
+            min(write.began_ns for write in burst.files.values())
+            for burst in bursts
+            if any(one.is_open and not is_best_copy(one.key, group_of) for one in burst.large)
+        }
         return [
             _event_of(burst, born_ns, group_of)
             for burst in bursts
@@ -67,8 +87,8 @@ class SaveWindow:
         if len(bursts) > len(last):
             self._since_ns = last[0].began_ns
         self._of_saves = {
-            name: (write, born_ns)
-            for name, (write, born_ns) in changes.items()
+            name: (write, birth)
+            for name, (write, birth) in changes.items()
             if not write.is_open
             and any(save.began_ns <= write.began_ns <= save.ended_ns for save in last)
         }
@@ -77,6 +97,9 @@ class SaveWindow:
 
     def record(self, run: RunHistory, saves: list[SaveEvent]) -> None:
         """Adds the result of `measure` to a run."""
+        for began_ns in self._unfinished_ns:
+            # model.pt has looked like a whole save until optim.pt was opened.
+            run.withdraw_save(began_ns)
         at = run.save_at(self._last_ns)
         if at is not None and run.saves[at].count == 1:
             known = run.saves[at]

@@ -6,6 +6,7 @@ from unittest import mock
 import pytest
 
 from fs.history.observer import Observer
+from tests.cluster.simulation.stories import Story, saves
 from tests.cluster.simulation.test_history import (
     ALONE,
     SAVE_S,
@@ -236,3 +237,21 @@ def test_a_trainer_and_its_forks_are_one_job(own, is_torn):
     previews = []
     costs = costs_after(story)
     assert (costs.saves.count, len(costs.failures), len(previews[-1].jobs)) == (4 - is_torn, 1, 1)
+
+
+PAIR, FORK = "model.pt 1s optim.pt", "model.pt 1s 9:^0 9:optim.pt"
+INTERRUPTED = {
+    "a slow file": (f"{saves(PAIR)} {PAIR}... 70s !kill", 3),
+    "a fork": (f"{saves(FORK + ' 9:!0')} {FORK}... 9:!kill 10s {saves(FORK + ' 9:!0')}", 6),
+    "a slow rank": (f"{saves('a_0.pt 1s 1:a_1.pt')} a_0.pt 1s 1:a_1.pt... 70s 1:!kill !kill", 3),
+    "it ends after all": (f"{saves(PAIR)} {PAIR}... 9s !0", 4),
+    "only a best.pt": (f"{saves('last.pt 1s best.pt')} last.pt 1s best.pt... 70s !kill", 4),
+    "only an export": (f"{saves(PAIR)} {PAIR} 1s export.pt... 70s !kill", 4),
+}
+
+
+@pytest.mark.parametrize("name", INTERRUPTED)
+def test_a_save_does_not_count_by_its_first_files(name):
+    words, count = INTERRUPTED[name]
+    costs = costs_after(lambda cluster: Story(cluster, *cluster.nodes).play(f"{words} 3s"))
+    assert costs.saves.count == count
