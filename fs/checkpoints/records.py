@@ -237,12 +237,16 @@ class RecoveryReport(msgspec.Struct, frozen=True):
 
 
 class RefusalReport(msgspec.Struct, frozen=True):
-    """Why the last save in the directory *path* has stayed after a failure. *is_warning*: it may be broken."""
+    """Why the last save in the directory *path* has stayed after a failure. *is_warning*: it may be broken.
+
+    *key*: a file of that save, which is not safe until it changes; "" if the state of its files says enough.
+    """
 
     at_ns: int
     path: str
     reason: str
     is_warning: bool = False
+    key: str = ""
 
 
 class KeeperNotes(msgspec.Struct, omit_defaults=True):

@@ -76,7 +76,7 @@ class Keeper:
         self._reviewer = Reviewer(book, names, site, store)
         self._recoverer = Recoverer(book, self._reviewer, names, site, store)
         self._absences = Absences(book, self._reviewer, self._recoverer, names, site)
-        self._refusals = Refusals(book, names)
+        self.refusals = Refusals(book, names)
         self.previewer = Previewer(book, names, site, store)
         self._advice = Advice(book, names)
         self._notes = pack(KeeperNotes())  # as they were saved
@@ -224,8 +224,8 @@ class Keeper:
         while True:
             await trio.sleep(TIDY_S)
             await _retried("delete checkpoints that were set aside", self._recoverer.remove_old)
-            self._refusals.publish()
-            self._refusals.expire()
+            self.refusals.publish()
+            self.refusals.expire()
             self.book.notes.warnings = self._advice.warnings()
             await _retried("save the warnings about checkpoints", self._save_notes)
 
@@ -252,7 +252,7 @@ class Keeper:
         unused = [each for each in found if not self._is_in_use(each, began_ns)]
         everyone = Ending(EVERY_ARENA, self.names.now_ns(), has_died=True)
         await self._recover_all(await self._recover_parts(unused), [everyone], NEW_MOUNT)
-        self._refusals.publish()
+        self.refusals.publish()
         await self.site.save(FOLLOWED, b"")
         self.book.has_followed = True
         for series in found:
@@ -270,7 +270,7 @@ class Keeper:
             # All plans are recorded first, so that reviews finish them if every attempt fails.
             for series, plan in (await plan_together(self.book, self._recoverer, parts)).items():
                 if isinstance(plan, UndoRefusal):
-                    self._refusals.note_series(series, plan)
+                    self.refusals.note_series(series, plan)
                     continue
                 async with series.lock:
                     self._recoverer.record(series, plan, NEW_MOUNT)
@@ -280,7 +280,7 @@ class Keeper:
 
         async def attempt(parts: list[KeptSeries]) -> None:
             if error := await _attempt_recovery(parts[0], partial(recover, parts)):
-                self._refusals.note_series(parts[0], UndoRefusal(f"its recovery failed: {error}"))
+                self.refusals.note_series(parts[0], UndoRefusal(f"its recovery failed: {error}"))
 
         groups = grouped(self.book, unused)
         await for_each([parts for parts in groups if len(parts) > 1], attempt, RECOVERIES_AT_ONCE)
@@ -318,9 +318,9 @@ class Keeper:
                 series, deaths
             )
             if by_names is not None and not undone:
-                self._refusals.note_series(series, by_names)
+                self.refusals.note_series(series, by_names)
             for decision, refusal in answers:
-                self._refusals.note(decision, refusal)
+                self.refusals.note(decision, refusal)
             if plan is None or any(writer.id in undone for writer in writers[:1]):
                 break
             undone.update(writer.id for writer in writers)
@@ -332,13 +332,14 @@ class Keeper:
             await self._recoverer.begin(series, replace(plan, arenas=arenas), cause)
             if not writers:
                 break
+        self.refusals.note_delay(series, answers)
         series.awaits_parent = is_waiting and any(one.job.awaits_parent for one, _ in answers)
         if not is_waiting:
             series.deaths = {one: why for one, why in series.deaths.items() if one not in deaths}
             if plan is None and any(ending.has_died for ending in deaths):
                 self._recoverer.report_losses(series)
             if not any(other.deaths for other in self.book.series.values()):
-                self._refusals.publish()
+                self.refusals.publish()
         return True
 
     async def _recover_all(

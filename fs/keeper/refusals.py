@@ -1,15 +1,19 @@
 """Tells users why the last save of a job has not been undone: in the log, and in the notes that `status` prints.
 
-Invariant: a job gets one answer, although each series that it has written decides.
+Invariants:
+- A job gets one answer, although each series that it has written decides.
+- `status` calls no save safe that has a warning, or whose recovery waits.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import deque
+from collections.abc import Iterable
 
 from fs.checkpoints.last_save import Decision
 from fs.checkpoints.records import RefusalReport
+from fs.checkpoints.save import SAME_WRITE_NS, Save
 from fs.checkpoints.undo import UndoRefusal
 from fs.checkpoints.writes import WriterId
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
@@ -19,6 +23,7 @@ log = logging.getLogger("ckptfs.keeper")
 
 MAX_REPORTS, MAX_REMEMBERED = 20, 64
 SHOWN_NS = 86_400 * 10**9
+STAYS = "the last save in %s stays: %s"
 
 
 class Refusals:
@@ -41,23 +46,52 @@ class Refusals:
             self._drop(path)
             return
         reason, is_warning = refusal.reason, not refusal.is_harmless
-        goes_on = not end.ended_ns or decision.job.awaits_parent
-        if goes_on or (end.has_ended_well and not is_warning):
-            log.debug("the last save in %s stays: %s", path or "./", reason)
+        if _goes_on(decision) or (end.has_ended_well and not is_warning):
+            log.debug(STAYS, path or "./", reason)
         elif not any(one.id in self._undone for one in decision.job.writers) and (
             is_warning or end.id not in self._pending
         ):
             if end.describe_end() not in reason:
                 reason = f"{end.describe_end()}, and {reason}"
-            self._pending[end.id] = RefusalReport(self._names.now_ns(), path, reason, is_warning)
+            # A lost file returns with its node, and `status` shows that by itself.
+            key = _key_of(decision) if is_warning and not decision.is_loss else ""
+            now_ns = self._names.now_ns()
+            self._pending[end.id] = RefusalReport(now_ns, path, reason, is_warning, key)
 
     def note_series(self, series: KeptSeries, refusal: UndoRefusal) -> None:
         """Notes the answer for a save that has no record of writers."""
         path = min(series.record.homes, default="")
         if refusal.is_harmless:
-            log.debug("the last save in %s stays: %s", path or "./", refusal.reason)
+            log.debug(STAYS, path or "./", refusal.reason)
         else:
-            self._pending[path] = RefusalReport(self._names.now_ns(), path, refusal.reason, True)
+            keys = (key for save in series.history.saves[-1:] for key in save.written)
+            now_ns, key = self._names.now_ns(), min(keys, default="")
+            self._pending[path] = RefusalReport(now_ns, path, refusal.reason, True, key)
+
+    def note_delay(
+        self, series: KeptSeries, answers: Iterable[tuple[Decision, UndoRefusal | None]]
+    ) -> None:
+        """Notes whether the recovery of a series waits for a process. The next answers replace that."""
+        before, series.delayed_undo = series.delayed_undo, ""
+        for decision, refusal in answers:
+            if refusal is not None and decision.writes and decision.job.awaited:
+                series.delayed_undo = refusal.reason
+                if refusal.reason != before and _goes_on(decision):
+                    log.info(STAYS, _path_of(decision) or "./", refusal.reason)
+                return
+
+    def objection_to(self, series: KeptSeries, save: Save) -> str:
+        """Returns why the last save of a series may be broken although it has stayed; "" if it is not."""
+        if series.deaths and series.delayed_undo:
+            return series.delayed_undo
+        files, usual = save.listing.files, set(series.history.habit.names)
+        own = (file for key, file in files.items() if key in save.written or key in usual)
+        changed_ns = max((file.mtime_ns for file in own), default=0)
+        for report in (*self._pending.values(), *self._book.notes.refusals):
+            # A user who corrects state.json has answered the warning.
+            if report.key in files and changed_ns <= report.at_ns + SAME_WRITE_NS:
+                return report.reason
+        return ""
 
     def publish(self) -> None:
         notes, pending, self._pending = self._book.notes, self._pending, {}
@@ -67,7 +101,7 @@ class Refusals:
             ):
                 continue
             level = logging.WARNING if report.is_warning else logging.INFO
-            log.log(level, "the last save in %s stays: %s", report.path or "./", report.reason)
+            log.log(level, STAYS, report.path or "./", report.reason)
             self._drop(report.path)
             # Warnings make room last.
             reports = sorted([*notes.refusals, report], key=lambda one: one.is_warning)
@@ -97,6 +131,15 @@ class Refusals:
     def _drop(self, path: str) -> None:
         notes = self._book.notes
         notes.refusals = [report for report in notes.refusals if report.path != path]
+
+
+def _goes_on(decision: Decision) -> bool:
+    return not decision.job.first_end.ended_ns or decision.job.awaits_parent
+
+
+def _key_of(decision: Decision) -> str:
+    save = decision.save
+    return decision.key if decision.key in save.files else (save.large or save.writes)[0].key
 
 
 def _path_of(decision: Decision) -> str:

@@ -103,6 +103,7 @@ class KeptSaves(msgspec.Struct):
     """The saves of a series that are safe now. *key*: a file of its newest. *save_s*: how long the last ones took.
 
     *paths*: the first files that the last save has not written, unlike the saves before it.
+    *reason*: why the last save may be broken, although no recovery has undone it.
     """
 
     key: str
@@ -110,6 +111,7 @@ class KeptSaves(msgspec.Struct):
     stored: KeptSave
     save_s: list[float]
     paths: list[str] = []
+    reason: str = ""
 
 
 class RunningUpload(msgspec.Struct):

@@ -138,6 +138,7 @@ def run_status(run: RunDir, relative: str, *, has_store: bool) -> RunStatus:
     _add_kept_saves(status, run, kept, numbered.relative, fixed_home)
     _add_distances(status)
     _add_other_files(status, run, top, files)
+    status.problems = status.problems or list(_other_objections(kept, top.relative))[:MAX_LISTED]
     if top.is_offline:
         status.is_known = False  # other nodes may have saved since
     if facts.is_keeper_silent:
@@ -157,7 +158,7 @@ def _numbered_saves(directory: Directory, top: str, kept: list[KeptSaves]) -> It
         files = directory.files_in(candidate, top) if safety.files else {}
         path = min(candidate.members)
         save = RunSave(candidate.group.label, path, saved_ns(files), checkpoint.numbers)
-        problem = checkpoint.problem or _unwritten(kept, top, files)
+        problem = checkpoint.problem or _objection(kept, top, files)
         yield _Listed(save, files, problem)
         has_replicas = safety.replicas is None or all(map(survives_node, files.values()))
         if not problem and (safety.store == "durable" if safety.store else has_replicas):
@@ -185,7 +186,7 @@ def _fixed_save(run: RunDir, top: Directory, later: Files, kept: list[KeptSaves]
     name = next((path for path in recent if problems[_in(top, path)]), name)
     problem = (
         problems[_in(top, name)]
-        or _unwritten(kept, top.relative, files)
+        or _objection(kept, top.relative, files)
         or _missing_part(home, last_ns - SAME_SAVE_NS)
     )
     save = RunSave(name, home.relative, max(files[path].mtime_ns for path in recent))
@@ -194,14 +195,25 @@ def _fixed_save(run: RunDir, top: Directory, later: Files, kept: list[KeptSaves]
     return _Listed(save, {path: files[path] for path in recent}, problem)
 
 
-def _unwritten(kept: list[KeptSaves], top: str, files: Files) -> str:
-    """Names a file that a job usually saves together with these, and has not; "" if none."""
+def _objection(kept: list[KeptSaves], top: str, files: Files) -> str:
+    """Returns why the keeper does not take the save with these files for complete; "" if it does."""
     keys = {key_of(posixpath.normpath(f"{top}/{path}")) for path in files}
     for series in kept:
         if series.paths and series.key in keys:
             name = series.paths[0].removeprefix(key_of(top) + "/")
             return f"it lacks a new file like {name}"
+        if series.reason and series.key in keys:
+            return series.reason
     return ""
+
+
+def _other_objections(kept: list[KeptSaves], top: str) -> Iterator[str]:
+    """Yields why saves below a directory may be broken, also those that are older than its newest."""
+    prefix = "" if top == "." else key_of(top) + "/"
+    for series in kept:
+        if series.reason and series.key.startswith(prefix):
+            name = series.key.removeprefix(prefix)
+            yield f"the last save of {name} is not complete: {series.reason}"
 
 
 def _missing_part(home: Directory, since_ns: int) -> str:

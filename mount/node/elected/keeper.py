@@ -162,7 +162,8 @@ async def _kept_saves(node: Node, series: KeptSeries, saves: list[Save]) -> Kept
         if await _is_on_two_nodes(node, record.ram.safe):
             replicated = describe(record.ram.safe, lambda file: True)
     stored = describe(record.store.safe, is_uploaded)
-    return KeptSaves(newest.key, replicated, stored, lengths_s, unwritten)
+    reason = _keeper(node).refusals.objection_to(series, last)
+    return KeptSaves(newest.key, replicated, stored, lengths_s, unwritten, reason)
 
 
 def _late_files(saves: list[Save], kept: WholeSave) -> Iterator[SavedFile]:

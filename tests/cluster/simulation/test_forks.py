@@ -11,6 +11,7 @@ from tests.cluster.simulation.test_evidence import ALONE, COMMIT, PLACES, play
 from tests.cluster.simulation.test_first_looks import look
 from tests.support.tiers import mostly_long
 from tests.support.virtual.cluster import run
+from tests.support.virtual.commands import status_of
 
 pytestmark = pytest.mark.slow
 
@@ -79,6 +80,30 @@ def test_nothing_moves_while_the_parent_of_a_dead_fork_runs():
     play(f"{saves(FORKED)} model.pt {stays_torn('optim.pt')} 30s", "alone")
 
 
+WAITING = {
+    "a fork": (f"{saves(FORKED)} model.pt {killed_in('optim.pt')}", saves(FORKED, [4])),
+    "a retry": (f"{saves(FORKED)} model.pt {killed_in('optim.pt')}", "optim.pt 10s"),
+    "a rank": (f"{saves('a_0.pt 1:a_1.pt')} a_0.pt 1:a_1.pt... 1:!kill", "!kill 10s"),
+}
+
+
+@pytest.mark.parametrize("name", WAITING)
+@pytest.mark.parametrize("count", mostly_long([1, 3], 1))
+def test_status_says_for_which_process_a_recovery_waits(name, count, caplog):
+    async def story(cluster):
+        nodes = [await cluster.add() for _ in range(count)]
+        job = Story(cluster, nodes[0])
+        await job.play(f"{WAITING[name][0]} 5s")
+        (problem,) = (await status_of(nodes[-1], "run")).problems
+        assert "was open, but process 4711 (python) still runs" in problem
+        assert sum("still runs" in line for line in cluster.log) == 1
+        await job.play(WAITING[name][1])
+        assert "still runs" not in str((await status_of(nodes[-1], "run")).problems)
+
+    caplog.set_level("INFO", "ckptfs.keeper")
+    run(story, **(ALONE if count == 1 else {"has_store": True}))
+
+
 SCRIPTS = {
     "the second dies": f"{MODEL} 9:^0 9:optim.pt... 9:!kill",
     "the first dies": f"{killed_in('model.pt')} 2s {child('optim.pt')}",
@@ -94,11 +119,13 @@ def test_a_user_decides_about_the_commands_of_a_script(name):
         await job.play(f"{saves(BOTH)} | {SCRIPTS[name]} 20s")
         assert not node.parts.keeping.notes.reports
         assert "if both are one save" in str(keeper_warnings(node.parts, "run"))
+        assert (await status_of(node, "run")).problems
         keeper = node.parts.keeper
         await node.worker.call(partial(keeper.bring_back, "run/optim.pt", is_dry_run=False))
         await cluster.sleep(5)
         assert await tree_of(node) == job.wanted
         assert "if both are one save" not in str(keeper_warnings(node.parts, "run"))
+        assert not (await status_of(node, "run")).problems
 
     run(story, **ALONE)
 

@@ -256,6 +256,22 @@ def test_the_step_file_of_the_next_save_is_no_part_of_a_checkpoint(name, is_lost
     run(story, **ALONE)
 
 
+@pytest.mark.parametrize("answer", ["state.json 1s", saves(OPENED)], ids=["corrected", "saved"])
+def test_a_save_is_not_safe_until_its_warning_is_answered(answer):
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(f"{saves(OPENED + ' 2:other/a.pt')} 1:state.json 1:!0 2s")
+        node = await replace_node(cluster, node)
+        await Story(cluster, node).play("notes.txt=x 1s")
+        (problem,) = (await status_of(node, "run")).problems
+        assert "run/state.json is newer than the weights" in problem
+        assert not (await status_of(node, "run/other")).problems
+        await Story(cluster, node).play(answer)
+        assert not (await status_of(node, "run")).problems
+
+    run(story, **ALONE)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("answered", range(12))
 def test_a_step_file_without_its_weights_is_undone_or_warned_of(answered):
