@@ -239,14 +239,15 @@ class RecoveryReport(msgspec.Struct, frozen=True):
 class RefusalReport(msgspec.Struct, frozen=True):
     """Why the last save in the directory *path* has stayed after a failure. *is_warning*: it may be broken.
 
-    *key*: a file of that save, which is not safe until it changes; "" if the state of its files says enough.
+    *file*: the version that is in doubt. *is_torn*: it is certainly broken.
     """
 
     at_ns: int
     path: str
     reason: str
     is_warning: bool = False
-    key: str = ""
+    file: SavedFile | None = None
+    is_torn: bool = False
 
 
 class KeeperNotes(msgspec.Struct, omit_defaults=True):

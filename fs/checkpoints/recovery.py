@@ -118,7 +118,8 @@ class _Planner:
             # model.pt was written a minute before the nodes were lost, and optim.pt was not.
             return UndoRefusal(
                 f"{missing[0]} is from an earlier save, but the job has not died while it saved; "
-                "`ckptfs rollback` brings back that save, and a rule with `commit` settles such cases"
+                "`ckptfs rollback` brings back that save, and a rule with `commit` settles such cases",
+                key=missing[0],
             )
         return UndoRefusal("no file of it is lost, torn or missing", is_harmless=True)
 

@@ -19,7 +19,7 @@ from fs.checkpoints.last_save import Decision
 from fs.checkpoints.names import has_temporary, is_log, is_result
 from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.records import Restoration, SavedFile, WholeSave, replace
-from fs.checkpoints.writes import SECOND_NS, GroupOf, Kind, Write, role_in_job
+from fs.checkpoints.writes import SECOND_NS, GroupOf, Kind, Write, Writer, role_in_job
 from fs.types import NO_INODE
 
 
@@ -61,10 +61,11 @@ class _Base(NamedTuple):
 
 
 class UndoRefusal(NamedTuple):
-    """Why a save is not undone. *is_harmless*: the user need not act."""
+    """Why a save is not undone. *is_harmless*: the user need not act. *key*: a file that is in doubt."""
 
     reason: str
     is_harmless: bool = False
+    key: str = ""
 
 
 class _Impossible(Exception):
@@ -187,6 +188,7 @@ class _Undo:
             for write in writer.writes
             if write.kind in (Kind.DELETE, Kind.MOVE)
         }
+        self._dead_neighbours = [writer for writer in job.neighbours if writer.has_died]
         self._needed = self._find_needed()
         self._restored: dict[str, SavedFile] = {}
         self._aside: dict[str, SavedFile] = {}
@@ -349,6 +351,9 @@ class _Undo:
             must_return = self._has_removed(key) or is_unrecorded or is_gone
         elif self._scene.is_lost(now):
             must_return = True
+        elif self._was_left_open(now, self._dead_neighbours):
+            # One command of a script died inside optim.pt, and later the script lost its node.
+            must_return = True
         else:
             # optim.pt is of a save that is skipped. An edit by a user stays.
             is_other = old is not None and old.mtime_ns != now.mtime_ns
@@ -444,7 +449,7 @@ class _Undo:
             if key in scene.now and all(
                 file.key in self._aside
                 or has_temporary(file.key.removeprefix(key))
-                or self._was_left_open(file)
+                or self._was_left_open(file, self._job.writers)
                 or (
                     is_checkpoint
                     and (is_log(file.key) or not file.is_data or self._is_like_own(file))
@@ -454,13 +459,9 @@ class _Undo:
                 entries[key] = scene.now[key]
         return outermost(entries)
 
-    def _was_left_open(self, file: SavedFile) -> bool:
+    def _was_left_open(self, file: SavedFile, writers: Iterable[Writer]) -> bool:
         last = self._scene.last_write(file)
-        return (
-            last is not None
-            and last.is_open
-            and any(last.writer == one.id for one in self._job.writers)
-        )
+        return last is not None and last.is_open and any(last.writer == one.id for one in writers)
 
     def _is_like_own(self, file: SavedFile) -> bool:
         return (

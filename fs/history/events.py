@@ -138,7 +138,7 @@ class RunHistory(msgspec.Struct):
         if save.began_ns < self.since_ns:
             return
         at = self.position(save.began_ns)
-        for known in self.saves[max(0, at - 1) : at + 1]:
+        for known in self.saves[max(0, at - 1) : max(at + 1, self.position(save.ended_ns))]:
             if not known.is_same(save):
                 continue
             is_better = known.busy_ns is None or (known.count == 1 and save.size >= known.size)

@@ -1,6 +1,6 @@
 """Turns the recent changes in one run into its saves. Pure.
 
-Invariant: a window holds the changes of the last two saves, so the cost of a save does not grow with the history.
+Invariant: a window holds the changes of the last three saves, so the cost of a save does not grow with the history.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from fs.history.events import RunHistory, SaveEvent, union
 from fs.history.places import is_best_copy, step_of
 
 MAX_WINDOW = 100_000
+KEPT_SAVES, MAX_PARTS = 3, 16
 PAUSE_NS = 10 * SECOND_NS  # a longer one between two files of a save is other work
 
 
@@ -83,7 +84,10 @@ class SaveWindow:
         ]
 
     def _remember(self, changes: _Changes, bursts: list[Burst]) -> None:
-        last = bursts[-2:]
+        # Only whole saves before it show that a late optim.pt belongs to model.pt, and is no export.
+        last = bursts[-MAX_PARTS:]
+        alike = [at for at, save in enumerate(last) if save.kind & last[-1].kind]
+        last = last[alike[-KEPT_SAVES] :] if len(alike) >= KEPT_SAVES else last
         if len(bursts) > len(last):
             self._since_ns = last[0].began_ns
         self._of_saves = {

@@ -56,7 +56,8 @@ def doubt_about_beginning(series: KeptSeries) -> UndoRefusal | None:
     """Returns a warning of a small file that may be an edit, or the beginning of a save."""
     for file in _newer_than_weights(series):
         return UndoRefusal(
-            f"{file.key} is newer than the weights; unless it was edited, correct it before you resume"
+            f"{file.key} is newer than the weights; unless it was edited, correct it before you resume",
+            key=file.key,
         )
     return None
 

@@ -34,6 +34,7 @@ from fs.checkpoints.records import (
     MAX_FILES,
     Ending,
     KeeperNotes,
+    RefusalReport,
     Restoration,
     SavedFile,
     SeriesRecord,
@@ -114,7 +115,7 @@ class KeptSeries:
     spared: set[InodeNumber] = field(default_factory=set)
     removed: set[InodeNumber] = field(default_factory=set)  # of an earlier run under its name
     is_loaded: bool = False  # its manifest is known
-    delayed_undo: str = ""  # why its last save is broken, while its recovery waits for a process
+    delayed_undo: RefusalReport | None = None  # while its recovery waits for a process
     awaits_parent: bool = False  # its recovery waits for a job that goes on, so no first look does
     awaits_store: bool = False  # its recovery waits for the last requests of a dead publisher
     is_released: bool = False

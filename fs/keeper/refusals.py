@@ -2,18 +2,21 @@
 
 Invariants:
 - A job gets one answer, although each series that it has written decides.
-- `status` calls no save safe that has a warning, or whose recovery waits.
+- A warning names a version of a file, and ends with it. Until then `status` does not call that save safe.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Iterator
 
-from fs.checkpoints.last_save import Decision
-from fs.checkpoints.records import RefusalReport
-from fs.checkpoints.save import SAME_WRITE_NS, Save
+from fs.checkpoints.aside import is_aside
+from fs.checkpoints.completeness import covers
+from fs.checkpoints.judge import FileVerdict
+from fs.checkpoints.last_save import Decision, Evidence
+from fs.checkpoints.names import has_weights_suffix
+from fs.checkpoints.records import RefusalReport, SavedFile
 from fs.checkpoints.undo import UndoRefusal
 from fs.checkpoints.writes import WriterId
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
@@ -53,10 +56,8 @@ class Refusals:
         ):
             if end.describe_end() not in reason:
                 reason = f"{end.describe_end()}, and {reason}"
-            # A lost file returns with its node, and `status` shows that by itself.
-            key = _key_of(decision) if is_warning and not decision.is_loss else ""
-            now_ns = self._names.now_ns()
-            self._pending[end.id] = RefusalReport(now_ns, path, reason, is_warning, key)
+            harmless = RefusalReport(self._names.now_ns(), path, reason)
+            self._pending[end.id] = self._warning(decision, reason) if is_warning else harmless
 
     def note_series(self, series: KeptSeries, refusal: UndoRefusal) -> None:
         """Notes the answer for a save that has no record of writers."""
@@ -64,41 +65,44 @@ class Refusals:
         if refusal.is_harmless:
             log.debug(STAYS, path or "./", refusal.reason)
         else:
-            keys = (key for save in series.history.saves[-1:] for key in save.written)
-            now_ns, key = self._names.now_ns(), min(keys, default="")
-            self._pending[path] = RefusalReport(now_ns, path, refusal.reason, True, key)
+            written = (key for save in series.history.saves[-1:] for key in save.written)
+            file = next(filter(None, map(self._find, (refusal.key, *written))), None)
+            now_ns = self._names.now_ns()
+            self._pending[path] = RefusalReport(now_ns, path, refusal.reason, True, file)
 
     def note_delay(
         self, series: KeptSeries, answers: Iterable[tuple[Decision, UndoRefusal | None]]
     ) -> None:
         """Notes whether the recovery of a series waits for a process. The next answers replace that."""
-        before, series.delayed_undo = series.delayed_undo, ""
+        before, series.delayed_undo = series.delayed_undo, None
         for decision, refusal in answers:
-            if refusal is not None and decision.writes and decision.job.awaited:
-                series.delayed_undo = refusal.reason
-                if refusal.reason != before and _goes_on(decision):
-                    log.info(STAYS, _path_of(decision) or "./", refusal.reason)
-                return
+            if refusal is None or not (decision.writes and decision.job.awaited):
+                continue
+            report = self._warning(decision, refusal.reason)
+            is_known = before is not None and _is_same(before, report)
+            series.delayed_undo = before if is_known else report
+            if report.file and not is_known and _goes_on(decision):
+                log.info(STAYS, report.path or "./", report.reason)
+            return
 
-    def objection_to(self, series: KeptSeries, save: Save) -> str:
-        """Returns why the last save of a series may be broken although it has stayed; "" if it is not."""
-        if series.deaths and series.delayed_undo:
-            return series.delayed_undo
-        files, usual = save.listing.files, set(series.history.habit.names)
-        own = (file for key, file in files.items() if key in save.written or key in usual)
-        changed_ns = max((file.mtime_ns for file in own), default=0)
-        for report in (*self._pending.values(), *self._book.notes.refusals):
-            # A user who corrects state.json has answered the warning.
-            if report.key in files and changed_ns <= report.at_ns + SAME_WRITE_NS:
-                return report.reason
-        return ""
+    def _warning(self, decision: Decision, reason: str) -> RefusalReport:
+        save = decision.save
+        write = save.files.get(decision.key) or (save.large or save.writes)[0]
+        file = self._find(write.key)
+        # A lost file returns with its node, and `status` shows that by itself.
+        if file is None or decision.is_loss or not write.has_begun(file):
+            return RefusalReport(self._names.now_ns(), _path_of(decision), reason, True)
+        is_torn = decision.evidence is Evidence.CERTAIN
+        return RefusalReport(self._names.now_ns(), _path_of(decision), reason, True, file, is_torn)
+
+    def _find(self, key: str) -> SavedFile | None:
+        """Returns a file. The mtime of a directory changes too often to name a version."""
+        return self._names.find(key) if key and not key.endswith("/") else None
 
     def publish(self) -> None:
         notes, pending, self._pending = self._book.notes, self._pending, {}
         for report in pending.values():
-            if any(
-                (one.path, one.reason) == (report.path, report.reason) for one in notes.refusals
-            ):
+            if any(_is_same(one, report) for one in notes.refusals):
                 continue
             level = logging.WARNING if report.is_warning else logging.INFO
             log.log(level, STAYS, report.path or "./", report.reason)
@@ -107,13 +111,53 @@ class Refusals:
             reports = sorted([*notes.refusals, report], key=lambda one: one.is_warning)
             notes.refusals = reports[-MAX_REPORTS:]
 
+    def doubts(self, found: Collection[KeptSeries]) -> Iterator[tuple[str, str]]:
+        """Yields the keys of files whose saves may be broken, each with a reason. Only *found* are examined."""
+        reports = [*self._pending.values(), *self._book.notes.refusals]
+        for series in found:
+            if series.deaths and series.delayed_undo is not None:
+                reports.append(series.delayed_undo)
+        for report in reports:
+            if report.file is not None and self._holds(report):
+                yield from ((key, report.reason) for key in self._keys_of(report.file))
+        for key in (key for series in found for key in self._left_open(series)):
+            yield key, f"{key} was open when its writer died"
+
+    def _left_open(self, series: KeptSeries) -> Iterator[str]:
+        """Yields weights that a death has closed, unless their format or the save before shows that they are whole."""
+        history = series.history
+        for save in history.saves[-1:]:
+            before = history.predecessor_of(save)
+            for key, file in save.listing.files.items():
+                if not (has_weights_suffix(key) and self._book.writers.was_closed_by_death(file)):
+                    continue
+                if series.verdicts.get(file.id, FileVerdict()).is_whole:
+                    continue
+                name, earlier = history.name_of(key), before.data() if before else ()
+                sizes = [old.size for old in earlier if history.name_of(old.key) == name]
+                # A job may keep replay.bin open beside its saves.
+                if before is None or (sizes and not covers([file.size], [min(sizes)])):
+                    yield key
+
     def expire(self) -> None:
         """Forgets the answers after which the job has saved again, or its files were rolled back or removed."""
-        for report in self._book.notes.refusals:
-            is_removed = bool(report.path) and self._names.find(report.path) is None
-            is_old = self._names.now_ns() - report.at_ns > SHOWN_NS
-            if is_removed or is_old or self._has_saved_since(report):
-                self._drop(report.path)
+        notes = self._book.notes
+        notes.refusals = list(filter(self._holds, notes.refusals))
+
+    def _holds(self, report: RefusalReport) -> bool:
+        if report.file is not None and not self._keys_of(report.file):
+            return False
+        if report.file is not None and report.is_torn:
+            # step_5/ replaces a torn step_4/. An export beside a torn optim.pt replaces nothing.
+            return not (self._book.group_of(report.file.key) and self._has_saved_since(report))
+        is_removed = bool(report.path) and self._names.find(report.path) is None
+        is_old = self._names.now_ns() - report.at_ns > SHOWN_NS
+        return not (is_removed or is_old or self._has_saved_since(report))
+
+    def _keys_of(self, file: SavedFile) -> list[str]:
+        """Returns the names that a version has now."""
+        names = (now for now in self._names.names_of(file.ino) if not is_aside(now.key))
+        return [now.key for now in names if now.mtime_ns == file.mtime_ns]
 
     def _has_saved_since(self, report: RefusalReport) -> bool:
         place = self._book.place_of(report.path or "*")
@@ -129,17 +173,22 @@ class Refusals:
         )
 
     def _drop(self, path: str) -> None:
+        """Forgets the answers about a directory. A torn file stays torn, whichever job ends beside it."""
         notes = self._book.notes
-        notes.refusals = [report for report in notes.refusals if report.path != path]
+        notes.refusals = [
+            report
+            for report in notes.refusals
+            if report.path != path or (report.is_torn and self._holds(report))
+        ]
+
+
+def _is_same(one: RefusalReport, other: RefusalReport) -> bool:
+    mtimes = [report.file and report.file.mtime_ns for report in (one, other)]
+    return (one.path, one.reason, mtimes[0]) == (other.path, other.reason, mtimes[1])
 
 
 def _goes_on(decision: Decision) -> bool:
     return not decision.job.first_end.ended_ns or decision.job.awaits_parent
-
-
-def _key_of(decision: Decision) -> str:
-    save = decision.save
-    return decision.key if decision.key in save.files else (save.large or save.writes)[0].key
 
 
 def _path_of(decision: Decision) -> str:

@@ -103,7 +103,6 @@ class KeptSaves(msgspec.Struct):
     """The saves of a series that are safe now. *key*: a file of its newest. *save_s*: how long the last ones took.
 
     *paths*: the first files that the last save has not written, unlike the saves before it.
-    *reason*: why the last save may be broken, although no recovery has undone it.
     """
 
     key: str
@@ -111,7 +110,13 @@ class KeptSaves(msgspec.Struct):
     stored: KeptSave
     save_s: list[float]
     paths: list[str] = []
-    reason: str = ""
+
+
+class DoubtedFile(msgspec.Struct):
+    """A file whose save may be broken, although no recovery has undone it."""
+
+    key: str
+    reason: str
 
 
 class RunningUpload(msgspec.Struct):
@@ -364,7 +369,7 @@ class CheckpointsAnswer(Answer):
     whole: the key of one entry of each recent save that is complete, and has all names of its job's habit
     added: the files in these that are no part of them, such as an export that was cut off
     committed, uncommitted: like *whole*, for the saves with and without the file of their `commit`
-    kept: one for each series, if the request asks for tiers
+    kept: one for each series, if the request asks for tiers; only then there are *doubts*
     is_offline: the node cannot use etcd, so it may not know the newest files of other nodes
     is_keeper_silent: *whole*, *added* and *kept* are empty for lack of an answer
     """
@@ -381,6 +386,7 @@ class CheckpointsAnswer(Answer):
     is_keeper_silent: bool = False
     committed: list[str] = []
     uncommitted: list[str] = []
+    doubts: list[DoubtedFile] = []
 
 
 class BringBackAnswer(Answer):

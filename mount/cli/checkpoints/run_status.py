@@ -22,7 +22,7 @@ from mount.cli.calls import ask_worker, entries
 from mount.cli.checkpoints.finder import Directory, Files, safety_of, survives_node
 from mount.cli.checkpoints.mount_view import MountView, key_of
 from mount.cli.checkpoints.other_saves import holds_data, later_saves, saved_ns
-from mount.protocol.answers import MAX_LISTED, FileReport, KeptSaves
+from mount.protocol.answers import MAX_LISTED, CheckpointsAnswer, FileReport, KeptSaves
 from mount.protocol.errors import CommandError, NoSuchFile
 from mount.protocol.requests import CheckpointsRequest, UnsavedRequest
 from mount.system.run_dir import RunDir
@@ -119,7 +119,7 @@ def run_status(run: RunDir, relative: str, *, has_store: bool) -> RunStatus:
     request = CheckpointsRequest(os.fsencode(relative), timeout_s=0, with_tiers=True)
     facts = ask_worker(run, request)
     kept = facts.kept
-    saves = list(_numbered_saves(numbered, top.relative, kept))
+    saves = list(_numbered_saves(numbered, top.relative, facts))
     files = dict(top.survey(DIRECTORIES_WITH_STORE if has_store else DIRECTORIES, ENTRIES, ()))
     others = {
         path: entry
@@ -127,7 +127,7 @@ def run_status(run: RunDir, relative: str, *, has_store: bool) -> RunStatus:
         if holds_data(path, entry) and not numbered.is_numbered(_in(top, path))
     }
     fixed_home = None if any(not save.problem for save in saves) else numbered.relative
-    if fixed := _fixed_save(run, top, _later_files(others, saves, numbered.steps), kept):
+    if fixed := _fixed_save(run, top, _later_files(others, saves, numbered.steps), facts):
         since_ns = fixed.save.saved_ns
         unfinished = itertools.takewhile(lambda listed: listed.problem, saves)
         saves.insert(sum(not 0 < one.save.saved_ns < since_ns for one in unfinished), fixed)
@@ -138,7 +138,11 @@ def run_status(run: RunDir, relative: str, *, has_store: bool) -> RunStatus:
     _add_kept_saves(status, run, kept, numbered.relative, fixed_home)
     _add_distances(status)
     _add_other_files(status, run, top, files)
-    status.problems = status.problems or list(_other_objections(kept, top.relative))[:MAX_LISTED]
+    # They can also concern a small file, or a save that is not the newest in the directory.
+    reasons = {doubt.key: doubt.reason for doubt in reversed(facts.doubts) if doubt.reason}
+    status.problems = status.problems or [
+        f"a save may be broken: {why}" for why in reasons.values()
+    ]
     if top.is_offline:
         status.is_known = False  # other nodes may have saved since
     if facts.is_keeper_silent:
@@ -150,7 +154,7 @@ def _in(top: Directory, path: str) -> str:
     return posixpath.normpath(posixpath.join(top.relative, path))
 
 
-def _numbered_saves(directory: Directory, top: str, kept: list[KeptSaves]) -> Iterator[_Listed]:
+def _numbered_saves(directory: Directory, top: str, facts: CheckpointsAnswer) -> Iterator[_Listed]:
     """Yields the newest checkpoints, up to the first that is as safe as the mount can make it."""
     for candidate in itertools.islice(directory.newest_first(), EXAMINED):
         checkpoint = directory.examine(candidate)
@@ -158,7 +162,7 @@ def _numbered_saves(directory: Directory, top: str, kept: list[KeptSaves]) -> It
         files = directory.files_in(candidate, top) if safety.files else {}
         path = min(candidate.members)
         save = RunSave(candidate.group.label, path, saved_ns(files), checkpoint.numbers)
-        problem = checkpoint.problem or _objection(kept, top, files)
+        problem = checkpoint.problem or _objection(facts, top, files)
         yield _Listed(save, files, problem)
         has_replicas = safety.replicas is None or all(map(survives_node, files.values()))
         if not problem and (safety.store == "durable" if safety.store else has_replicas):
@@ -172,7 +176,9 @@ def _later_files(others: Files, numbered: list[_Listed], steps: set[tuple[int, .
     return {path: others[path] for path in others if has_weights_suffix(path)} or others
 
 
-def _fixed_save(run: RunDir, top: Directory, later: Files, kept: list[KeptSaves]) -> _Listed | None:
+def _fixed_save(
+    run: RunDir, top: Directory, later: Files, facts: CheckpointsAnswer
+) -> _Listed | None:
     """Returns the save that the newest of some files forms with those beside it."""
     if not later:
         return None
@@ -186,7 +192,7 @@ def _fixed_save(run: RunDir, top: Directory, later: Files, kept: list[KeptSaves]
     name = next((path for path in recent if problems[_in(top, path)]), name)
     problem = (
         problems[_in(top, name)]
-        or _objection(kept, top.relative, files)
+        or _objection(facts, top.relative, files)
         or _missing_part(home, last_ns - SAME_SAVE_NS)
     )
     save = RunSave(name, home.relative, max(files[path].mtime_ns for path in recent))
@@ -195,25 +201,14 @@ def _fixed_save(run: RunDir, top: Directory, later: Files, kept: list[KeptSaves]
     return _Listed(save, {path: files[path] for path in recent}, problem)
 
 
-def _objection(kept: list[KeptSaves], top: str, files: Files) -> str:
+def _objection(facts: CheckpointsAnswer, top: str, files: Files) -> str:
     """Returns why the keeper does not take the save with these files for complete; "" if it does."""
     keys = {key_of(posixpath.normpath(f"{top}/{path}")) for path in files}
-    for series in kept:
+    for series in facts.kept:
         if series.paths and series.key in keys:
             name = series.paths[0].removeprefix(key_of(top) + "/")
             return f"it lacks a new file like {name}"
-        if series.reason and series.key in keys:
-            return series.reason
-    return ""
-
-
-def _other_objections(kept: list[KeptSaves], top: str) -> Iterator[str]:
-    """Yields why saves below a directory may be broken, also those that are older than its newest."""
-    prefix = "" if top == "." else key_of(top) + "/"
-    for series in kept:
-        if series.reason and series.key.startswith(prefix):
-            name = series.key.removeprefix(prefix)
-            yield f"the last save of {name} is not complete: {series.reason}"
+    return next((doubt.reason for doubt in facts.doubts if doubt.key in keys), "")
 
 
 def _missing_part(home: Directory, since_ns: int) -> str:

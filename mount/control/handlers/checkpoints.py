@@ -67,6 +67,7 @@ async def do_checkpoints(node: Node, request: CheckpointsRequest, job: Job) -> C
             for name, keys in found.items()
         }
     found["kept"] = judged.kept if judged else []  # their names are hidden like all fields "key"
+    found["doubts"] = judged.doubts if judged else []
     rules = [(each.rule.path, each.rule.group) for each in node.core.resources.policy.rules]
     found["rules"] = rules if any(group for _, group in rules) else []
     is_offline = node.cluster is not None and node.cluster.catalog.is_offline

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterator
 from functools import partial
 
@@ -24,6 +25,7 @@ from mount.protocol.answers import (
     Answer,
     BringBackAnswer,
     CheckpointsAnswer,
+    DoubtedFile,
     KeptSave,
     KeptSaves,
     LookAnswer,
@@ -138,6 +140,10 @@ async def whole_saves(node: Node, request: CheckpointsRequest, job: Job) -> Chec
     for each in series if request.with_tiers else ():
         if written := [save for save in each.history.saves if save.written]:
             answer.kept.append(await _kept_saves(node, each, written))
+    if request.with_tiers:
+        doubts = itertools.starmap(DoubtedFile, keeper.refusals.doubts(series))
+        below = (one for one in doubts if not key or one.key.startswith(key + "/"))
+        answer.doubts = list(itertools.islice(below, MAX_LISTED))
     return answer
 
 
@@ -162,8 +168,7 @@ async def _kept_saves(node: Node, series: KeptSeries, saves: list[Save]) -> Kept
         if await _is_on_two_nodes(node, record.ram.safe):
             replicated = describe(record.ram.safe, lambda file: True)
     stored = describe(record.store.safe, is_uploaded)
-    reason = _keeper(node).refusals.objection_to(series, last)
-    return KeptSaves(newest.key, replicated, stored, lengths_s, unwritten, reason)
+    return KeptSaves(newest.key, replicated, stored, lengths_s, unwritten)
 
 
 def _late_files(saves: list[Save], kept: WholeSave) -> Iterator[SavedFile]:

@@ -130,6 +130,11 @@ def test_a_user_decides_about_the_commands_of_a_script(name):
     run(story, **ALONE)
 
 
+@pytest.mark.parametrize("pause_s", mostly_long([1, 3], 1))
+def test_the_torn_file_of_a_command_goes_back_when_its_script_is_lost(pause_s):
+    play(f"{saves(BOTH)} | {MODEL} {killed_in('optim.pt')} {pause_s}s !lost", "cluster")
+
+
 @pytest.mark.long
 def test_a_fork_dies_before_the_commit():
     usual = f"model.pt {child('optim.pt', 'meta.json')}"

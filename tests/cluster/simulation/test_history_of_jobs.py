@@ -255,3 +255,10 @@ def test_a_save_does_not_count_by_its_first_files(name):
     words, count = INTERRUPTED[name]
     costs = costs_after(lambda cluster: Story(cluster, *cluster.nodes).play(f"{words} 3s"))
     assert costs.saves.count == count
+
+
+@pytest.mark.parametrize("words", ["model.pt 3s optim.pt", "a.pt 2s b.pt 8s c.pt"])
+def test_pauses_between_the_files_of_a_save_do_not_divide_it(words):
+    text = f"{saves(words, range(6), pause_s=60)} !0 3s"
+    costs = costs_after(lambda cluster: Story(cluster, *cluster.nodes).play(text))
+    assert (costs.saves.count, round(costs.saves.interval_s)) == (6, 60)
