@@ -18,6 +18,7 @@ from dataclasses import dataclass
 
 import trio
 
+from fs.checkpoints.writes import Writer
 from fs.fuse import protocol, tether
 from fs.fuse.exit_status import (
     OUTSIDE_REMEDY,
@@ -69,8 +70,7 @@ class ExitWatcher:
         self._active_s = time.monotonic()
         self._activity = trio.Event()
         for writer in self._journal.running():  # under an earlier worker
-            is_same = abs(self._born_ns(writer.pid) - writer.born_ns) < 10**9
-            if not (is_same and self._watch(writer.pid, writer.id[1])):
+            if not (is_running(writer) and self._watch(writer.pid, writer.id[1])):
                 self._journal.end(writer.id[1], None)
 
     def warnings(self) -> list[str]:
@@ -250,6 +250,12 @@ def _handled_signals(thread: int) -> int:
 def _status_field(thread: int, name: bytes) -> int:
     _, found, rest = read_proc(f"{thread}/status").partition(b"\n%s:" % name)
     return int(rest.split(None, 1)[0]) if found else 0
+
+
+def is_running(writer: Writer) -> bool:
+    """Returns whether a recorded process exists. Another one may have got its pid."""
+    born_ns = time.time_ns() - int(age_s(writer.pid) * 1e9)
+    return os.path.exists(f"/proc/{writer.pid}") and abs(born_ns - writer.born_ns) < 10**9
 
 
 def age_s(process: int) -> float:

@@ -125,7 +125,13 @@ class Deaths:
                 )
                 if ending.writer == writer.id[1] or (is_lost and self._has_written(writer, series)):
                     seeds[writer.id] = writer
-        return await self.jobs_of(seeds.values(), lost_ns)
+        jobs = await self.jobs_of(seeds.values(), lost_ns)
+        for ending in endings:
+            seed = seeds.get((ending.arena, ending.writer))
+            if seed is not None and seed.status == NODE_LOST:
+                # A new mount has found it. It may have trained for an hour after its last file.
+                jobs = [_lost_at(job, ending.arena, _time_of(ending, series)) for job in jobs]
+        return jobs
 
     def _has_written(self, writer: Writer, series: KeptSeries) -> bool:
         homes = tuple(map(directory_of, series.record.homes))
@@ -224,6 +230,17 @@ def _time_of(loss: Ending, series: KeptSeries) -> int:
     return (
         loss.at_ns if all(save.touched_ns <= series.record.outlived_ns for save in doubted) else 0
     )
+
+
+def _lost_at(job: WritingJob, arena: int, at_ns: int) -> WritingJob:
+    """Returns a job whose processes have lost their mount in an arena no earlier than a time."""
+    writers = [
+        replace(one, ended_ns=max(one.ended_ns, at_ns))
+        if one.id[0] == arena and one.status == NODE_LOST
+        else one
+        for one in job.writers
+    ]
+    return job._replace(writers=writers)
 
 
 def unknown_homes(family: list[Writer], group_of: GroupOf) -> set[str]:

@@ -73,8 +73,9 @@ class Journal:
         self.died_ns = 0  # the last end of a process that is not known to have ended well
         self.has_gaps = True  # the keeper may have rows that were deleted here
 
-    def load(self, *, is_new_mount: bool) -> None:
+    def load(self, *, is_new_mount: bool, is_running: Callable[[Writer], bool]) -> None:
         """Reads the rows of earlier workers. The writers of an earlier mount have lost it."""
+        interrupted = set()
         query = "SELECT key,value FROM note WHERE key GLOB ? ORDER BY key"
         for key, value in self._index.db.execute(query, (NOTE + "*",)).fetchall():
             try:
@@ -92,14 +93,20 @@ class Journal:
             elif is_new_mount and not process.writer.ended_ns:
                 ended_ns = self._with_writes(process).active_ns
                 self._update(process, ended_ns=ended_ns, status=NODE_LOST)
-        for process in self._processes.values():
+                # A process that lives can write its next file, but cannot close an old one.
+                has_open = any(one.is_open and one.is_data for one in process.writes.values())
+                if has_open or not is_running(process.writer):
+                    interrupted.add(number)
+        for number, process in self._processes.items():
             if process.writes or process.writer.edits:
                 self._share(process)
-            if (
+            if number in interrupted and process.is_shared:
+                self._report_end(process, self.now_ns())
+            elif (
                 process.writer.status > 0
                 and self.now_ns() - process.writer.ended_ns < RECENT_DEATH_NS
             ):
-                self._report_end(process)
+                self._report_end(process, process.writer.ended_ns)
 
     # processes
 
@@ -177,10 +184,10 @@ class Journal:
         )
         if not process.writer.has_ended_well:
             self.died_ns = process.writer.ended_ns
-        self._report_end(process)
+        self._report_end(process, process.writer.ended_ns)
         self._make_room()
 
-    def _report_end(self, process: _Process) -> None:
+    def _report_end(self, process: _Process, at_ns: int) -> None:
         number, status = process.writer.id[1], process.writer.status
         files = [write for write in process.writes.values() if write.kind is Kind.FILE]
         inos = frozenset(write.ino for write in files if status or write.is_data)
@@ -190,9 +197,7 @@ class Journal:
             has_loaded = not roles.isdisjoint(map(role_in_job, process.writer.loaded))
             may_be_undone = status or has_loaded or len(saves_of(files, recognise)) > 1
             writer = number if may_be_undone else 0
-            self._on_end(
-                Ending(self.arena, process.writer.ended_ns, bool(status), inos, open_keys, writer)
-            )
+            self._on_end(Ending(self.arena, at_ns, bool(status), inos, open_keys, writer))
 
     def forget(self, number: int) -> None:
         if (process := self._processes.pop(number, None)) is not None:

@@ -17,6 +17,7 @@ from fs.checkpoints.records import (
     SeriesRecord,
     VersionId,
 )
+from fs.checkpoints.writes import Writer
 from fs.keeper.book import KeptSeries, SeriesBook
 from fs.keeper.journal import Journal
 from fs.keeper.recording import OpenEntries
@@ -50,9 +51,9 @@ class OwnFiles:
         self.entries = OpenEntries(self.journal, index, open_files)
         self._since_ns: dict[int, int] = {}
 
-    def recover(self, *, is_new_mount: bool) -> None:
+    def recover(self, *, is_new_mount: bool, is_running: Callable[[Writer], bool]) -> None:
         """Takes over the record of writers. The keeper may not have heard of the last deaths."""
-        self.journal.load(is_new_mount=is_new_mount)
+        self.journal.load(is_new_mount=is_new_mount, is_running=is_running)
         self.entries.take_over()
 
     def writers(self) -> list[OpenWriter]:

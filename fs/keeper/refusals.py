@@ -13,7 +13,6 @@ from collections.abc import Collection, Iterable, Iterator
 
 from fs.checkpoints.aside import is_aside
 from fs.checkpoints.completeness import covers
-from fs.checkpoints.judge import FileVerdict
 from fs.checkpoints.last_save import Decision, Evidence
 from fs.checkpoints.names import has_weights_suffix
 from fs.checkpoints.records import RefusalReport, SavedFile
@@ -120,24 +119,30 @@ class Refusals:
         for report in reports:
             if report.file is not None and self._holds(report):
                 yield from ((key, report.reason) for key in self._keys_of(report.file))
-        for key in (key for series in found for key in self._left_open(series)):
-            yield key, f"{key} was open when its writer died"
+        for series in found:
+            yield from self._cut_weights(series)
 
-    def _left_open(self, series: KeptSeries) -> Iterator[str]:
-        """Yields weights that a death has closed, unless their format or the save before shows that they are whole."""
-        history = series.history
+    def _cut_weights(self, series: KeptSeries) -> Iterator[tuple[str, str]]:
+        """Yields the weights of the last save that may be cut off, although their format does not show it."""
+        history, writers = series.history, self._book.writers
         for save in history.saves[-1:]:
             before = history.predecessor_of(save)
+            least_sizes = {
+                history.name_of(old.key): old.size
+                for old in sorted(before.data() if before else (), key=lambda old: -old.size)
+            }
+            is_unconfirmed = not save.is_complete and save.last_ns > series.record.accepted_ns
             for key, file in save.listing.files.items():
-                if not (has_weights_suffix(key) and self._book.writers.was_closed_by_death(file)):
+                is_whole = file.id in series.verdicts and series.verdicts[file.id].is_whole
+                if is_whole or not has_weights_suffix(key):
                     continue
-                if series.verdicts.get(file.id, FileVerdict()).is_whole:
-                    continue
-                name, earlier = history.name_of(key), before.data() if before else ()
-                sizes = [old.size for old in earlier if history.name_of(old.key) == name]
-                # A job may keep replay.bin open beside its saves.
-                if before is None or (sizes and not covers([file.size], [min(sizes)])):
-                    yield key
+                is_short = not covers([file.size], [least_sizes.get(history.name_of(key), 0)])
+                if (is_short or before is None) and writers.was_closed_by_death(file):
+                    # A replay.bin that the job keeps open beside its saves is neither.
+                    yield key, f"{key} was open when its writer died"
+                elif is_short and is_unconfirmed and writers.last_write(file.ino) is None:
+                    # A new mount does not know how its writer has ended.
+                    yield key, f"{key} is shorter than in the save before"
 
     def expire(self) -> None:
         """Forgets the answers after which the job has saved again, or its files were rolled back or removed."""

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from fs.fuse import exits
 from fs.integrity.verifier import StoredFiles, Verifier
 from fs.keeper.keeper import Keeper
 from fs.keeper.local_site import LocalSite
@@ -176,7 +177,7 @@ class Node:
         if self.bucket is not None:
             self.bucket.begin(remounted=fresh)
         self.vfs.recover(opens, fresh_mount=fresh)
-        self.core.own_files.recover(is_new_mount=fresh)
+        self.core.own_files.recover(is_new_mount=fresh, is_running=exits.is_running)
         if self.locks is not None:
             self.locks.recover(fresh_mount=fresh)
         if fresh and self.cluster is not None:

@@ -7,9 +7,11 @@ import pytest
 from tests.cluster.simulation.stories import Story, saves
 from tests.cluster.simulation.test_evidence import ALONE, PAIR
 from tests.cluster.simulation.test_forks import BOTH, MODEL, killed_in
+from tests.cluster.simulation.test_new_mounts import replace_node
 from tests.support.tiers import mostly_long
 from tests.support.virtual.cluster import run
 from tests.support.virtual.commands import status_of
+from tests.support.virtual.writer import Process
 
 pytestmark = pytest.mark.slow
 
@@ -61,5 +63,20 @@ def test_a_torn_save_that_a_user_has_brought_back_is_not_safe():
         await cluster.sleep(20)
         (problem,) = (await status_of(node, "run")).problems
         assert problem.endswith("run/optim.pt was open when its writer died")
+
+    run(story, **ALONE)
+
+
+@pytest.mark.parametrize("is_torn", [False, True])
+def test_a_new_mount_doubts_weights_that_have_shrunk(is_torn):
+    async def story(cluster):
+        writer = Process(node := await cluster.add())
+        for size in (200_000, 200_000, 200_000, 150_000 if is_torn else 200_000):
+            await cluster.sleep(10)
+            await writer.write("run/model.bin", bytes(200_000))
+            await writer.write("run/optim.bin", bytes(size))
+        await cluster.sleep(2)
+        problems = (await status_of(await replace_node(cluster, node), "run")).problems
+        assert ("run/optim.bin is shorter" in str(problems)) == bool(problems) == is_torn
 
     run(story, **ALONE)

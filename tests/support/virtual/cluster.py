@@ -76,6 +76,7 @@ class Cluster:
         self.store = MemoryStore(now_ns=self.clock.time_ns)
         self.on_store_request: Callable[[], None] = lambda: None
         self.has_spare_cores = True
+        self.jobs_outlive_mounts = False
         self.nodes: list[Node] = []
         self.errors: list[str] = []
         self.alarms: list[str] = []
@@ -173,6 +174,7 @@ def _replacing(cluster: Cluster) -> Iterator[None]:
     clock, rng, numbers = cluster.clock, cluster.rng, itertools.count(1)
     joining = "mount.node.cluster.joining"
     replacements = {
+        "fs.fuse.exits.is_running": lambda writer: cluster.jobs_outlive_mounts,
         # chance
         "trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING": True,
         "trio._core._run._r": random.Random(rng.random()),

@@ -1,0 +1,50 @@
+"""A job whose supervisor dies inside a save resumes from the save before, unless it can finish that save."""
+
+import subprocess
+import sys
+
+import pytest
+
+SIZE = 200_000
+# Each line names a file and a step. "open" leaves half of it open.
+JOB = f"""
+import sys
+for line in sys.stdin:
+    path, step, *is_open = line.split()
+    file = open(path, "wb", buffering=0)
+    file.write(step.encode() * ({SIZE} // 2 if is_open else {SIZE}))
+    if not is_open:
+        file.close()
+    print(flush=True)
+"""
+
+
+@pytest.mark.parametrize("is_torn", [True, False], ids=["torn", "goes on"])
+def test_the_next_mount_undoes_only_an_interrupted_save(make_mount, lane, tmp_path, is_torn):
+    mount = make_mount(lane=lane, extra_args=("--durable", str(tmp_path)))
+    (run := mount.path / "run").mkdir()
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen([sys.executable, "-c", JOB], **pipes) as job:
+
+        def write(name, words):
+            print(run / name, words, file=job.stdin, flush=True)
+            assert job.stdout.readline()
+
+        for step in (1, 2, 3):
+            write("model.bin", step)
+            write("optim.bin", step)
+            mount.cli("wait", str(run))
+        write("model.bin", 4)
+        if is_torn:
+            write("optim.bin", "4 open")
+        mount.kill_supervisor()
+        if is_torn:
+            job.kill()
+            job.wait()
+        mount.mount()
+        if not is_torn:
+            assert (run / "model.bin").read_bytes() == b"4" * SIZE
+            write("optim.bin", 4)
+
+    loaded = subprocess.check_output(["cat", run / "model.bin", run / "optim.bin"])
+    assert (set(loaded), len(loaded)) == (set(b"3" if is_torn else b"4"), 2 * SIZE)
