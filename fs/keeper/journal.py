@@ -29,6 +29,7 @@ from fs.checkpoints.writes import NODE_LOST, FileRead, Kind, Write, Writer, role
 from fs.metadata.database import Index
 
 NOTE = "writer:"
+UNMOUNTED = "unmounted"  # the name of a row: the last mount has ended in order
 MAX_ENDED, MAX_ROWS = 64, 4096  # of a node
 MIN_WRITES, MAX_WRITES, MAX_LOADED = 32, 512, 16  # of a process
 KEPT_SAVES = KEPT_VERSIONS = 5
@@ -75,7 +76,8 @@ class Journal:
 
     def load(self, *, is_new_mount: bool, is_running: Callable[[Writer], bool]) -> None:
         """Reads the rows of earlier workers. The writers of an earlier mount have lost it."""
-        interrupted = set()
+        interrupted, was_killed = set(), self._index.note(NOTE + UNMOUNTED) is None
+        self._store(UNMOUNTED, None)
         query = "SELECT key,value FROM note WHERE key GLOB ? ORDER BY key"
         for key, value in self._index.db.execute(query, (NOTE + "*",)).fetchall():
             try:
@@ -95,7 +97,7 @@ class Journal:
                 self._update(process, ended_ns=ended_ns, status=NODE_LOST)
                 # A process that lives can write its next file, but cannot close an old one.
                 has_open = any(one.is_open and one.is_data for one in process.writes.values())
-                if has_open or not is_running(process.writer):
+                if was_killed and (has_open or not is_running(process.writer)):
                     interrupted.add(number)
         for number, process in self._processes.items():
             if process.writes or process.writer.edits:
@@ -107,6 +109,10 @@ class Journal:
                 and self.now_ns() - process.writer.ended_ns < RECENT_DEATH_NS
             ):
                 self._report_end(process, process.writer.ended_ns)
+
+    def note_unmount(self) -> None:
+        """Tells the next mount that this one has interrupted no save."""
+        self._store(UNMOUNTED, b"")
 
     # processes
 

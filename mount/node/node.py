@@ -207,6 +207,7 @@ class Node:
 
     async def leave(self) -> None:
         """Leaves the cluster and releases the object store."""
+        self.core.own_files.journal.note_unmount()
         if self.historian is not None:
             await self.historian.leave()
         if self.cluster is not None:

@@ -50,6 +50,22 @@ def test_a_save_that_has_lost_its_mount_is_undone(name, place):
     run(story, **(ALONE if is_alone else {"has_store": True}))
 
 
+@PLACES
+def test_an_unmount_in_order_interrupts_no_save(place):
+    async def story(cluster):
+        job = Story(cluster, node := await (cluster.add() if is_alone else second_node(cluster)))
+        await job.play(f"{saves(META)} model.pt 1s |")
+        await node.worker.call(node.parts.leave)
+        await mount_again(cluster, node)
+        assert await tree_of(node) == job.wanted
+        await (job := Story(cluster, node)).play(f"{saves(META)} | {PAIR}... 2s")
+        await mount_again(cluster, node)
+        assert await tree_of(node) == job.wanted
+
+    is_alone = place == "alone"
+    run(story, **(ALONE if is_alone else {"has_store": True}))
+
+
 def test_the_next_job_is_safe_and_outlives_another_mount():
     async def story(cluster):
         await Story(cluster, node := await cluster.add()).play(f"{saves(META)} {PAIR}... 2s")

@@ -21,7 +21,7 @@ for line in sys.stdin:
 
 @pytest.mark.parametrize("is_torn", [True, False], ids=["torn", "goes on"])
 def test_the_next_mount_undoes_only_an_interrupted_save(make_mount, lane, tmp_path, is_torn):
-    mount = make_mount(lane=lane, extra_args=("--durable", str(tmp_path)))
+    mount = make_mount(lane=lane, extra_args=(store := ("--durable", str(tmp_path))))
     (run := mount.path / "run").mkdir()
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with subprocess.Popen([sys.executable, "-c", JOB], **pipes) as job:
@@ -41,7 +41,7 @@ def test_the_next_mount_undoes_only_an_interrupted_save(make_mount, lane, tmp_pa
         if is_torn:
             job.kill()
             job.wait()
-        mount.mount()
+        mount.mount(extra_args=store)
         if not is_torn:
             assert (run / "model.bin").read_bytes() == b"4" * SIZE
             write("optim.bin", 4)
