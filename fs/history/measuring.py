@@ -89,7 +89,12 @@ class SaveWindow:
         alike = [at for at, save in enumerate(last) if save.kind & last[-1].kind]
         last = last[alike[-KEPT_SAVES] :] if len(alike) >= KEPT_SAVES else last
         if len(bursts) > len(last):
-            self._since_ns = last[0].began_ns
+            self._since_ns = since_ns = last[0].began_ns
+            self._recorded = {
+                key: recorded
+                for key, recorded in self._recorded.items()
+                if any(write.began_ns >= since_ns for write, _ in recorded.values())
+            }
         self._of_saves = {
             name: (write, birth)
             for name, (write, birth) in changes.items()
