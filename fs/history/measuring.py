@@ -56,9 +56,9 @@ class SaveWindow:
 
     def measure(self, deaths_ns: Sequence[int], group_of: GroupOf) -> list[SaveEvent]:
         """Returns the saves without open weights. No save has files of jobs before and after a death."""
-        changes, jobs, born_ns = dict(self._of_saves), defaultdict(list), {}
-        for recorded in self._recorded.values():
-            changes |= recorded
+        jobs, born_ns = defaultdict(list), {}
+        changes = {name: one for own in self._recorded.values() for name, one in own.items()}
+        changes |= {name: one for name, one in self._of_saves.items() if name not in changes}
         recent = [change for change in changes.values() if change[0].began_ns >= self._since_ns]
         savers: dict[WriterId | None, _Birth] = {
             write.writer: birth for write, birth in recent if write.is_data
@@ -69,6 +69,7 @@ class SaveWindow:
             jobs[bisect.bisect_left(deaths_ns, start_ns)].append(write)
             born_ns[write.writer] = birth.at_ns
         bursts = [one for writes in jobs.values() for one in saves_of(writes, group_of)]
+        bursts = [part for one in bursts for part in _apart_from_best(one, group_of)]
         bursts = sorted((one for one in bursts if one.large), key=lambda one: one.began_ns)
         self._remember(changes, bursts)
         self._unfinished_ns = {
@@ -90,11 +91,11 @@ class SaveWindow:
         last = last[alike[-KEPT_SAVES] :] if len(alike) >= KEPT_SAVES else last
         if len(bursts) > len(last):
             self._since_ns = since_ns = last[0].began_ns
-            self._recorded = {
-                key: recorded
+            recent = {
+                key: {name: one for name, one in recorded.items() if one[0].began_ns >= since_ns}
                 for key, recorded in self._recorded.items()
-                if any(write.began_ns >= since_ns for write, _ in recorded.values())
             }
+            self._recorded = {key: recorded for key, recorded in recent.items() if recorded}
         self._of_saves = {
             name: (write, birth)
             for name, (write, birth) in changes.items()
@@ -119,6 +120,16 @@ class SaveWindow:
         for save in saves:
             run.add_save(save)
             self._last_ns = save.began_ns
+
+
+def _apart_from_best(burst: Burst, group_of: GroupOf) -> list[Burst]:
+    """Splits off a best.pt that follows a save after other work, such as a validation."""
+    best = [write for write in burst.writes if is_best_copy(write.key, group_of)]
+    own = [write for write in burst.large if not is_best_copy(write.key, group_of)]
+    if not best or not own or best[0].began_ns <= max(one.ended_ns for one in own) + SECOND_NS:
+        return [burst]
+    rest = [write for write in burst.writes if not is_best_copy(write.key, group_of)]
+    return [Burst(rest, burst.large_roles), Burst(best, burst.large_roles)]
 
 
 def _event_of(burst: Burst, born_ns: dict[WriterId, int], group_of: GroupOf) -> SaveEvent:
