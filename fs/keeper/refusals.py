@@ -125,7 +125,7 @@ class Refusals:
     def _cut_weights(self, series: KeptSeries) -> Iterator[tuple[str, str]]:
         """Yields the weights of the last save that may be cut off, although their format does not show it."""
         history, writers = series.history, self._book.writers
-        for save in history.saves[-1:]:
+        for save in (one for one in history.saves[-1:] if history.current.get(one.label) is one):
             before = history.predecessor_of(save)
             least_sizes = {
                 history.name_of(old.key): old.size

@@ -34,6 +34,7 @@ IS_WHOLE = {
     "a backup": f"{saves(BOTH)} 5:old/model.pt 5:old/optim.pt 10s {BROKEN} "
     "5:old/model.pt>model.pt 5:old/optim.pt>optim.pt",
     "a data file that stays open": f"replay.bin... {saves(PAIR)} !kill",
+    "a deleted save": f"{TORN} {saves('5:step_#/a.pt')} -model.pt -optim.pt",
     "a first save and a later death": f"{PAIR} 9s !kill",
 }
 STORIES = STAYS_BROKEN | IS_WHOLE
