@@ -29,7 +29,7 @@ from fs.checkpoints.writes import NODE_LOST, FileRead, Kind, Write, Writer, role
 from fs.metadata.database import Index
 
 NOTE = "writer:"
-UNMOUNTED = "unmounted"  # the name of a row: the last mount has ended in order
+MOUNTED = "mounted"  # the name of a row that only a killed mount leaves behind
 MAX_ENDED, MAX_ROWS = 64, 4096  # of a node
 MIN_WRITES, MAX_WRITES, MAX_LOADED = 32, 512, 16  # of a process
 KEPT_SAVES = KEPT_VERSIONS = 5
@@ -76,8 +76,7 @@ class Journal:
 
     def load(self, *, is_new_mount: bool, is_running: Callable[[Writer], bool]) -> None:
         """Reads the rows of earlier workers. The writers of an earlier mount have lost it."""
-        interrupted, was_killed = set(), self._index.note(NOTE + UNMOUNTED) is None
-        self._store(UNMOUNTED, None)
+        interrupted, was_killed = set(), self._index.note(NOTE + MOUNTED) is not None
         query = "SELECT key,value FROM note WHERE key GLOB ? ORDER BY key"
         for key, value in self._index.db.execute(query, (NOTE + "*",)).fetchall():
             try:
@@ -89,6 +88,7 @@ class Journal:
                 self._serial = max(self._serial, number, serial)
             except (ValueError, KeyError, msgspec.MsgspecError):
                 self._store(key.removeprefix(NOTE), None)
+        self._store(MOUNTED, b"")
         for number, process in list(self._processes.items()):
             if process.writer.id[0] != self.arena:
                 self.forget(number)
@@ -112,7 +112,7 @@ class Journal:
 
     def note_unmount(self) -> None:
         """Tells the next mount that this one has interrupted no save."""
-        self._store(UNMOUNTED, b"")
+        self._store(MOUNTED, None)
 
     # processes
 

@@ -125,24 +125,27 @@ class Refusals:
     def _cut_weights(self, series: KeptSeries) -> Iterator[tuple[str, str]]:
         """Yields the weights of the last save that may be cut off, although their format does not show it."""
         history, writers = series.history, self._book.writers
-        for save in (one for one in history.saves[-1:] if history.current.get(one.label) is one):
-            before = history.predecessor_of(save)
-            least_sizes = {
-                history.name_of(old.key): old.size
-                for old in sorted(before.data() if before else (), key=lambda old: -old.size)
-            }
-            is_unconfirmed = not save.is_complete and save.last_ns > series.record.accepted_ns
-            for key, file in save.listing.files.items():
-                is_whole = file.id in series.verdicts and series.verdicts[file.id].is_whole
-                if is_whole or not has_weights_suffix(key):
-                    continue
-                is_short = not covers([file.size], [least_sizes.get(history.name_of(key), 0)])
-                if (is_short or before is None) and writers.was_closed_by_death(file):
-                    # A replay.bin that the job keeps open beside its saves is neither.
-                    yield key, f"{key} was open when its writer died"
-                elif is_short and is_unconfirmed and writers.last_write(file.ino) is None:
-                    # A new mount does not know how its writer has ended.
-                    yield key, f"{key} is shorter than in the save before"
+        save = history.saves[-1] if history.saves else None
+        if save is None or history.current.get(save.label) is not save:
+            # A user has deleted the last save.
+            return
+        before = history.predecessor_of(save)
+        least_sizes = {
+            history.name_of(old.key): old.size
+            for old in sorted(before.data() if before else (), key=lambda old: -old.size)
+        }
+        is_unconfirmed = not save.is_complete and save.last_ns > series.record.accepted_ns
+        for key, file in save.listing.files.items():
+            is_whole = file.id in series.verdicts and series.verdicts[file.id].is_whole
+            if is_whole or not has_weights_suffix(key):
+                continue
+            is_short = not covers([file.size], [least_sizes.get(history.name_of(key), 0)])
+            if (is_short or before is None) and writers.was_closed_by_death(file):
+                # A replay.bin that the job keeps open beside its saves is neither.
+                yield key, f"{key} was open when its writer died"
+            elif is_short and is_unconfirmed and writers.last_write(file.ino) is None:
+                # A new mount does not know how its writer has ended.
+                yield key, f"{key} is shorter than in the save before"
 
     def expire(self) -> None:
         """Forgets the answers after which the job has saved again, or its files were rolled back or removed."""
