@@ -27,6 +27,7 @@ from fs.types import FH_INO_MASK, FH_WRITABLE, Attr, InodeNumber
 
 SMALL_BYTES = 1 << 20  # copied and compared in the event loop
 ATTEMPTS = 10  # then a writer that takes no lock keeps replacing the file
+CLOSE_S = 0.2  # between these attempts, if that writer is on this node
 MAX_REMEMBERED = 4096  # files that were locked
 TICK_S, TICKS = 0.001, 10  # before Linux 6.13, the clock of files moves every 1 to 10 ms
 NOTE = "half_copied/"
@@ -97,6 +98,15 @@ class LockedFiles:
                     await self._wait_for_tick(node)
         return is_replaced
 
+    async def load(self, node: int, *, is_edited: bool) -> None:
+        """Gives a file that is being opened the newest contents. Raises FsError.
+
+        An edit begins with published bytes only: a merge cannot tell others from its own (fs.posix.slices).
+        """
+        async with self._busy.setdefault(node, trio.Lock()):
+            if not self.is_loaded(node):  # else another open was first, and may be writing
+                await self._catch_up(node, only_published=is_edited)
+
     async def _wait_for_tick(self, node: int) -> None:
         """Returns when a write would change the mtime of a file."""
         attr = self._index.attr(node)
@@ -123,6 +133,9 @@ class LockedFiles:
     def is_cached(self, node: int) -> bool:
         attr = self._index.attr(node)
         return attr is not None and bool(attr.cached)
+
+    def is_loaded(self, node: int) -> bool:
+        return self.is_cached(node) and node not in self._vfs.half_copied
 
     def end(self, fh: int) -> None:
         """Notes the end of an exclusive lock."""
@@ -192,7 +205,7 @@ class LockedFiles:
                 return None
         return current
 
-    async def _catch_up(self, node: int) -> bool:
+    async def _catch_up(self, node: int, *, only_published: bool = False) -> bool:
         for _ in range(ATTEMPTS):
             await self._vfs.wait_finished(node)
             newer = self._newer(node)
@@ -205,7 +218,9 @@ class LockedFiles:
                     await self._vfs.wait_finished(node)
                     if self._newer(node) is None:
                         break
-                    await self._copy(source, node)
+                    if not await self._copy(source, node, only_published=only_published):
+                        await trio.sleep(CLOSE_S)
+                        continue
                     if self._vfs.shared is not None:
                         await self._vfs.shared.note_base(self._vfs.getattr(node))
                     return True
@@ -224,8 +239,20 @@ class LockedFiles:
             raise FsError(errno.ESTALE, f"inode {node} was deleted while it was being updated")
         return False
 
-    async def _copy(self, source: Attr, node: int) -> None:
-        """Overwrites the contents of a node id with those of *source*, which are in the arena. Raises OSError."""
+    def _is_published(self, source: Attr) -> bool:
+        """Returns whether a file still has the contents *source*, and they are those of its version."""
+        now = self._index.attr(source.ino)
+        if now is None or (now.size, now.mtime_ns) != (source.size, source.mtime_ns):
+            return False
+        return not self._open_files.has_unsaved_bytes(now)
+
+    async def _copy(self, source: Attr, node: int, *, only_published: bool) -> bool:
+        """Overwrites the contents of a node id with those of *source*, which are in the arena. Raises OSError.
+
+        *only_published*: returns False if a writer has changed *source*.
+        """
+        if only_published and not self._is_published(source):
+            return False
         source = self._open_files.observe(source)
         missing = max(0, source.size - self._arena.allocated_bytes(node))
         if not self._arena.is_on_disk(node) and (
@@ -247,6 +274,8 @@ class LockedFiles:
                 else:
                     with trio.CancelScope(shield=True):
                         await run_in_thread(overwrite, newest, own, source.size)
+            if only_published and not self._is_published(source):
+                return False
             self._arena.set_times(node, source.atime_ns, source.mtime_ns)
             self._open_files.note_flush(node)
             self._open_files.logs.forget_versions(node)
@@ -258,6 +287,7 @@ class LockedFiles:
         except OSError:
             self._vfs.half_copied[node] = True
             raise
+        return True
 
     def _unmark(self, node: int) -> None:
         self._index.db.execute("DELETE FROM note WHERE key=?", (f"{NOTE}{node}",))

@@ -238,23 +238,36 @@ class FileLocks:
         """
         if node not in self._vfs.half_copied:
             try:
-                return await self._vfs.open(node, flags, op)
+                fh = await self._vfs.open(node, flags, op)
             except FsError as error:
                 if not await self._was_overwritten(node, flags, error):
                     raise
+            else:
+                if node not in self._vfs.half_copied:
+                    return fh
+                await self._vfs.release(fh)  # a copy has begun meanwhile, and would undo its writes
         owner, signals = next(self._own_owners), Signals(trio.current_time() + OPEN_WAIT_S)
         with self._vfs.keeping_open(node):
             with contextlib.suppress(FsError):  # the file may be readable nevertheless
                 await self._acquire(LockCall(owner, node, op.uid, 0, False, True), signals)
             try:
                 async with self.records.pausing_writers(node, signals):
-                    if node in self._vfs.half_copied or not self.contents.is_cached(node):
-                        if self._has_descriptors(node) and not self._was_locked(node):
-                            raise FsError(errno.ESTALE)  # without locks, they see one version
-                        await self.contents.begin(node, is_exclusive=False)
-                    return await self._vfs.open(node, flags, op)
+                    try:
+                        return await self._open_newest(node, flags, op)
+                    except Unreadable as error:  # writers that take no lock have gone on
+                        if not await self._was_overwritten(node, flags, error):
+                            raise
+                    return await self._open_newest(node, flags, op)
             finally:
                 await self.unlock(owner)
+
+    async def _open_newest(self, node: int, flags: int, op: Op) -> int:
+        if not self.contents.is_loaded(node):
+            if self._has_descriptors(node) and not self._was_locked(node):
+                raise FsError(errno.ESTALE)  # without locks, they see one version
+            is_edited = bool(flags & os.O_ACCMODE) and not flags & (os.O_TRUNC | os.O_APPEND)
+            await self.contents.load(node, is_edited=is_edited)
+        return await self._vfs.open(node, flags, op)
 
     def _was_locked(self, node: int) -> bool:
         return self._index.node_ids.ino(node) in self.contents.locked_before

@@ -106,8 +106,13 @@ class ClusterFiles:
         with self._inodes.transaction(0):
             self._inodes.note_published(node)
             if now.version != found.version:
-                self._inodes.note_ahead(node)
+                self._note_truncated(now)
             self._inodes.note_name(now)
+
+    def _note_truncated(self, new: Attr) -> None:
+        """Notes that a new file is an edit of an empty one, whatever etcd has by now."""
+        self._catalog.edits.note_truncation(new._replace(size=0, version=0))
+        self._inodes.note_ahead(new.ino)
 
     async def _read_name(self, place: Place) -> None:
         with self._catalog.access.noticing_outage():
@@ -128,7 +133,7 @@ class ClusterFiles:
             node_ids.replace(existing.ino, current)
             self._inodes.apply([(name_key(place), existing)])
             if new.size:  # it was truncated to that size, which the next close publishes
-                self._inodes.note_ahead(new.ino)
+                self._note_truncated(new)
                 self._inodes.open_files.note_change(new.ino)
             elif not existing.size and not self._inodes.open_files.is_open(
                 node_ids.node(existing.ino)

@@ -14,7 +14,7 @@ import logging
 import math
 import os
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from weakref import WeakValueDictionary
 
 import trio
@@ -135,10 +135,9 @@ class Merger:
         with contextlib.suppress(EditOvertaken):  # another descriptor may have settled the matter
             await self._catalog.set_contents(self._next_version(node))
             return True
-        recorded, newest = self._index.attr(node), self._index.current_attr(node)
-        if recorded is None or newest is None:
+        if (newest := self._index.current_attr(node)) is None:
             return False
-        base = self._edits.base_of(recorded) or recorded
+        base = self._base_of(node)
         # two appends have the same offset, and are two changes even if their bytes are equal
         is_slice = newest.ino != node and not self._open_files.writer_flags(node) & os.O_APPEND
         with self._vfs.keeping_open(newest.ino):
@@ -178,18 +177,41 @@ class Merger:
                     return False
             if merged.has_news or self._open_files.has_writers(newest.ino):
                 await self._arena.places.sync(data_name(target))
-                earlier = (
-                    await self._bases.of(newest) if self._open_files.has_writers(newest.ino) else []
-                )
-                with self._index.transaction():
-                    self._bases.note(edit.ino, base.version, [known, merged.edit])
-                    self._bases.note(newest.ino, newest.version, [merged.newest, *earlier[-1:]])
+                is_written = self._open_files.has_writers(newest.ino)
+                earlier = await self._bases.of(self._base_of(newest.ino)) if is_written else []
                 mtime_ns = max(self._arena.now_ns(), edit.mtime_ns + 1, newest.mtime_ns + 1)
                 self._arena.set_times(target, edit.atime_ns, mtime_ns)
-                with self._edits.publishing_union(target):
+                with (
+                    self._moving_base(edit.ino, bases, merged.edit),
+                    self._moving_base(newest.ino, earlier, merged.newest),
+                ):
                     await self._catalog.set_contents(self._next_version(target))
         self._note_merged(edit._replace(version=base.version), [merged.edit])
         return True
+
+    def _base_of(self, node: int) -> Attr:
+        recorded = self._index.attr(node) or self._vfs.getattr(node)
+        return self._edits.base_of(recorded) or recorded
+
+    @contextlib.contextmanager
+    def _moving_base(self, node: int, before: list[Digests], merged: Digests) -> Iterator[None]:
+        """Makes the bytes that went into a union the base of their node id, if the union is published.
+
+        Bytes of a base count as published, so no merge carries them on. While the outcome is unknown, the older base
+        therefore comes first.
+        """
+
+        def note(version: int, bases: list[Digests]) -> None:
+            with self._index.transaction():
+                self._bases.note(node, version, bases)
+
+        note(version := self._base_of(node).version, [*before, merged])
+        try:
+            yield
+        except EditOvertaken:
+            note(version, before)
+            raise
+        note(self._base_of(node).version, [merged])
 
     @contextlib.asynccontextmanager
     async def _new_node(self, newest: Attr, size_bytes: int) -> AsyncIterator[int]:

@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterator
+from collections.abc import AsyncIterator
+
+import trio
 
 from fs.storage.checksums import hash_file
 from fs.threads import run_in_thread
@@ -35,7 +37,7 @@ class Edits:
         self._index = inodes.index
         self._open_files = inodes.open_files
         self._bases: dict[int, Attr] = {}  # of files whose truncation has changed the index
-        self._unions: dict[InodeNumber, int] = {}
+        self._publishing: dict[InodeNumber, dict[trio.Event, int]] = {}  # with their node ids
         self._forget_refusals()
 
     def note_truncation(self, before: Attr) -> None:
@@ -63,21 +65,31 @@ class Edits:
         if node in self._bases:
             return self._bases[node]
         # the file was taken for lost, or an earlier worker has seen its truncation
-        return (
-            recorded._replace(version=min(published, recorded.version)) if recorded.size else None
-        )
+        is_current = self._index.node_ids.current(node) == node
+        version = min(published, recorded.version) if is_current else 0
+        return recorded._replace(version=version) if recorded.size else None
 
     def is_opened_to_edit(self, node: int) -> bool:
         """Returns whether the creator of a new file would have kept the contents of an existing one."""
         is_known = self._open_files.writing_for_s(node) is not None
         return is_known and not self._open_files.writer_flags(node) & os.O_TRUNC
 
+    def _is_own(self, node: int, published: Record) -> bool:
+        """Returns whether a version is from the backing file of a node id."""
+        is_current = self._inodes.node(published.ino) == node
+        return is_current and arena_of(published.version) == self._inodes.me.arena
+
+    def is_rival(self, new: int, published: Record) -> bool:
+        """Returns whether a name has another file than the node id *new*, or by now another writer's version of it."""
+        if published.ino != InodeNumber(new):
+            return published.is_file
+        return published.size > 0 and not self._is_own(new, published)
+
     def is_outdated(self, base: Attr, published: Record) -> bool:
         """Returns whether an edit of *base* would discard the changes of other writers."""
         if published.version == base.version or published.stands_in_for(base.version):
             return False
-        is_current = self._inodes.node(published.ino) == base.ino
-        if is_current and arena_of(published.version) == self._inodes.me.arena:
+        if self._is_own(base.ino, published):
             return False  # another descriptor of the same backing file was first
         return bool(published.size or base.size) and not has_same_bytes(base, published)
 
@@ -91,18 +103,23 @@ class Edits:
             )
             if not is_shared or node in self._open_files.logs or node in self._inodes.ahead():
                 return False
-        if self._unions.get(published.ino, node) != node:
-            return True
         return self.is_outdated(base or recorded, published)
 
-    @contextlib.contextmanager
-    def publishing_union(self, node: int) -> Iterator[None]:
-        """Keeps the other node ids of a file from taking the version of *node* for one of their own."""
-        self._unions[number := self._inodes.ino(node)] = node
+    @contextlib.asynccontextmanager
+    async def publishing(self, node: int) -> AsyncIterator[None]:
+        """Lets the node ids of a file publish in turns, so that none takes another's version for its own."""
+        number = self._inodes.ino(node)
+        while (running := self._publishing.get(number)) and node not in running.values():
+            await next(iter(running)).wait()
+        running = self._publishing.setdefault(number, {})
+        running[done := trio.Event()] = node
         try:
             yield
         finally:
-            del self._unions[number]
+            del running[done]
+            if not running:
+                del self._publishing[number]
+            done.set()
 
     def is_foreign(self, recorded: Attr) -> bool:
         """Returns whether a file has the newest version, and another node has written that."""

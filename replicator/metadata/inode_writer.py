@@ -181,7 +181,8 @@ class InodeWriter:
         is_unfinished = is_written and self._open_files.is_unfinished(node)
         is_unpublished = self._inodes.is_unpublished(node)
         if is_unpublished and is_written and not is_unfinished and before.nlink:
-            await self.publish(attr, yields=yields)
+            async with self._edits.publishing(node):
+                await self.publish(attr, yields=yields)
         elif is_unpublished or self._is_deleted(node):
             with self._index.transaction():
                 if not is_unpublished:
@@ -196,13 +197,16 @@ class InodeWriter:
                 self._index.set_attr(truncated)
             if attr != truncated:
                 await self._update(truncated, attr, is_written=False, is_unchanged=False)
+        elif is_written:
+            async with self._edits.publishing(node):
+                await self._update(
+                    before, attr, is_written=True, is_unchanged=is_unchanged, yields=yields
+                )
         else:
-            if not is_written and attr.atime_ns != now.atime_ns:
+            if attr.atime_ns != now.atime_ns:
                 with self._index.transaction():  # records have no atime, so it stays on this node
                     self._index.set_attr(now._replace(atime_ns=attr.atime_ns))
-            await self._update(
-                before, attr, is_written=is_written, is_unchanged=is_unchanged, yields=yields
-            )
+            await self._update(before, attr, is_written=False, is_unchanged=is_unchanged)
 
     def _is_deleted(self, node: int) -> bool:
         """Returns whether an inode has no name left in etcd."""
@@ -250,7 +254,7 @@ class InodeWriter:
                 mark = CONFLICT_MARK if is_conflict else LOG_MARK
             # on one machine, both creators would have opened the same file
             is_edit = mark is None and self._edits.is_opened_to_edit(node)
-            if yields and is_edit and other and other.is_file and other.ino != record.ino:
+            if yields and is_edit and other and self._edits.is_rival(node, other):
                 self._yield_to(node, other)
             is_outdated = is_conflict and is_edit
             if is_outdated and self._open_files.is_syncing(node):
@@ -261,7 +265,9 @@ class InodeWriter:
                 free = self._namespace.free_place(view, at, record.ino)
                 is_outdated = False  # both files stay
                 return self._namespace.publish(view, free, new, now_ns)
-            return self._namespace.publish(view, at, new, now_ns)
+            new = self._namespace.publish(view, at, new, now_ns)
+            view.attr = now._replace(version=new.version)
+            return new
 
         if (await self._access.change(decide, op)).target == CONFLICT_MARK:
             self._inodes.lost_lines.report(record.ino)

@@ -124,6 +124,7 @@ class Inodes(ChangeRecorder):
             self._node_ids.load()
             raise
         dropped, freed = self._dropped, self._freed
+        self._dropped, self._freed = [], []
         for node in dropped:
             self._contents.drop(node)
         for node in freed:
@@ -207,7 +208,7 @@ class Inodes(ChangeRecorder):
             for key, value in view.writes.items()
             if key.startswith(b"name/") and value is not None and value.ino == view.ino
         }
-        if not names:
+        if not names or self._is_late(attr):
             return
         now = attr._replace(nlink=len(names))
         self.change_attr(self.index.attr(attr.ino), now)
@@ -220,6 +221,13 @@ class Inodes(ChangeRecorder):
                 if place not in names:  # something else has the name
                     self.index.delete_dentry(*place)
                     self._show(place)
+
+    def _is_late(self, attr: Attr) -> bool:
+        """Returns whether a later version of a node id is applied already: etcd's answers can come in any order."""
+        known, now = self.cache.published(self.ino(attr.ino)), self.index.attr(attr.ino)
+        if known is None or now is None or self.is_unpublished(attr.ino):
+            return False
+        return known.writer == self.me.arena and attr.version < known.version == now.version
 
     def note_name(self, attr: Attr) -> None:
         if self._uploads is not None:
@@ -410,7 +418,7 @@ class Inodes(ChangeRecorder):
             is_newer = record.version > local.version
             here = self.observe(local)
             is_written_here = record.writer == self.me.arena and not record.is_fallback
-            if is_newer and here is not None and is_written_here:
+            if (is_newer or self.is_unpublished(node)) and here is not None and is_written_here:
                 # published here, but the answer is still on its way, or was lost
                 is_same = (here.size, here.mtime_ns) == (record.size, record.mtime_ns)
                 if not is_same or self.is_unpublished(node):

@@ -67,6 +67,12 @@ def aside(path):
     ]
 
 
+def values_of_slices(data):
+    """Describes each MiB by its length and its bytes: pytest needs minutes to compare the data."""
+    slices = (data[start : start + (1 << 20)] for start in range(0, len(data), 1 << 20))
+    return [(len(each), set(each)) for each in slices]
+
+
 # locks
 
 
@@ -368,7 +374,8 @@ def test_ranks_that_all_create_and_size_a_file_keep_their_slices(paths, attempt)
         os.close(fd)
 
     together(fill, paths * 2)
-    assert paths[1].read_bytes() == b"".join(parts)
+    assert values_of_slices(paths[1].read_bytes()) == values_of_slices(b"".join(parts))
+    assert [values_of_slices(copy) for copy in aside(paths[1])] == []
 
 
 def test_wait_sees_a_mapping_on_another_node(cluster, paths):

@@ -1,0 +1,101 @@
+"""Ranks on several nodes fill one file, in random orders. Merges and copies take time, so others overtake them."""
+
+import itertools
+import os
+import random
+
+import pytest
+import trio
+
+from fs.posix import locked_files
+from fs.threads import run_in_thread
+from fs.types import FH_INO_MASK, Change
+from replicator.locks import merging
+from tests.support.virtual.cluster import run
+from tests.support.virtual.node import ROOT
+
+pytestmark = pytest.mark.slow
+
+SIZES = (70_000, 5, 30_001, 4096, 90_000, 1, 333, 65_536)
+PARTS = [bytes([rank + 1]) * size for rank, size in enumerate(SIZES)]
+OFFSETS = [0, *itertools.accumulate(SIZES)]
+FLAGS = os.O_RDWR | os.O_CREAT
+SEEDS = (2, 24)
+
+
+async def open_file(node):
+    """Opens like a mount, which copies a newer version if the older one is gone."""
+
+    async def open_or_create():
+        place = await node._place("f")
+        if (attr := await node.parts.vfs.lookup(*place)) is not None:
+            return await node.parts.locks.open(attr.ino, FLAGS, ROOT)
+        return (await node.parts.vfs.create(*place, 0o644, FLAGS, ROOT))[0]
+
+    return await node._call(open_or_create)
+
+
+def write(node, fh, data, offset):
+    with node.parts.vfs.arena.opened(fh & FH_INO_MASK) as fd:
+        os.pwrite(fd, data, offset)
+    node.parts.vfs.arena.touch(fh & FH_INO_MASK)
+
+
+def fill(seed, monkeypatch):
+    """Returns the ranks whose slices are missing on some node, and the names beside the file."""
+    rng = random.Random(seed)
+    longest_s = rng.choice((0.003, 0.01, 0.03, 0.1))
+    sync_share, has_header = rng.choice((0, 0.5)), rng.random() < 0.3
+
+    async def pause():
+        await trio.sleep(rng.choice((0, 1, 1, 3)) * rng.random() * longest_s)
+
+    async def slowly(*args):
+        await pause()
+        result = await run_in_thread(*args)
+        await pause()
+        return result
+
+    async def fill_slice(node, rank):
+        await pause()
+        fh = await open_file(node)
+        await pause()
+        if rng.random() < 0.7:
+            change = Change(size=OFFSETS[-1])
+            await node.worker.call(node.parts.vfs.setattr, fh & FH_INO_MASK, change, ROOT)
+            await pause()
+        write(node, fh, PARTS[rank][:3], OFFSETS[rank])
+        if rng.random() < sync_share:
+            await node.worker.call(node.parts.vfs.fsync, fh)
+            await pause()
+        write(node, fh, PARTS[rank][3:], OFFSETS[rank] + 3)
+        await pause()
+        await node.close_file(fh)
+
+    async def story(cluster):
+        nodes = [await cluster.add() for _ in range(3)]
+        if has_header:
+            await nodes[0].write("f", PARTS[0].ljust(OFFSETS[-1], b"\0"))
+        async with trio.open_nursery() as nursery:
+            for rank in range(has_header, len(PARTS)):
+                nursery.start_soon(fill_slice, rng.choice(nodes), rank)
+        copies = [await node.read("f") for node in nodes]
+        missing = [
+            rank
+            for rank, part in enumerate(PARTS)
+            if not all(copy.startswith(part, OFFSETS[rank]) for copy in copies)
+        ]
+        return missing, [name for name in await nodes[0].listdir("") if name != "f"]
+
+    monkeypatch.setattr(locked_files, "SMALL_BYTES", 0)
+    for module in (merging, locked_files):
+        monkeypatch.setattr(module, "run_in_thread", slowly)
+    return run(story, seed=seed, is_traced=False)
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [pytest.param(seed, marks=() if seed in SEEDS else pytest.mark.long) for seed in range(200)],
+)
+def test_no_slice_is_lost_or_set_aside(seed, monkeypatch):
+    assert fill(seed, monkeypatch) == ([], [])
