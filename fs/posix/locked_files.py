@@ -104,8 +104,7 @@ class LockedFiles:
         An edit begins with published bytes only: a merge cannot tell others from its own (fs.posix.slices).
         """
         async with self._busy.setdefault(node, trio.Lock()):
-            if not self.is_loaded(node):  # else another open was first, and may be writing
-                await self._catch_up(node, only_published=is_edited)
+            await self._catch_up(node, only_missing=True, only_published=is_edited)
 
     async def _wait_for_tick(self, node: int) -> None:
         """Returns when a write would change the mtime of a file."""
@@ -205,10 +204,16 @@ class LockedFiles:
                 return None
         return current
 
-    async def _catch_up(self, node: int, *, only_published: bool = False) -> bool:
+    async def _catch_up(
+        self, node: int, *, only_missing: bool = False, only_published: bool = False
+    ) -> bool:
+        def find_newer() -> Attr | None:
+            # another open may have got the contents first, and be writing
+            return None if only_missing and self.is_loaded(node) else self._newer(node)
+
         for _ in range(ATTEMPTS):
             await self._vfs.wait_finished(node)
-            newer = self._newer(node)
+            newer = find_newer()
             if newer is None:
                 break
             try:
@@ -216,7 +221,7 @@ class LockedFiles:
                     source = await self._vfs.cached_attr(newer.ino)
                     await self._vfs.prepare_overwrite(node, is_newest=False)
                     await self._vfs.wait_finished(node)
-                    if self._newer(node) is None:
+                    if find_newer() is None:
                         break
                     if not await self._copy(source, node, only_published=only_published):
                         await trio.sleep(CLOSE_S)

@@ -531,7 +531,7 @@ class Vfs:
             )
         with self.keeping_open(ino):
             await self._cache.fetcher.ensure_cached(ino)
-            if self.shared is not None:
+            if self.shared is not None and not self.open_files.has_writers(ino):
                 await self.shared.note_base(self.getattr(ino))
         return self._attr_with_contents(ino)
 

@@ -377,10 +377,11 @@ class PeerServer:
 
     def _remember_digests(self, ino: int, version: int, digests: Digests) -> None:
         attr = self._index.attr(ino)
-        if attr is not None and attr.version == version:
-            with self._index.transaction():
+        if attr and version <= attr.version and self._kept.is_unchanged_since(version, attr):
+            with self._index.transaction():  # an edit of these bytes needs them for a merge
                 self._digests.set_digests(ino, version, digests)
-            return
+            if attr.version == version:
+                return
         with self._index.transaction():
             self._digests.set_piece_table(digests, digests.pieces)
         self._old_digests[ino, version] = replace(digests, pieces=b"")

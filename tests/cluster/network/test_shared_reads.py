@@ -72,6 +72,7 @@ def test_concurrent_readers_get_a_file_from_each_other(start: Callable[..., Read
 
 
 @pytest.mark.long
+@pytest.mark.timed
 def test_concurrent_readers_download_an_object_about_once(
     start: Callable[..., ReadingNodes], network: Net, rgw: Rgw, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -148,7 +148,7 @@ def spawn(
             os.setuid(uid)
         result = ("ok", action())
     except OSError as exc:
-        result = ("errno", exc.errno)
+        result = ("errno", exc.errno) if exc.errno else ("error", repr(exc))
     except BaseException as exc:  # the parent handles every exception
         result = ("error", repr(exc))
     try:
