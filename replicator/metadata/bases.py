@@ -39,6 +39,8 @@ class Bases:
             return known
         if not base.size:
             return [EMPTY]
+        if (served := self._kept.digests_like(base)) is not None:
+            return [served]
         if (fd := self._kept.open(base.ino, base.version)) is None:
             return []
         try:

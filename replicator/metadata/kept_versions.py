@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from fs.cache.arena import Arena
 from fs.metadata.node_ids import NodeIds
+from fs.storage.checksums import Digests
 from fs.syscalls import memfd_create
 from fs.types import BLOCK_BYTES, Attr, InodeNumber
 
@@ -24,6 +25,7 @@ MAX_KEPT = 256
 MAX_BYTES = 64 << 10
 MAX_SCANNED_BYTES = 4 << 20  # a header and a last byte take a huge page each
 MAX_UNCHANGED = 4096
+MAX_OLD_DIGESTS = 4096
 MAX_ALIKE = 8  # closes of one file whose transactions run at the same time
 
 
@@ -62,6 +64,22 @@ class KeptVersions:
         self._kept: deque[_Kept] = deque()
         # versions with the same bytes: the first, and the last few
         self._unchanged_since: OrderedDict[InodeNumber, list[int]] = OrderedDict()
+        # the index has only those of the current version of each file
+        self._digests: OrderedDict[tuple[InodeNumber, int], Digests] = OrderedDict()
+
+    def note_digests(self, ino: int, version: int, digests: Digests) -> None:
+        """Notes the checksums of an old version that another node reads."""
+        self._digests[self._number_of(ino), version] = digests
+        if len(self._digests) > MAX_OLD_DIGESTS:
+            self._digests.popitem(last=False)
+
+    def digests(self, ino: int, version: int) -> Digests | None:
+        return self._digests.get((self._number_of(ino), version))
+
+    def digests_like(self, attr: Attr) -> Digests | None:
+        """Returns the checksums of an old version that has the same bytes as *attr*."""
+        known = (self.digests(attr.ino, version) for version in reversed(self._alike(attr)))
+        return next(filter(None, known), None)
 
     def note_unchanged(self, before: Attr, version: int) -> None:
         """Notes that the next *version* of a file has the same bytes as *before*, judging by size and mtime."""

@@ -63,7 +63,6 @@ MAX_UNAUTHENTICATED = 256  # a handshake of 0.1 s survives 2,500 new connections
 AUTHENTICATION_S = 5.0
 REFUSAL_LOG_S = 60.0  # minimum time between log lines about refused connections
 IDLE_S = 300.0  # shorter than firewalls remember a connection
-MAX_OLD_DIGESTS = 4096
 HASH_ANSWER_S = LATE_S / 2  # so that a node that is hashing does not look silent
 HASH_CHECK_S = 0.5  # between checks whether the version still exists
 UNKNOWN_S = 5.0  # an older file of which a node knows nothing was deleted
@@ -131,8 +130,6 @@ class PeerServer:
         self._accept = accept
         self._digests = ObjectTable(inodes.index)
         self._held = inodes.open_files.pins.held
-        # by inode and version; the table has only the current version of each file
-        self._old_digests: OrderedDict[tuple[int, int], Digests] = OrderedDict()
         self._hash_limiters = hashing_limiters()
         self._hashing: dict[tuple[int, int], trio.Event] = {}
         self._links = trio.CapacityLimiter(MAX_LINKS)
@@ -373,20 +370,17 @@ class PeerServer:
         return answer
 
     def _known_digests(self, ino: int, version: int) -> Digests | None:
-        return self._digests.digests(ino, version) or self._old_digests.get((ino, version))
+        return self._digests.digests(ino, version) or self._kept.digests(ino, version)
 
     def _remember_digests(self, ino: int, version: int, digests: Digests) -> None:
         attr = self._index.attr(ino)
-        if attr and version <= attr.version and self._kept.is_unchanged_since(version, attr):
-            with self._index.transaction():  # an edit of these bytes needs them for a merge
+        if attr is not None and attr.version == version:
+            with self._index.transaction():
                 self._digests.set_digests(ino, version, digests)
-            if attr.version == version:
-                return
+            return
         with self._index.transaction():
             self._digests.set_piece_table(digests, digests.pieces)
-        self._old_digests[ino, version] = replace(digests, pieces=b"")
-        if len(self._old_digests) > MAX_OLD_DIGESTS:
-            self._old_digests.popitem(last=False)
+        self._kept.note_digests(ino, version, replace(digests, pieces=b""))
 
     async def _describe(self, link: Link, ino: int, version: int) -> messages.Description:
         with self._open(ino, version) as (_, size):

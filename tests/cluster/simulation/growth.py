@@ -45,7 +45,7 @@ LIMITS = dict.fromkeys(
         "replicator.metadata.kept_versions.MAX_KEPT",
         "replicator.replication.locations.MAX_AVOIDED",
         "replicator.replication.peer_server.MAX_COUNTED",
-        "replicator.replication.peer_server.MAX_OLD_DIGESTS",
+        "replicator.metadata.kept_versions.MAX_OLD_DIGESTS",
         "fs.policy.grouping.MAX_CACHED",
         "fs.metadata.paths.MAX_CACHED",
         "fs.keeper.book.MAX_ORDERED",

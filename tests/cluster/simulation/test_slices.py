@@ -20,7 +20,7 @@ SIZES = (70_000, 5, 30_001, 4096, 90_000, 1, 333, 65_536)
 PARTS = [bytes([rank + 1]) * size for rank, size in enumerate(SIZES)]
 OFFSETS = [0, *itertools.accumulate(SIZES)]
 FLAGS = os.O_RDWR | os.O_CREAT
-SEEDS = (2, 24)
+SEEDS = (0, 2, 6, 9, 24, 49, 213, 260, 306, 362, 386, 549)  # each has a rare order
 
 
 async def open_file(node):
@@ -95,7 +95,7 @@ def fill(seed, monkeypatch):
 
 @pytest.mark.parametrize(
     "seed",
-    [pytest.param(seed, marks=() if seed in SEEDS else pytest.mark.long) for seed in range(200)],
+    [*SEEDS, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1000, 1100))],
 )
 def test_no_slice_is_lost_or_set_aside(seed, monkeypatch):
     assert fill(seed, monkeypatch) == ([], [])
