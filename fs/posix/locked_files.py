@@ -238,6 +238,8 @@ class LockedFiles:
                 if error.errno != errno.ESTALE and (now is None or now.version == newer.version):
                     raise
         else:
+            if node in self._vfs.half_copied:
+                self._vfs.half_copied[node] = True
             raise FsError(errno.ESTALE, f"inode {node} keeps changing although it is locked")
         if node in self._vfs.half_copied:
             self._vfs.half_copied[node] = True

@@ -112,7 +112,7 @@ class ClusterFiles:
     def _note_truncated(self, new: Attr) -> None:
         """Notes that a new file is an edit of an empty one, whatever etcd has by now."""
         self._catalog.edits.note_truncation(new._replace(size=0, version=0))
-        self._inodes.note_ahead(new.ino)
+        self._inodes.note_ahead(new.ino, 0)
 
     async def _read_name(self, place: Place) -> None:
         with self._catalog.access.noticing_outage():

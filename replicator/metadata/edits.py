@@ -65,9 +65,9 @@ class Edits:
         if node in self._bases:
             return self._bases[node]
         # the file was taken for lost, or an earlier worker has seen its truncation
-        is_current = self._index.node_ids.current(node) == node
-        version = min(published, recorded.version) if is_current else 0
-        return recorded._replace(version=version) if recorded.size else None
+        return (
+            recorded._replace(version=min(published, recorded.version)) if recorded.size else None
+        )
 
     def is_opened_to_edit(self, node: int) -> bool:
         """Returns whether the creator of a new file would have kept the contents of an existing one."""

@@ -193,7 +193,7 @@ class InodeWriter:
             truncated = attr._replace(mode=before.mode, uid=before.uid, gid=before.gid)
             self._edits.note_truncation(before)
             with self._index.transaction():
-                self._inodes.note_ahead(node)
+                self._inodes.note_ahead(node, before.version)
                 self._index.set_attr(truncated)
             if attr != truncated:
                 await self._update(truncated, attr, is_written=False, is_unchanged=False)

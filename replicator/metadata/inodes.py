@@ -284,11 +284,15 @@ class Inodes(ChangeRecorder):
         self._db.execute("DELETE FROM unpublished WHERE node=?", (node,))
         self._db.execute("DELETE FROM ahead WHERE node=?", (node,))
 
-    def note_ahead(self, node: int) -> None:
-        """Notes that a published file is being rewritten here: the version that etcd has now must not replace it."""
-        known = self.cache.published(self.ino(node))
-        if known is not None:
-            self._db.execute("INSERT OR IGNORE INTO ahead VALUES(?,?)", (node, known.version))
+    def note_ahead(self, node: int, base_version: int | None = None) -> None:
+        """Notes that a published file is being rewritten here: the version that etcd has now must not replace it.
+
+        For a node id that is replaced already, this notes the version that its edit began with, if that is given.
+        """
+        if (known := self.cache.published(self.ino(node))) is not None:
+            is_current = self._node_ids.current(node) == node
+            version = known.version if is_current or base_version is None else base_version
+            self._db.execute("INSERT OR IGNORE INTO ahead VALUES(?,?)", (node, version))
 
     def ahead(self) -> dict[int, int]:
         """Returns the published files that are being rewritten here, with the versions that etcd had."""

@@ -340,6 +340,23 @@ def test_the_loser_of_a_conflict_is_kept_aside(paths, late, syncs):
     assert (paths[2].read_bytes(), aside(paths[2])) == (winner, [loser])
 
 
+@pytest.mark.parametrize("sizes_first", [True, False], ids=["sized first", "overtaken first"])
+def test_a_slice_in_a_sized_file_survives_the_worker(cluster, paths, sizes_first):
+    size, mount = 1 << 20, cluster.mounts[2]
+    paths[0].write_bytes(b"h" * size)
+    with open(paths[2], "r+b", 0) as slow:
+        if sizes_first:
+            slow.truncate(3 * size)
+        with open(paths[0], "ab") as quick:
+            quick.write(b"a" * size)
+        paths[2].read_bytes()
+        if not sizes_first:
+            slow.truncate(3 * size)
+        os.pwrite(slow.fileno(), b"b" * size, 2 * size)
+        mount.wait_new_worker(mount.kill_worker())
+    assert values_of_slices(paths[1].read_bytes()) == [(size, {byte}) for byte in b"hab"]
+
+
 def test_an_idle_creator_replaces_nothing(paths):
     with open(paths[0], "ab"):
         paths[1].write_bytes(b"data")
