@@ -15,7 +15,8 @@ Invariants:
 - With a local disk, a file begins there if RAM has no room for its expected size. Only a file of a steady size
   gets passthrough (fs.cache.steady_sizes); others can still move (fs.cache.spill). If the disk is full, a file that is
   being written there waits for RAM like the latest writer, and returns. Waiting for a move does not count as waiting.
-- A writer waits for at most `full_wait_s`. Then deleted files that are pinned or held give up their memory.
+- A writer waits for at most `full_wait_s`. Then deleted files that are pinned or held give up their memory, and no
+  writer fails while that memory may still be on its way.
 - A writer that has been idle for some seconds is expected to write nothing more, unless it waits for space.
 """
 
@@ -50,6 +51,9 @@ NEW_WRITER_S = 3.0  # UNKNOWN_SHARE applies for this long after the open
 # a writer that has been idle for this long has probably finished; the latter if its size is predicted
 IDLE_S, IDLE_PREDICTED_S = 5.0, 30.0
 RECHECK_S = 0.1
+FREEING_S = (
+    5.0  # a file that was given up keeps its memory until the running reads of it have ended
+)
 
 
 @dataclass(slots=True)
@@ -103,7 +107,7 @@ class Admission:
         self._expected_write_bytes = 0
         self._reserved_bytes = 0  # the most that one writer must leave free for the others
         self._free_bytes = self._size_bytes = 0
-        self._updated_s = float("-inf")
+        self._updated_s = self._freeing_until_s = float("-inf")
         self._fresh_s = SLOW_FRESH_S if self._arena.has_size_limit else FRESH_S
 
     # opens
@@ -256,8 +260,13 @@ class Admission:
         if await self._return_to_ram(ino, size, 0):
             return True
         is_freed = self._open_files.pins.give_up() > 0
+        if is_freed:
+            self._freeing_until_s = trio.current_time() + FREEING_S
         await self._arena.reclaimer.wait()
         self._update()
+        while self._free_bytes < size and trio.current_time() < self._freeing_until_s:
+            await trio.sleep(RECHECK_S)
+            self._update()
         return is_freed and (self.try_reserve(ino, size) or await self._return_to_ram(ino, size, 0))
 
     def _returning_bytes(self, ino: int, size: int) -> int:

@@ -184,6 +184,28 @@ def test_deleted_checkpoints_make_room_for_new_ones(
     assert "RAM were missing" not in mount.cli("status", str(mount.path)).stdout
 
 
+@pytest.mark.parametrize("how", ["write", "allocated"])
+def test_a_writer_gets_memory_that_is_free_only_a_moment_after_it_was_given_up(
+    make_mount: MakeMount, disk: Disk, writers: Writers, how: str
+) -> None:
+    """The kernel frees a deleted file only when the running read of its upload has ended."""
+    mount = small_mount(make_mount, disk, "plain", full_wait_s=1.0)
+    wait_until_durable(mount)
+    disk.go_offline()
+    for step in (0, 1):
+        writers.start("write", 40, mount.path / f"step_{step}.pt")
+        assert set(writers.codes()) == {0}
+        wait_until(lambda: "upload of step_0.pt" in mount.log(), "the upload to begin")
+    first = mount.path / "step_0.pt"
+    with open(mount.run_dir / mount.name / "arena" / "data" / str(first.stat().st_ino), "rb"):
+        first.unlink()
+        writers.start(how, 40, mount.path / "step_2.pt")
+        wait_until(lambda: "RAM were missing" in mount.log(), "the file to be given up")
+        time.sleep(0.3)
+    assert set(writers.codes()) == {0}
+    disk.go_online()
+
+
 def test_writers_wait_until_the_store_is_back(
     make_mount: MakeMount, disk: Disk, writers: Writers, lane: str
 ) -> None:
