@@ -104,6 +104,11 @@ class ObjectTable:
         """Returns the objects that hold any version of an inode."""
         return list(self._select("WHERE ino=?", ino))
 
+    def copy_of(self, attr: Attr) -> StoredObject | None:
+        """Returns an object that is sure to have the contents of this version."""
+        found = (each for each in self.of(attr.ino) if each.has_contents_of(attr))
+        return next((each for each in found if not self.is_unsure(each.key)), None)
+
     def failed(self, found: StoredObject, error: Exception) -> None:
         """Does nothing: a failed read does not mean that the object is missing from the store."""
 

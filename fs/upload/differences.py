@@ -365,9 +365,12 @@ class Differences:
             self.removed_at_ns[group.name] = max(at_ns, self.removed_at_ns.get(group.name, 0))
 
     def dismiss(self, attr: Attr) -> None:
-        """Gives up the upload of a lost file that a recovery has set aside."""
+        """Gives up the upload of a lost file that a recovery has set aside, until an object proves to have it."""
         self._dismissed[attr.ino] = attr.version
         self._queue[attr.ino] = None
+
+    def _is_dismissed(self, attr: Attr) -> bool:
+        return self._dismissed.get(attr.ino) == attr.version and self._objects.copy_of(attr) is None
 
     def _find(self, key: str) -> Attr | None:
         """Returns the attributes of the file or directory under a key, or None."""
@@ -384,7 +387,7 @@ class Differences:
         """Records or removes the difference of a key. Returns whether there is one."""
         if attr is not None and old is None and stat.S_ISREG(attr.mode) and not attr.version:
             attr = None  # its first version is not complete yet
-        if attr is not None and self._dismissed.get(attr.ino) == attr.version and is_aside(key):
+        if attr is not None and self._is_dismissed(attr) and is_aside(key):
             attr = None
         is_same = attr is not None and old is not None and old.has_contents_of(attr)
         if (attr is None and old is None) or (

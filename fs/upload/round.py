@@ -312,7 +312,7 @@ class Round:
             key, attr = found.key, found.new.attr
             if not stat.S_ISREG(attr.mode) or key in self._pins:
                 continue
-            if self._find_copy(attr) is not None:
+            if self._objects.copy_of(attr) is not None:
                 self._to_copy[attr.ino, attr.version] += 1
             elif (problem := self._pin(key, attr)) is not None:
                 lost[key] = problem
@@ -349,11 +349,6 @@ class Round:
     def _version_of(self, file: Attr | StoredObject) -> tuple[InodeNumber, int]:
         return self._transfer.index.version_id(file.ino, file.version)
 
-    def _find_copy(self, attr: Attr) -> StoredObject | None:
-        """Returns an object that has the contents of this version."""
-        found = (each for each in self._objects.of(attr.ino) if each.has_contents_of(attr))
-        return next((each for each in found if not self._objects.is_unsure(each.key)), None)
-
     def _is_large(self, found: Difference) -> bool:
         """Returns whether a file is uploaded in parts: it is large, or another node can send it."""
         if found.new is None or not found.has_new_contents or not stat.S_ISREG(found.new.attr.mode):
@@ -370,14 +365,14 @@ class Round:
             is_large = self._publisher.uploads.has_begun(found.key, attr) or (
                 found.key not in self._pins and bool(transfer.sender_of(attr, is_here=False))
             )
-        return is_large and self._find_copy(attr) is None
+        return is_large and self._objects.copy_of(attr) is None
 
     async def _first_names(self, uploads: list[Difference]) -> list[Difference]:
         """Returns one name of each version to send. Waits for rounds that send one under another name."""
         sending, first = self._publisher.sending, dict[tuple[int, int], Difference]()
         self._end_sending()  # so no two rounds wait for each other
         async for found in in_slices(uploads):
-            if found.new and found.size and not self._find_copy(found.new.attr):
+            if found.new and found.size and not self._objects.copy_of(found.new.attr):
                 first.setdefault((found.new.attr.ino, found.new.attr.version), found)
         while rivals := [
             sending[version]
@@ -582,7 +577,7 @@ class Round:
                 await self._writer.put(key, new, target or b"", check)
             elif now is not None and now.has_contents_of(attr):
                 await self._copy(key, new, now, check)
-            elif (source := self._find_copy(attr)) is not None:
+            elif (source := self._objects.copy_of(attr)) is not None:
                 await self._copy(key, new, source, check)
                 self._to_copy[attr.ino, attr.version] -= 1
             elif key in self._uploads or attr.size > self._transfer.sizes.single_put_bytes:
@@ -609,7 +604,9 @@ class Round:
 
     def _renamed_from(self, found: Difference) -> StoredObject | None:
         """Returns the object of a directory under its previous name."""
-        old = self._find_copy(found.new.attr) if found.new and found.has_new_contents else None
+        old = (
+            self._objects.copy_of(found.new.attr) if found.new and found.has_new_contents else None
+        )
         return old if old is not None and old.etag else None
 
     async def _append(self, key: str, new: Version, offset: int, check: Check) -> None:
@@ -678,7 +675,7 @@ class Round:
                 )
             elif now is not None and now.cached and now.version == attr.version:
                 data = transfer.arena.read(attr.ino, attr.size)
-            elif (copy := self._find_copy(attr)) is not None:
+            elif (copy := self._objects.copy_of(attr)) is not None:
                 data = await self._read_object(key, copy, attr.size)
             elif transfer.remote is not None:
                 data = await transfer.remote.read(attr)

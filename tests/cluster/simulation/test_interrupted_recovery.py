@@ -1,12 +1,16 @@
 """A recovery that is interrupted keeps the objects that it needs."""
 
 import pytest
+import trio
 
 from fs.keeper.recovering import Recoverer
+from fs.upload.context import TransferContext
+from fs.upload.object_writer import ObjectWriter
 from fs.upload.store_side import SafeStore
 from replicator.uploads.leader import Leader
 from tests.cluster.simulation.ledger import tree_of
-from tests.cluster.simulation.test_job_deaths import FIXED, contents, save
+from tests.cluster.simulation.test_job_deaths import FIXED, NUMBERED, contents, save
+from tests.support.nodes.durable_node import contents as objects_in
 from tests.support.virtual.cluster import LEASE_S, run
 from tests.support.virtual.writer import Process
 
@@ -69,4 +73,39 @@ def test_a_plan_that_is_given_up_returns_its_objects(monkeypatch):
         assert await tree_of(other) == before
 
     lacks_copy = Recoverer._lacks_copy
+    run(story, has_store=True)
+
+
+def test_a_file_that_is_set_aside_before_the_store_has_confirmed_its_object_is_uploaded(
+    monkeypatch,
+):
+    """The publishing node dies in a round, with the only copy in RAM. Its successor has to ask the store."""
+    record_intent, settle = TransferContext.record_intent, ObjectWriter.settle
+
+    async def never_end(transfer, unit, keys):
+        if not keys:
+            await trio.sleep_forever()
+        await record_intent(transfer, unit, keys)
+
+    async def settle_late(*arguments):
+        await trio.sleep(2 * LEASE_S)
+        await settle(*arguments)
+
+    async def story(cluster):
+        job, half = Process(await cluster.add()), NUMBERED[0].format(4)
+        await save(cluster, job, NUMBERED, 1, 2, 3)
+        monkeypatch.setattr(TransferContext, "record_intent", never_end)
+        await job.write(half, contents(4))
+        await cluster.until(lambda: half in objects_in(cluster.store))
+        await cluster.sleep(1)
+        job.node.kill()
+        monkeypatch.setattr(TransferContext, "record_intent", record_intent)
+        monkeypatch.setattr(ObjectWriter, "settle", settle_late)
+        node = await cluster.add()
+        await cluster.sleep(10 * LEASE_S)
+        assert not (await node.ask("wait", timeout_s=100.0)).timed_out
+        stored = objects_in(cluster.store)
+        (key,) = (key for key in stored if stored[key] == contents(4))
+        assert key.startswith(".ckptfs-aside/")
+
     run(story, has_store=True)
