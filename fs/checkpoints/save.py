@@ -21,6 +21,7 @@ class SaveListing:
 
     *temporary*: the files below these that have a temporary name, and are not among *files*. *evaluations*: the keys
     that readers of the checkpoint have written. *replaced_ns*: the mtime of the version before each fixed name.
+    *left_out*: the keys that are not among *files* because they are open, and that hold up no save.
     """
 
     numbers: tuple[int, ...] = ()
@@ -30,6 +31,7 @@ class SaveListing:
     temporary: list[SavedFile] = field(default_factory=list)
     pointers: list[SavedFile] = field(default_factory=list)
     writing: list[OpenWriter] = field(default_factory=list)
+    left_out: set[str] = field(default_factory=set)
     evaluations: set[str] = field(default_factory=set)
     replaced_ns: dict[str, int] = field(default_factory=dict)
 

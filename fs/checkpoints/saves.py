@@ -371,7 +371,8 @@ class SaveHistory:
             # a small file that changes long after the weights may belong to the next save
             until_ns = max(save.last_ns + self._near_ns(), facts.accepted_ns)
             earlier = {file.key: file for file in known.files if not file.is_data}
-            earlier = {key: each for key, each in earlier.items() if key in files or not has_rested}
+            named = files.keys() | save.listing.left_out
+            earlier = {key: each for key, each in earlier.items() if key in named or not has_rested}
             opening = _opening_names(known, self.predecessor_of(save))
             ended_ns = max(save.last_ns, facts.accepted_ns)
             files = earlier | {

@@ -152,6 +152,7 @@ class SeriesReader:
                 listings[place.label].writing.append(writer)
             elif place.label in listings:  # such as a database, which is open all the time
                 listings[place.label].files.pop(writer.key, None)
+                listings[place.label].left_out.add(writer.key)
 
     # contents
 

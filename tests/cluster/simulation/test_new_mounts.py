@@ -256,6 +256,24 @@ def test_the_step_file_of_the_next_save_is_no_part_of_a_checkpoint(name, is_lost
     run(story, **ALONE)
 
 
+@pytest.mark.parametrize("is_lost", [False, True])
+@pytest.mark.parametrize("rest", mostly_long(["a wait", "700s"], "a wait"))
+def test_a_step_file_stays_in_its_checkpoint_while_the_next_save_has_it_open(rest, is_lost):
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(saves(OPENED))
+        await (node.ask("wait", "run") if rest == "a wait" else job.play(rest))
+        await job.play("3s |")
+        handle = await (process := job._process(0)).begin("run/state.json", b"4444")
+        await cluster.sleep(2)
+        await process.close(handle)
+        await job.play(f"0.3s last.pt... 2s {'' if is_lost else '!kill 9s'}")
+        tree = await tree_of(await replace_node(cluster, node))
+        assert not {key for key, _ in tree.items() ^ job.wanted.items()}
+
+    run(story, **ALONE)
+
+
 @pytest.mark.parametrize("answer", ["state.json 1s", saves(OPENED)], ids=["corrected", "saved"])
 def test_a_save_is_not_safe_until_its_warning_is_answered(answer):
     async def story(cluster):
