@@ -15,8 +15,8 @@ Invariants:
 - With a local disk, a file begins there if RAM has no room for its expected size. Only a file of a steady size
   gets passthrough (fs.cache.steady_sizes); others can still move (fs.cache.spill). If the disk is full, a file that is
   being written there waits for RAM like the latest writer, and returns. Waiting for a move does not count as waiting.
-- A writer waits for at most `full_wait_s`. Then deleted files that are pinned or held give up their memory, and no
-  writer fails while that memory may still be on its way.
+- A writer waits for at most `full_wait_s`. Then deleted files that are pinned or held give up their memory, and
+  writers wait for up to FREEING_S until it is free.
 - A writer that has been idle for some seconds is expected to write nothing more, unless it waits for space.
 """
 
@@ -51,9 +51,8 @@ NEW_WRITER_S = 3.0  # UNKNOWN_SHARE applies for this long after the open
 # a writer that has been idle for this long has probably finished; the latter if its size is predicted
 IDLE_S, IDLE_PREDICTED_S = 5.0, 30.0
 RECHECK_S = 0.1
-FREEING_S = (
-    5.0  # a file that was given up keeps its memory until the running reads of it have ended
-)
+# how long writers wait for the memory of files that were given up; a running read still holds it
+FREEING_S = 5.0
 
 
 @dataclass(slots=True)

@@ -87,12 +87,12 @@ def ls(mount: Mount) -> list[str]:
 
 
 def requests(mount: Mount) -> Counter[str]:
-    """Returns how often the mount has asked for names and attributes. Its claim is renewed by other operations."""
+    """Returns the number of requests to the store by operation, without those that renew the mount's claim."""
     found: Counter[str] = Counter()
     for family in Scrape.of(mount).families:
         if family.name == "ckptfs_tier_requests":
             for sample in family.samples:
-                if sample.labels["operation"] in ("list", "head"):
+                if sample.labels["operation"] not in ("put", "read"):
                     found[sample.labels["operation"]] += int(sample.value)
     return found
 
