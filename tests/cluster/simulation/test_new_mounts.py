@@ -274,6 +274,22 @@ def test_a_step_file_stays_in_its_checkpoint_while_the_next_save_has_it_open(res
     run(story, **ALONE)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("later", ["", "last.pt 10s last.pt 10s"], ids=["no save", "two saves"])
+def test_a_database_that_stays_open_keeps_its_rows_when_a_save_is_undone(later):
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(f"1:metrics.db=old 1:!0 {saves('last.pt')}")
+        handle = await job._process(0).begin("run/metrics.db", b"new rows")
+        await node._call(lambda: node.parts.vfs.fsync(handle))
+        await job.play(f"700s {later} 100s | last.pt~ 2s")
+        tree = await tree_of(await replace_node(cluster, node))
+        assert tree["run/metrics.db"] == b"new rows"
+        assert not {key for key, _ in tree.items() ^ job.wanted.items()}
+
+    run(story, **ALONE)
+
+
 @pytest.mark.parametrize("answer", ["state.json 1s", saves(OPENED)], ids=["corrected", "saved"])
 def test_a_save_is_not_safe_until_its_warning_is_answered(answer):
     async def story(cluster):
