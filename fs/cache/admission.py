@@ -258,9 +258,9 @@ class Admission:
         """Takes space that other writers may need, or else that of deleted files that are still being uploaded."""
         if await self._return_to_ram(ino, size, 0):
             return True
-        is_freed = self._open_files.pins.give_up() > 0
-        if is_freed:
+        if self._open_files.pins.give_up() > 0:
             self._freeing_until_s = trio.current_time() + FREEING_S
+        is_freed = trio.current_time() < self._freeing_until_s  # perhaps for another writer
         await self._arena.reclaimer.wait()
         self._update()
         while self._free_bytes < size and trio.current_time() < self._freeing_until_s:
