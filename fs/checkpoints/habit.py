@@ -11,7 +11,8 @@ from fs.checkpoints.save import SAME_WRITE_NS, Save
 def small_names(save: Save, before: Save | None) -> list[str]:
     """Returns the small files that were written with a save of fixed names, such as one with the step.
 
-    A file that also changes between saves, such as a status file, is not among them.
+    A file that also changes between saves, such as a status file, is not among them. Nor is state.json.bak, which
+    gets its name when the next save begins.
     """
     margin_ns = max(SAME_WRITE_NS, save.last_ns - save.first_ns)
     since_ns, until_ns = save.first_ns - margin_ns, save.last_ns + margin_ns
@@ -22,7 +23,10 @@ def small_names(save: Save, before: Save | None) -> list[str]:
     return [
         key
         for key, file in save.listing.files.items()
-        if not file.is_data and rewrites[key] < 2 and since_ns <= file.mtime_ns <= until_ns
+        if not file.is_data
+        and rewrites[key] < 2
+        and since_ns <= file.mtime_ns <= until_ns
+        and save.renamed_ns.get(key, 0) <= until_ns
     ]
 
 

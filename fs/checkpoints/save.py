@@ -47,7 +47,8 @@ class Save:
 
     *shape*: the sizes of its files. *checkpoint*: the save as it was when it was last complete. *problem*: why it
     is not complete. *flaw*: the same, if a format says so. *names*: all that it has had, as in a Habit. *rewrites*:
-    how often each small file beside fixed names has changed while this was the newest save.
+    how often each small file beside fixed names has changed while this was the newest save. *shrunk_ns*: when a file
+    last lost its name. *renamed_ns*: when each small file was seen to take its name from another.
     """
 
     label: str
@@ -69,6 +70,8 @@ class Save:
     is_spotless: bool = False  # the judge has seen all its files, and does not object
     names: Counter[str] = field(default_factory=Counter)
     rewrites: Counter[str] = field(default_factory=Counter)
+    shrunk_ns: int = 0
+    renamed_ns: dict[str, int] = field(default_factory=dict)
     follows_deletion: bool = False
     habit: Habit = field(default_factory=Habit)
     is_learned: bool = False  # *names* and *habit* are up to date

@@ -161,7 +161,7 @@ class SaveHistory:
                 self._seen.pop(writer.key, None)
         writing = {writer.key for writer in listing.writing}
         closed = (file for key, file in listing.files.items() if key not in writing)
-        has_grown = False
+        has_grown, listed = False, {file.id for file in save.listing.files.values()}
         for file in sorted(closed, key=lambda file: file.mtime_ns):
             before, seen_ns = self._seen.get(file.key, (None, 0))
             is_same = before is not None and _is_same_contents(before, file)
@@ -177,8 +177,12 @@ class SaveHistory:
             elif not is_same:
                 save.rewrites[file.key] += bool(file.size and save.written and not writing)
                 save.is_learned = False
-        if save.written.keys() & (save.listing.files.keys() - listing.files.keys()):
-            save.changed_ns = now_ns
+                if save.listing.files.get(file.key) != file and file.id in listed:
+                    save.renamed_ns[file.key] = now_ns
+        if gone := save.listing.files.keys() - listing.files.keys():
+            save.shrunk_ns = now_ns
+            if save.written.keys() & gone:
+                save.changed_ns = now_ns
         evaluations, save.listing = listing.evaluations - save.listing.evaluations, listing
         if evaluations:  # the record of writers can arrive after the names
             save.names, save.shape, save.is_learned = Counter(), self._shape(save), False
@@ -366,7 +370,9 @@ class SaveHistory:
 
     def _record(self, save: Save, facts: Circumstances) -> None:
         files, known = save.listing.files, save.checkpoint
-        has_rested = self._has_paused(save, facts, PATIENCE_NS)
+        # the next save may begin by removing a small file
+        is_final = save.shrunk_ns <= max(facts.accepted_ns, facts.now_ns - PATIENCE_NS)
+        has_rested = is_final and self._has_paused(save, facts, PATIENCE_NS)
         if self.is_fixed and known is not None:
             # a small file that changes long after the weights may belong to the next save
             until_ns = max(save.last_ns + self._near_ns(), facts.accepted_ns)

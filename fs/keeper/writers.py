@@ -11,6 +11,7 @@ import msgspec
 
 from fs.checkpoints.completeness import role_of
 from fs.checkpoints.learning import without_part
+from fs.checkpoints.names import has_weights_suffix
 from fs.checkpoints.records import SavedFile, replace
 from fs.checkpoints.writes import Kind, Write, Writer, WriterId
 from fs.keeper.journal import decode_row
@@ -119,10 +120,14 @@ class KnownWriters:
         return max(self._entries(ino, Kind.FILE), key=lambda write: write.began_ns, default=None)
 
     def is_resumed_from(self, key: str) -> bool:
-        """Returns whether a process has loaded a large file, and has then overwritten it."""
+        """Returns whether a process has loaded a large file, and has then overwritten it or a file beside weights."""
         write = self._overwrites.get(key)
         writer = self._rows[write.writer].writer if write else None
-        return writer is not None and key in writer.loaded
+        return writer is not None and any(
+            one == key
+            or (has_weights_suffix(one) and posixpath.dirname(one) == posixpath.dirname(key))
+            for one in writer.loaded
+        )
 
     def replaced_ns(self, files: Mapping[str, SavedFile]) -> dict[str, int]:
         """Returns the times of the versions that some files have replaced, by key."""

@@ -31,6 +31,7 @@ from fs.metadata.object_table import UNKNOWN_MTIME_NS, ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys
 from fs.policy.rules import NumberedRule, Retain, RetainMode
 from fs.storage.base import SPARE
+from fs.storage.manifests import spare_key
 from fs.storage.object_metadata import name_of_part
 from fs.types import ROOT_INO
 from fs.upload.promises import Promises
@@ -231,7 +232,27 @@ class Retention:
         if attr is None or not spare.has_contents_of(attr):
             return False
         stored = filter(None, map(self._objects.get, self._paths.keys(spare.ino)))
-        return any(each.has_contents_of(attr) for each in stored)
+        return any(
+            each.has_contents_of(attr) and not self.is_backup(each, spare) for each in stored
+        )
+
+    def is_backup(self, copy: StoredObject, found: StoredObject) -> bool:
+        """Returns whether *copy* is a small file of a safe checkpoint under a new name, such as state.json.bak.
+
+        It cannot replace *found*, the object that the manifest names. The keeper reports when that may have ended.
+        """
+        is_near = found.key.startswith(SPARE) or directory_of(found.key) == directory_of(copy.key)
+        series = self._book.series_of(copy.key) if is_near else None
+        if series is None or not series.record.is_fixed or series.record.store.safe is None:
+            return False
+        version = self._index.version_id(found.ino, found.version)
+        for file in series.record.store.safe.files:
+            if file.id != version or file.is_data or file.key == copy.key:
+                continue
+            if found.key in (file.key, spare_key(file.size, file.mtime_ns, file.key)):
+                series.spared.add(file.ino)
+                return True
+        return False
 
     def _place(self, key: str) -> tuple[NumberedRule, Group | None]:
         """Like Grouping.place. With `retain`, deleted weights under an unknown numbered name count as a checkpoint.

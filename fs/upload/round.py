@@ -168,6 +168,8 @@ class Round:
             await publisher.differences.update()  # a new name may have displaced objects
             publisher.schedule.review(self._transfer.now_ns())
             changes = dict(publisher.differences.units.get(self._unit, {}))
+            if await publisher.safe.open_series(changes.values()):
+                return True
             await publisher.safe.add_to(changes, self._unit)
             left_out = [*publisher.claimed, *self._displacer.hold_back(changes)]
             beside = PathSet([key for key in left_out if changes.pop(key, None)])
@@ -190,6 +192,7 @@ class Round:
         try:
             changes, safe = {found.key: found}, self._publisher.safe
             await self._publisher.differences.update()
+            await safe.open_series([found])
             if self._displacer.hold_back(changes):
                 await trio.sleep(RETRY_S)
                 return
@@ -759,7 +762,10 @@ class Round:
         if found.key.startswith(SPARE) or (by_keeper and is_kept):
             # another round may be about to replace its original, or a hard link of it
             others = (
-                each for each in others if not self._publisher.differences.is_changing(each.key)
+                each
+                for each in others
+                if not self._publisher.differences.is_changing(each.key)
+                and not self._publisher.differences.retention.is_backup(each, found)
             )
         if any((each.ino, each.version) == version for each in others):
             return False

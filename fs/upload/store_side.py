@@ -2,7 +2,7 @@
 
 Invariants:
 - A series is marked as unfinished before an object of it changes, and until the store has only whole saves of it. A
-  new mount reads only these series.
+  new mount reads only these series at once, and any other before it replaces or deletes one of its objects.
 - A target becomes safe when its manifest is written. Only then can the objects of its predecessor be deleted.
 - The manifests of the parts of one save (fs.keeper.parts) are written when all parts are uploaded.
 - A store that refuses manifests stops no upload. `problem` says so.
@@ -39,6 +39,7 @@ from fs.storage.object_metadata import ALL_READERS, parse_metadata, readers_of
 from fs.threads import in_slices, run_in_thread
 from fs.types import NO_INODE, ROOT_INO, InodeNumber
 from fs.upload.context import TransferContext
+from fs.upload.differences import Difference
 from fs.upload.found_saves import FoundSaves
 from fs.upload.scheduler import Schedule
 from fs.upload.targets import StoreTargets
@@ -47,6 +48,7 @@ T = TypeVar("T")
 log = logging.getLogger("ckptfs.keeper")
 
 PERMISSION_POLL_S = 0.1
+MAX_PLAIN_DIRECTORIES = 10_000
 
 
 @dataclass
@@ -78,6 +80,7 @@ class SafeStore(StoreTargets):
         self._written: WeakKeyDictionary[KeptSeries, _Written] = WeakKeyDictionary()
         self._lessons: set[str] = set()  # as they were written
         self._writing_lessons = trio.Lock()
+        self._without_manifest: set[str] = set()  # names of series that the book does not have
         self.recent_history: dict[str, bytes] = {}  # by directory; manifests take it along
 
     def retains(self) -> bool:
@@ -214,6 +217,30 @@ class SafeStore(StoreTargets):
     def series_of(self, keys: Iterable[str]) -> set[KeptSeries]:
         return set(filter(None, map(self._book.series_of, keys)))
 
+    async def open_series(self, changes: Collection[Difference]) -> bool:
+        """Adds the series whose objects these changes would destroy. Returns whether there were new ones.
+
+        A resumed job may begin with state.json. Only the manifest shows that this name belongs to weights.
+        """
+        book, is_new = self._book, False
+        replaced = [each.old async for each in in_slices(changes) if each.old is not None]
+        async for old in in_slices(replaced):
+            place = None if book.series_of(old.key) else book.locate(old.key)
+            if place is None or place.series in self._without_manifest:
+                continue
+            if place.home and self._names.find(place.home) is None:
+                continue
+            if await self._read(manifest_key(place.series)) is not None:
+                is_new |= book.series_of(old.key, is_evidence=True) is not None
+            elif place.series not in book.series:
+                if len(self._without_manifest) >= MAX_PLAIN_DIRECTORIES:
+                    self._without_manifest.clear()
+                self._without_manifest.add(place.series)
+        if is_new:
+            with self._transfer.index.transaction():
+                self._differences.recheck(*(old.ino for old in replaced if old.ino))
+        return is_new
+
     @contextlib.asynccontextmanager
     async def changing(self, found: set[KeptSeries]) -> AsyncIterator[None]:
         """Prepares series for new objects, and reviews them afterwards."""
@@ -254,6 +281,7 @@ class SafeStore(StoreTargets):
 
     async def tend(self, series: KeptSeries) -> None:
         state, key = self._state(series), manifest_key(series.record.name)
+        self._without_manifest.discard(series.record.name)
         while True:
             series.is_recording = True
             target, reviewed = series.record.store.target, series.reviewed.next

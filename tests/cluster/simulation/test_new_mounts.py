@@ -8,6 +8,8 @@ from functools import partial
 import pytest
 
 from fs.errors import CkptfsError
+from fs.storage.base import SPARE
+from fs.storage.manifests import manifest_key
 from fs.upload.store_side import SafeStore
 from mount.node.warnings import keeper_warnings
 from tests.cluster.simulation.ledger import tree_of
@@ -270,6 +272,78 @@ def test_a_step_file_stays_in_its_checkpoint_while_the_next_save_has_it_open(res
         await job.play(f"0.3s last.pt... 2s {'' if is_lost else '!kill 9s'}")
         tree = await tree_of(await replace_node(cluster, node))
         assert not {key for key, _ in tree.items() ^ job.wanted.items()}
+
+    run(story, **ALONE)
+
+
+BEGINNINGS = {
+    "overwrite": "",
+    "remove": "-state.json 0.2s",
+    "back up": "state.json>state.json.bak 0.2s",
+}
+
+
+@pytest.mark.parametrize("end", mostly_long(["2s", "700s", "2s !kill 9s"], "2s"))
+@pytest.mark.parametrize("rest", mostly_long(["a new mount", "a wait", "700s"], "a new mount"))
+@pytest.mark.parametrize("beginning", BEGINNINGS)
+def test_a_step_file_returns_however_the_next_save_replaces_it(beginning, rest, end):
+    words = f"{BEGINNINGS[beginning]} {OPENED}"
+
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(f"{OPENED} 10s {saves(words)}")
+        await (job.play(rest) if rest == "700s" else node.ask("wait", "run"))
+        if rest == "a new mount":
+            job = Story(cluster, node := await replace_node(cluster, node))
+        await job.play(f"<state.json <last.pt 9s | {words}... {end}")
+        tree = await tree_of(await replace_node(cluster, node))
+        assert all(tree.get(key) == job.wanted[key] for key in ("run/state.json", "run/last.pt"))
+
+    run(story, **ALONE)
+
+
+@pytest.mark.parametrize("is_new_mount", [False, True])
+@pytest.mark.parametrize(
+    "words", mostly_long(["-state.json", "state.json>old.json"], "state.json>old.json")
+)
+def test_a_step_file_that_a_user_has_removed_leaves_the_store(words, is_new_mount):
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(f"{saves(OPENED)} !0")
+        await node.ask("wait", "run")
+        node = await replace_node(cluster, node) if is_new_mount else node
+        job = Story(cluster, node)
+        await job.play(f"{words} !0 5s |")
+        assert not (await node.ask("wait", timeout_s=30.0)).timed_out
+        assert not cluster.store.list(SPARE, deep=True).objects
+        assert await tree_of(await replace_node(cluster, node)) == job.wanted
+
+    run(story, **ALONE)
+
+
+def test_a_step_file_returns_in_a_run_that_was_written_without_ckptfs():
+    async def story(cluster):
+        cluster.store.put("run/state.json", b"0001", {})
+        cluster.store.put("run/last.pt", Story(cluster)._contents("last.pt"), {})
+        await cluster.sleep(100)
+        job = Story(cluster, await cluster.add())
+        await job.play("<state.json <last.pt 9s")
+        job._process(0).note_load("run/last.pt")
+        await job.check(f"| {OPENED}... 2s !kill 9s")
+
+    run(story, **ALONE)
+
+
+def test_small_files_without_weights_cost_one_request_and_are_no_series():
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play("a.json b.json 9s")
+        node = await replace_node(cluster, node)
+        read, keys = cluster.store.read, []
+        cluster.store.read = lambda key, *rest: keys.append(key) or read(key, *rest)
+        await Story(cluster, node).play(saves("a.json b.json"))
+        assert keys.count(manifest_key("run/*")) == 1
+        assert not node.parts.keeper.book.series
 
     run(story, **ALONE)
 
