@@ -70,6 +70,7 @@ def test_nothing_stays_of_removed_runs(options, monkeypatch):
     limits["fs.keeper.book.MAX_ORDERED"] = 2  # it fills and empties, and must stay within the slack
     limits["fs.keeper.journal.MAX_ENDED"] = limits["fs.policy.grouping.MAX_CACHED"] = 1
     limits["replicator.transport.peer_client.POOL_PER_NODE"] = 2
+    limits["fs.upload.store_side.MAX_PLAIN_DIRECTORIES"] = 1
     for name, limit in (LIMITS | limits).items():
         monkeypatch.setattr(name, limit)
     assert run(story, is_traced=False, **options) == {}

@@ -261,6 +261,7 @@ def test_unknown_directory_stays_if_it_is_removed_slowly(
             await node.write(name, b"saved")
         await node.drained()
         await node.unlink("snap1/config")
+        await node.publisher.keeper.accept("")  # so that only the rule can keep it
         await until(
             lambda: (
                 "snap1/config" in node.differences.decisions
