@@ -106,6 +106,13 @@ class LoopDisk:
             offset = mapping.find(contents[:4096])
             assert offset >= 0
             mapping[offset] ^= 1
+        self.drop_pages()
+
+    def drop_pages(self) -> None:
+        """The next reads come from the disk, not from the page cache."""
+        for path in files_on(self.directory):
+            with open(path, "rb") as file:
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
     def close(self) -> None:
         subprocess.run(["umount", "--lazy", self.path], check=True)

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from fs.cache.disk import SLOW_S
-from tests.fs.local_disk.test_moves import is_intact, save
+from tests.fs.local_disk.test_moves import is_intact, save, save_to_disk
 from tests.support.local_disk import MIB, LoopDisk, backing, data_of, is_on_disk, wait_sealed
 from tests.support.waiting import wait_until
 
@@ -49,7 +49,7 @@ def device(tmp_path):
 def test_a_damaged_file_is_read_from_the_store(make_mount, tmp_path, disk):
     mount = start(make_mount, tmp_path / "nvme", *disk.option)
     for name, damage in DAMAGES.items():
-        wait_sealed(mount, path := save(mount.path / name, SIZE))
+        path = save_to_disk(mount, disk, name, SIZE)
         mount.cli("wait", path)
         assert is_intact(path, SIZE)  # an earlier check does not count
         damage(backing(mount, path).resolve())
@@ -109,8 +109,9 @@ def test_damage_on_the_disk_is_not_uploaded(make_mount, tmp_path, disk):
 @pytest.mark.long
 def test_damage_below_the_filesystem_is_noticed(device, make_mount, disk):
     mount = start(make_mount, device.directory, *disk.option)
-    wait_sealed(mount, path := save(mount.path / "file", SIZE))
+    path = save_to_disk(mount, disk, "file", SIZE)
     mount.cli("wait", path)
+    mount.wait_new_worker(mount.kill_worker())  # forgets the check before the upload
     device.damage(data_of("file", SIZE))
     assert is_intact(path, SIZE)
     assert "checksum mismatch" in mount.log()
@@ -119,7 +120,7 @@ def test_damage_below_the_filesystem_is_noticed(device, make_mount, disk):
 @pytest.mark.long
 def test_a_disk_that_breaks_down_leaves_the_store_and_ram(device, make_mount, disk):
     mount = start(make_mount, device.directory, *disk.option)
-    wait_sealed(mount, path := save(mount.path / "file", SIZE))
+    path = save_to_disk(mount, disk, "file", SIZE)
     mount.cli("wait", path)
     device.break_down()
     assert is_intact(path, SIZE)
@@ -165,9 +166,7 @@ def test_a_disk_that_others_have_filled_is_used_again_later(device, make_mount):
 def test_a_disk_that_hangs_does_not_stop_the_mount(device, make_mount, disk, lane):
     options = ("--disk", str(device.directory), *disk.option)
     mount = make_mount(size="32MiB", lane=lane, extra_args=options)
-    # One at a time: a full arena may evict an uploaded file before it is on the disk.
-    wait_sealed(mount, old := save(mount.path / "old", SIZE))
-    wait_sealed(mount, gone := save(mount.path / "gone", SIZE))
+    old, gone = (save_to_disk(mount, disk, name, SIZE) for name in ("old", "gone"))
     worker = mount.worker_pid
     with device.frozen():
         gone.unlink()
@@ -179,4 +178,4 @@ def test_a_disk_that_hangs_does_not_stop_the_mount(device, make_mount, disk, lan
         time.sleep(SLOW_S)
     assert mount.worker_pid == worker
     wait_until(lambda: not mount.status()["disk"]["problem"], "a working disk")
-    wait_sealed(mount, save(mount.path / "later", SIZE))
+    save_to_disk(mount, disk, "later", SIZE)

@@ -48,6 +48,14 @@ def save(path, size):
     return path
 
 
+def save_to_disk(mount, store, name, size):
+    """The store is away meanwhile, because an uploaded file that is slow to move gets evicted."""
+    store.go_offline()
+    wait_sealed(mount, path := save(mount.path / name, size))
+    store.go_online()
+    return path
+
+
 def is_intact(path, size):
     return path.read_bytes() == data_of(path.name, size)
 
@@ -213,5 +221,5 @@ def test_a_pinned_file_stays_in_ram(start, disk, tmp_path):
     (config := tmp_path / "c.toml").write_text('[[rules]]\npath = "pinned"\npin = true')
     mount = start(*disk.option, "--config", str(config))
     pinned = save(mount.path / "pinned", 10 * MIB)
-    wait_sealed(mount, save(mount.path / "other", 10 * MIB))
+    save_to_disk(mount, disk, "other", 10 * MIB)
     assert not is_on_disk(mount, pinned)

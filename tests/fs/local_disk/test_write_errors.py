@@ -6,7 +6,7 @@ import pytest
 
 from tests.fs.local_disk.test_failures import start, wait_for_warning
 from tests.fs.local_disk.test_moves import is_intact, save
-from tests.support.local_disk import MIB, ThinDisk, data_of, files_on, is_on_disk, wait_sealed
+from tests.support.local_disk import MIB, ThinDisk, data_of, is_on_disk, wait_sealed
 from tests.support.tiers import only_long
 from tests.support.waiting import wait_until
 
@@ -25,12 +25,6 @@ def fails():
     return pytest.raises(OSError, match="Input/output error")
 
 
-def drop_pages(device):
-    for path in files_on(device.directory):
-        with open(path, "rb") as file:
-            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-
-
 @pytest.mark.parametrize("syncs", [only_long(True), False])
 def test_a_lost_write_is_neither_read_nor_uploaded(device, make_mount, disk, syncs):
     mount = start(make_mount, device.directory, *disk.option)
@@ -39,7 +33,7 @@ def test_a_lost_write_is_neither_read_nor_uploaded(device, make_mount, disk, syn
     os.write(fd, data_of("new", SIZE))
     device.lose_writes()
     os.write(fd, data_of("lost", 8 * MIB))
-    drop_pages(device)
+    device.drop_pages()
     if syncs:
         with fails():
             os.fsync(fd)
@@ -83,4 +77,4 @@ def test_a_download_does_not_trust_a_lost_write(device, make_mount, disk):
             assert os.pread(file.fileno(), SIZE, 0) == data_of("file", SIZE)
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             wait_for_warning(mount, "gets no new files")
-            drop_pages(device)
+            device.drop_pages()
