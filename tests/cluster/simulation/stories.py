@@ -5,6 +5,7 @@ a.pt       write a file          a.pt...    leave half of it open      a.pt~   c
 9s         pause                 !kill      end (see ENDS)             !lost   lose the node
 |          all that follows must be undone                             +a.pt   write a file that stays all the same
 latest=a   write a text          1:^0       start 1 as a child of 0
+a.params   write weights of over 1 MiB
 """
 
 import itertools
@@ -96,4 +97,5 @@ class Story:
         serial = b"%d" % next(self._serials)
         if name.endswith((".json", ".idx")):
             return serial
-        return pickle.dumps({"serial": serial, "w": bytes(99 if "rng" in name else 140_000)})
+        size = 99 if "rng" in name else 1_100_000 if name.endswith(".params") else 140_000
+        return pickle.dumps({"serial": serial, "w": bytes(size)})

@@ -334,6 +334,45 @@ def test_a_step_file_returns_in_a_run_that_was_written_without_ckptfs():
     run(story, **ALONE)
 
 
+@pytest.mark.parametrize("weights", mostly_long(["last.pt", "net.params"], "net.params"))
+@pytest.mark.parametrize("end", mostly_long(["!kill 9s", "!lost"], "!lost"))
+@pytest.mark.parametrize("beginning", mostly_long(list(BEGINNINGS), "overwrite"))
+def test_a_step_file_returns_in_a_new_cluster(beginning, end, weights):
+    whole = f"state.json 0.3s {weights}"
+    words = f"{BEGINNINGS[beginning]} {whole}"
+
+    async def story(cluster):
+        await Story(cluster, node := await cluster.add()).play(f"{whole} 10s {saves(words)} !0")
+        await node.ask("wait", "run")
+        node.power_off()
+        cluster.etcd.lose_data()
+        other = await cluster.add()
+        await cluster.elected()
+        job = Story(cluster, await cluster.add())
+        await job.play(f"<state.json <{weights} 9s | {words}... 2s {end}")
+        await cluster.sleep(4 * LEASE_S)
+        tree = await tree_of(other)
+        assert all(tree.get(key) == job.wanted[key] for key in ("run/state.json", f"run/{weights}"))
+
+    run(story, has_store=True)
+
+
+@pytest.mark.parametrize("end", mostly_long(["!0", "!kill"], "!kill"))
+def test_an_evaluator_keeps_the_scores_that_it_overwrites_beside_weights(end):
+    async def story(cluster):
+        cluster.store.put("run/scores.json", b"0001", {})
+        cluster.store.put("run/last.pt", Story(cluster)._contents("last.pt"), {})
+        await cluster.sleep(100)
+        job = Story(cluster, node := await cluster.add())
+        await job.play("<last.pt 9s")
+        job._process(0).note_load("run/last.pt")
+        await job.check(f"{saves('scores.json')} | {end} 9s")
+        assert await tree_of(node := await replace_node(cluster, node)) == job.wanted
+        assert not doubts(node)
+
+    run(story, **ALONE)
+
+
 def test_small_files_without_weights_cost_one_request_and_are_no_series():
     async def story(cluster):
         job = Story(cluster, node := await cluster.add())
