@@ -231,12 +231,14 @@ def test_writers_wait_until_the_store_is_back(
     (mount.path / "d").rename(mount.path / "e")
     assert len(os.listdir(paths[0].parent)) == 1
     assert time.monotonic() - began_s < DEADLINE_S
+
+    def is_explained() -> bool:
+        status = mount.cli("status", str(mount.path)).stdout
+        is_full = "full of files that cannot be evicted" in status
+        return is_full and bool(re.search(r"\d requests wait for free memory", status))
+
     # every writer may wait for a moment before the arena is full
-    warning = "full of files that cannot be evicted"
-    wait_until(lambda: warning in str(mount.ask("status")["warnings"]), "the warning")
-    status = mount.cli("status", str(mount.path)).stdout
-    assert re.search(r"\d requests wait for free memory", status)
-    assert warning in status
+    wait_until(is_explained, "the warning")
 
     disk.go_online()
     assert writers.codes() == [0] * 8
