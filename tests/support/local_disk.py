@@ -109,7 +109,7 @@ class LoopDisk:
         self.drop_pages()
 
     def drop_pages(self) -> None:
-        """The next reads come from the disk, not from the page cache."""
+        """Removes the files on this disk from the page cache."""
         for path in files_on(self.directory):
             with open(path, "rb") as file:
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)

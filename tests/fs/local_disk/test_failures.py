@@ -111,7 +111,7 @@ def test_damage_below_the_filesystem_is_noticed(device, make_mount, disk):
     mount = start(make_mount, device.directory, *disk.option)
     path = save_to_disk(mount, disk, "file", SIZE)
     mount.cli("wait", path)
-    mount.wait_new_worker(mount.kill_worker())  # forgets the check before the upload
+    mount.wait_new_worker(mount.kill_worker())  # a new worker verifies the file again
     device.damage(data_of("file", SIZE))
     assert is_intact(path, SIZE)
     assert "checksum mismatch" in mount.log()

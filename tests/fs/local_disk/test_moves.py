@@ -49,8 +49,8 @@ def save(path, size):
 
 
 def save_to_disk(mount, store, name, size):
-    """The store is away meanwhile, because an uploaded file that is slow to move gets evicted."""
-    store.go_offline()
+    """Saves a file, and waits until it is on the local disk."""
+    store.go_offline()  # an uploaded file could be evicted before it has moved
     wait_sealed(mount, path := save(mount.path / name, size))
     store.go_online()
     return path
