@@ -10,7 +10,7 @@ Invariants:
 - An inode without links stays until its last open is closed.
 - A version that started with a truncation is unfinished until its writer flushes, calls fsync or is released. The
   application has not yet saved it.
-- Children that have only inherited a descriptor (*heirs*) are no writers until the file changes (fs.fuse.inherited).
+- Children that have only inherited a descriptor (*heirs*) are no writers until the file changes (fs.posix.writing).
 """
 
 from __future__ import annotations
@@ -30,7 +30,6 @@ from fs.cache.lanes import PlainWriters
 from fs.cache.pins import Pins
 from fs.errors import FsError
 from fs.metadata.logs import GrowingLogs
-from fs.syscalls import is_open_for_writing
 from fs.types import BLOCK_BYTES, FH_INO_MASK, FH_WRITABLE, Attr
 
 USED_KEPT = 1 << 16  # inodes whose last use is remembered
@@ -92,8 +91,8 @@ class OpenFiles:
         self.pins = Pins(arena)
         self.logs = GrowingLogs()
         self.plain_writers = PlainWriters()
-        self.outside: set[int] = set()  # open through an earlier mount (fs.posix.unclosed)
-        self.mapped: set[int] = set()  # released by the kernel, but mapped (fs.posix.mappings)
+        self.outside: set[int] = set()  # open through an earlier mount (fs.posix.writing)
+        self.mapped: set[int] = set()  # released by the kernel, but mapped (fs.posix.writing)
         self.shared_memory: set[int] = set()  # in use by a database (fs.posix.shared_memory)
         # versions that another node has open and cannot get, because writers have changed them since
         self.missed: dict[int, int] = {}
@@ -197,6 +196,7 @@ class OpenFiles:
         ]
 
     def has_writers(self, ino: int) -> bool:
+        """Returns whether a file is being written. fs.posix.writing decides when that ends."""
         opens = self._opens.get(ino, _NOT_OPEN)
         if opens.inherited_as is None:
             return opens.writers > 0
@@ -248,14 +248,6 @@ class OpenFiles:
         except FileNotFoundError:
             return False
         return status.st_blocks * BLOCK_BYTES < status.st_size
-
-    def is_writable_anywhere(self, ino: int) -> bool:
-        """Returns whether any process has the backing file open or mapped for writing."""
-        try:
-            with self.arena.opened(ino, os.O_RDONLY) as fd:
-                return is_open_for_writing(fd)
-        except FileNotFoundError:
-            return False
 
     def note_mapping(self, ino: int) -> None:
         if ino in self._opens:

@@ -80,7 +80,7 @@ class BackingFiles:
         if not self.passthrough or not may_use_passthrough:
             self.fd(ino)
             return 0
-        # The kernel opens the file again with the flags of each program. See fs.posix.mappings.
+        # The kernel opens the file again with the flags of each program. See fs.posix.writing.
         with self.arena.opened(ino, os.O_RDONLY) as fd:
             try:
                 return self._register(fd)

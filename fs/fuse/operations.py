@@ -110,7 +110,7 @@ class FuseOps(pyfuse3.Operations):
     def _may_change_unseen(self, attr: Attr) -> bool:
         """Returns whether attributes can change without the kernel's knowledge."""
         vfs = self._vfs
-        if attr.ino in vfs.unclosed.outside or attr.ino in vfs.open_files.mapped:
+        if attr.ino in vfs.open_files.outside or attr.ino in vfs.open_files.mapped:
             return True  # by writes through an earlier mount, or a mapping
         if attr.size and not attr.blocks and attr.cached and stat.S_ISREG(attr.mode):
             return True  # a mapping can fill this hole, which tar would then skip

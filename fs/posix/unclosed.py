@@ -1,13 +1,9 @@
-"""Completes versions of files whose close(2) does not arrive.
+"""Gives versions to files that are still being written.
 
 - A log stays open for days. It gets a version `LOG_INTERVAL_S` after a change. No other open file does: it may be half
   of a checkpoint.
 - But another node may wait for a version that writers without a lock have changed in place, while they wait for that
   node at a barrier. Their file gets a version when they pause.
-- The kernel does not repeat a release that failed. The file counts as being written until a retry succeeds.
-- With passthrough, a descriptor from an earlier mount still writes to the backing file. Such a file is never evicted.
-  After a change it counts as being written, until it is closed or unchanged for `QUIET_NS`: while a dead mount exists,
-  the kernel keeps its backing files open, so the close is not visible.
 """
 
 from __future__ import annotations
@@ -16,22 +12,18 @@ import logging
 import os
 from typing import Protocol
 
-import msgspec
 import trio
 
 from fs.cache.open_files import OpenFiles, Stamp
 from fs.checkpoints.names import is_log
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
-from fs.posix.mappings import Mappings
 from fs.types import FH_WRITABLE, Attr
 
 log = logging.getLogger("ckptfs.files")
 
 POLL_S = 1.0
 LOG_INTERVAL_S = 15.0
-QUIET_NS = 5 * 10**9
-NOTE = "outside_writers"
 
 
 class FileHandles(Protocol):
@@ -40,8 +32,6 @@ class FileHandles(Protocol):
     locked_by_writer: set[int]
 
     async def flush(self, fh: int) -> None: ...
-
-    async def release(self, fh: int) -> None: ...
 
 
 class UnclosedFiles:
@@ -60,19 +50,13 @@ class UnclosedFiles:
         self._paths = ObjectKeys(index)
         self._due_s: dict[tuple[int, int], float] = {}  # changed logs, by inode and version
         self._missed_as: dict[int, Stamp | None] = {}  # at the last poll
-        self._failed: list[int] = []  # file handles
-        self.outside = open_files.outside  # each counts as one reader
-        self._written_outside: set[int] = set()  # each also counts as one writer
-        self.mappings = Mappings(index, open_files, handles.release)
 
     async def run(self) -> None:
         """Completes versions until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.mappings.run)
             while True:
                 await trio.sleep(POLL_S)
                 try:
-                    await self.catch_up()
                     await self.flush_logs(after_s=LOG_INTERVAL_S)
                     self._flush_missed(nursery)
                 except Exception:
@@ -145,70 +129,7 @@ class UnclosedFiles:
                 except OSError as error:
                     log.warning("cannot record new lines of inode %d, will retry: %s", ino, error)
 
-    # failed releases, and descriptors from an earlier mount
-
-    def release_later(self, fh: int) -> None:
-        """Repeats a release that has failed."""
-        self._failed.append(fh)
-
-    def recover(self, *, fresh_mount: bool) -> None:
-        """Finds the open logs of a dead worker, and the files that are open through an earlier mount."""
+    def recover(self) -> None:
+        """Finds the open logs of a dead worker."""
         for ino in filter(self.is_log, self._open_files.writing_inodes()):
             self._open_files.logs.add(ino)
-        self.mappings.recover()
-        row = self._index.db.execute("SELECT value FROM note WHERE key=?", (NOTE,)).fetchone()
-        inos = recorded = [] if row is None else msgspec.json.decode(row[0], type=list[int])
-        if fresh_mount:
-            files = (attr.ino for attr in self._index.regular_files() if attr.cached and attr.nlink)
-            inos = list(filter(self._open_files.is_writable_anywhere, files))
-        for ino in inos:
-            self._open_files.note_open(ino, os.O_RDONLY)
-            self.outside.add(ino)
-        if inos != recorded:
-            self._save()
-
-    def _save(self) -> None:
-        with self._index.transaction():
-            row = NOTE, msgspec.json.encode(list(self.outside))
-            self._index.db.execute("INSERT OR REPLACE INTO note VALUES(?,?)", row)
-
-    async def catch_up(self) -> None:
-        """Records writes and closes that the vfs has missed. Call it before the state of a file is reported."""
-        await self.mappings.catch_up()
-        watched = list(self.outside)
-        for ino in watched:
-            self._check_outside(ino)
-        for _ in range(len(self._failed)):
-            if not self._failed:
-                break  # another task has released them
-            with trio.CancelScope(shield=True):
-                try:
-                    await self._handles.release(self._failed.pop(0))
-                except OSError as error:  # the vfs has called `release_later` again
-                    log.debug("cannot close a file, will retry: %s", error)
-        if len(self.outside) < len(watched) and not self._failed:
-            self._save()
-
-    def _check_outside(self, ino: int) -> None:
-        # first, so that no write follows the comparison
-        is_open = self._open_files.is_writable_anywhere(ino)
-        attr, open_files = self._index.attr(ino), self._open_files
-        if (
-            attr is not None
-            and not open_files.has_writers(ino)
-            and open_files.has_unsaved_bytes(attr)
-        ):
-            self.note_writer(attr, os.O_APPEND)
-            open_files.note_open(ino, os.O_WRONLY)
-            self._written_outside.add(ino)
-        has_ended = not is_open or attr is None or not attr.nlink
-        if ino in self._written_outside and (has_ended or self._is_quiet(ino)):
-            self._written_outside.remove(ino)
-            self.release_later(ino | FH_WRITABLE)
-        if has_ended:
-            self.outside.remove(ino)
-            self.release_later(ino)
-
-    def _is_quiet(self, ino: int) -> bool:
-        arena = self._open_files.arena
-        return arena.now_ns() - arena.stat(ino).st_ctime_ns > QUIET_NS

@@ -94,7 +94,7 @@ class ControlServer:
     async def _execute(self, line: bytes, job: Job) -> Answer:
         request = wire.decode_request(line, FOR_USERS)
         self._require_permission(COMMANDS[type(request)].users)
-        await self._vfs.unclosed.catch_up()
+        await self._vfs.writing.catch_up()
         return await HANDLERS[type(request)](self._node, request, job)
 
     def _require_permission(self, users: Permission) -> None:

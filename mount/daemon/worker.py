@@ -174,6 +174,7 @@ async def _serve(
         nursery.start_soon(MetricsServer(node, run_dir).serve)
         nursery.start_soon(_report_serving, session, link)
         nursery.start_soon(_sweep, node, run_dir)
+        nursery.start_soon(vfs.writing.run)
         nursery.start_soon(vfs.unclosed.run)
         gc.freeze()  # a full collection would examine the clients of etcd and S3 for 40 ms
         gc.set_threshold(*GC_THRESHOLDS)

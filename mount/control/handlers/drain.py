@@ -52,7 +52,7 @@ async def drain_before_exit(node: Node, timeout_s: float, *, is_first: bool) -> 
     level = logging.INFO if is_first else logging.DEBUG
     drained = "durable" if node.cluster is None else "on other nodes"
     log.log(level, "draining for at most %.0f s", timeout_s)
-    await node.vfs.unclosed.catch_up()
+    await node.vfs.writing.catch_up()
     answer = await _drain(node, DrainRequest(timeout_s=timeout_s), Job())
     left = answer.unsaved_count
     for each in answer.unsaved:

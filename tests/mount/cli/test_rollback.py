@@ -208,8 +208,6 @@ def test_interrupted_rollback_can_be_repeated(mount, run, renames):
     then = tree(run)
     save(run, layout, 20, 30)
     now, path = tree(run), f"{run.name}/step_10.pt"
-    # zipfile uses O_RDWR, so a closed file can count as mapped for a moment
-    wait_until(lambda: os.getxattr(run, "user.ckptfs.state") != b"writing", "the last close")
     files = InterruptedTree(str(mount.path), renames)
     plan = RollbackPlanner(RunDir(mount.name, mount.run_dir), files, has_store=False).plan(path)
     rollbacks = Rollbacks(files, RunDir(mount.name, mount.run_dir))

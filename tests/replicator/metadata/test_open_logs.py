@@ -26,7 +26,9 @@ async def open_log(node, path="train.log", flags=os.O_WRONLY | os.O_APPEND):
 
 async def run_for_half_a_minute(node):
     with trio.move_on_after(30):
-        await node.vfs.unclosed.run()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(node.vfs.writing.run)
+            nursery.start_soon(node.vfs.unclosed.run)
 
 
 def losses(node):

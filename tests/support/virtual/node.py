@@ -82,6 +82,7 @@ class Node:
             parts.uploads.transfer.sizes = TransferSizes(single_put_bytes=LARGE_BYTES)
         parts.recover(())
         await parts.start(self.worker.nursery)
+        self.worker.nursery.start_soon(vfs.writing.run)
         self.worker.nursery.start_soon(vfs.unclosed.run)
         self.worker.nursery.start_soon(self._sweep)
         self._control = ControlServer(parts)

@@ -1,0 +1,71 @@
+"""Finds in /proc the files to which processes can write. No request reaches the mount for that."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from collections.abc import Iterable
+from pathlib import Path
+from typing import NamedTuple
+
+UNKNOWN = 0  # in place of a process
+_FUSE_MOUNT = re.compile(rb"^(\d+) \d+ (\d+):(\d+) .* - fuse", re.MULTILINE)
+_DESCRIPTOR = re.compile(rb"flags:\s+(\d+)\nmnt_id:\s+(\d+)\nino:\s+(\d+)")
+_SHARED_MAPPING = re.compile(rb" rw.s \w+ (\w+):(\w+) (\d+)")
+
+
+class Holdings(NamedTuple):
+    """The inode numbers on FUSE mounts to which a process can write."""
+
+    opened: set[int]
+    mapped: set[int]
+
+
+def holdings_by_process(pids: Iterable[int]) -> dict[int, Holdings]:
+    """Examines processes. The result lacks those that do not allow it."""
+    holdings = {}
+    for pid in set(pids) - {UNKNOWN}:
+        try:
+            holdings[pid] = Holdings(
+                _opened_by(pid, os.listdir(f"/proc/{pid}/fdinfo")), _mapped_by(pid)
+            )
+        except (OSError, ValueError):
+            if not os.path.exists(f"/proc/{pid}"):
+                holdings[pid] = Holdings(set(), set())
+    return holdings
+
+
+def _fuse_mounts(pid: int) -> dict[bytes, tuple[int, int]]:
+    """Returns the device numbers of a process's FUSE mounts, by the id of the mount."""
+    rows = _FUSE_MOUNT.findall(Path(f"/proc/{pid}/mountinfo").read_bytes())
+    return {mount: (int(major), int(minor)) for mount, major, minor in rows}
+
+
+def _opened_by(pid: int, descriptors: Iterable[str]) -> set[int]:
+    rows = []
+    for descriptor in descriptors:
+        with contextlib.suppress(FileNotFoundError):
+            fields = _DESCRIPTOR.search(Path(f"/proc/{pid}/fdinfo/{descriptor}").read_bytes())
+            if fields is None:
+                raise ValueError("fdinfo has no inode number before Linux 5.14")
+            if int(fields[1], 8) & os.O_ACCMODE:
+                rows.append(fields)
+    mounts = _fuse_mounts(pid) if rows else {}
+    return {int(fields[3]) for fields in rows if fields[2] in mounts}
+
+
+def _mapped_by(pid: int) -> set[int]:
+    rows = _SHARED_MAPPING.findall(Path(f"/proc/{pid}/maps").read_bytes())
+    devices = set(_fuse_mounts(pid).values()) if rows else set()
+    return {int(ino) for major, minor, ino in rows if (int(major, 16), int(minor, 16)) in devices}
+
+
+def holdings_of_all(with_mappings: bool) -> Holdings:
+    """Returns the files that any process has as its standard output or error, or has mapped."""
+    holdings = Holdings(set(), set())
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        with contextlib.suppress(OSError, ValueError):
+            holdings.opened.update(_opened_by(pid, ("1", "2")))
+            holdings.mapped.update(_mapped_by(pid) if with_mappings else ())
+    return holdings
