@@ -38,14 +38,14 @@ from fs.fuse.backing import BackingFiles
 from fs.fuse.callers import is_dying
 from fs.fuse.copy_threads import CopyThreads, is_large
 from fs.fuse.data_requests import DataRequests
-from fs.fuse.exits import ExitWatcher
-from fs.fuse.inherited import InheritedFiles
+from fs.fuse.exits import ExitWatcher, process_of
 from fs.fuse.lock_requests import LockRequests
 from fs.fuse.loop_share import LoopShare
 from fs.fuse.pending_calls import PendingCalls, PendingRequest
 from fs.fuse.takeover import OpenTable, SuspendedRequests, ThreadSlot
 from fs.metadata.node_ids import NodeIds
 from fs.posix.locks import FileLocks
+from fs.posix.writing import Writing
 from fs.syscalls import memfd_create, seqpacket_pair
 from fs.types import FH_INO_MASK, FH_WRITABLE
 
@@ -76,7 +76,7 @@ class Session:
     when the file is opened again.
     *charges*: denies passthrough to writers with a tight memory limit.
     *exits*: watches the writers, or None if nobody needs to know how they end.
-    *inherited*: follows the openers of files, or None if no copy waits for their end.
+    *writing*: follows the openers of files, or None if no copy waits for their end.
     *plain_writers*: records why writers get no passthrough.
     *locks*: executes file locks, or None to leave them to the kernel. The first worker of a mount decides that in INIT.
     """
@@ -96,7 +96,7 @@ class Session:
         nodes: NodeIds | None,
         charges: ChargePolicy | None = None,
         exits: ExitWatcher | None = None,
-        inherited: InheritedFiles | None = None,
+        writing: Writing | None = None,
         plain_writers: PlainWriters | None = None,
         locks: FileLocks | None = None,
     ) -> None:
@@ -104,7 +104,7 @@ class Session:
         self._nodes = nodes
         self._charges = charges
         self._exits = exits
-        self._inherited = inherited
+        self._writing = writing
         self._plain_writers = plain_writers or PlainWriters()
         self.serving = trio.Event()
         self.resends_done = trio.Event()  # all requests that the kernel resent have been read
@@ -257,8 +257,8 @@ class Session:
             nursery.start_soon(self._answer_dying_callers)
             if self._exits is not None:
                 nursery.start_soon(self._exits.run)
-            if self._inherited is not None:
-                nursery.start_soon(self._inherited.run)
+            if self._writing is not None:
+                nursery.start_soon(self._writing.watch_heirs)
             task_status.started()
             while True:  # notifications and late replies
                 await trio.lowlevel.wait_readable(self.ours)
@@ -405,8 +405,8 @@ class Session:
         pid, fh = protocol.pid_of(request), protocol.fh_of(request)
         if self._exits is not None:
             self._exits.note_flush(pid, fh)
-        if self._inherited is not None:
-            self._inherited.note_flush(pid, fh)
+        if fh & FH_WRITABLE and self._writing is not None:
+            self._writing.note_close(fh & FH_INO_MASK, process_of(pid))
         if self._locks is None:
             return False
         if self._locks.serve_flush(unique, request):
@@ -555,8 +555,8 @@ class Session:
         self._note_lane(parsed.fh, backing_id, why_plain)
         if parsed.fh & FH_WRITABLE and self._exits is not None:
             self._exits.note_open(pending.pid)
-        if parsed.fh & FH_WRITABLE and self._inherited is not None:
-            self._inherited.note_open(pending.pid, parsed.fh & FH_INO_MASK)
+        if parsed.fh & FH_WRITABLE and self._writing is not None:
+            self._writing.note_opener(parsed.fh & FH_INO_MASK, process_of(pending.pid))
         # with passthrough, file contents can change without the kernel's cached pages being updated
         keep_cache = not self._backings.passthrough and self._nodes is None
         protocol.patch_open_reply(reply, parsed, pending.access, backing_id, keep_cache=keep_cache)

@@ -39,6 +39,7 @@ from fs.posix.names import KeyChecks, require_length, require_rename_flags, requ
 from fs.posix.orphans import Orphans
 from fs.posix.shared_memory import may_be_database
 from fs.posix.unclosed import UnclosedFiles
+from fs.posix.writing import Writing
 from fs.posix.xattrs import PREFIX as VIRTUAL_XATTRS
 from fs.posix.xattrs import VirtualXattrs
 from fs.types import (
@@ -131,6 +132,7 @@ class Vfs:
         self.virtual_xattrs = virtual_xattrs or VirtualXattrs(index, open_files, None, None)
         self._copies = copies
         self.unclosed = UnclosedFiles(index, open_files, self, has_copies=cache is not None)
+        self.writing = Writing(index, open_files, self)
         self._orphans = Orphans(index, open_files, fault)
         self._listings: OrderedDict[tuple[int, int], tuple[int, list[DirEntry]]] = OrderedDict()
         self._finishing: dict[trio.Event, int] = {}  # files whose new version is being recorded
@@ -147,7 +149,8 @@ class Vfs:
         last mount may have written to backing files, so all of them are checked.
         """
         self.open_files.adopt(handles)
-        self.unclosed.recover(fresh_mount=fresh_mount)
+        self.unclosed.recover()
+        self.writing.recover(fresh_mount=fresh_mount)
         if fresh_mount:
             self.index.forget_ops()
             self._rescan_backing_files()
@@ -211,7 +214,7 @@ class Vfs:
         return attr
 
     def _current(self, attr: Attr) -> Attr:
-        may_change = self.open_files.has_writers(attr.ino) or attr.ino in self.unclosed.outside
+        may_change = self.open_files.has_writers(attr.ino) or attr.ino in self.open_files.outside
         if not attr.cached or not may_change:
             return attr
         now = self.open_files.observe(attr)
@@ -289,7 +292,7 @@ class Vfs:
             await self._finish_truncation(attr.ino)
         finally:
             if self.open_files.note_release(attr.ino | FH_WRITABLE):
-                self._handle_last_close(attr.ino)
+                self.handle_last_close(attr.ino)
 
     async def _prepare_change(self, attr: Attr, *, truncates: bool, appends: bool = False) -> Attr:
         """Waits until the contents can be changed: they are in the arena, and no held version shares them."""
@@ -342,7 +345,7 @@ class Vfs:
             if self.open_files.is_left_unfinished(ino):  # no other writer will flush it
                 self.open_files.note_flush(ino)
             if self.open_files.note_release(ino | FH_WRITABLE):
-                self._handle_last_close(ino)
+                self.handle_last_close(ino)
         return self._attr_with_contents(ino)
 
     async def _wait_freed(self, queued: int, op: Op) -> None:
@@ -640,7 +643,7 @@ class Vfs:
                     await self.arena.reclaimer.wait()
             except FsError:  # the kernel sends no release
                 if self.open_files.note_release(ino | FH_CACHED | FH_WRITABLE):
-                    self._handle_last_close(ino)
+                    self.handle_last_close(ino)
                 raise
         return await self._writable_handle(ino) if writable else ino | FH_CACHED
 
@@ -688,42 +691,14 @@ class Vfs:
             await self._copies.wait_fsync(ino)
 
     async def release(self, fh: int) -> None:
-        """Ends one open, after all its descriptors are closed. A mapping that remains takes its place."""
-        ino, mappings = fh & FH_INO_MASK, self.unclosed.mappings
-        if fh & FH_WRITABLE and ino not in self.locked_by_writer:
-            was_last = self.open_files.count_writers(ino) == 1
-            try:
-                is_mapped = mappings.remains(ino)
-                if was_last and not is_mapped:
-                    self._on_written(ino)
-                await self._finish_open(ino, is_mapped=is_mapped)
-                # other writers may have come and gone meanwhile
-                is_mapped |= mappings.remains(ino) if was_last else mappings.may_remain(ino)
-            except Exception:
-                self.unclosed.release_later(fh)
-                raise
-            if is_mapped:
-                mappings.add(ino)
-                return
-        is_closed = self.open_files.note_release(fh)
-        if fh & FH_WRITABLE and not self.open_files.count_writers(ino):
-            mappings.forget(ino)
-            self._on_written(ino)
-        if is_closed:
-            self._handle_last_close(ino)
+        """Handles the end of one open, after all its descriptors are closed."""
+        await self.writing.release(fh)
 
-    def _on_written(self, ino: int) -> None:
+    def on_written(self, ino: int) -> None:
         if self._copies is not None:
             self._copies.note_written(ino)
 
-    async def finish_writing(self, ino: int) -> None:
-        """Records the last version of a file whose release does not come yet (fs.fuse.inherited)."""
-        await self.wait_finished(ino)
-        if self.open_files.count_writers(ino):
-            self._on_written(ino)
-            await self._finish_open(ino, is_mapped=False)
-
-    async def _finish_open(self, ino: int, *, is_mapped: bool) -> None:
+    async def finish_open(self, ino: int, *, is_mapped: bool) -> None:
         """Records the changes of a writer. *is_mapped*: stores get their version later, when the mapping ends."""
         is_in_ram = not self.arena.is_on_disk(ino)
         if is_in_ram or await self.open_files.sync_at_release(self.index.attr(ino)):
@@ -737,7 +712,7 @@ class Vfs:
         while self.open_files.is_left_unfinished(ino):
             await self._finish_version(ino, mapped=False)
 
-    def _handle_last_close(self, ino: int) -> None:
+    def handle_last_close(self, ino: int) -> None:
         attr = self.index.attr(ino)
         if attr is None:
             return
@@ -821,7 +796,7 @@ class Vfs:
             yield
         finally:
             if self.open_files.note_release(ino):
-                self._handle_last_close(ino)
+                self.handle_last_close(ino)
 
     async def cached_attr(self, ino: int) -> Attr:
         """Returns the attributes of a file when it is in the arena. Raises FsError EIO, ENOSPC or ESTALE."""
@@ -901,14 +876,14 @@ class Vfs:
         if self.shared is not None:
             await self.shared.refresh_listed(ino)
         if name.startswith(VIRTUAL_XATTRS):
-            await self.unclosed.catch_up()
+            await self.writing.catch_up()
             await self.virtual_xattrs.look_up([ino])
 
     async def directory_state(self, ino: int) -> bytes | None:
         """Returns user.ckptfs.state of a directory; None for other inodes. Raises FsError."""
         if not stat.S_ISDIR(self.getattr(ino).mode):
             return None
-        await self.unclosed.catch_up()
+        await self.writing.catch_up()
         return await self.virtual_xattrs.of_directory(self.catalog, ino)
 
     def getxattr(self, ino: int, name: bytes, op: Op) -> bytes:

@@ -12,7 +12,6 @@ from fs.checkpoints.writes import Writer
 from fs.fuse.backing import BackingFiles
 from fs.fuse.exit_status import status_while_exiting
 from fs.fuse.exits import ExitWatcher, age_s, process_of
-from fs.fuse.inherited import InheritedFiles
 from fs.fuse.pending_calls import PendingCalls
 from fs.fuse.request_stats import RequestStats
 from fs.fuse.session import Session
@@ -80,7 +79,7 @@ class Kernel:
             nodes=index.node_ids if is_shared else None,
             charges=None if resources.settings.ignore_job_limits else JobCharges(resources.arena),
             exits=self._exits,
-            inherited=None if self._exits is None else InheritedFiles(self._vfs),
+            writing=None if self._exits is None else self._vfs.writing,
             plain_writers=self._open_files.plain_writers,
             locks=locks,
         )
