@@ -41,6 +41,17 @@ class CacheOwner:
         """Returns whether the next version of a file will be appended to its copy here, which must be in RAM."""
         return False
 
+    async def read_directly(self, ino: int, offset: int, size: int) -> tuple[int, int] | None:
+        """Reads an open file that another program has changed in the store. None: it is no such file.
+
+        Returns the fields of a fs.cache.fetcher.CachedRange. Raises FsError.
+        """
+        return None
+
+    def is_read_directly(self, ino: int) -> bool:
+        """Returns whether `read_directly` serves a file, so that no block of it may be cached."""
+        return False
+
     def on_pressure(self, has_memory_pressure: bool) -> None:
         """Called when the arena becomes full of files that cannot be evicted, and when it no longer is."""
 
