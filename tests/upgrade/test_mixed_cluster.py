@@ -46,6 +46,7 @@ from tests.upgrade.test_restart import job
 pytestmark = pytest.mark.skipif(not has_history(), reason="needs the git history")
 LEASE = f"lease_s = {2 * SHORT_LEASE_S}\n"  # a restart has to fit in
 RELEASE_0_2 = "7e34fd0"  # has no habits
+RELEASE_0_4 = "7d7467c"  # the last that works beside 0.2.0
 MISUNDERSTANDING = r".*(invalid message|unexpected request|is invalid in this version).*"
 
 
@@ -169,7 +170,7 @@ def test_checkpoint_that_the_release_held_comes_back(site, how):
     Patched().save([rank.path for rank in ranks], 3, finishes=False)
     Numbered().finish(ranks[0].path / Numbered.name, 3)
     for name in "abc":
-        cluster.restart(name, PREVIOUS)
+        cluster.restart(name, RELEASE_0_4)
     for name in "abc":
         getattr(cluster, how)(name)
     # it brings the checkpoint back, and then objects that torch has not written these files
@@ -243,7 +244,7 @@ def test_upgrade_under_a_job_keeps_the_disk_and_a_flock(site):
 def test_upgrade_under_a_job_keeps_symlinks_in_a_directory(site, order):
     """Release 0.4.0 stores a symlink as a regular file, and this one as a symlink."""
     cluster, linked, steps = Cluster(site, "directory"), Linked(), iter(range(1, 100))
-    cluster.start("abc", PREVIOUS)
+    cluster.start("abc", RELEASE_0_4)
     a, b, c = (cluster[name] for name in "abc")
 
     def train() -> int:
@@ -268,7 +269,7 @@ def test_upgrade_under_a_job_keeps_symlinks_in_a_directory(site, order):
                 assert "runs ckptfs 0.4.0, which keeps no history" in report.stderr
             assert describe(cluster[name].path / "before") == expected(fill)
     # a node of 0.4.0 that is elected later finds real symlinks
-    for commit in (PREVIOUS, None):
+    for commit in (RELEASE_0_4, None):
         for name in order:
             cluster.restart(name, commit)
         step = train()
