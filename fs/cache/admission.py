@@ -15,6 +15,7 @@ Invariants:
 - With a local disk, a file begins there if RAM has no room for its expected size. Only a file of a steady size
   gets passthrough (fs.cache.steady_sizes); others can still move (fs.cache.spill). If the disk is full, a file that is
   being written there waits for RAM like the latest writer, and returns. Waiting for a move does not count as waiting.
+- With an overflow (fs.cache.overflow_spill), a file without an expected size gets no passthrough, so that it can move.
 - A writer waits for at most `full_wait_s`. Then deleted files that are pinned or held give up their memory, and
   writers wait for up to FREEING_S until it is free.
 - A writer that has been idle for some seconds is expected to write nothing more, unless it waits for space.
@@ -24,6 +25,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import shutil
 import time
 from collections import Counter
 from dataclasses import dataclass
@@ -36,6 +38,7 @@ from fs.cache.file_sizes import LARGE_BYTES, MARGIN, FileSizes, shape_of, withou
 from fs.cache.lanes import PlainReason
 from fs.cache.open_files import OpenFiles
 from fs.cache.options import CacheOwner
+from fs.cache.shortages import Outcome, Shortages
 from fs.cache.spill import Spiller
 from fs.cache.steady_sizes import SteadySizes
 from fs.metadata.paths import ObjectKeys
@@ -51,6 +54,8 @@ NEW_WRITER_S = 3.0  # UNKNOWN_SHARE applies for this long after the open
 # a writer that has been idle for this long has probably finished; the latter if its size is predicted
 IDLE_S, IDLE_PREDICTED_S = 5.0, 30.0
 RECHECK_S = 0.1
+MOVE_GAP_S = 1.0  # after one move, the next may take this long to begin
+NOTICED_S = 1.0  # a longer wait becomes a warning
 # how long writers wait for the memory of files that were given up; a running read still holds it
 FREEING_S = 5.0
 
@@ -91,6 +96,7 @@ class Admission:
         saves_fit: bool = False,
         spiller: Spiller | None = None,
     ) -> None:
+        self.shortages = Shortages()
         self._spiller = spiller
         self._saves_fit = saves_fit
         self.full_wait_s = full_wait_s
@@ -120,11 +126,13 @@ class Admission:
         if self._owner.uses_passthrough(ino) is not None or writer.is_on_disk:
             return
         has_disk = self._spiller is not None and not self._spiller.disk.has_failed
-        steady_bytes = self._steady_sizes.size_of(writer.path) if has_disk else None
+        is_local = has_disk and self._arena.overflow is None
+        steady_bytes = self._steady_sizes.size_of(writer.path) if is_local else None
         if steady_bytes:
             writer.predicted = int(steady_bytes * MARGIN)
         is_large = (writer.predicted or 0) >= LARGE_BYTES
-        writer.may_outgrow = has_disk and not steady_bytes and not self._saves_fit
+        is_known = bool(steady_bytes if is_local else writer.predicted)
+        writer.may_outgrow = has_disk and not is_known and not self._saves_fit
         if writer.may_outgrow and not is_large:
             if self._free_bytes < LARGE_BYTES:
                 await self._begin_on_disk(ino, writer)
@@ -178,7 +186,7 @@ class Admission:
         writer = self._writers.get(ino)
         if writer is None or writer.uses_passthrough:
             return None
-        if writer.may_outgrow or writer.is_on_disk:
+        if (writer.may_outgrow or writer.is_on_disk) and self._arena.overflow is None:
             return "disk"
         return "unknown_size" if writer.predicted is None else "no_space"
 
@@ -211,6 +219,10 @@ class Admission:
         disk, file = self._arena.disk, self._arena.places.file_of(data_name(ino))
         if disk is None or file is None:
             return True
+        if self._arena.overflow is not None:
+            if not disk.is_refusing:
+                disk.set_size(file, disk.size_of(file) + size)
+            return not disk.is_refusing
         if not disk.is_working:
             return not disk.is_refusing  # the write shows whether it still works
         return disk.try_grow(file, self._disk_bytes(ino), size)
@@ -224,11 +236,13 @@ class Admission:
     def exceeds_arena(self, ino: int, size: int) -> bool:
         """Returns whether the file would become larger than the arena, so that waiting is useless."""
         disk = self._arena.disk
+        if self._arena.overflow is not None and self._arena.overflow.is_working:
+            return False
         if disk is not None and disk.problem and not disk.has_failed:
             return False  # it is only busy
         disk_bytes = 0 if disk is None else disk.space().size_bytes
         used_bytes = self._used_bytes(ino)
-        return used_bytes + size > max(self._arena.space().size_bytes, disk_bytes)
+        return used_bytes + size > max(self._arena.largest_size_bytes(), disk_bytes)
 
     def _used_bytes(self, ino: int) -> int:
         is_on_disk = self._arena.is_on_disk(ino)
@@ -236,6 +250,12 @@ class Admission:
 
     async def wait_for_space(self, ino: int, size: int, deadline_s: float) -> bool:
         """Requests space and waits for it. Returns False if there is none before *deadline_s* (trio's clock)."""
+        began_s = checked_s = trio.current_time()
+        if (
+            began_s > deadline_s + RECHECK_S
+        ):  # the caller got space before, but its write has failed
+            return await self._return_to_ram(ino, size, 0)
+        is_noted = False
         requests = self._evictor.space_requests
         requests.append(request := (ino, size))
         self._evictor.wake()
@@ -243,9 +263,14 @@ class Admission:
             while not self.try_reserve(ino, size):
                 requests.remove(request)
                 requests.append(request := (ino, self._returning_bytes(ino, size) or size))
+                now_s = trio.current_time()
                 if self._spiller is not None and self._spiller.is_moving:
-                    deadline_s = trio.current_time() + max(self.full_wait_s, RECHECK_S)
-                left_s = deadline_s - trio.current_time()
+                    deadline_s = max(deadline_s + now_s - checked_s, now_s + MOVE_GAP_S)
+                    began_s += now_s - checked_s
+                if not is_noted and now_s > began_s + NOTICED_S:
+                    is_noted = True
+                    self._note_shortage("waited", size)
+                left_s, checked_s = deadline_s - now_s, now_s
                 if left_s <= 0:
                     return await self._last_resort(ino, size)
                 if not await self._return_to_ram(ino, size, self._expected_write_bytes):
@@ -290,7 +315,20 @@ class Admission:
         self._update()
         return True
 
+    def _note_shortage(self, outcome: Outcome, size: int) -> None:
+        """Records how much memory the files would need now, with *size* more bytes."""
+        arena = self._arena
+        predicted_bytes = sum(
+            max(0, int((writer.predicted or 0) / MARGIN) - writer.written)
+            for writer in self._writers.values()
+            if not writer.is_on_disk
+        )
+        needed_bytes = arena.space().used_bytes + max(size, predicted_bytes)
+        needed_bytes += 0 if arena.overflow is None else arena.overflow.used_bytes
+        self.shortages.note(outcome, arena.room, max(needed_bytes, arena.room.size_bytes + 1))
+
     def log_refusal(self, ino: int, size: int) -> None:
+        self._note_shortage("failed", size)
         log.warning(
             "%s: no space for %d bytes in the arena, writing fails with ENOSPC; `ckptfs status` shows the reason",
             self._name(ino),
@@ -299,8 +337,12 @@ class Admission:
 
     def note_flush(self, ino: int) -> None:
         """Notes the size of a file at close or fsync. It may be overwritten before `_update` sees its end."""
+        if ino in self._arena.changed_in_overflow:
+            self._arena.changed_in_overflow.remove(ino)
+            self._open_files.note_change(ino)
+            self._note_shortage("overflowed", 0)
         writer = self._writers.get(ino)
-        if writer is not None and self._spiller is not None:
+        if writer is not None and self._spiller is not None and self._arena.overflow is None:
             with contextlib.suppress(FileNotFoundError):
                 status = self._arena.stat(ino)  # neither holes nor preallocated blocks count
                 writer.flushed_bytes = min(status.st_size, status.st_blocks * BLOCK_BYTES)
@@ -310,8 +352,9 @@ class Admission:
     def _report_overrun(self, ino: int, writer: _Writer) -> None:
         """Logs that a passthrough writer has filled the arena. The worker does not see its ENOSPC."""
         written = self._arena.allocated_bytes(ino)
-        if written >= LARGE_BYTES and not self._arena.space().free_bytes:
+        if written >= LARGE_BYTES and not shutil.disk_usage(self._arena.root).free:
             writer.is_reported = True
+            self._note_shortage("failed", 0)
             log.warning(
                 "%s: the arena is full after %d bytes, and passthrough writes can neither wait nor move, so they fail "
                 "with ENOSPC; mount with a larger --size, or with --force-plain",
@@ -331,7 +374,9 @@ class Admission:
         return self._expected_write_bytes
 
     def _refresh(self) -> None:
-        if time.monotonic() - self._updated_s >= self._fresh_s:
+        age_s = time.monotonic() - self._updated_s
+        is_tight = self._evictor.space_requests or self._arena.room.size_bytes < self._size_bytes
+        if age_s >= self._fresh_s or (is_tight and age_s >= RECHECK_S):
             self._update()
 
     def _update(self) -> None:

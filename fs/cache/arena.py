@@ -6,6 +6,7 @@ Invariants:
 - The size limit is the size of the tmpfs. It therefore also applies to writes that the kernel makes directly
   (passthrough). statfs reports the free space minus the reservations for data that is still arriving. If the arena
   is a directory without its own tmpfs, all writes go through the worker, which asks `admit`.
+- The size shrinks and grows with the memory that other programs leave free (fs.cache.room).
 - `space` and `allocated_bytes` count RAM only.
 - Whoever changes the contents of a file calls `note_change` first, or does it inside `changing` if that takes a while.
 - All timestamps come from the filesystem that stamps the backing files. Directories, links and files therefore sort
@@ -17,6 +18,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
@@ -24,8 +26,10 @@ from pathlib import Path
 
 import trio
 
+from fs.cache.overflow import Overflow
 from fs.cache.places import Places
 from fs.cache.reclaimer import Reclaimer
+from fs.cache.room import Pool, Room, room_in
 from fs.types import BLOCK_BYTES, SpaceUse
 
 DATA = "data"
@@ -35,6 +39,7 @@ SPARE_INO = 0  # no inode has this number
 FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE = 1, 2
 HEAD_START_BYTES = 32 << 20  # memory is freed faster than a program appends
 RECHECK_S = 0.005
+ROOM_FRESH_S = 0.02  # how long a measurement of the pools is used
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -64,7 +69,8 @@ async def _never(size_bytes: int, is_replica: bool) -> bool:
 class Arena:
     """The backing files under *root*. Set *size_bytes* only if no tmpfs limits the size.
 
-    *disk_limit*: see fs.cache.disk. `wants_disk` places new contents; fs.cache.spill sets it.
+    *disk_limit*: see fs.cache.disk. `wants_disk` places new contents; fs.cache.spill sets it. *pools* measures the
+    memory that it shares with other programs. `room`: as of the last call of `space`.
     """
 
     def __init__(
@@ -73,13 +79,21 @@ class Arena:
         *,
         size_bytes: int | None = None,
         disk_limit: Callable[[int], int] = lambda free_bytes: 0,
+        pools: Callable[[], list[Pool]] | None = None,
     ) -> None:
         self.root = root
         self.reclaimer = Reclaimer()
         self.places = Places(root, self.reclaimer, disk_limit)
         self.disk = self.places.disk
+        self.overflow = self.disk if isinstance(self.disk, Overflow) else None
+        self.room = Room(0, 0, "size")
+        self.shares_memory = pools is not None
+        self._pools = pools or list
+        self._room_until_s = float("-inf")
+        self._measured = 0, 0  # the limit and the use
         self.wants_disk: Callable[[int, bool], Awaitable[bool]] = _never
         self._changing: Counter[int] = Counter()
+        self.changed_in_overflow: set[int] = set()  # since their last flush; mtimes may not show it
         self._watches: dict[Watch, int] = {}
         self.reserved_bytes = 0
         self.replicas: dict[int, int] = {}  # inode -> size of each replica that is being received
@@ -150,6 +164,9 @@ class Arena:
     def is_on_disk(self, ino: int) -> bool:
         return self.disk is not None and self.places.file_of(data_name(ino)) is not None
 
+    def is_in_overflow(self, ino: int) -> bool:
+        return self.overflow is not None and self.is_on_disk(ino)
+
     @contextlib.asynccontextmanager
     async def new_on_disk(self, size_bytes: int, *, is_replica: bool) -> AsyncIterator[str | None]:
         """Yields a temporary name with empty contents on the disk; None if they belong in RAM."""
@@ -181,6 +198,8 @@ class Arena:
         try:
             yield
         finally:
+            if self.is_in_overflow(ino):
+                self.changed_in_overflow.add(ino)
             self._changing[ino] -= 1
             if not self._changing[ino]:
                 del self._changing[ino]
@@ -242,10 +261,30 @@ class Arena:
     def space(self) -> SpaceUse:
         """Returns size, use and reservations, in bytes."""
         if self._limit_bytes is not None:
-            return SpaceUse(self._limit_bytes, self._measure_used_bytes(), self.reserved_bytes)
-        vfs = os.statvfs(self._data_fd)
-        size_bytes = vfs.f_blocks * vfs.f_frsize
-        return SpaceUse(size_bytes, size_bytes - vfs.f_bfree * vfs.f_frsize, self.reserved_bytes)
+            limit_bytes, used_bytes = self._limit_bytes, self._measure_used_bytes()
+        else:
+            vfs = os.statvfs(self._data_fd)
+            limit_bytes = vfs.f_blocks * vfs.f_frsize
+            used_bytes = limit_bytes - vfs.f_bfree * vfs.f_frsize
+        if time.monotonic() >= self._room_until_s or limit_bytes != self._measured[0]:
+            self.room = room_in(self._pools(), limit_bytes, used_bytes)
+            self._room_until_s = time.monotonic() + ROOM_FRESH_S
+        self._measured = limit_bytes, used_bytes
+        size_bytes = min(limit_bytes, max(self.room.size_bytes, used_bytes, BLOCK_BYTES))
+        self._credit_bytes = min(self._credit_bytes, size_bytes - used_bytes)
+        return SpaceUse(size_bytes, used_bytes, self.reserved_bytes)
+
+    def largest_size_bytes(self) -> int:
+        """Returns the size that the arena would have if no other program used memory."""
+        self.space()
+        empty = [pool._replace(free_bytes=pool.total_bytes) for pool in self._pools()]
+        return room_in(empty, self._measured[0], 0).size_bytes
+
+    def may_crowd_others(self) -> bool:
+        """Returns whether uploaded files may have to give way. Unlike `space`, this checks no file."""
+        limit_bytes, used_bytes = self._measured
+        cache_bytes = room_in(self._pools(), limit_bytes, used_bytes).cache_bytes
+        return cache_bytes < min(used_bytes, limit_bytes)
 
     async def wait_before_open(self, flags: int) -> None:
         """Delays an open for writing only if it may need the memory of deleted files that are being freed."""
@@ -272,7 +311,8 @@ class Arena:
         if self._limit_bytes is None:
             return True
         if wanted_bytes > self._credit_bytes:
-            self._credit_bytes = self._limit_bytes - self._measure_used_bytes()
+            space = self.space()
+            self._credit_bytes = space.size_bytes - space.used_bytes
         if wanted_bytes > self._credit_bytes:
             return False
         self._credit_bytes -= wanted_bytes

@@ -43,6 +43,7 @@ class Disk:
     def __init__(self, path: str, limit_of: Callable[[int], int]) -> None:
         self.path = path
         self.errors = 0
+        self.is_used = True  # False: it is known to have no files
         self._limit_of = limit_of
         self._limit_bytes: int | None = None  # known after the first probe
         self._sizes: dict[str, int] = {}

@@ -7,6 +7,7 @@ Invariants:
 - The index records that a file is no longer cached before its backing file is removed. A crash in between leaves an
   unused backing file, which is removed later. It never leaves a file without contents.
 - While a local disk takes files, a lack of RAM costs no replica: fs.cache.spill moves files there instead.
+- Uploaded files give way to other programs that share the memory (fs.cache.room).
 - Space is freed in advance, because writes that the kernel makes directly (passthrough) cannot be delayed. In a full
   arena they fail.
 """
@@ -36,6 +37,7 @@ log = logging.getLogger("ckptfs.evict")
 
 CHECK_S, IDLE_CHECK_S = 0.1, 2.0  # seconds between checks, with and without writers
 SLOW_CHECK_S = 0.5  # if free space is measured by checking every file
+GIVE_WAY_S = 0.1
 SCAN_INOS = 4096  # inodes in one query
 RESCAN_S = 0.25
 SCAN_SHARE = 0.1  # share of the time that may be spent on scans for candidates
@@ -110,6 +112,22 @@ class Evictor:
             with trio.move_on_after(self._pause_s()):
                 await self._woken.wait()
             await trio.lowlevel.checkpoint()
+
+    async def give_way(self) -> None:
+        """Evicts files when other programs come close to needing their memory, until cancelled."""
+        while True:
+            await trio.sleep(GIVE_WAY_S)
+            if not self._arena.may_crowd_others():
+                continue
+            began_s = trio.current_time()
+            used_bytes, room = self._arena.space().used_bytes, self._arena.room
+            pause_s = (trio.current_time() - began_s) / SCAN_SHARE
+            used_bytes -= await self.free(used_bytes - room.cache_bytes, for_local_use=False)
+            # a job that loads a checkpoint grows while the blocks that it has read are still cached
+            await self._drop_blocks(
+                used_bytes - (room.cache_bytes + room.size_bytes) // 2, opened=True
+            )
+            await trio.sleep_until(began_s + pause_s)
 
     def _pause_s(self) -> float:
         if not (self._open_files.writing_inodes() or self.space_requests):
@@ -375,12 +393,17 @@ class Evictor:
             return "it is pinned"
         return None
 
-    async def evict(self, inos: Sequence[int]) -> list[str | None]:
-        """Evicts these files now. Returns for each why it stays, or None if its memory is free."""
+    async def evict_if_durable(self, inos: Sequence[int]) -> dict[int, str | None]:
+        """Evicts those files whose other copies are confirmed. Returns the `reason_to_keep` that each had before."""
         await self._objects.look_up(inos)
         reasons = {ino: self.reason_to_keep(ino) for ino in inos}
         files = [attr for ino in inos if not reasons[ino] and (attr := self._index.attr(ino))]
         await self._evict_confirmed(files)
+        return reasons
+
+    async def evict(self, inos: Sequence[int]) -> list[str | None]:
+        """Evicts these files now. Returns for each why it stays, or None if its memory is free."""
+        reasons = await self.evict_if_durable(inos)
         for ino in inos:
             attr = self._index.attr(ino)
             if attr is None or not attr.cached:

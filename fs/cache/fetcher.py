@@ -224,11 +224,22 @@ class Fetcher:
         Raises FsError ESTALE, EIO, or ENOSPC if the file is larger than the arena or no space can be freed.
         """
         try:
+            if self._arena.overflow is not None and progress is None:  # not for a prefetch
+                await self._place_whole(ino)
             await self._ensure_cached(ino, progress)
         except Unreadable as error:
             if self._open_files.is_open(ino):
                 error.report()
             raise
+
+    async def _place_whole(self, ino: int) -> None:
+        """Begins the download of a file that is about to be changed: in the overflow, if RAM has no room for it."""
+        file = self._files.get(ino)
+        if file is not None and not file.is_on_disk and file.size > self._arena.space().size_bytes:
+            for scope in file.scopes:
+                scope.cancel()
+            self.drop(ino)
+        await self._file(ino, may_overflow=True)
 
     async def _ensure_cached(self, ino: int, progress: Progress | None) -> None:
         while (file := await self._file(ino)) is not None:
@@ -381,7 +392,9 @@ class Fetcher:
 
     # one file
 
-    async def _file(self, ino: int, guess: Guess | None = None) -> PartialFile | None:
+    async def _file(
+        self, ino: int, guess: Guess | None = None, *, may_overflow: bool = False
+    ) -> PartialFile | None:
         """Returns the state of a partly cached file. None if it is completely cached."""
         while (file := self._files.get(ino)) is None:
             attr = self.attr(ino)
@@ -394,7 +407,7 @@ class Fetcher:
                 continue
             opening = self._opening[ino] = trio.Event()
             try:
-                await self._open(attr, guess)
+                await self._open(attr, guess, may_overflow=may_overflow)
                 guess = None
             finally:
                 del self._opening[ino]
@@ -420,7 +433,7 @@ class Fetcher:
     def _count_corrupt(self) -> None:
         self.wrong_answers += 1
 
-    async def _open(self, attr: Attr, guess: Guess | None) -> None:
+    async def _open(self, attr: Attr, guess: Guess | None, *, may_overflow: bool) -> None:
         """Gets the checksums of a file and creates its backing file, into which blocks can then be downloaded."""
         source = self._source(attr, self._slots)
         digests = None
@@ -432,7 +445,8 @@ class Fetcher:
                     digests = await self._pieces.refine(attr, source, digests)
             except Superseded:
                 return
-        if guess or self._arena.disk is None or self._owner.is_replicated_log(attr.ino):
+        has_disk = self._arena.disk is not None and (may_overflow or self._arena.overflow is None)
+        if guess or not has_disk or self._owner.is_replicated_log(attr.ino):
             self._add(attr, source, digests, None, guess)
             return
         is_replica = attr.ino in self._arena.replicas

@@ -13,6 +13,7 @@ from fs.cache.fetcher import Fetcher
 from fs.cache.file_sizes import FileSizes
 from fs.cache.open_files import OpenFiles
 from fs.cache.options import CacheOptions, CacheOwner
+from fs.cache.overflow_spill import OverflowSpiller
 from fs.cache.replica_reader import ReplicaIndex
 from fs.cache.spill import Spiller
 from fs.cache.whole_loads import WholeLoads
@@ -46,10 +47,11 @@ class CacheManager:
         self.fetcher = Fetcher(index, open_files, objects, store, owner, options, room)
         self.loads = WholeLoads(open_files, paths, self.fetcher, owner, options.program_of)
         self.evictor = Evictor(index, open_files, objects, self.fetcher, owner, options)
-        self._places = open_files.arena.places
+        self._arena = open_files.arena
         self.spiller = None
         if (disk := open_files.arena.disk) is not None:
-            self.spiller = Spiller(
+            kind = Spiller if open_files.arena.overflow is None else OverflowSpiller
+            self.spiller = kind(
                 disk, index, open_files, objects, self.fetcher, self.evictor, owner, options,
                 lambda: self.admission.expected_write_bytes(),
             )  # fmt: skip
@@ -66,11 +68,13 @@ class CacheManager:
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Downloads and evicts until cancelled."""
-        self._places.remove_temporaries()
+        self._arena.places.remove_temporaries()
         async with trio.open_nursery() as nursery:
             if self.spiller is not None:
                 await nursery.start(self.spiller.run)
             await nursery.start(self.fetcher.run)
             nursery.start_soon(self.evictor.run, self.admission.expected_write_bytes)
             nursery.start_soon(self.evictor.remove_leftovers)
+            if self._arena.shares_memory:
+                nursery.start_soon(self.evictor.give_way)
             task_status.started()

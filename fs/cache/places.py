@@ -28,12 +28,14 @@ from weakref import WeakValueDictionary
 import trio
 
 from fs.cache.disk import SLOW_S, SUFFIX, THREADS, Disk
+from fs.cache.overflow import Overflow, is_overflow_path
 from fs.cache.reclaimer import Reclaimer
 from fs.errors import FsError
 from fs.threads import run_in_thread
 
 DISK_LINK = "disk"  # mount.system.disk_dir makes it
 NEW, TRASH, SUMS = "new", "trash", "sums"
+USED = "overflowed"  # exists once the overflow may have files
 FAILED = "failed"  # in place of a checksum
 FAILED_WRITE = "the disk has failed to write it"
 SYNC_S, SYNC_BYTES_S = 60.0, 5 << 20  # a sync may take this long, plus its file at this rate
@@ -50,7 +52,11 @@ class Places:
         self._sync_locks: WeakValueDictionary[str, threading.Lock] = WeakValueDictionary()
         self._sync_limiter = trio.CapacityLimiter(THREADS)
         if (root / DISK_LINK).is_symlink():
-            self.disk = Disk(os.readlink(root / DISK_LINK), disk_limit)
+            path = os.readlink(root / DISK_LINK)
+            if is_overflow_path(path):
+                self.disk = Overflow(path, is_used=(root / USED).exists())
+            else:
+                self.disk = Disk(path, disk_limit)
         for name in (NEW,) if self.disk is None else (NEW, TRASH, SUMS):
             (root / name).mkdir(mode=0o700, exist_ok=True)
         self._fd = os.open(root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -65,7 +71,7 @@ class Places:
 
     def file_of(self, name: str) -> str | None:
         """Returns the file on the disk that has the contents of a name; None if they are not there."""
-        if self.disk is None:
+        if self.disk is None or not self.disk.is_used:
             return None
         try:
             return os.readlink(name, dir_fd=self._fd).rpartition("/")[2]
@@ -143,7 +149,7 @@ class Places:
 
     def on_disk(self, directory: str) -> Iterator[str]:
         """Yields the names in a directory whose contents are on the disk."""
-        if self.disk is not None:
+        if self.disk is not None and self.disk.is_used:
             with os.scandir(self._root / directory) as entries:
                 yield from (f"{directory}/{each.name}" for each in entries if each.is_symlink())
 
@@ -171,6 +177,9 @@ class Places:
             if self.file_of(name) is None:  # the caller has stopped waiting
                 disk.delete(file)
 
+        if not disk.is_used:
+            (self._root / USED).touch(mode=0o600)
+            disk.is_used = True
         os.symlink(f"../{DISK_LINK}/{file}", name, dir_fd=self._fd)
         disk.set_size(file, size_bytes)
         try:

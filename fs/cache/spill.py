@@ -93,7 +93,6 @@ class Spiller:
         self._options = options
         self._expected_write_bytes = expected_write_bytes
         self._space, self._measure_again_s = self._arena.space(), float("-inf")
-        self._size_bytes = self._space.size_bytes
         self._save_bytes = 0
         self._moving: Counter[int] = Counter()
         self._stuck: set[int] = set()
@@ -142,6 +141,10 @@ class Spiller:
 
     def is_moving_file(self, ino: int) -> bool:
         return ino in self._moving and self.disk.is_working
+
+    @property
+    def _size_bytes(self) -> int:
+        return self._space.size_bytes
 
     def _reserve_bytes(self) -> int:
         return int(self._size_bytes * self._options.reserve_share)

@@ -40,6 +40,7 @@ RESERVE_BLOCK = 4096
 MIN_RESERVED = 8  # numbers that a transaction may use without calling `reserve`
 PAGE_BYTES = 1024  # a small change writes few bytes of WAL
 SPACE_RESERVE_BYTES = 8 << 20
+KEPT_FREE_BYTES = 2 << 20  # on a filesystem that other programs can fill
 SHARE = 4  # a user may store this many times the free space
 NAME_BYTES = 256  # charged for an inode and for each further name; common names need half of it
 XATTR_BYTES = 64  # charged for an extended attribute in addition to its name and value
@@ -177,6 +178,7 @@ class Index:
         # cache of recently used inode rows; cleared by a rollback
         self._attrs: dict[int, Attr] = {}
         self._refused_s = -math.inf
+        self._has_own_reserve = False
         self._shared_free_bytes: int | None = None
         if not path.exists():
             _create(path)
@@ -263,9 +265,25 @@ class Index:
         vfs = os.statvfs(self.path)
         # the file does not shrink, so also count its free pages
         pages = self.db.execute("PRAGMA freelist_count").fetchone()[0]
-        free_bytes = vfs.f_bavail * vfs.f_frsize + int(pages) * PAGE_BYTES - SPACE_RESERVE_BYTES
+        outside_bytes = vfs.f_bavail * vfs.f_frsize - SPACE_RESERVE_BYTES
+        if self._has_own_reserve:
+            outside_bytes = max(outside_bytes, -KEPT_FREE_BYTES // 8)
+        free_bytes = outside_bytes + int(pages) * PAGE_BYTES
         shared = self._shared_free_bytes
         return free_bytes if shared is None else min(free_bytes, shared)
+
+    def keep_free_pages(self) -> None:
+        """Grows the file in advance, so that other programs cannot take that space. The caller has allocated the WAL.
+
+        fallocate would not last, because each checkpoint of the WAL truncates the file.
+        """
+        self._has_own_reserve = True
+        kept_bytes = self.db.execute("PRAGMA freelist_count").fetchone()[0] * PAGE_BYTES
+        with contextlib.suppress(sqlite3.OperationalError, OSError):  # it is full, or deleted
+            if kept_bytes < KEPT_FREE_BYTES * 3 // 4 and self.free_bytes() > 2 * KEPT_FREE_BYTES:
+                self.set_note("padding", bytes(KEPT_FREE_BYTES))
+                self.set_note("padding", b"")
+                self.db.execute("PRAGMA wal_checkpoint")
 
     def used_bytes(self) -> int:
         """Returns the size of the database without its free pages."""

@@ -26,6 +26,7 @@ from mount.system.exit_status import EXIT_USAGE
 
 DEFAULT_NAME = "default"
 DEFAULT_PORT = 2379
+DEFAULT_SIZE = "50%"
 DEFAULT_DISK_SIZE = "80%"
 LEVELS = ("zone", "rack", "host")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
@@ -133,7 +134,10 @@ METRICS_FORM = "write HOST:PORT, such as 127.0.0.1:9469, or leave it empty to di
 # The meaning of each key, for docs/configuration.md and error messages.
 DESCRIPTIONS = {
     "The mount": {
-        "size": "memory for files: `64GiB`, or `50%` of the RAM of this node (or its cgroup); at least 16 MiB",
+        "size": (
+            "the most memory for files: `64GiB`, or `50%` of the RAM of this node (or its cgroup); at least 16 MiB. "
+            "Files get less [while less is free](sizing.md#memory-that-is-shared)"
+        ),
         "disk": (
             "directory on a [local disk](sizing.md#a-local-disk), for files that RAM has no room for; only this mount "
             "may use it. Empty: none"
@@ -272,7 +276,7 @@ _LIMITS = {
 class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The settings of a mount."""
 
-    size: str = "50%"
+    size: str = DEFAULT_SIZE
     disk: str = ""
     disk_size: str = DEFAULT_DISK_SIZE
     name: str = ""

@@ -18,6 +18,7 @@ from fs.storage.base import ObjectInfo, RangeReader
 from fs.types import Attr
 from mount.node.core import Core
 from mount.node.cycles import Cycles
+from mount.node.room import keep_own_room
 
 
 class _Nowhere:
@@ -40,6 +41,7 @@ class Cache:
 
     def __init__(self, core: Core, cycles: Cycles, *, in_cluster: bool) -> None:
         resources, settings = core.resources, core.settings
+        self._resources = resources
         copies: ReplicaIndex
         reader: RangeReader
         rank_of = hold = None
@@ -93,8 +95,12 @@ class Cache:
             )
 
     async def check_files(self) -> None:
-        """Looks for damaged files until cancelled."""
+        """Looks for damaged files, and keeps room for those of the mount itself, until cancelled."""
+        index, arena = self._resources.index, self._resources.arena
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.scrubber.run)
+            if arena.shares_memory and arena.has_size_limit:
+                state_dir = self._resources.settings.state_dir
+                nursery.start_soon(keep_own_room, index, arena.root.parent, state_dir)
             if self.disk_check is not None:
                 nursery.start_soon(self.disk_check.run)

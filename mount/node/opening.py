@@ -5,6 +5,7 @@ Invariant: an arena that belongs to an object store or a cluster is never mounte
 
 from __future__ import annotations
 
+import contextlib
 import socket
 from collections.abc import Callable
 from dataclasses import replace
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from fs.cache.arena import Arena
+from fs.cache.overflow import new_overflow_path, remove_other_overflows
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.store_identity import (
@@ -24,14 +26,16 @@ from fs.metadata.store_identity import (
     recorded_store,
 )
 from fs.policy.rules import Policy
-from fs.storage.base import as_directory
+from fs.storage.base import StoreError, as_directory
 from fs.storage.options import S3Options, open_moved_store
 from fs.storage.ownership import Owner, Ownership
 from fs.storage.request_metrics import MeteredStore
 from fs.types import Fault
 from mount.config.settings import Settings
 from mount.node.resources import Resources
+from mount.node.room import Pools
 from mount.node.store import check_for_reading, check_for_uploads, claim_store
+from mount.system import disk_dir
 from replicator.cluster_state import require_no_cluster
 
 if TYPE_CHECKING:
@@ -57,8 +61,15 @@ def open_resources(
     settings, run_dir = settings_in(arguments), Path(arguments["run_dir"])
     takes_over = fresh and arguments["take_over"]
     index = Index(run_dir / "index/index.sqlite", check=fresh)
+    may_overflow = fresh and arguments.get("covers_store", False) and not settings.read_only
+    if may_overflow:
+        with contextlib.suppress(FileExistsError):  # it has a local disk, or an overflow with files
+            (run_dir / disk_dir.LINK).symlink_to(new_overflow_path(settings.store_directory))
     arena = Arena(
-        run_dir / "arena", size_bytes=arguments["bound_bytes"], disk_limit=settings.disk_bytes
+        run_dir / "arena",
+        size_bytes=arguments["bound_bytes"],
+        disk_limit=settings.disk_bytes,
+        pools=Pools(run_dir, settings, has_tmpfs=arguments["bound_bytes"] is None).measure,
     )
     if not settings.cluster:
         require_no_cluster(index)
@@ -83,7 +94,10 @@ def open_resources(
     if settings.cluster:
         from mount.node.cluster.joining import join_cluster  # see builder.import_stages
 
-        return join_cluster(resources, takes_over=takes_over)
+        resources, access = join_cluster(resources, takes_over=takes_over)
+        if may_overflow and settings.new_cluster:
+            _remove_old_overflows(resources)
+        return resources, access
     if store is None:
         record_untracked_mount(index)
         return resources, None
@@ -103,4 +117,15 @@ def open_resources(
     claim = claim_store(store, ownership, is_reachable=is_reachable)
     index.index_names()
     adopt(index, store.describe())
-    return replace(resources, claim=claim), None
+    resources = replace(resources, claim=claim)
+    if may_overflow:
+        _remove_old_overflows(resources)
+    return resources, None
+
+
+def _remove_old_overflows(resources: Resources) -> None:
+    """Frees the quota that killed jobs have used, if this one owns the store. They can then upload nothing more."""
+    if resources.claim is not None and resources.arena.disk is not None:
+        with contextlib.suppress(StoreError):
+            resources.claim.ownership.require()
+            remove_other_overflows(resources.settings.store_directory, resources.arena.disk.path)

@@ -272,7 +272,7 @@ class DiskStatus(TypedDict):
 def disk_status(node: Node) -> DiskStatus | None:
     """Returns the section "disk"; None without a local disk."""
     spiller = None if node.cache is None else node.cache.manager.spiller
-    if spiller is None:
+    if spiller is None or node.vfs.arena.overflow is not None:
         return None
     disk, space = spiller.disk, spiller.disk.space()
     return {
@@ -312,7 +312,12 @@ async def node_status(node: Node) -> NodeStatus:
         durable = cast("StoreStatus", {**durable, **uploads, "is_known": is_known})
     space, (files, directories) = vfs.arena.space(), vfs.index.counts()
     status: NodeStatus = {
-        "arena": {"path": str(vfs.arena.root), **space._asdict(), "free_bytes": space.free_bytes},
+        "arena": {
+            "path": str(vfs.arena.root),
+            **space._asdict(),
+            "free_bytes": space.free_bytes,
+            "limited_by": vfs.arena.room.cause,
+        },
         "metrics": node.metrics_url,
         "warnings": all_warnings(node),
         "files": files,

@@ -30,6 +30,7 @@ from mount.system import mounts
 
 LINK, OWNER = "arena/disk", "owner.json"
 _OURS = re.compile(r"ckptfs-[0-9a-f]{16}")
+_OVERFLOW = re.compile(r"overflow-[0-9a-f]{16}")  # fs.cache.overflow uses the same link
 _FAILURES = (errno.EIO, errno.EROFS, errno.ENOSPC, errno.EDQUOT, errno.EUCLEAN)
 _NOT_LOCAL = ("fuse", "nfs", "cifs", "smb", "lustre", "gpfs", "ceph", "beegfs", "wekafs", "9p")
 
@@ -37,6 +38,16 @@ _NOT_LOCAL = ("fuse", "nfs", "cifs", "smb", "lustre", "gpfs", "ceph", "beegfs", 
 def claim(run_path: Path, directory: str) -> None:
     """Links the arena to its part of *directory* ("": none), and deletes abandoned ones. Raises CkptfsError."""
     before = linked(run_path)
+    if before is not None and _OVERFLOW.fullmatch(before.name):
+        if _has_files_on_disk(run_path):
+            if directory:
+                raise CkptfsError(
+                    f"files of the last job are still in {before}: run once without --disk, which uploads them"
+                )
+            return
+        discard(run_path)
+        (run_path / LINK).unlink()
+        before = None
     wanted = os.path.realpath(directory) if directory else ""
     name = f"ckptfs-{secrets.token_hex(8)}" if before is None else before.name
     if before is not None and str(before.parent) != wanted:
@@ -123,7 +134,8 @@ def used_bytes(run_path: Path) -> int:
 
 def discard(run_path: Path) -> None:
     """Deletes an arena's files on the disk. If the disk has failed, the next mount does."""
-    if (own := linked(run_path)) is not None and _OURS.fullmatch(own.name):
+    own = linked(run_path)
+    if own is not None and (_OURS.fullmatch(own.name) or _OVERFLOW.fullmatch(own.name)):
         shutil.rmtree(own, ignore_errors=True)
 
 

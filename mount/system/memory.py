@@ -7,6 +7,7 @@ touches them first, and kills processes of a cgroup that reaches its limit. Stan
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -17,8 +18,9 @@ NO_LIMIT_BYTES = 1 << 60  # version 1 reports a number near 2**63 for "no limit"
 # above memory.high the kernel slows processes down almost to a standstill
 LIMITS = ("memory.max", "memory.high", "memory.limit_in_bytes")  # the last one in version 1
 USAGES = ("memory.current", "memory.usage_in_bytes")
-# Page cache that the kernel can free, which excludes tmpfs. In version 1, only "total_" includes the cgroups below.
-RECLAIMABLE = ("active_file", "inactive_file")
+# Caches that the kernel can free, without tmpfs. In version 1, only "total_" includes the cgroups below.
+RECLAIMABLE = ("active_file", "inactive_file", "slab_reclaimable")
+SEARCH_S = 2.0
 
 
 class Cgroup(NamedTuple):
@@ -113,6 +115,20 @@ def _limit_of(directory: str) -> CgroupLimit | None:
 def cgroup_limits() -> list[CgroupLimit]:
     """Returns all memory limits that apply to this process."""
     return list(filter(None, map(_limit_of, _cgroup_directories())))
+
+
+class OwnCgroups:
+    """Like `cgroup_limits`, for frequent calls. A cgroup that gets its first limit is found after `SEARCH_S`."""
+
+    def __init__(self) -> None:
+        self._limited: list[str] = []
+        self._search_s = float("-inf")
+
+    def limits(self) -> list[CgroupLimit]:
+        if time.monotonic() >= self._search_s:
+            self._search_s = time.monotonic() + SEARCH_S
+            self._limited = [limit.path for limit in cgroup_limits()]
+        return list(filter(None, map(_limit_of, self._limited)))
 
 
 def _names(path: str) -> tuple[str, ...]:

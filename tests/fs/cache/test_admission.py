@@ -247,7 +247,10 @@ def test_writers_wait_until_the_store_is_back(
     assert small.read_bytes() == b"SMALL"
     # the arena is as full as before, but its files can be evicted
     wait_until_durable(mount)
-    wait_until(lambda: not mount.status()["warnings"], "no warning")
+    wait_until(
+        lambda: all("had to wait" in text for text in mount.status()["warnings"]),
+        "only the warning about the past",
+    )
 
 
 def test_deleting_a_file_unblocks_writers(

@@ -1,0 +1,88 @@
+"""Decides which files use the overflow (fs.cache.overflow), so that a save succeeds although RAM is too small for it.
+
+Invariants:
+- Only a file that is being changed goes there. An upload frees the RAM of a closed file just as fast.
+- A file there is written to the store twice. So a writer first waits for uploads, if they can free memory.
+- A file leaves as soon as it can be evicted: it counts towards the user's quota.
+"""
+
+from __future__ import annotations
+
+import trio
+
+from fs.cache.arena import DATA, data_name, ino_of
+from fs.cache.file_sizes import MARGIN
+from fs.cache.spill import CHECK_S, PROBE_S, Spiller
+
+PATIENCE_S = 30.0  # the longest wait for uploads; at most half of `full_wait_s`
+EVICT_S = 0.5
+FEW_BYTES = 1 << 20
+
+
+class OverflowSpiller(Spiller):
+    """Uses the overflow for writers that RAM has no room for. `run` must be running."""
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._places.empty_trash, PROBE_S)
+            nursery.start_soon(self._move_writers)
+            nursery.start_soon(self._evict_uploaded)
+            task_status.started()
+
+    async def takes(self, size_bytes: int, is_replica: bool) -> bool:
+        if is_replica or not await self._make_room(size_bytes):
+            return False
+        may_fit = size_bytes <= self._arena.space().size_bytes
+        return not (may_fit and await self._evictor.try_make_room(size_bytes, True, False))
+
+    async def _make_room(self, size_bytes: int) -> bool:
+        return self.disk.is_working and not self.disk.is_refusing
+
+    async def begin_on_disk(self, ino: int, size_bytes: int) -> bool:
+        most_bytes = self._arena.space().size_bytes + self._open_files.pins.deleted_bytes()
+        return size_bytes / MARGIN > most_bytes and await super().begin_on_disk(ino, 0)
+
+    def is_stuck(self, ino: int) -> bool:
+        return self._arena.is_on_disk(ino) and ino not in self._moving and self.disk.is_refusing
+
+    async def _move_writers(self) -> None:
+        patience_s = min(PATIENCE_S, self._options.full_wait_s / 2)
+        since_s: dict[int, float] = {}
+        staying_bytes = 0  # of closed files that a writer has waited for in vain
+        while True:
+            await trio.sleep(CHECK_S)
+            arena, now_s = self._arena, trio.current_time()
+            waiting = {
+                ino: size
+                for ino, size in self._evictor.space_requests
+                if not (arena.is_on_disk(ino) or self._owner.uses_passthrough(ino))
+            }
+            since_s = {ino: since_s.get(ino, now_s) for ino in waiting}
+            if not waiting or arena.reclaimer.is_busy:
+                continue
+            space = arena.space()
+            open_bytes = sum(map(arena.allocated_bytes, self._open_files.open_inodes()))
+            closed_bytes = space.used_bytes - open_bytes + self._open_files.pins.deleted_bytes()
+            staying_bytes = min(staying_bytes, closed_bytes)
+            # with free space, they only wait for an earlier writer
+            is_full = space.free_bytes < sum(waiting.values())
+            if now_s - min(since_s.values()) >= patience_s:
+                staying_bytes = closed_bytes
+            elif not is_full or closed_bytes - staying_bytes > FEW_BYTES:
+                continue
+            ino = max(waiting, key=arena.allocated_bytes)  # this frees the most for the others
+            await self._move(data_name(ino), arena.allocated_bytes(ino))
+
+    async def _evict_uploaded(self) -> None:
+        while True:
+            await trio.sleep(EVICT_S)
+            self._fetcher.drop_on_disk(failed_only=not self.disk.has_failed)
+            self._fetcher.drop_idle_on_disk()
+            inos = map(ino_of, self._places.on_disk(DATA))
+            closed = [
+                ino
+                for ino in inos
+                if not (self._open_files.is_open(ino) or self._fetcher.is_fetching(ino))
+            ]
+            if closed:
+                await self._evictor.evict_if_durable(closed)

@@ -1,0 +1,56 @@
+"""How much memory the arena may take from the pools that it shares with other programs. Pure.
+
+Invariants:
+- Files leave a margin free in each pool, for the index, etcd and the next allocations of the job.
+- Uploaded files leave much more free: a job can allocate faster than they are evicted, and the kernel does not wait.
+- The result depends only on what other programs use, so a write or an eviction does not change it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Literal, NamedTuple
+
+MIN_MARGIN_BYTES, MAX_MARGIN_BYTES = 64 << 20, 1 << 30
+SMALL_FILES_BYTES = 16 << 20  # may be taken from the margin, so that logs still find room
+BURST_BYTES = 16 << 30  # the ranks of a node can allocate this much in about a second
+
+# `ckptfs status --json` shows these names
+Cause = Literal["size", "filesystem", "cgroup", "node"]
+
+
+class Pool(NamedTuple):
+    """Memory of which the arena is a part. *gives_way*: other programs come before uploaded files."""
+
+    cause: Cause
+    total_bytes: int
+    free_bytes: int
+    gives_way: bool = True
+
+
+class Room(NamedTuple):
+    """Files may use *size_bytes*, because of *cause*. Uploaded files stay only while all use at most *cache_bytes*."""
+
+    size_bytes: int
+    cache_bytes: int
+    cause: Cause
+
+
+def room_in(pools: Iterable[Pool], limit_bytes: int, used_bytes: int) -> Room:
+    """Returns the room of an arena that uses *used_bytes*, and has the setting *limit_bytes*."""
+    size_bytes = cache_bytes = limit_bytes
+    cause: Cause = "size"
+    for pool in pools:
+        total_bytes = pool.total_bytes
+        left_bytes = min(total_bytes, pool.free_bytes + used_bytes)  # by the other programs
+        margin_bytes = max(MIN_MARGIN_BYTES, min(total_bytes // 16, MAX_MARGIN_BYTES))
+        fitting_bytes = max(
+            left_bytes - min(margin_bytes, total_bytes // 4),
+            min(left_bytes // 2, SMALL_FILES_BYTES),
+        )
+        if fitting_bytes < size_bytes:
+            size_bytes, cause = fitting_bytes, pool.cause
+        if pool.gives_way:
+            headroom_bytes = min(total_bytes // 2, max(total_bytes // 4, BURST_BYTES))
+            cache_bytes = min(cache_bytes, max(left_bytes - headroom_bytes, left_bytes // 4))
+    return Room(size_bytes, min(cache_bytes, size_bytes), cause)
