@@ -1,7 +1,7 @@
 """Serves reads of files that are not completely in the arena. Its parts are in fs.cache.
 
 Invariants:
-- Only verified blocks are returned, except by `peek`.
+- Only verified blocks are returned, except by `peek`, and of a file that another program has changed.
 - A file that is deleted while it is open stays readable.
 - A read needs no room in the arena, and takes none from replicas or held versions.
 """
@@ -158,6 +158,8 @@ class Fetcher:
         try:
             return await self._fetch_range(ino, offset, size)
         except Unreadable as error:
+            if (direct := await self._owner.read_directly(ino, offset, size)) is not None:
+                return CachedRange(*direct)
             error.report()
             raise
 
@@ -400,6 +402,8 @@ class Fetcher:
             attr = self.attr(ino)
             if attr.cached:
                 return None
+            if self._owner.is_read_directly(ino):
+                raise Superseded
             if self._is_freed(attr):
                 raise FsError(errno.ESTALE, f"inode {ino} has been deleted")
             if ino in self._opening:
