@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-import os
 import time
 from functools import partial
 
 from fs.checkpoints.records import RefusalReport
 from fs.metadata.paths import paths_above
+from mount.node.memory_warnings import memory_warnings
 from mount.node.node import Node
 from mount.protocol.permissions import HIDDEN, caller, visible
 
-LOW_SPACE = 0.05  # free share of the arena below which the status warns
-LOW_METADATA = 0.3  # the same for the index; below a fifth, the largest user cannot create files
+# free share of the index below which the status warns; below a fifth, the largest user cannot create files
+LOW_METADATA = 0.3
 SHOWN_S = 86_400.0  # a recovery is a warning for as long as its files are kept
 MAX_WARNINGS = 3
 
 
 def all_warnings(node: Node, run: str = "") -> list[str]:
     """Returns the warnings that the caller may see: those of the mount, and of the files at or below the key *run*."""
-    found = _space_warnings(node) + _disk_warnings(node) + _metadata_warnings(node)
+    found = memory_warnings(node) + _metadata_warnings(node)
     if not node.core.only_reads_store:
         found += node.core.kernel.warnings()
     return found + keeper_warnings(node, run) + copy_warnings(node, run)
@@ -40,41 +40,6 @@ def copy_warnings(node: Node, run: str = "") -> list[str]:
 
 def _may_see(node: Node, key: str) -> bool:
     return caller.get().is_manager or visible(key, node.core.index, "key") != HIDDEN
-
-
-def _space_warnings(node: Node) -> list[str]:
-    space = node.vfs.arena.space()
-    if space.free_bytes >= space.size_bytes * LOW_SPACE:
-        return []
-    percent = 100 - 100 * space.free_bytes // space.size_bytes
-    if node.cache is None:
-        return [f"the arena is {percent} % full: delete files, or remount with a larger --size"]
-    if not node.cache.manager.evictor.has_memory_pressure:
-        return []  # normal: the rest are files that can be evicted at any time
-    text = f"the arena is {percent} % full of files that cannot be evicted (not copied yet, open or pinned)"
-    return [f"{text}, so writers wait: delete files, or remount with a larger --size"]
-
-
-def _disk_warnings(node: Node) -> list[str]:
-    disk, found = node.vfs.arena.disk, []
-    if disk is None or node.cache is None:
-        return []
-    path = os.path.dirname(disk.path)
-    if disk.problem:
-        found.append(
-            f"the disk {path} gets no new files ({disk.problem}), so they must fit into RAM: repair it; "
-            "if its directory is gone, mount again"
-        )
-    elif disk.is_full:
-        found.append(
-            f"the disk {path} is full of files that cannot be evicted: delete files, free space there, or remount "
-            "with a larger --disk-size"
-        )
-    if not node.core.has_copies and (count := node.cache.scrubber.status()["not_repaired"]):
-        found.append(
-            f"files that cannot be read from the disk {path}, and have no other copy: {count}; `ckptfs logs` names them"
-        )
-    return found
 
 
 def _metadata_warnings(node: Node) -> list[str]:
