@@ -13,7 +13,7 @@ Invariants:
   last pin is closed, at the latest when the worker ends.
 - Before a pinned file that is not open is truncated to length 0, it gets a new backing file. Before any other change,
   up to `COPY_BYTES` are copied; a larger version is lost.
-- The memory of a deleted version can be freed piece by piece (`Pin.free`).
+- A pin only reads. A program may have mapped the same contents, also after their deletion (fs.cache.arena).
 """
 
 from __future__ import annotations
@@ -262,14 +262,6 @@ class Pin:
         """Whether only pins still use the memory."""
         return os.fstat(self.fd).st_nlink == 0
 
-    def free(self, offset: int, length: int) -> None:
-        """Frees the memory of a part that is no longer needed, if the file is deleted."""
-        if self._pins.count(self.attr.ino) > 1:
-            return  # the upload of another name may not have read the part yet
-        if self.is_deleted and not self.is_lost and self._pins.arena.places.is_in_ram(self.fd):
-            with contextlib.suppress(OSError), open(f"/proc/self/fd/{self.fd}", "r+b", 0) as file:
-                self._pins.arena.punch(file.fileno(), offset, length)
-
     def share(self) -> Pin:
         """Adds a user, who must call `close` as well."""
         self._users += 1
@@ -319,10 +311,6 @@ class Pins:
                 pin.close()
                 return None
         return pin
-
-    def count(self, ino: int) -> int:
-        """Returns how many pins an inode has."""
-        return len(self._by_ino.get(ino, ()))
 
     def pin_held(self, attr: Attr, version: VersionId) -> Pin | None:
         """Pins a held version whose file has been deleted or overwritten."""

@@ -259,7 +259,6 @@ class MultipartUpload:
                 raise VersionLost(str(error)) from None
             transfer.multipart_table.record_parts(self.entry_id, {number: etag})
             transfer.fault("upload:part")
-            pin.free(offset, length)
             sent[number] = etag
             self.sent_bytes += length
 

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from tests.frameworks import lib
+from tests.support.disk import Disk, MakeMount, durable_mount, uploading
 from tests.support.harness import Mount
 
 
@@ -214,3 +215,18 @@ def test_more_than_4_gib(torch: Any, lane: str, make_mount: Callable[..., Mount]
     # writes with a truncated offset would be in these ranges
     wrapped = (got["big"][: 300 << 20], got["big"][4 * gib - 4096 :])
     assert [int(part.count_nonzero()) for part in wrapped] == [2, 4]
+
+
+@pytest.mark.parametrize("library", ["torch", "safetensors"])
+def test_mapped_weights_survive_deletion_during_upload(
+    torch: Any, make_mount: MakeMount, tmp_path: Path, library: str
+) -> None:
+    from safetensors.torch import load_file, save_file
+
+    mount = durable_mount(make_mount, disk := Disk(tmp_path))
+    path, want = mount.path / "export", {"weight": state(torch, rows=20_000)["weight"]}
+    save = torch.save if library == "torch" else save_file
+    with uploading(mount, disk, path, lambda: save(want, path)):
+        got = torch.load(path, mmap=True) if library == "torch" else load_file(path)
+        path.unlink()
+    assert_same(torch, got, want)

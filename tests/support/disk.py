@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from tests.support.harness import Mount
+from tests.support.waiting import wait_until
 
 MakeMount = Callable[..., Mount]
 
@@ -40,3 +43,18 @@ def durable_mount(
     lines = [f"{key} = {value}\n" for key, value in settings.items()]
     config.write_text("".join(lines) + rules)
     return make_mount(size=size, extra_args=(*disk.option, "--config", str(config)))
+
+
+@contextlib.contextmanager
+def uploading(mount: Mount, disk: Disk, path: Path, save: Callable[[], object]) -> Iterator[None]:
+    """Saves a large file. Its upload has begun before the block, and sends its parts afterwards."""
+    os.listdir(path.parent)
+    disk.go_offline()
+    try:
+        save()
+        wait_until(lambda: os.getxattr(path, "user.ckptfs.state") == b"uploading", "the upload")
+        yield
+    finally:
+        disk.go_online()
+    path.with_name("in the next round").write_bytes(b"data")
+    mount.cli("wait", str(mount.path))

@@ -335,7 +335,7 @@ def test_an_upload_keeps_the_contents_when_its_round_ends(
     run(main)
 
 
-def test_only_the_last_upload_of_a_deleted_file_frees_it(tmp_path, store):
+def test_uploads_leave_the_bytes_of_a_deleted_file_alone(tmp_path, store):
     async def main():
         node, data = DurableNode(tmp_path, store, sizes=SMALL), b"1" * (2 * MIB)
         await node.write("f", data)
@@ -346,9 +346,10 @@ def test_only_the_last_upload_of_a_deleted_file_frees_it(tmp_path, store):
             upload = MultipartUpload(node.transfer, key, attr, pin)
             await upload.run()
             store.complete(key, upload.ready.upload_id, upload.ready.parts)
-            left_blocks = os.fstat(pin.fd).st_blocks
+            assert os.pread(pin.fd, len(data), 0) == data
             pin.close()
-        assert contents(store) == {"f": data, "link": data} and not left_blocks
+        assert contents(store) == {"f": data, "link": data}
+        assert not node.transfer.open_files.pins.deleted_bytes()
         node.close()
 
     run(main)
