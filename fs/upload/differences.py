@@ -18,7 +18,7 @@ import sqlite3
 import stat
 import time
 from collections import Counter, OrderedDict
-from collections.abc import AsyncIterator, Collection, Iterator
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from typing import NamedTuple
 
 from fs.checkpoints.aside import is_aside
@@ -47,7 +47,7 @@ INSERT OR IGNORE INTO changed SELECT *,0,0 FROM (
 class Version(NamedTuple):
     """One version of a file, a symlink or a directory. *names*: the keys that its text names, if it is a pointer.
 
-    *text*: its contents, if the record of a checkpoint has them.
+    *text*: the target of a symlink, or the contents of a file if the record of a checkpoint has them.
     """
 
     attr: Attr
@@ -365,9 +365,16 @@ class Differences:
             self.removed_at_ns[group.name] = max(at_ns, self.removed_at_ns.get(group.name, 0))
 
     def dismiss(self, attr: Attr) -> None:
-        """Gives up the upload of a lost file that a recovery has set aside, until an object proves to have it."""
+        """Gives up the upload of a lost file that a recovery has set aside, until `recall` or an object has it."""
         self._dismissed[attr.ino] = attr.version
         self._queue[attr.ino] = None
+
+    def recall(self, has_copy: Callable[[Attr], bool]) -> None:
+        """Queues the dismissed files that are no longer lost."""
+        for attr in filter(None, map(self._index.attr, list(self._dismissed))):
+            if has_copy(attr):
+                del self._dismissed[attr.ino]
+                self._queue[attr.ino] = None
 
     def _is_dismissed(self, attr: Attr) -> bool:
         return self._dismissed.get(attr.ino) == attr.version and self._objects.copy_of(attr) is None
@@ -408,10 +415,13 @@ class Differences:
                 self._remove(key)
                 return False
         new = None
-        if attr is not None and is_same and old is not None:
-            new = Version(attr, old.named_keys)
-        elif attr is not None:
-            new = Version(attr, self._pointers.names_of(key, attr) or self._moved_names(key, attr))
+        if attr is not None:
+            if is_same and old is not None:
+                names = old.named_keys
+            else:
+                names = self._pointers.names_of(key, attr) or self._moved_names(key, attr)
+            target = self._index.target(attr.ino) if stat.S_ISLNK(attr.mode) else None
+            new = Version(attr, names, target)
         if before is None or (before.old, before.new, before.forced) != (old, new, forced):
             self._remove(key)
             _, group = self._grouping.place(key)

@@ -26,6 +26,7 @@ from fs.metadata.paths import paths_above
 from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import SPARE, as_directory
 from fs.threads import in_slices
+from fs.types import Attr
 from fs.upload.context import TransferContext
 from fs.upload.differences import Difference
 from fs.upload.directory_times import copy_times
@@ -104,11 +105,16 @@ class Publisher:
         self.wake()
 
     def retry_now(self) -> None:
-        """Retries failed requests now."""
+        """Retries failed requests now, and the uploads that were given up for lack of a copy."""
+        self.differences.recall(self._has_copy)
         self.transfer.caller.retry_now()
         if self.transfer.caller.troubles:
             self._reviews.clear()
         self.wake()
+
+    def _has_copy(self, attr: Attr) -> bool:
+        remote = self.transfer.remote
+        return bool(attr.cached) or (remote is not None and remote.has_version(attr))
 
     async def force(self, keys: list[str]) -> None:
         """Uploads these differences, whatever the rules say."""
@@ -212,9 +218,13 @@ class Publisher:
         while True:
             in_use = {upload.entry_id for upload in self.uploads} | self.writer.copies
             await self._guarded(partial(self._abandoned.sweep, in_use))
+            await self._guarded(self._recall_dismissed)
             if self.differences.retention.being_read:
                 await self._guarded(self._release_spares)
             await trio.sleep(REVIEW_S)
+
+    async def _recall_dismissed(self) -> None:
+        self.differences.recall(self._has_copy)
 
     async def _release_spares(self) -> None:
         """Reconsiders the spare objects whose last reader has ended."""

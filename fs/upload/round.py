@@ -3,6 +3,7 @@
 Invariants:
 - The snapshot shows the targets of the keeper as they were saved (fs.upload.targets).
 - Contents on this node are pinned before anything is sent. If some are lost, the rest is planned again without them.
+- An object gets the contents of the snapshot's version or is not written: its inode may be deleted or changed by then.
 - Before each request, the object store must be as the plan expects, and no recovery may have changed the series.
   Otherwise the round ends, and a new one begins.
 - An object that is the only copy of something still needed is copied to a spare key before it is replaced or deleted.
@@ -313,6 +314,8 @@ class Round:
             if found.new is None or not found.has_new_contents or found.new.text is not None:
                 continue
             key, attr = found.key, found.new.attr
+            if stat.S_ISLNK(attr.mode):  # it was deleted before the keeper read its target
+                lost[key] = _LOST
             if not stat.S_ISREG(attr.mode) or key in self._pins:
                 continue
             if self._objects.copy_of(attr) is not None:
@@ -336,9 +339,10 @@ class Round:
         pin = None
         is_prefix = open_files.logs.size_of(now, attr.version) is not None
         if now is not None and now.cached and (is_current or (is_prefix and attr.size)):
-            if len(self._pins) >= MAX_PINS and attr.size <= transfer.sizes.single_put_bytes:
-                return None
             may_change = open_files.has_writers(attr.ino) and not is_prefix
+            is_small = attr.size <= transfer.sizes.single_put_bytes
+            if len(self._pins) >= MAX_PINS and is_small and not may_change:
+                return None
             pin = open_files.pins.pin(attr, has_writers=may_change)
             is_current = False
         if pin := pin or open_files.pins.pin_held(attr, version):
@@ -575,9 +579,8 @@ class Round:
                 await self._writer.put(key, new, new.text, check)
             elif self._is_directory and key.endswith("/") and (old := self._renamed_from(found)):
                 await self._copy(key, new, old, check)  # with its ACLs
-            elif not stat.S_ISREG(attr.mode):
-                target = self._transfer.index.target(attr.ino) if stat.S_ISLNK(attr.mode) else b""
-                await self._writer.put(key, new, target or b"", check)
+            elif stat.S_ISDIR(attr.mode):
+                await self._writer.put(key, new, b"", check)
             elif now is not None and now.has_contents_of(attr):
                 await self._copy(key, new, now, check)
             elif (source := self._objects.copy_of(attr)) is not None:
@@ -668,7 +671,6 @@ class Round:
     async def _read(self, key: str, attr: Attr) -> bytes:
         """Returns the contents of a small file. Raises SnapshotOutdated if they are lost."""
         transfer, pin = self._transfer, self._pins.get(key)
-        now = transfer.index.attr(attr.ino)
         if not attr.size:
             return b""
         try:
@@ -676,8 +678,8 @@ class Round:
                 data = await run_in_thread(
                     os.pread, pin.fd, attr.size, 0, limiter=transfer.hashing.of(attr.size)
                 )
-            elif now is not None and now.cached and now.version == attr.version:
-                data = transfer.arena.read(attr.ino, attr.size)
+            elif (unchanged := self._read_unpinned(attr)) is not None:
+                data = unchanged
             elif (copy := self._objects.copy_of(attr)) is not None:
                 data = await self._read_object(key, copy, attr.size)
             elif transfer.remote is not None:
@@ -689,6 +691,16 @@ class Round:
         if len(data) != attr.size or (pin is not None and pin.is_lost):
             raise SnapshotOutdated
         return data
+
+    def _read_unpinned(self, attr: Attr) -> bytes | None:
+        """Returns the contents of a backing file, if they are still those of a version. Raises FileNotFoundError."""
+        open_files, now = self._transfer.open_files, self._transfer.index.attr(attr.ino)
+        if now is None or not now.cached or now.version != attr.version:
+            return None
+        data = open_files.arena.read(attr.ino, attr.size)
+        # a writer's changes get their version only at its close
+        is_changed = open_files.has_writers(attr.ino) and open_files.has_unsaved_bytes(now)
+        return None if is_changed and open_files.logs.size_of(now, attr.version) is None else data
 
     async def _read_object(self, key: str, source: StoredObject, size: int) -> bytes:
         """Returns the recorded contents of an object, never those that replaced them. Raises StoreError."""

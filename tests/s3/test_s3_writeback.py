@@ -277,3 +277,33 @@ def test_credentials_expire_during_file_upload(
     sent = [request.query["partNumber"] for request in proxy.seen("upload_part", status=200)]
     assert sorted(sent) == ["1", "2", "3", "4", "5", "6"]
     assert proxy.count("create_multipart_upload") == 1
+
+
+def test_a_symlink_replaced_during_a_round_keeps_its_target(tmp_path, store, monkeypatch):
+    put, stored = store.put, []
+
+    async def save(name):
+        await node.write(name, b"weights")
+        await node.symlink("current.tmp", name.encode())
+        await node.rename("current.tmp", "current")
+        for _ in range(2):  # the second sweep deletes the row of the old link
+            node.vfs.sweep()
+
+    def put_late(key, *rest):
+        if key == "first":
+            trio.from_thread.run(save, "second")
+        etag = put(key, *rest)
+        if key == "current":
+            stored.append(store.read(key, 100)[0])
+        return etag
+
+    async def main():
+        await save("first")
+        async with node.running():
+            await node.drained()
+        node.close()
+
+    monkeypatch.setattr(store, "put", put_late)
+    node = DurableNode(tmp_path, store)
+    run(main)
+    assert stored == [b"first", b"second"]
