@@ -30,6 +30,7 @@ from fs.cache.lanes import PlainWriters
 from fs.cache.pins import Pins
 from fs.errors import FsError
 from fs.metadata.logs import GrowingLogs
+from fs.syscalls import is_open_for_writing
 from fs.types import BLOCK_BYTES, FH_INO_MASK, FH_WRITABLE, Attr
 
 USED_KEPT = 1 << 16  # inodes whose last use is remembered
@@ -248,6 +249,16 @@ class OpenFiles:
         except FileNotFoundError:
             return False
         return status.st_blocks * BLOCK_BYTES < status.st_size
+
+    def is_writable_anywhere(self, ino: int) -> bool:
+        """Returns whether any process has the backing file open or mapped for writing."""
+        if self.arena.is_in_overflow(ino):
+            return False  # only the worker writes there, and NFS refuses leases
+        try:
+            with self.arena.opened(ino, os.O_RDONLY) as fd:
+                return is_open_for_writing(fd)
+        except FileNotFoundError:
+            return False
 
     def note_mapping(self, ino: int) -> None:
         if ino in self._opens:

@@ -25,7 +25,6 @@ from fs.cache.open_files import OpenFiles
 from fs.errors import FsError
 from fs.metadata.database import Index
 from fs.storage.checksums import Digests
-from fs.syscalls import is_open_for_writing
 from fs.threads import run_in_thread
 from fs.types import Attr
 
@@ -115,7 +114,8 @@ class StableFile:
             if self._open_files.count_writers(now.ino) and self._open_files.may_be_mapped(now.ino):
                 return True  # a child can map the descriptor that it has inherited
             # For a file that is open in this mount, the kernel itself has a writable descriptor.
-            return not self._open_files.is_open(self.attr.ino) and is_open_for_writing(fd)
+            is_open = self._open_files.is_open(now.ino)
+            return not is_open and self._open_files.is_writable_anywhere(now.ino)
 
     async def wrong_blocks(
         self,

@@ -32,7 +32,6 @@ from fs.cache.open_files import OpenFiles, Stamp
 from fs.metadata.database import Index
 from fs.posix.holdings import UNKNOWN, Holdings, holdings_by_process, holdings_of_all
 from fs.posix.unclosed import UnclosedFiles
-from fs.syscalls import is_open_for_writing
 from fs.threads import in_slices, run_in_thread
 from fs.types import FH_INO_MASK, FH_WRITABLE
 
@@ -105,7 +104,7 @@ class Writing:
         self._noted_outside = outside
         if fresh_mount:
             files = (attr.ino for attr in index.regular_files() if attr.cached and attr.nlink)
-            outside = set(filter(self._is_writable_anywhere, files))
+            outside = set(filter(self._open_files.is_writable_anywhere, files))
         for ino in outside:
             open_files.note_open(ino, os.O_RDONLY)  # so it is never evicted
             open_files.outside.add(ino)
@@ -212,14 +211,6 @@ class Writing:
             with trio.move_on_at(deadline_s):
                 await done.wait()
 
-    def _is_writable_anywhere(self, ino: int) -> bool:
-        """Returns whether any process has the backing file open or mapped for writing."""
-        try:
-            with self._open_files.arena.opened(ino, os.O_RDONLY) as fd:
-                return is_open_for_writing(fd)
-        except FileNotFoundError:
-            return False
-
     # mappings
 
     def _may_be_mapped(self, ino: int) -> bool:
@@ -231,10 +222,10 @@ class Writing:
 
     def _is_mapped(self, ino: int) -> bool:
         """Returns whether a mapping outlives the release that runs."""
-        if not (self._may_be_mapped(ino) and self._is_writable_anywhere(ino)):
+        if not (self._may_be_mapped(ino) and self._open_files.is_writable_anywhere(ino)):
             return False
         os.sched_yield()  # close(2) sends the release just before it drops the backing file
-        return self._is_writable_anywhere(ino)
+        return self._open_files.is_writable_anywhere(ino)
 
     def _add_mapping(self, ino: int) -> None:
         self._open_files.mapped.add(ino)
@@ -258,14 +249,15 @@ class Writing:
             if ino not in self._mappings or self._open_files.count_writers(ino) > 1:
                 continue
             with contextlib.suppress(OSError):  # no descriptor is left
-                if not (self._may_be_mapped(ino) and self._is_writable_anywhere(ino)):
+                if not (self._may_be_mapped(ino) and self._open_files.is_writable_anywhere(ino)):
                     self._mappings.remove(ino)
                     self._start_release(ino | FH_WRITABLE)
 
     # descriptors from an earlier mount
 
     def _check_outside(self, ino: int) -> None:
-        is_open = self._is_writable_anywhere(ino)  # first, so that no write follows the comparison
+        # first, so that no write follows the comparison
+        is_open = self._open_files.is_writable_anywhere(ino)
         attr, open_files, arena = self._index.attr(ino), self._open_files, self._open_files.arena
         if attr and not open_files.has_writers(ino) and open_files.has_unsaved_bytes(attr):
             self._vfs.unclosed.note_writer(attr, os.O_APPEND)
