@@ -7,6 +7,8 @@ Invariants:
   (passthrough). statfs reports the free space minus the reservations for data that is still arriving. If the arena
   is a directory without its own tmpfs, all writes go through the worker, which asks `admit`.
 - The size shrinks and grows with the memory that other programs leave free (fs.cache.room).
+- With passthrough, a program can have complete contents mapped without any open that the worker sees. So the worker
+  frees them only by dropping names and descriptors, and never punches, truncates or refills them to gain space.
 - `space` and `allocated_bytes` count RAM only.
 - Whoever changes the contents of a file calls `note_change` first, or does it inside `changing` if that takes a while.
 - All timestamps come from the filesystem that stamps the backing files. Directories, links and files therefore sort
@@ -252,7 +254,7 @@ class Arena:
             self.places.remove(data_name(ino))
 
     def punch(self, fd: int, offset: int, length: int) -> None:
-        """Frees the memory of a range of an open backing file. The range then reads as zeros."""
+        """Frees a range of a partly cached file, which no program can have mapped. The range then reads as zeros."""
         fallocate(fd, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, offset, length)
 
     def inodes(self) -> list[int]:

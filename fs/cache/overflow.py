@@ -13,13 +13,12 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import logging
 import os
 import re
 import secrets
 import shutil
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import TypeVar
 
@@ -29,7 +28,6 @@ from fs.storage.directory.tree import Tree
 from fs.types import BLOCK_BYTES, SpaceUse
 
 T = TypeVar("T")
-log = logging.getLogger("ckptfs.disk")
 
 _NAME = re.compile(r"overflow-[0-9a-f]{16}")  # mount.system.disk_dir knows it too
 _EXTRA_FIELDS = [f"st_{kind}time{unit}" for kind in "amc" for unit in ("", "_ns")]
@@ -44,15 +42,6 @@ def is_overflow_path(path: str) -> bool:
     return bool(_NAME.fullmatch(os.path.basename(path)))
 
 
-def remove_other_overflows(store: str, own_path: str) -> None:
-    """Deletes the overflows of earlier jobs. Call it as the new owner of the store, before other nodes join."""
-    with contextlib.suppress(OSError), Tree(os.fsencode(store)).directory(f"{HIDDEN}/") as hidden:
-        for path in Path(os.fsdecode(hidden)).iterdir():
-            if _NAME.fullmatch(path.name) and path.name != os.path.basename(own_path):
-                log.info("deleting %s/%s, which a killed job has left", HIDDEN, path.name)
-                shutil.rmtree(path, ignore_errors=True)
-
-
 class Overflow(Disk):
     """The directory *path*, which may not exist yet. `last_error`: why the store has refused the latest file."""
 
@@ -60,7 +49,19 @@ class Overflow(Disk):
         super().__init__(path, lambda free_bytes: 0)
         self.is_used = is_used
         self.last_error = ""
+        self.removed_bytes = 0  # by `remove_others`
         self._creating = threading.Lock()
+        self._tree = Tree(bytes(Path(path).parents[1]))
+
+    def remove_others(self, kept: Collection[str]) -> None:
+        """Deletes the overflows whose names are not *kept*. Call it as the store's new owner, before nodes join."""
+        with contextlib.suppress(OSError), self._tree.directory(f"{HIDDEN}/") as hidden:
+            for path in Path(os.fsdecode(hidden)).iterdir():
+                if _NAME.fullmatch(path.name) and path.name not in kept:
+                    with contextlib.suppress(OSError):  # it may be another user's
+                        size_bytes = sum(file.lstat().st_size for file in path.iterdir())
+                        shutil.rmtree(path)
+                        self.removed_bytes += size_bytes
 
     @property
     def is_working(self) -> bool:
@@ -103,10 +104,9 @@ class Overflow(Disk):
         return os.stat_result(status, fields | {"st_blocks": max(status.st_blocks, written_blocks)})
 
     def create(self, name: str) -> None:
-        path = Path(self.path)
         with self._creating:  # the user may have deleted the directory since the last file
-            with Tree(bytes(path.parents[1])).directory(f"{HIDDEN}/") as hidden:
-                Path(os.fsdecode(hidden), path.name).mkdir(mode=0o700, exist_ok=True)
+            with self._tree.directory(f"{HIDDEN}/") as hidden:
+                Path(os.fsdecode(hidden), Path(self.path).name).mkdir(mode=0o700, exist_ok=True)
             self._touch()
         super().create(name)
         self.last_error = ""

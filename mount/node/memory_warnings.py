@@ -70,6 +70,11 @@ def _shortage_warnings(node: Node) -> list[str]:
             f"{os.path.dirname(arena.overflow.path)} cannot take the files that do not fit into memory "
             f"({arena.overflow.last_error}): check its free space and its permissions"
         )
+    if arena.overflow is not None and arena.overflow.removed_bytes:
+        lines.append(
+            f"deleted {-(-arena.overflow.removed_bytes >> 20)} MiB of temporary files that an earlier job has left in "
+            f"{os.path.dirname(arena.overflow.path)}; its last save may not have been stored"
+        )
     return lines
 
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from fs.cache.arena import Arena
-from fs.cache.overflow import new_overflow_path, remove_other_overflows
+from fs.cache.overflow import new_overflow_path
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.store_identity import (
@@ -125,7 +125,9 @@ def open_resources(
 
 def _remove_old_overflows(resources: Resources) -> None:
     """Frees the quota that killed jobs have used, if this one owns the store. They can then upload nothing more."""
-    if resources.claim is not None and resources.arena.disk is not None:
+    if resources.claim is not None and resources.arena.overflow is not None:
+        # an arena that was set aside on this node still has the names of its files
+        linked = map(disk_dir.linked, resources.arena.root.parents[1].iterdir())
         with contextlib.suppress(StoreError):
             resources.claim.ownership.require()
-            remove_other_overflows(resources.settings.store_directory, resources.arena.disk.path)
+            resources.arena.overflow.remove_others({path.name for path in linked if path})

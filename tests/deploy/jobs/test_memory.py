@@ -1,0 +1,194 @@
+"""A job with default settings and without root saves, however little memory is left for its files."""
+
+from __future__ import annotations
+
+import os
+import shutil
+
+import pytest
+
+from tests.deploy.jobs.test_containers import MAPPED_ROOT, UID, account  # noqa: F401 a fixture
+from tests.mount.daemon.test_charges import JobCgroup
+from tests.support.waiting import DEADLINE_S, wait_until
+
+pytestmark = pytest.mark.mount
+
+MIB = 1 << 20
+HELPERS = f"""
+import errno, glob, json, os, random, shutil, subprocess, time
+from concurrent.futures import ThreadPoolExecutor
+MIB = 1 << 20
+def blocks(name, mib):
+    noise = random.Random(name).randbytes(MIB - 4)
+    return (number.to_bytes(4) + noise for number in range(mib))
+def save(name, mib):
+    with open(name, "wb") as file:
+        file.writelines(blocks(name, mib))
+def check(name, mib, tail=b""):
+    with open(name, "rb") as file:
+        assert all(file.read(MIB) == block for block in blocks(name, mib)), name
+        assert file.read() == tail, name
+def fails(name, mib):
+    try:
+        save(name, mib)
+    except OSError as error:
+        os.unlink(name)
+        return error.errno == errno.ENOSPC
+def ckptfs(*words):
+    return subprocess.check_output(["ckptfs", *words, "."])
+def status():
+    return json.loads(ckptfs("status", "--json"))
+def warns(*parts):
+    return any(all(part in text for part in parts) for text in status()["warnings"])
+def until(condition):
+    end_s = time.monotonic() + {DEADLINE_S}
+    while not condition():
+        assert time.monotonic() < end_s, status()
+        time.sleep(0.05)
+def fill_shm():
+    subprocess.run("cat /dev/zero >> /dev/shm/other", shell=True, stderr=subprocess.DEVNULL)
+"""
+
+
+@pytest.fixture
+def run(account):  # noqa: F811
+    def run(job, *, shm_mib=64, before="", after=""):
+        """Runs the Python code *job* under ckptfs, and then *after* on the bare directory."""
+        (account.base / "job.py").write_text(HELPERS + job)
+        (account.base / "after.py").write_text(HELPERS + after)
+        script = f"""mount -t tmpfs -o size={shm_mib}m none /dev/shm
+            {before}
+            ckptfs run --over . -- python3 ../job.py; python3 ../after.py
+            ! ls .ckptfs-tier | grep overflow"""
+        return account.run(f"{MAPPED_ROOT} $JOB", script)
+
+    return run
+
+
+def test_files_above_the_memory_go_through_the_store(run):
+    job = """
+for step in range(4):
+    save(f"step_{step}.pt", 12)
+ckptfs("wait")
+assert not warns("did not fit")
+names, sizes = [f"rank{rank}.pt" for rank in range(8)], [70, 1, 30, 2, 9, 0, 20, 5]
+list(ThreadPoolExecutor(8).map(save, names, sizes))
+list(map(check, names, sizes))
+ckptfs("wait")
+with open("rank0.pt", "ab") as file:
+    file.write(b"tail")
+assert warns("did not fit", "/dev/shm leaves"), status()
+"""
+    run(job, after='check("rank0.pt", 70, b"tail"); check("rank2.pt", 30); check("step_0.pt", 12)')
+
+
+def test_job_saves_while_another_program_fills_shm(run):
+    job = """
+save("first.pt", 4)
+size_bytes = status()["arena"]["size_bytes"]
+for number in range(300):
+    if number % 10 == 0:
+        fill_shm()
+    os.mkdir(f"{number:0200}")
+save("second.pt", 8)
+ckptfs("wait")
+check("first.pt", 4)
+assert status()["arena"]["size_bytes"] < size_bytes / 4
+os.unlink("/dev/shm/other")
+until(lambda: status()["arena"]["size_bytes"] > size_bytes * 0.8)
+"""
+    run(job, after='check("second.pt", 8); assert len(glob.glob("0*")) == 300')
+
+
+@pytest.fixture
+def cgroup():
+    group = JobCgroup()
+    try:
+        (group.path / "task").mkdir(parents=True)
+    except OSError as error:
+        pytest.skip(f"cannot create a cgroup: {error}")
+    try:
+        if not group._limit.exists():
+            pytest.skip("new cgroups have no memory controller")
+        group._limit.write_text(str(768 * MIB))
+        os.chown(group.path / "task/cgroup.procs", UID, UID)
+        if not group.is_v1:
+            pytest.skip("a user cannot enter a cgroup of version 2")
+        yield group.path / "task"
+    finally:
+        wait_until(lambda: not (group.path / "task/cgroup.procs").read_text(), "the job's end")
+        (group.path / "task").rmdir()
+        group.path.rmdir()
+
+
+def test_uploaded_files_give_way_under_an_enforced_limit(cgroup, run):
+    job = f"""
+def is_free(mib):
+    stat = dict(map(str.split, open("{cgroup}/memory.stat")))
+    return int(stat["rss"]) + int(stat["shmem"]) < (768 - mib) * MIB
+for step in range(8):
+    save(f"step_{{step}}.pt", 40)
+ckptfs("wait")
+assert status()["arena"]["used_bytes"] >= 40 * MIB
+tensors = []
+for _ in range(6):
+    until(lambda: is_free(120))
+    tensors.append(b"x" * (75 * MIB))
+save("large.pt", 260)
+check("step_0.pt", 40)
+assert warns("did not fit", "the job's memory limit leaves"), status()
+"""
+    run(job, shm_mib=2048, before=f"echo 0 > {cgroup}/cgroup.procs", after='check("large.pt", 260)')
+
+
+def test_full_store_and_full_memory_end_in_an_error(run):
+    before = "mount -t tmpfs -o size=8m none ../other; cd ../other; export CKPTFS_FULL_WAIT_S=2"
+    job = """
+assert fails("large.pt", 70)
+assert warns("has failed", "/dev/shm leaves", "need at least") and warns("cannot take"), status()
+save("small.pt", 1)
+"""
+    run(job, before=before, after='check("small.pt", 1)')
+
+
+def overflow_files(site):
+    return list(site.store.glob(".ckptfs-tier/overflow-*/*"))
+
+
+def test_overflow_is_private_and_only_exists_when_needed(site):
+    (site.base / "data").write_bytes(data := os.urandom(24 * MIB))
+    script = """cd "$CKPTFS_DIR"; echo 1 > small; ckptfs wait .; echo began; await large
+        exec 3> large.pt; cat "$SHARED/data" >&3; echo written; await close; exec 3>&-
+        await again; exec 3> lost.pt; cat "$SHARED/data" >&3; echo stalls; await never"""
+    options = "--mountpoint", str(site.store), "--size", "16MiB"
+    task = site.start(script, *options)
+    task.until_printed("began")
+    assert not list(site.store.glob(".ckptfs-tier/overflow-*"))
+    site.flag("large")
+    task.until_printed("written")
+    (file,) = overflow_files(site)
+    assert not (file.stat().st_mode | file.parent.stat().st_mode) & 0o077
+    site.flag("close")
+    wait_until(lambda: not overflow_files(site), "the eviction")
+    assert (site.store / "large.pt").read_bytes() == data
+    site.flag("again")
+    task.until_printed("stalls")
+    task.kill_all()
+    assert overflow_files(site)
+    site.start("true", *options, node="b").succeeds()
+    assert not file.parent.exists()
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not shutil.which("etcd"), reason="needs etcd")
+def test_nodes_read_the_large_files_of_each_other(site):
+    (site.base / "data").write_bytes(data := os.urandom(48 * MIB))
+    (site.store / f".ckptfs-tier/overflow-{0:016}").mkdir(parents=True)
+    script = """cd "$CKPTFS_DIR"; for step in 1 2 3; do
+        mkdir -p step_$step; cat "$SHARED/data" > step_$step/rank{0}.pt; touch "$SHARED/{0}-$step"
+        await {1}-$step; cmp "$SHARED/data" step_$step/rank{1}.pt; done"""
+    scripts = {"a": script.format(0, 1), "b": script.format(1, 0)}
+    for task in site.start_step(scripts, "--mountpoint", str(site.store), "--size", "32MiB"):
+        task.succeeds()
+    assert [path.read_bytes() == data for path in site.store.glob("step_*/*")] == [True] * 6
+    assert not list(site.store.glob(".ckptfs-tier/overflow-*"))

@@ -1,0 +1,64 @@
+"""The size of an arena follows the memory that other programs leave free."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from fs.cache import arena as arena_module
+from fs.cache.arena import Arena
+from fs.cache.room import Pool, room_in
+from mount.config.settings import Settings
+from mount.node.room import Pools
+from mount.system import memory
+
+MIB = 1 << 20
+
+
+def test_room_fits_into_each_pool_whatever_the_arena_uses():
+    chance = random.Random(1)
+    for _ in range(2000):
+        limit = int(2 ** chance.uniform(24, 41))
+        totals = {cause: int(2 ** chance.uniform(24, 41)) for cause in ("filesystem", "cgroup")}
+        left = {cause: chance.randrange(1, total) for cause, total in totals.items()}
+        least = min(left.values())
+        empty, room = (
+            room_in([Pool(cause, totals[cause], left[cause] - used) for cause in left], limit, used)
+            for used in (0, chance.randrange(least))
+        )
+        assert room == empty
+        assert 0 <= room.cache_bytes <= room.size_bytes <= min(limit, least - 1)
+        assert room.size_bytes >= min(limit, least - 1024 * MIB)
+        assert room.cache_bytes <= least * 3 // 4 + 1
+        assert (room.cause == "size") == (room.size_bytes == limit)
+
+
+@pytest.mark.parametrize(
+    ("limit", "usage", "cache"),
+    [
+        ("memory.max", "memory.current", "inactive_file"),
+        ("memory.high", "memory.current", "slab_reclaimable"),
+        ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_active_file"),
+    ],
+)
+def test_size_follows_the_limit_of_an_ancestor(tmp_path, monkeypatch, limit, usage, cache):
+    cgroups = [str(tmp_path / "task"), str(tmp_path)]
+    monkeypatch.setattr(memory, "_cgroup_directories", lambda: cgroups)
+    monkeypatch.setattr(arena_module, "ROOM_FRESH_S", 0)
+    pools = Pools(tmp_path, Settings(), has_tmpfs=True)
+    arena = Arena(tmp_path, size_bytes=512 * MIB, pools=pools.measure)
+
+    def size_mib(limit_mib, used_mib, cached_mib):
+        (tmp_path / limit).write_text(str(limit_mib * MIB))
+        (tmp_path / usage).write_text(str(used_mib * MIB))
+        (tmp_path / "memory.stat").write_text(f"{cache} {cached_mib * MIB}\n")
+        return arena.space().size_bytes // MIB
+
+    assert size_mib(1024, 100, 0) == 512 and arena.admit(MIB)
+    assert size_mib(1024, 900, 0) == 60 and not arena.admit(61 * MIB)
+    assert arena.room.cause == "cgroup"
+    assert size_mib(1024, 1024, 900) == 512 and arena.admit(61 * MIB)
+    assert size_mib(300, 100, 0) == 136
+    assert not Pools(tmp_path, Settings(size="90%"), has_tmpfs=True).measure()
+    arena.close()
