@@ -15,6 +15,7 @@ import fcntl
 import os
 import threading
 import time
+import weakref
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -199,6 +200,22 @@ class Disk:
     async def run(self, call: Callable[[], T]) -> T:
         """Calls a function that uses the disk, in a thread. If the caller is cancelled, the thread goes on."""
         return await run_in_thread(self._timed, call, abandon_on_cancel=True, limiter=self._limiter)
+
+    async def run_with_file(self, fd: int, call: Callable[[int], T]) -> T:
+        """Like `run`, with a duplicate of *fd*, because the thread can outlive the open.
+
+        A file object would cost an fstat, which on a shared filesystem asks the server.
+        """
+        duplicate = os.dup(fd)
+
+        def call_and_close() -> T:
+            try:
+                return call(duplicate)
+            finally:
+                close()  # NFS reports a failed write here
+
+        close = weakref.finalize(call_and_close, os.close, duplicate)  # if no thread starts
+        return await self.run(call_and_close)
 
     def _timed(self, call: Callable[[], T]) -> T:
         """Makes a short call to the disk, so that `problem` notices if it takes long."""
