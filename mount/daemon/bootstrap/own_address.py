@@ -34,12 +34,13 @@ def choose(host: str, port: int | None, contacts: list[Address]) -> Address:
     """
     host = host or _resolve(own_address(contacts))
     ports = random.sample(FREE_PORTS, 50) if port == 0 else [port or DEFAULT_PORT]
+    take = _reserve_ports if port == 0 else _check_ports
     *attempts, last = (Address(host, each) for each in ports)
     for address in attempts:
         with contextlib.suppress(CkptfsError):
-            _check_ports(address)
+            take(address)
             return address
-    _check_ports(last)
+    take(last)
     return last
 
 
@@ -102,6 +103,19 @@ def listen(address: Address, offset: int = 0) -> socket.socket:
 def _check_ports(address: Address) -> None:
     for offset in range(PORT_COUNT):
         listen(address, offset).close()
+
+
+def _reserve_ports(address: Address) -> None:
+    """Keeps other mounts from choosing some free ports while this process runs. At its end, the agent listens there."""
+    # Like a port, an abstract socket has one owner in a network namespace, among all users.
+    with socket.socket(socket.AF_UNIX) as reservation:
+        try:
+            reservation.bind(f"\0ckptfs-ports-{address.port}")
+        except OSError as error:
+            if error.errno == errno.EADDRINUSE:  # a sandbox may forbid such sockets
+                raise CkptfsError(f"{address}: chosen by another mount; pass --port") from None
+        _check_ports(address)
+        reservation.detach()
 
 
 def listen_setting(settings: Settings) -> tuple[str, int]:

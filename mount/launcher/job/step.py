@@ -10,6 +10,7 @@ from typing import NamedTuple
 from mount.config.settings import ConfigError
 
 MAX_NODES = 100_000
+_MAX_STEP = 0xFFFFFFF0  # SLURM_MAX_NORMAL_STEP_ID
 _NUMBER = re.compile(r"[0-9]{1,10}")
 _FIXED_COUNT = re.compile(r"([0-9]{1,5})(:\1)?")  # torchrun also accepts MIN:MAX
 _UNSAFE = re.compile(r"[^A-Za-z0-9._-]")
@@ -117,7 +118,10 @@ def _of_slurm(environ: Mapping[str, str], host: str) -> JobStep | None:
     cluster = _UNSAFE.sub("_", environ.get("SLURM_CLUSTER_NAME") or "slurm")
     job = f"{cluster}-{number('SLURM_JOB_ID', default=0)}"
     restarts = number("SLURM_RESTART_COUNT", default=0)
-    if (step := number("SLURM_STEP_ID", default=-1)) < 0:
+    # Slurm 26.05 gives a batch script the step -5, and the shell of salloc -6. Unsigned, these are just below 2**32.
+    is_negative = re.fullmatch(r"-[0-9]{1,10}", environ.get("SLURM_STEP_ID", ""))
+    step = -1 if is_negative else number("SLURM_STEP_ID", default=-1)
+    if not 0 <= step <= _MAX_STEP:
         others = number("SLURM_JOB_NUM_NODES", "SLURM_NNODES", default=1) - 1
         return JobStep(job, "batch", restarts, 1, 0, host, max(0, others))
     nodes = number("SLURM_STEP_NUM_NODES", "SLURM_NNODES", default=1)

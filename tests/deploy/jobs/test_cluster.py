@@ -103,5 +103,7 @@ def test_variables_of_slurm_give_a_step_or_one_error():
 def test_batch_script_is_alone_and_tasks_cannot_share_a_node():
     batch = {"SLURM_JOB_ID": "7", "SLURM_NNODES": "4", "SLURM_NTASKS": "32", "SLURM_PROCID": "0"}
     assert find_step(batch, "h") == JobStep("slurm-7", "batch", 0, 1, 0, "h", idle_nodes=3)
+    for special in ("-4", "-5", "-6", "4294967290", "4294967291"):
+        assert find_step(batch | {"SLURM_STEP_ID": special}, "h") == find_step(batch, "h")
     with pytest.raises(ConfigError, match="--ntasks-per-node=1"):
         find_step(batch | {"SLURM_STEP_ID": "0"}, "h")

@@ -306,3 +306,18 @@ def test_etcd_in_path_is_preferred_only_if_newer(
     fake_etcd(in_path)
     monkeypatch.setattr("sys.executable", str(bundled.with_name("python3")))
     assert find_etcd().version == expected
+
+
+def test_mounts_that_start_together_choose_different_ports():
+    choose = """if True:
+        import random, sys
+        from mount.daemon.bootstrap.own_address import choose
+        random.seed(1)
+        print(choose("127.0.0.1", 0, []).port, flush=True)
+        sys.stdin.read()"""
+    options = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "cwd": harness.REPO_ROOT}
+    with (
+        subprocess.Popen([sys.executable, "-c", choose], **options) as first,
+        subprocess.Popen([sys.executable, "-c", choose], **options) as second,
+    ):
+        assert int(first.stdout.readline()) != int(second.stdout.readline())
