@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import shlex
 
-from fs.checkpoints.names import has_temporary
+from fs.checkpoints.names import has_temporary, is_best
 from fs.checkpoints.records import SavedFile, too_many_files
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
 from fs.keeper.site import Names
-from fs.policy.rules import PersistMode, RetainMode
+from fs.metadata.paths import paths_above
+from fs.policy.rules import PersistMode, RetainMode, is_commit
 
 MAX_DIRECTORIES = 100
 MAX_WARNINGS = 5
 INCOMPLETE_SAVES = 3
 QUIET_NS = 10 * 10**9
+UNCOMMITTED_NS = 15 * 10**9
 
 
 class Advice:
@@ -23,6 +25,12 @@ class Advice:
         self._book = book
         self._names = names
         self._plain: dict[str, str] = {}  # one such file for each directory, the newest last
+        self._commits: set[str] = set()  # the values of `commit` that some file has matched
+
+    def note_commit(self, key: str) -> None:
+        """Notes a file that may end a save."""
+        names = (numbered.rule.commit for numbered in self._book.grouping.policy.rules)
+        self._commits.update(name for name in names if name and is_commit(name, key))
 
     def note(self, file: SavedFile) -> None:
         """Notes a file that has changed."""
@@ -74,7 +82,38 @@ class Advice:
                 found.insert(0, (each.record.homes[0], text))
             if text := self._about_unrotated(each):
                 found.append((each.record.homes[0], text))
+        uncommitted = {self._unmatched_commit(each): each for each in series}
+        for name, each in uncommitted.items():
+            if name and name not in self._commits:
+                text = (
+                    f"no save so far has a file {name}, so --commit (or `commit` in a rule) protects nothing; "
+                    "name the file that the job writes last in each save"
+                )
+                found.insert(0, (each.record.homes[0], text))
         return found[:MAX_WARNINGS]
+
+    def _unmatched_commit(self, series: KeptSeries) -> str:
+        """Returns the `commit` of a series if its job seems to have finished a save, and no file has that name."""
+        saves, policy = series.history.saves, self._book.grouping.policy
+        if not saves or all(one.rule.commit in ("", *self._commits) for one in policy.rules):
+            return ""
+        weights = [file for save in saves[-2:] for file in save.data() if not is_best(file.key)]
+        name = policy.commit_for(file.key for file in weights)
+        if not name or name in self._commits:
+            return ""
+        # an earlier keeper may have seen the file
+        homes = {path for file in weights for path in paths_above(directory_of(file.key))}
+        beside = filter(None, (self._names.find(f"{home}/{name}".lstrip("/")) for home in homes))
+        for file in (*series.record.files(), *beside):
+            self.note_commit(file.key)
+        if not (authors := self._book.writers.authors(weights)):
+            return ""  # these files were found in the store
+        is_quiet = self._names.now_ns() - series.history.changed_ns > UNCOMMITTED_NS
+        # step_4/meta.json can come after step_5/ has begun
+        has_gone_on = len(saves) > 2 and bool(self._book.writers.authors(saves[-3].data()))
+        has_ended = all(writer.has_ended_well for writer in authors)
+        is_over = has_gone_on or has_ended or (is_quiet and not saves[-1].listing.writing)
+        return name if is_over else ""
 
     def _about_unrotated(self, series: KeptSeries) -> str:
         """Describes a learned series in which `persist` skips nothing."""

@@ -78,7 +78,7 @@ class Keeper:
         self._absences = Absences(book, self._reviewer, self._recoverer, names, site)
         self.refusals = Refusals(book, names)
         self.previewer = Previewer(book, names, site, store)
-        self._advice = Advice(book, names)
+        self.advice = Advice(book, names)
         self._notes = pack(KeeperNotes())  # as they were saved
         self._saving_notes = trio.Lock()  # two writes at once could arrive in the wrong order
 
@@ -142,13 +142,14 @@ class Keeper:
             noted.pop(ino, None)
 
     def _assign(self, file: SavedFile) -> None:
+        self.advice.note_commit(file.key)
         if is_pointer(file):
             directory = directory_of(file.key)
             for series in self.book.series.values():
                 if any(directory in (home, directory_of(home)) for home in series.record.homes):
                     series.wake(has_changed=True)
             return
-        self._advice.note(file)
+        self.advice.note(file)
         is_overwritten = self._reviewer.habits.learn_from_file(file)
         if (own := self.book.series_of(file.key, is_evidence=is_overwritten)) is not None:
             own.wake(has_changed=True)
@@ -226,7 +227,7 @@ class Keeper:
             await _retried("delete checkpoints that were set aside", self._recoverer.remove_old)
             self.refusals.publish()
             self.refusals.expire()
-            self.book.notes.warnings = self._advice.warnings()
+            self.book.notes.warnings = self.advice.warnings()
             await _retried("save the warnings about checkpoints", self._save_notes)
 
     # recovery

@@ -6,9 +6,11 @@ Calls may come from many threads. Their arguments, results and errors are passed
 from __future__ import annotations
 
 import bisect
+import contextlib
 import threading
 import time
 from collections import Counter
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from fs.storage.base import (
@@ -49,6 +51,7 @@ _CALLS = frozenset(
     "check put start put_part complete abort parts read_into read head list copy delete append".split()
 )
 _BODY_AT = {"put": 1, "append": 1, "put_part": 3}  # position of the argument that is uploaded
+_WHOLE_FILE_CALLS = ("complete", "copy")  # these may take minutes in a healthy store
 FAILED = ("refused", "failed")
 STALE_S = 120.0  # longer than any wait between two retries
 BOUNDS_S = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
@@ -85,11 +88,32 @@ class MeteredStore:
         self.received_bytes = 0
         self.refusals = 0
         self._failing: Outage | None = None
+        self._running: Counter[str] = Counter()  # by operation
+        self._silent_since_s: dict[str, float] = {}
 
     def failing(self) -> Outage | None:
         """Returns the current outage; None if the last call succeeded or is more than STALE_S ago."""
         found = self._failing
         return None if found is None or time.monotonic() - found.last_s > STALE_S else found
+
+    def silent_for_s(self) -> float:
+        """Returns for how long calls of one operation have been running while none has ended."""
+        with self._lock:
+            names = (name for name in +self._running if name not in _WHOLE_FILE_CALLS)
+            return max((time.monotonic() - self._silent_since_s[name] for name in names), default=0)
+
+    @contextlib.contextmanager
+    def _while_running(self, name: str) -> Iterator[None]:
+        with self._lock:
+            if not self._running[name]:
+                self._silent_since_s[name] = time.monotonic()
+            self._running[name] += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._running[name] -= 1
+                self._silent_since_s[name] = time.monotonic()
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(self._store, name)
@@ -99,7 +123,8 @@ class MeteredStore:
         def counted(*args: Any, **kwargs: Any) -> Any:
             began_s = time.perf_counter()
             try:
-                result = found(*args, **kwargs)
+                with self._while_running(name):
+                    result = found(*args, **kwargs)
             except StoreError as error:
                 self._count(name, outcome_of(error), began_s, 0, 0, str(error))
                 raise

@@ -15,6 +15,7 @@ from mount.protocol.permissions import HIDDEN, caller, visible
 LOW_METADATA = 0.3
 SHOWN_S = 86_400.0  # a recovery is a warning for as long as its files are kept
 MAX_WARNINGS = 3
+SILENT_S = 15.0
 
 
 def all_warnings(node: Node, run: str = "") -> list[str]:
@@ -28,6 +29,12 @@ def all_warnings(node: Node, run: str = "") -> list[str]:
 def copy_warnings(node: Node, run: str = "") -> list[str]:
     """Returns the problems of the object store and of the cluster."""
     found, is_manager = [node.coordinator.problem], caller.get().is_manager
+    store = node.core.resources.store
+    if store is not None and (silent_s := store.silent_for_s()) > SILENT_S:
+        found.append(
+            f"the store {store.describe()} has left requests unanswered for {silent_s:.0f} s, so uploads wait: "
+            "check whether it hangs or is overloaded"
+        )
     if (uploads := node.uploads) is not None:
         found += uploads.claim.ownership.warnings()
         found += uploads.object_check.warnings(with_name=is_manager)
@@ -64,7 +71,10 @@ def visible_refusals(node: Node, run: str) -> list[RefusalReport]:
 def keeper_warnings(node: Node, run: str) -> list[str]:
     """Returns the keeper's advice, and the recent recoveries."""
     notes, may_see = node.keeping.notes, partial(_may_see, node)
-    advice = [(path, text) for path, text in notes.warnings if run in paths_above(path)]
+    # the notes are some seconds old, which is too late at the end of a job
+    keeper = node.keeper
+    advice = keeper.advice.warnings() if keeper and keeper.book.is_open else notes.warnings
+    advice = [(path, text) for path, text in advice if run in paths_above(path)]
     reports = [
         report
         for report in notes.reports
@@ -85,7 +95,7 @@ def keeper_warnings(node: Node, run: str) -> list[str]:
             )
             resumes = f"the job resumes from {report.path}, saved at {saved}"
             outcome = resumes if report.path else "no earlier save is known"
-            found.append(f"recovery at {when} after {report.cause}: {outcome}{aside}")
+            found.append(f"a save was undone at {when} after {report.cause}: {outcome}{aside}")
     earlier = reports[:-MAX_WARNINGS]
     if more := sum(time.time() - report.at_ns / 1e9 < SHOWN_S for report in earlier):
         found.append(

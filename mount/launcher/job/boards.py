@@ -55,17 +55,17 @@ class Board(Protocol):
         """Removes the board if it is empty."""
 
 
-def board_in_store(store: ObjectStore, directory: str) -> Board:
-    """*directory*: of the store; "" for S3."""
+def board_in_store(store: ObjectStore, directory: str, name: str = "jobs") -> Board:
+    """*directory*: of the store; "" for S3. *name*: of the board."""
     if not directory:
-        return BucketBoard(store)
+        return BucketBoard(store, name)
 
     def make_hidden() -> None:  # the store chooses its mode
         store.check()
         store.put(key := PROBES + secrets.token_hex(8), b"", {})
         store.delete(key)
 
-    return DirectoryBoard(Path(directory, HIDDEN, f"jobs-{os.getuid()}"), make_hidden)
+    return DirectoryBoard(Path(directory, HIDDEN, f"{name}-{os.getuid()}"), make_hidden)
 
 
 def board_in_home(key: str) -> Board:
@@ -132,10 +132,15 @@ class DirectoryBoard:
 
     def write(self, name: str, text: str = "") -> None:
         with self._opened(create=True) as fd:
-            with open(f".{name}" if text else name, "wb", opener=partial(_open_at, fd)) as file:
-                file.write(text.encode())
-            if text:
-                os.replace(f".{name}", name, src_dir_fd=fd, dst_dir_fd=fd)
+            try:
+                with open(f".{name}" if text else name, "wb", opener=partial(_open_at, fd)) as file:
+                    file.write(text.encode())
+                if text:
+                    os.replace(f".{name}", name, src_dir_fd=fd, dst_dir_fd=fd)
+            except OSError:
+                with contextlib.suppress(OSError):
+                    os.unlink(f".{name}", dir_fd=fd)
+                raise
 
     def remove(self, name: str) -> None:
         with contextlib.suppress(FileNotFoundError), self._opened() as fd:
@@ -155,9 +160,9 @@ class BucketBoard:
 
     is_private = False
 
-    def __init__(self, store: ObjectStore) -> None:
+    def __init__(self, store: ObjectStore, name: str) -> None:
         self._store = store
-        self._prefix = f"{HIDDEN}/jobs/"
+        self._prefix = f"{HIDDEN}/{name}/"
         self.place = store.url(self._prefix).rstrip("/")
 
     def names(self) -> set[str]:

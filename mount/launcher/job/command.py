@@ -14,19 +14,20 @@ import click
 
 from fs.errors import CkptfsError
 from fs.fuse import tether
-from fs.storage.base import ObjectStore
+from fs.storage.base import HIDDEN, ObjectStore
 from fs.syscalls import memfd_create
 from mount.cli.output import count_text, say_error, say_some, say_warnings, warn_of_repeats
 from mount.cli.report.last_line import last_line
 from mount.cli.unsaved import unsaved_line
 from mount.config import loader, toml_file
 from mount.config.settings import ConfigError, Settings, parse_domains
-from mount.launcher.job import ending, places, processes
+from mount.launcher.job import ending, places, processes, summary
 from mount.launcher.job.boards import board_in_home, board_in_store
 from mount.launcher.job.claim import JobClaim, had_cluster
 from mount.launcher.job.job_mount import JobMount
+from mount.launcher.job.kept_log import KeptLog
 from mount.launcher.job.meeting import Meeting, gather
-from mount.launcher.job.recoveries import RecoveryLines
+from mount.launcher.job.relay import Relay
 from mount.launcher.job.step import MAX_NODES, JobStep, find_step
 from mount.launcher.job.team import Team
 from mount.launcher.job.view import JobView
@@ -118,12 +119,14 @@ def run(
     settings, step = loaded.settings, find_step(os.environ, socket.gethostname(), nodes, node_rank)
     if (nodes or 1) > 1 and not settings.durable:
         raise click.UsageError("--nodes needs --durable: the nodes meet in the store")
+    _require_writable(settings)
     is_first = step is None or step.rank == 0
     if is_first:
         say_warnings(_warnings(loaded, step))
     view = JobView(_covered_store(settings, mountpoint))
     view.prepare_daemons()
     processes.block_signals()
+    processes.ignore_output_errors()
     private = RunDir(places.job_name(settings, step))
     if is_first and logind.deletes_at_logout(private.path, os.getuid()):
         say_warnings([f"{logind.CAUSE}, also during a job; {logind.REMEDY}"])
@@ -141,18 +144,19 @@ def run(
             team = Team(meeting, mount)
             stack.callback(team.close)
         stack.enter_context(processes.guarded(ending.__name__, private.name, lock_fd))
-        lines = RecoveryLines(private, is_quiet=team is not None and not is_first)
         _start(mount, team)
-        began_ns = time.time_ns()
-        status = _run_command(command, mount, view, team if kill_on_bad_exit else None, lines)
+        is_first, directory = is_first or team is None, view.covered or path
+        if is_first:
+            count = step.nodes if step and team else 1
+            say_error(summary.start_line(private, settings, directory, count))
+        relay = Relay(private, _kept_log(mount, store, step), is_first=is_first)
+        began_ns = time.time_ns() if is_first else None
+        status = _run_command(command, mount, view, team if kill_on_bad_exit else None, relay)
         view.close()
         if status and team is not None:
             team.fail()
-        return (
-            status
-            if _finish(mount, team, store, lines, began_ns if is_first else None)
-            else EXIT_NOT_DURABLE
-        )
+        is_stored = _finish(mount, team, store, relay, directory, began_ns)
+        return status if is_stored else EXIT_NOT_DURABLE
 
 
 def _load_settings(
@@ -198,6 +202,20 @@ def _warnings(loaded: loader.LoadedSettings, step: JobStep | None) -> list[str]:
     return warnings
 
 
+def _require_writable(settings: Settings) -> None:
+    """Raises CkptfsError if a directory store would refuse all uploads. The job's saves would succeed all the same."""
+    if not (top := settings.store_directory) or settings.read_only:
+        return
+    for path in (Path(top), Path(top, HIDDEN), Path(top, HIDDEN, "tmp")):
+        if os.path.isdir(path) and not os.access(path, os.W_OK | os.X_OK):
+            is_read_only = os.statvfs(path).f_flag & os.ST_RDONLY
+            cause = "its filesystem is read-only" if is_read_only else "you may not write there"
+            raise CkptfsError(
+                f"{path}: {cause}, so no save could be stored; choose another directory, ask its owner for access, "
+                "or pass --read-only if the job only reads"
+            )
+
+
 def _covered_store(settings: Settings, mountpoint: Path | None) -> Path | None:
     """Returns the real path of the mountpoint if it is the store."""
     if mountpoint is None or not settings.store_directory:
@@ -213,6 +231,11 @@ def _open_store(settings: Settings) -> ObjectStore | None:
     if not settings.durable or settings.read_only:
         return None
     return open_store(settings.durable, S3Options(**settings.s3))
+
+
+def _kept_log(mount: JobMount, store: ObjectStore | None, step: JobStep | None) -> KeptLog:
+    board = board_in_store(store, mount.settings.store_directory, "logs") if store else None
+    return KeptLog(mount.run.log, board, step.node if step else socket.gethostname())
 
 
 def _meet(step: JobStep, mount: JobMount, store: ObjectStore | None) -> Meeting | None:
@@ -254,7 +277,7 @@ def _run_command(
     mount: JobMount,
     view: JobView,
     watched: Team | None,
-    lines: RecoveryLines,
+    relay: Relay,
 ) -> int:
     """Returns the exit status of the command. Stops it if it fails on another node of *watched*."""
     try:
@@ -267,9 +290,9 @@ def _run_command(
     except processes.JobError as error:
         say_error(str(error))
         return error.exit_status
+    relay.start()
     was_deleted = False
     while (status := command.wait(WATCH_S)) is None:
-        lines.print_news()
         if not was_deleted and (was_deleted := mount.is_deleted()):
             say_error(f"{mount.run.path}: deleted, so the job cannot save any more; restart it")
         if watched is not None and (failed := watched.failed_nodes()):
@@ -283,16 +306,22 @@ def _finish(
     mount: JobMount,
     team: Team | None,
     store: ObjectStore | None,
-    lines: RecoveryLines,
+    relay: Relay,
+    directory: Path,
     began_ns: int | None,
 ) -> bool:
     """Uploads and unmounts. Returns whether the object store has the files.
 
-    *began_ns*: the start of the command, on the node that reports its costs.
+    *directory*: where the command has seen the mount. *began_ns*: its start, on the node that sums the job up.
     """
     time.sleep(ending.POLL_S)  # the worker learns how the last writers have ended
+    relay.note_ending()
+    is_unwritten = not mount.settings.read_only and summary.is_unwritten(mount.run)
     if team is not None:
+        if is_unwritten:
+            team.note_unwritten()
         team.await_commands()
+        is_unwritten = team.is_unwritten()
     if mount.is_deleted():
         say_error(mount.run.deleted_text())
         try:
@@ -306,7 +335,7 @@ def _finish(
             problem = f"{count_text(len(left), 'change', 'is')} not uploaded"
     except CkptfsError as error:
         problem = f"cannot upload the remaining files: {error}"
-    lines.print_news(is_last=True)
+    relay.finish(has_failed=bool(problem))
     if problem:
         fate = "the files stay in RAM"
         if team is None:
@@ -314,6 +343,10 @@ def _finish(
         say_error(f"{mount.settings.durable}: {problem}; {fate}")
         say_some([unsaved_line(report) for report in left])
     costs = last_line(mount.run, mount.settings, began_ns) if began_ns and not problem else ""
+    if began_ns and is_unwritten and not problem:
+        say_error(summary.unwritten_line(directory))
+    elif began_ns and mount.uploads:
+        say_error(summary.stored_line(mount.run, mount.settings))
     if team is not None:
         team.await_uploads()
     is_last = team is None or team.is_last()

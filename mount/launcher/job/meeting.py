@@ -44,6 +44,7 @@ class Stage(enum.Enum):
 
     MOUNTED = "mounted"
     FAILED = "failed"  # to start, or its command has
+    UNWRITTEN = "unwritten"  # its command has ended without writing to the mount
     ENDED = "ended"
     DRAINING = "draining"
     UPLOADED = "uploaded"  # or it has given up

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import io
 import os
 import shutil
 import signal
@@ -18,6 +19,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from fs.errors import CkptfsError
 from fs.syscalls import PR_SET_PDEATHSIG, libc, memfd_create
@@ -47,6 +49,22 @@ def leave_fakeroot() -> None:
     if others != libraries:
         changes = {"LD_PRELOAD": ":".join(others), SAVED_PRELOAD: os.environ["LD_PRELOAD"]}
         os.execve(sys.executable, sys.orig_argv, os.environ | changes | {"PATH": _callers_path()})
+
+
+class _LossyOutput(io.FileIO):
+    def write(self, data: Any) -> int:
+        with contextlib.suppress(OSError):
+            return super().write(data) or len(data)
+        return len(data)
+
+
+def ignore_output_errors() -> None:
+    """Drops the lines that stderr does not take. A full quota or a closed pipe must not end the job or its upload."""
+    with contextlib.suppress(OSError, ValueError, AttributeError):  # a closed stream is None
+        output = io.BufferedWriter(_LossyOutput(sys.stderr.fileno(), "w", closefd=False))
+        sys.stderr = io.TextIOWrapper(
+            output, sys.stderr.encoding, "backslashreplace", line_buffering=True
+        )
 
 
 def block_signals() -> None:

@@ -81,6 +81,14 @@ class Team:
         self._meeting.refresh()
         return self._meeting.at(Stage.FAILED)
 
+    def note_unwritten(self) -> None:
+        """Tells the others that this node's command has written nothing."""
+        self._meeting.mark(Stage.UNWRITTEN)
+
+    def is_unwritten(self) -> bool:
+        """Returns whether all nodes have said so."""
+        return self._meeting.at(Stage.UNWRITTEN) == self._meeting.nodes
+
     def await_commands(self) -> None:
         """Serves the other nodes until their commands have ended. Then no node stays, and rules delay no upload."""
         self._await(Stage.ENDED, math.inf)

@@ -15,6 +15,12 @@ from tests.support.harness import Mount
 from tests.support.waiting import PROGRAM_S, wait_until
 
 
+def without_routine(output: str) -> str:
+    """Removes the lines with which each job starts and ends, and the notices that a node waits."""
+    routine = "serving|waiting for|newest stored|warning: nothing was written|so far,"
+    return re.sub(rf"ckptfs: ({routine}) .*\n", "", output)
+
+
 class Task:
     """One `ckptfs run` with a shell script as its command."""
 
@@ -33,8 +39,11 @@ class Task:
 
     @property
     def output(self) -> str:
-        """Without the notices that a node waits, and the costs, which depend on the machine's speed."""
-        return re.sub(r"ckptfs: (waiting for|so far,) .*\n", "", self._output.read_text())
+        return without_routine(self.whole_output)
+
+    @property
+    def whole_output(self) -> str:
+        return self._output.read_text()
 
     @property
     def last_line(self) -> str:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -15,6 +14,7 @@ import sysconfig
 
 import pytest
 
+from tests.deploy.jobs.lib import without_routine
 from tests.support.harness import DROP_OTHER_MOUNTS, REPO_ROOT, Mount
 from tests.support.waiting import PROGRAM_S
 
@@ -57,10 +57,10 @@ class Account:
         for name in ("store", "mnt"):
             os.chown(base / name, UID, UID)
 
-    def run(self, line, job="", status=0):
+    def run(self, line, job="", status=0, shm="50%"):
         """Runs a line of the shell in the store, and returns the output. $JOB runs the script *job*."""
         (self.base / "job").write_text(job)
-        machine = f"""{DROP_OTHER_MOUNTS}; mount -t tmpfs none /dev/shm; mount -t tmpfs none /run
+        machine = f"""{DROP_OTHER_MOUNTS}; mount -t tmpfs -o size={shm} none /dev/shm; mount -t tmpfs none /run
             mknod -m 666 /run/fuse c 10 229; mount --bind /run/fuse /dev/fuse
             echo user:x:{UID}:{UID}::/:/bin/sh > /run/passwd; mount --bind /run/passwd /etc/passwd
             mount --bind -r "$1" source; mount --bind -r "$2" libraries
@@ -79,7 +79,7 @@ class Account:
             check=False,
         )
         assert done.returncode == status, done.stdout
-        return re.sub(r"ckptfs: so far, .*\n", "", done.stdout)
+        return without_routine(done.stdout)
 
 
 @pytest.fixture
@@ -132,6 +132,21 @@ def test_command_keeps_fakeroot_and_finds_ckptfs(account):
 def test_open_files_keep_their_paths_in_a_nested_container(account):
     job = f"exec 3> /dev/shm/file; exec {CONTAINER} readlink /proc/self/fd/3"
     assert account.run(f"{RUN} --over . -- $JOB", job) == "/dev/shm/file\n"
+
+
+def test_unwritable_directory_is_refused_unless_read_only(account):
+    (account.base / "other/w.pt").write_text("theirs\n")
+    (account.store / ".ckptfs-tier").mkdir(0o755)
+    for directory, named in (("../other", "other"), (".", "store/.ckptfs-tier")):
+        output = account.run(f"{RUN} --over {directory} -- echo started", status=1)
+        assert output.startswith(f"ckptfs: {account.base / named}: you may not write there")
+        assert output.count("\n") == 1 and "--read-only" in output
+    assert account.run(f"{RUN} --over ../other --read-only -- cat ../other/w.pt") == "theirs\n"
+
+
+def test_job_needs_no_room_for_the_lines_of_ckptfs(account):
+    line = f"{RUN} --over . -- touch w.pt 2> /dev/full; find /dev/shm -type f; ls"
+    assert account.run(line) == "w.pt\n"
 
 
 def test_site_without_namespaces_is_explained(account):
@@ -198,3 +213,27 @@ def test_the_next_job_finds_the_step_file_of_its_weights_after_the_loss_of_its_n
     account.run(f"{run} -- python3 ../job & until {is_stored}; do sleep 0.1; done", STEP_FILE)
     load = 'echo "loaded $(head -qc1 ../mnt/state.json ../mnt/last.pt)"'
     assert "loaded 33" in account.run(f"{run} -- $JOB", load)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("keeps", [2, 100])
+def test_trainer_with_little_memory_alternates_with_the_bare_directory(account, keeps):
+    """A checkpoint has 29 MiB, and the Trainer saves one every two steps."""
+    train = f"python3 {account.base}/source/tests/frameworks/jobs/trainer.py"
+    line = f"""export TRAINER_WIDTH=320 TRAINER_KEEPS={keeps} HOME={account.base}/mnt; TMPDIR=$HOME
+        export TMPDIR; ckptfs run --over . -- $JOB &
+        until [ -e $HOME/saved ]; do kill -0 $!; sleep 0.1; done
+        kill -STOP -1; kill -KILL -1; wait; ls -d /dev/shm/ckptfs-*/job-*
+        {train} . 46 resume; ckptfs run --over . -- {train} . 50 resume
+        {train} $HOME/control 50; find /dev/shm -type f | sed s/^/left:/"""
+    job = f"{train} . 40; ckptfs wait .; touch $HOME/saved; sleep 600"
+    output = account.run(line, job, shm="90m")
+    print(output)
+    runs = [json.loads(text) for text in output.splitlines() if text.startswith('{"weights"')]
+    assert [run["started_at"] for run in runs] == [0, 40, 46, 0]
+    assert runs[2]["weights"] == runs[3]["weights"]
+    assert {*os.listdir(account.store)} == {
+        ".ckptfs-tier",
+        *os.listdir(account.base / "mnt/control"),
+    }
+    assert "left:" not in output

@@ -39,8 +39,9 @@ def main() -> None:
     output, max_steps, resume = Path(sys.argv[1]), int(sys.argv[2]), sys.argv[3:] == ["resume"]
     torch.set_num_threads(1)
     torch.manual_seed(1)
+    width = int(os.environ.get("TRAINER_WIDTH", "48"))
     model = GPT2LMHeadModel(
-        GPT2Config(vocab_size=96, n_positions=32, n_embd=48, n_layer=2, n_head=2)
+        GPT2Config(vocab_size=96, n_positions=32, n_embd=width, n_layer=2, n_head=2)
     )
     first_step = FirstStep()
     trainer = Trainer(
@@ -53,7 +54,7 @@ def main() -> None:
             # The default schedule depends on max_steps, so a short run would not be the beginning of a longer one.
             lr_scheduler_type="constant",
             save_steps=2,
-            save_total_limit=2,
+            save_total_limit=int(os.environ.get("TRAINER_KEEPS", "2")),
             logging_steps=1,
             report_to=[],
             seed=5,

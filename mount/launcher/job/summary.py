@@ -1,0 +1,69 @@
+"""The lines with which `ckptfs run` starts and ends."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+from pathlib import Path
+
+from fs.errors import CkptfsError
+from mount.cli.output import count_text, size_text
+from mount.cli.status import report_of
+from mount.config.settings import Settings
+from mount.protocol.requests import TopRequest
+from mount.system.run_dir import RunDir
+
+SEARCH_S = 10.0
+
+
+def start_line(run: RunDir, settings: Settings, directory: Path, nodes: int) -> str:
+    """Describes a job's mount. *directory*: where its command sees it."""
+    report = report_of(run)
+    size = size_text(report.get("arena", {}).get("size_bytes")) or "an unknown amount"
+    line = f"serving {directory} on {count_text(nodes, 'node')}, with up to {size} of memory"
+    line += f"{' each' * (nodes > 1)}, in the {report.get('lane', 'unknown')} lane"
+    if settings.durable and str(directory) != settings.store_directory:
+        line += f"; the store is {settings.durable}"
+    return line + "; read-only" * settings.read_only
+
+
+def is_unwritten(run: RunDir) -> bool:
+    """Returns whether it is certain that no file was written on this node, and that no node has anything to upload."""
+    report = report_of(run, TopRequest())
+    if "activity" not in report or report["worker_restarts"]:
+        return False  # a new worker counts from zero
+    uploads = report["durable"] or {}
+    has_uploads = uploads.get("pending_objects") or uploads.get("written_objects")
+    return not (report["activity"]["saved_bytes"] or report["saving"] or has_uploads)
+
+
+def unwritten_line(directory: Path) -> str:
+    return (
+        f"warning: nothing was written through the mount at {directory}; "
+        "if the job saves checkpoints, give it that path ($CKPTFS_DIR)"
+    )
+
+
+def stored_line(run: RunDir, settings: Settings) -> str:
+    """Names the newest complete checkpoint in the store."""
+    from mount.cli.checkpoints.run_status import run_status  # slow to import
+
+    store = (settings.store_directory or settings.durable).rstrip("/")
+    answers = [f"unknown, because the files in {store} could not be examined"]
+
+    def search() -> None:
+        with contextlib.suppress(CkptfsError, OSError):
+            status = run_status(run, ".", has_store=True)
+            answer = f"none that ckptfs recognises in {store}"
+            if (save := status.in_store) is not None:
+                # under fixed names, the path is that of the directory
+                name = "" if save.numbers else os.path.basename(save.name)
+                answer = f"{store}/{os.path.normpath(os.path.join(save.path, name))}"
+            answers.append("; ".join([answer, *status.problems[:1]]))
+
+    # it reads files, which may be only in a store that does not answer
+    thread = threading.Thread(target=search, daemon=True)
+    thread.start()
+    thread.join(SEARCH_S)
+    return f"newest stored checkpoint: {answers[-1]}"
