@@ -34,6 +34,7 @@ ASK_AGAIN_S = 2.0  # another node may publish by then
 # `wait` has this long after its timeout to list what is missing, and in all at least this long to ask the store
 OVERTIME_S, MIN_WAIT_S = 4.0, 15.0
 MANIFEST_S = 2.0
+REJOIN_S = 2.0  # the elected node learns of the return of a node within this time
 DEATH_S = 1.0  # the keeper learns of the death of a writer within this time
 
 _Wait = Callable[[Node, WaitRequest, Job], Awaitable[WaitAnswer]]
@@ -126,6 +127,7 @@ async def _until_durable(node: Node, request: WaitRequest, job: Job) -> WaitAnsw
         left_s = max(0.0, deadline_s - trio.current_time())
         part = msgspec.structs.replace(request, timeout_s=min(left_s, ASK_AGAIN_S))
         was_unsent = len(cache) > 0
+        was_lost = node.cluster.names.membership.has_lapsed(REJOIN_S)
         answer = await node.coordinator.require(part, left_s)
         request, answer.confirmed = msgspec.structs.replace(request, confirmed=answer.confirmed), ""
         if writing := open_only_here(node, key_of(request.path)):
@@ -135,12 +137,14 @@ async def _until_durable(node: Node, request: WaitRequest, job: Job) -> WaitAnsw
         is_unsent = not answer.unsaved and (was_unsent or len(cache) > 0)
         if is_unsent:  # the publishing node cannot know these changes
             answer = _unconfirmed(request, "this node has changes that wait for etcd")
+        elif was_lost and not answer.unsaved:  # it gives up files set aside that only this node has
+            answer = _unconfirmed(request, "this node has lost its lease in etcd, and must rejoin")
         if not answer.timed_out or trio.current_time() >= deadline_s:
             return job.pass_on(answer)
         progress = answer.progress or StoreProgress()
         if writing:
             progress.writing = writing[0].key
-        if writing or is_unsent:
+        if writing or is_unsent or was_lost:
             await trio.sleep(POLL_S)
 
 

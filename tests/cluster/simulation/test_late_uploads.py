@@ -75,8 +75,9 @@ def test_a_slow_store_gets_only_versions_that_existed(count, seed, monkeypatch):
     run(story, seed=seed, has_store=True, transfers=1, **({"cluster": ""} if count == 1 else {}))
 
 
-@pytest.mark.parametrize("ending", ["wait", "wait elsewhere", "time", "umount"])
-def test_a_file_set_aside_is_uploaded_when_its_node_returns(ending):
+@pytest.mark.parametrize("ending", ["wait", "time", *map(only_long, ("wait elsewhere", "umount"))])
+@pytest.mark.parametrize("fault", ["kill", only_long("freeze"), "cut"])
+def test_a_file_set_aside_is_uploaded_when_its_node_returns(fault, ending):
     async def story(cluster):
         other, _, node = [await cluster.add() for _ in range(3)]
         job = Process(node)
@@ -86,7 +87,7 @@ def test_a_file_set_aside_is_uploaded_when_its_node_returns(ending):
                 node.cut(PEERS, STORE)
             await job.write(f"run/step_{step}/model.pt", weights(step))
         await cluster.sleep(1)
-        node.kill()
+        getattr(node, fault)()
         await cluster.sleep(6 * LEASE_S)
         [key] = [key for key in await other.walk() if is_aside(key) and key.endswith(".pt")]
         await Process(other).write("run/step_3/model.pt", weights(9))
@@ -94,14 +95,18 @@ def test_a_file_set_aside_is_uploaded_when_its_node_returns(ending):
         assert key not in contents(cluster.store)
 
         node.heal()
-        await node.mount()
+        if fault == "kill":
+            await node.mount()
         if ending == "time":
             await cluster.sleep(6 * LEASE_S)
         elif ending == "umount":
             await node.umount()
             assert not (await other.ask("wait")).unsaved
+        elif ending == "wait elsewhere":
+            await cluster.until(lambda: node.name in other.parts.cluster.names.membership.members)
+            assert not (await other.ask("wait")).unsaved
         else:
-            assert not (await (node if ending == "wait" else other).ask("wait")).unsaved
+            assert not (await node.ask("wait")).unsaved
         assert contents(cluster.store).get(key) == weights(3)
 
     run(story, has_store=True)
