@@ -23,6 +23,9 @@ class OverflowSpiller(Spiller):
     """Uses the overflow for writers that RAM has no room for. `run` must be running."""
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        # a dead worker may have changed these
+        writing = self._open_files.writing_inodes()
+        self._arena.changed_in_overflow.update(filter(self._arena.is_on_disk, writing))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._places.empty_trash, PROBE_S)
             nursery.start_soon(self._move_writers)

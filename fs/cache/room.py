@@ -51,6 +51,8 @@ def room_in(pools: Iterable[Pool], limit_bytes: int, used_bytes: int) -> Room:
         if fitting_bytes < size_bytes:
             size_bytes, cause = fitting_bytes, pool.cause
         if pool.gives_way:
-            headroom_bytes = min(total_bytes // 2, max(total_bytes // 4, BURST_BYTES))
-            cache_bytes = min(cache_bytes, max(left_bytes - headroom_bytes, left_bytes // 4))
+            headroom_bytes = max(total_bytes // 4, BURST_BYTES)
+            if pool.cause != "cgroup":  # a job asks for a limit that it means to use
+                headroom_bytes = min(headroom_bytes, total_bytes // 2)
+            cache_bytes = min(cache_bytes, max(left_bytes - headroom_bytes, left_bytes // 8))
     return Room(size_bytes, min(cache_bytes, size_bytes), cause)

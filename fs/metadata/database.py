@@ -280,7 +280,9 @@ class Index:
         self._has_own_reserve = True
         kept_bytes = self.db.execute("PRAGMA freelist_count").fetchone()[0] * PAGE_BYTES
         with contextlib.suppress(sqlite3.OperationalError, OSError):  # it is full, or deleted
-            if kept_bytes < KEPT_FREE_BYTES * 3 // 4 and self.free_bytes() > 2 * KEPT_FREE_BYTES:
+            vfs = os.statvfs(self.path)
+            has_space = vfs.f_bavail * vfs.f_frsize > 2 * KEPT_FREE_BYTES
+            if kept_bytes < KEPT_FREE_BYTES * 3 // 4 and has_space:
                 self.set_note("padding", bytes(KEPT_FREE_BYTES))
                 self.set_note("padding", b"")
                 self.db.execute("PRAGMA wal_checkpoint")

@@ -17,6 +17,7 @@ from mount.system import disk_dir, mounts
 
 INDEX_DIVISOR = 32  # the index gets 1/32 of the arena's size; an empty tmpfs uses no memory
 INDEX_MIN_BYTES = 256 << 20
+MIN_FREE_BYTES = 12 << 20  # for a new index without a tmpfs of its own
 _NAMES = ("arena", "index")
 LOG = "log"
 
@@ -32,6 +33,16 @@ def mount(run_path: Path, size_bytes: int) -> bool:
             raise
         return False
     return True
+
+
+def require_free_space(run_path: Path) -> None:
+    """Raises CkptfsError if a new mount could not even record names."""
+    usage = shutil.disk_usage(run_path)
+    if usage.total and usage.free < MIN_FREE_BYTES:
+        raise CkptfsError(
+            f"{run_path.parent}: only {usage.free >> 20} MiB are free, and ckptfs needs {MIN_FREE_BYTES >> 20} MiB to "
+            "start; free space there, or set CKPTFS_RUN_DIR to another tmpfs"
+        )
 
 
 def _mount_tmpfs(path: Path, size_bytes: int, extra: str) -> None:

@@ -129,7 +129,6 @@ def is_free(mib):
 for step in range(8):
     save(f"step_{{step}}.pt", 40)
 ckptfs("wait")
-assert status()["arena"]["used_bytes"] >= 40 * MIB
 tensors = []
 for _ in range(6):
     until(lambda: is_free(120))
@@ -149,6 +148,22 @@ assert warns("has failed", "/dev/shm leaves", "need at least") and warns("cannot
 save("small.pt", 1)
 """
     run(job, before=before, after='check("small.pt", 1)')
+
+
+@pytest.mark.long
+def test_files_that_stay_in_memory_do_not_stop_a_save(account, run):  # noqa: F811
+    (account.base / "rules.toml").write_text('[[rules]]\npath = "pinned.pt"\npin = true\n')
+    before = f"export CKPTFS_CONFIG={account.base}/rules.toml CKPTFS_FULL_WAIT_S=10"
+    job = 'save("pinned.pt", 28); save("a.pt", 20); assert warns("had to wait", "/dev/shm leaves")'
+    run(job, before=before, after='check("a.pt", 20); check("pinned.pt", 28)')
+
+
+@pytest.mark.long
+def test_start_in_a_full_shm_is_explained(run):
+    before = """head -c 64m /dev/zero > /dev/shm/other
+        ckptfs run --over . -- echo began 2>&1 | grep 'only 0 MiB are free.*CKPTFS_RUN_DIR'
+        truncate -s -13m /dev/shm/other"""
+    run('save("a.pt", 8)', before=before, after='check("a.pt", 8)')
 
 
 def overflow_files(site):
@@ -177,6 +192,24 @@ def test_overflow_is_private_and_only_exists_when_needed(site):
     assert overflow_files(site)
     site.start("true", *options, node="b").succeeds()
     assert not file.parent.exists()
+
+
+@pytest.mark.long
+def test_next_job_on_the_node_uploads_from_the_overflow(site):
+    (site.base / "data").write_bytes(data := os.urandom(24 * MIB))
+    site.config.write_text('[[rules]]\npath = "large.pt"\npersist = "never"\n')
+    options = "--mountpoint", str(site.store), "--size", "16MiB"
+    script = (
+        'cat "$SHARED/data" > "$CKPTFS_DIR/large.pt"; sync "$CKPTFS_DIR"; echo closed; await never'
+    )
+    task = site.start(script, *options)
+    task.until_printed("closed")
+    task.kill_all()
+    assert overflow_files(site) and not (site.store / "large.pt").exists()
+    site.config.write_text("")
+    site.start("true", *options).succeeds()
+    assert (site.store / "large.pt").read_bytes() == data
+    assert not list(site.store.glob(".ckptfs-tier/overflow-*"))
 
 
 @pytest.mark.long

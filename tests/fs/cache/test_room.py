@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import random
+from unittest.mock import MagicMock
 
 import pytest
+import trio
+import trio.testing
 
 from fs.cache import arena as arena_module
+from fs.cache.admission import Admission
 from fs.cache.arena import Arena
+from fs.cache.open_files import OpenFiles
+from fs.cache.options import CacheOwner
 from fs.cache.room import Pool, room_in
 from mount.config.settings import Settings
 from mount.node.room import Pools
@@ -61,4 +67,24 @@ def test_size_follows_the_limit_of_an_ancestor(tmp_path, monkeypatch, limit, usa
     assert size_mib(1024, 1024, 900) == 512 and arena.admit(61 * MIB)
     assert size_mib(300, 100, 0) == 136
     assert not Pools(tmp_path, Settings(size="90%"), has_tmpfs=True).measure()
+    arena.close()
+
+
+def test_write_that_fails_despite_free_space_ends_at_its_deadline(tmp_path):
+    """A quota on /dev/shm refuses writes although statvfs reports space."""
+    arena = Arena(tmp_path, size_bytes=64 * MIB)
+    admission = Admission(OpenFiles(arena), MagicMock(), MagicMock(), MagicMock(), CacheOwner(), 3)
+
+    async def retry():
+        deadline_s, granted = trio.current_time() + 3, []
+        for _ in range(3):
+            granted.append(await admission.wait_for_space(2, 1, deadline_s))
+            await trio.sleep(2)
+        return granted
+
+    assert trio.run(retry, clock=trio.testing.MockClock(autojump_threshold=0)) == [
+        True,
+        True,
+        False,
+    ]
     arena.close()
