@@ -11,7 +11,7 @@ import contextlib
 
 import msgspec
 
-from fs.storage.base import OWNER_BYTES, OWNER_KEY, ObjectStore
+from fs.storage.base import OWNER_BYTES, OWNER_KEY, ObjectMissing, ObjectStore
 from mount.cli.output import say_warnings
 from mount.launcher.job.boards import ERRORS, Board
 from mount.launcher.job.step import JobStep
@@ -38,6 +38,13 @@ class _ClaimRecord(msgspec.Struct):
 
 def _owner(store: ObjectStore) -> _Owner:
     return msgspec.json.decode(store.read(OWNER_KEY, OWNER_BYTES)[0], type=_Owner)
+
+
+def last_owner(store: ObjectStore) -> str:
+    """Returns the ID of the last owner of a store; "" if it has no valid record. Raises StoreError."""
+    with contextlib.suppress(ObjectMissing, msgspec.DecodeError, UnicodeError, RecursionError):
+        return _owner(store).id
+    return ""
 
 
 def had_cluster(store: ObjectStore | None) -> bool:

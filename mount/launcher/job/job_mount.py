@@ -1,7 +1,7 @@
 """Mounts for a job, whatever an earlier start has left behind.
 
-Invariant: files of an earlier start that the object store lacks are uploaded if the store is unchanged, and otherwise
-kept under another name.
+Invariant: files of an earlier start that the object store lacks are uploaded if that undoes no later work
+(mount.launcher.job.earlier_start), and otherwise kept under another name.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from fs.errors import STORE_CHANGED, STORE_OWNED
+from fs.errors import STORE_CHANGED, STORE_OWNED, CkptfsError
 from fs.storage.base import ObjectStore
 from mount.cli.output import say, say_warnings
 from mount.config import active
@@ -24,7 +24,7 @@ from mount.launcher.job.claim import JobClaim, release
 from mount.launcher.job.meeting import pauses
 from mount.launcher.job.places import state_directory
 from mount.launcher.job.processes import JobError, pause_start, run_ckptfs
-from mount.lifecycle import MountBusy
+from mount.lifecycle import MountBusy, discard_arena
 from mount.system import fuse_device, mounts
 from mount.system.run_dir import RunDir
 
@@ -80,12 +80,29 @@ class JobMount:
             is_usable = False
         if not (is_usable and run.has_data()):
             self._start_empty()
+        elif self.uploads and (directory := self.settings.store_directory):
+            from mount.launcher.job.earlier_start import catch_up  # slow to import
 
-    def _start_empty(self) -> None:
-        if not ending.erase_if_uploaded(self.run):
-            name = ending.set_aside(self.run)
-            text = "an earlier start has left files that may not be uploaded; the job resumes from the object store"
-            say_warnings([f"{text}; to free their memory: ckptfs umount {name} --discard --force"])
+            if reason := catch_up(run, str(directory)):
+                self._start_empty(reason)
+
+    def _start_empty(self, reason: str = "") -> None:
+        if ending.erase_if_uploaded(self.run):
+            return
+        from mount.launcher.job.earlier_start import UNSAVED, keep_only_unsaved  # slow to import
+
+        # First the new name: no later start may use what is left after an interruption.
+        aside = RunDir(ending.set_aside(self.run), self.run.path.parent)
+        with contextlib.suppress(CkptfsError, OSError):  # then all files stay
+            directory = active.read(aside).settings.store_directory
+            if directory and not keep_only_unsaved(aside, str(directory)):
+                discard_arena(aside)
+                return
+        text = "an earlier start has left files that may not be uploaded"
+        text += f" in {aside.arena / UNSAVED}" if (aside.arena / UNSAVED).exists() else ""
+        text += f", but {reason}" if reason else ""
+        remedy = f"to free their memory: ckptfs umount {aside.name} --discard --force"
+        say_warnings([f"{text}; the job resumes from the object store; {remedy}"])
 
     @property
     def is_always_cluster(self) -> bool:
