@@ -147,7 +147,18 @@ class Recoverer:
         newer = {file for file in save.data() if before.get(file.key, file.id) != file.id}
         can_return = partial(self._can_return, series, replaces_home=False)
         facts = Aftermath(newer.__contains__, can_return, self._numbers_of)
-        return self._if_allowed(plan_recovery(series.history, [safe], {}, facts))
+        plan = plan_recovery(series.history, [safe], {}, facts)
+        return self._if_allowed(self._unless_overtaken(series, plan))
+
+    def _unless_overtaken(
+        self, series: KeptSeries, plan: Restoration | UndoRefusal
+    ) -> Restoration | UndoRefusal:
+        """Refuses a plan of a new mount if a user has worked on that save, or has gone on, without ckptfs."""
+        if isinstance(plan, UndoRefusal) or self._store is None:
+            return plan
+        if key := self._store.outside_work(series, plan):
+            return UndoRefusal(f"it looks unfinished, but {key} was changed without ckptfs")
+        return plan
 
     async def plan_for(
         self, series: KeptSeries, jobs: list[WritingJob], endings: Collection[Ending]
@@ -270,6 +281,8 @@ class Recoverer:
         own = (one for one in known if self._book.is_of_series(one, series))
         own = (one for one in own if not unfilled or one.label != history.saves[-1].label)
         plan = plan_recovery(history, own, series.trackers, damage)
+        if is_new_mount:
+            plan = self._unless_overtaken(series, plan)
         if isinstance(plan, UndoRefusal) and plan.is_harmless and is_new_mount:
             return doubt_about_beginning(series) or plan
         if isinstance(plan, UndoRefusal) or not lost:

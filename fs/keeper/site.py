@@ -150,6 +150,9 @@ class StoreSide(Protocol):
     def has(self, file: SavedFile) -> bool:
         """Returns whether an object has a version, under any key."""
 
+    def outside_work(self, series: KeptSeries, plan: Restoration) -> str:
+        """Returns a key that shows that a plan would undo the work of other programs in the store, or ""."""
+
     def is_in_doubt(self, file: SavedFile) -> bool:
         """Returns whether it depends on a request without an answer if the store has a version."""
 

@@ -20,7 +20,16 @@ from weakref import WeakKeyDictionary
 
 import trio
 
-from fs.checkpoints.records import SavedFile, SeriesRecord, TierRecord, WholeSave, replace
+from fs.checkpoints.names import has_weights_suffix
+from fs.checkpoints.records import (
+    Restoration,
+    SavedFile,
+    SeriesRecord,
+    TierRecord,
+    WholeSave,
+    may_hold_weights,
+    replace,
+)
 from fs.checkpoints.saves import PATIENCE_NS
 from fs.keeper.batches import in_batches
 from fs.keeper.begun_saves import files_without_weights
@@ -41,6 +50,7 @@ from fs.types import NO_INODE, ROOT_INO, InodeNumber
 from fs.upload.context import TransferContext
 from fs.upload.differences import Difference
 from fs.upload.found_saves import FoundSaves
+from fs.upload.outside_work import find_outside_work
 from fs.upload.scheduler import Schedule
 from fs.upload.targets import StoreTargets
 
@@ -59,6 +69,9 @@ class _Written:
     is_marked: bool | None = None
     facts: object = None  # those in the mark
     rounds: int = 0
+    found_times_ns: frozenset[int] = (
+        frozenset()
+    )  # of the weights in the manifest of an earlier mount
     lock: trio.Lock = field(default_factory=trio.Lock)
 
 
@@ -101,6 +114,13 @@ class SafeStore(StoreTargets):
             return bytes(buffer)
 
         return read if found else None
+
+    def outside_work(self, series: KeptSeries, plan: Restoration) -> str:
+        if as_directory(self._transfer.store) is None:
+            return ""
+        saves, times_ns = series.history.current.values(), self._state(series).found_times_ns
+        weights = (file for save in saves for file in save.data())
+        return find_outside_work(self._objects, plan, weights, times_ns)
 
     def _sure_objects_of(self, file: SavedFile) -> list[StoredObject]:
         return [each for each in self.objects_of(file) if not self._objects.is_unsure(each.key)]
@@ -395,6 +415,11 @@ class SafeStore(StoreTargets):
             await series.reviewed.next.wait()
         manifest = manifest or await self._write_first_manifest(series)
         self._state(series).has_manifest = manifest is not None
+        self._state(series).found_times_ns = frozenset(
+            file.mtime_ns
+            for file in (manifest.files if manifest else ())
+            if may_hold_weights(file.path, file.size)
+        )
         async with series.lock:
             safe = None if manifest is None else await self._find_objects(series, manifest)
             if manifest is not None and safe is not None:
@@ -474,12 +499,22 @@ class SafeStore(StoreTargets):
                 return replace(file.as_file(self._node_ids.ino(found.ino)), version=found.version)
         return file.as_file(NO_INODE)
 
+    async def _is_deleted_by_user(self, series: KeptSeries, file: ListedFile) -> bool:
+        """Returns whether weights have no name but their spare key. Uploads only replace or rename such files."""
+        directory = as_directory(self._transfer.store)
+        if directory is None or not (series.record.is_fixed and has_weights_suffix(file.path)):
+            return False
+        if self._objects.get(file.path) is not None:
+            return False
+        status = await self._call(file.spare, "asking for", partial(directory.status, file.spare))
+        return status is not None and status.st_nlink == 1
+
     async def _find_spare(self, series: KeptSeries, file: ListedFile) -> SavedFile:
         info = None
         with contextlib.suppress(ObjectMissing):
             head = partial(self._transfer.store.head, file.spare)
             info = await self._call(file.spare, "asking for", head) if file.spare else None
-        if info is None or info.size != file.size:
+        if info is None or info.size != file.size or await self._is_deleted_by_user(series, file):
             return file.as_file(NO_INODE)
         saved = file.as_file(*self._names.new_inos(1))
         saved = saved if saved.version < MAX_VERSION else replace(saved, version=1)
