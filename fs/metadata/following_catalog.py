@@ -89,15 +89,15 @@ class FollowingCatalog(BucketCatalog):
     async def lookup(self, parent: int, name: bytes, request: int = 0) -> Attr | None:
         known = self._index.child(parent, name)
         if known is None:
-            await self._check_name(parent, name)
+            await self.check_name(parent, name)
         elif known.is_provisional and not stat.S_ISDIR(known.mode):
             self._checked_s[known.ino] = trio.current_time()
             await super().lookup(parent, name, request)  # reads its metadata
             if self._index.child(parent, name) is None:  # a directory may have replaced it
                 self._checked_s.pop(known.ino, None)
-                await self._check_name(parent, name)
+                await self.check_name(parent, name)
         elif not self._was_checked_after(known, trio.current_time() - FRESH_S):
-            await self._if_reachable(lambda scope: self._check_name(parent, name))
+            await self._if_reachable(lambda scope: self.check_name(parent, name))
         return await super().lookup(parent, name, request)
 
     async def listed(self, ino: int, after_cookie: int = 0, limit: int | None = None) -> None:
@@ -129,7 +129,8 @@ class FollowingCatalog(BucketCatalog):
 
     # one name
 
-    async def _check_name(self, parent: int, name: bytes) -> None:
+    async def check_name(self, parent: int, name: bytes) -> None:
+        """Makes a name match the store. Raises FsError."""
         key, began_s = self._paths.key(parent, name), trio.current_time()
         if key is None or key == HIDDEN or key_bytes(key) > self._store.limits.max_key_bytes:
             return

@@ -255,6 +255,16 @@ class ObjectStore(Protocol):
         ...
 
 
+class OpenFile(Protocol):
+    """See fs.storage.directory.open_object. *info*: the object at the time of the open."""
+
+    info: ObjectInfo
+
+    def is_damaged(self) -> bool: ...
+
+    def read(self, offset: int, size: int) -> tuple[bytes, int]: ...
+
+
 class PlainDirectory(Protocol):
     """The further methods of a store whose objects are the files of a directory.
 
@@ -265,6 +275,10 @@ class PlainDirectory(Protocol):
 
     def recognize(self, key: str, etag: str, mtime_ns: int) -> None:
         """Gives a file its ETag back, if nothing has changed but its time, which was *mtime_ns*. May read all of it."""
+        ...
+
+    def open_object(self, key: str) -> OpenFile:
+        """Opens a file for reading. Raises ObjectMissing."""
         ...
 
     def keep_beside(self, key: str) -> str:

@@ -4,7 +4,7 @@ Invariants:
 - Nothing here changes the store.
 - A name is added only if the mount has neither the name nor a record of its object. So no deleted file returns.
 - A file is updated or removed only while the mount has not changed it, and its contents are another program's or the
-  mount covers the store. The safe checkpoint never is.
+  mount covers the store. Without that cover, the safe checkpoint is only when a process cannot read it any more.
 - The key is claimed meanwhile, so that no round takes a half-recorded change for a difference.
 """
 
@@ -25,7 +25,7 @@ from fs.metadata.bucket_entries import (
     read_object,
 )
 from fs.metadata.object_table import StoredObject
-from fs.storage.base import HIDDEN, ObjectInfo, ObjectMissing
+from fs.storage.base import HIDDEN, ObjectInfo, ObjectMissing, as_directory
 from fs.storage.directory.tree import last_name, parent_of
 from fs.storage.nested_stores import prefixes_above
 from fs.threads import in_slices, run_in_thread
@@ -56,7 +56,7 @@ class MountNames(Protocol):
         """Creates a name, and the record of its object."""
 
     async def update(self, parent: int, name: bytes, old: Attr, new: Arrival) -> bool:
-        """Gives a regular file a new version, which only the store has."""
+        """Gives a regular file a new version, which only the store has. Descriptors stay with the old one."""
 
     async def remove(self, parent: int, name: bytes, old: Attr) -> bool:
         """Removes a file or an empty directory."""
@@ -77,7 +77,10 @@ class Arrivals:
         return attr if attr and stat.S_ISDIR(attr.mode) else None
 
     def is_kept(self, row: StoredObject) -> bool:
-        """Returns whether an object is part of a safe checkpoint."""
+        """Returns whether an object is part of a safe checkpoint that counts more than the changes of others."""
+        directory = as_directory(self._transfer.store)
+        if directory is not None and directory.is_covered:
+            return False
         return self._publisher.schedule.book.is_kept(
             self._transfer.index.version_id(row.ino, row.version)
         )
@@ -135,8 +138,11 @@ class Arrivals:
                 return ObjectInfo(*listed_directory(key)[:3], self._transfer.now_ns(), {}), None
             return None
 
-    async def follow(self, key: str, row: StoredObject | None) -> bool:
-        """Makes a name match its object. *row*: its record, if it has one. Returns False if that has to wait."""
+    async def follow(self, key: str, row: StoredObject | None, *, is_needed: bool = False) -> bool:
+        """Makes a name match its object. *row*: its record, if it has one. Returns False if that has to wait.
+
+        *is_needed*: also if a reader or the keeper relies on the recorded version.
+        """
         publisher = self._publisher
         await publisher.differences.update()
         if key in publisher.claimed or publisher.differences.is_changing(key):
@@ -154,6 +160,10 @@ class Arrivals:
                 listed = attr_from_listing(listed_object(key, info), (root.uid, root.gid), 0)
                 new = Arrival(info, attr_from_metadata(listed, info, target), target)
             if row is not None:
+                if not is_needed and (
+                    self.is_kept(row) or self._transfer.open_files.is_open(row.ino)
+                ):
+                    return False
                 return await self._change(directory.ino, row, new)
             if new is None or self._transfer.paths.find(key) is not None:
                 return False
@@ -177,10 +187,8 @@ class Arrivals:
     async def _change(self, parent: int, row: StoredObject, new: Arrival | None) -> bool:
         transfer, name = self._transfer, last_name(row.key)
         old = transfer.index.child(parent, name)
-        if old is None or not row.has_contents_of(old) or transfer.open_files.is_open(old.ino):
+        if old is None or not row.has_contents_of(old) or transfer.open_files.has_writers(old.ino):
             return False
-        if self.is_kept(row):
-            return False  # the keeper relies on this version; fs.integrity.object_check reports it
         if new is not None:
             is_same = (new.info.etag, new.attr.mode, new.attr.size) == (
                 row.etag,
@@ -190,7 +198,7 @@ class Arrivals:
             if is_same or stat.S_ISDIR(old.mode):
                 return True
         if new is not None and stat.S_ISREG(old.mode) and stat.S_ISREG(new.attr.mode):
-            return old.nlink == 1 and await self._names.update(parent, name, old, new)
+            return await self._names.update(parent, name, old, new)
         if not await self._names.remove(parent, name, old):
             return False
         with transfer.index.transaction():

@@ -2,8 +2,8 @@
 
 Invariants:
 - One pass is bounded. It looks at the newest and the topmost directories and files, and at the others in turn.
-- A change of the safe checkpoint goes to fs.integrity.object_check. Other files of the job are watched only if the
-  mount covers the store.
+- The files of the job are followed only if the mount covers the store. Otherwise a change of the safe checkpoint goes
+  to fs.integrity.object_check.
 - A directory is listed only after its status has changed.
 - Weights, directories and removals count when two passes agree: a copy may be running, or an editor saving.
 """

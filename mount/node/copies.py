@@ -35,6 +35,7 @@ from fs.upload.durability import DURABLE, LOCAL, REMOTE, WRITING
 from mount.node.cache import Cache
 from mount.node.coordinator import Coordinator
 from mount.node.core import Core
+from mount.node.store_opens import StoreOpens
 from mount.node.uploads import Uploads
 from mount.protocol.answers import FileReport
 from mount.protocol.errors import CommandError, NoSuchFile
@@ -62,7 +63,9 @@ class Copies(CacheOwner):
         uploads: Uploads | None,
         cluster: ClusterMember | None,
         coordinator: Coordinator,
+        store_opens: StoreOpens | None,
     ) -> None:
+        self._store_opens = store_opens
         self._core = core
         self._kernel = core.kernel
         self._cache = cache
@@ -254,6 +257,12 @@ class Copies(CacheOwner):
         record = None if self._cluster is None else self._cluster.replicas.locations.record(ino)
         return record is not None and record.is_log
 
+    async def read_directly(self, ino: int, offset: int, size: int) -> tuple[int, int] | None:
+        return await self._store_opens.read(ino, offset, size) if self._store_opens else None
+
+    def is_read_directly(self, ino: int) -> bool:
+        return self._store_opens is not None and self._store_opens.is_direct(ino)
+
     def on_pressure(self, has_memory_pressure: bool) -> None:
         """Uploads delayed files too when memory is short, so that they can be evicted."""
         if self._uploads is None:
@@ -354,5 +363,7 @@ class Copies(CacheOwner):
         if self._cache is not None and self._cache.disk_check is not None:
             await self._cache.disk_check.before_open(attr, flags)
             attr = self._core.index.attr(attr.ino) or attr
+        if self._store_opens is not None and attr.size and attr.nlink and not attr.cached:
+            await self._store_opens.before_open(attr, flags)
         if self._cluster is not None and attr.size:
             await self._cluster.checks.check_contents(attr, flags)

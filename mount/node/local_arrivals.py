@@ -33,6 +33,13 @@ class LocalArrivals:
 
     async def update(self, parent: int, name: bytes, old: Attr, new: Arrival) -> bool:
         core, version = self._core, old.version + 1
+        if old.nlink > 1 or core.open_files.is_open(old.ino):
+            # The name gets a new inode. It is resolved, so the unlink does not wait.
+            removed = await self._bucket.unlink(parent, name, time.time_ns(), Op(0, 0))
+            with core.index.transaction():
+                core.objects.drop(new.info.key)
+            self._vfs.on_name_removed(removed)
+            return await self.add(parent, name, new)
         self._fetcher.drop(old.ino)
         with core.index.transaction():
             core.index.set_attr(new.attr._replace(ino=old.ino, version=version))

@@ -23,6 +23,7 @@ from fs.metadata.catalog import Catalog, LocalCatalog
 from fs.metadata.following_catalog import FollowingCatalog
 from fs.posix.vfs import Vfs
 from fs.posix.xattrs import VirtualXattrs
+from fs.storage.base import as_directory
 from fs.threads import run_in_thread
 from fs.upload.arrivals import Arrivals
 from mount.node.cache import Cache
@@ -35,6 +36,7 @@ from mount.node.keeping import Keeping
 from mount.node.local_arrivals import LocalArrivals
 from mount.node.resources import Resources
 from mount.node.store import read_owner
+from mount.node.store_opens import StoreOpens
 from mount.node.uploads import Uploads
 from mount.protocol.errors import Unsupported
 
@@ -87,7 +89,10 @@ class Node:
         self.historian: Historian | None = None
         if self.keeper is not None:
             self.historian = Historian(core, self.keeper, self.uploads, self.cluster)
-        self.copies = Copies(core, self.cache, self.uploads, self.cluster, self.coordinator)
+        self._store_opens = self._build_store_opens()
+        self.copies = Copies(
+            core, self.cache, self.uploads, self.cluster, self.coordinator, self._store_opens
+        )
         self.verifier: Verifier | None = None
         if self.store is not None:
             files = StoredFiles(core.index, core.open_files, core.objects, self.store)
@@ -97,6 +102,14 @@ class Node:
         self.arrivals = self._build_arrivals()
         if self.uploads is not None:
             self.uploads.arrivals = self.arrivals
+
+    def _build_store_opens(self) -> StoreOpens | None:
+        directory = None if self.store is None else as_directory(self.store)
+        if directory is None or self.cache is None:
+            return None
+        following = self.bucket if isinstance(self.bucket, FollowingCatalog) else None
+        fetcher = self.cache.manager.fetcher
+        return StoreOpens(self.core, directory, fetcher, self.coordinator, self.cluster, following)
 
     def _build_arrivals(self) -> Arrivals | None:
         if self.uploads is None or self.cache is None:
@@ -204,6 +217,8 @@ class Node:
                 nursery.start_soon(lambda: run_in_thread(read_owner, store, abandon_on_cancel=True))
         if self.uploads is not None:
             nursery.start_soon(self.uploads.watch_store)
+        if self._store_opens is not None:
+            nursery.start_soon(self._store_opens.run)
 
     async def leave(self) -> None:
         """Leaves the cluster and releases the object store."""

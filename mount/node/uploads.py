@@ -149,9 +149,12 @@ class Uploads:
         directory = as_directory(self.transfer.store)
         if directory is None:
             return False
+        if directory.is_covered and self.transfer.commits and not self.transfer.may_commit():
+            return True  # the elected node follows it; a report would make the old version return
         if directory.is_covered and self.arrivals is not None and self.transfer.may_commit():
             with contextlib.suppress(CkptfsError):
-                await self.arrivals.follow(stored.key, stored)
+                # a reader must not make a file of the job return, but `tail -f` keeps Slurm's output
+                await self.arrivals.follow(stored.key, stored, is_needed=not is_plain(stored.etag))
             # a directory may go later, with its last file
             if stored.key.endswith("/") or self.transfer.objects.get(stored.key) != stored:
                 return True

@@ -219,6 +219,12 @@ class LookRequest(PathRequest[answers.LookAnswer], tag="look"):
     """Asks the keeper whether a job finds a whole save in a directory."""
 
 
+class FollowRequest(Request[answers.Answer], tag="follow"):
+    """Asks the publisher to take over another program's change of an object, which a process is waiting for."""
+
+    key: str
+
+
 class RecoveredRequest(PathRequest[answers.Answer], tag="recovered"):
     """Asks the keeper to confirm that no recovery is pending.
 

@@ -47,9 +47,10 @@ from fs.storage.directory.atomic_files import (
     has_time,
     write_all,
 )
-from fs.storage.directory.attributes import AttributeTable, has_grown, is_plain
+from fs.storage.directory.attributes import AttributeTable, has_grown, is_plain, plain_etag
 from fs.storage.directory.directories import Directories
 from fs.storage.directory.listing import DirectoryListing
+from fs.storage.directory.open_object import OpenObject
 from fs.storage.directory.outside_changes import OutsideChanges, is_foreign
 from fs.storage.directory.parts import MultipartFiles
 from fs.storage.directory.permissions import copy_acls
@@ -157,7 +158,11 @@ class DirectoryStore:
                 # Slurm keeps appending to its output while the job reads it
                 if not (etag and has_grown(etag, info.etag) and is_log(key)):
                     _expect(info.etag, etag)
+                before = plain_etag(os.fstat(fd))
                 _fill(fd, offset, buffer.cast("B"))
+                if etag and is_plain(etag) and not is_log(key):
+                    # no checksum would show that another program has written meanwhile
+                    _expect(plain_etag(os.fstat(fd)), before)
 
     def delete(self, key: str, expect: str | None = None) -> None:
         with self._errors("deleting", key):
@@ -256,6 +261,10 @@ class DirectoryStore:
     def recognize(self, key: str, etag: str, mtime_ns: int) -> None:
         with self._errors("reading", key), contextlib.suppress(PermissionError):
             self._outside.recognize(key, etag, mtime_ns)
+
+    def open_object(self, key: str) -> OpenObject:
+        with self._errors("opening", key), self._files.opened(key) as (fd, info):
+            return OpenObject(os.dup(fd), info)
 
     def keep_beside(self, key: str) -> str:
         with self._errors("keeping a copy of", key):

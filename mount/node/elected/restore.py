@@ -25,9 +25,9 @@ from mount.node.job import Job
 from mount.node.node import Node
 from mount.node.owners import has_own_objects, require_own, require_own_objects, require_reachable
 from mount.node.paths import key_of
-from mount.protocol.answers import RestoreAnswer, RetainedAnswer, RetainedReport
+from mount.protocol.answers import Answer, RestoreAnswer, RetainedAnswer, RetainedReport
 from mount.protocol.permissions import caller
-from mount.protocol.requests import RestoreRequest, RetainedRequest
+from mount.protocol.requests import FollowRequest, RestoreRequest, RetainedRequest
 
 ASIDE_MODE = 0o755
 
@@ -50,6 +50,14 @@ async def restore(node: Node, request: RestoreRequest, job: Job) -> RestoreAnswe
     publishing = None if node.cluster is None else node.cluster.publishing
     async with contextlib.nullcontext() if publishing is None else publishing.restoring:
         return await _restore(node, key_of(request.path), imports=request.imports)
+
+
+async def follow(node: Node, request: FollowRequest, job: Job) -> Answer:
+    """Makes a file match its object, if that is possible now."""
+    if node.arrivals is not None and (row := node.core.objects.get(request.key)) is not None:
+        with contextlib.suppress(CkptfsError):  # the node asks again
+            await node.arrivals.follow(row.key, row, is_needed=True)
+    return Answer()
 
 
 async def _import(node: Node, key: str, *, imports: bool) -> RestoreAnswer:

@@ -26,6 +26,7 @@ FUNCTIONS: dict[type[Request[Answer]], Callable[[Node, Any, Job], Awaitable[Answ
     requests.PersistRequest: publisher.persist,
     requests.RetainedRequest: restore.list_retained,
     requests.RestoreRequest: restore.restore,
+    requests.FollowRequest: restore.follow,
     HistoryRequest: history.describe_runs,
     requests.AcceptRequest: keeper.accept,
     requests.RecoveredRequest: keeper.recovered,

@@ -79,7 +79,10 @@ def test_growing_output_moves_with_its_directory(node):
     async def story():
         (node.top / "run/slurm-7.out").write_bytes(b"one")
         await node.everything()
+        fh = await node.vfs.open(ino := (await node.find("run/slurm-7.out")).ino, os.O_RDONLY, OP)
         (node.top / "run/slurm-7.out").write_bytes(b"one two")
+        await node.fetcher.ensure_cached(ino)
+        await node.vfs.release(fh)
         assert await node.read("run/slurm-7.out") == b"one"
         await node.rename("run", "done")
         await node.drained()

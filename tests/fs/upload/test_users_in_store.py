@@ -160,7 +160,7 @@ def test_touch_against_a_purge_is_no_change(tmp_path, use_xattrs):
 
 
 @pytest.mark.parametrize("is_covered", [True, False])
-def test_safe_checkpoint_returns_to_the_store(node, is_covered):
+def test_safe_checkpoint_returns_unless_covered(node, is_covered):
     node.store.is_covered = is_covered
 
     async def story():
@@ -169,7 +169,9 @@ def test_safe_checkpoint_returns_to_the_store(node, is_covered):
             shutil.rmtree(node.top / f"step_{step}")
         await node.look()
         await node.drained()
-        assert names_below(node.top) == ["run", "step_2", "step_2/model.data"]
+        returned = [] if is_covered else ["step_2", "step_2/model.data"]
+        assert names_below(node.top) == ["run", *returned]
+        assert (await node.find("step_2") is None) == is_covered
         assert (await node.find("step_1") is None) == is_covered
 
     node.play(story)

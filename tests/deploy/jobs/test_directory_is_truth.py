@@ -1,0 +1,189 @@
+"""A user works in a covered directory, between two jobs and during one. The oracle is a bare directory."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import random
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.deploy.jobs.test_alone import HOURLY
+
+pytestmark = pytest.mark.mount
+long = pytest.mark.long
+
+TOOLS = """
+save() { mkdir step_$1; for f in model optim; do yes $f $1 $2 | head -c 99999 > step_$1/$f.data; done
+    printf step_$1 > latest; }
+look() { find . -mindepth 1 -name .ckptfs-tier -prune -o -printf '%p %m\\n' -type f -exec cksum {} ';' | sort; }
+"""
+BEFORE = "echo lr=1 > config.yaml; echo one > slurm-7.out; mkdir data; echo 1 | tee data/a > data/b"
+UPLOADED = "look > /dev/null; for n in 1 2 3; do save $n; ckptfs persist .; ckptfs wait . --timeout 1m; done"
+PENDING = {"nothing": "true", "save": "save 4", "rotation": "save 4; rm -r step_3"}
+HARMLESS = [
+    "echo two >> slurm-7.out; echo new > slurm-8.out",
+    "echo lr=22 > config.yaml",
+    "rm -r step_1",
+    "mv data inputs",
+    "touch step_*/*; chmod 600 step_2/model.data",
+    "mkdir plots; echo 1 > plots/loss.png; echo 1 > step_2/eval.json",
+]
+DECISIVE = {
+    "continued": "rm -rf step_4; for n in 4 5; do save $n bare; done",
+    "added": "cp -r step_2 step_9",
+    "emptied": "rm -r *",
+    "recreated": "cd ..; rm -r store; mkdir store",
+    "renamed": "mv step_3 best",
+    "pointed": "printf step_2 > latest",
+    "edited": "echo odd > step_3/model.data",
+    "restored": "cd ..; mv store old; cp -a old store; rm -r store/step_3",
+}
+
+
+def bare(directory, script):
+    return subprocess.check_output(["sh", "-ec", TOOLS + script], cwd=directory, text=True)
+
+
+def over(site, script, *options):
+    return site.start(
+        f'{TOOLS}cd "$CKPTFS_DIR"; {script}', "--mountpoint", str(site.store), *options
+    )
+
+
+@pytest.mark.parametrize(
+    ("pending", "work"),
+    [
+        pytest.param(*case, marks=() if case in {("rotation", ""), ("save", "continued")} else long)
+        for case in itertools.product(PENDING, ["", *DECISIVE])
+    ],
+)
+def test_next_job_sees_what_the_user_has_made(site, pending, work):
+    chance = random.Random(f"{pending} {work} {os.environ.get('CKPTFS_SEED')}")
+    edits = "; ".join(chance.sample(HARMLESS, 2 if work else len(HARMLESS)))
+    site.config.write_text(HOURLY)
+    bare(site.store, BEFORE)
+    task = over(site, f"{UPLOADED}; {PENDING[pending]}; echo ready; await never")
+    task.until_printed("ready")
+    task.kill_all()
+    assert not list(site.store.glob("step_4/*"))
+    bare(site.store, f"{edits}; {DECISIVE.get(work, '')}")
+    bare(site.base, "cp -a store control")
+    expected = bare(site.base / "control", "look" if work else f"{PENDING[pending]}; look")
+
+    output = over(site, 'look > "$SHARED/seen"').succeeds()
+    assert (site.base / "seen").read_text() == expected
+    assert bare(site.store, "look") == expected
+    if not work or pending == "nothing":
+        assert site.leftovers() == []
+        return
+    (unsaved,) = task.node.run_dir.glob("*.aside-*/arena/unsaved")
+    assert str(unsaved) in output
+    assert (unsaved / "step_4/optim.data").read_text().startswith("optim 4\n")
+    assert len(list(unsaved.parent.glob("data/*"))) == 3  # step_4/ and `latest`
+
+
+def replace(path, data):
+    path.with_name("new").write_bytes(data)
+    path.with_name("new").replace(path)
+
+
+CHANGES = {
+    "touch": lambda path, data: os.utime(path, (5, 5)),
+    "chmod": lambda path, data: path.chmod(0o600),
+    "edit": lambda path, data: path.write_bytes(data[: path.stat().st_size]),
+    "grow": lambda path, data: path.write_bytes(data),
+    "shrink": lambda path, data: path.write_bytes(data[: len(data) // 3]),
+    "replace": replace,
+    "delete": lambda path, data: path.unlink(),
+}
+
+
+def use(path, how, change):
+    """Returns what a program sees of a file that is changed before or after its open."""
+    path.stat()
+    seen = []
+    if how == "open":
+        with path.open("rb") as file:
+            change()
+            seen.append(file.read())
+    else:
+        change()
+    try:
+        with path.open("r+b" if how == "update" else "rb") as file:
+            seen.append(file.read())
+    except FileNotFoundError:
+        seen.append(b"")
+    return [(len(data), hash(data)) for data in seen]
+
+
+@pytest.mark.parametrize(
+    ("kind", "count"),
+    [("alone", 10), ("cluster", 6)]
+    + [
+        pytest.param(kind, 99, marks=long)
+        for kind in ("alone", "cluster", "read-only", "passthrough")
+    ],
+)
+def test_changes_during_a_job_give_no_error(site, kind, count):
+    chance = random.Random(f"{kind} {os.environ.get('CKPTFS_SEED')}")
+    is_reader = kind == "read-only"
+    site.config.write_text("" if kind == "passthrough" else "force_plain = true")
+    origins = ["plain"] if is_reader else ["plain", "saved"]
+    cases = list(itertools.product(origins, CHANGES, ["open", "closed", "update"][: 3 - is_reader]))
+    chance.shuffle(cases)
+    # The files of step_1/ are the safe checkpoint.
+    names = {
+        f"{'step_1' if case[0] == 'saved' else 'data'}/{'-'.join(case)}.data": case
+        for case in cases[:count]
+    }
+    bare(site.base, "mkdir -p control/data control/step_1")
+    control = site.base / "control"
+    for name, (_, _, how) in names.items():
+        # An open downloads small files in a cluster, and large ones with passthrough. The next test has such files.
+        sizes = [3_000_000] + [5] * ((kind, how) != ("cluster", "open"))
+        sizes += [20_000_000] * ((kind, how) != ("passthrough", "open"))
+        (control / name).write_bytes(chance.randbytes(chance.choice(sizes)))
+    bare(site.base, "cp -r control/data store")
+    save = 'cp -r "$SHARED/control/step_1" .; ckptfs wait .; ckptfs evict -r step_1'
+    idle = 'cd "$CKPTFS_DIR"; echo "pid $$ ready"; await done'
+    if kind == "cluster":
+        over(site, save).succeeds()
+        options = "--mountpoint", str(site.store), "--listen", "127.0.0.1", "--nodes", "2"
+        tasks = site.start_ranks({"a": idle, "b": idle}, *options, "--node-rank", "{}")
+    else:
+        tasks = [over(site, idle, "--read-only") if is_reader else over(site, f"{save}; {idle}")]
+    for task in tasks:
+        task.until_printed(" ready")
+    views = [Path(f"/proc/{task.output.split(' ready')[0].split()[-1]}/cwd") for task in tasks]
+
+    def result(view, top, name, data):
+        _, change, how = names[name]
+        return use(view / name, how, lambda: CHANGES[change](top / name, data))
+
+    for name, view in zip(names, itertools.cycle(views)):
+        data = chance.randbytes((control / name).stat().st_size + 7)
+        assert result(view, site.store, name, data) == result(control, control, name, data), name
+    expected = bare(site.store, "look")
+    site.flag("done")
+    for task in tasks:
+        task.succeeds()
+    assert bare(site.store, "look") == expected
+
+
+@pytest.mark.parametrize("nodes", ["a", pytest.param("ab", marks=long)])
+def test_files_in_memory_undo_no_change(site, nodes):
+    script = f"""{TOOLS}cd "$CKPTFS_DIR"; save 1; save 2; ckptfs wait .; exec 5< step_2/model.data
+        echo ready; await changed; ckptfs evict -r step_1 || true; ckptfs wait . --timeout 1m
+        test "$(wc -c <&5)" = 99999; look > "$SHARED/seen" """
+    options = "--mountpoint", str(site.store), "--nodes", str(len(nodes)), "--node-rank", "{}"
+    options += ("--listen", "127.0.0.1") * (len(nodes) - 1)
+    tasks = site.start_ranks(dict.fromkeys(nodes, "true") | {nodes[-1]: script}, *options)
+    tasks[-1].until_printed("ready")
+    expected = bare(site.store, "rm */model.data; echo odd | tee */optim.data > latest; look")
+    site.flag("changed")
+    for task in tasks:
+        task.succeeds()
+    assert (site.base / "seen").read_text() == bare(site.store, "look") == expected
