@@ -87,7 +87,7 @@ def catch_up(run: RunDir, directory: str) -> str:
         if last_owner(store) != arena_id(index):
             return "another job has used the directory since, or it was replaced"
         comparison = _Comparison(index, store)
-        pending -= set(filter(comparison.is_deleted_by_both, pending))
+        pending = {key for key in pending if not comparison.is_deleted_by_both(key)}
         changes = [*comparison.changed(), *comparison.added(pending)]
         if (key := find_obstacle(changes, pending, _series_in(index))) is not None:
             return f"{key} has changed in the directory since"
