@@ -66,7 +66,7 @@ class ExitWatcher:
         self._writers: dict[int, _Watched] = {}  # by pid, the least recent first
         self._epoll = select.epoll()
         self._statuses = ExitStatuses()
-        self._has_outside_writers = self._has_tether = False
+        self._has_outside_writers = self._has_tether = self._is_tether_closed = False
         self._active_s = time.monotonic()
         self._activity = trio.Event()
         for writer in self._journal.running():  # under an earlier worker
@@ -92,7 +92,7 @@ class ExitWatcher:
                 protocol.pid_of(request),
             )
             if opcode in (protocol.FLUSH, protocol.RELEASE):
-                self._has_tether = opcode == protocol.FLUSH
+                self._has_tether, self._is_tether_closed = True, opcode == protocol.RELEASE
             if opcode == protocol.FLUSH and (writer := self._writers.get(self._pid_of(thread))):
                 writer.look_at(thread)
         return reply
@@ -108,6 +108,8 @@ class ExitWatcher:
     def note_open(self, thread: int) -> None:
         """Notes that a thread (0: unknown) has opened a file for writing."""
         self._has_outside_writers |= not thread
+        # the end of a job closes its tether too, so only a later writer lacks it
+        self._has_tether &= not self._is_tether_closed
 
     def writer_of(self, thread: int) -> int:
         """Returns the number of a thread's process in the journal; 0 if it cannot be watched."""

@@ -346,7 +346,7 @@ def _finish(
     if began_ns and is_unwritten and not problem:
         say_error(summary.unwritten_line(directory))
     elif began_ns and mount.uploads:
-        say_error(summary.stored_line(mount.run, mount.settings))
+        say_error(summary.stored_line(mount.run, mount.settings, is_uploaded=not problem))
     if team is not None:
         team.await_uploads()
     is_last = team is None or team.is_last()

@@ -53,8 +53,12 @@ class Relay:
         self._stop.set()
         if self._thread.is_alive():
             self._thread.join(LAST_LOOK_S)
-        if (self._has_trouble or (has_failed and self._is_first)) and (place := self._log.keep()):
+        if not (self._has_trouble or (has_failed and self._is_first)):
+            return
+        if place := self._log.keep():
             say_error(f"the log stays in {place}")
+        elif has_failed:
+            say_error(f"the log stays only on this node, in {self._run.log}")
 
     def _watch(self) -> None:
         poll_s, is_last = FIRST_NODE_POLL_S if self._is_first else POLL_S, False

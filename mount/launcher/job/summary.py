@@ -45,17 +45,18 @@ def unwritten_line(directory: Path) -> str:
     )
 
 
-def stored_line(run: RunDir, settings: Settings) -> str:
-    """Names the newest complete checkpoint in the store."""
+def stored_line(run: RunDir, settings: Settings, *, is_uploaded: bool) -> str:
+    """Names the newest complete checkpoint in the store. *is_uploaded*: the store has all changes."""
     from mount.cli.checkpoints.run_status import run_status  # slow to import
 
     store = (settings.store_directory or settings.durable).rstrip("/")
-    answers = [f"unknown, because the files in {store} could not be examined"]
+    answers = [f"unknown; look into {store}"]
 
     def search() -> None:
         with contextlib.suppress(CkptfsError, OSError):
             status = run_status(run, ".", has_store=True)
-            answer = f"none that ckptfs recognises in {store}"
+            # otherwise the store can have a checkpoint that the job has deleted
+            answer = f"none that ckptfs recognises in {store}" if is_uploaded else answers[0]
             if (save := status.in_store) is not None:
                 # under fixed names, the path is that of the directory
                 name = "" if save.numbers else os.path.basename(save.name)

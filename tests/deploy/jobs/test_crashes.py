@@ -52,3 +52,21 @@ def test_deaths_are_seen_without_help_of_the_kernel(site, before):
     assert "may not resume" not in str(json.loads(done.stdout))
     assert [path.parent.name for path in site.store.glob("*/step_3")] == ["healthy"]
     assert not list(site.store.glob("*tether*"))
+
+
+@pytest.mark.parametrize("closes", [False, True])
+def test_job_is_warned_only_if_it_writes_without_the_tether(site, closes):
+    node = site.nodes["a"] = Mount.prepare()
+    run = CKPTFS, "run", "--size", "256MiB", "--durable", site.store, "--mountpoint", node.path
+    job = f"""import os, subprocess
+os.closerange(3, {1 << 20 if closes else 3})
+subprocess.run(["{CKPTFS}", "status"])
+open("{node.path}/w.pt", "w")"""
+    output = subprocess.check_output(
+        [*OLD_KERNEL, *run, "--", sys.executable, "-c", job],
+        env=node.env | {"HOME": str(site.home)},
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=PROGRAM_S,
+    )
+    assert output.count("may not resume") == closes, output
