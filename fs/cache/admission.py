@@ -337,6 +337,9 @@ class Admission:
 
     def note_flush(self, ino: int) -> None:
         """Notes the size of a file at close or fsync. It may be overwritten before `_update` sees its end."""
+        overflow = self._arena.overflow
+        if overflow is not None and (file := self._arena.places.file_of(data_name(ino))):
+            overflow.note_key(file, self._name(ino))  # the sync that follows records it
         if ino in self._arena.changed_in_overflow:
             self._arena.changed_in_overflow.remove(ino)
             self._open_files.note_change(ino)

@@ -52,7 +52,7 @@ class CacheManager:
         if (disk := open_files.arena.disk) is not None:
             kind = Spiller if open_files.arena.overflow is None else OverflowSpiller
             self.spiller = kind(
-                disk, index, open_files, objects, self.fetcher, self.evictor, owner, options,
+                disk, index, open_files, objects, paths, self.fetcher, self.evictor, owner, options,
                 lambda: self.admission.expected_write_bytes(),
             )  # fmt: skip
         self.admission: Admission = Admission(

@@ -5,6 +5,8 @@ Invariants:
 - It offers no free space, so that no replica and no cached file is planned for it. Only a write shows whether a quota
   has room.
 - A slow answer is no error, because shared filesystems often pause. So the event loop waits for an open or a stat.
+- Before a close or an fsync returns, the symlink `FILE.closed` records the file's path. A later job deletes only files
+  without that record: the others may be the only copy of a save.
 - The worker makes all writes. Changes and written bytes are counted, because the times of such a filesystem may be
   whole seconds, and its blocks may be late or compressed.
 """
@@ -22,13 +24,17 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import TypeVar
 
-from fs.cache.disk import Disk
+from fs.cache.disk import SUFFIX, Disk
+from fs.errors import FsError
 from fs.storage.base import HIDDEN
 from fs.storage.directory.tree import Tree
+from fs.storage.object_metadata import name_of_part
 from fs.types import BLOCK_BYTES, SpaceUse
 
 T = TypeVar("T")
 
+CLOSED, UNSAVED = ".closed", "unsaved"
+MAX_KEY_BYTES = 1000  # XFS has no longer symlinks
 _NAME = re.compile(r"overflow-[0-9a-f]{16}")  # mount.system.disk_dir knows it too
 _EXTRA_FIELDS = [f"st_{kind}time{unit}" for kind in "amc" for unit in ("", "_ns")]
 
@@ -42,6 +48,25 @@ def is_overflow_path(path: str) -> bool:
     return bool(_NAME.fullmatch(os.path.basename(path)))
 
 
+def _keep_only_closed(directory: Path) -> int:
+    """Deletes the files that were never closed, and links the others below `UNSAVED`. Returns their size."""
+    for file in directory.glob(f"*{SUFFIX}"):
+        try:
+            key = os.readlink(f"{file}{CLOSED}")
+        except FileNotFoundError:
+            file.unlink()
+            continue
+        names = [os.fsdecode(name_of_part(part)) for part in key.split("/")]
+        if ".." not in names and not any("/" in name for name in names):
+            link = directory.joinpath(UNSAVED, *names)
+            with contextlib.suppress(OSError):  # the record still has the path
+                link.parent.mkdir(parents=True, exist_ok=True)
+                if link.exists() and link.stat().st_mtime_ns < file.stat().st_mtime_ns:
+                    link.unlink()  # an older version of that name
+                link.hardlink_to(file)
+    return sum(file.lstat().st_size for file in directory.glob(f"*{SUFFIX}"))
+
+
 class Overflow(Disk):
     """The directory *path*, which may not exist yet. `last_error`: why the store has refused the latest file."""
 
@@ -49,19 +74,56 @@ class Overflow(Disk):
         super().__init__(path, lambda free_bytes: 0)
         self.is_used = is_used
         self.last_error = ""
-        self.removed_bytes = 0  # by `remove_others`
+        self.left_behind: dict[str, int] = {}  # bytes that `tidy_others` has kept in each directory
+        self._keys: dict[str, str] = {}
+        self._recorded: dict[str, str] = {}
+        self._recording = threading.Lock()
         self._creating = threading.Lock()
         self._tree = Tree(bytes(Path(path).parents[1]))
 
-    def remove_others(self, kept: Collection[str]) -> None:
-        """Deletes the overflows whose names are not *kept*. Call it as the store's new owner, before nodes join."""
+    # records of closed files
+
+    def note_key(self, name: str, key: str) -> bool:
+        """Notes the path of a file that has been closed or synced. Returns whether `record_key` has work."""
+        self._keys[name] = key if len(os.fsencode(key)) <= MAX_KEY_BYTES else name
+        return self._keys[name] != self._recorded.get(name)
+
+    def record_key(self, name: str) -> None:
+        """Stores the result of `note_key` beside the file. Call it in a thread. Raises OSError."""
+        with self._recording:
+            if (key := self._keys.get(name)) and key != self._recorded.get(name):
+                fd, spare = self._directory(), secrets.token_hex(8)
+                os.symlink(key, spare, dir_fd=fd)
+                os.rename(spare, name + CLOSED, src_dir_fd=fd, dst_dir_fd=fd)
+                self._recorded[name] = key
+
+    def write_back(self, name: str) -> OSError | None:
+        if failure := super().write_back(name):
+            return failure
+        try:
+            self.record_key(name)
+        except OSError as error:
+            raise FsError(error.errno or errno.EIO, f"{self.path}: {error.strerror}") from None
+        return None
+
+    def tidy_others(self, in_use: Collection[str]) -> None:
+        """Tidies the overflows whose names are not *in_use*. Call it as the store's new owner, before nodes join."""
         with contextlib.suppress(OSError), self._tree.directory(f"{HIDDEN}/") as hidden:
-            for path in Path(os.fsdecode(hidden)).iterdir():
-                if _NAME.fullmatch(path.name) and path.name not in kept:
-                    with contextlib.suppress(OSError):  # it may be another user's
-                        size_bytes = sum(file.lstat().st_size for file in path.iterdir())
-                        shutil.rmtree(path)
-                        self.removed_bytes += size_bytes
+            for name in map(os.fsdecode, os.listdir(hidden)):
+                if not _NAME.fullmatch(name) or name in in_use:
+                    continue
+                with (
+                    contextlib.suppress(OSError),
+                    self._tree.directory(f"{HIDDEN}/{name}/") as path,
+                ):
+                    if os.stat(path).st_uid != os.geteuid():
+                        continue
+                    if kept_bytes := _keep_only_closed(Path(os.fsdecode(path))):
+                        self.left_behind[name] = kept_bytes
+                    else:
+                        shutil.rmtree(os.fsdecode(hidden) + name)
+
+    # in place of a local disk
 
     @property
     def is_working(self) -> bool:
@@ -114,3 +176,7 @@ class Overflow(Disk):
     def delete(self, name: str) -> None:
         with contextlib.suppress(FileNotFoundError):  # the directory could not be created
             super().delete(name)
+            with self._recording:
+                self._keys.pop(name, None)
+                self._recorded.pop(name, None)
+                super().delete(name + CLOSED)

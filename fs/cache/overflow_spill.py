@@ -8,6 +8,9 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
+from functools import partial
+
 import trio
 
 from fs.cache.arena import DATA, data_name, ino_of
@@ -48,6 +51,22 @@ class OverflowSpiller(Spiller):
     def is_stuck(self, ino: int) -> bool:
         return self._arena.is_on_disk(ino) and ino not in self._moving and self.disk.is_refusing
 
+    async def _replace(self, name: str, new: str) -> bool:
+        attr = self._index.attr(ino_of(name))
+        if attr is not None and attr.version and attr.size:  # it was closed before, as a log is
+            await self._record_key(attr.ino, new)
+        return await super()._replace(name, new)
+
+    async def _record_key(self, ino: int, name: str) -> None:
+        """Records the path of a file beside the contents *name*. Raises OSError."""
+        overflow, file, keys = (
+            self._arena.overflow,
+            self._places.file_of(name),
+            self._paths.keys(ino),
+        )
+        if overflow is not None and file and keys and overflow.note_key(file, keys[0]):
+            await overflow.run(partial(overflow.record_key, file))
+
     async def _move_writers(self) -> None:
         patience_s = min(PATIENCE_S, self._options.full_wait_s / 2)
         since_s: dict[int, float] = {}
@@ -87,5 +106,8 @@ class OverflowSpiller(Spiller):
                 for ino in inos
                 if not (self._open_files.is_open(ino) or self._fetcher.is_fetching(ino))
             ]
+            for ino in closed:
+                with contextlib.suppress(OSError):
+                    await self._record_key(ino, data_name(ino))  # it may have been renamed
             if closed:
                 await self._evictor.evict_if_durable(closed)

@@ -40,6 +40,7 @@ from fs.cache.spill_policy import (
 )
 from fs.errors import FsError
 from fs.metadata.database import Index
+from fs.metadata.paths import ObjectKeys
 from fs.storage.checksums import Digests, hash_file
 from fs.threads import in_slices, run_in_thread
 from fs.types import BLOCK_BYTES, SpaceUse
@@ -74,6 +75,7 @@ class Spiller:
         index: Index,
         open_files: OpenFiles,
         objects: ReplicaIndex,
+        paths: ObjectKeys,
         fetcher: Fetcher,
         evictor: Evictor,
         owner: CacheOwner,
@@ -87,6 +89,7 @@ class Spiller:
         self._arena = open_files.arena
         self._places = self._arena.places
         self._objects = objects
+        self._paths = paths
         self._fetcher = fetcher
         self._evictor = evictor
         self._owner = owner

@@ -6,11 +6,14 @@ Invariant: the text for one problem changes only in its digits, because `ckptfs 
 from __future__ import annotations
 
 import os
+import shlex
 from pathlib import Path
 
+from fs.cache.overflow import UNSAVED
 from fs.cache.room import Cause
 from fs.cache.shortages import Outcome
 from mount.node.node import Node
+from mount.system import memory
 
 LOW_SPACE = 0.05  # free share of the arena below which the status warns
 
@@ -60,7 +63,10 @@ def _shortage_warnings(node: Node) -> list[str]:
     for outcome, shortage in node.cache.manager.admission.shortages.recent().items():
         limit, remedy = _limit_and_remedy(shortage.room.cause, arena.root)
         if shortage.room.cause == "size":
-            remedy = "pass a larger --size (the default is half of the job's memory)"
+            size, remedy = node.core.settings.size.strip(), "pass a larger --size"
+            if size.endswith("%") and memory.memory_limit_bytes() < memory.meminfo()["MemTotal"]:
+                limit = f"the job's memory limit, of which files get {size},"
+                remedy = f"raise that limit (Slurm: --mem), or {remedy}"
         lines.append(
             f"{_EVENTS[outcome]}: {limit} leaves {shortage.room.size_bytes >> 20} MiB for files, and they need at "
             f"least {-(-shortage.needed_bytes >> 20)} MiB; {remedy}"
@@ -70,10 +76,13 @@ def _shortage_warnings(node: Node) -> list[str]:
             f"{os.path.dirname(arena.overflow.path)} cannot take the files that do not fit into memory "
             f"({arena.overflow.last_error}): check its free space and its permissions"
         )
-    if arena.overflow is not None and arena.overflow.removed_bytes:
+    if arena.overflow is not None and (left := arena.overflow.left_behind):
+        names = ",".join(sorted(left))
+        paths = shlex.quote(os.path.dirname(arena.overflow.path))
+        paths += f"/{{{names}}}" if len(left) > 1 else f"/{names}"
         lines.append(
-            f"deleted {-(-arena.overflow.removed_bytes >> 20)} MiB of temporary files that an earlier job has left in "
-            f"{os.path.dirname(arena.overflow.path)}; its last save may not have been stored"
+            f"an earlier job has left {-(-sum(left.values()) >> 20)} MiB of files that may not be stored, in "
+            f"{paths}/{UNSAVED}; to free their space, run outside of the job: rm -r {paths}"
         )
     return lines
 

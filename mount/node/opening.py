@@ -96,7 +96,7 @@ def open_resources(
 
         resources, access = join_cluster(resources, takes_over=takes_over)
         if may_overflow and settings.new_cluster:
-            _remove_old_overflows(resources)
+            _tidy_old_overflows(resources)
         return resources, access
     if store is None:
         record_untracked_mount(index)
@@ -119,15 +119,15 @@ def open_resources(
     adopt(index, store.describe())
     resources = replace(resources, claim=claim)
     if may_overflow:
-        _remove_old_overflows(resources)
+        _tidy_old_overflows(resources)
     return resources, None
 
 
-def _remove_old_overflows(resources: Resources) -> None:
-    """Frees the quota that killed jobs have used, if this one owns the store. They can then upload nothing more."""
+def _tidy_old_overflows(resources: Resources) -> None:
+    """Deletes the unfinished files of killed jobs, if this one owns the store."""
     if resources.claim is not None and resources.arena.overflow is not None:
         # an arena that was set aside on this node still has the names of its files
         linked = map(disk_dir.linked, resources.arena.root.parents[1].iterdir())
         with contextlib.suppress(StoreError):
             resources.claim.ownership.require()
-            resources.arena.overflow.remove_others({path.name for path in linked if path})
+            resources.arena.overflow.tidy_others({path.name for path in linked if path})

@@ -167,14 +167,16 @@ def test_start_in_a_full_shm_is_explained(run):
 
 
 def overflow_files(site):
-    return list(site.store.glob(".ckptfs-tier/overflow-*/*"))
+    return list(site.store.glob(".ckptfs-tier/overflow-*/*.data"))
 
 
 def test_overflow_is_private_and_only_exists_when_needed(site):
     (site.base / "data").write_bytes(data := os.urandom(24 * MIB))
     script = """cd "$CKPTFS_DIR"; echo 1 > small; ckptfs wait .; echo began; await large
         exec 3> large.pt; cat "$SHARED/data" >&3; echo written; await close; exec 3>&-
-        await again; exec 3> lost.pt; cat "$SHARED/data" >&3; echo stalls; await never"""
+        await again; mkdir d; cp "$SHARED/data" d/kept.pt
+        { cat "$SHARED/data"; echo stalls >&2; await never; } | tee torn.pt > /dev/null"""
+    site.config.write_text('[[rules]]\npath = "d/kept.pt"\npersist = "never"\n')
     options = "--mountpoint", str(site.store), "--size", "16MiB"
     task = site.start(script, *options)
     task.until_printed("began")
@@ -189,9 +191,10 @@ def test_overflow_is_private_and_only_exists_when_needed(site):
     site.flag("again")
     task.until_printed("stalls")
     task.kill_all()
-    assert overflow_files(site)
-    site.start("true", *options, node="b").succeeds()
-    assert not file.parent.exists()
+    assert len(overflow_files(site)) == 2
+    output = site.start('ckptfs status --json "$CKPTFS_DIR"', *options, node="b").succeeds()
+    assert f"rm -r {file.parent}" in output and len(overflow_files(site)) == 1
+    assert (file.parent / "unsaved/d/kept.pt").read_bytes() == data
 
 
 @pytest.mark.long
