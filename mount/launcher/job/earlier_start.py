@@ -14,6 +14,7 @@ import os
 import stat
 from collections.abc import Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import NamedTuple
 
 from fs.cache.arena import DATA, HELD
@@ -246,11 +247,11 @@ def keep_only_unsaved(run: RunDir, directory: str) -> bool:
         for path in list((run.arena / HELD).glob("*-*")):
             ino, _, version = path.name.partition("-")
             if ino.isdigit() and version.isdigit() and objects.is_durable(int(ino), int(version)):
-                path.unlink()
+                _remove(path)
         for path in list((run.arena / DATA).iterdir()):
             attr = index.attr(int(path.name))
             if attr is None or not attr.cached:
-                path.unlink()  # some blocks of a download
+                _remove(path)  # some blocks of a download
                 continue
             keys = paths.current_keys(attr.ino)
             status = path.stat() if path.exists() else path.lstat()  # its disk may be away
@@ -258,15 +259,26 @@ def keep_only_unsaved(run: RunDir, directory: str) -> bool:
             if is_closed and _was_uploaded(store, objects, attr, keys):
                 with index.transaction():
                     index.set_cached(attr.ino, 0, 0)
-                path.unlink()
+                _remove(path)
             elif status.st_size:
                 has_any = True
                 for names in filter(None, map(path_of_key, keys)):
                     link = run.arena.joinpath(UNSAVED, *map(os.fsdecode, names))
                     with contextlib.suppress(OSError):  # the contents stay without that name
                         link.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-                        os.link(path, link, follow_symlinks=False)
+                        if path.is_symlink():  # its relative target would not work there
+                            link.symlink_to(path.resolve())
+                        else:
+                            os.link(path, link)
     return has_any or any((run.arena / HELD).iterdir())
+
+
+def _remove(path: Path) -> None:
+    """Removes a name of the arena. The last one takes its contents on a disk with it."""
+    if path.is_symlink() and path.lstat().st_nlink == 1:
+        with contextlib.suppress(OSError):
+            path.resolve().unlink()
+    path.unlink()
 
 
 def _was_uploaded(store: DirectoryStore, objects: ObjectTable, attr: Attr, keys: list[str]) -> bool:
