@@ -275,9 +275,9 @@ class CopyThreads:
             permit.on_read(size)
             copier.sender.send(unique, permit.fd, offset, size)
         else:
-            data, done = protocol.data_of(slot.request), 0
+            done = 0
             while done < size:
-                done += os.pwrite(permit.fd, data[done:], offset + done)
+                done += permit.write(slot.request, done, permit.fd)
             slot.mark_written()
             self._backings.send(protocol.write_reply(unique, size))
         slot.mark_answered()

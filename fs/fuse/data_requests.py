@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import io
 import logging
 import os
 import struct
@@ -31,10 +30,12 @@ from fs.cache.arena import FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE, data_name,
 from fs.cache.manager import CacheManager
 from fs.fuse import protocol
 from fs.fuse.backing import BackingFiles
-from fs.fuse.permits import Permit, Permits
+from fs.fuse.permits import Permit, Permits, write_part
+from fs.posix.changes import Changes
+from fs.posix.slices import Kind, Step
 from fs.syscalls import copy_file_range
 from fs.threads import run_in_thread
-from fs.types import BLOCK_BYTES, FH_CACHED, FH_INO_MASK
+from fs.types import BLOCK_BYTES, FH_CACHED, FH_INO_MASK, FH_WRITABLE
 
 T = TypeVar("T")
 log = logging.getLogger("ckptfs.waiting")
@@ -61,7 +62,7 @@ class DataRequests:
     """Executes requests with an opcode in protocol.LOCAL.
 
     *cache*: downloads contents and distributes the space; None if all files are only here. *on_answered*: called with
-    the number of a blocked request after its reply is sent.
+    the number of a blocked request after its reply is sent. *changes*: records the writes in a cluster.
     """
 
     def __init__(
@@ -69,7 +70,9 @@ class DataRequests:
         backings: BackingFiles,
         cache: CacheManager | None,
         on_answered: Callable[[int], None],
+        changes: Changes | None = None,
     ) -> None:
+        self._changes = changes
         self.blocked: dict[int, BlockedRequest] = {}
         self.permits = Permits()
         self._backings = backings
@@ -95,6 +98,7 @@ class DataRequests:
                 return self._serve_remote(opcode, unique, request)
             if opcode == protocol.WRITE:
                 return self._write(unique, request)
+            self._note_reader(opcode, protocol.fh_of(request))
             if opcode in (protocol.READ, protocol.LSEEK) and self._is_on_disk(request):
                 self._block(self._read_disk, unique, request, opcode)
                 return False
@@ -110,6 +114,10 @@ class DataRequests:
         except OSError as error:
             self._fail(unique, error)
         return True
+
+    def _note_reader(self, opcode: int, fh: int) -> None:
+        if opcode == protocol.READ and fh & FH_WRITABLE and self._changes is not None:
+            self._changes.note_read(fh & FH_INO_MASK)
 
     def interrupt(self, request: memoryview) -> None:
         """Handles INTERRUPT: a caller has received a signal, but the kernel does not say which.
@@ -157,6 +165,7 @@ class DataRequests:
         """Adds a permit for a READ or WRITE and those that follow it. Returns False if they need the event loop."""
         opcode, _, fh, offset, size = protocol.TRANSFER.unpack_from(request)
         ino = fh & FH_INO_MASK
+        self._note_reader(opcode, fh)
         try:
             if opcode == protocol.WRITE:
                 self.permits.end_writes(fh)
@@ -179,7 +188,7 @@ class DataRequests:
             return None  # each write has to be counted
         if self._arena.is_on_disk(ino):
             return None  # threads that hang there could not give the device back
-        permit = Permit(self._backings.fd(ino))
+        permit = Permit(self._backings.fd(ino), write=self._write_part)
         if self._admission is not None:
             length = size + min(offset, PERMIT_BYTES)
             if not self._admission.try_reserve(ino, length, is_ahead=True):
@@ -229,14 +238,8 @@ class DataRequests:
         """Calls a function in a thread, with a descriptor of the request's file. Raises OSError."""
         assert self._arena.disk is not None
         self._arena.places.require_written(data_name(protocol.fh_of(request) & FH_INO_MASK))
-        # the thread can outlive the request and the open
-        file = io.FileIO(os.dup(self._backings.fd(protocol.fh_of(request) & FH_INO_MASK)))
-
-        def call_and_close() -> T:
-            with file:
-                return call(file.fileno())
-
-        return await self._arena.disk.run(call_and_close)
+        fd = self._backings.fd(protocol.fh_of(request) & FH_INO_MASK)
+        return await self._arena.disk.run_with_file(fd, call)
 
     async def _read_disk(self, unique: int, request: bytes, opcode: int) -> None:
         _, offset, size = struct.unpack_from("<QQI", request, _BODY)
@@ -250,7 +253,7 @@ class DataRequests:
         if not self._is_on_disk(request):
             return self._write_data(request, done)
         with self._arena.changing(protocol.fh_of(request) & FH_INO_MASK):
-            done = await self._on_disk(request, partial(_pwrite_rest, request, done))
+            done = await self._on_disk(request, partial(self._write_rest, request, done))
         if done < len(protocol.data_of(request)):
             self._note_no_space(protocol.fh_of(request) & FH_INO_MASK)
         return done
@@ -292,7 +295,29 @@ class DataRequests:
         if not self._arena.admit(left) and not _is_allocated(fd, offset + done, left):
             return done
         self._arena.note_change(fh & FH_INO_MASK)
-        return _pwrite_rest(request, done, fd)
+        return self._write_rest(request, done, fd)
+
+    def _write_rest(self, request: memoryview | bytes, done: int, fd: int) -> int:
+        """Writes the data of a request after its first *done* bytes, until there is no space. Returns the total."""
+        size = len(protocol.data_of(request))
+        try:
+            while done < size:
+                done += self._write_part(request, done, fd)
+        except OSError as error:
+            if error.errno not in _NO_SPACE:
+                raise
+        return done
+
+    def _write_part(self, request: memoryview | bytes, done: int, fd: int) -> int:
+        if self._changes is None:
+            return write_part(request, done, fd)
+        fh, offset, _, flags = struct.unpack_from("<QQII", request, _BODY)
+        data, is_mapped = protocol.data_of(request)[done:], bool(flags & _FROM_PAGE_CACHE)
+        return self._changes.pwrite(fh & FH_INO_MASK, fd, data, offset + done, is_mapped=is_mapped)
+
+    def _note_step(self, ino: int, kind: Kind, start: int, stop: int) -> None:
+        if self._changes is not None and start < stop:
+            self._changes.add(ino, Step(kind, start, stop))
 
     async def _write_later(self, unique: int, request: bytes, done: int) -> None:
         """Writes the rest of a request when there is space for it, and answers."""
@@ -342,7 +367,12 @@ class DataRequests:
 
         def allocate() -> bytes:
             with self._arena.opened(ino) as fd:
+                size = os.fstat(fd).st_size
                 fallocate(fd, mode, offset, length)
+            if mode & FALLOC_FL_PUNCH_HOLE:
+                self._note_step(ino, Kind.WRITE, offset, min(size, offset + length))
+            elif not mode:
+                self._note_step(ino, Kind.EXTEND, size, offset + length)
             return b""
 
         needed = 0 if mode & FALLOC_FL_PUNCH_HOLE else length
@@ -358,6 +388,7 @@ class DataRequests:
         def copy() -> bytes:
             with self._arena.opened(from_ino, os.O_RDONLY) as source, self._arena.opened(ino) as fd:
                 done = copy_file_range(source, fd, length, from_offset, offset)
+            self._note_step(ino, Kind.WRITE, offset, offset + done)
             return struct.pack("<II", done, 0)
 
         needed = min(length, max(0, self._arena.stat(from_ino).st_size - from_offset))
@@ -434,19 +465,6 @@ class DataRequests:
 def _seek(request: memoryview | bytes, fd: int) -> bytes:
     _, offset, whence = struct.unpack_from("<QqI", request, _BODY)
     return struct.pack("<Q", os.lseek(fd, offset, whence))
-
-
-def _pwrite_rest(request: memoryview | bytes, done: int, fd: int) -> int:
-    """Writes the data of a request after its first *done* bytes, until there is no space. Returns the total."""
-    _, offset, size = struct.unpack_from("<QQI", request, _BODY)
-    data = protocol.data_of(request)
-    try:
-        while done < size:
-            done += os.pwrite(fd, data[done:], offset + done)
-    except OSError as error:
-        if error.errno not in _NO_SPACE:
-            raise
-    return done
 
 
 def _is_allocated(fd: int, offset: int, length: int) -> bool:

@@ -25,6 +25,7 @@ import trio
 from fs.fuse import protocol
 from fs.fuse.backing import BackingFiles
 from fs.fuse.callers import is_dying
+from fs.fuse.dirty_pages import has_mapping, write_back
 from fs.posix.lock_queue import Claim, Signals
 from fs.posix.lock_ranges import LAST_BYTE, Range
 from fs.posix.locks import FileLocks, LockCall
@@ -48,11 +49,16 @@ class LockRequests:
     """Executes requests on *locks*. *on_answered*: called with the number of a request after its reply is sent."""
 
     def __init__(
-        self, locks: FileLocks, backings: BackingFiles, on_answered: Callable[[int], None]
+        self,
+        device_fd: int,
+        locks: FileLocks,
+        backings: BackingFiles,
+        on_answered: Callable[[int], None],
     ) -> None:
         self.starting = 0  # tasks that have not had a turn yet
         self._running: dict[int, Signals] = {}
         self.replaced: set[int] = set()  # open files whose size the kernel may not know
+        self._device_fd = device_fd
         self._locks = locks
         self._backings = backings
         self._on_answered = on_answered
@@ -75,20 +81,22 @@ class LockRequests:
         """
         lock = protocol.parse_lock(request)
         is_repeated = is_replayed or bool(unique & protocol.RESENT_UNIQUE)
+        execute: Execute
         if lock.is_flock:
-            self._start(unique, partial(self._flock, unique, lock, is_repeated, is_busy))
+            execute = partial(self._flock, unique, lock, is_repeated, is_busy)
         elif is_repeated or not self._try_at_once(lock):
-            self._start(unique, partial(self._fcntl, lock, is_repeated))
+            execute = partial(self._fcntl, lock, is_repeated)
         else:
             self._backings.send(protocol.reply(unique))
             self._on_answered(unique)
             return True
+        self._start(unique, partial(self._after_stores, lock, protocol.pid_of(request), execute))
         if is_replayed:
             self._replayed_pids[unique] = protocol.pid_of(request)
         return False
 
     def _try_at_once(self, lock: protocol.LockRequest) -> bool:
-        if lock.opcode == protocol.GETLK:
+        if lock.opcode == protocol.GETLK or self._dirty_nodes(lock):
             return False
         try_call = (
             self._records.try_unlock if lock.kind == fcntl.F_UNLCK else self._records.try_lock
@@ -97,6 +105,29 @@ class LockRequests:
             return try_call(_range_of(lock))
         except OSError:
             return False  # its task reports the error
+
+    def _dirty_nodes(self, lock: protocol.LockRequest) -> set[int]:
+        """Returns the node ids with stores that an unlock must publish, or that would undo a lock's newer bytes."""
+        if lock.is_flock:
+            return set(filter(self._locks.contents.may_have_dirty_pages, [lock.fh & FH_INO_MASK]))
+        return self._records.may_have_stores(_range_of(lock))
+
+    async def _after_stores(
+        self, lock: protocol.LockRequest, pid: int, execute: Execute, signals: Signals
+    ) -> bytes | None:
+        """Executes a request when the stores of its caller are in the backing files."""
+        contents = self._locks.contents
+        for node in () if lock.opcode == protocol.GETLK else self._dirty_nodes(lock):
+            is_mapped = await run_in_thread(has_mapping, pid, contents.number_of(node))
+            ends_writing = lock.kind != fcntl.F_WRLCK and contents.is_locked_by_writer(node)
+            if is_mapped or (is_mapped is None and ends_writing):
+                try:
+                    await write_back(self._device_fd, node)
+                except OSError:
+                    if lock.kind == fcntl.F_UNLCK:  # the lock ends nevertheless
+                        await execute(signals)
+                    raise
+        return await execute(signals)
 
     def serve_flush(self, unique: int, request: memoryview) -> bool:
         """Starts a task for a FLUSH if its process has locks on the file. Returns whether it did."""

@@ -9,6 +9,7 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import os
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -22,12 +23,18 @@ READS_PER_FILE = 8  # permits; for as many readers of different parts
 NOTED_READS = 512
 
 
+def write_part(request: memoryview | bytes, done: int, fd: int) -> int:
+    """Writes the data of a request after its first *done* bytes, like os.pwrite."""
+    offset = protocol.TRANSFER.unpack_from(request)[3]
+    return os.pwrite(fd, protocol.data_of(request)[done:], offset + done)
+
+
 @dataclass(slots=True, eq=False)
 class Permit:
     """Allows requests whose bytes are all in *offsets*, on the descriptor *fd*.
 
     Threads call *is_current* before each request, and *on_read* with the size of each read.
-    *reads*: offset and size of the last requests.
+    *reads*: offset and size of the last requests. *write*: executes a WRITE like `write_part`.
     """
 
     fd: int
@@ -36,6 +43,7 @@ class Permit:
     held: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
     reads: deque[tuple[int, int]] = field(default_factory=lambda: deque(maxlen=NOTED_READS))
     on_read: Callable[[int], None] = lambda size_bytes: None
+    write: Callable[[memoryview, int, int], int] = write_part
     users: int = 0
     was_used: bool = True
 

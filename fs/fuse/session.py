@@ -44,6 +44,7 @@ from fs.fuse.loop_share import LoopShare
 from fs.fuse.pending_calls import PendingCalls, PendingRequest
 from fs.fuse.takeover import OpenTable, SuspendedRequests, ThreadSlot
 from fs.metadata.node_ids import NodeIds
+from fs.posix.changes import Changes
 from fs.posix.locks import FileLocks
 from fs.posix.writing import Writing
 from fs.syscalls import memfd_create, seqpacket_pair
@@ -79,6 +80,7 @@ class Session:
     *writing*: follows the openers of files, or None if no copy waits for their end.
     *plain_writers*: records why writers get no passthrough.
     *locks*: executes file locks, or None to leave them to the kernel. The first worker of a mount decides that in INIT.
+    *changes*: records the writes, or None if no other node can write the same files.
     """
 
     def __init__(
@@ -99,9 +101,11 @@ class Session:
         writing: Writing | None = None,
         plain_writers: PlainWriters | None = None,
         locks: FileLocks | None = None,
+        changes: Changes | None = None,
     ) -> None:
         self.ours, self.theirs = seqpacket_pair()
         self._nodes = nodes
+        self._changes = changes
         self._charges = charges
         self._exits = exits
         self._writing = writing
@@ -132,12 +136,14 @@ class Session:
         self._replays: deque[bytes] = deque()  # requests left by the last worker
         # already answered with EINTR; libfuse's reply is discarded
         self._abandoned: dict[int, PendingRequest] = {}
-        self._data = DataRequests(backings, cache, self._mark_answered)
+        self._data = DataRequests(backings, cache, self._mark_answered, changes)
         self._threads = CopyThreads(
             device_fd, suspended.directory, backings, self._data.permits, self._data.grant
         )
         self._large_series = 0
-        self._locks = None if locks is None else LockRequests(locks, backings, self._mark_answered)
+        self._locks = (
+            None if locks is None else LockRequests(device_fd, locks, backings, self._mark_answered)
+        )
 
     # start
 
@@ -582,12 +588,16 @@ class Session:
             return reason
         if self._charges is not None and not self._charges.may_charge(pid, ino):
             return "memory_limit"
+        if self._changes is not None and self._changes.needs_plain_lane(ino):
+            return "edited"
         return None
 
     def _note_lane(self, fh: int, backing_id: int, reason: PlainReason | None) -> None:
         """Records a writer in the plain lane. Without a *reason*, an earlier open or worker has chosen the lane."""
         if backing_id:
             self._plain_writers.discard(fh & FH_INO_MASK)
+            if self._changes is not None:
+                self._changes.in_passthrough.add(fh & FH_INO_MASK)
         elif fh & FH_WRITABLE:
             inherited: PlainReason = (
                 "already_open" if self._backings.passthrough else "no_passthrough"
@@ -600,6 +610,8 @@ class Session:
         self._mark_answered(unique)
         if last:
             self._backings.close(fh & FH_INO_MASK)
+            if self._changes is not None:
+                self._changes.in_passthrough.discard(fh & FH_INO_MASK)
         self._table.clear_redo()
 
     def _init_replayed(self) -> None:

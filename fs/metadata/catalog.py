@@ -112,6 +112,13 @@ class EditOvertaken(FsError):
         super().__init__(errno.ESTALE, "another node has changed the file since it was opened")
 
 
+class EditRefused(FsError):
+    """The changes of a file's writers conflict with those of another node, and are not published."""
+
+    def __init__(self) -> None:
+        super().__init__(errno.ESTALE, "another node has changed the file since it was opened")
+
+
 class SharedCatalog(Catalog, Protocol):
     """A catalog whose names and files other nodes change too.
 

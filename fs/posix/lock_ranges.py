@@ -32,8 +32,6 @@ class Range(NamedTuple):
     def blocks(self, other: Range) -> bool:
         if self.owner == other.owner:
             return False
-        if self.is_write and other.is_write and self.node != other.node:
-            return True  # they would change different backing files
         return (self.is_write or other.is_write) and self.overlaps(other)
 
 

@@ -20,6 +20,7 @@ import trio
 import xxhash
 
 from fs.errors import FsError
+from fs.posix.slices import copy_range
 from fs.posix.vfs import Vfs
 from fs.syscalls import copy_file_range
 from fs.threads import run_in_thread
@@ -61,6 +62,8 @@ class LockedFiles:
         self._index = vfs.index
         self._arena = vfs.arena
         self._open_files = vfs.open_files
+        self._changes = vfs.changes
+        self.number_of = vfs.index.node_ids.ino
         self._busy: WeakValueDictionary[int, trio.Lock] = WeakValueDictionary()
         # small files under an exclusive lock: mtime and checksum when it began
         self._seen: dict[int, tuple[int, int]] = {}
@@ -86,22 +89,68 @@ class LockedFiles:
         """Gives a descriptor the newest contents. Returns whether they were replaced. Raises FsError."""
         node = fh & FH_INO_MASK
         async with self._busy.setdefault(node, trio.Lock()):
+            await self._merge_changes(node)
             is_replaced = await self._catch_up(node)
             if is_exclusive and fh & FH_WRITABLE and node not in self._vfs.locked_by_writer:
                 self._vfs.locked_by_writer.add(node)
                 await self._vfs.wait_finished(node)
                 if node not in self._open_files.logs:
                     await self._vfs.prepare_overwrite(node, is_newest=True)
-                if (seen := self._look(node)) is not None:
+                if self._changes.sees_writes(node):
+                    pass
+                elif (seen := self._look(node)) is not None:
                     self._seen[node] = seen
                 else:
                     await self._wait_for_tick(node)
         return is_replaced
 
+    async def _merge_changes(self, node: int) -> None:
+        """Publishes the changes of an outdated node id, as NFS does before a lock. They would hide the newest bytes."""
+        is_edited = self._changes.is_changed(node) and not self._changes.is_emptied(node)
+        if is_edited and node not in self._open_files.logs and self._is_behind(node):
+            await self.publish(node | FH_WRITABLE)
+
+    def _is_behind(self, node: int) -> bool:
+        own, current = self._index.attr(node), self._index.current_attr(node)
+        return bool(own and current and current.nlink and own.version != current.version)
+
+    async def show_range(self, node: int, start: int, stop: int) -> bool:
+        """Gives a range the newest contents, while other locks let writers change the rest of the node id.
+
+        Returns whether any were replaced. Raises FsError.
+        """
+        async with self._busy.setdefault(node, trio.Lock()):
+            if not self._is_behind(node):
+                return False
+            await self.publish(node | FH_WRITABLE)
+            if not self._is_behind(node):
+                return False
+            with self._vfs.keeping_open(newest := self._index.node_ids.current(node)):
+                stop = min(stop, (await self._vfs.cached_attr(newest)).size)
+                with (
+                    self._arena.changing(node),
+                    self._arena.opened(newest, os.O_RDONLY) as source,
+                    self._arena.opened(node) as own,
+                    self._changes.base(node) as base,
+                    trio.CancelScope(shield=True),
+                ):
+                    if base is not None:
+                        await run_in_thread(copy_range, source, base, start, stop)
+                    is_replaced = await run_in_thread(copy_range, source, own, start, stop)
+        return is_replaced
+
+    def is_locked_by_writer(self, node: int) -> bool:
+        return node in self._vfs.locked_by_writer
+
+    def may_have_dirty_pages(self, node: int) -> bool:
+        """Returns whether the kernel may hold back stores of a mapping."""
+        is_cached = self._changes.sees_writes(node) and self._open_files.may_be_mapped(node)
+        return is_cached and self._vfs.getattr(node).size > 0
+
     async def load(self, node: int, *, is_edited: bool) -> None:
         """Gives a file that is being opened the newest contents. Raises FsError.
 
-        An edit begins with published bytes only: a merge cannot tell others from its own (fs.posix.slices).
+        An edit begins with published bytes only: the others may still change, or be refused.
         """
         async with self._busy.setdefault(node, trio.Lock()):
             await self._catch_up(node, only_missing=True, only_published=is_edited)
@@ -120,7 +169,7 @@ class LockedFiles:
         attr = self._index.attr(node)
         if attr is None or self._vfs.is_finishing(node) or self._open_files.has_unsaved_bytes(attr):
             return True
-        return not self._vfs.catalog.is_published(attr)
+        return self._changes.is_changed(node) or not self._vfs.catalog.is_published(attr)
 
     async def publish(self, fh: int) -> None:
         """Publishes the changes that were made through a descriptor. Raises FsError."""
@@ -199,8 +248,10 @@ class LockedFiles:
         if own.version == current.version:
             return None
         if own.cached and (now := self._open_files.observe(own)).size:
-            is_written = (now.size, now.mtime_ns) != (own.size, own.mtime_ns)
-            if is_written or self._shared.is_truncated(node):
+            stamps = (now.size, now.mtime_ns), self._open_files.stamp(node)
+            is_written = (own.size, own.mtime_ns) not in stamps
+            is_written &= not self._changes.sees_writes(node)
+            if is_written or self._changes.is_changed(node) or self._shared.is_truncated(node):
                 return None
         return current
 
@@ -228,6 +279,7 @@ class LockedFiles:
                         continue
                     if self._vfs.shared is not None:
                         await self._vfs.shared.note_base(self._vfs.getattr(node))
+                    await self._changes.take_base(node)
                     return True
             except FsError as error:
                 # a close without the lock may have made another version
@@ -251,7 +303,7 @@ class LockedFiles:
         now = self._index.attr(source.ino)
         if now is None or (now.size, now.mtime_ns) != (source.size, source.mtime_ns):
             return False
-        return not self._open_files.has_unsaved_bytes(now)
+        return not (self._changes.is_changed(now.ino) or self._open_files.has_unsaved_bytes(now))
 
     async def _copy(self, source: Attr, node: int, *, only_published: bool) -> bool:
         """Overwrites the contents of a node id with those of *source*, which are in the arena. Raises OSError.
@@ -285,6 +337,7 @@ class LockedFiles:
                 return False
             self._arena.set_times(node, source.atime_ns, source.mtime_ns)
             self._open_files.note_flush(node)
+            self._changes.reset(node)
             self._open_files.logs.forget_versions(node)
             attr = self._open_files.observe(self._vfs.getattr(node))
             with self._index.transaction():

@@ -16,6 +16,7 @@ import errno
 import logging
 import math
 import sqlite3
+import stat
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import NamedTuple
@@ -30,11 +31,13 @@ from fs.posix.lock_ranges import LAST_BYTE, Range, blocker_of, including, is_dea
 from fs.posix.lock_rights import REFUSE_S, Need, Right, Rights
 from fs.posix.locked_files import LockedFiles, SharedFiles
 from fs.posix.shared_memory import (
+    LMDB_HEAD_BYTES,
     SQLITE_LOCKS,
     SQLITE_LOG,
     SQLITE_MEMORY,
     begins_writing,
-    is_of_lmdb,
+    is_lmdb,
+    lmdb_data_name,
 )
 from fs.posix.vfs import Vfs
 from fs.types import FH_WRITABLE, InodeNumber
@@ -76,6 +79,8 @@ class _LockedFile:
         self.changed = trio.Event()
 
     def _need(self) -> Need:
+        if self.is_memory:
+            return Need.NOTHING
         if any(lock.is_write for lock in self.ranges):
             return Need.WRITE
         return Need.READ if self.ranges or self.downloads else Need.NOTHING
@@ -132,10 +137,16 @@ class RecordLocks:
     async def _file(self, wanted: Range) -> _LockedFile:
         """Returns the locks of a file, which all nodes know afterwards. Raises FsError."""
         node = wanted.node
+        file = self._locked.get(self._number_of(node))
+        is_of_lmdb = not (file and file.is_memory) and await self._is_of_lmdb(wanted)
         if (file := self._locked.get(self._number_of(node))) is not None:
+            if is_of_lmdb:  # a new database has got its header under the first lock
+                for written in file.written_nodes():
+                    self._contents.end(written)
+                file.is_memory = True
+                self._set(file, file.ranges)
             return file
-        is_lmdb = any(is_of_lmdb(name, wanted) for _, name in self._names(node))
-        is_memory = is_lmdb or self._database_of(node) is not None
+        is_memory = is_of_lmdb or self._database_of(node) is not None
         if not is_memory:
             await self._shared.share(node)
         number = self._number_of(node)
@@ -144,12 +155,29 @@ class RecordLocks:
             file = self._files[number] = _LockedFile(number, self._rights, is_memory=is_memory)
         return file
 
+    async def _is_of_lmdb(self, wanted: Range) -> bool:
+        """Returns whether a lock claims LMDB's table of readers. Only the database beside it proves that."""
+        for directory, name in self._names(wanted.node) if wanted.last == 0 else ():
+            if (data_name := lmdb_data_name(name)) is not None:
+                with contextlib.suppress(OSError):
+                    data = await self._vfs.lookup(self._index.node_ids.node(directory), data_name)
+                    if data is not None and stat.S_ISREG(data.mode):
+                        return is_lmdb(await self._vfs.read_head(data, LMDB_HEAD_BYTES))
+        return False
+
     def _names(self, node: int) -> list[tuple[InodeNumber, bytes]]:
         return self._index.names(self._index.node_ids.current(node))
 
     def open_nodes(self, node: int) -> set[int]:
         """Returns the node ids whose contents a call on a file can replace."""
         return self._contents.open_nodes(self._number_of(node)) - self._vfs.open_files.shared_memory
+
+    def may_have_stores(self, asked: Range) -> set[int]:
+        """Returns the node ids whose dirty pages must be written back before a range is locked or unlocked."""
+        file = self._locked.get(self._number_of(asked.node))
+        if any(lock.first in SQLITE_LOCKS for lock in (asked, *(file.ranges if file else ()))):
+            return set()
+        return set(filter(self._contents.may_have_dirty_pages, self.open_nodes(asked.node)))
 
     # calls that need no wait
 
@@ -177,8 +205,10 @@ class RecordLocks:
 
     def _covers_contents(self, wanted: Range) -> bool:
         """Returns whether a lock protects bytes. Any other concerns only programs that lock too."""
-        attr = self._index.attr(wanted.node)
-        return attr is None or (wanted.first <= attr.size and wanted.first not in SQLITE_LOCKS)
+        attr, newest = self._index.attr(wanted.node), self._index.current_attr(wanted.node)
+        if attr is None or newest is None:
+            return True
+        return wanted.first <= max(attr.size, newest.size) and wanted.first not in SQLITE_LOCKS
 
     def _has_changes(self, file: _LockedFile, ending: Range) -> bool:
         """Returns whether the end of an owner's write locks in a range needs `_publish`."""
@@ -296,6 +326,11 @@ class RecordLocks:
             nodes = self._contents.outdated(file.number) - {lock.node for lock in file.ranges}
             if is_locking and wanted.node not in self._vfs.locked_by_writer:
                 nodes.add(wanted.node)
+            elif is_locking and self._covers_contents(wanted):
+                is_new = await self._contents.show_range(wanted.node, wanted.first, wanted.last + 1)
+                if is_new:
+                    with trio.CancelScope(shield=True):
+                        await call.on_replaced(wanted.node)
             for node in sorted(nodes, key=wanted.node.__eq__):
                 is_write = is_locking and wanted.is_write and node == wanted.node
                 if self._vfs.open_files.is_open(node):
@@ -343,11 +378,13 @@ class RecordLocks:
     # SQLite in WAL mode
 
     def _database_of(self, node: int) -> _LockedFile | None:
-        """Returns the locked file NAME, if the node id is that of NAME-shm."""
+        """Returns the file NAME, if the node id is that of NAME-shm, and NAME has a lock of SQLite."""
         for directory, name in self._names(node):
             if name.endswith(SQLITE_MEMORY):
                 attr = self._index.lookup(directory, name.removesuffix(SQLITE_MEMORY))
-                return None if attr is None else self._locked.get(self._number_of(attr.ino))
+                file = None if attr is None else self._locked.get(self._number_of(attr.ino))
+                if file is not None and any(lock.first in SQLITE_LOCKS for lock in file.ranges):
+                    return file
         return None
 
     def _open_log(self, database: _LockedFile) -> int | None:

@@ -7,6 +7,7 @@ has one. Only one node at a time may write to the write-ahead log (fs.posix.reco
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterable
 
 from fs.posix.lock_ranges import Range
@@ -14,6 +15,7 @@ from fs.posix.lock_ranges import Range
 SQLITE_MEMORY, SQLITE_LOG = b"-shm", b"-wal"
 _SIDECARS = SQLITE_MEMORY, SQLITE_LOG, b"-journal"
 SQLITE_LOCKS = range(1 << 30, (1 << 30) + 512)  # bytes of a database that hold no data
+LMDB_HEAD_BYTES, _LMDB_MAGIC = 28, (0xBEEFC0DE).to_bytes(4, sys.byteorder)
 # bytes of NAME-shm
 _WRITER, _CHECKPOINTER, _FIRST_READER, _LAST_READER = 120, 121, 123, 127
 
@@ -24,10 +26,16 @@ def may_be_database(name: bytes, flags: int) -> bool:
     return is_update and not name.endswith(_SIDECARS)
 
 
-def is_of_lmdb(name: bytes, first: Range) -> bool:
-    """Returns whether the first lock on a file is the one with which LMDB claims its table of readers."""
-    is_first_byte = first.is_write and first.first == first.last == 0
-    return name == b"lock.mdb" or (is_first_byte and name.endswith(b"-lock"))
+def lmdb_data_name(name: bytes) -> bytes | None:
+    """Returns the name that a database of LMDB has if *name* is that of its table of readers."""
+    if name == b"lock.mdb":
+        return b"data.mdb"
+    return name.removesuffix(b"-lock") or None if name.endswith(b"-lock") else None
+
+
+def is_lmdb(head: bytes) -> bool:
+    """Returns whether the first `LMDB_HEAD_BYTES` of a file have LMDB's magic number behind a page header."""
+    return any(head.startswith(_LMDB_MAGIC, offset) for offset in (16, 24))  # 0.9 and 1.0
 
 
 def begins_writing(wanted: Range, held: Iterable[Range]) -> bool:

@@ -1,119 +1,260 @@
-"""Merges two versions of a file that have filled different parts of it.
+"""Applies the changes of one node's writers to the newest version of a file, which another node has written.
 
-An edit can be merged if it has only filled bytes that were zeros in its base, and are zeros in the newest version.
-Bytes beyond the end count as zeros. The checksums of the base prove that: without the bytes that the newest version
-lacks, the edit must be the base again.
+write(2) gives exact ranges, zeros included, and the later close wins where they overlap. A mapping gives only pages.
+So a run of dirty pages counts as one slice, from its first changed byte to its last, and must have no other writer.
 
 Invariant: the two versions are only read, so their writers may continue.
 """
 
 from __future__ import annotations
 
+import bisect
+import enum
+import errno
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from mmap import PAGESIZE
 from typing import NamedTuple
 
-import xxhash
+from xxhash import xxh3_64_digest
 
-from fs.storage.checksums import Digests, block_bytes_for
-
-CHUNK_BYTES = 64 << 10
-_MASKS = b"\0" + b"\xff" * 255
-
-
-class Merged(NamedTuple):
-    """The checksums of both versions, as they were read. *has_news*: the result differs from the newest version."""
-
-    edit: Digests
-    newest: Digests
-    has_news: bool
+CHUNK_BYTES = 1 << 20
+HASH_BYTES = 8
+WORD_BYTES = 4
+_HASH_OF_ZEROS = xxh3_64_digest(bytes(PAGESIZE))
 
 
-class _Source:
-    """Reads a file once, in `_chunks`, and computes its checksums."""
+class Kind(enum.IntEnum):
+    """The kinds of changes. A new worker reads these numbers."""
 
-    def __init__(self, fd: int) -> None:
-        self.fd = fd
-        self.size = os.fstat(fd).st_size
-        self._block_bytes = block_bytes_for(self.size)
-        self._blocks = [xxhash.xxh3_128() for _ in range(0, self.size, self._block_bytes)]
+    WRITE = 1
+    STORE = 2  # through a mapping
+    RESIZE = 3  # from the size *start* to *stop*
+    EMPTY = 4  # a truncation to no bytes, with the writes that follow it
+    UNKNOWN = 5
+    NOTICE = 6  # says only that the file has changed
+    EXTEND = 7  # to at least the size *stop*
 
-    def read(self, offset: int, length: int) -> bytes:
-        data = os.pread(self.fd, max(0, min(length, self.size - offset)), offset)
-        if data:
-            self._blocks[offset // self._block_bytes].update(data)
-        return data.ljust(length, b"\0")
 
-    def digests(self) -> Digests:
-        return Digests(
-            self.size, self._block_bytes, b"".join(block.digest() for block in self._blocks)
+class Step(NamedTuple):
+    """One change of the bytes from *start* to *stop*.
+
+    *before*: the checksum of the earlier bytes of a WRITE, if its writer may have read them. For a STORE, that of each
+    page, or nothing if all were zeros. *head*, *tail*: the unchanged bytes at the two ends of a STORE, up to a page.
+    """
+
+    kind: Kind
+    start: int = 0
+    stop: int = 0
+    head: int = 0
+    tail: int = 0
+    before: bytes = b""
+
+
+class Conflict(Exception):
+    """No merge can be proved right. The argument is the reason."""
+
+
+class Ranges:
+    """A set of offsets."""
+
+    def __init__(self, steps: Iterable[Step] = ()) -> None:
+        self._bounds: list[int] = []  # starts and stops in turn
+        for step in steps:
+            self.add(step.start, step.stop)
+
+    def add(self, start: int, stop: int) -> None:
+        low, high = bisect.bisect_left(self._bounds, start), bisect.bisect_right(self._bounds, stop)
+        self._bounds[low:high] = [start] * (low % 2 == 0) + [stop] * (high % 2 == 0)
+
+    def overlaps(self, start: int, stop: int) -> bool:
+        low = bisect.bisect_right(self._bounds, start)
+        return low % 2 == 1 or low != bisect.bisect_left(self._bounds, stop)
+
+    def __iter__(self) -> Iterator[tuple[int, int]]:
+        return zip(self._bounds[::2], self._bounds[1::2], strict=True)
+
+
+def store_of(offset: int, old: bytes, new: bytes) -> Step:
+    """Describes the pages at *offset*, whose bytes a mapping changes from *old* to *new*."""
+    length = len(new) + -len(new) % PAGESIZE
+    old, new = old.ljust(length, b"\0"), new.ljust(length, b"\0")
+    first = int.from_bytes(old[:PAGESIZE]) ^ int.from_bytes(new[:PAGESIZE])
+    last = int.from_bytes(old[-PAGESIZE:], "little") ^ int.from_bytes(new[-PAGESIZE:], "little")
+    head, tail = (PAGESIZE - (bits.bit_length() + 7) // 8 for bits in (first, last))
+    pages = () if old == bytes(length) else range(0, length, PAGESIZE)
+    before = b"".join(xxh3_64_digest(old[at : at + PAGESIZE]) for at in pages)
+    return Step(Kind.STORE, offset, offset + length, head, tail, before)
+
+
+def differences(base_fd: int, fd: int) -> Iterator[Step]:
+    """Yields the pages in which a file differs from a copy of its earlier contents."""
+    for offset, length in _chunks(0, os.fstat(fd).st_size):
+        old, new = read(base_fd, offset, length), read(fd, offset, length)
+        changed = Ranges()
+        for at in range(0, length, PAGESIZE) if old != new else ():
+            if old[at : at + PAGESIZE] != new[at : at + PAGESIZE]:
+                changed.add(at, at + PAGESIZE)
+        for start, stop in changed:
+            yield store_of(offset + start, old[start:stop], new[start:stop])
+
+
+def merge(steps: list[Step], edit_fd: int, target_fd: int, base_fd: int | None = None) -> bool:
+    """Applies an edit to a copy of the newest version. Returns whether that has changed. Raises Conflict, OSError.
+
+    *base_fd*: the contents before the edit, if *steps* lacks its writes.
+    """
+    if any(step.kind in (Kind.UNKNOWN, Kind.EMPTY) for step in steps):
+        raise Conflict("the written ranges are unknown")
+    own_size, other_size = os.fstat(edit_fd).st_size, os.fstat(target_fd).st_size
+    written = Ranges(step for step in steps if step.kind == Kind.WRITE)
+    ends = (step.stop for step in steps if step.kind in (Kind.WRITE, Kind.EXTEND))
+    size = max(other_size, min(own_size, max(ends, default=0)))
+    if base_fd is not None:
+        steps = [*steps, *differences(base_fd, edit_fd)]
+        if own_size > os.fstat(base_fd).st_size:
+            size = max(size, own_size)
+    if resizes := [step for step in steps if step.kind == Kind.RESIZE]:
+        # write(all), truncate(): one whole save. Any other truncation may have come before or after the other's writes.
+        last = next(step for step in reversed(steps) if step.kind != Kind.NOTICE)
+        is_whole = last.kind == Kind.RESIZE and any(
+            not start and stop >= own_size for start, stop in written
         )
-
-
-def merge(base: Digests, edit_fd: int, newest_fd: int, target_fd: int) -> Merged | None:
-    """Writes the union of both versions to *target_fd*. Returns None if they conflict. Raises OSError."""
-    edit, newest = _Source(edit_fd), _Source(newest_fd)
-    if min(edit.size, newest.size) < base.size:
-        return None
-    size, has_news = max(edit.size, newest.size), edit.size > newest.size
-    os.ftruncate(target_fd, 0)
+        cuts = other_size > resizes[-1].stop or any(step.stop < step.start for step in resizes)
+        if cuts and not is_whole:
+            raise Conflict("a truncation would cut the other node's version")
+        size = own_size
+    _require_current_reads(steps, edit_fd, target_fd)
     os.ftruncate(target_fd, size)
-    parts = [(*base.extent(block), base.block(block)) for block in range(base.block_count)]
-    for offset, length, checksum in (*parts, (base.size, size - base.size, None)):
-        is_filled = _merge_part(edit, newest, target_fd, range(offset, offset + length), checksum)
-        if is_filled is None:
-            return None
-        has_news |= is_filled
-    return Merged(edit.digests(), newest.digests(), has_news)
+    has_news = size != other_size
+    for start, stop in written:
+        has_news |= copy_range(edit_fd, target_fd, start, min(stop, own_size))
+    stores = [step for step in steps if step.kind == Kind.STORE]
+    hashes = _hashes_by_page(stores)
+    for start, stop in _slices(stores, own_size):
+        if stop > size:
+            raise Conflict("the other node has truncated pages that were changed here")
+        for page in range(start - start % PAGESIZE, stop, PAGESIZE):
+            own, other = read(edit_fd, page, PAGESIZE), read(target_fd, page, PAGESIZE)
+            part = slice(max(0, start - page), min(PAGESIZE, stop - page))
+            if not (
+                _is_untouched(own, other, part, hashes.get(page, b""))
+                or (base_fd is not None and _agrees(own, other, part, base_fd, page))
+            ):
+                raise Conflict(f"both nodes have changed the page at offset {page}")
+        _require_own_word(start, stop, edit_fd, target_fd)
+        has_news |= copy_range(edit_fd, target_fd, start, stop)
+    return has_news
 
 
-def _merge_part(
-    edit: _Source, newest: _Source, target_fd: int, part: range, base: bytes | None
-) -> bool | None:
-    """Merges a part with the checksum of its base, if any. Returns whether the edit adds to it; None: conflict."""
-    of_edit, of_rest, of_zeros = xxhash.xxh3_128(), xxhash.xxh3_128(), xxhash.xxh3_128()
-    is_filled = has_clash = False
-    for offset, length in _chunks(part):
-        own, other, zeros = edit.read(offset, length), newest.read(offset, length), bytes(length)
-        if own in (other, zeros):
-            rest, union = own, other
-        elif other == zeros:
-            rest, union = zeros, own
-        else:
-            own_bits, other_bits = int.from_bytes(own), int.from_bytes(other)
-            rest_bits = own_bits & _mask(other)
-            has_clash |= rest_bits != other_bits & _mask(own)
-            rest = rest_bits.to_bytes(length)
-            union = (other_bits | (own_bits ^ rest_bits)).to_bytes(length)
-        is_filled |= union != other
-        of_edit.update(own)
-        of_rest.update(rest)
-        of_zeros.update(zeros)
-        if union != zeros:
-            _write(target_fd, union, offset)
-    if of_edit.digest() == base:
-        # The edit has not touched this part, so bytes that only it has were cleared by the newest version.
-        for offset, length in _chunks(part) if is_filled else ():
-            _write(target_fd, os.pread(newest.fd, length, offset), offset)
-        return False
-    if base in (None, of_zeros.digest()):
-        # Both may have written the same bytes, such as a header.
-        return None if has_clash else is_filled
-    return is_filled if of_rest.digest() == base else None
+def _require_current_reads(steps: list[Step], edit_fd: int, newest_fd: int) -> None:
+    """Raises Conflict if a writer that has read the file would overwrite bytes that it has not seen.
+
+    Such a writer is a database without locks, for example. Its other pages would not fit.
+    """
+    touched = Ranges()
+    seen: dict[tuple[int, int], set[bytes]] = {}
+    for kind, start, stop, _, _, before in steps:
+        is_first = (start, stop) in seen or not touched.overlaps(start, stop)
+        if kind == Kind.WRITE and before and is_first:
+            seen.setdefault((start, stop), set()).add(before)
+        if kind in (Kind.WRITE, Kind.STORE):
+            touched.add(start, stop)
+    for (start, stop), hashes in seen.items():
+        other = read(newest_fd, start, stop - start)
+        if xxh3_64_digest(other) not in hashes and other != read(edit_fd, start, stop - start):
+            raise Conflict(f"the bytes at offset {start} were outdated when they were overwritten")
 
 
-def _chunks(part: range) -> Iterator[tuple[int, int]]:
-    """Yields offsets and lengths. No chunk crosses a multiple of `CHUNK_BYTES`."""
-    offset = part.start
-    while offset < part.stop:
-        length = min(CHUNK_BYTES - offset % CHUNK_BYTES, part.stop - offset)
-        yield offset, length
-        offset += length
+def _slices(stores: list[Step], size: int) -> Iterator[tuple[int, int]]:
+    """Yields each run of dirty pages, without the unchanged bytes at its ends."""
+    heads: dict[int, int] = {}
+    tails: dict[int, int] = {}
+    for step in stores:
+        heads[step.start] = min(step.head, heads.get(step.start, PAGESIZE))
+        tails[step.stop] = min(step.tail, tails.get(step.stop, PAGESIZE))
+    for start, stop in Ranges(stores):
+        first, end = start + heads[start], min(size, stop - tails[stop])
+        if first < end:
+            yield first, end
 
 
-def _mask(data: bytes) -> int:
-    """Returns the number that has all bits of those bytes that are not zero."""
-    return int.from_bytes(data.translate(_MASKS))
+def _hashes_by_page(stores: list[Step]) -> dict[int, bytes]:
+    """Returns the checksums of all earlier states of each page, joined."""
+    hashes: dict[int, bytes] = {}
+    for step in stores:
+        for number, page in enumerate(range(step.start, step.stop, PAGESIZE)):
+            before = step.before[number * HASH_BYTES : (number + 1) * HASH_BYTES] or _HASH_OF_ZEROS
+            hashes[page] = hashes[page] + before if page in hashes else before
+    return hashes
+
+
+def _is_untouched(own: bytes, other: bytes, part: slice, hashes: bytes) -> bool:
+    """Returns whether a part of the other node's page has bytes that this node has, or had before its stores."""
+    if own[part] == other[part] or xxh3_64_digest(other) in hashes:
+        return True
+    return xxh3_64_digest(own[: part.start] + other[part] + own[part.stop :]) in hashes
+
+
+def _agrees(own: bytes, other: bytes, part: slice, base_fd: int, page: int) -> bool:
+    """Like `_is_untouched`, byte by byte: with passthrough, a version can have half of a page's stores."""
+    columns = zip(other[part], own[part], read(base_fd, page, PAGESIZE)[part], strict=True)
+    return all(byte in (new, old) for byte, new, old in columns)
+
+
+def _require_own_word(start: int, stop: int, edit_fd: int, newest_fd: int) -> None:
+    """Raises Conflict if two nodes have changed only one number: 255 and 256 differ from 0 in different bytes."""
+    if start // WORD_BYTES != (stop - 1) // WORD_BYTES:
+        return
+    page = start - start % PAGESIZE
+    pairs = zip(read(edit_fd, page, PAGESIZE), read(newest_fd, page, PAGESIZE), strict=True)
+    theirs = (at for at, (own, other) in enumerate(pairs, page) if own != other)
+    if {at // WORD_BYTES for at in theirs if not start <= at < stop} == {start // WORD_BYTES}:
+        raise Conflict(f"both nodes have changed the number at offset {start}")
+
+
+def is_equal(one_fd: int, other_fd: int) -> bool:
+    size = os.fstat(one_fd).st_size
+    return size == os.fstat(other_fd).st_size and all(
+        read(one_fd, *chunk) == read(other_fd, *chunk) for chunk in _chunks(0, size)
+    )
+
+
+def copy_sparse(source_fd: int, target_fd: int, size: int) -> None:
+    """Fills an empty file with the first bytes of another. Zeros take no memory."""
+    os.ftruncate(target_fd, size)
+    offset = 0
+    while offset < size:
+        try:
+            offset = os.lseek(source_fd, offset, os.SEEK_DATA)
+        except OSError as error:
+            if error.errno == errno.ENXIO:
+                return
+            raise
+        data = os.pread(source_fd, max(0, min(CHUNK_BYTES, size - offset)), offset)
+        if data != bytes(len(data)):
+            _write(target_fd, data, offset)
+        offset += CHUNK_BYTES
+
+
+def copy_range(source_fd: int, target_fd: int, start: int, stop: int, shift: int = 0) -> bool:
+    """Copies a range to its offset plus *shift*. Returns whether the target has changed."""
+    is_changed = False
+    for offset, length in _chunks(start, stop):
+        data = read(source_fd, offset, length)
+        if data != os.pread(target_fd, length, offset + shift):
+            _write(target_fd, data, offset + shift)
+            is_changed = True
+    return is_changed
+
+
+def read(fd: int, offset: int, length: int) -> bytes:
+    """Returns a range of a file, with zeros beyond its end."""
+    return os.pread(fd, length, offset).ljust(length, b"\0")
+
+
+def _chunks(start: int, stop: int) -> Iterator[tuple[int, int]]:
+    return ((offset, min(CHUNK_BYTES, stop - offset)) for offset in range(start, stop, CHUNK_BYTES))
 
 
 def _write(fd: int, data: bytes, offset: int) -> None:

@@ -32,17 +32,20 @@ from fs.cache.manager import CacheManager
 from fs.cache.open_files import OpenFiles, with_backing_status
 from fs.cache.reclaimer import LARGE_BYTES
 from fs.errors import FsError, not_found
-from fs.metadata.catalog import Catalog, EditOvertaken, SharedCatalog, no_fault
+from fs.metadata.catalog import Catalog, EditOvertaken, EditRefused, SharedCatalog, no_fault
 from fs.metadata.database import Index
 from fs.metadata.logs import SMALL_LOG_BYTES
+from fs.posix.changes import Changes
 from fs.posix.names import KeyChecks, require_length, require_rename_flags, require_unreserved
 from fs.posix.orphans import Orphans
 from fs.posix.shared_memory import may_be_database
+from fs.posix.slices import Kind, Step
 from fs.posix.unclosed import UnclosedFiles
 from fs.posix.writing import Writing
 from fs.posix.xattrs import PREFIX as VIRTUAL_XATTRS
 from fs.posix.xattrs import VirtualXattrs
 from fs.types import (
+    BLOCK_BYTES,
     FH_CACHED,
     FH_INO_MASK,
     FH_WRITABLE,
@@ -101,6 +104,10 @@ class CopyChecks(Protocol):
         """Notes that the last writer of a file is done. Its last version may follow."""
 
 
+class _MergingCatalog(SharedCatalog, Protocol):
+    changes: Changes
+
+
 class Vfs:
     """The filesystem of one node. Errors are FsError with the errno of the system call.
 
@@ -125,7 +132,9 @@ class Vfs:
         self._key_checks = key_checks
         self.catalog = catalog
         # the same catalog if other nodes change it too
-        self.shared = cast("SharedCatalog", catalog) if catalog.is_shared else None
+        self.shared = cast("_MergingCatalog", catalog) if catalog.is_shared else None
+        # without a cluster it learns of no writer, and so records nothing
+        self.changes = Changes(index, open_files) if self.shared is None else self.shared.changes
         self.open_files = open_files
         self.arena = open_files.arena
         self._cache = cache
@@ -151,6 +160,8 @@ class Vfs:
         self.open_files.adopt(handles)
         self.unclosed.recover()
         self.writing.recover(fresh_mount=fresh_mount)
+        if self.shared is not None:
+            self.changes.recover()
         if fresh_mount:
             self.index.forget_ops()
             self._rescan_backing_files()
@@ -241,8 +252,12 @@ class Vfs:
             attr = await self._prepare_change(attr, truncates=change.size == 0)
             queued = self.arena.reclaimer.queued
             self._save_version(attr, truncates=change.size == 0)
+            old_size = attr.size
             attr = await self._shrink(attr, change.size)
             attr = self._truncate(attr, change.size)
+            self._note_writer(ino, None)
+            kind = Kind.RESIZE if change.size else Kind.EMPTY
+            self.changes.add(ino, Step(kind, old_size, change.size))
             if op.uid:
                 attr = self._without_privileges(attr)
         if change.mode is not None:
@@ -279,6 +294,13 @@ class Vfs:
             before = recorded.size, recorded.mtime_ns, recorded.blocks
             if before != (current.size, current.mtime_ns, current.blocks):
                 self.open_files.note_change(current.ino)
+            is_written = before[:2] != (current.size, current.mtime_ns)
+            if is_written and not self.changes.sees_writes(current.ino):
+                self.changes.add(current.ino, Step(Kind.NOTICE))
+
+    def _note_writer(self, ino: int, flags: int | None) -> None:
+        if self.shared is not None:
+            self.changes.note_open(ino, flags)
 
     async def _set_attr_as_writer(self, attr: Attr) -> None:
         """Stores the attributes of a truncated file while it counts as open for writing.
@@ -288,7 +310,13 @@ class Vfs:
         """
         self.open_files.note_open(attr.ino, os.O_WRONLY)
         try:
-            await self.catalog.set_attr(attr)
+            if attr.size:  # like a close, it must not undo the edit of another node
+                self.open_files.note_truncate(attr.ino)
+            if self.open_files.is_unfinished(attr.ino):
+                await self.catalog.set_attr(attr)
+            else:
+                async with self.changes.publishing(attr.ino):
+                    await self.catalog.set_attr(attr)
             await self._finish_truncation(attr.ino)
         finally:
             if self.open_files.note_release(attr.ino | FH_WRITABLE):
@@ -568,6 +596,9 @@ class Vfs:
             attr = await self._download(attr.ino)
         if writable:
             self.unclosed.note_writer(attr, flags)
+            self._note_writer(attr.ino, flags)
+            if flags & os.O_TRUNC and not flags & os.O_EXCL and not attr.size:
+                self.changes.add(attr.ino, Step(Kind.EMPTY))
         self.open_files.note_open(attr.ino, flags)
         if self._copies is not None and may_be_database(name, flags):
             with contextlib.suppress(FsError):  # its first lock or close tries again
@@ -633,9 +664,13 @@ class Vfs:
         drops_privileges = writable and self._has_privileges(attr, op)
         if writable:
             self.unclosed.note_writer(attr, flags)
+            self._note_writer(ino, flags)
         if writable and (flags & os.O_TRUNC or ino not in self.open_files.logs):
             self._save_version(attr, truncates=bool(flags & os.O_TRUNC))
+        may_be_mapped = self.open_files.count_writers(ino) and self.open_files.may_be_mapped(ino)
         self.open_files.note_open(ino, flags, drop_privileges=drops_privileges)
+        if writable and not flags & (os.O_TRUNC | os.O_APPEND) and self.changes.is_hidden(ino):
+            await self._prepare_hidden_edit(ino, may_be_mapped=bool(may_be_mapped))
         if flags & os.O_TRUNC and writable:
             try:
                 await self._truncate_at_open(self._current(attr), op)
@@ -646,6 +681,15 @@ class Vfs:
                     self.handle_last_close(ino)
                 raise
         return await self._writable_handle(ino) if writable else ino | FH_CACHED
+
+    async def _prepare_hidden_edit(self, ino: int, *, may_be_mapped: bool) -> None:
+        """Keeps the published contents of a file whose new writer cannot get the plain lane."""
+        self.changes.want_base(ino)
+        await self.wait_finished(ino)
+        recorded = self.index.attr(ino)
+        if recorded is None or self.open_files.has_unsaved_bytes(recorded):
+            return
+        await self.changes.take_base(ino, may_copy=not may_be_mapped)
 
     async def _writable_handle(self, ino: int) -> int:
         """Frees space for a file that was opened for writing, and returns its handle.
@@ -661,6 +705,7 @@ class Vfs:
 
     async def _truncate_at_open(self, attr: Attr, op: Op) -> None:
         attr = self._truncate(await self._shrink(attr, 0), 0)
+        self.changes.add(attr.ino, Step(Kind.EMPTY))
         self.open_files.note_truncate(attr.ino)
         await self.catalog.set_attr(self._without_privileges(attr) if op.uid else attr)
 
@@ -695,17 +740,20 @@ class Vfs:
         await self.writing.release(fh)
 
     def on_written(self, ino: int) -> None:
+        if not self.open_files.count_writers(ino):
+            self.changes.end(ino)
         if self._copies is not None:
             self._copies.note_written(ino)
 
     async def finish_open(self, ino: int, *, is_mapped: bool) -> None:
         """Records the changes of a writer. *is_mapped*: stores get their version later, when the mapping ends."""
         is_in_ram = not self.arena.is_on_disk(ino)
-        if is_in_ram or await self.open_files.sync_at_release(self.index.attr(ino)):
-            await self._finish_version(
-                ino, mapped=not is_mapped and self.open_files.may_be_mapped(ino)
-            )
-        await self._finish_truncation(ino)
+        with contextlib.suppress(EditRefused):  # it is reported, and no retry can succeed
+            if is_in_ram or await self.open_files.sync_at_release(self.index.attr(ino)):
+                await self._finish_version(
+                    ino, mapped=not is_mapped and self.open_files.may_be_mapped(ino)
+                )
+            await self._finish_truncation(ino)
 
     async def _finish_truncation(self, ino: int) -> None:
         """Starts a new version if the file was truncated during its last writer's close."""
@@ -713,6 +761,7 @@ class Vfs:
             await self._finish_version(ino, mapped=False)
 
     def handle_last_close(self, ino: int) -> None:
+        self.changes.end(ino)
         attr = self.index.attr(ino)
         if attr is None:
             return
@@ -732,7 +781,8 @@ class Vfs:
         except FileNotFoundError:
             return
         changed = noticed or (attr.size, attr.mtime_ns) != (recorded.size, recorded.mtime_ns)
-        mapped |= self.open_files.was_cut(ino)
+        changed |= self.changes.is_changed(ino)
+        mapped = (mapped or self.open_files.was_cut(ino)) and not self.changes.sees_writes(ino)
         known = recorded.version > 0  # version 0 is a file that was created but never closed
         if (
             known
@@ -764,10 +814,17 @@ class Vfs:
         if self.shared is None or self._copies is None:
             await self.catalog.set_attr(attr)
             return
-        with contextlib.suppress(EditOvertaken):
-            await self.shared.set_contents(attr)
-            return
-        await self._copies.reconcile(attr.ino)
+        async with self.changes.publishing(attr.ino):
+            is_overtaken = True
+            with contextlib.suppress(EditOvertaken):
+                await self.shared.set_contents(attr)
+                is_overtaken = False
+            if is_overtaken:
+                await self._copies.reconcile(attr.ino)
+        # other ranks open a sized file while its creator fills it, and merge with a version whose editor goes on
+        goes_on = self.changes.needs_plain_lane(attr.ino) and self.open_files.is_syncing(attr.ino)
+        if (goes_on or attr.size > attr.blocks * BLOCK_BYTES) and self.index.names(attr.ino):
+            self.shared.save_version(attr)
 
     async def make_room(self, ino: int, size_bytes: int) -> None:
         """Waits until the worker can fill an empty file. Raises FsError ENOSPC."""
@@ -802,6 +859,15 @@ class Vfs:
         """Returns the attributes of a file when it is in the arena. Raises FsError EIO, ENOSPC or ESTALE."""
         attr = self._attr_with_contents(ino)
         return attr if attr.cached else await self._download(ino)
+
+    async def read_head(self, attr: Attr, size_bytes: int) -> bytes:
+        """Returns the first bytes of a regular file, without downloading all of it. Raises OSError."""
+        with self.keeping_open(attr.ino):
+            if self._cache is not None and attr.size and not attr.cached:
+                await self.hold_version(attr)
+                if found := await self._cache.fetcher.fetch_range(attr.ino, 0, size_bytes):
+                    return os.pread(found.fd, found.length, 0)
+            return self.arena.read(attr.ino, size_bytes) if attr.size else b""
 
     async def prepare_overwrite(self, ino: int, *, is_newest: bool) -> None:
         """Saves the contents of an open file for uploads and holds. *is_newest*: other nodes may read them too."""

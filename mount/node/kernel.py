@@ -82,6 +82,7 @@ class Kernel:
             writing=None if self._exits is None else self._vfs.writing,
             plain_writers=self._open_files.plain_writers,
             locks=locks,
+            changes=self._vfs.changes if is_shared else None,
         )
         self._mounted = _Mounted(table, backings, session)
         if not is_new:

@@ -15,24 +15,28 @@ import math
 import os
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
+from typing import NoReturn
 from weakref import WeakValueDictionary
 
 import trio
 
 from fs.cache.arena import data_name
+from fs.cache.open_files import Stamp
 from fs.checkpoints.aside import CONFLICT, folder_name
 from fs.errors import FsError
 from fs.keeper.tree import FileTree
-from fs.metadata.catalog import EditOvertaken
+from fs.metadata.catalog import EditOvertaken, EditRefused
 from fs.metadata.paths import ObjectKeys
+from fs.posix.changes import decode
 from fs.posix.lock_rights import Need, Right, Rights
-from fs.posix.slices import merge
+from fs.posix.slices import Conflict, copy_range, copy_sparse, is_equal, merge
 from fs.posix.vfs import Vfs
-from fs.storage.checksums import Digests
+from fs.storage.checksums import hash_file
+from fs.syscalls import memfd_create
 from fs.threads import run_in_thread
-from fs.types import ROOT_INO, Attr, InodeNumber
+from fs.types import ROOT_INO, Attr, Change, InodeNumber, Op
 from replicator.locks.files import ClusterFiles
-from replicator.metadata.bases import EMPTY
+from replicator.metadata.closing import Outcome, decide_close
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.metadata.lost_lines import TWO_EDITORS
 from replicator.metadata.versions import arena_of
@@ -67,6 +71,7 @@ class Merger:
         self._inodes = metadata.inodes
         self._bases = metadata.inodes.bases
         self._edits = metadata.catalog.edits
+        self._changes = vfs.changes
         self._files = files
         self._rights = rights
         self._tree = tree
@@ -74,16 +79,21 @@ class Merger:
         self._busy: WeakValueDictionary[InodeNumber, trio.Lock] = WeakValueDictionary()
         self._set_aside: Counter[InodeNumber] = Counter()
         self._counted_since_s = -math.inf
+        self._refused_as: dict[int, Stamp | None] = {}  # open node ids, at their last copy
 
     async def reconcile(self, node: int) -> None:
-        """Publishes the contents of a node id. Raises FsError, and ESTALE in an fsync that conflicts."""
+        """Publishes the contents of a node id. Raises FsError, and EditRefused after a conflict."""
+        if self._edits.refused_at(self._vfs.getattr(node)) is not None:
+            await self._refuse(node)
         if not await self._join(node):
             await self._catalog.set_attr(self._next_version(node))
         elif self._open_files.was_shared_memory(node):
             await self._files.read_record(node)
-            self._note_merged(self._observe(node), [])  # its next user fills it anew
+            self._note_merged(self._observe(node))  # its next user fills it anew
         else:
-            async with self._turn(self._inodes.ino(node)):
+            if not (self._changes.sees_writes(node) or self._is_appended(node)):
+                self._changes.want_base(node)
+            async with self._turn(self._inodes.ino(node)), self._changes.publishing(node):
                 deadline_s = trio.current_time() + WAIT_S
                 while not await self._try(node):
                     if trio.current_time() > deadline_s:
@@ -105,7 +115,6 @@ class Merger:
             with self._index.transaction():
                 self._index.set_attr(self._vfs.getattr(node)._replace(size=0, version=0))
                 self._inodes.note_published(node)
-                self._bases.note(node, 0, [EMPTY])
         return True
 
     @contextlib.asynccontextmanager
@@ -135,83 +144,120 @@ class Merger:
         with contextlib.suppress(EditOvertaken):  # another descriptor may have settled the matter
             await self._catalog.set_contents(self._next_version(node))
             return True
-        if (newest := self._index.current_attr(node)) is None:
+        recorded, newest = self._index.attr(node), self._index.current_attr(node)
+        rival = self._inodes.cache.published(self._inodes.ino(node))
+        if recorded is not None and self._edits.refused_at(recorded) is not None:
+            await self._refuse(node)
+        if recorded is None or newest is None or rival is None:
             return False
-        base = self._base_of(node)
-        # two appends have the same offset, and are two changes even if their bytes are equal
-        is_slice = newest.ino != node and not self._open_files.writer_flags(node) & os.O_APPEND
+        close = self._edits.describe(recorded, self._observe(node), rival)
         with self._vfs.keeping_open(newest.ino):
-            bases = await self._bases.of(base) if is_slice else []
             try:
                 await self._vfs.hold_version(newest)
                 await self._vfs.cached_attr(newest.ino)
             except FsError as error:
-                if bases and error.errno == errno.ENOSPC:
-                    raise
-                if bases and self._is_live(arena_of(newest.version)):
+                if decide_close(close) is Outcome.MERGE:
+                    if error.errno == errno.ENOSPC:
+                        raise
+                    if self._is_live(arena_of(newest.version)):
+                        return False
+            if decide_close(close) is Outcome.MERGE:
+                try:
+                    await self._merge(node, newest.ino)
+                    return True
+                except EditOvertaken:
                     return False
-                bases = []
-            try:
-                if not bases or not await self._merge(base, bases, newest.ino):
-                    await self._end_conflict(node, newest.ino)
-            except EditOvertaken:
-                return False
+                except Conflict as conflict:
+                    log.warning("conflict: cannot merge inode %d: %s", node, conflict)
+                    close = close._replace(has_merge_failed=True)
+            if decide_close(close) is Outcome.REFUSE:
+                await self._refuse(node)
+            await self._displace(node, newest.ino)
         return True
 
     # merging
 
-    async def _merge(self, base: Attr, bases: list[Digests], newest_node: int) -> bool:
-        """Publishes the union of an edit and the newest version. Returns False if they conflict. Raises OSError."""
-        edit, newest = self._observe(base.ino), self._vfs.getattr(newest_node)
-        async with self._new_node(newest, max(edit.size, newest.size)) as target:
-            with (
-                self._arena.opened(edit.ino, os.O_RDONLY) as edit_fd,
-                self._arena.opened(newest.ino, os.O_RDONLY) as newest_fd,
-                self._arena.changing(target),
-                self._arena.opened(target) as target_fd,
-            ):
-                for known in bases:
-                    if merged := await run_in_thread(merge, known, edit_fd, newest_fd, target_fd):
-                        break
-                else:
-                    return False
-            if merged.has_news or self._open_files.has_writers(newest.ino):
+    async def _merge(self, node: int, newest_node: int) -> None:
+        """Publishes the union of an edit and the newest version. Raises Conflict, EditOvertaken, OSError."""
+        base, edit, newest = (
+            self._base_of(node),
+            self._observe(node),
+            self._vfs.getattr(newest_node),
+        )
+        if node == newest_node or not newest.cached:
+            raise Conflict("the other node's version cannot be read")
+        if self._is_appended(newest_node):  # its writers will add their own ends
+            newest = newest._replace(size=self._base_of(newest_node).size)
+        has_given_mtime = self._open_files.stamp(node) != (edit.size, edit.mtime_ns)
+        added_bytes = edit.size - base.size if self._is_appended(node) else 0
+        async with self._new_node(newest, max(edit.size, newest.size + added_bytes)) as target:
+            with self._arena.changing(target), self._arena.opened(target) as target_fd:
+                has_news = await self._fill(target_fd, base, edit, newest)
+            if has_news or self._open_files.has_writers(newest.ino):
                 await self._arena.places.sync(data_name(target))
-                is_written = self._open_files.has_writers(newest.ino)
-                earlier = await self._bases.of(self._base_of(newest.ino)) if is_written else []
+                # by this mtime, the next worker tells the union from its two sources
                 mtime_ns = max(self._arena.now_ns(), edit.mtime_ns + 1, newest.mtime_ns + 1)
                 self._arena.set_times(target, edit.atime_ns, mtime_ns)
-                with (
-                    self._moving_base(edit.ino, bases, merged.edit),
-                    self._moving_base(newest.ino, earlier, merged.newest),
-                ):
-                    await self._catalog.set_contents(self._next_version(target))
-        self._note_merged(edit._replace(version=base.version), [merged.edit])
-        return True
+                if self._changes.has_editors(node):
+                    self._changes.note_open(target, os.O_WRONLY)
+                await self._catalog.set_contents(self._next_version(target))
+                if has_given_mtime:
+                    await self._vfs.setattr(target, Change(mtime_ns=edit.mtime_ns), Op(0, 0))
+        self._note_merged(edit._replace(version=base.version))
 
-    def _base_of(self, node: int) -> Attr:
-        recorded = self._index.attr(node) or self._vfs.getattr(node)
-        return self._edits.base_of(recorded) or recorded
+    async def _fill(self, target_fd: int, base: Attr, edit: Attr, newest: Attr) -> bool:
+        """Writes the union to an empty file. Returns whether it differs from the newest version."""
+        node, steps = edit.ino, self._changes.steps(edit.ino)
+        with (
+            self._arena.opened(node, os.O_RDONLY) as edit_fd,
+            self._arena.opened(newest.ino, os.O_RDONLY) as newest_fd,
+        ):
+            await run_in_thread(copy_sparse, newest_fd, target_fd, newest.size)
+            if self._is_appended(node):
+                tail = base.size, edit.size, newest.size - base.size
+                return await run_in_thread(copy_range, edit_fd, target_fd, *tail)
+            try:
+                with self._contents_of(base) as base_fd:
+                    return await run_in_thread(
+                        lambda: merge(decode(steps), edit_fd, target_fd, base_fd)
+                    )
+            except Conflict:
+                if await run_in_thread(is_equal, edit_fd, newest_fd):
+                    os.ftruncate(target_fd, newest.size)
+                    await run_in_thread(copy_range, newest_fd, target_fd, 0, newest.size)
+                    return False
+                if not await self._has_bytes_of(base, newest_fd):
+                    raise
+            os.ftruncate(target_fd, edit.size)
+            await run_in_thread(copy_range, edit_fd, target_fd, 0, edit.size)
+            return True
 
     @contextlib.contextmanager
-    def _moving_base(self, node: int, before: list[Digests], merged: Digests) -> Iterator[None]:
-        """Makes the bytes that went into a union the base of their node id, if the union is published.
+    def _contents_of(self, base: Attr) -> Iterator[int | None]:
+        """Yields the contents before an edit; None if the worker has seen its writes. Raises Conflict."""
+        with self._changes.base(base.ino) as fd:
+            if self._changes.sees_writes(base.ino):
+                yield None
+            elif fd is not None:
+                yield fd
+            elif not base.size:
+                with open(memfd_create("empty"), "rb") as empty:
+                    yield empty.fileno()
+            else:
+                raise Conflict("it was written with passthrough, so the ranges are unknown")
 
-        Bytes of a base count as published, so no merge carries them on. While the outcome is unknown, the older base
-        therefore comes first.
-        """
+    async def _has_bytes_of(self, base: Attr, fd: int) -> bool:
+        """Returns whether a newer version was only closed again. Earlier releases and passthrough publish such."""
+        known = await self._bases.of(base) if os.fstat(fd).st_size == base.size else []
+        with contextlib.suppress(EOFError):
+            return bool(known) and (await run_in_thread(hash_file, fd, base.size))[0] == known[0]
+        return False
 
-        def note(version: int, bases: list[Digests]) -> None:
-            with self._index.transaction():
-                self._bases.note(node, version, bases)
+    def _is_appended(self, node: int) -> bool:
+        return self._changes.only_appends(node) and not self._open_files.may_hide_stores(node)
 
-        note(version := self._base_of(node).version, [*before, merged])
-        try:
-            yield
-        except EditOvertaken:
-            note(version, before)
-            raise
-        note(self._base_of(node).version, [merged])
+    def _base_of(self, node: int) -> Attr:
+        return self._edits.base_of(self._index.attr(node) or self._vfs.getattr(node))
 
     @contextlib.asynccontextmanager
     async def _new_node(self, newest: Attr, size_bytes: int) -> AsyncIterator[int]:
@@ -234,23 +280,38 @@ class Merger:
             await self._vfs.make_room(node, size_bytes)
             yield node
 
-    def _note_merged(self, edit: Attr, bases: list[Digests]) -> None:
+    def _note_merged(self, edit: Attr) -> None:
         """Makes the contents *edit* the base of further changes."""
         with self._index.transaction():
             self._index.set_attr(edit)
             self._inodes.note_published(edit.ino)
-            self._bases.note(edit.ino, edit.version, bases)
         self._edits.note_published(edit.ino)
 
     # conflicts
 
-    async def _end_conflict(self, node: int, newest: int) -> None:
-        """Lets the later close win, and refuses an fsync. Raises FsError."""
-        number, recorded = self._inodes.ino(node), self._vfs.getattr(node)
-        is_refused = self._open_files.is_syncing(node) and self._edits.base_of(recorded) is not None
-        await self._keep_aside(node if is_refused else newest)
+    async def _refuse(self, node: int) -> NoReturn:
+        """Keeps an edit aside, and again if its writers have gone on. Raises EditRefused."""
+        is_open, stamp = self._open_files.is_open, self._open_files.stamp(node)
+        self._refused_as = {ino: old for ino, old in self._refused_as.items() if is_open(ino)}
+        if self._refused_as.get(node) != stamp:
+            self._refused_as[node] = stamp
+            await self._keep_aside(node)
+        await self._catalog.refuse_edit(node)
+        raise EditRefused
+
+    async def _displace(self, node: int, newest: int) -> None:
+        """Replaces the newest version as a whole, and keeps it aside unless it is the same. Raises FsError."""
+        is_same = False
+        if node != newest and self._vfs.getattr(newest).cached:
+            with (
+                self._arena.opened(node, os.O_RDONLY) as own_fd,
+                self._arena.opened(newest, os.O_RDONLY) as newest_fd,
+            ):
+                is_same = await run_in_thread(is_equal, own_fd, newest_fd)
+        if not is_same:
+            await self._keep_aside(newest)
+            self._inodes.lost_lines.report_changes(self._inodes.ino(node), TWO_EDITORS)
         await self._catalog.set_attr(self._next_version(node))
-        self._inodes.lost_lines.report_changes(number, TWO_EDITORS)
 
     async def _keep_aside(self, node: int) -> None:
         number = self._inodes.ino(node)

@@ -1,4 +1,4 @@
-"""Finds the checksums of the bytes that an edit has begun with, or that other nodes have last got from it.
+"""Finds the checksums of the bytes that an edit has begun with. With passthrough, they show a mapping's stores.
 
 A version that another node has read has checksums, so an open for writing computes none.
 
@@ -34,7 +34,7 @@ class Bases:
         self._kept = kept
 
     async def of(self, base: Attr) -> list[Digests]:
-        """Returns the checksums of a version: none if they are unknown, and two if a merge was interrupted."""
+        """Returns the checksums of a version: none if they are unknown."""
         if known := self._recorded(base):
             return known
         if not base.size:

@@ -103,6 +103,7 @@ class ClusterCatalog:
         )
         self.next_version, self.save_version = writer.next_version, writer.save_version
         self.is_published, self.edits = writer.is_published, writer.edits
+        self.changes, self.refuse_edit = inodes.changes, writer.refuse
         self.note_base = inodes.bases.ensure
         self.hold_for_readers = inodes.readers.hold
 
@@ -177,6 +178,11 @@ class ClusterCatalog:
         found = self._index.lookup(*place)
         return found if found is not None and self._inodes.is_unpublished(found.ino) else None
 
+    async def _publish_open(self, attr: Attr, place: Place | None = None, op: Op = NO_OP) -> None:
+        """Publishes a new file before its close, because it gets another name."""
+        async with self.changes.publishing(attr.ino):
+            await self._writer.publish(attr, place, op)
+
     async def create(self, parent: int, name: bytes, new: Attr, inserted: Inserted, op: Op) -> Attr:
         if (done := await self._executed(op)) is not None:
             return self._present(done)
@@ -231,10 +237,10 @@ class ClusterCatalog:
             raise not_found()
         self._index.require_space(attr.uid)
         if self._inodes.is_unpublished(ino) and attr.nlink:
-            await self._writer.publish(attr)
+            await self._publish_open(attr)
         number = self._inodes.ino(ino)
         if self._inodes.is_unpublished(ino):
-            await self._writer.publish(self._open_files.observe(attr), place, op)
+            await self._publish_open(self._open_files.observe(attr), place, op)
             return self._present(number)
         source = next(iter(self._cache.places(number)), place)
         await self.access.change(
@@ -287,7 +293,7 @@ class ClusterCatalog:
         # also the replaced file: otherwise its first close would take the name back
         for place in (old_place, new_place):
             if (hidden := self._hidden(place)) is not None:
-                await self._writer.publish(self._open_files.observe(hidden))
+                await self._publish_open(self._open_files.observe(hidden))
         self._require_no_hidden(new_place)
         replaced = await self.access.change(
             lambda view: self._namespace.rename(view, old_place, new_place, flags, now_ns), op

@@ -1,10 +1,9 @@
 """Follows the files that this node changes in place, and notices if another node has changed them meanwhile.
 
 Invariants:
-- An edit is outdated only if other bytes were published since its base. A process that opens a database for writing
-  and only reads it may publish a version too, with the same size and mtime.
-- After a refused fsync, a node id publishes nothing, also under the next worker. It has no name, so that ends with
-  its last close.
+- Versions decide whether an edit is outdated, and the generation whether it has changed anything (fs.posix.changes).
+- After a refusal, a node id publishes nothing, also under the next worker. It has no name, so that ends with its last
+  close.
 """
 
 from __future__ import annotations
@@ -15,9 +14,11 @@ from collections.abc import AsyncIterator
 
 import trio
 
+from fs.posix.slices import is_equal
 from fs.storage.checksums import hash_file
 from fs.threads import run_in_thread
-from fs.types import Attr, InodeNumber
+from fs.types import BLOCK_BYTES, Attr, InodeNumber
+from replicator.metadata.closing import Close
 from replicator.metadata.inodes import Inodes
 from replicator.metadata.origins import Origin
 from replicator.metadata.records import Place, Record, name_key, place_of
@@ -36,6 +37,7 @@ class Edits:
         self._inodes = inodes
         self._index = inodes.index
         self._open_files = inodes.open_files
+        self._changes = inodes.changes
         self._bases: dict[int, Attr] = {}  # of files whose truncation has changed the index
         self._publishing: dict[InodeNumber, dict[trio.Event, int]] = {}  # with their node ids
         self._forget_refusals()
@@ -55,24 +57,46 @@ class Edits:
         record = self._inodes.cache.published(self._inodes.ino(attr.ino))
         return record is not None and record.stands_in_for(attr.version)
 
-    def base_of(self, recorded: Attr) -> Attr | None:
-        """Returns the version that the writers of a file have changed. None: it is a log, or they rewrite it."""
+    def base_of(self, recorded: Attr) -> Attr:
+        """Returns the published version that the writers of a file have changed."""
         node = recorded.ino
-        if node in self._open_files.logs or self._open_files.writer_flags(node) & os.O_TRUNC:
-            return None
         if (published := self._inodes.ahead().get(node)) is None:
             return recorded
-        if node in self._bases:
-            return self._bases[node]
-        # the file was taken for lost, or an earlier worker has seen its truncation
-        return (
-            recorded._replace(version=min(published, recorded.version)) if recorded.size else None
-        )
+        # without a base, the file was taken for lost, or an earlier worker has seen its truncation
+        return self._bases.get(node) or recorded._replace(version=min(published, recorded.version))
 
-    def is_opened_to_edit(self, node: int) -> bool:
-        """Returns whether the creator of a new file would have kept the contents of an existing one."""
-        is_known = self._open_files.writing_for_s(node) is not None
-        return is_known and not self._open_files.writer_flags(node) & os.O_TRUNC
+    def is_in_place(self, recorded: Attr) -> bool:
+        """Returns whether the writers of a file have opened it to keep its contents, and it is no log."""
+        node = recorded.ino
+        if node in self._open_files.logs or self._open_files.writer_flags(node) & os.O_TRUNC:
+            return False
+        return bool(recorded.size) or node in self._bases or node not in self._inodes.ahead()
+
+    def is_changed(self, recorded: Attr, now: Attr) -> bool:
+        """Returns whether the writers of a file have changed it. A mapping may have, too: see `has_stores`."""
+        base = self.base_of(recorded) if self.is_in_place(recorded) else recorded
+        return self._changes.is_changed(now.ino) or not _has_same_stamp(base, now)
+
+    def describe(self, recorded: Attr, now: Attr, rival: Record | None) -> Close:
+        """Returns the facts about the writers of a file that has the contents *now*."""
+        node, changes = recorded.ino, self._changes
+        if rival is None:
+            return Close(None)
+        # the index shows the truncations that an earlier worker has seen
+        if self._inodes.is_unpublished(node):
+            was_emptied = not changes.has_editors(node)
+        else:
+            was_emptied = not recorded.size and node in self._inodes.ahead()
+        has_truncated = bool(self._open_files.writer_flags(node) & os.O_TRUNC)
+        return Close(
+            rival,
+            is_log=node in self._open_files.logs,
+            is_emptied=was_emptied or changes.is_emptied(node),
+            is_rewrite=has_truncated and not changes.has_editors(node),
+            is_resized=now.size != self.base_of(recorded).size,
+            has_gaps=0 < now.blocks * BLOCK_BYTES < now.size,
+            is_syncing=self._open_files.is_syncing(node),
+        )
 
     def _is_own(self, node: int, published: Record) -> bool:
         """Returns whether a version is from the backing file of a node id."""
@@ -91,19 +115,7 @@ class Edits:
             return False
         if self._is_own(base.ino, published):
             return False  # another descriptor of the same backing file was first
-        return bool(published.size or base.size) and not has_same_bytes(base, published)
-
-    def is_overtaken(self, recorded: Attr, size: int, published: Record) -> bool:
-        """Returns whether the writers of a file, which has *size* now, should be merged with a published version."""
-        node, base = recorded.ino, self.base_of(recorded)
-        if base is None:
-            # rank 0 empties and sizes a file, and keeps it open while the other ranks fill their parts
-            is_shared = size == recorded.size > 0 or (
-                recorded.size and Origin.EDITED in published.origin
-            )
-            if not is_shared or node in self._open_files.logs or node in self._inodes.ahead():
-                return False
-        return self.is_outdated(base or recorded, published)
+        return bool(published.size or base.size)
 
     @contextlib.asynccontextmanager
     async def publishing(self, node: int) -> AsyncIterator[None]:
@@ -130,6 +142,12 @@ class Edits:
     async def has_stores(self, recorded: Attr) -> bool | None:
         """Returns whether a mapping has changed a file that has the size and mtime of its version. None: unknown."""
         node = recorded.ino
+        if self._changes.sees_writes(node):
+            return False
+        with self._changes.base(node) as base_fd:
+            if base_fd is not None:
+                with self._open_files.arena.opened(node, os.O_RDONLY) as fd:
+                    return not await run_in_thread(is_equal, base_fd, fd)
         is_own = recorded.nlink and not self.is_foreign(recorded)
         may_differ = self._open_files.may_hide_stores(node) or self._open_files.was_cut(node)
         if not recorded.size or (is_own and not may_differ):
@@ -145,7 +163,7 @@ class Edits:
         return digests.blocks != known[0].blocks
 
     def touch(self, attr: Attr) -> Attr:
-        """Moves the mtime of a file whose bytes have changed without it: nodes tell versions apart by it."""
+        """Moves the mtime of a file whose bytes have changed without it."""
         now = self._open_files.observe(attr)
         # the stamp differs if the program has written since, or has set this mtime itself
         if self._open_files.stamp(attr.ino) == (attr.size, attr.mtime_ns):
@@ -154,7 +172,7 @@ class Edits:
 
     def origin_of(self, old: Record, before: Attr, now: Attr, *, is_edit: bool) -> Origin:
         """Returns the origin of the contents *now*, which replace *old*. *before*: as the index has them."""
-        is_same = has_same_bytes(now, old)
+        is_same = _has_same_stamp(now, old) and not self._changes.is_changed(now.ino)
         if old.is_fallback and not self._open_files.has_writers(before.ino):
             return old.origin  # the lost version returns
         is_edit &= not self._open_files.writer_flags(before.ino) & os.O_EXCL
@@ -178,7 +196,7 @@ class Edits:
             self._index.set_note(f"{REFUSED}{node}", name_key(place))
 
     def refused_at(self, recorded: Attr) -> Place | None:
-        """Returns the name that a file had when its fsync was refused; None: it was not."""
+        """Returns the name that a file had when its edit was refused; None: it was not."""
         note = None if recorded.nlink else self._index.note(f"{REFUSED}{recorded.ino}")
         return None if note is None else place_of(note)
 
@@ -190,6 +208,5 @@ class Edits:
         )
 
 
-def has_same_bytes(one: Attr | Record, other: Attr | Record) -> bool:
-    """Returns whether two versions of a file are equal, judging by size and mtime."""
+def _has_same_stamp(one: Attr, other: Attr | Record) -> bool:
     return (one.size, one.mtime_ns) == (other.size, other.mtime_ns)

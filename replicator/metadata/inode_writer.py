@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import logging
 import stat
@@ -11,11 +10,12 @@ from functools import partial
 from typing import Protocol
 
 from fs.errors import FsError, exists
-from fs.metadata.catalog import EditOvertaken, LocalCatalog
+from fs.metadata.catalog import EditOvertaken, EditRefused, LocalCatalog
 from fs.metadata.sidecars import JOURNAL, WRITE_AHEAD_LOGS
-from fs.types import BLOCK_BYTES, NO_INODE, Attr, InodeNumber, Op
+from fs.types import NO_INODE, Attr, InodeNumber, Op
 from replicator.metadata.changes import Namespace
-from replicator.metadata.edits import Edits, has_same_bytes
+from replicator.metadata.closing import Close, Outcome, decide_close
+from replicator.metadata.edits import Edits
 from replicator.metadata.inodes import Inodes
 from replicator.metadata.lost_lines import REFUSED_EDIT, TWO_EDITORS
 from replicator.metadata.name_reader import NameReader
@@ -23,6 +23,7 @@ from replicator.metadata.offline.etcd_access import EtcdAccess
 from replicator.metadata.origins import pack_origin
 from replicator.metadata.records import (
     CONFLICT_MARK,
+    EDIT_MARK,
     LOG_MARK,
     ROOT_PLACE,
     Place,
@@ -48,13 +49,6 @@ class HolderChooser(Protocol):
         """Returns the arenas that are to store a file of this node, by node id and size."""
 
 
-class OutdatedEdit(FsError):
-    """fsync(2) would replace changes of another node that its caller has not seen."""
-
-    def __init__(self) -> None:
-        super().__init__(errno.ESTALE, "another node has changed the file since it was opened")
-
-
 class InodeWriter:
     """Changes the records of inodes. *local* changes files that etcd does not have.
 
@@ -78,6 +72,7 @@ class InodeWriter:
         self._namespace = namespace
         self._inodes = inodes
         self._cache = inodes.cache
+        self._changes = inodes.changes
         self._index = inodes.index
         self._open_files = inodes.open_files
         self._arena_number = inodes.me.arena
@@ -95,21 +90,18 @@ class InodeWriter:
         *yields*: raise EditOvertaken instead of replacing the changes of another node, unless etcd is unreachable.
         """
         recorded = self._index.attr(attr.ino)
-        if recorded is not None and (place := self._edits.refused_at(recorded)) is not None:
-            if self._open_files.is_syncing(attr.ino):
-                await self._access.change(partial(self._withdraw_sidecars, place))
-                raise OutdatedEdit
+        if recorded is not None and self._edits.refused_at(recorded) is not None:
+            if yields:
+                raise EditOvertaken
             return
         try:
             await self._set_attr(attr, yields=yields)
-        except OutdatedEdit:
-            await self._refuse(attr.ino)
+        except EditRefused:
+            await self.refuse(attr.ino)
             raise
         self._edits.note_published(attr.ino)
-        if yields and attr.size > attr.blocks * BLOCK_BYTES and self._index.names(attr.ino):
-            self.save_version(attr)  # other ranks open a sized file while its creator fills it
 
-    async def _refuse(self, node: int) -> None:
+    async def refuse(self, node: int) -> None:
         """Lets the descriptors of an outdated file publish nothing any more."""
         self._inodes.lost_lines.report_changes(self._inodes.ino(node), REFUSED_EDIT)
         place = next(iter(self._index.names(self._index.node_ids.current(node))), ROOT_PLACE)
@@ -153,7 +145,7 @@ class InodeWriter:
             ):  # an earlier worker may have published these contents
                 await self._transactions.require_claim()
             now = self._index.attr(node) or before
-        is_unchanged = has_same_bytes(self._edits.base_of(before) or before, attr)
+        is_unchanged = not self._edits.is_changed(before, attr)
         if is_written and is_unchanged and not self._open_files.is_unfinished(node):
             has_stores = await self._edits.has_stores(before)
             if has_stores:
@@ -164,8 +156,8 @@ class InodeWriter:
                 # a new version would give the next connection on that node another backing file than the open ones
                 return
         ino = self._inodes.ino(node)
-        is_sent = now.version == self._inodes.recovered.get(ino) and (
-            (now.size, now.mtime_ns) == (attr.size, attr.mtime_ns)
+        is_sent = now.version == self._inodes.recovered.get(ino) and not self._edits.is_changed(
+            now, attr
         )
         if is_sent and (known := self._cache.published(ino)) and known.stands_in_for(now.version):
             is_sent = False  # the other nodes took that version for lost
@@ -222,9 +214,15 @@ class InodeWriter:
             return False
         return node not in self._open_files.logs and self._has_lapsed(open_s)
 
-    def _yield_to(self, node: int, published: Record) -> None:
-        if not self._access.is_offline and not self._is_fenced(node, published):
+    def _outcome(self, close: Close, *, yields: bool) -> Outcome:
+        """Decides a close. Raises EditRefused, or EditOvertaken if it needs the newest version's contents."""
+        can_merge = yields and not self._access.is_offline
+        outcome = decide_close(close._replace(can_merge=can_merge))
+        if outcome is Outcome.REFUSE:
+            raise EditRefused
+        if can_merge and outcome in (Outcome.MERGE, Outcome.DISPLACE):
             raise EditOvertaken
+        return outcome
 
     async def publish(
         self, attr: Attr, place: Place | None = None, op: Op = NO_OP, *, yields: bool = False
@@ -252,18 +250,19 @@ class InodeWriter:
             is_conflict = bool(other and other.is_file and other.size and other.ino != record.ino)
             if node in self._open_files.logs:
                 mark = CONFLICT_MARK if is_conflict else LOG_MARK
+            elif self._changes.has_editors(node) and now.size:
+                mark = EDIT_MARK
             # on one machine, both creators would have opened the same file
-            is_edit = mark is None and self._edits.is_opened_to_edit(node)
-            if yields and is_edit and other and self._edits.is_rival(node, other):
-                self._yield_to(node, other)
-            is_outdated = is_conflict and is_edit
-            if is_outdated and self._open_files.is_syncing(node):
-                raise OutdatedEdit
+            is_fenced = self._is_fenced(node, other)
+            is_rival = other is not None and (is_fenced or self._edits.is_rival(node, other))
+            close = self._edits.describe(attr, now, other if is_rival else None)
+            close = close._replace(is_fenced=is_fenced, is_syncing=close.is_syncing and is_conflict)
+            outcome = self._outcome(close, yields=yields)
+            is_outdated = is_conflict and outcome is Outcome.DISPLACE
             new = replace(record, size=now.size, mtime_ns=now.mtime_ns, target=mark)
-            if self._is_fenced(node, view.name(at)):
+            if outcome is Outcome.FENCED:
                 log.warning("conflict: keeping the newer %r from another node", at[1])
                 free = self._namespace.free_place(view, at, record.ino)
-                is_outdated = False  # both files stay
                 return self._namespace.publish(view, free, new, now_ns)
             new = self._namespace.publish(view, at, new, now_ns)
             view.attr = now._replace(version=new.version)
@@ -309,40 +308,40 @@ class InodeWriter:
                 new = replace(new, xattrs=xattrs)
             return new
 
-        base, is_outdated = self._edits.base_of(before), False
+        base, is_in_place = self._edits.base_of(before), self._edits.is_in_place(before)
+        outcome = Outcome.PUBLISH
 
         def decide(view: View) -> Record | None:
-            nonlocal is_outdated
+            nonlocal outcome
             if is_written:
                 old, _ = self._namespace.find(view, place, ino)
                 now = self._index.attr(node)
-                is_dropped = before.cached and now is not None and not now.cached
-                is_newer = (
+                if before.cached and now is not None and not now.cached:
+                    return old  # others have rewritten the file, and no contents from here are left
+                is_newer = bool(
                     old and old.version > before.version and not old.stands_in_for(before.version)
                 )
-                is_outdated = bool(base and old and self._edits.is_outdated(base, old))
-                is_outdated &= not is_unchanged
-                if (
-                    yields
-                    and old
-                    and not (is_unchanged or is_dropped)
-                    and self._edits.is_overtaken(before, attr.size, old)
-                ):
-                    self._yield_to(node, old)
-                if is_outdated and self._open_files.is_syncing(node):
-                    raise OutdatedEdit
-                if is_dropped or (is_unchanged and is_newer):
-                    return old  # others have rewritten the file, and no contents from here are left
-                if is_newer and self._is_fenced(node, old):
-                    log.warning("conflict: keeping the newer %r from another node", place[1])
-                    return old
+                is_fenced = is_newer and self._is_fenced(node, old)
+                is_rival = old is not None and self._edits.is_outdated(base, old)
+                is_rival |= is_fenced or (is_newer and is_unchanged)
                 contents = self._inodes.observe(attr) or attr
+                close = self._edits.describe(before, contents, old if is_rival else None)
+                is_changed = not is_unchanged or (not is_newer and not is_in_place)
+                close = close._replace(is_changed=is_changed, is_fenced=is_fenced)
+                outcome = self._outcome(close, yields=yields)
+                if outcome is Outcome.FENCED:
+                    log.warning("conflict: keeping the newer %r from another node", place[1])
+                if outcome in (Outcome.NOTHING, Outcome.FENCED):
+                    return old
                 changed.update(
                     size=contents.size, mtime_ns=contents.mtime_ns, ctime_ns=contents.ctime_ns
                 )
-                changed["target"] = self._log_mark(before, old)
+                is_edit = self._changes.has_editors(node) and not is_unchanged
+                is_edit |= bool(old and old.is_edit and before.size and not is_rival)
+                is_edit &= not self._changes.is_emptied(node)
+                changed["target"] = self._log_mark(before, old) or (EDIT_MARK if is_edit else None)
                 if old is not None:
-                    origin = self._edits.origin_of(old, before, contents, is_edit=base is not None)
+                    origin = self._edits.origin_of(old, before, contents, is_edit=is_in_place)
                     changed["rdev"] = pack_origin(origin, attr.version, old.version)
             new = self._namespace.update(view, place, ino, change, now_ns)
             if is_written and new is not None:
@@ -356,7 +355,7 @@ class InodeWriter:
                 self._index.set_attr(attr._replace(nlink=0))
         elif changed.get("target") == CONFLICT_MARK:
             self._inodes.lost_lines.report(ino)
-        elif is_outdated:
+        elif outcome is Outcome.DISPLACE:
             self._inodes.lost_lines.report_changes(ino, TWO_EDITORS)
 
     def _log_mark(self, before: Attr, old: Record | None) -> bytes | None:
@@ -384,10 +383,8 @@ class InodeWriter:
         recorded = self._index.attr(attr.ino)
         if recorded is None or not recorded.cached or self._inodes.is_unpublished(attr.ino):
             return
-        with contextlib.suppress(FileNotFoundError):
-            now = self._open_files.observe(recorded)
-            if (now.size, now.mtime_ns) == (recorded.size, recorded.mtime_ns):
-                self._inodes.kept.keep(recorded)
+        if self._inodes.observe(recorded) and not self._inodes.is_written(recorded):
+            self._inodes.kept.keep(recorded)
 
     async def set_xattr(
         self, ino: int, name: bytes, value: bytes | None, now_ns: int, op: Op

@@ -24,6 +24,7 @@ from typing import Any, Protocol
 from fs.cache.open_files import OpenFiles
 from fs.metadata.catalog import ChangeRecorder
 from fs.metadata.database import Index
+from fs.posix.changes import Changes
 from fs.types import ROOT_INO, ROOT_NUMBER, Attr, InodeNumber, Op
 from replicator.metadata.bases import Bases
 from replicator.metadata.cache import RecordCache
@@ -91,6 +92,7 @@ class Inodes(ChangeRecorder):
         uploads: InodeListener | None = None,
     ) -> None:
         self.kept = kept
+        self.changes = Changes(index, open_files)
         self.bases = Bases(index, open_files.arena, kept)
         self.readers = RemoteReaders(index, open_files, kept)
         self.previous_logs = PreviousCopies(open_files.arena)
@@ -312,6 +314,7 @@ class Inodes(ChangeRecorder):
                         continue
                     if (now.size, now.mtime_ns) == (record.size, record.mtime_ns):
                         self.index.set_attr(now._replace(version=record.version))
+                        self.changes.reset(node)
                         self.note_published(node)
                         if current.version < record.version:
                             self.make_current(node, current.nlink)
@@ -460,7 +463,8 @@ class Inodes(ChangeRecorder):
             attr = attr._replace(mtime_ns=record.mtime_ns)
         elif local.version == record.version:
             attr = attr._replace(size=record.size, mtime_ns=record.mtime_ns)
-            is_written = self.open_files.has_writers(local.ino)
+            is_idle = self.changes.sees_writes(local.ino) and not self.changes.is_changed(local.ino)
+            is_written = self.open_files.has_writers(local.ino) and not is_idle
             if local.cached and record.mtime_ns != local.mtime_ns and not is_written:
                 with contextlib.suppress(FileNotFoundError):  # reads report it
                     self.open_files.set_times(attr.ino, attr.atime_ns, attr.mtime_ns)
@@ -497,10 +501,7 @@ class Inodes(ChangeRecorder):
 
     def _replace_version(self, node: int, local: Attr, record: Record) -> int:
         """Replaces a file's version by one that another node has written. Returns its node id, which can be new."""
-        now = self.observe(local) or local
-        is_written = self.open_files.is_unfinished(node) or (
-            (now.size, now.mtime_ns) != (local.size, local.mtime_ns)
-        )
+        is_written = self.open_files.is_unfinished(node) or self.is_written(local)
         self.superseding.note_version(local, record)
         if local.cached and not is_written:
             self.kept.keep(local)
@@ -528,6 +529,12 @@ class Inodes(ChangeRecorder):
         self._freed.append(node)
         self._insert(new, record)
         return new
+
+    def is_written(self, recorded: Attr) -> bool:
+        """Returns whether a file has changed since its version. Only size and mtime show writes with passthrough."""
+        now = self.observe(recorded) or recorded
+        is_touched = (now.size, now.mtime_ns) != (recorded.size, recorded.mtime_ns)
+        return is_touched or self.changes.is_changed(recorded.ino)
 
     def observe(self, attr: Attr) -> Attr | None:
         """Returns the present attributes of a file, or None if its contents are not here."""

@@ -21,12 +21,12 @@ TWO_WRITERS = (
     "two nodes wrote to it, and the later version replaced the other; give each node its own log"
 )
 TWO_EDITORS = (
-    "two nodes changed it in place, and the later version replaced the other; "
-    "look for that below .ckptfs-aside, and lock the file or open it on one node at a time"
+    "two nodes changed it, and the later version won the conflict; "
+    "look for the other below .ckptfs-aside, and lock the file or open it on one node at a time"
 )
 REFUSED_EDIT = (
-    "another node changed it while it was open here, so fsync failed with ESTALE; "
-    "open it again, and on one node at a time"
+    "another node changed it while it was open here, and the conflict made close or fsync fail with ESTALE; "
+    "look for this version below .ckptfs-aside, and lock the file or open it on one node at a time"
 )
 MAX_REPORTED = 20
 SHOWN_S = 86400.0

@@ -39,6 +39,7 @@ DESCRIPTIONS = (b"time/", b"sub/")  # keys about directories: mtime, and the sub
 # `Record.target` of a log. Earlier releases ignore that field in regular files.
 LOG_MARK = b"log"
 CONFLICT_MARK = b"log conflict"  # this version has replaced lines of another node
+EDIT_MARK = b"edit"  # a writer that did not empty the file has changed it since its last whole save
 # Older contents of another file than a log. Without numbers, the lost version cannot return.
 FALLBACK_MARK = b"fallback"
 _FALLBACK_MARK = re.compile(rb"(?:log )?fallback (\d{1,20}) (\d{1,20})")
@@ -85,6 +86,10 @@ class Record(
     def is_log(self) -> bool:
         """Whether the writer of this version only appends (fs.metadata.logs)."""
         return self.is_file and (self.target or b"").startswith(LOG_MARK)
+
+    @property
+    def is_edit(self) -> bool:
+        return self.is_file and self.target == EDIT_MARK
 
     @property
     def is_fallback(self) -> bool:

@@ -42,7 +42,7 @@ from fs.metadata.object_table import ObjectTable
 from fs.storage.checksums import MIN_BLOCK_BYTES, Digests, digest, hash_file
 from fs.storage.size_classes import hashing_limiters
 from fs.threads import run_in_thread
-from fs.types import Attr, InodeNumber
+from fs.types import InodeNumber
 from fs.upload.priority import PeerPriority
 from replicator.metadata.inodes import Inodes
 from replicator.metadata.previous_logs import ANY_VERSION
@@ -124,6 +124,7 @@ class PeerServer:
         self._sender = sender
         self._priority = PeerPriority() if sender is None else sender.priority
         self._kept = inodes.kept
+        self._is_written = inodes.is_written
         self._previous_logs = inodes.previous_logs
         self._index = inodes.index
         self._open_files = inodes.open_files
@@ -301,7 +302,7 @@ class PeerServer:
             )
             if not attr.cached or not is_unchanged:
                 raise Refused(f"version {version} of the file is not on this node")
-            if self._open_files.has_writers(ino) and self._is_changing(attr):
+            if self._open_files.has_writers(ino) and self._is_written(attr):
                 if self._index.version_id(ino, version) in self._held.read:
                     self._open_files.missed[ino] = version
                 raise Refused("the file is being written", retry=True)
@@ -315,11 +316,6 @@ class PeerServer:
         with self._open(ino, version) as (now_fd, _):
             if not os.path.sameopenfile(fd, now_fd):
                 raise Refused("the file was overwritten meanwhile", retry=True)
-
-    def _is_changing(self, recorded: Attr) -> bool:
-        """Returns whether the file was written since its version was recorded."""
-        now = self._open_files.observe(recorded)
-        return (now.size, now.mtime_ns) != (recorded.size, recorded.mtime_ns)
 
     def _read_small(self, number: InodeNumber, version: int) -> messages.SmallFile | None:
         """Returns a whole small file. None: the client has to ask for it alone, as with a bandwidth limit."""

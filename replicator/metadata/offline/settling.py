@@ -23,7 +23,6 @@ from typing import NamedTuple
 from fs.errors import FsError
 from fs.types import NO_INODE, ROOT_NUMBER, InodeNumber, Op
 from replicator.metadata.changes import Namespace
-from replicator.metadata.edits import has_same_bytes
 from replicator.metadata.inodes import Inodes
 from replicator.metadata.lost_lines import TWO_EDITORS
 from replicator.metadata.origins import Origin
@@ -302,7 +301,7 @@ class Settler:
             return
         if mine.is_log:
             self._inodes.lost_lines.report(mine.ino)
-        elif Origin.EDITED in mine.origin and not has_same_bytes(old, in_etcd):
+        elif (mine.is_edit or Origin.EDITED in mine.origin) and in_etcd.size:
             self._inodes.lost_lines.report_changes(mine.ino, TWO_EDITORS)
 
     def _put(self, view: View, member: SettledInode, record: Record) -> None:

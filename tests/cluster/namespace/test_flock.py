@@ -161,7 +161,7 @@ def test_a_lock_keeps_bytes_that_are_not_published(paths, opened):
     there.write_bytes(b"theirs")
     fcntl.flock(fd, EX)
     fcntl.flock(fd, UN)
-    assert there.read_bytes() == b"mine"
+    assert there.read_bytes() == b"mine" + b"theirs"[4:]
 
 
 def test_unlocking_publishes_stores_to_a_mapping(paths, opened):

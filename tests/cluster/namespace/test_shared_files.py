@@ -13,6 +13,7 @@ import sys
 
 import pytest
 
+from fs.cache.arena import FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE, fallocate
 from tests.cluster.conftest import NodeMaker
 from tests.cluster.namespace.test_flock import BOTH_WAYS, EX, NB, SH, UN, opened  # noqa: F401
 from tests.cluster.replication.test_databases import create, steps
@@ -168,10 +169,22 @@ def test_unlocking_publishes_stores_to_a_large_mapping(paths, opened, lock):
 
 
 def test_the_readers_of_lmdb_do_not_exclude_other_nodes(paths, opened):
-    for path in paths:
+    fcntl.lockf(creator := opened(f"{paths[0]}-lock"), EX | NB, 1)
+    paths[0].write_bytes(struct.pack("16xI8172x", 0xBEEFC0DE))
+    fcntl.lockf(creator, SH | NB, 1)
+    for path in paths[1:]:
         fcntl.lockf(opened(f"{path}-lock"), EX | NB, 1)
-    fcntl.lockf(opened(f"{paths[0]}-other-lock"), EX)
-    assert try_lock(f"{paths[1]}-other-lock") == "EAGAIN"
+
+
+@pytest.mark.parametrize(
+    ("name", "beside"), [("a-lock", "a"), ("lock.mdb", "data.mdb"), ("a-shm", "a")]
+)
+def test_a_lock_excludes_whatever_the_name_of_its_file(paths, opened, name, beside):
+    paths[0].mkdir()
+    (paths[0] / beside).write_bytes(b"no database" * 9)
+    for path, expected in zip(paths, (None, "EAGAIN"), strict=False):
+        fcntl.lockf(opened(path / beside), SH)
+        assert outcome(fcntl.lockf, opened(path / name), EX | NB, 1) == expected
 
 
 def connect(path, timeout_s=DEADLINE_S):
@@ -328,16 +341,52 @@ def test_a_rank_that_waits_with_an_open_file_blocks_no_other(nodes):
 
 @pytest.mark.parametrize("late", [b"ab2\0", b"a\0\0002"], ids=["same bytes", "cleared"])
 @pytest.mark.parametrize("syncs", [False, True], ids=["close", "fsync"])
-def test_the_loser_of_a_conflict_is_kept_aside(paths, late, syncs):
+def test_the_loser_of_a_conflict_is_kept_aside(cluster, paths, late, syncs):
     paths[0].write_bytes(b"ab\0\0")
     with open(paths[1], "r+b", 0) as second:
+        assert os.pread(second.fileno(), 2, 0) == b"ab"
         with open(paths[0], "r+b") as first:
             first.write(b"ab1")
         second.write(late)
         if syncs:
             assert outcome(os.fsync, second.fileno()) == "ESTALE"
-    winner, loser = (b"ab1\0", late) if syncs else (late, b"ab1\0")
-    assert (paths[2].read_bytes(), aside(paths[2])) == (winner, [loser])
+        assert outcome(second.close) == "ESTALE"
+    assert (paths[2].read_bytes(), aside(paths[2])) == (b"ab1\0", [late])
+    warnings = cluster.mounts[1].ask("status")["warnings"]
+    assert any(paths[1].name in text and "conflict" in text for text in warnings)
+
+
+@BOTH_WAYS
+def test_a_truncating_writer_replaces_the_whole_file(paths, order):
+    here, there = paths[:2][::order]
+    for mode, lost in (("wb", []), ("r+b", [b"a longer edit"])):
+        with open(here, "wb") as later:
+            with open(there, mode) as earlier:
+                earlier.write(b"a longer edit")
+            later.write(b"\0save")
+        assert (paths[2].read_bytes(), aside(paths[2])) == (b"\0save", lost)
+
+
+def test_appends_of_all_nodes_are_kept(paths):
+    paths[0].write_bytes(b"0")
+    with contextlib.ExitStack() as stack:
+        files = [stack.enter_context(open(path, "ab", 0)) for path in paths]
+        for file, data in zip(files * 2, b"abcdef", strict=True):
+            file.write(bytes([data]))
+            os.fsync(file.fileno())
+    assert paths[1].read_bytes() == b"0abcdef"
+
+
+def test_holes_copies_and_given_times_are_merged(paths):
+    paths[0].write_bytes(b"01234")
+    with open(paths[2], "r+b") as late:
+        with open(paths[0], "r+b") as early:
+            early.write(b"a")
+        os.copy_file_range(late.fileno(), late.fileno(), 1, 4, 1)
+        fallocate(late.fileno(), FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, 2, 1)
+        fallocate(late.fileno(), 0, 0, 6)
+        os.utime(late.fileno(), (9, 9))
+    assert (paths[1].read_bytes(), paths[1].stat().st_mtime) == (b"a4\x0034\0", 9)
 
 
 @pytest.mark.parametrize("sizes_first", [True, False], ids=["sized first", "overtaken first"])

@@ -20,7 +20,7 @@ SIZES = (70_000, 5, 30_001, 4096, 90_000, 1, 333, 65_536)
 PARTS = [bytes([rank + 1]) * size for rank, size in enumerate(SIZES)]
 OFFSETS = [0, *itertools.accumulate(SIZES)]
 FLAGS = os.O_RDWR | os.O_CREAT
-SEEDS = (0, 2, 6, 9, 24, 49, 213, 260, 306, 362, 386, 549)  # each has a rare order
+SEEDS = (0, 2, 6, 9, 24, 49, 213, 260, 306, 348, 362, 386, 549)  # each has a rare order
 
 
 async def open_file(node):
@@ -32,12 +32,14 @@ async def open_file(node):
             return await node.parts.locks.open(attr.ino, FLAGS, ROOT)
         return (await node.parts.vfs.create(*place, 0o644, FLAGS, ROOT))[0]
 
-    return await node._call(open_or_create)
+    fh = await node._call(open_or_create)
+    node.parts.vfs.open_files.plain_writers.add(fh & FH_INO_MASK, "edited")
+    return fh
 
 
 def write(node, fh, data, offset):
     with node.parts.vfs.arena.opened(fh & FH_INO_MASK) as fd:
-        os.pwrite(fd, data, offset)
+        node.parts.vfs.changes.pwrite(fh & FH_INO_MASK, fd, data, offset, is_mapped=False)
     node.parts.vfs.arena.touch(fh & FH_INO_MASK)
 
 

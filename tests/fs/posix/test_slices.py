@@ -1,61 +1,158 @@
-"""The merge of two versions, compared with a model that knows the bytes of their base."""
+"""The record of a file's changes and their merge, without a mount."""
 
 import contextlib
 import os
 import random
-from collections import Counter
+import stat
+from mmap import PAGESIZE
 
 import pytest
+import trio
 
-from fs.posix import slices
-from fs.storage import checksums
+from fs.cache.arena import Arena
+from fs.cache.open_files import OpenFiles
+from fs.metadata.database import Index
+from fs.posix import changes, slices
+from fs.posix.slices import Conflict, Kind, Step
 from fs.syscalls import memfd_create
+from fs.types import ROOT_INO, Attr
+
+INO = 7
 
 
-def changed(chance, base):
-    data = bytearray(base) + bytes(chance.choice((0, 0, 7)))
-    for _ in range(chance.randrange(3)):
-        start = chance.randrange(len(data))
-        for at in range(start, min(len(data), start + chance.randint(1, 20))):
-            data[at] = chance.choice((0, 1, 2, 255))
-    return bytes(data)
+class Edit:
+    """A file in the plain lane, with one writer."""
+
+    def __init__(self, index, arena, fd):
+        self._index, self._fd = index, fd
+        self._open_files = OpenFiles(arena)
+        self.replace_worker()
+        self._open_files.note_open(INO, os.O_RDWR)
+
+    def replace_worker(self):
+        self.changes = changes.Changes(self._index, self._open_files)
+        self.changes.recover()
+
+    def begin(self, contents):
+        os.ftruncate(self._fd, 0)
+        os.pwrite(self._fd, contents, 0)
+        self.changes.end(INO)
+        self.changes.note_open(INO, os.O_RDWR)
+
+    def write(self, offset, data):
+        self.changes.pwrite(INO, self._fd, data, offset, is_mapped=False)
+
+    def store(self, offset, data):
+        """Writes whole pages, as the kernel does for a mapping."""
+        new = bytearray(os.pread(self._fd, 1 << 20, 0))
+        new[offset : offset + len(data)] = data
+        for page in range(offset - offset % PAGESIZE, offset + len(data), PAGESIZE):
+            self.changes.pwrite(INO, self._fd, new[page : page + PAGESIZE], page, is_mapped=True)
+
+    def truncate(self, size):
+        self.changes.add(INO, Step(Kind.RESIZE, os.fstat(self._fd).st_size, size))
+        os.ftruncate(self._fd, size)
+
+    def onto(self, newest):
+        """Returns the union with another version, or None after a conflict."""
+        with open(memfd_create("union"), "r+b", 0) as union, contextlib.suppress(Conflict):
+            os.pwrite(union.fileno(), newest, 0)
+            steps = changes.decode(self.changes.steps(INO))
+            has_news, merged = slices.merge(steps, self._fd, union.fileno()), union.read()
+            assert has_news == (merged != newest)
+            return merged
+        return None
 
 
-def merge(*versions):
-    with contextlib.ExitStack() as stack:
-        fds = [memfd_create("version") for _ in range(4)]
-        for fd, data in zip(fds, (*versions, b"left over"), strict=True):
-            stack.callback(os.close, fd)
-            os.write(fd, data)
-        base, edit, newest = (checksums.hash_file(fd, os.fstat(fd).st_size)[0] for fd in fds[:3])
-        if (merged := slices.merge(base, *fds[1:])) is None:
-            return None
-        union = os.pread(fds[3], 1000, 0)
-        assert merged == (edit, newest, union != versions[2])
-        return union
+@pytest.fixture
+def edit(tmp_path):
+    with (
+        contextlib.closing(Arena(tmp_path)) as arena,
+        contextlib.closing(Index(tmp_path / "index.sqlite")) as index,
+    ):
+        arena.create(INO)
+        with index.transaction():
+            index.insert_inode(Attr(INO, stat.S_IFREG, 1, *[0] * 9), ROOT_INO, None)
+        with arena.opened(INO) as fd:
+            yield Edit(index, arena, fd)
 
 
-@pytest.mark.parametrize("seed", range(3))
-def test_only_edits_that_fill_zeros_are_merged(monkeypatch, seed):
-    monkeypatch.setattr(checksums, "MIN_BLOCK_BYTES", 64)
-    monkeypatch.setattr(slices, "CHUNK_BYTES", 16)
-    chance, outcomes = random.Random(seed), Counter()
+def test_writes_are_merged_by_their_ranges_zeros_included(edit):
+    chance = random.Random(0)
+
+    def mask():
+        return bytes(chance.choices((0, 1), k=chance.randint(1, 30)))
+
     for _ in range(200):
-        base = changed(chance, bytes(chance.randint(1, 150)))
-        versions = base, changed(chance, base), changed(chance, base)
-        size = max(map(len, versions))
-        columns = list(zip(*(data.ljust(size, b"\0") for data in versions), strict=True))
-        edited = [(old, own, other) for old, own, other in columns if own != old]
-        union = merge(*versions)
-        outcomes[union is None] += 1
-        if union is None:
-            is_cleared = any(old and not other for old, _, other in columns)
-            assert is_cleared or any(old or other for old, _, other in edited)
-        else:
-            assert all(not old and other in (0, own) for old, own, other in edited)
-            assert union == bytes(other if own == old else own for old, own, other in columns)
-    assert min(outcomes[True], outcomes[False]) > 20
+        edit.begin(mask())
+        expected = bytearray(newest := mask())
+        for _ in range(chance.randrange(5)):
+            edit.write(offset := chance.randrange(60), data := mask())
+            expected = expected.ljust(offset, b"\0")
+            expected[offset : offset + len(data)] = data
+        assert edit.onto(newest) == expected
 
 
-def test_a_truncation_is_a_conflict():
-    assert merge(b"a\0\0", b"ab", b"a\0c") is merge(b"a\0\0", b"a\0c", b"ab") is None
+def test_mapped_slices_keep_their_neighbours_in_a_page(edit):
+    chance, size = random.Random(0), 3 * PAGESIZE + 9
+    for _ in range(100):
+        start, stop = sorted(chance.sample(range(size + 1), 2))
+        edit.begin(base := bytes(chance.choices((0, 1), k=size)))
+        edit.store(start, own := b"a" * (stop - start))
+        left, right = b"b" * start, b"c" * (size - stop)
+        assert edit.onto(left + base[start:stop] + right) == left + own + right
+
+
+@pytest.mark.parametrize(
+    ("own", "other"),
+    [
+        ((255).to_bytes(8, "little"), (256).to_bytes(8, "little")),
+        (b"\1\0" * 99, b"\0\1" * 99),
+        (bytes(3 * PAGESIZE), b"\1" * 3 * PAGESIZE),
+    ],
+    ids=["numbers", "masks", "zeros"],
+)
+def test_two_mapped_saves_are_not_blended(edit, own, other):
+    edit.begin(bytes(len(own)))
+    edit.store(0, own)
+    assert (edit.onto(other), edit.onto(own)) == (None, own)
+
+
+def test_a_reader_overwrites_only_bytes_that_it_could_see(edit):
+    edit.begin(b"0000")
+    edit.changes.note_read(INO)
+    edit.write(0, b"11")
+    assert [edit.onto(other) for other in (b"0022", b"1122", b"0222")] == [b"1122", b"1122", None]
+
+
+def test_a_truncation_is_a_conflict_unless_it_ends_a_save(edit):
+    edit.begin(b"000")
+    edit.truncate(5)
+    assert (edit.onto(b"1111"), edit.onto(b"111111")) == (b"1111\0", None)
+    edit.truncate(2)
+    assert edit.onto(b"111") is None
+    edit.write(0, b"22")
+    edit.truncate(2)
+    assert edit.onto(b"111") == b"22"
+
+
+def test_a_write_during_a_close_reaches_the_next_worker(edit):
+    async def close():
+        async with edit.changes.publishing(INO):
+            edit.write(1, b"b")
+
+    edit.begin(b"000")
+    edit.write(0, b"a")
+    trio.run(close)
+    edit.replace_worker()
+    assert edit.onto(b"101") == b"1b1"
+
+
+def test_too_many_writes_are_a_conflict_for_each_worker(edit, monkeypatch):
+    monkeypatch.setattr(changes, "MAX_BYTES", 100)
+    edit.begin(bytes(99))
+    for offset in range(99):
+        edit.write(offset, b"a")
+    assert len(edit.changes.steps(INO)) < 200 and edit.onto(bytes(99)) is None
+    edit.replace_worker()
+    assert edit.onto(bytes(99)) is None

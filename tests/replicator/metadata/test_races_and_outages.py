@@ -10,9 +10,11 @@ import stat
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+import pytest
 import trio
 import trio.testing
 
+from fs.metadata.catalog import EditRefused
 from fs.types import ROOT_INO
 from replicator.etcd import Txn, TxnResult, Unavailable
 from replicator.metadata.records import name_key, sub_key, time_key, where_key
@@ -87,12 +89,14 @@ async def test_closing_an_idle_writer_keeps_newer_contents(
             await cluster.replace_worker(one)
         await one.end_write(0)
         assert [await node.read_file("f") for node in (one, two)] == [b"new of two"] * 2
-    # a writer that has written replaces the newer contents as a whole
+    # a writer that has written unknown ranges, as with passthrough, gets an error
     fh = await one.vfs.open((await one.find("f")).ino, os.O_WRONLY, OP)
     one.write(fh, b"ONE")
     await two.write_file("f", b"two")
-    await one.close_file(fh)
-    assert [await node.read_file("f") for node in (one, two)] == [b"ONE of two"] * 2
+    with pytest.raises(EditRefused):
+        await one.vfs.flush(fh)
+    await one.vfs.release(fh)
+    assert [await node.read_file("f") for node in (one, two)] == [b"two"] * 2
 
 
 @with_nodes

@@ -1,0 +1,313 @@
+"""Records how the writers on a node of a cluster have changed each file since it was last published.
+
+An open that keeps the contents gets the plain lane, so the worker sees each write. If the file already uses
+passthrough, a copy of the published contents, its *base*, shows the changed pages instead.
+
+Invariants:
+- Each change raises the generation of its file, whatever happens to size and mtime. A close publishes one generation.
+- A write is recorded after its bytes are in the file, and before its reply. So it is at worst published twice.
+- The steps are also in a file of the arena, for the next worker. Steps that were not recorded count as UNKNOWN.
+- Threads call only `pwrite` and `add`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import struct
+import threading
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass, field
+from mmap import PAGESIZE
+
+import trio
+from xxhash import xxh3_64_digest
+
+from fs.cache.open_files import OpenFiles
+from fs.metadata.database import Index
+from fs.posix.slices import Kind, Step, copy_sparse, read, store_of
+from fs.threads import run_in_thread
+
+DIRECTORY = "changes"
+MAX_BYTES = 64 << 20  # of one file's steps: two million writes, or 32 GiB of mapped pages
+BASE_SHARE = 4  # a base takes at most this part of the free memory
+_HEADER = struct.Struct("<BQQIII")  # a Step, with the length of its last field
+
+
+@dataclass(slots=True, eq=False)
+class _File:
+    """The changes of one file. A generation is a position in the bytes of all its steps."""
+
+    steps: bytearray = field(default_factory=bytearray)  # those after the generation *published*
+    published: int = 0
+    emptied: int = 0  # the generation of the last EMPTY
+    closes: int = 0  # that have begun
+    is_summarised: bool = False  # the last step stands for further changes too
+    is_saved: bool = False  # the arena has all steps
+    has_descriptors: bool = False
+    has_editors: bool = False
+    only_appends: bool = True
+    was_read: bool = False
+    wants_base: bool = False
+    base_fd: int | None = None
+    base_close: int = 0
+    copying: trio.Lock = field(default_factory=trio.Lock)
+
+    @property
+    def generation(self) -> int:
+        return self.published + len(self.steps)
+
+
+def decode(steps: bytes) -> list[Step]:
+    decoded, offset = [], 0
+    while offset < len(steps):
+        kind, start, stop, head, tail, length = _HEADER.unpack_from(steps, offset)
+        offset += _HEADER.size + length
+        decoded.append(Step(Kind(kind), start, stop, head, tail, steps[offset - length : offset]))
+    return decoded
+
+
+class Changes:
+    """The changes of the files that are open for writing, by node id."""
+
+    def __init__(self, index: Index, open_files: OpenFiles) -> None:
+        self._index = index
+        self._open_files = open_files
+        self._arena = open_files.arena
+        self._directory = open_files.arena.root / DIRECTORY
+        self._files: dict[int, _File] = {}
+        self._lock = threading.Lock()
+        self.in_passthrough: set[int] = set()  # open files, as the session reports them
+
+    def recover(self) -> None:
+        """Takes over the files that were open under a dead worker."""
+        self._directory.mkdir(mode=0o700, exist_ok=True)
+        for ino in self._open_files.writing_inodes():
+            self._files[ino] = _File(has_descriptors=True, only_appends=False, was_read=True)
+        for path in self._directory.iterdir():
+            with contextlib.suppress(KeyError, ValueError, struct.error):
+                file, steps = self._files[int(path.name)], path.read_bytes()
+                decode(steps)
+                file.steps += steps
+                file.is_saved = file.has_editors = True
+                continue
+            path.unlink()
+        for ino, file in self._files.items():
+            attr, stamp = self._index.attr(ino), self._open_files.stamp(ino)
+            if attr and stamp and not file.steps and stamp != (attr.size, attr.mtime_ns):
+                self.add(ino, Step(Kind.UNKNOWN))
+
+    # writers
+
+    def note_open(self, ino: int, flags: int | None) -> None:
+        """Notes a writer, before the open files count it. *flags*: None for truncate(2)."""
+        if not self._open_files.count_writers(ino):
+            self.end(ino)
+        file = self._files.setdefault(ino, _File())
+        if flags is not None:
+            file.has_descriptors = True
+            file.has_editors |= not flags & (os.O_TRUNC | os.O_EXCL)
+        file.only_appends &= bool((flags or 0) & os.O_APPEND)
+
+    def end(self, ino: int) -> None:
+        """Forgets a file after its last writer."""
+        self.reset(ino)
+        with self._lock:
+            self._files.pop(ino, None)
+
+    def note_read(self, ino: int) -> None:
+        if (file := self._files.get(ino)) is not None:
+            file.was_read = True
+
+    def pwrite(self, ino: int, fd: int, data: memoryview, offset: int, *, is_mapped: bool) -> int:
+        """Like os.pwrite. *is_mapped*: the kernel writes back dirty pages."""
+        file, before = self._files.get(ino), b""
+        if file is None:
+            return os.pwrite(fd, data, offset)
+        if is_mapped and not offset % PAGESIZE:
+            step = store_of(offset, read(fd, offset, len(data)), bytes(data))
+            closes = file.closes
+            self.add(ino, step)  # first: a repeated request would find no difference
+            done = os.pwrite(fd, data, offset)
+            if file.closes != closes:
+                self.add(ino, step)
+            return done
+        if file.was_read and not file.is_summarised:
+            before = read(fd, offset, len(data))
+        done = os.pwrite(fd, data, offset)
+        before = before and xxh3_64_digest(before[:done])
+        self.add(ino, Step(Kind.WRITE, offset, offset + done, before=before))
+        return done
+
+    def add(self, ino: int, step: Step) -> None:
+        """Records a change that has just been made."""
+        with self._lock:
+            file = self._files.get(ino)
+            if file is None or (file.is_summarised and step.kind != Kind.EMPTY):
+                return
+            is_needless = ino in self._open_files.logs or len(file.steps) > MAX_BYTES
+            if is_needless and step.kind != Kind.EMPTY:
+                step = Step(Kind.UNKNOWN)
+            is_first = not file.steps
+            packed = _HEADER.pack(*step[:-1], len(step.before)) + step.before
+            file.steps += packed
+            file.is_summarised = step.kind in (Kind.EMPTY, Kind.UNKNOWN)
+            if step.kind == Kind.EMPTY:
+                file.emptied = file.generation
+            elif step.kind == Kind.STORE:
+                file.only_appends = False
+            if file.is_summarised:
+                self._unsave(ino, file)
+            elif is_first or file.is_saved:
+                self._save(ino, file, packed)
+
+    def _save(self, ino: int, file: _File, steps: bytes) -> None:
+        file.is_saved = True
+        with contextlib.suppress(OSError), open(f"{self._directory}/{ino}", "ab", 0) as saved:
+            if saved.write(steps) == len(steps):
+                return
+        self._unsave(ino, file)  # the arena is full
+
+    def _unsave(self, ino: int, file: _File) -> None:
+        if file.is_saved:
+            file.is_saved = False
+            (self._directory / str(ino)).unlink(missing_ok=True)
+
+    # facts
+
+    def is_changed(self, ino: int) -> bool:
+        """Returns whether a file has a generation that is not published."""
+        return ino in self._files and bool(self._files[ino].steps)
+
+    def is_emptied(self, ino: int) -> bool:
+        """Returns whether a file was truncated to no bytes since it was published."""
+        return ino in self._files and self._files[ino].emptied > self._files[ino].published
+
+    def has_editors(self, ino: int) -> bool:
+        """Returns whether a writer has opened a file without O_TRUNC and O_EXCL."""
+        return ino in self._files and self._files[ino].has_editors
+
+    def only_appends(self, ino: int) -> bool:
+        return ino in self._files and self._files[ino].only_appends
+
+    def needs_plain_lane(self, ino: int) -> bool:
+        is_edited = self.has_editors(ino) and not self.only_appends(ino)
+        return is_edited and ino not in self._open_files.mapped
+
+    def sees_writes(self, ino: int) -> bool:
+        """Returns whether all writes to a file pass through the worker."""
+        file, open_files = self._files.get(ino), self._open_files
+        if file is None or ino in open_files.mapped or ino in open_files.outside:
+            return False
+        return ino in open_files.plain_writers or not file.has_descriptors
+
+    def steps(self, ino: int) -> bytes:
+        """Returns the changes that are not published, for `decode`."""
+        with self._lock:
+            return bytes(self._files[ino].steps) if ino in self._files else b""
+
+    # publishing
+
+    @contextlib.asynccontextmanager
+    async def publishing(self, ino: int) -> AsyncIterator[None]:
+        """Surrounds the publication of a file's present generation. After an exception, its changes remain."""
+        file = self._files.get(ino) or _File()
+        with self._lock:
+            file.closes += 1
+            file.is_summarised = False
+            generation, close = file.generation, file.closes
+        if file.has_descriptors and not self.sees_writes(ino):
+            file.wants_base = file.wants_base or self._is_unfilled(ino)
+        base_fd = await self._copy(ino) if file.wants_base else None
+        try:
+            yield
+            if self._files.get(ino) is file:
+                self._forget(ino, file, generation)
+                if close > file.base_close:
+                    file.base_fd, base_fd, file.base_close = base_fd, file.base_fd, close
+        finally:
+            self._close(base_fd)
+
+    def reset(self, ino: int) -> None:
+        """Notes that a file has just the bytes of a published version."""
+        if (file := self._files.get(ino)) is not None:
+            self._forget(ino, file, file.generation)
+            self._close(file.base_fd)
+            file.base_fd, file.base_close = None, file.closes
+
+    def _forget(self, ino: int, file: _File, generation: int) -> None:
+        with self._lock:
+            if generation <= file.published:
+                return
+            del file.steps[: generation - file.published]
+            file.published = generation
+            file.is_summarised &= bool(file.steps)
+            self._unsave(ino, file)
+            if file.steps and not file.is_summarised:
+                self._save(ino, file, bytes(file.steps))
+
+    # bases, for passthrough
+
+    def _is_unfilled(self, ino: int) -> bool:
+        """Returns whether a file looks as if its creator has only sized it. An error costs a copy or a conflict."""
+        open_files = self._open_files
+        may_go_on = open_files.may_be_mapped(ino) or open_files.is_syncing(ino)
+        if self._arena.is_on_disk(ino) or not (may_go_on or open_files.has_holes(ino)):
+            return False
+        with self._arena.opened(ino, os.O_RDONLY) as fd:
+            size = os.fstat(fd).st_size
+            samples = (read(fd, size * eighths // 8, PAGESIZE) for eighths in (5, 6, 7))
+            return size > 0 and all(sample == bytes(PAGESIZE) for sample in samples)
+
+    def is_hidden(self, ino: int) -> bool:
+        """Returns whether a new writer of a file would get passthrough in any case."""
+        return ino in self.in_passthrough or ino in self._open_files.mapped
+
+    def want_base(self, ino: int) -> None:
+        """Lets each version of a file leave a base, because it is edited in passthrough."""
+        if ino in self._files:
+            self._files[ino].wants_base = True
+
+    async def take_base(self, ino: int, *, may_copy: bool = True) -> None:
+        """Copies a file that has its published contents, if it wants a base and has none.
+
+        Without *may_copy*, because a mapping may have changed the file, this only waits for another open's copy.
+        """
+        file = self._files.get(ino)
+        if file is None or not file.wants_base:
+            return
+        closes, stamp = file.closes, self._open_files.stamp(ino)
+        async with file.copying:
+            base_fd = await self._copy(ino) if may_copy and file.base_fd is None else None
+        is_same = (closes, stamp) == (file.closes, self._open_files.stamp(ino))
+        if is_same and self._files.get(ino) is file and file.base_fd is None:
+            file.base_fd = base_fd
+        else:
+            self._close(base_fd)
+
+    @contextlib.contextmanager
+    def base(self, ino: int) -> Iterator[int | None]:
+        """Yields a descriptor of a file's base, or None if it has none."""
+        file = self._files.get(ino)
+        fd = None if file is None or file.base_fd is None else os.dup(file.base_fd)
+        try:
+            yield fd
+        finally:
+            self._close(fd)
+
+    async def _copy(self, ino: int) -> int | None:
+        arena = self._arena
+        with contextlib.suppress(OSError), contextlib.ExitStack() as unless_done:
+            if arena.used_bytes(ino) * BASE_SHARE <= arena.space().free_bytes:
+                arena.drafts.add(copy := arena.new_unnamed())
+                unless_done.callback(self._close, copy)
+                with arena.opened(ino, os.O_RDONLY) as fd:
+                    await run_in_thread(copy_sparse, fd, copy, os.fstat(fd).st_size)
+                unless_done.pop_all()
+                return copy
+        return None
+
+    def _close(self, fd: int | None) -> None:
+        if fd is not None:
+            self._arena.drafts.discard(fd)
+            self._arena.reclaimer.close(fd)

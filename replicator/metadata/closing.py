@@ -1,0 +1,71 @@
+"""Decides what a close or an fsync publishes. Pure.
+
+Invariant: while etcd answers, a close discards another node's edit only with a copy below .ckptfs-aside and a warning.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import NamedTuple
+
+from replicator.metadata.origins import Origin
+from replicator.metadata.records import Record
+
+
+class Outcome(enum.Enum):
+    NOTHING = enum.auto()  # the newest version stays
+    PUBLISH = enum.auto()  # the file becomes the newest version, as it is here
+    MERGE = enum.auto()  # its changes are applied to the newest version (fs.posix.slices)
+    DISPLACE = enum.auto()  # like PUBLISH, but changes of another node are lost, and reported
+    REFUSE = enum.auto()  # the call fails with ESTALE, and the loss of its changes is reported
+    FENCED = enum.auto()  # like NOTHING, but a new file gets another name
+
+
+class Close(NamedTuple):
+    """The facts about the writers of one node id."""
+
+    rival: Record | None  # the newest version, unless they have begun with it or written it
+    is_changed: bool = True
+    is_log: bool = False
+    is_emptied: bool = False  # truncated to no bytes, and not published since
+    is_rewrite: bool = False  # opened with O_TRUNC, and by no writer that keeps the contents
+    is_resized: bool = False  # since it was published
+    has_gaps: bool = False  # it has both data and holes
+    is_fenced: bool = False  # opened under a lease that has ended
+    is_syncing: bool = False
+    can_merge: bool = True  # etcd is reachable, and a program has the file open
+    has_merge_failed: bool = False
+
+
+def decide_close(close: Close) -> Outcome:
+    rival = close.rival
+    if rival is None:
+        return Outcome.PUBLISH
+    if not close.is_changed:
+        return Outcome.NOTHING  # a database that was opened for writing, and only read
+    if close.is_log:
+        return Outcome.PUBLISH  # its mark reports lost lines
+
+    is_whole = close.is_emptied or close.is_rewrite
+    if close.is_fenced or not close.can_merge:
+        if close.is_syncing and not is_whole:
+            return Outcome.REFUSE
+        if close.is_fenced:
+            return Outcome.FENCED
+        return Outcome.PUBLISH if is_whole else Outcome.DISPLACE
+
+    if close.has_merge_failed:
+        # Two ranks have stored different arrays through numpy.memmap(mode="w+"): the later one wins.
+        return Outcome.DISPLACE if is_whole and not rival.is_edit else Outcome.REFUSE
+
+    # Versions from 0.5.0 have only their origin.
+    may_be_slices = rival.is_edit or Origin.EDITED in rival.origin or close.has_gaps
+    if close.is_emptied:
+        # Each rank writes config.json. Or rank 0 has emptied an array, which the others could not see yet.
+        return Outcome.DISPLACE if may_be_slices and rival.size else Outcome.PUBLISH
+    if close.is_rewrite and close.is_resized and not may_be_slices:
+        return (
+            Outcome.PUBLISH
+        )  # `command > file` on two nodes: the shell's close has published a part
+    # Ranks write their slices. Rank 0 may have created and sized the file, and kept it open.
+    return Outcome.MERGE
