@@ -26,6 +26,7 @@ import trio
 from fs.errors import CkptfsError
 from fs.keeper.book import Signal
 from fs.metadata.object_table import StoredObject
+from fs.storage.base import SPARE
 from fs.threads import in_parts, in_slices, let_others_run
 from fs.upload.publisher import Publisher
 from replicator.etcd import RETRY_S, Etcd, EtcdError, Kv, Txn, Unavailable, below, follow
@@ -52,6 +53,7 @@ POLL_S = 0.1
 ELECTION_RETRY_S = 5.0  # pause after an attempt that failed
 NOBODY = b""
 OBJECTS = b"object/"  # head of the records of all objects
+READERS_S = 1.0  # a reader asks a new publishing node at once
 PAGE_OBJECTS = 200  # applied at once
 
 
@@ -248,6 +250,9 @@ class Leader:
         revision = await self._catch_up()
         if not self._is_elected():
             return
+        if any(self._transfer.objects.below(SPARE)):
+            # The predecessor may have kept them for readers, which must first ask this node.
+            self._waits_until_s = max(self._waits_until_s, trio.current_time() + READERS_S)
         self._records.is_publisher = True
         self.term += 1
         log.info("this node now publishes to the object store")

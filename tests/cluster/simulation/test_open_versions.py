@@ -200,7 +200,8 @@ def test_the_store_keeps_an_open_version(count, reader, change):
 
 
 @pytest.mark.parametrize("is_deleted_first", [True, pytest.param(False, marks=long)])
-def test_a_new_publishing_node_keeps_an_open_version(is_deleted_first):
+@pytest.mark.parametrize("seed", range(4))
+def test_a_new_publishing_node_keeps_an_open_version(is_deleted_first, seed):
     async def story(cluster):
         publisher, other, reader = await in_store(cluster, 3)
         leave_no_room(reader)
@@ -218,7 +219,7 @@ def test_a_new_publishing_node_keeps_an_open_version(is_deleted_first):
         await cluster.sleep(GRACE_S)
         assert not kept(cluster)
 
-    run(story, has_store=True, replicas=0)
+    run(story, seed=seed, has_store=True, replicas=0)
 
 
 def test_an_unmount_leaves_no_spare_object():
