@@ -32,7 +32,7 @@ from fs.fuse import protocol
 from fs.fuse.backing import BackingFiles
 from fs.fuse.permits import Permit, Permits, write_part
 from fs.posix.changes import Changes
-from fs.posix.slices import Kind, Step
+from fs.posix.slices import Step, StepKind
 from fs.syscalls import copy_file_range
 from fs.threads import run_in_thread
 from fs.types import BLOCK_BYTES, FH_CACHED, FH_INO_MASK, FH_WRITABLE
@@ -315,7 +315,7 @@ class DataRequests:
         data, is_mapped = protocol.data_of(request)[done:], bool(flags & _FROM_PAGE_CACHE)
         return self._changes.pwrite(fh & FH_INO_MASK, fd, data, offset + done, is_mapped=is_mapped)
 
-    def _note_step(self, ino: int, kind: Kind, start: int, stop: int) -> None:
+    def _note_step(self, ino: int, kind: StepKind, start: int, stop: int) -> None:
         if self._changes is not None and start < stop:
             self._changes.add(ino, Step(kind, start, stop))
 
@@ -370,9 +370,9 @@ class DataRequests:
                 size = os.fstat(fd).st_size
                 fallocate(fd, mode, offset, length)
             if mode & FALLOC_FL_PUNCH_HOLE:
-                self._note_step(ino, Kind.WRITE, offset, min(size, offset + length))
+                self._note_step(ino, StepKind.WRITE, offset, min(size, offset + length))
             elif not mode:
-                self._note_step(ino, Kind.EXTEND, size, offset + length)
+                self._note_step(ino, StepKind.EXTEND, size, offset + length)
             return b""
 
         needed = 0 if mode & FALLOC_FL_PUNCH_HOLE else length
@@ -388,7 +388,7 @@ class DataRequests:
         def copy() -> bytes:
             with self._arena.opened(from_ino, os.O_RDONLY) as source, self._arena.opened(ino) as fd:
                 done = copy_file_range(source, fd, length, from_offset, offset)
-            self._note_step(ino, Kind.WRITE, offset, offset + done)
+            self._note_step(ino, StepKind.WRITE, offset, offset + done)
             return struct.pack("<II", done, 0)
 
         needed = min(length, max(0, self._arena.stat(from_ino).st_size - from_offset))

@@ -25,7 +25,7 @@ from xxhash import xxh3_64_digest
 
 from fs.cache.open_files import OpenFiles
 from fs.metadata.database import Index
-from fs.posix.slices import Kind, Step, copy_sparse, read, store_of
+from fs.posix.slices import Step, StepKind, copy_sparse, read, store_of
 from fs.threads import run_in_thread
 
 DIRECTORY = "changes"
@@ -35,7 +35,7 @@ _HEADER = struct.Struct("<BQQIII")  # a Step, with the length of its last field
 
 
 @dataclass(slots=True, eq=False)
-class _File:
+class _ChangedFile:
     """The changes of one file. A generation is a position in the bytes of all its steps."""
 
     steps: bytearray = field(default_factory=bytearray)  # those after the generation *published*
@@ -63,7 +63,9 @@ def decode(steps: bytes) -> list[Step]:
     while offset < len(steps):
         kind, start, stop, head, tail, length = _HEADER.unpack_from(steps, offset)
         offset += _HEADER.size + length
-        decoded.append(Step(Kind(kind), start, stop, head, tail, steps[offset - length : offset]))
+        decoded.append(
+            Step(StepKind(kind), start, stop, head, tail, steps[offset - length : offset])
+        )
     return decoded
 
 
@@ -75,7 +77,7 @@ class Changes:
         self._open_files = open_files
         self._arena = open_files.arena
         self._directory = open_files.arena.root / DIRECTORY
-        self._files: dict[int, _File] = {}
+        self._files: dict[int, _ChangedFile] = {}
         self._lock = threading.Lock()
         self.in_passthrough: set[int] = set()  # open files, as the session reports them
 
@@ -83,7 +85,7 @@ class Changes:
         """Takes over the files that were open under a dead worker."""
         self._directory.mkdir(mode=0o700, exist_ok=True)
         for ino in self._open_files.writing_inodes():
-            self._files[ino] = _File(has_descriptors=True, only_appends=False, was_read=True)
+            self._files[ino] = _ChangedFile(has_descriptors=True, only_appends=False, was_read=True)
         for path in self._directory.iterdir():
             with contextlib.suppress(KeyError, ValueError, struct.error):
                 file, steps = self._files[int(path.name)], path.read_bytes()
@@ -95,7 +97,7 @@ class Changes:
         for ino, file in self._files.items():
             attr, stamp = self._index.attr(ino), self._open_files.stamp(ino)
             if attr and stamp and not file.steps and stamp != (attr.size, attr.mtime_ns):
-                self.add(ino, Step(Kind.UNKNOWN))
+                self.add(ino, Step(StepKind.UNKNOWN))
 
     # writers
 
@@ -103,7 +105,7 @@ class Changes:
         """Notes a writer, before the open files count it. *flags*: None for truncate(2)."""
         if not self._open_files.count_writers(ino):
             self.end(ino)
-        file = self._files.setdefault(ino, _File())
+        file = self._files.setdefault(ino, _ChangedFile())
         if flags is not None:
             file.has_descriptors = True
             file.has_editors |= not flags & (os.O_TRUNC | os.O_EXCL)
@@ -136,39 +138,39 @@ class Changes:
             before = read(fd, offset, len(data))
         done = os.pwrite(fd, data, offset)
         before = before and xxh3_64_digest(before[:done])
-        self.add(ino, Step(Kind.WRITE, offset, offset + done, before=before))
+        self.add(ino, Step(StepKind.WRITE, offset, offset + done, before=before))
         return done
 
     def add(self, ino: int, step: Step) -> None:
         """Records a change that has just been made."""
         with self._lock:
             file = self._files.get(ino)
-            if file is None or (file.is_summarised and step.kind != Kind.EMPTY):
+            if file is None or (file.is_summarised and step.kind != StepKind.EMPTY):
                 return
             is_needless = ino in self._open_files.logs or len(file.steps) > MAX_BYTES
-            if is_needless and step.kind != Kind.EMPTY:
-                step = Step(Kind.UNKNOWN)
+            if is_needless and step.kind != StepKind.EMPTY:
+                step = Step(StepKind.UNKNOWN)
             is_first = not file.steps
             packed = _HEADER.pack(*step[:-1], len(step.before)) + step.before
             file.steps += packed
-            file.is_summarised = step.kind in (Kind.EMPTY, Kind.UNKNOWN)
-            if step.kind == Kind.EMPTY:
+            file.is_summarised = step.kind in (StepKind.EMPTY, StepKind.UNKNOWN)
+            if step.kind == StepKind.EMPTY:
                 file.emptied = file.generation
-            elif step.kind == Kind.STORE:
+            elif step.kind == StepKind.STORE:
                 file.only_appends = False
             if file.is_summarised:
                 self._unsave(ino, file)
             elif is_first or file.is_saved:
                 self._save(ino, file, packed)
 
-    def _save(self, ino: int, file: _File, steps: bytes) -> None:
+    def _save(self, ino: int, file: _ChangedFile, steps: bytes) -> None:
         file.is_saved = True
         with contextlib.suppress(OSError), open(f"{self._directory}/{ino}", "ab", 0) as saved:
             if saved.write(steps) == len(steps):
                 return
         self._unsave(ino, file)  # the arena is full
 
-    def _unsave(self, ino: int, file: _File) -> None:
+    def _unsave(self, ino: int, file: _ChangedFile) -> None:
         if file.is_saved:
             file.is_saved = False
             (self._directory / str(ino)).unlink(missing_ok=True)
@@ -211,20 +213,28 @@ class Changes:
     @contextlib.asynccontextmanager
     async def publishing(self, ino: int) -> AsyncIterator[None]:
         """Surrounds the publication of a file's present generation. After an exception, its changes remain."""
-        file = self._files.get(ino) or _File()
+        file = self._files.get(ino) or _ChangedFile()
         with self._lock:
             file.closes += 1
             file.is_summarised = False
-            generation, close = file.generation, file.closes
+            generation = file.generation
         if file.has_descriptors and not self.sees_writes(ino):
             file.wants_base = file.wants_base or self._is_unfilled(ino)
+        async with self.renewing_base(ino):
+            yield
+        if self._files.get(ino) is file:
+            self._forget(ino, file, generation)
+
+    @contextlib.asynccontextmanager
+    async def renewing_base(self, ino: int) -> AsyncIterator[None]:
+        """Copies a file that wants a base before it is published. The copy becomes its base afterwards."""
+        file = self._files.get(ino) or _ChangedFile()
+        close = file.closes = file.closes + 1
         base_fd = await self._copy(ino) if file.wants_base else None
         try:
             yield
-            if self._files.get(ino) is file:
-                self._forget(ino, file, generation)
-                if close > file.base_close:
-                    file.base_fd, base_fd, file.base_close = base_fd, file.base_fd, close
+            if self._files.get(ino) is file and close > file.base_close:
+                file.base_fd, base_fd, file.base_close = base_fd, file.base_fd, close
         finally:
             self._close(base_fd)
 
@@ -235,7 +245,7 @@ class Changes:
             self._close(file.base_fd)
             file.base_fd, file.base_close = None, file.closes
 
-    def _forget(self, ino: int, file: _File, generation: int) -> None:
+    def _forget(self, ino: int, file: _ChangedFile, generation: int) -> None:
         with self._lock:
             if generation <= file.published:
                 return

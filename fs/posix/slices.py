@@ -24,7 +24,7 @@ WORD_BYTES = 4
 _HASH_OF_ZEROS = xxh3_64_digest(bytes(PAGESIZE))
 
 
-class Kind(enum.IntEnum):
+class StepKind(enum.IntEnum):
     """The kinds of changes. A new worker reads these numbers."""
 
     WRITE = 1
@@ -43,7 +43,7 @@ class Step(NamedTuple):
     page, or nothing if all were zeros. *head*, *tail*: the unchanged bytes at the two ends of a STORE, up to a page.
     """
 
-    kind: Kind
+    kind: StepKind
     start: int = 0
     stop: int = 0
     head: int = 0
@@ -84,7 +84,7 @@ def store_of(offset: int, old: bytes, new: bytes) -> Step:
     head, tail = (PAGESIZE - (bits.bit_length() + 7) // 8 for bits in (first, last))
     pages = () if old == bytes(length) else range(0, length, PAGESIZE)
     before = b"".join(xxh3_64_digest(old[at : at + PAGESIZE]) for at in pages)
-    return Step(Kind.STORE, offset, offset + length, head, tail, before)
+    return Step(StepKind.STORE, offset, offset + length, head, tail, before)
 
 
 def differences(base_fd: int, fd: int) -> Iterator[Step]:
@@ -104,20 +104,20 @@ def merge(steps: list[Step], edit_fd: int, target_fd: int, base_fd: int | None =
 
     *base_fd*: the contents before the edit, if *steps* lacks its writes.
     """
-    if any(step.kind in (Kind.UNKNOWN, Kind.EMPTY) for step in steps):
+    if any(step.kind in (StepKind.UNKNOWN, StepKind.EMPTY) for step in steps):
         raise Conflict("the written ranges are unknown")
     own_size, other_size = os.fstat(edit_fd).st_size, os.fstat(target_fd).st_size
-    written = Ranges(step for step in steps if step.kind == Kind.WRITE)
-    ends = (step.stop for step in steps if step.kind in (Kind.WRITE, Kind.EXTEND))
+    written = Ranges(step for step in steps if step.kind == StepKind.WRITE)
+    ends = (step.stop for step in steps if step.kind in (StepKind.WRITE, StepKind.EXTEND))
     size = max(other_size, min(own_size, max(ends, default=0)))
     if base_fd is not None:
         steps = [*steps, *differences(base_fd, edit_fd)]
         if own_size > os.fstat(base_fd).st_size:
             size = max(size, own_size)
-    if resizes := [step for step in steps if step.kind == Kind.RESIZE]:
+    if resizes := [step for step in steps if step.kind == StepKind.RESIZE]:
         # write(all), truncate(): one whole save. Any other truncation may have come before or after the other's writes.
-        last = next(step for step in reversed(steps) if step.kind != Kind.NOTICE)
-        is_whole = last.kind == Kind.RESIZE and any(
+        last = next(step for step in reversed(steps) if step.kind != StepKind.NOTICE)
+        is_whole = last.kind == StepKind.RESIZE and any(
             not start and stop >= own_size for start, stop in written
         )
         cuts = other_size > resizes[-1].stop or any(step.stop < step.start for step in resizes)
@@ -129,7 +129,7 @@ def merge(steps: list[Step], edit_fd: int, target_fd: int, base_fd: int | None =
     has_news = size != other_size
     for start, stop in written:
         has_news |= copy_range(edit_fd, target_fd, start, min(stop, own_size))
-    stores = [step for step in steps if step.kind == Kind.STORE]
+    stores = [step for step in steps if step.kind == StepKind.STORE]
     hashes = _hashes_by_page(stores)
     for start, stop in _slices(stores, own_size):
         if stop > size:
@@ -156,9 +156,9 @@ def _require_current_reads(steps: list[Step], edit_fd: int, newest_fd: int) -> N
     seen: dict[tuple[int, int], set[bytes]] = {}
     for kind, start, stop, _, _, before in steps:
         is_first = (start, stop) in seen or not touched.overlaps(start, stop)
-        if kind == Kind.WRITE and before and is_first:
+        if kind == StepKind.WRITE and before and is_first:
             seen.setdefault((start, stop), set()).add(before)
-        if kind in (Kind.WRITE, Kind.STORE):
+        if kind in (StepKind.WRITE, StepKind.STORE):
             touched.add(start, stop)
     for (start, stop), hashes in seen.items():
         other = read(newest_fd, start, stop - start)

@@ -39,7 +39,7 @@ from fs.posix.changes import Changes
 from fs.posix.names import KeyChecks, require_length, require_rename_flags, require_unreserved
 from fs.posix.orphans import Orphans
 from fs.posix.shared_memory import may_be_database
-from fs.posix.slices import Kind, Step
+from fs.posix.slices import Step, StepKind
 from fs.posix.unclosed import UnclosedFiles
 from fs.posix.writing import Writing
 from fs.posix.xattrs import PREFIX as VIRTUAL_XATTRS
@@ -256,7 +256,7 @@ class Vfs:
             attr = await self._shrink(attr, change.size)
             attr = self._truncate(attr, change.size)
             self._note_writer(ino, None)
-            kind = Kind.RESIZE if change.size else Kind.EMPTY
+            kind = StepKind.RESIZE if change.size else StepKind.EMPTY
             self.changes.add(ino, Step(kind, old_size, change.size))
             if op.uid:
                 attr = self._without_privileges(attr)
@@ -296,7 +296,7 @@ class Vfs:
                 self.open_files.note_change(current.ino)
             is_written = before[:2] != (current.size, current.mtime_ns)
             if is_written and not self.changes.sees_writes(current.ino):
-                self.changes.add(current.ino, Step(Kind.NOTICE))
+                self.changes.add(current.ino, Step(StepKind.NOTICE))
 
     def _note_writer(self, ino: int, flags: int | None) -> None:
         if self.shared is not None:
@@ -598,7 +598,7 @@ class Vfs:
             self.unclosed.note_writer(attr, flags)
             self._note_writer(attr.ino, flags)
             if flags & os.O_TRUNC and not flags & os.O_EXCL and not attr.size:
-                self.changes.add(attr.ino, Step(Kind.EMPTY))
+                self.changes.add(attr.ino, Step(StepKind.EMPTY))
         self.open_files.note_open(attr.ino, flags)
         if self._copies is not None and may_be_database(name, flags):
             with contextlib.suppress(FsError):  # its first lock or close tries again
@@ -705,7 +705,7 @@ class Vfs:
 
     async def _truncate_at_open(self, attr: Attr, op: Op) -> None:
         attr = self._truncate(await self._shrink(attr, 0), 0)
-        self.changes.add(attr.ino, Step(Kind.EMPTY))
+        self.changes.add(attr.ino, Step(StepKind.EMPTY))
         self.open_files.note_truncate(attr.ino)
         await self.catalog.set_attr(self._without_privileges(attr) if op.uid else attr)
 

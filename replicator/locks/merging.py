@@ -36,7 +36,7 @@ from fs.syscalls import memfd_create
 from fs.threads import run_in_thread
 from fs.types import ROOT_INO, Attr, Change, InodeNumber, Op
 from replicator.locks.files import ClusterFiles
-from replicator.metadata.closing import Outcome, decide_close
+from replicator.metadata.closing import Publication, decide_close
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.metadata.lost_lines import TWO_EDITORS
 from replicator.metadata.versions import arena_of
@@ -93,7 +93,7 @@ class Merger:
         else:
             if not (self._changes.sees_writes(node) or self._is_appended(node)):
                 self._changes.want_base(node)
-            async with self._turn(self._inodes.ino(node)), self._changes.publishing(node):
+            async with self._turn(self._inodes.ino(node)), self._changes.renewing_base(node):
                 deadline_s = trio.current_time() + WAIT_S
                 while not await self._try(node):
                     if trio.current_time() > deadline_s:
@@ -156,12 +156,12 @@ class Merger:
                 await self._vfs.hold_version(newest)
                 await self._vfs.cached_attr(newest.ino)
             except FsError as error:
-                if decide_close(close) is Outcome.MERGE:
+                if decide_close(close) is Publication.MERGE:
                     if error.errno == errno.ENOSPC:
                         raise
                     if self._is_live(arena_of(newest.version)):
                         return False
-            if decide_close(close) is Outcome.MERGE:
+            if decide_close(close) is Publication.MERGE:
                 try:
                     await self._merge(node, newest.ino)
                     return True
@@ -170,7 +170,7 @@ class Merger:
                 except Conflict as conflict:
                     log.warning("conflict: cannot merge inode %d: %s", node, conflict)
                     close = close._replace(has_merge_failed=True)
-            if decide_close(close) is Outcome.REFUSE:
+            if decide_close(close) is Publication.REFUSE:
                 await self._refuse(node)
             await self._displace(node, newest.ino)
         return True

@@ -12,7 +12,7 @@ from replicator.metadata.origins import Origin
 from replicator.metadata.records import Record
 
 
-class Outcome(enum.Enum):
+class Publication(enum.Enum):
     NOTHING = enum.auto()  # the newest version stays
     PUBLISH = enum.auto()  # the file becomes the newest version, as it is here
     MERGE = enum.auto()  # its changes are applied to the newest version (fs.posix.slices)
@@ -37,35 +37,35 @@ class Close(NamedTuple):
     has_merge_failed: bool = False
 
 
-def decide_close(close: Close) -> Outcome:
+def decide_close(close: Close) -> Publication:
     rival = close.rival
     if rival is None:
-        return Outcome.PUBLISH
+        return Publication.PUBLISH
     if not close.is_changed:
-        return Outcome.NOTHING  # a database that was opened for writing, and only read
+        return Publication.NOTHING  # a database that was opened for writing, and only read
     if close.is_log:
-        return Outcome.PUBLISH  # its mark reports lost lines
+        return Publication.PUBLISH  # its mark reports lost lines
 
     is_whole = close.is_emptied or close.is_rewrite
     if close.is_fenced or not close.can_merge:
         if close.is_syncing and not is_whole:
-            return Outcome.REFUSE
+            return Publication.REFUSE
         if close.is_fenced:
-            return Outcome.FENCED
-        return Outcome.PUBLISH if is_whole else Outcome.DISPLACE
+            return Publication.FENCED
+        return Publication.PUBLISH if is_whole else Publication.DISPLACE
 
     if close.has_merge_failed:
         # Two ranks have stored different arrays through numpy.memmap(mode="w+"): the later one wins.
-        return Outcome.DISPLACE if is_whole and not rival.is_edit else Outcome.REFUSE
+        return Publication.DISPLACE if is_whole and not rival.is_edit else Publication.REFUSE
 
     # Versions from 0.5.0 have only their origin.
     may_be_slices = rival.is_edit or Origin.EDITED in rival.origin or close.has_gaps
     if close.is_emptied:
         # Each rank writes config.json. Or rank 0 has emptied an array, which the others could not see yet.
-        return Outcome.DISPLACE if may_be_slices and rival.size else Outcome.PUBLISH
+        return Publication.DISPLACE if may_be_slices and rival.size else Publication.PUBLISH
     if close.is_rewrite and close.is_resized and not may_be_slices:
         return (
-            Outcome.PUBLISH
+            Publication.PUBLISH
         )  # `command > file` on two nodes: the shell's close has published a part
     # Ranks write their slices. Rank 0 may have created and sized the file, and kept it open.
-    return Outcome.MERGE
+    return Publication.MERGE

@@ -14,7 +14,7 @@ from fs.metadata.catalog import EditOvertaken, EditRefused, LocalCatalog
 from fs.metadata.sidecars import JOURNAL, WRITE_AHEAD_LOGS
 from fs.types import NO_INODE, Attr, InodeNumber, Op
 from replicator.metadata.changes import Namespace
-from replicator.metadata.closing import Close, Outcome, decide_close
+from replicator.metadata.closing import Close, Publication, decide_close
 from replicator.metadata.edits import Edits
 from replicator.metadata.inodes import Inodes
 from replicator.metadata.lost_lines import REFUSED_EDIT, TWO_EDITORS
@@ -171,6 +171,8 @@ class InodeWriter:
                     await self._reader.read_inode(ino)
             return
         is_unfinished = is_written and self._open_files.is_unfinished(node)
+        if yields and attr.size and not self._changes.is_emptied(node):
+            is_unfinished = False  # another rank has only sized the file during this close
         is_unpublished = self._inodes.is_unpublished(node)
         if is_unpublished and is_written and not is_unfinished and before.nlink:
             async with self._edits.publishing(node):
@@ -214,13 +216,13 @@ class InodeWriter:
             return False
         return node not in self._open_files.logs and self._has_lapsed(open_s)
 
-    def _outcome(self, close: Close, *, yields: bool) -> Outcome:
+    def _outcome(self, close: Close, *, yields: bool) -> Publication:
         """Decides a close. Raises EditRefused, or EditOvertaken if it needs the newest version's contents."""
         can_merge = yields and not self._access.is_offline
         outcome = decide_close(close._replace(can_merge=can_merge))
-        if outcome is Outcome.REFUSE:
+        if outcome is Publication.REFUSE:
             raise EditRefused
-        if can_merge and outcome in (Outcome.MERGE, Outcome.DISPLACE):
+        if can_merge and outcome in (Publication.MERGE, Publication.DISPLACE):
             raise EditOvertaken
         return outcome
 
@@ -258,9 +260,9 @@ class InodeWriter:
             close = self._edits.describe(attr, now, other if is_rival else None)
             close = close._replace(is_fenced=is_fenced, is_syncing=close.is_syncing and is_conflict)
             outcome = self._outcome(close, yields=yields)
-            is_outdated = is_conflict and outcome is Outcome.DISPLACE
+            is_outdated = is_conflict and outcome is Publication.DISPLACE
             new = replace(record, size=now.size, mtime_ns=now.mtime_ns, target=mark)
-            if outcome is Outcome.FENCED:
+            if outcome is Publication.FENCED:
                 log.warning("conflict: keeping the newer %r from another node", at[1])
                 free = self._namespace.free_place(view, at, record.ino)
                 return self._namespace.publish(view, free, new, now_ns)
@@ -309,7 +311,7 @@ class InodeWriter:
             return new
 
         base, is_in_place = self._edits.base_of(before), self._edits.is_in_place(before)
-        outcome = Outcome.PUBLISH
+        outcome = Publication.PUBLISH
 
         def decide(view: View) -> Record | None:
             nonlocal outcome
@@ -329,9 +331,9 @@ class InodeWriter:
                 is_changed = not is_unchanged or (not is_newer and not is_in_place)
                 close = close._replace(is_changed=is_changed, is_fenced=is_fenced)
                 outcome = self._outcome(close, yields=yields)
-                if outcome is Outcome.FENCED:
+                if outcome is Publication.FENCED:
                     log.warning("conflict: keeping the newer %r from another node", place[1])
-                if outcome in (Outcome.NOTHING, Outcome.FENCED):
+                if outcome in (Publication.NOTHING, Publication.FENCED):
                     return old
                 changed.update(
                     size=contents.size, mtime_ns=contents.mtime_ns, ctime_ns=contents.ctime_ns
@@ -355,7 +357,7 @@ class InodeWriter:
                 self._index.set_attr(attr._replace(nlink=0))
         elif changed.get("target") == CONFLICT_MARK:
             self._inodes.lost_lines.report(ino)
-        elif outcome is Outcome.DISPLACE:
+        elif outcome is Publication.DISPLACE:
             self._inodes.lost_lines.report_changes(ino, TWO_EDITORS)
 
     def _log_mark(self, before: Attr, old: Record | None) -> bytes | None:

@@ -20,7 +20,7 @@ SIZES = (70_000, 5, 30_001, 4096, 90_000, 1, 333, 65_536)
 PARTS = [bytes([rank + 1]) * size for rank, size in enumerate(SIZES)]
 OFFSETS = [0, *itertools.accumulate(SIZES)]
 FLAGS = os.O_RDWR | os.O_CREAT
-SEEDS = (0, 2, 6, 9, 24, 49, 213, 260, 306, 348, 362, 386, 549)  # each has a rare order
+SEEDS = (0, 2, 6, 9, 24, 49, 213, 260, 306, 348, 362, 386, 549, 1078, 1088)  # each has a rare order
 
 
 async def open_file(node):
@@ -97,7 +97,14 @@ def fill(seed, monkeypatch):
 
 @pytest.mark.parametrize(
     "seed",
-    [*SEEDS, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1000, 1100))],
+    [
+        *SEEDS,
+        *(
+            pytest.param(seed, marks=pytest.mark.long)
+            for seed in range(1000, 1100)
+            if seed not in SEEDS
+        ),
+    ],
 )
 def test_no_slice_is_lost_or_set_aside(seed, monkeypatch):
     assert fill(seed, monkeypatch) == ([], [])

@@ -13,7 +13,7 @@ from fs.cache.arena import Arena
 from fs.cache.open_files import OpenFiles
 from fs.metadata.database import Index
 from fs.posix import changes, slices
-from fs.posix.slices import Conflict, Kind, Step
+from fs.posix.slices import Conflict, Step, StepKind
 from fs.syscalls import memfd_create
 from fs.types import ROOT_INO, Attr
 
@@ -50,7 +50,7 @@ class Edit:
             self.changes.pwrite(INO, self._fd, new[page : page + PAGESIZE], page, is_mapped=True)
 
     def truncate(self, size):
-        self.changes.add(INO, Step(Kind.RESIZE, os.fstat(self._fd).st_size, size))
+        self.changes.add(INO, Step(StepKind.RESIZE, os.fstat(self._fd).st_size, size))
         os.ftruncate(self._fd, size)
 
     def onto(self, newest):
