@@ -36,7 +36,14 @@ from fs.storage.base import (
     as_directory,
 )
 from fs.storage.checksums import MIN_BLOCK_BYTES, Digests, digest
-from fs.storage.object_metadata import foreign_metadata, metadata_of, parse_metadata
+from fs.storage.directory.attributes import is_plain
+from fs.storage.object_metadata import (
+    PREFIX,
+    foreign_metadata,
+    is_symlink,
+    metadata_of,
+    parse_metadata,
+)
 from fs.storage.retry import KeyRefused
 from fs.types import Attr
 from fs.upload.context import DAMAGED_COPY, TransferContext
@@ -206,6 +213,7 @@ class ObjectWriter:
         digests = transfer.objects.digests(attr.ino, attr.version)
         meta = metadata_of(attr, digests)
         sources = KnownObject(source, digests), KnownObject(wanted, digests)
+        takes_edits = self._takes_edits(key, attr)
 
         def copy(etag: str, expect: str | None) -> str:
             try:
@@ -221,7 +229,15 @@ class ObjectWriter:
             except ObjectChanged:
                 info = transfer.store.head(source.key)
                 if not any(known.matches(info) for known in sources):
-                    raise
+                    if not takes_edits or not is_plain(info.etag) or is_symlink(info.meta):
+                        raise
+                    # The file moves as the user has left it. The old ETag makes the mount follow.
+                    edited = info.meta | {PREFIX + "mtime-ns": str(info.modified_ns)}
+                    if wanted.mode != source.mode:
+                        edited[PREFIX + "mode"] = meta[PREFIX + "mode"]
+                    expect = info.etag if key == source.key else expect
+                    transfer.store.copy(source.key, key, edited, info.etag, expect)
+                    return source.etag
             if source.key == key and meta.items() <= info.meta.items():
                 return info.etag  # the answer to an earlier attempt was lost
             return copy(info.etag, expect)
@@ -235,6 +251,16 @@ class ObjectWriter:
             await self._change(key, wanted, "copying to", start, check, digests, entry_id)
         finally:
             self._copies.discard(entry_id)  # AbandonedUploads aborts it if it failed
+
+    def _takes_edits(self, key: str, attr: Attr) -> bool:
+        """Returns whether a rename or chmod applies to a user's edit in the store, because no other contents exist."""
+        directory, remote = as_directory(self._transfer.store), self._transfer.remote
+        if directory is None or not directory.is_covered or key.startswith(SPARE):
+            return False
+        now = self._transfer.index.attr(attr.ino)
+        if now is None or now.cached or now.version != attr.version:
+            return False
+        return remote is None or not remote.has(attr.ino)
 
     async def _upload_instead(
         self, wanted: StoredObject, attr: Attr, source: StoredObject, check: Check, reason: str

@@ -20,7 +20,6 @@ from weakref import WeakKeyDictionary
 
 import trio
 
-from fs.checkpoints.names import has_weights_suffix
 from fs.checkpoints.records import (
     Restoration,
     SavedFile,
@@ -499,22 +498,12 @@ class SafeStore(StoreTargets):
                 return replace(file.as_file(self._node_ids.ino(found.ino)), version=found.version)
         return file.as_file(NO_INODE)
 
-    async def _is_deleted_by_user(self, series: KeptSeries, file: ListedFile) -> bool:
-        """Returns whether weights have no name but their spare key. Uploads only replace or rename such files."""
-        directory = as_directory(self._transfer.store)
-        if directory is None or not (series.record.is_fixed and has_weights_suffix(file.path)):
-            return False
-        if self._objects.get(file.path) is not None:
-            return False
-        status = await self._call(file.spare, "asking for", partial(directory.status, file.spare))
-        return status is not None and status.st_nlink == 1
-
     async def _find_spare(self, series: KeptSeries, file: ListedFile) -> SavedFile:
         info = None
         with contextlib.suppress(ObjectMissing):
             head = partial(self._transfer.store.head, file.spare)
             info = await self._call(file.spare, "asking for", head) if file.spare else None
-        if info is None or info.size != file.size or await self._is_deleted_by_user(series, file):
+        if info is None or info.size != file.size:
             return file.as_file(NO_INODE)
         saved = file.as_file(*self._names.new_inos(1))
         saved = saved if saved.version < MAX_VERSION else replace(saved, version=1)

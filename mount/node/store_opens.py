@@ -125,12 +125,17 @@ class StoreOpens:
         if not self._core.open_files.is_open(attr.ino):
             self._opens.pop(attr.ino, None)
         deadline_s = trio.current_time() + FOLLOW_S
-        try:
-            while not (await self._try_open(attr, flags) or trio.current_time() > deadline_s):  # noqa: ASYNC110
-                await trio.sleep(POLL_S)
-        except StoreError as error:  # any other failure is left to the reads, which retry
-            if isinstance(error.__cause__, PermissionError) and self._store.is_covered:
-                raise FsError(errno.EACCES, str(error)) from None
+        while trio.current_time() < deadline_s:
+            try:
+                if await self._try_open(attr, flags):
+                    return
+            except StoreError as error:
+                code = getattr(error.__cause__, "errno", None)
+                if code == errno.EACCES and self._store.is_covered:
+                    raise FsError(errno.EACCES, str(error)) from None
+                if code != errno.ESTALE:  # with that, NFS has just noticed a change
+                    return  # the reads retry
+            await trio.sleep(POLL_S)
 
     async def _try_open(self, attr: Attr, flags: int) -> bool:
         """Returns False if the file has changed in the store, and the mount cannot follow that yet."""

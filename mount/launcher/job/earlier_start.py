@@ -10,8 +10,10 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import stat
+import time
 from collections.abc import Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -41,6 +43,7 @@ from mount.system.run_dir import RunDir
 
 UNSAVED = "unsaved"  # a folder in an arena that was set aside: its files under their paths
 THREADS = 16
+RETRIES, RETRY_S = 10, 1.0
 
 
 class OutsideChange(NamedTuple):
@@ -82,6 +85,17 @@ def find_obstacle(
 def catch_up(run: RunDir, directory: str) -> str:
     """Prepares an unmounted job for the next start. Returns why it cannot be used, or "". Raises CkptfsError."""
     store = DirectoryStore(directory)
+    for _ in range(RETRIES):
+        try:
+            return _catch_up(run, store)
+        except StoreRefused:
+            raise
+        except StoreError:
+            time.sleep(RETRY_S)
+    return _catch_up(run, store)
+
+
+def _catch_up(run: RunDir, store: DirectoryStore) -> str:
     uploads = find_pending_uploads(run)
     pending = {report.key for report in (uploads.unsaved + uploads.skipped if uploads else ())}
     with _opened(run) as index:
@@ -125,8 +139,14 @@ class _Comparison:
             for path in paths_above(key.rpartition("/")[0])
         }
         self._known = directories | self._rows.keys()
+        self._listed: set[str] = set()
         with ThreadPoolExecutor(THREADS) as pool:
-            self._listed = {key for keys in pool.map(self._keys_in, directories) for key in keys}
+            # From the top down: NFS may answer ESTALE for a directory that another client has removed.
+            level = {""}
+            while level:
+                entries = {key for keys in pool.map(self._keys_in, level) for key in keys}
+                self._listed |= entries
+                level = entries & directories
             # Of most files of a data set, the index has only the name.
             read = {key for key, row in self._rows.items() if row.version != PROVISIONAL}
             asked = list(read | self._unsure.keys())
@@ -138,6 +158,8 @@ class _Comparison:
         return ()
 
     def _head(self, key: str) -> ObjectInfo | None:
+        if key not in self._listed:
+            return None
         with _unless_private():
             info, row = head_or_none(self._store, key), self._rows.get(key)
             return unless_touched(self._store, row, info) if row and info else info
@@ -241,6 +263,7 @@ def keep_only_unsaved(run: RunDir, directory: str) -> bool:
     Raises CkptfsError, OSError.
     """
     store, has_any = DirectoryStore(directory), False
+    by_time = functools.cache(lambda: _keys_by_size_and_second(store))
     with _opened(run) as index:
         index.index_names()
         objects, paths = ObjectTable(index), ObjectKeys(index)
@@ -256,7 +279,9 @@ def keep_only_unsaved(run: RunDir, directory: str) -> bool:
             keys = paths.current_keys(attr.ino)
             status = path.stat() if path.exists() else path.lstat()  # its disk may be away
             is_closed = (status.st_size, status.st_mtime_ns) == (attr.size, attr.mtime_ns)
-            if is_closed and _was_uploaded(store, objects, attr, keys):
+            # A node of a cluster may not know the names of its replicas.
+            likely = keys or by_time().get((attr.size, attr.mtime_ns // 10**9), [])
+            if is_closed and _was_uploaded(store, objects, attr, likely, is_named=bool(keys)):
                 with index.transaction():
                     index.set_cached(attr.ino, 0, 0)
                 _remove(path)
@@ -273,6 +298,14 @@ def keep_only_unsaved(run: RunDir, directory: str) -> bool:
     return has_any or any((run.arena / HELD).iterdir())
 
 
+def _keys_by_size_and_second(store: DirectoryStore) -> dict[tuple[int, int], list[str]]:
+    """Groups the objects of one page of a listing, which bounds the cost in a huge directory."""
+    keys: dict[tuple[int, int], list[str]] = {}
+    for listed in store.list("", deep=True).objects:
+        keys.setdefault((listed.size, listed.modified_ns // 10**9), []).append(listed.key)
+    return keys
+
+
 def _remove(path: Path) -> None:
     """Removes a name of the arena. The last one takes its contents on a disk with it."""
     if path.is_symlink() and path.lstat().st_nlink == 1:
@@ -281,7 +314,9 @@ def _remove(path: Path) -> None:
     path.unlink()
 
 
-def _was_uploaded(store: DirectoryStore, objects: ObjectTable, attr: Attr, keys: list[str]) -> bool:
+def _was_uploaded(
+    store: DirectoryStore, objects: ObjectTable, attr: Attr, keys: list[str], *, is_named: bool
+) -> bool:
     """Returns whether the store has a version, or had it under its name until the user decided otherwise."""
     recorded = [row.key for row in objects.of(attr.ino) if row.has_contents_of(attr)]
     if not set(recorded).isdisjoint(keys):
@@ -291,5 +326,8 @@ def _was_uploaded(store: DirectoryStore, objects: ObjectTable, attr: Attr, keys:
             info = store.head(key)
             meta = parse_metadata(info.meta, info.size)
             if (meta.version, meta.mtime_ns, info.size) == (attr.version, attr.mtime_ns, attr.size):
-                return True
+                # two shards of one save can agree in all of these
+                known = objects.digests(attr.ino, attr.version)
+                if is_named or (known is not None and known == meta.digests):
+                    return True
     return False

@@ -121,7 +121,7 @@ def use(path, how, change):
 
 @pytest.mark.parametrize(
     ("kind", "count"),
-    [("alone", 10), ("cluster", 6)]
+    [("alone", 8)]
     + [
         pytest.param(kind, 99, marks=long)
         for kind in ("alone", "cluster", "read-only", "passthrough")
@@ -187,3 +187,30 @@ def test_files_in_memory_undo_no_change(site, nodes):
     for task in tasks:
         task.succeeds()
     assert (site.base / "seen").read_text() == bare(site.store, "look") == expected
+
+
+def test_job_renames_a_file_that_was_just_edited(site):
+    script = """echo old | tee a > b; ckptfs wait .; ckptfs evict a b; echo ready; await changed
+        mv a c; chmod 600 b; cat b c > "$SHARED/seen" """
+    task = over(site, script)
+    task.until_printed("ready")
+    bare(site.store, "echo newer | tee a b")
+    site.flag("changed")
+    task.succeeds()
+    assert (site.base / "seen").read_text() == bare(site.store, "cat b c") == "newer\n" * 2
+    assert bare(site.store, "stat -c %a b") == "600\n"
+
+
+@long
+def test_killed_cluster_keeps_no_uploaded_file(site):
+    script = f"""{TOOLS}cd "$CKPTFS_DIR"; mkdir $SLURMD_NODENAME; cd $SLURMD_NODENAME; save 1; save 2
+        ckptfs wait . --until replicated; ckptfs wait .; echo ready; await never"""
+    tasks = site.start_step({"a": script, "b": script})
+    for task in tasks:
+        task.until_printed("ready")
+    for task in tasks:
+        task.kill_all()
+    for task in site.start_step({"a": "true", "b": "true"}, restarts=1):
+        task.succeeds()
+        left = task.node.run_dir.glob("*/arena/data/*")
+        assert [path for path in left if path.stat().st_size == 99999] == []

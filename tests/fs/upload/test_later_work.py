@@ -29,6 +29,7 @@ FIXED = [
     "save model.pt optim.pt",
     "cp -a ../../first .; mv first model.pt",
     "rm *",
+    "rm model.pt",
 ]
 HARMLESS = ["true", "echo more >> slurm-7.out; echo lr=2 > config.yaml"]
 
@@ -83,8 +84,14 @@ def play(base, edit, *, is_fixed, is_torn):
     return before, files_in(top)
 
 
-@pytest.mark.parametrize("is_torn", [False, pytest.param(True, marks=pytest.mark.long)])
-@pytest.mark.parametrize("edit", NUMBERED + FIXED)
+@pytest.mark.parametrize(
+    ("edit", "is_torn"),
+    [
+        pytest.param(edit, is_torn, marks=() if is_torn and number % 2 == 0 else pytest.mark.long)
+        for number, edit in enumerate(NUMBERED + FIXED)
+        for is_torn in (False, True)
+    ],
+)
 def test_new_mount_leaves_later_work(tmp_path, edit, is_torn):
     before, after = play(tmp_path, edit, is_fixed=edit in FIXED, is_torn=is_torn)
     assert sorted(after) == sorted(before)
