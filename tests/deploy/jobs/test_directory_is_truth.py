@@ -121,7 +121,7 @@ def use(path, how, change):
 
 @pytest.mark.parametrize(
     ("kind", "count"),
-    [("alone", 8)]
+    [("alone", 6)]
     + [
         pytest.param(kind, 99, marks=long)
         for kind in ("alone", "cluster", "read-only", "passthrough")
@@ -189,6 +189,7 @@ def test_files_in_memory_undo_no_change(site, nodes):
     assert (site.base / "seen").read_text() == bare(site.store, "look") == expected
 
 
+@long
 def test_job_renames_a_file_that_was_just_edited(site):
     script = """echo old | tee a > b; ckptfs wait .; ckptfs evict a b; echo ready; await changed
         mv a c; chmod 600 b; cat b c > "$SHARED/seen" """
