@@ -41,7 +41,7 @@ from fs.posix.lock_rights import Rights
 from fs.posix.locked_files import LockedFiles, SharedFiles
 from fs.posix.record_locks import RecordLocks
 from fs.posix.vfs import Vfs
-from fs.types import FH_INO_MASK, InodeNumber, Op
+from fs.types import FH_INO_MASK, FH_WRITABLE, InodeNumber, Op
 
 log = logging.getLogger("ckptfs.locks")
 
@@ -245,6 +245,9 @@ class FileLocks:
             else:
                 if node not in self._vfs.half_copied:
                     return fh
+                if fh & FH_WRITABLE and not self._vfs.changes.is_hidden(node):
+                    # else the copy's descriptor would count as a mapping
+                    self._vfs.open_files.plain_writers.add(node, "edited")
                 await self._vfs.release(fh)  # a copy has begun meanwhile, and would undo its writes
         owner, signals = next(self._own_owners), Signals(trio.current_time() + OPEN_WAIT_S)
         with self._vfs.keeping_open(node):

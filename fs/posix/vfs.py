@@ -822,7 +822,8 @@ class Vfs:
             if is_overtaken:
                 await self._copies.reconcile(attr.ino)
         # other ranks open a sized file while its creator fills it, and merge with a version whose editor goes on
-        goes_on = self.changes.needs_plain_lane(attr.ino) and self.open_files.is_syncing(attr.ino)
+        goes_on = self.open_files.is_syncing(attr.ino) or self.open_files.may_be_mapped(attr.ino)
+        goes_on &= self.changes.needs_plain_lane(attr.ino)
         if (goes_on or attr.size > attr.blocks * BLOCK_BYTES) and self.index.names(attr.ino):
             self.shared.save_version(attr)
 

@@ -161,6 +161,9 @@ class Merger:
                         raise
                     if self._is_live(arena_of(newest.version)):
                         return False
+                await self._files.read_record(node)
+                if self._index.node_ids.current(node) != newest.ino:
+                    return False  # its successor can be kept aside
             if decide_close(close) is Publication.MERGE:
                 try:
                     await self._merge(node, newest.ino)

@@ -1,6 +1,7 @@
 """Decides what a close or an fsync publishes. Pure.
 
-Invariant: while etcd answers, a close discards another node's edit only with a copy below .ckptfs-aside and a warning.
+Invariant: while etcd answers, a close discards another node's edit only with a warning. The merger keeps it
+aside if it can be read.
 """
 
 from __future__ import annotations

@@ -20,7 +20,24 @@ SIZES = (70_000, 5, 30_001, 4096, 90_000, 1, 333, 65_536)
 PARTS = [bytes([rank + 1]) * size for rank, size in enumerate(SIZES)]
 OFFSETS = [0, *itertools.accumulate(SIZES)]
 FLAGS = os.O_RDWR | os.O_CREAT
-SEEDS = (0, 2, 6, 9, 24, 49, 213, 260, 306, 348, 362, 386, 549, 1078, 1088)  # each has a rare order
+SEEDS = (
+    0,
+    2,
+    6,
+    9,
+    24,
+    49,
+    213,
+    260,
+    306,
+    348,
+    362,
+    386,
+    549,
+    1074,
+    1078,
+    1088,
+)  # each has a rare order
 
 
 async def open_file(node):
