@@ -25,6 +25,7 @@ from fs.checkpoints.names import is_log
 from fs.errors import FsError
 from fs.metadata.object_table import UNKNOWN_MTIME_NS, StoredObject
 from fs.storage.base import (
+    HIDDEN,
     SPARE,
     CannotAppend,
     KeyTaken,
@@ -46,6 +47,7 @@ from fs.storage.object_metadata import (
 )
 from fs.storage.retry import KeyRefused
 from fs.types import Attr
+from fs.upload.collisions import NOT_DELETED, Collision, record_collisions
 from fs.upload.context import DAMAGED_COPY, TransferContext
 from fs.upload.differences import Differences, Version
 from fs.upload.directory_times import copy_times
@@ -337,6 +339,10 @@ class ObjectWriter:
                     with transfer.index.transaction():
                         transfer.objects.mark_sure(key)
                 raise
+            finally:
+                if change.collisions and not key.startswith(HIDDEN + "/"):
+                    with transfer.index.transaction():
+                        record_collisions(transfer.index, change.collisions)
             transfer.caller.accept(key)
             transfer.fault("commit:visible")
             if wanted is not None:
@@ -398,6 +404,8 @@ class ObjectWriter:
                 )
                 with transfer.index.transaction():
                     transfer.objects.mark_replaced(old)
+                    if wanted is None and transfer.paths.find(key) is None:
+                        record_collisions(transfer.index, [Collision(key, NOT_DELETED)])
             digests = None if info is None else parse_metadata(info.meta, info.size).digests
             await update_table(transfer, key, found, digests)
             before = self._record(key, found, wanted=wanted)

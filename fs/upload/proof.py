@@ -32,6 +32,7 @@ from fs.storage.base import (
 from fs.storage.checksums import Digests
 from fs.storage.directory.attributes import is_plain
 from fs.storage.object_metadata import is_symlink, parse_metadata
+from fs.upload.collisions import NOT_DELETED, OF_COLLEAGUE, OVERWRITTEN, PROTECTED, Collision
 
 log = logging.getLogger("ckptfs.upload")
 
@@ -73,6 +74,7 @@ class GuardedChange:
     def __init__(self, objects: ObjectTable, key: str, wanted: StoredObject | None) -> None:
         old = objects.get(key)
         self.attempts = 0
+        self.collisions: list[Collision] = []
         self._key = key
         self._old = old
         self._expect: str | None = ABSENT if old is None else old.etag
@@ -98,6 +100,10 @@ class GuardedChange:
             return True
         return any(known.matches(info) for known in self._known)
 
+    def _report(self, outcome: str, kept: str = "") -> None:
+        self.collisions.append(Collision(self._key, outcome, kept))
+        log.warning("%s", self.collisions[-1].text())
+
     def send(self, store: ObjectStore, request: Callable[[str | None], str]) -> str:
         """Calls *request* with the ETag to expect, and returns its result. Blocks.
 
@@ -107,14 +113,14 @@ class GuardedChange:
         self.attempts += 1
         # a user's mount shows all files as that user's, so the kernel has allowed the change
         if directory and self._is_in_place and directory.is_protected(self._key):
-            log.warning("%s is another user's; kept as %s", url, directory.keep_beside(self._key))
+            self._report(OF_COLLEAGUE, directory.keep_beside(self._key))
         for _ in range(ATTEMPTS):
             try:
                 return request(self._expect)
             except KeyTaken:
                 info = head_or_none(store, self._key)
-            except ObjectProtected as error:
-                log.warning("%s, and stays", error)
+            except ObjectProtected:
+                self._report(PROTECTED)
                 return ""
             if info is not None and self._old is not None:
                 info = unless_touched(store, self._old, info)
@@ -123,11 +129,10 @@ class GuardedChange:
             elif self._is_ours(info):
                 self._expect = info.etag or None  # some services have no ETags for directories
             elif self._deletes:
-                log.warning("%s is not deleted, because another program has replaced it", url)
+                self._report(NOT_DELETED)
                 return ""
             elif directory and directory.is_covered and self._is_saved:
-                name = directory.keep_beside(self._key)
-                log.warning("%s was also written by another program; kept as %s", url, name)
+                self._report(OVERWRITTEN, directory.keep_beside(self._key))
                 self._expect = info.etag
             else:
                 raise StoreRefused(

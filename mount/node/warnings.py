@@ -7,6 +7,7 @@ from functools import partial
 
 from fs.checkpoints.records import RefusalReport
 from fs.metadata.paths import paths_above
+from fs.upload.collisions import collision_warnings
 from mount.node.memory_warnings import memory_warnings
 from mount.node.node import Node
 from mount.protocol.permissions import HIDDEN, caller, visible
@@ -39,6 +40,7 @@ def copy_warnings(node: Node, run: str = "") -> list[str]:
         found += uploads.claim.ownership.warnings()
         found += uploads.object_check.warnings(with_name=is_manager)
         found.append(uploads.publisher.safe.problem)
+        found += collision_warnings(node.core.index, partial(_may_see, node), run)
     if (cluster := node.cluster) is not None:
         found += cluster.health.warnings() + cluster.health.copy_errors()
         found += cluster.names.metadata.inodes.lost_lines.warnings(partial(_may_see, node), run)

@@ -1,0 +1,65 @@
+"""Remembers the files that both the mount and another program have changed, for the warnings of `ckptfs status`.
+
+Invariant: the latest ones are in the index, so they outlast the worker.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection
+
+import msgspec
+
+from fs.metadata.database import Index
+from fs.metadata.paths import paths_above
+
+NOTE = "collisions"
+MAX_KEPT, MAX_SHOWN = 50, 5
+SHOWN_S = 86_400.0
+
+OVERWRITTEN = "was also written by another program, whose version is kept beside it"
+OF_COLLEAGUE = "belonged to another user, whose version is kept beside it"
+NOT_DELETED = (
+    "is not deleted in the store, because another program has changed it; check and delete it there"
+)
+PROTECTED = "is not deleted in the store, because it is protected; ask its owner"
+LEFT_BY_KILL = "has changed since a job was killed, whose version is kept beside it"
+
+
+class Collision(msgspec.Struct):
+    """The *outcome* for a key. *kept*: the name of the other version, in the same directory."""
+
+    key: str
+    outcome: str
+    kept: str = ""
+    at_s: float = msgspec.field(default_factory=time.time)
+
+    def text(self, *, with_names: bool = True) -> str:
+        if not with_names:
+            return f"conflict: a file {self.outcome}"
+        remedy = f" as {self.kept}; compare the two" if self.kept else ""
+        return f"conflict: {self.key} {self.outcome}{remedy}"
+
+
+def _recorded(index: Index) -> list[Collision]:
+    return msgspec.json.decode(index.note(NOTE) or b"[]", type=list[Collision])
+
+
+def record_collisions(index: Index, collisions: Collection[Collision]) -> None:
+    """Adds collisions, in the caller's transaction."""
+    latest = {one.key: one for one in (*_recorded(index), *collisions)}
+    kept = sorted(latest.values(), key=lambda one: one.at_s)[-MAX_KEPT:]
+    index.set_note(NOTE, msgspec.json.encode(kept))
+
+
+def collision_warnings(index: Index, may_see: Callable[[str], bool], run: str = "") -> list[str]:
+    """Returns the recent collisions at or below the key *run*. They name only the files that the user *may_see*."""
+    recent = [
+        one
+        for one in _recorded(index)
+        if time.time() < one.at_s + SHOWN_S and run in paths_above(one.key)
+    ]
+    lines = [one.text(with_names=may_see(one.key)) for one in recent[-MAX_SHOWN:]]
+    if len(recent) > MAX_SHOWN:
+        lines.append("further files had conflicts with other programs; the mount's log names them")
+    return list(dict.fromkeys(lines))
