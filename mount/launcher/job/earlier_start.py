@@ -3,6 +3,7 @@
 Invariants:
 - The RAM counts only if its start was the last owner of the store, and nothing has changed there that its uploads
   would replace or its recovery would rely on. It then forgets each name that has changed, and lists again.
+- A log that both sides have changed is the directory's. Its pending version gets a name beside it.
 - RAM that does not count keeps only contents that never reached the store.
 - Nothing here changes a user's file in the store.
 """
@@ -31,11 +32,14 @@ from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys, paths_above
 from fs.metadata.store_identity import arena_id
 from fs.storage.base import HIDDEN, OWNER_KEY, ObjectInfo, StoreError, StoreRefused
+from fs.storage.checksums import digest
 from fs.storage.directory.attributes import is_plain
+from fs.storage.directory.outside_changes import NAME_BYTES
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.directory.tree import last_name, parent_of
-from fs.storage.object_metadata import parse_metadata
+from fs.storage.object_metadata import is_symlink, parse_metadata
 from fs.types import PROVISIONAL, ROOT_INO, Attr
+from fs.upload.collisions import LEFT_BY_KILL, Collision, record_collisions
 from fs.upload.proof import KnownObject, head_or_none, unless_touched
 from mount.launcher.job.claim import last_owner
 from mount.pending_uploads import find_pending_uploads
@@ -43,6 +47,7 @@ from mount.system.run_dir import RunDir
 
 UNSAVED = "unsaved"  # a folder in an arena that was set aside: its files under their paths
 THREADS = 16
+COMPARED_BYTES = 1 << 20
 RETRIES, RETRY_S = 10, 1.0
 
 
@@ -67,10 +72,10 @@ def find_obstacle(
     safe_ns = max((one.store.safe.saved_ns for one in series if one.store.safe), default=0)
     for key, old, size in changes:
         path = key.removesuffix("/")
+        if is_log(key):
+            continue  # slurm-8.out is new, and the batch script has appended to train.log
         if path in needed:
             return key  # the user has edited `latest`, or deleted the newest checkpoint
-        if is_log(key):
-            continue  # slurm-7.out has grown, and slurm-8.out is new
         if old is None:
             if (key != path or may_hold_weights(key, size)) and role_in_job(path) in roles:
                 return key  # step_6/ was saved without ckptfs
@@ -83,8 +88,14 @@ def find_obstacle(
 
 
 def catch_up(run: RunDir, directory: str) -> str:
-    """Prepares an unmounted job for the next start. Returns why it cannot be used, or "". Raises CkptfsError."""
-    store = DirectoryStore(directory)
+    """Prepares an unmounted job for the next start. Returns why it cannot be used, or ""."""
+    try:
+        return _catch_up_with_retries(run, DirectoryStore(directory))
+    except Exception as error:  # the job can always start from the directory
+        return f"they cannot be compared with the directory ({error})"
+
+
+def _catch_up_with_retries(run: RunDir, store: DirectoryStore) -> str:
     for _ in range(RETRIES):
         try:
             return _catch_up(run, store)
@@ -104,9 +115,11 @@ def _catch_up(run: RunDir, store: DirectoryStore) -> str:
         comparison = _Comparison(index, store)
         pending = {key for key in pending if not comparison.is_deleted_by_both(key)}
         changes = [*comparison.changed(), *comparison.added(pending)]
-        if (key := find_obstacle(changes, pending, _series_in(index))) is not None:
+        same = comparison.rewritten(changes, run.arena / DATA)
+        changes = [change for change in changes if change.key not in same]
+        if key := find_obstacle(changes, pending, _series_in(index)) or comparison.moved(changes):
             return f"{key} has changed in the directory since"
-        comparison.forget(changes, pending)
+        comparison.forget(changes, pending, same.values())
     return ""
 
 
@@ -217,10 +230,69 @@ class _Comparison:
         attr = self._paths.find(prefix)
         return None if attr is None else attr.ino
 
-    def forget(self, changes: Collection[OutsideChange], pending: Collection[str]) -> None:
-        """Removes the changed names, and takes over new modes. The mount frees the inodes."""
+    def rewritten(self, changes: Collection[OutsideChange], data: Path) -> dict[str, StoredObject]:
+        """Returns new records for the small files that have the same bytes in the store and in the mount."""
+        rows = {}
+        for key, old, _ in changes:
+            attr = self._paths.find(key)
+            if attr is None or not stat.S_ISREG(attr.mode) or attr.size > COMPARED_BYTES:
+                continue
+            info = self._infos.get(key) or self._head(key)
+            if info is None or info.size != attr.size or is_symlink(info.meta):
+                continue
+            with _unless_private(), contextlib.suppress(FileNotFoundError):
+                file = self._store.open_object(key)
+                stored, _ = file.read(0, attr.size + 1)
+                if attr.cached:
+                    with (data / str(attr.ino)).open("rb") as cached:
+                        is_same = cached.read(attr.size + 1) == stored
+                else:
+                    known = self._objects.digests(attr.ino, attr.version)
+                    is_same = known is not None and known.blocks == digest(stored)
+                if is_same:
+                    is_stored = old is not None and old.has_contents_of(attr)
+                    row = old if old and is_stored else StoredObject.of_version(key, attr)
+                    rows[key] = row._replace(etag=file.info.etag, at_ns=file.info.modified_ns)
+        return rows
+
+    def moved(self, changes: Collection[OutsideChange]) -> str | None:
+        """Returns a changed key whose object a pending rename or link needs, because the RAM has no copy."""
+        for key, old, _ in changes:
+            attr = None if old is None else self._index.attr(old.ino)
+            if attr is not None and stat.S_ISREG(attr.mode) and not attr.cached:
+                stored = {row.key for row in self._objects.of(attr.ino)}
+                if not stored.issuperset(self._paths.keys(attr.ino)):
+                    return key
+        return None
+
+    def _keep_beside(self, key: str) -> None:
+        """Gives the pending version of a file a hidden name, under which the mount uploads it."""
+        index, attr, parent = self._index, self._paths.find(key), self._directory_of(key)
+        if attr is None or parent is None or not attr.cached:
+            return
+        name = last_name(key)
+        kept = b".%s.conflict-%x" % (name[:NAME_BYTES], time.time_ns())
+        index.move_dentry(index.place(parent, name), index.place(parent, kept))
+        index.db.execute("INSERT OR IGNORE INTO changed VALUES(?,?,0,0)", (attr.ino, attr.ctime_ns))
+        record_collisions(index, [Collision(key, LEFT_BY_KILL, kept.decode(errors="replace"))])
+
+    def forget(
+        self,
+        changes: Collection[OutsideChange],
+        pending: Collection[str],
+        rewritten: Collection[StoredObject],
+    ) -> None:
+        """Removes the changed names, and takes over new modes and records. The mount frees the inodes."""
         index = self._index
+        contested = {change.key for change in changes if change.key in pending}
+        index.reserve(len(contested))
         with index.transaction():
+            for record in rewritten:
+                self._objects.put(record)
+                self._objects.mark_sure(record.key)
+            for key in sorted(contested):
+                self._keep_beside(key)
+                self._objects.mark_sure(key)
             for key in sorted((change.key for change in changes if change.old), reverse=True):
                 self._objects.drop(key)
                 attr, parent = self._paths.find(key), self._directory_of(key)

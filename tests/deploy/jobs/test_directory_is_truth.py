@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from mount.launcher.job.earlier_start import catch_up
+from mount.system.run_dir import RunDir
 from tests.deploy.jobs.test_alone import HOURLY
 
 pytestmark = pytest.mark.mount
@@ -83,6 +85,61 @@ def test_next_job_sees_what_the_user_has_made(site, pending, work):
     assert str(unsaved) in output
     assert (unsaved / "step_4/optim.data").read_text().startswith("optim 4\n")
     assert len(list(unsaved.parent.glob("data/*"))) == 3  # step_4/ and `latest`
+
+
+def test_batch_script_costs_no_pending_save(site):
+    site.config.write_text(HOURLY)
+    before = (
+        f"echo a | tee train.log open.log gone.log; {UPLOADED}; echo 1 | tee args.json cold.json"
+    )
+    before += "; ckptfs persist .; ckptfs wait .; ckptfs evict cold.json"
+    pending = (
+        "save 4; echo b | tee -a train.log new.log gone.log new.json; exec 5>> open.log; echo b >&5"
+    )
+    task = over(site, f"{before}; {pending}; echo ready; await never")
+    task.until_printed("ready")
+    task.kill_all()
+    script = "echo c | tee -a train.log open.log new.log; rm gone.log args.json cold.json"
+    bare(site.store, f"{script}; echo 1 | tee args.json cold.json; echo b > new.json")
+
+    show = "grep . latest *.log *.json"
+    output = over(site, f'{show} > "$SHARED/seen"').succeeds()
+    expected = "latest:step_4 new.log:c open.log:a open.log:c train.log:a train.log:c"
+    expected += " args.json:1 cold.json:1 new.json:b"
+    assert (site.base / "seen").read_text().split() == expected.split()
+    assert bare(site.store, show).split() == expected.split()
+    kept = {path.name.split(".")[1]: path.read_text() for path in site.store.glob(".*.conflict-*")}
+    assert kept == {"new": "b\n"} | dict.fromkeys(["train", "open", "gone"], "a\nb\n")
+    assert all(f"conflict: {name}.log has changed" in output for name in kept)
+
+
+def test_failed_comparison_is_a_reason_not_an_error(tmp_path):
+    assert "cannot be compared" in catch_up(RunDir("no-index", tmp_path), str(tmp_path))
+
+
+def start_on(site, nodes, script):
+    """Runs a script on the last of the nodes, until it prints "ready"."""
+    options = "--mountpoint", str(site.store), "--nodes", str(len(nodes)), "--node-rank", "{}"
+    options += ("--listen", "127.0.0.1") * (len(nodes) - 1)
+    scripts = dict.fromkeys(nodes, "true") | {nodes[-1]: f'{TOOLS}cd "$CKPTFS_DIR"; {script}'}
+    tasks = site.start_ranks(scripts, *options)
+    tasks[-1].until_printed("ready")
+    return tasks
+
+
+@pytest.mark.parametrize("nodes", ["a", pytest.param("ab", marks=long)])
+def test_job_tells_of_each_conflict(site, nodes):
+    bare(site.store, "echo old | tee notes removed calm")
+    script = "exec 5>> notes 6< removed; echo ready; await changed; echo job >&5; rm removed calm"
+    tasks = start_on(site, nodes, script)
+    bare(site.store, "echo user | tee -a notes removed")
+    site.flag("changed")
+    output = "".join(task.succeeds() for task in tasks)
+    (kept,) = site.store.glob(".notes.conflict-*")
+    assert kept.read_text() == (site.store / "removed").read_text() == "old\nuser\n"
+    assert kept.name in output
+    assert "conflict: removed is not deleted" in output
+    assert output.count("conflict: ") == 2
 
 
 def replace(path, data):
