@@ -359,6 +359,10 @@ class Copies(CacheOwner):
         except CommandError as error:
             raise FsError(errno.EIO, str(error)) from None
 
+    async def before_change(self, attr: Attr) -> None:
+        if self._store_opens is not None:
+            await self._store_opens.before_change(attr)
+
     async def check_contents(self, attr: Attr, flags: int) -> None:
         if self._cache is not None and self._cache.disk_check is not None:
             await self._cache.disk_check.before_open(attr, flags)

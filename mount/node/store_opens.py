@@ -6,25 +6,28 @@ once, and ESTALE makes the kernel look up the path again. If it changes later, r
 Invariants:
 - Bytes of a changed file are never cached, so they cannot reach another open, another node or an upload.
 - A file that has only lost its name is verified before it is read in this way.
-- A file that is in the RAM of any node costs no request here. fs.upload.store_watch finds its changes.
+- A file that is in the RAM of any node costs no request when it is read. fs.upload.store_watch finds its changes.
+- A call that changes an uploaded file compares it first, but goes on after COMPARE_S: no save waits for a hung store.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
+import logging
 import mmap
 import os
 import resource
+import stat
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 import trio
 
 from fs.cache.fetcher import Fetcher
-from fs.errors import FsError
+from fs.errors import CkptfsError, FsError
 from fs.metadata.following_catalog import FollowingCatalog
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import ObjectMissing, OpenFile, PlainDirectory, StoreError
@@ -42,12 +45,15 @@ from replicator.etcd import EtcdError
 if TYPE_CHECKING:
     from mount.node.cluster.member import ClusterMember
 
+log = logging.getLogger("ckptfs.discovery")
+
 T = TypeVar("T")
 MAX_OPEN = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4
 FOLLOW_S, POLL_S = 10.0, 0.1  # a key cannot be followed during its upload, or an election
 REPEAT_S = 2.0  # the kernel has repeated an open by then
 OPENING_S, SWEEP_S = 10.0, 1.0
 NOTIFY_S = 0.1
+COMPARE_S = 1.0
 THREADS = 16
 
 
@@ -89,9 +95,18 @@ class StoreOpens:
         self._refused_s: OrderedDict[str, float] = OrderedDict()  # the last ESTALE of each key
         self._limiter = trio.CapacityLimiter(THREADS)
         self._buffer_fd: int | None = None
+        self._nursery: trio.Nursery | None = None
+        self._overdue: set[trio.Event] = set()  # running comparisons for which no call waits
 
     async def run(self) -> None:
-        """Closes the descriptors that are no longer needed, until cancelled."""
+        """Runs comparisons, and closes the descriptors that are no longer needed, until cancelled."""
+        async with trio.open_nursery() as self._nursery:
+            try:
+                await self._sweep()
+            finally:
+                self._nursery = None
+
+    async def _sweep(self) -> None:
         while True:
             await trio.sleep(SWEEP_S)
             now_s, unused = trio.current_time(), []
@@ -159,10 +174,13 @@ class StoreOpens:
             return True
         await self._follow(attr, [row.key for row in rows])
         if self._has_changed(attr):
-            self._refused_s.pop(key, None)
-            self._refused_s[key] = trio.current_time()
-            raise FsError(errno.ESTALE)
+            self._refuse(key)
         return False
+
+    def _refuse(self, key: str) -> NoReturn:
+        self._refused_s.pop(key, None)
+        self._refused_s[key] = trio.current_time()
+        raise FsError(errno.ESTALE)
 
     async def _only_copies(self, attr: Attr) -> list[StoredObject]:
         """Returns the objects of a file, unless another node has it."""
@@ -214,6 +232,61 @@ class StoreOpens:
             if self._cluster is not None and not self._cluster.catalog.is_offline:
                 await self._cluster.catalog.read_inode(index.node_ids.ino(attr.ino))
                 await self._cluster.replicas.locations.look_up([attr.ino])
+
+    # changes
+
+    async def before_change(self, attr: Attr) -> None:
+        """Follows a user's edit before the job builds on a file. Raises FsError ESTALE if there was one.
+
+        Later the mount cannot follow, because the file has a pending change.
+        """
+        core = self._core
+        if not self._store.is_covered or self._nursery is None or self._overdue:
+            return
+        if not stat.S_ISREG(attr.mode) or core.open_files.is_open(attr.ino):
+            return  # the kernel repeats no call on a descriptor
+        rows = [row for row in core.objects.of(attr.ino) if row.has_contents_of(attr)]
+        rows = [row for row in rows if row.key in core.paths.current_keys(attr.ino)]
+        if not rows or rows[-1].key in self._refused_s:
+            return  # the kernel repeats a call only once
+        differs, done = trio.Event(), trio.Event()
+        self._nursery.start_soon(self._compare, attr, rows, differs, done)
+        with trio.move_on_after(COMPARE_S) as waiting:
+            # The comparison may end with a notification that waits for this very call.
+            while not (done.is_set() or self._has_changed(attr)):
+                with trio.move_on_after(POLL_S):
+                    await done.wait()
+        if waiting.cancelled_caught and not done.is_set():
+            self._overdue.add(done)
+        if differs.is_set() and self._has_changed(attr):
+            self._refuse(rows[-1].key)
+
+    async def _compare(
+        self, attr: Attr, rows: list[StoredObject], differs: trio.Event, done: trio.Event
+    ) -> None:
+        try:
+            for row in rows:
+                if await self._call(self._is_recorded, row):
+                    return
+            if not (self._has_changed(attr) or self._core.open_files.is_open(attr.ino)):
+                differs.set()
+                await self._follow(attr, [row.key for row in rows])
+        except (CkptfsError, OSError) as error:  # the upload compares again
+            log.debug("cannot compare %s with the store: %s", rows[-1].key, error)
+        finally:
+            self._overdue.discard(done)
+            done.set()
+
+    def _is_recorded(self, row: StoredObject) -> bool:
+        """Returns whether the store still has an object. Blocks."""
+        try:
+            etag = self._store.open_object(row.key).info.etag
+            if is_plain(etag) and not is_plain(row.etag):
+                self._store.recognize(row.key, row.etag, row.mtime_ns)
+                etag = self._store.open_object(row.key).info.etag
+        except ObjectMissing:
+            return False
+        return etag == row.etag
 
     # reads
 
