@@ -86,8 +86,8 @@ class Advice:
         for name, each in uncommitted.items():
             if name and name not in self._commits:
                 text = (
-                    f"no save so far has a file {name}, so --commit (or `commit` in a rule) protects nothing; "
-                    "name the file that the job writes last in each save"
+                    f"no save so far has a file {name}, so --commit (or `commit` in a rule) protects nothing yet; "
+                    "unless the first save still runs, name the file that the job writes last in each save"
                 )
                 found.insert(0, (each.record.homes[0], text))
         return found[:MAX_WARNINGS]

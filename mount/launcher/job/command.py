@@ -344,9 +344,9 @@ def _finish(
         say_some([unsaved_line(report) for report in left])
     costs = last_line(mount.run, mount.settings, began_ns) if began_ns and not problem else ""
     if began_ns and is_unwritten and not problem:
-        say_error(summary.unwritten_line(directory))
-    elif began_ns and mount.uploads:
-        say_error(summary.stored_line(mount.run, mount.settings, is_uploaded=not problem))
+        say_error(summary.unwritten_line(mount.run, directory))
+    if began_ns and mount.uploads:
+        say_error(summary.stored_line(mount.run, mount.settings, began_ns, is_uploaded=not problem))
     if team is not None:
         team.await_uploads()
     is_last = team is None or team.is_last()

@@ -8,10 +8,11 @@ import threading
 from pathlib import Path
 
 from fs.errors import CkptfsError
+from mount.cli.calls import ask_worker, path_of
 from mount.cli.output import count_text, size_text
 from mount.cli.status import report_of
 from mount.config.settings import Settings
-from mount.protocol.requests import TopRequest
+from mount.protocol.requests import CheckpointsRequest, TopRequest
 from mount.system.run_dir import RunDir
 
 SEARCH_S = 10.0
@@ -38,33 +39,47 @@ def is_unwritten(run: RunDir) -> bool:
     return not (report["activity"]["saved_bytes"] or report["saving"] or has_uploads)
 
 
-def unwritten_line(directory: Path) -> str:
-    return (
-        f"warning: nothing was written through the mount at {directory}; "
-        "if the job saves checkpoints, give it that path ($CKPTFS_DIR)"
-    )
+def unwritten_line(run: RunDir, directory: Path) -> str:
+    """Says that a job has written nothing. That is a warning unless it has read files, as an evaluation does."""
+    line = f"nothing was written through the mount at {directory}"
+    if report_of(run, TopRequest()).get("activity", {}).get("loaded_bytes"):
+        return line
+    return f"warning: {line}; if the job saves checkpoints, give it that path ($CKPTFS_DIR)"
 
 
-def stored_line(run: RunDir, settings: Settings, *, is_uploaded: bool) -> str:
+def stored_line(run: RunDir, settings: Settings, began_ns: int, *, is_uploaded: bool) -> str:
     """Names the newest complete checkpoint in the store. *is_uploaded*: the store has all changes."""
-    from mount.cli.checkpoints.run_status import run_status  # slow to import
-
     store = (settings.store_directory or settings.durable).rstrip("/")
     answers = [f"unknown; look into {store}"]
 
     def search() -> None:
         with contextlib.suppress(CkptfsError, OSError):
-            status = run_status(run, ".", has_store=True)
-            # otherwise the store can have a checkpoint that the job has deleted
-            answer = f"none that ckptfs recognises in {store}" if is_uploaded else answers[0]
-            if (save := status.in_store) is not None:
-                # under fixed names, the path is that of the directory
-                name = "" if save.numbers else os.path.basename(save.name)
-                answer = f"{store}/{os.path.normpath(os.path.join(save.path, name))}"
-            answers.append("; ".join([answer, *status.problems[:1]]))
+            paths = [f"{store}/{path}" for path in _newest_stored(run, began_ns)]
+            if settings.store_directory and not all(map(os.path.lexists, paths)):
+                return  # the user has just moved or deleted it
+            if paths:
+                answers.append("; the last save of this job has ".join(paths))
+            elif is_uploaded:  # otherwise the store can have a checkpoint that the job has deleted
+                answers.append(f"none that ckptfs recognises as complete in {store}")
 
     # it reads files, which may be only in a store that does not answer
     thread = threading.Thread(target=search, daemon=True)
     thread.start()
     thread.join(SEARCH_S)
     return f"newest stored checkpoint: {answers[-1]}"
+
+
+def _newest_stored(run: RunDir, began_ns: int) -> list[str]:
+    """Returns the stored save that `ckptfs status` names, and a file of the job's last if that is another one."""
+    from mount.cli.checkpoints.run_status import run_status  # slow to import
+
+    if (save := run_status(run, ".", has_store=True).in_store) is None:
+        return []
+    # under fixed names, the path is that of the directory
+    name = "" if save.numbers else os.path.basename(save.name)
+    paths = [os.path.normpath(os.path.join(save.path, name))]
+    if save.saved_ns < began_ns:  # step_900 of an earlier run, beside the job's step_2
+        kept = ask_worker(run, CheckpointsRequest(b"", timeout_s=0, with_tiers=True)).kept
+        own = sorted((one.stored.saved_ns, one.stored.key) for one in kept)
+        paths += [path_of(key) for saved_ns, key in own[-1:] if saved_ns >= began_ns]
+    return paths

@@ -56,6 +56,22 @@ def test_job_that_saves_beside_the_mount_is_told(site):
 
 
 @pytest.mark.mount
+@pytest.mark.long
+def test_last_lines_of_a_reader_a_new_run_and_a_moved_directory(site):
+    def output_of(script):
+        (task := site.start(script, CKPTFS_UMOUNT_DRAIN_S=5)).wait()
+        return task.whole_output
+
+    output_of(saves(1, "step_90{}"))
+    output = output_of('cat "$CKPTFS_DIR/step_901/meta.json"')
+    assert "nothing was written" in output and "step_901" in output and "warning" not in output
+    assert f"step_901; the last save of this job has {site.store}/step_2/" in output_of(saves(2))
+    wait = f'{sys.prefix}/bin/ckptfs wait "$CKPTFS_DIR"'
+    output = output_of(saves(1, "step_99{}") + f"{wait}; mv {site.store} {site.base}/moved")
+    assert "newest stored checkpoint: unknown" in output
+
+
+@pytest.mark.mount
 def test_misspelt_commit_is_told_even_after_one_save(site):
     output = site.start(saves(1), "--commit", "meta.jsno").succeeds()
     assert output.count("no save so far has a file meta.jsno") == 1
