@@ -25,8 +25,9 @@ from xxhash import xxh3_64_digest
 
 from fs.cache.open_files import OpenFiles
 from fs.metadata.database import Index
-from fs.posix.slices import Step, StepKind, copy_sparse, read, store_of
+from fs.posix.slices import Ranges, Step, StepKind, copy_sparse, read, store_of
 from fs.threads import run_in_thread
+from fs.types import BLOCK_BYTES, Attr
 
 DIRECTORY = "changes"
 MAX_BYTES = 64 << 20  # of one file's steps: two million writes, or 32 GiB of mapped pages
@@ -41,6 +42,10 @@ class _ChangedFile:
     steps: bytearray = field(default_factory=bytearray)  # those after the generation *published*
     published: int = 0
     emptied: int = 0  # the generation of the last EMPTY
+    front: int | None = (
+        None  # after an EMPTY: the bytes written from the start, which need no steps
+    )
+    filled: Ranges = field(default_factory=Ranges)  # since the last EMPTY
     closes: int = 0  # that have begun
     is_summarised: bool = False  # the last step stands for further changes too
     is_saved: bool = False  # the arena has all steps
@@ -134,7 +139,7 @@ class Changes:
             if file.closes != closes:
                 self.add(ino, step)
             return done
-        if file.was_read and not file.is_summarised:
+        if file.was_read and not file.is_summarised and not self.is_emptied(ino):
             before = read(fd, offset, len(data))
         done = os.pwrite(fd, data, offset)
         before = before and xxh3_64_digest(before[:done])
@@ -144,24 +149,38 @@ class Changes:
     def add(self, ino: int, step: Step) -> None:
         """Records a change that has just been made."""
         with self._lock:
-            file = self._files.get(ino)
-            if file is None or (file.is_summarised and step.kind != StepKind.EMPTY):
+            if (file := self._files.get(ino)) is None:
                 return
-            is_needless = ino in self._open_files.logs or len(file.steps) > MAX_BYTES
-            if is_needless and step.kind != StepKind.EMPTY:
-                step = Step(StepKind.UNKNOWN)
-            is_first = not file.steps
-            packed = _HEADER.pack(*step[:-1], len(step.before)) + step.before
-            file.steps += packed
-            file.is_summarised = step.kind in (StepKind.EMPTY, StepKind.UNKNOWN)
-            if step.kind == StepKind.EMPTY:
-                file.emptied = file.generation
-            elif step.kind == StepKind.STORE:
-                file.only_appends = False
+            if file.front is not None and step.kind == StepKind.WRITE and step.start <= file.front:
+                file.front = max(file.front, step.stop)
+            else:
+                self._end_front(ino, file)
+                self._append(ino, file, step)
+
+    def _end_front(self, ino: int, file: _ChangedFile) -> None:
+        front, file.front = file.front, None
+        if front:
+            self._append(ino, file, Step(StepKind.WRITE, 0, front))
+
+    def _append(self, ino: int, file: _ChangedFile, step: Step) -> None:
+        if step.kind != StepKind.EMPTY:
             if file.is_summarised:
-                self._unsave(ino, file)
-            elif is_first or file.is_saved:
-                self._save(ino, file, packed)
+                return
+            if ino in self._open_files.logs or len(file.steps) > MAX_BYTES:
+                step = Step(StepKind.UNKNOWN)
+        is_first = not file.steps
+        packed = _HEADER.pack(*step[:-1], len(step.before)) + step.before
+        file.steps += packed
+        file.is_summarised = step.kind == StepKind.UNKNOWN
+        file.only_appends &= step.kind != StepKind.STORE
+        if step.kind == StepKind.EMPTY:
+            file.emptied, file.front, file.filled = file.generation, 0, Ranges()
+        elif step.kind in (StepKind.WRITE, StepKind.STORE) and self.is_emptied(ino):
+            file.filled.add(step.start, step.stop)
+        if file.is_summarised or self.is_emptied(ino):
+            self._unsave(ino, file)
+        elif is_first or file.is_saved:
+            self._save(ino, file, packed)
 
     def _save(self, ino: int, file: _ChangedFile, steps: bytes) -> None:
         file.is_saved = True
@@ -185,6 +204,15 @@ class Changes:
         """Returns whether a file was truncated to no bytes since it was published."""
         return ino in self._files and self._files[ino].emptied > self._files[ino].published
 
+    def has_gaps(self, attr: Attr) -> bool:
+        """Returns whether the writers of a file have left parts of it out. With passthrough, only holes show that."""
+        if not (self.sees_writes(attr.ino) and self.is_emptied(attr.ino)):
+            return 0 < attr.blocks * BLOCK_BYTES < attr.size
+        file = self._files[attr.ino]
+        with self._lock:
+            start, stop = next(iter(file.filled), (0, file.front or 0))
+        return start > 0 or stop < attr.size
+
     def has_editors(self, ino: int) -> bool:
         """Returns whether a writer has opened a file without O_TRUNC and O_EXCL."""
         return ino in self._files and self._files[ino].has_editors
@@ -206,7 +234,8 @@ class Changes:
     def steps(self, ino: int) -> bytes:
         """Returns the changes that are not published, for `decode`."""
         with self._lock:
-            return bytes(self._files[ino].steps) if ino in self._files else b""
+            self._end_front(ino, file := self._files.get(ino) or _ChangedFile())
+            return bytes(file.steps)
 
     # publishing
 
@@ -215,6 +244,7 @@ class Changes:
         """Surrounds the publication of a file's present generation. After an exception, its changes remain."""
         file = self._files.get(ino) or _ChangedFile()
         with self._lock:
+            self._end_front(ino, file)
             file.closes += 1
             file.is_summarised = False
             generation = file.generation
@@ -241,6 +271,7 @@ class Changes:
     def reset(self, ino: int) -> None:
         """Notes that a file has just the bytes of a published version."""
         if (file := self._files.get(ino)) is not None:
+            file.front = None
             self._forget(ino, file, file.generation)
             self._close(file.base_fd)
             file.base_fd, file.base_close = None, file.closes
@@ -253,7 +284,7 @@ class Changes:
             file.published = generation
             file.is_summarised &= bool(file.steps)
             self._unsave(ino, file)
-            if file.steps and not file.is_summarised:
+            if file.steps and not (file.is_summarised or self.is_emptied(ino)):
                 self._save(ino, file, bytes(file.steps))
 
     # bases, for passthrough

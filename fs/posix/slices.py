@@ -2,6 +2,7 @@
 
 write(2) gives exact ranges, zeros included, and the later close wins where they overlap. A mapping gives only pages.
 So a run of dirty pages counts as one slice, from its first changed byte to its last, and must have no other writer.
+The exception is rows or columns that ranks fill in a new array (`_Stripes`).
 
 Invariant: the two versions are only read, so their writers may continue.
 """
@@ -12,6 +13,8 @@ import bisect
 import enum
 import errno
 import os
+import re
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from mmap import PAGESIZE
 from typing import NamedTuple
@@ -21,6 +24,9 @@ from xxhash import xxh3_64_digest
 CHUNK_BYTES = 1 << 20
 HASH_BYTES = 8
 WORD_BYTES = 4
+ROW_BYTES = 32
+_IS_SET = b"\0" + b"\1" * 255
+_FIRST_BYTES = int.from_bytes(b"\1\0\0\0" * (PAGESIZE // WORD_BYTES), "little")
 _HASH_OF_ZEROS = xxh3_64_digest(bytes(PAGESIZE))
 
 
@@ -30,7 +36,7 @@ class StepKind(enum.IntEnum):
     WRITE = 1
     STORE = 2  # through a mapping
     RESIZE = 3  # from the size *start* to *stop*
-    EMPTY = 4  # a truncation to no bytes, with the writes that follow it
+    EMPTY = 4  # a truncation to no bytes
     UNKNOWN = 5
     NOTICE = 6  # says only that the file has changed
     EXTEND = 7  # to at least the size *stop*
@@ -53,6 +59,10 @@ class Step(NamedTuple):
 
 class Conflict(Exception):
     """No merge can be proved right. The argument is the reason."""
+
+
+class OutdatedRewrite(Conflict):
+    """The writer has rewritten all of the file, but from outdated contents."""
 
 
 class Ranges:
@@ -104,7 +114,9 @@ def merge(steps: list[Step], edit_fd: int, target_fd: int, base_fd: int | None =
 
     *base_fd*: the contents before the edit, if *steps* lacks its writes.
     """
-    if any(step.kind in (StepKind.UNKNOWN, StepKind.EMPTY) for step in steps):
+    emptied = (at + 1 for at, step in enumerate(steps) if step.kind == StepKind.EMPTY)
+    steps, is_whole = steps[max(emptied, default=0) :], False
+    if any(step.kind == StepKind.UNKNOWN for step in steps):
         raise Conflict("the written ranges are unknown")
     own_size, other_size = os.fstat(edit_fd).st_size, os.fstat(target_fd).st_size
     written = Ranges(step for step in steps if step.kind == StepKind.WRITE)
@@ -120,31 +132,77 @@ def merge(steps: list[Step], edit_fd: int, target_fd: int, base_fd: int | None =
         is_whole = last.kind == StepKind.RESIZE and any(
             not start and stop >= own_size for start, stop in written
         )
-        cuts = other_size > resizes[-1].stop or any(step.stop < step.start for step in resizes)
-        if cuts and not is_whole:
+        cuts = [resizes[-1].stop, *(step.stop for step in resizes if step.stop < step.start)]
+        if other_size > min(cuts) and not is_whole:
             raise Conflict("a truncation would cut the other node's version")
         size = own_size
-    _require_current_reads(steps, edit_fd, target_fd)
+    try:
+        _require_current_reads(steps, edit_fd, target_fd)
+    except Conflict as conflict:
+        raise (OutdatedRewrite if is_whole else Conflict)(*conflict.args) from None
     os.ftruncate(target_fd, size)
     has_news = size != other_size
     for start, stop in written:
         has_news |= copy_range(edit_fd, target_fd, start, min(stop, own_size))
     stores = [step for step in steps if step.kind == StepKind.STORE]
-    hashes = _hashes_by_page(stores)
+    hashes, stripes = _hashes_by_page(stores), _Stripes()
     for start, stop in _slices(stores, own_size):
         if stop > size:
             raise Conflict("the other node has truncated pages that were changed here")
+        _require_own_word(start, stop, edit_fd, target_fd)
         for page in range(start - start % PAGESIZE, stop, PAGESIZE):
             own, other = read(edit_fd, page, PAGESIZE), read(target_fd, page, PAGESIZE)
             part = slice(max(0, start - page), min(PAGESIZE, stop - page))
-            if not (
-                _is_untouched(own, other, part, hashes.get(page, b""))
-                or (base_fd is not None and _agrees(own, other, part, base_fd, page))
+            if _is_untouched(own, other, part, hashes[page]) or (
+                base_fd is not None and _agrees(own, other, part, base_fd, page)
             ):
-                raise Conflict(f"both nodes have changed the page at offset {page}")
-        _require_own_word(start, stop, edit_fd, target_fd)
-        has_news |= copy_range(edit_fd, target_fd, start, stop)
+                union = own
+            else:
+                union = stripes.join(page, own, other, hashes[page])
+            if union[part] != other[part]:
+                _write(target_fd, union[part], page + part.start)
+                has_news = True
+    stripes.require_pattern()
     return has_news
+
+
+class _Stripes:
+    """Joins pages in which two nodes have filled different words that were zeros, as by `array[rank::2] = rows`.
+
+    Two whole saves of a mask differ from that: they share a word, or their values are short and scattered.
+    """
+
+    def __init__(self) -> None:
+        self._strides: Counter[int] = Counter()
+        self._filled_bytes = self._end = 0
+
+    def join(self, page: int, own: bytes, other: bytes, hashes: bytes) -> bytes:
+        """Returns the union of two pages. *hashes*: of this node's page before its stores. Raises Conflict."""
+        own_bits = int.from_bytes(own, "little")
+        filled = _set_words(own) & ~_set_words(other)
+        rest = (own_bits & ~filled).to_bytes(PAGESIZE, "little")
+        if not filled or xxh3_64_digest(rest) not in hashes:
+            raise Conflict(f"both nodes have changed the page at offset {page}")
+        for stripe in re.finditer(b"\xff+", filled.to_bytes(PAGESIZE, "little")):
+            if self._end:
+                self._strides[page + stripe.end() - self._end] += 1
+            self._end = page + stripe.end()
+            self._filled_bytes += len(stripe[0])
+        return (int.from_bytes(other, "little") | own_bits & filled).to_bytes(PAGESIZE, "little")
+
+    def require_pattern(self) -> None:
+        count = self._strides.total()
+        are_rows = self._filled_bytes >= ROW_BYTES * (count + 1)
+        is_column = count > 1 and 2 * max(self._strides.values()) > count
+        if self._filled_bytes and not (are_rows or is_column):
+            raise Conflict("both nodes have stored scattered values in the same pages")
+
+
+def _set_words(page: bytes) -> int:
+    """Returns the number that has all bits of those words of a page that are not zero."""
+    bits = int.from_bytes(page.translate(_IS_SET), "little")
+    bits |= bits >> 8
+    return ((bits | bits >> 16) & _FIRST_BYTES) * 0xFFFFFFFF
 
 
 def _require_current_reads(steps: list[Step], edit_fd: int, newest_fd: int) -> None:

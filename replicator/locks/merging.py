@@ -29,7 +29,7 @@ from fs.metadata.catalog import EditOvertaken, EditRefused
 from fs.metadata.paths import ObjectKeys
 from fs.posix.changes import decode
 from fs.posix.lock_rights import Need, Right, Rights
-from fs.posix.slices import Conflict, copy_range, copy_sparse, is_equal, merge
+from fs.posix.slices import Conflict, OutdatedRewrite, copy_range, copy_sparse, is_equal, merge
 from fs.posix.vfs import Vfs
 from fs.storage.checksums import hash_file
 from fs.syscalls import memfd_create
@@ -224,12 +224,15 @@ class Merger:
                     return await run_in_thread(
                         lambda: merge(decode(steps), edit_fd, target_fd, base_fd)
                     )
-            except Conflict:
+            except Conflict as conflict:
                 if await run_in_thread(is_equal, edit_fd, newest_fd):
                     os.ftruncate(target_fd, newest.size)
                     await run_in_thread(copy_range, newest_fd, target_fd, 0, newest.size)
                     return False
-                if not await self._has_bytes_of(base, newest_fd):
+                if isinstance(conflict, OutdatedRewrite):
+                    await self._keep_aside(newest.ino)
+                    self._inodes.lost_lines.report_changes(self._inodes.ino(node), TWO_EDITORS)
+                elif not await self._has_bytes_of(base, newest_fd):
                     raise
             os.ftruncate(target_fd, edit.size)
             await run_in_thread(copy_range, edit_fd, target_fd, 0, edit.size)
@@ -241,6 +244,8 @@ class Merger:
         with self._changes.base(base.ino) as fd:
             if self._changes.sees_writes(base.ino):
                 yield None
+            elif self._changes.is_emptied(base.ino):
+                raise Conflict("it was emptied and written with passthrough")
             elif fd is not None:
                 yield fd
             elif not base.size:
@@ -257,7 +262,8 @@ class Merger:
         return False
 
     def _is_appended(self, node: int) -> bool:
-        return self._changes.only_appends(node) and not self._open_files.may_hide_stores(node)
+        is_continued = self._changes.only_appends(node) and not self._changes.is_emptied(node)
+        return is_continued and not self._open_files.may_hide_stores(node)
 
     def _base_of(self, node: int) -> Attr:
         return self._edits.base_of(self._index.attr(node) or self._vfs.getattr(node))

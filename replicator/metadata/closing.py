@@ -31,7 +31,7 @@ class Close(NamedTuple):
     is_emptied: bool = False  # truncated to no bytes, and not published since
     is_rewrite: bool = False  # opened with O_TRUNC, and by no writer that keeps the contents
     is_resized: bool = False  # since it was published
-    has_gaps: bool = False  # it has both data and holes
+    has_gaps: bool = False  # parts of it were not written
     is_fenced: bool = False  # opened under a lease that has ended
     is_syncing: bool = False
     can_merge: bool = True  # etcd is reachable, and a program has the file open
@@ -60,7 +60,10 @@ def decide_close(close: Close) -> Publication:
         return Publication.DISPLACE if is_whole and not rival.is_edit else Publication.REFUSE
 
     # Versions from 0.5.0 have only their origin.
-    may_be_slices = rival.is_edit or Origin.EDITED in rival.origin or close.has_gaps
+    is_edited = rival.is_edit or (Origin.EDITED in rival.origin and not rival.has_parts)
+    may_be_slices = is_edited or rival.has_parts or close.has_gaps
+    if close.is_rewrite and may_be_slices and not is_edited and rival.size:
+        return Publication.MERGE  # all ranks open with "wb", and then seek to their slices
     if close.is_emptied:
         # Each rank writes config.json. Or rank 0 has emptied an array, which the others could not see yet.
         return Publication.DISPLACE if may_be_slices and rival.size else Publication.PUBLISH

@@ -17,7 +17,7 @@ import trio
 from fs.posix.slices import is_equal
 from fs.storage.checksums import hash_file
 from fs.threads import run_in_thread
-from fs.types import BLOCK_BYTES, Attr, InodeNumber
+from fs.types import Attr, InodeNumber
 from replicator.metadata.closing import Close
 from replicator.metadata.inodes import Inodes
 from replicator.metadata.origins import Origin
@@ -94,7 +94,7 @@ class Edits:
             is_emptied=was_emptied or changes.is_emptied(node),
             is_rewrite=has_truncated and not changes.has_editors(node),
             is_resized=now.size != self.base_of(recorded).size,
-            has_gaps=0 < now.blocks * BLOCK_BYTES < now.size,
+            has_gaps=changes.has_gaps(now),
             is_syncing=self._open_files.is_syncing(node),
         )
 

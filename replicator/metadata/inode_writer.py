@@ -25,6 +25,7 @@ from replicator.metadata.records import (
     CONFLICT_MARK,
     EDIT_MARK,
     LOG_MARK,
+    PARTS_MARK,
     ROOT_PLACE,
     Place,
     Record,
@@ -254,6 +255,8 @@ class InodeWriter:
                 mark = CONFLICT_MARK if is_conflict else LOG_MARK
             elif self._changes.has_editors(node) and now.size:
                 mark = EDIT_MARK
+            elif self._changes.has_gaps(now):
+                mark = PARTS_MARK
             # on one machine, both creators would have opened the same file
             is_fenced = self._is_fenced(node, other)
             is_rival = other is not None and (is_fenced or self._edits.is_rival(node, other))
@@ -341,7 +344,13 @@ class InodeWriter:
                 is_edit = self._changes.has_editors(node) and not is_unchanged
                 is_edit |= bool(old and old.is_edit and before.size and not is_rival)
                 is_edit &= not self._changes.is_emptied(node)
-                changed["target"] = self._log_mark(before, old) or (EDIT_MARK if is_edit else None)
+                if self._changes.is_emptied(node):
+                    has_parts = self._changes.has_gaps(contents)
+                else:  # a union has no writers, and no name yet
+                    is_union = not before.nlink and not self._open_files.count_writers(node)
+                    has_parts = is_union or bool(old and old.has_parts and not is_rival)
+                mark = EDIT_MARK if is_edit else PARTS_MARK if has_parts else None
+                changed["target"] = self._log_mark(before, old) or mark
                 if old is not None:
                     origin = self._edits.origin_of(old, before, contents, is_edit=is_in_place)
                     changed["rdev"] = pack_origin(origin, attr.version, old.version)

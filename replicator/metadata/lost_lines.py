@@ -25,7 +25,8 @@ TWO_EDITORS = (
     "look for the other below .ckptfs-aside, and lock the file or open it on one node at a time"
 )
 REFUSED_EDIT = (
-    "another node changed it while it was open here, and the conflict made close or fsync fail with ESTALE; "
+    "another node changed it while it was open here, "
+    "and won the conflict (close and fsync give ESTALE, munmap cannot); "
     "look for this version below .ckptfs-aside, and lock the file or open it on one node at a time"
 )
 MAX_REPORTED = 20

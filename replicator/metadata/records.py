@@ -40,6 +40,7 @@ DESCRIPTIONS = (b"time/", b"sub/")  # keys about directories: mtime, and the sub
 LOG_MARK = b"log"
 CONFLICT_MARK = b"log conflict"  # this version has replaced lines of another node
 EDIT_MARK = b"edit"  # a writer that did not empty the file has changed it since its last whole save
+PARTS_MARK = b"parts"  # a writer has emptied the file, and written only parts of it
 # Older contents of another file than a log. Without numbers, the lost version cannot return.
 FALLBACK_MARK = b"fallback"
 _FALLBACK_MARK = re.compile(rb"(?:log )?fallback (\d{1,20}) (\d{1,20})")
@@ -90,6 +91,10 @@ class Record(
     @property
     def is_edit(self) -> bool:
         return self.is_file and self.target == EDIT_MARK
+
+    @property
+    def has_parts(self) -> bool:
+        return self.is_file and self.target == PARTS_MARK
 
     @property
     def is_fallback(self) -> bool:

@@ -2,6 +2,7 @@
 
 import contextlib
 import fcntl
+import itertools
 import mmap
 import multiprocessing
 import os
@@ -365,6 +366,50 @@ def test_a_truncating_writer_replaces_the_whole_file(paths, order):
                 earlier.write(b"a longer edit")
             later.write(b"\0save")
         assert (paths[2].read_bytes(), aside(paths[2])) == (b"\0save", lost)
+
+
+@pytest.mark.parametrize(
+    "lane",
+    [
+        "plain",
+        pytest.param(
+            "auto", marks=[pytest.mark.long, pytest.mark.xfail(reason="passthrough hides the gaps")]
+        ),
+    ],
+)
+def test_ranks_that_all_empty_a_file_keep_their_slices(nodes, lane):
+    options = {"lane": lane} if lane == "plain" else {}
+    paths = [nodes.add(name, **options).path / "array" for name in "abc"]
+    for step, order in enumerate(itertools.permutations(range(3))):
+        parts = [bytes([0, step, rank + 1]) * 99 for rank in range(3)]
+        fds = [os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC) for path in paths]
+        for rank in order:
+            os.pwrite(fds[rank], parts[rank], 297 * rank)
+            os.close(fds[rank])
+        assert (paths[0].read_bytes(), aside(paths[0])) == (b"".join(parts), [])
+
+
+@pytest.mark.xfail(reason="other nodes see a truncation only after a close or fsync")
+def test_a_rank_joins_a_file_that_another_has_just_emptied(paths):
+    paths[1].write_bytes(b"oo")
+    with open(paths[1], "wb", 0) as creator:
+        creator.truncate(2)
+        with open(paths[0], "r+b") as other:
+            os.pwrite(other.fileno(), b"b", 1)
+        creator.write(b"a")
+    assert paths[2].read_bytes() == b"ab"
+
+
+def test_the_later_rewrite_in_place_wins(paths):
+    paths[1].write_bytes(b"step 0")
+    with open(paths[0], "r+b") as first, open(paths[1], "r+b") as second:
+        for file, data in ((first, b"step 1 of a"), (second, b"step 1")):
+            assert file.read() == b"step 0"
+            file.seek(0)
+            file.write(data + b".")
+            file.truncate()
+            file.close()
+    assert (paths[2].read_bytes(), aside(paths[2])) == (b"step 1.", [b"step 1 of a."])
 
 
 def test_appends_of_all_nodes_are_kept(paths):

@@ -104,13 +104,35 @@ def test_mapped_slices_keep_their_neighbours_in_a_page(edit):
 
 
 @pytest.mark.parametrize(
+    "width", [8, 3072, pytest.param(1, marks=pytest.mark.xfail(reason="like 255 and 256"))]
+)
+def test_mapped_rows_and_columns_of_a_new_array_are_merged(edit, width):
+    def table(*cells):
+        return b"header.." + b"".join(bytes([cell]) * width for cell in cells) * 9
+
+    edit.begin(table(1, 0, 0))
+    for row in range(9):
+        edit.store(8 + (3 * row + 1) * width, b"\2" * width)
+    assert edit.onto(table(1, 0, 3)) == table(1, 2, 3)
+
+
+def mask_of(*ones):
+    return b"".join((number in ones).to_bytes(4) for number in range(100))
+
+
+@pytest.mark.parametrize(
     ("own", "other"),
     [
         ((255).to_bytes(8, "little"), (256).to_bytes(8, "little")),
         (b"\1\0" * 99, b"\0\1" * 99),
         (bytes(3 * PAGESIZE), b"\1" * 3 * PAGESIZE),
+        (mask_of(0, 7, 9, 30, 99), mask_of(3, 12, 50)),
+        (mask_of(*range(0, 99, 2)), mask_of(*range(0, 99, 3))),
+        pytest.param(
+            mask_of(3), mask_of(50), marks=pytest.mark.xfail(reason="they look like slices")
+        ),
     ],
-    ids=["numbers", "masks", "zeros"],
+    ids=["numbers", "masks", "zeros", "scattered", "regular", "one-hot"],
 )
 def test_two_mapped_saves_are_not_blended(edit, own, other):
     edit.begin(bytes(len(own)))
@@ -130,7 +152,7 @@ def test_a_truncation_is_a_conflict_unless_it_ends_a_save(edit):
     edit.truncate(5)
     assert (edit.onto(b"1111"), edit.onto(b"111111")) == (b"1111\0", None)
     edit.truncate(2)
-    assert edit.onto(b"111") is None
+    assert (edit.onto(b"11"), edit.onto(b"111")) == (b"11", None)
     edit.write(0, b"22")
     edit.truncate(2)
     assert edit.onto(b"111") == b"22"
