@@ -94,6 +94,9 @@ class CopyChecks(Protocol):
     async def check_contents(self, attr: Attr, flags: int) -> None:
         """Checks a file of a cluster, or on the local disk, before an open that keeps its contents."""
 
+    async def before_change(self, attr: Attr) -> None:
+        """Follows another program's edit in the store, before a change that keeps the contents."""
+
     async def share(self, ino: int) -> None:
         """Gives a new file the inode number by which all nodes know it."""
 
@@ -243,6 +246,8 @@ class Vfs:
 
     async def setattr(self, ino: int, change: Change, op: Op) -> Attr:
         """Implements chmod, chown, truncate and utimens, in any combination."""
+        if change.size != 0:
+            await self._before_change(self.index.attr(ino), op)
         attr = self._attr_with_contents(ino)
         if change.size and attr.cached and self._copies is not None:  # truncate(2) needs no open
             await self._copies.check_contents(attr, os.O_WRONLY)
@@ -278,6 +283,10 @@ class Vfs:
             self.open_files.note_new_version(attr)
             await self._wait_freed(queued, op)
         return attr
+
+    async def _before_change(self, attr: Attr | None, op: Op) -> None:
+        if self._copies is not None and attr is not None and not op.resent:
+            await self._copies.before_change(attr)
 
     def _notice_change(self, current: Attr) -> None:
         """Notes that the contents have changed, before new attributes hide it.
@@ -497,6 +506,7 @@ class Vfs:
 
     async def link(self, ino: int, parent: int, name: bytes, op: Op) -> Attr:
         """Adds a name to an inode, also to an open one that has none (O_TMPFILE)."""
+        await self._before_change(self.index.attr(ino), op)
         await self.admit_name(parent, name, op)
         attr = await self.catalog.link(ino, parent, name, self.arena.now_ns(), op)
         return self._current(attr)
@@ -521,6 +531,7 @@ class Vfs:
         require_unreserved(destination, op.uid)
         if flags & RENAME_EXCHANGE:
             require_unreserved(source, op.uid)
+        await self._before_change(self.index.child(*source), op)
         now_ns = self.arena.now_ns()
         await self.catalog.prepare_rename(source, destination, flags, op)
         if self._key_checks is not None:
@@ -612,6 +623,8 @@ class Vfs:
         A file that is not in the arena is downloaded now if it is opened for writing. For reading, blocks are
         downloaded on demand, unless the program is known to read all of them.
         """
+        if flags & os.O_ACCMODE != os.O_RDONLY and not flags & os.O_TRUNC:
+            await self._before_change(self.index.attr(ino), op)
         if flags & os.O_TRUNC or not self.arena.is_on_disk(ino):
             return await self._open(ino, flags, op)
         self._attr_with_contents(ino)
