@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 from pathlib import Path
 
 import trio
@@ -19,6 +18,7 @@ from fs.cache.room import Pool
 from fs.metadata.database import Index
 from mount.config.settings import DEFAULT_SIZE, Settings
 from mount.system import memory
+from mount.system.quota import user_space
 
 KEEP_S = 2.0
 LOG_BYTES, WAL_BYTES, ETCD_BYTES, SPARE_BYTES = 256 << 10, 4 << 20, 4 << 20, 1 << 20
@@ -37,9 +37,9 @@ class Pools:
         pools = []
         if self._shared_path is not None:
             with contextlib.suppress(OSError):  # logind may have deleted it
-                usage = shutil.disk_usage(self._shared_path)
-                if usage.total:  # a tmpfs without a limit reports 0
-                    pools.append(Pool("filesystem", usage.total, usage.free, self._gives_way))
+                total_bytes, free_bytes = user_space(self._shared_path)
+                if total_bytes:  # a tmpfs without a limit reports 0
+                    pools.append(Pool("filesystem", total_bytes, free_bytes, self._gives_way))
         if self._gives_way:
             for limit in self._cgroups.limits():
                 pools.append(Pool("cgroup", limit.limit_bytes, limit.free_bytes))
@@ -64,7 +64,7 @@ async def keep_own_room(index: Index, run_dir: Path, state_dir: str) -> None:
                 _allocate(path, path.stat().st_size + ahead_bytes)
         # New files cannot be allocated in advance, such as etcd's snapshots. They get the space of this one.
         with contextlib.suppress(OSError):
-            free_bytes = shutil.disk_usage(run_dir).free
+            free_bytes = user_space(run_dir).free_bytes
             if free_bytes < SPARE_BYTES // 4:
                 spare.unlink()
             elif free_bytes > 4 * SPARE_BYTES:

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from fs.errors import CkptfsError
 from mount.system import disk_dir, mounts
+from mount.system.quota import user_space
 
 INDEX_DIVISOR = 32  # the index gets 1/32 of the arena's size; an empty tmpfs uses no memory
 INDEX_MIN_BYTES = 256 << 20
@@ -37,10 +38,10 @@ def mount(run_path: Path, size_bytes: int) -> bool:
 
 def require_free_space(run_path: Path) -> None:
     """Raises CkptfsError if a new mount could not even record names."""
-    usage = shutil.disk_usage(run_path)
-    if usage.total and usage.free < MIN_FREE_BYTES:
+    total_bytes, free_bytes = user_space(run_path)
+    if total_bytes and free_bytes < MIN_FREE_BYTES:
         raise CkptfsError(
-            f"{run_path.parent}: only {usage.free >> 20} MiB are free, and ckptfs needs {MIN_FREE_BYTES >> 20} MiB to "
+            f"{run_path.parent}: only {free_bytes >> 20} MiB are free, and ckptfs needs {MIN_FREE_BYTES >> 20} MiB to "
             "start; free space there, or set CKPTFS_RUN_DIR to another tmpfs"
         )
 
