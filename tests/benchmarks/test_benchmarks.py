@@ -189,6 +189,15 @@ def test_between_nodes() -> None:
 
 
 @pytest.mark.mount
+@pytest.mark.long
+@pytest.mark.skipif(not os.access("/sys/fs/cgroup/blkio", os.W_OK), reason="needs the blkio cgroup")
+def test_overflow() -> None:
+    command = [sys.executable, *"-m tests.benchmarks.overflow --mib 60 --rounds 1 --json".split()]
+    rows = json.loads(subprocess.check_output(command, cwd=harness.REPO_ROOT, timeout=500))["rows"]
+    assert [len(row["samples"]) for row in rows] == [2, 1] * 3
+
+
+@pytest.mark.mount
 def test_minimal_fs() -> None:
     with mount_baseline() as path:
         assert mounts.mount_at(str(path)) is not None
