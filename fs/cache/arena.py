@@ -299,7 +299,9 @@ class Arena:
                 await self.reclaimer.wait()
 
     def total_space(self) -> SpaceUse:
-        """Like `space`, with the disk."""
+        """Like `space`, with the disk. With an overflow, the store's space, because that limits a save."""
+        if self.overflow is not None:
+            return self.overflow.store_space() or self.space()
         if self.disk is None:
             return self.space()
         return SpaceUse(*map(sum, zip(self.space(), self.disk.space(), strict=True)))

@@ -267,7 +267,7 @@ class Evictor:
                 freed_bytes += await self._drop_blocks(need_bytes - freed_bytes, opened=True)
             await self._arena.reclaimer.wait()
         if freed_bytes:
-            self._report_freed()
+            self.report_freed()
         if freed_bytes < need_bytes and for_local_use and not keeps_replicas:
             self._report_short()
         return freed_bytes
@@ -301,7 +301,8 @@ class Evictor:
         self._short.set()
         self._short = trio.Event()
 
-    def _report_freed(self) -> None:
+    def report_freed(self) -> None:
+        """Wakes the calls that wait for space."""
         self._freed.set()
         self._freed = trio.Event()
 
@@ -427,7 +428,7 @@ class Evictor:
             return 0  # it was written again meanwhile
         self._open_files.pins.give_up_file(ino)  # its upload continues from another node
         freed_bytes = await self._evict(ino)
-        self._report_freed()
+        self.report_freed()
         return freed_bytes
 
     def is_in_use(self, ino: int) -> bool:

@@ -1,7 +1,7 @@
 """The overflow: a private directory in the hidden folder of a covered store, which takes the place of a local disk.
 
 Invariants:
-- The store gets no call for it until the first file does not fit into RAM.
+- The store gets no call for it except statfs, until the first file does not fit into RAM.
 - It offers no free space, so that no replica and no cached file is planned for it. Only a write shows whether a quota
   has room.
 - A slow answer is no error, because shared filesystems often pause. So the event loop waits for an open or a stat.
@@ -14,27 +14,37 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import errno
 import os
 import re
 import secrets
 import shutil
 import threading
+import time
 from collections.abc import Callable, Collection
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
+
+import trio
 
 from fs.cache.disk import SUFFIX, Disk
 from fs.errors import FsError
 from fs.storage.base import HIDDEN
 from fs.storage.directory.tree import Tree
 from fs.storage.object_metadata import name_of_part
+from fs.syscalls import libc
+from fs.threads import run_in_thread
 from fs.types import BLOCK_BYTES, SpaceUse
 
 T = TypeVar("T")
 
 CLOSED, UNSAVED = ".closed", "unsaved"
 MAX_KEY_BYTES = 1000  # XFS has no longer symlinks
+WRITE_BEHIND_S = 0.05
+SPACE_S, IDLE_SPACE_S = 1.0, 30.0  # between two statfs, with and without a program that asks
+_SYNC_FILE_RANGE_WRITE = 2  # unlike the flags that wait, it leaves errors for the sync to report
 _NAME = re.compile(r"overflow-[0-9a-f]{16}")  # mount.system.disk_dir knows it too
 _EXTRA_FIELDS = [f"st_{kind}time{unit}" for kind in "amc" for unit in ("", "_ns")]
 
@@ -77,9 +87,32 @@ class Overflow(Disk):
         self.left_behind: dict[str, int] = {}  # bytes that `tidy_others` has kept in each directory
         self._keys: dict[str, str] = {}
         self._recorded: dict[str, str] = {}
+        self._write_behind_s: dict[int, float] = {}  # when it is next due, by descriptor
         self._recording = threading.Lock()
         self._creating = threading.Lock()
         self._tree = Tree(bytes(Path(path).parents[1]))
+        self._store_space: SpaceUse | None = None
+        self._space_asked = trio.Event()
+
+    # the space of the store
+
+    def store_space(self) -> SpaceUse | None:
+        """Returns the latest measurement without waiting, and asks for the next. None: the store reports no size."""
+        self._space_asked.set()
+        return self._store_space
+
+    async def watch_space(self, measured: trio.Event) -> None:
+        """Measures the store's filesystem until cancelled. Sets *measured* after the first attempt."""
+        measure = partial(shutil.disk_usage, self._tree.root)
+        while True:
+            self._space_asked = trio.Event()
+            with contextlib.suppress(OSError):
+                total, used, free = await run_in_thread(measure, abandon_on_cancel=True)
+                self._store_space = SpaceUse(total, used, total - used - free) if total else None
+            measured.set()
+            await trio.sleep(SPACE_S)
+            with trio.move_on_after(IDLE_SPACE_S):
+                await self._space_asked.wait()
 
     # records of closed files
 
@@ -155,6 +188,19 @@ class Overflow(Disk):
             if error.errno in (errno.ENOSPC, errno.EDQUOT):  # NFS reports these at a close
                 self.note_refusal()
             raise
+
+    async def run_with_file(self, fd: int, call: Callable[[int], T]) -> T:
+        """Also starts the write-back now and then. Otherwise the store may be idle until the sync at the close."""
+        if (now_s := time.monotonic()) < self._write_behind_s.get(fd, 0.0):
+            return await super().run_with_file(fd, call)
+        self._write_behind_s[fd] = now_s + WRITE_BEHIND_S
+
+        def write_behind_and_call(duplicate: int) -> T:
+            whole_file = ctypes.c_int64(0), ctypes.c_int64(0)
+            libc.sync_file_range(duplicate, *whole_file, _SYNC_FILE_RANGE_WRITE)
+            return call(duplicate)
+
+        return await super().run_with_file(fd, write_behind_and_call)
 
     def _briefly(self, kind: str, call: Callable[[], object]) -> None:
         call()

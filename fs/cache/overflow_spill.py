@@ -3,21 +3,26 @@
 Invariants:
 - Only a file that is being changed goes there. An upload frees the RAM of a closed file just as fast.
 - A file there is written to the store twice. So a writer first waits for uploads, if they can free memory.
+- A move is synced but not read back, like the later writes to that file and like an upload. Its writer waits for it.
 - A file leaves as soon as it can be evicted: it counts towards the user's quota.
 """
 
 from __future__ import annotations
 
 import contextlib
+import os
 from functools import partial
 
 import trio
 
+from fs.cache import disk_io
 from fs.cache.arena import DATA, data_name, ino_of
+from fs.cache.disk import LOOP_WAIT_S
 from fs.cache.file_sizes import MARGIN
 from fs.cache.spill import CHECK_S, PROBE_S, Spiller
 
 PATIENCE_S = 30.0  # the longest wait for uploads; at most half of `full_wait_s`
+STANDSTILL_S = 1.0  # the longest wait for an earlier writer that does not write
 EVICT_S = 0.5
 FEW_BYTES = 1 << 20
 
@@ -33,6 +38,10 @@ class OverflowSpiller(Spiller):
             nursery.start_soon(self._places.empty_trash, PROBE_S)
             nursery.start_soon(self._move_writers)
             nursery.start_soon(self._evict_uploaded)
+            assert self._arena.overflow is not None
+            nursery.start_soon(self._arena.overflow.watch_space, measured := trio.Event())
+            with trio.move_on_after(LOOP_WAIT_S):
+                await measured.wait()
             task_status.started()
 
     async def takes(self, size_bytes: int, is_replica: bool) -> bool:
@@ -57,6 +66,11 @@ class OverflowSpiller(Spiller):
             await self._record_key(attr.ino, new)
         return await super()._replace(name, new)
 
+    async def _verify(
+        self, target: disk_io.Opener, checksum: str, model: os.stat_result, *, to_disk: bool
+    ) -> int:
+        return await self.disk.run(partial(disk_io.finish, target, model))
+
     async def _record_key(self, ino: int, name: str) -> None:
         """Records the path of a file beside the contents *name*. Raises OSError."""
         overflow, file, keys = (
@@ -71,6 +85,7 @@ class OverflowSpiller(Spiller):
         patience_s = min(PATIENCE_S, self._options.full_wait_s / 2)
         since_s: dict[int, float] = {}
         staying_bytes = 0  # of closed files that a writer has waited for in vain
+        used_bytes, changed_s = 0, 0.0
         while True:
             await trio.sleep(CHECK_S)
             arena, now_s = self._arena, trio.current_time()
@@ -82,18 +97,23 @@ class OverflowSpiller(Spiller):
             since_s = {ino: since_s.get(ino, now_s) for ino in waiting}
             if not waiting or arena.reclaimer.is_busy:
                 continue
+            self._evictor.wake()  # without root, it would look only twice a second
             space = arena.space()
             open_bytes = sum(map(arena.allocated_bytes, self._open_files.open_inodes()))
             closed_bytes = space.used_bytes - open_bytes + self._open_files.pins.deleted_bytes()
             staying_bytes = min(staying_bytes, closed_bytes)
-            # with free space, they only wait for an earlier writer
+            if space.used_bytes != used_bytes:
+                used_bytes, changed_s = space.used_bytes, now_s
+            # With free space, they only wait for an earlier writer. But one thread may write both files.
+            stands_still = now_s - max(changed_s, min(since_s.values())) >= STANDSTILL_S
             is_full = space.free_bytes < sum(waiting.values())
             if now_s - min(since_s.values()) >= patience_s:
                 staying_bytes = closed_bytes
-            elif not is_full or closed_bytes - staying_bytes > FEW_BYTES:
+            elif not (is_full or stands_still) or closed_bytes - staying_bytes > FEW_BYTES:
                 continue
             ino = max(waiting, key=arena.allocated_bytes)  # this frees the most for the others
-            await self._move(data_name(ino), arena.allocated_bytes(ino))
+            if await self._move(data_name(ino), arena.allocated_bytes(ino)):
+                self._evictor.report_freed()
 
     async def _evict_uploaded(self) -> None:
         while True:

@@ -84,7 +84,8 @@ async def do_prefetch(node: Node, request: PrefetchRequest, job: Job) -> Process
     files = await own_files(node.vfs, request.path)
     wanted = [(path, found) for path, found in files if not found.cached]
     total_bytes = sum(found.size for _, found in wanted)
-    size_bytes = node.vfs.space().size_bytes
+    arena = node.vfs.arena  # its overflow takes no cached files
+    size_bytes = (arena.total_space() if arena.overflow is None else arena.space()).size_bytes
     if total_bytes > size_bytes:
         raise CkptfsError(
             f"{total_bytes} bytes to download do not fit into the arena of {size_bytes} bytes; choose fewer files, "

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import os
 import shutil
+import subprocess
+import time
 
 import pytest
 
 from tests.deploy.jobs.test_containers import MAPPED_ROOT, UID, account  # noqa: F401 a fixture
 from tests.mount.daemon.test_charges import JobCgroup
+from tests.support.local_disk import LoopDisk, ThinDisk
 from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.mount
@@ -67,6 +70,7 @@ def run(account):  # noqa: F811
 
 def test_files_above_the_memory_go_through_the_store(run):
     job = """
+assert shutil.disk_usage(".").total == shutil.disk_usage("..").total
 for step in range(4):
     save(f"step_{step}.pt", 12)
 ckptfs("wait")
@@ -82,6 +86,7 @@ assert warns("did not fit", "/dev/shm leaves"), status()
     run(job, after='check("rank0.pt", 70, b"tail"); check("rank2.pt", 30); check("step_0.pt", 12)')
 
 
+@pytest.mark.long
 def test_job_saves_while_another_program_fills_shm(run):
     job = """
 save("first.pt", 4)
@@ -140,6 +145,7 @@ assert warns("did not fit", "the job's memory limit leaves"), status()
     run(job, shm_mib=2048, before=f"echo 0 > {cgroup}/cgroup.procs", after='check("large.pt", 260)')
 
 
+@pytest.mark.long
 def test_full_store_and_full_memory_end_in_an_error(run):
     before = "mount -t tmpfs -o size=8m none ../other; cd ../other; export CKPTFS_FULL_WAIT_S=2"
     job = """
@@ -148,6 +154,31 @@ assert warns("has failed", "/dev/shm leaves", "need at least") and warns("cannot
 save("small.pt", 1)
 """
     run(job, before=before, after='check("small.pt", 1)')
+
+
+@pytest.mark.long
+def test_df_follows_the_space_of_the_store(run):
+    before = "mount -t tmpfs -o size=500m none ../other; cd ../other; cp ../*.py .; mkdir d; cd d"
+    job = """
+assert shutil.disk_usage(".").free > 490 * MIB
+save("../beside.pt", 50)
+until(lambda: 440 * MIB < shutil.disk_usage(".").free <= 450 * MIB)
+assert b"do not fit" in subprocess.run("ckptfs prefetch old.pt", shell=True, capture_output=True).stderr
+"""
+    run(job, before=f"{before}; truncate -s 100m old.pt")
+
+
+@pytest.mark.long
+def test_writer_does_not_wait_for_its_own_earlier_file(run):
+    job = """
+with open("first.pt", "wb", 0) as first, open("second.pt", "wb", 0) as second:
+    first.writelines(blocks("first.pt", 28))  # it is now expected to take all memory
+    for block in blocks("second.pt", 4):
+        first.write(b"x")
+        second.write(block)
+assert warns("did not fit"), status()
+"""
+    run(job, after='check("first.pt", 28, b"xxxx"); check("second.pt", 4)')
 
 
 @pytest.mark.long
@@ -166,10 +197,115 @@ def test_start_in_a_full_shm_is_explained(run):
     run('save("a.pt", 8)', before=before, after='check("a.pt", 8)')
 
 
+# Few kernels have quotas on a tmpfs. This reports one of 64 MiB, but does not enforce it.
+QUOTA_C = """
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <sys/quota.h>
+#include <sys/statvfs.h>
+#include <sys/syscall.h>
+unsigned geteuid(void);
+long syscall(long number, long a, long b, long c, long d, long e, long f) {
+    struct statvfs vfs;
+    if (number != SYS_quotactl_fd || (unsigned)b != QCMD((unsigned)Q_GETQUOTA, USRQUOTA) || c != geteuid())
+        return ((long (*)(long, ...))dlsym(RTLD_NEXT, "syscall"))(number, a, b, c, d, e, f);
+    if (fstatvfs(a, &vfs)) return -1;
+    *(struct if_dqblk *)d = (struct if_dqblk){
+        .dqb_bhardlimit = (64 << 20) / QIF_DQBLKSIZE, .dqb_curspace = (vfs.f_blocks - vfs.f_bfree) * vfs.f_frsize};
+    return 0;
+}
+"""
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not shutil.which("gcc"), reason="needs gcc")
+def test_files_stay_below_the_users_quota_on_shm(account, run):  # noqa: F811
+    library = account.base / "quota.so"
+    command = ["gcc", "-shared", "-fPIC", "-xc", "-", "-o", library]
+    subprocess.run(command, input=QUOTA_C, text=True, check=True)
+    before = f"""export LD_PRELOAD={library}; head -c 64m /dev/zero > /dev/shm/other
+        ckptfs run --over . -- echo began 2>&1 | grep 'only 0 MiB are free'
+        truncate -s 20m /dev/shm/other"""
+    job = """
+with open("large.pt", "wb") as file:
+    for block in blocks("large.pt", 70):
+        file.write(block)
+        assert shutil.disk_usage("/dev/shm").used < 64 * MIB
+assert warns("did not fit", "/dev/shm leaves"), status()
+"""
+    run(job, shm_mib=1024, before=before, after='check("large.pt", 70)')
+
+
+@pytest.mark.long
+@pytest.mark.xfail(strict=True, raises=TimeoutError, reason="the upload copies the overflow's file")
+def test_file_that_fits_into_the_store_once_is_stored(run):
+    job = """
+save("large.pt", 70)
+check("large.pt", 70)
+if subprocess.run(["ckptfs", "wait", "--timeout", "15", "."]).returncode:
+    print("never stored", status()["warnings"])
+    os.unlink("large.pt")
+"""
+    output = run(job, before="mount -t tmpfs -o size=100m none ../other; cd ../other")
+    if "never stored" in output:
+        raise TimeoutError(output)
+
+
+BLOCKS_LOOP = pytest.mark.xfail(
+    strict=True, raises=TimeoutError, reason="the event loop makes calls to files in the overflow"
+)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mib", [2, pytest.param(24, marks=BLOCKS_LOOP)])
+def test_hung_store_does_not_stop_writes_to_memory(site, request, mib):
+    disk = LoopDisk(site.base, 128 * MIB)
+    request.addfinalizer(disk.close)
+    site.store = disk.directory
+    site.store.mkdir()
+    script = f"""cd "$CKPTFS_DIR"; exec 3> large.pt 4> small.pt; head -c {mib}m /dev/urandom >&3
+        echo began; await hung; touch -d yesterday large.pt & sleep 1; echo 1 >&4; echo written; wait"""
+    options = "--mountpoint", str(site.store), "--size", "16MiB", "--force-plain"
+    task = site.start(script, *options, CKPTFS_FULL_WAIT_S=2)
+    task.until_printed("began")
+    with disk.frozen():
+        site.flag("hung")
+        end_s = time.monotonic() + 10
+        wait_until(lambda: "written" in task.output or time.monotonic() > end_s, "the write")
+        is_written = "written" in task.output
+    task.succeeds()
+    assert (site.store / "large.pt").stat().st_size == mib * MIB
+    if not is_written:
+        raise TimeoutError("the write has waited for the store")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("before_mib", [4, 24], ids=["in the move", "after the move"])
+def test_writer_learns_that_the_store_has_lost_bytes(site, request, before_mib):
+    disk = ThinDisk(site.base, 256 * MIB)
+    request.addfinalizer(disk.close)
+    site.store = disk.directory
+    site.store.mkdir()
+    script = f"""cd "$CKPTFS_DIR"; (head -c {before_mib}m /dev/urandom; echo began >&2; await failing
+        head -c 24m /dev/urandom || :; sleep 1; echo 1) | dd of=large.pt bs=1M || echo refused
+        echo ended; await mended; rm large.pt"""
+    options = "--mountpoint", str(site.store), "--size", "16MiB"
+    task = site.start(script, *options, CKPTFS_FULL_WAIT_S=2)
+    task.until_printed("began")
+    disk.lose_writes()
+    site.flag("failing")
+    task.until_printed("ended\n")
+    disk.keep_writes()
+    site.flag("mended")
+    task.wait()
+    assert "refused\n" in task.output
+
+
 def overflow_files(site):
     return list(site.store.glob(".ckptfs-tier/overflow-*/*.data"))
 
 
+@pytest.mark.long
 def test_overflow_is_private_and_only_exists_when_needed(site):
     (site.base / "data").write_bytes(data := os.urandom(24 * MIB))
     script = """cd "$CKPTFS_DIR"; echo 1 > small; ckptfs wait .; echo began; await large
@@ -213,6 +349,36 @@ def test_next_job_on_the_node_uploads_from_the_overflow(site):
     site.start("true", *options).succeeds()
     assert (site.store / "large.pt").read_bytes() == data
     assert not list(site.store.glob(".ckptfs-tier/overflow-*"))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("later_work", ["by hand", "job on another node"])
+def test_outdated_start_keeps_its_unsaved_overflow(site, request, later_work):
+    (site.base / "data").write_bytes(data := os.urandom(24 * MIB))
+    # there is room for three copies, so the second upload fails
+    subprocess.run(["mount", "-t", "tmpfs", "-osize=88m,mode=755", "none", site.store], check=True)
+    request.addfinalizer(lambda: subprocess.run(["umount", "--lazy", site.store], check=True))
+    options = "--mountpoint", str(site.store), "--size", "16MiB"
+    script = """cd "$CKPTFS_DIR"; exec 3> stored.pt 4< stored.pt; cat "$SHARED/data" >&3; exec 3>&-
+        ckptfs wait stored.pt; cat "$SHARED/data" > kept.pt; sync .; echo closed; await never"""
+    task = site.start(script, *options)
+    task.until_printed("closed")
+    task.kill_all()
+    assert len(overflow_files(site)) == 2
+    subprocess.run(["mount", "-oremount,size=200m", site.store], check=True)
+    if later_work == "by hand":
+        (site.store / "kept.pt").write_text("later\n")
+    else:
+        site.start('echo later > "$CKPTFS_DIR/kept.pt"', *options, node="b").succeeds()
+    script = 'cd "$CKPTFS_DIR"; grep -x later kept.pt; cmp "$SHARED/data" stored.pt'
+    output = site.start(script, *options).succeeds()
+    (kept,) = task.node.run_dir.glob("*/arena/unsaved/*")
+    assert str(kept.parent) in output and kept.name == "kept.pt" and kept.read_bytes() == data
+    assert overflow_files(site) == [kept.resolve()]
+    task.node.cli("umount", kept.parents[2].name, "--discard", "--force")
+    assert not list(site.store.glob(".ckptfs-tier/overflow-*"))
+    assert (site.store / "kept.pt").read_text() == "later\n"
+    assert (site.store / "stored.pt").read_bytes() == data
 
 
 @pytest.mark.long
