@@ -245,12 +245,13 @@ class StoreOpens:
             return
         if not stat.S_ISREG(attr.mode) or core.open_files.is_open(attr.ino):
             return  # the kernel repeats no call on a descriptor
-        rows = [row for row in core.objects.of(attr.ino) if row.has_contents_of(attr)]
-        rows = [row for row in rows if row.key in core.paths.current_keys(attr.ino)]
-        if not rows or rows[-1].key in self._refused_s:
+        if attr.cached and not core.objects.copy_of(attr):
+            return
+        keys = core.paths.current_keys(attr.ino)
+        if not keys or any(key in self._refused_s for key in keys):
             return  # the kernel repeats a call only once
         differs, done = trio.Event(), trio.Event()
-        self._nursery.start_soon(self._compare, attr, rows, differs, done)
+        self._nursery.start_soon(self._compare, attr, keys, differs, done)
         with trio.move_on_after(COMPARE_S) as waiting:
             # The comparison may end with a notification that waits for this very call.
             while not (done.is_set() or self._has_changed(attr)):
@@ -259,20 +260,26 @@ class StoreOpens:
         if waiting.cancelled_caught and not done.is_set():
             self._overdue.add(done)
         if differs.is_set() and self._has_changed(attr):
-            self._refuse(rows[-1].key)
+            self._refuse(keys[0])
 
     async def _compare(
-        self, attr: Attr, rows: list[StoredObject], differs: trio.Event, done: trio.Event
+        self, attr: Attr, keys: list[str], differs: trio.Event, done: trio.Event
     ) -> None:
+        objects = self._core.objects
         try:
+            if self._cluster is not None and not objects.copy_of(attr):
+                await self._cluster.replicas.locations.look_up([attr.ino])
+            rows = [row for row in objects.of(attr.ino) if row.has_contents_of(attr)]
+            if not (rows := [row for row in rows if row.key in keys]):
+                return
             for row in rows:
                 if await self._call(self._is_recorded, row):
                     return
             if not (self._has_changed(attr) or self._core.open_files.is_open(attr.ino)):
                 differs.set()
                 await self._follow(attr, [row.key for row in rows])
-        except (CkptfsError, OSError) as error:  # the upload compares again
-            log.debug("cannot compare %s with the store: %s", rows[-1].key, error)
+        except (CkptfsError, EtcdError, OSError) as error:  # the upload compares again
+            log.debug("cannot compare %s with the store: %s", keys[0], error)
         finally:
             self._overdue.discard(done)
             done.set()

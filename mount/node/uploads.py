@@ -8,7 +8,7 @@ import time
 
 import trio
 
-from fs.checkpoints.names import has_weights_suffix
+from fs.checkpoints.names import has_weights_suffix, is_log
 from fs.errors import CkptfsError
 from fs.integrity.object_check import ObjectCheck
 from fs.metadata.object_table import StoredObject
@@ -158,6 +158,8 @@ class Uploads:
             # a directory may go later, with its last file
             if stored.key.endswith("/") or self.transfer.objects.get(stored.key) != stored:
                 return True
+            if is_log(stored.key) and self.schedule.place(stored.key)[1] is None:
+                return True  # `: > train.log` while it is open: its next line or its close decides
         if not is_plain(stored.etag):
             return False
         # a missing part of a checkpoint must not count as durable, not even until the next poll

@@ -6,10 +6,12 @@ import itertools
 import os
 import random
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
+from fs.upload.store_watch import INTERVAL_S
 from mount.launcher.job.earlier_start import catch_up
 from mount.system.run_dir import RunDir
 from tests.deploy.jobs.test_alone import HOURLY
@@ -257,6 +259,72 @@ def test_job_renames_a_file_that_was_just_edited(site):
     task.succeeds()
     assert (site.base / "seen").read_text() == bare(site.store, "cat b c") == "newer\n" * 2
     assert bare(site.store, "stat -c %a b") == "600\n"
+
+
+@long
+def test_emptied_open_log_stops_no_upload(site):
+    script = "echo 1 > a.log; ckptfs wait .; exec 5>> a.log; echo ready; await changed"
+    (task,) = start_on(site, "a", f"{script}; sleep {2.5 * INTERVAL_S}")
+    assert bare(site.store, "cat a.log; : > a.log") == "1\n"
+    site.flag("changed")
+    assert "ALARM" not in task.succeeds()
+    assert bare(site.store, "cat a.log") == ""
+
+
+CALLS = {
+    "append": "echo job >> f",
+    "chmod": "chmod 600 f",
+    "link": "ln f g",
+    "rename": "mv f g",
+    "truncate": f"{sys.executable} -Sc 'import os; os.truncate(\"f\", 6)'",
+    "utime": "touch -h -d @5 f",
+}
+STATES = {"listed": "ls -l f", "read": "cat f", "saved": "echo own > f"}
+EDITS = {"grown": "echo user >> f", "replaced": "echo another > n; mv n f"}
+
+
+def compare_with_bare(site, nodes, stories):
+    """Each story has a directory, and three scripts: of the job, of the user, and of the job again."""
+    first, edits, then = (
+        "; ".join(f"cd {name}; {story[part]}; cd .." for name, story in stories.items())
+        for part in range(3)
+    )
+    bare(site.store, "; ".join(f"mkdir {name}; echo old > {name}/f" for name in stories))
+    bare(site.base, "cp -a store control")
+    expected = bare(site.base / "control", f"({first}; {edits}; {then}) > /dev/null; look")
+    script = f'{first}; ckptfs wait .; echo ready; await changed; {then}; look > "$SHARED/seen"'
+    tasks = start_on(site, nodes, script)
+    bare(site.store, edits)
+    site.flag("changed")
+    for task in tasks:
+        assert "conflict" not in task.succeeds()
+    assert (site.base / "seen").read_text() == expected
+    assert bare(site.store, "look") == expected
+
+
+@pytest.mark.parametrize("nodes", ["a", pytest.param("ab", marks=long)])
+def test_job_builds_on_the_edit_of_a_user(site, nodes):
+    site.config.write_text("umount_drain_s = 20\nread_timeout_s = 10")
+    stories = {
+        f"{state}-{edit}-{call}": (STATES[state], EDITS[edit], CALLS[call])
+        for state, edit, call in itertools.product(STATES, EDITS, CALLS)
+    }
+    compare_with_bare(site, nodes, stories)
+
+
+UNLIKE_BARE = {
+    "size": ("ls -l f", "echo user >> f", "stat -c %s f > size"),
+    "removed": ("exec 5< f", "touch -d @5 f", "rm f"),
+    "linked-while-open": ("exec 5< f", "echo user >> f", "ln f g"),
+}
+
+
+@long
+@pytest.mark.xfail(strict=True, reason="the mount has not followed the edit: docs/limits.md")
+@pytest.mark.parametrize("name", UNLIKE_BARE)
+def test_edit_is_seen_by_every_call(site, name):
+    site.config.write_text("umount_drain_s = 5\nread_timeout_s = 5")
+    compare_with_bare(site, "a", {name: UNLIKE_BARE[name]})
 
 
 @long
