@@ -95,9 +95,10 @@ def test_batch_script_costs_no_pending_save(site):
         f"echo a | tee train.log open.log gone.log; {UPLOADED}; echo 1 | tee args.json cold.json"
     )
     before += "; ckptfs persist .; ckptfs wait .; ckptfs evict cold.json"
-    pending = (
-        "save 4; echo b | tee -a train.log new.log gone.log new.json; exec 5>> open.log; echo b >&5"
-    )
+    pending = "save 4; echo b | tee -a train.log gone.log new.json"
+    # The rule does not delay the first version of a file, so new.log stays open.
+    pending += "; exec 5>> open.log; echo b >&5; (exec > new.log; echo b; exec sleep 999) &"
+    pending += " until [ -s new.log ]; do sleep 0.05; done"
     task = over(site, f"{before}; {pending}; echo ready; await never")
     task.until_printed("ready")
     task.kill_all()
