@@ -42,9 +42,8 @@ class _ChangedFile:
     steps: bytearray = field(default_factory=bytearray)  # those after the generation *published*
     published: int = 0
     emptied: int = 0  # the generation of the last EMPTY
-    front: int | None = (
-        None  # after an EMPTY: the bytes written from the start, which need no steps
-    )
+    # after an EMPTY: the bytes written from the start, which need no steps
+    front: int | None = None
     filled: Ranges = field(default_factory=Ranges)  # since the last EMPTY
     closes: int = 0  # that have begun
     is_summarised: bool = False  # the last step stands for further changes too

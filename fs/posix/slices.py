@@ -115,11 +115,14 @@ def merge(steps: list[Step], edit_fd: int, target_fd: int, base_fd: int | None =
     *base_fd*: the contents before the edit, if *steps* lacks its writes.
     """
     emptied = (at + 1 for at, step in enumerate(steps) if step.kind == StepKind.EMPTY)
-    steps, is_whole = steps[max(emptied, default=0) :], False
+    after_emptying = max(emptied, default=0)
+    steps, is_whole = steps[after_emptying:], False
     if any(step.kind == StepKind.UNKNOWN for step in steps):
         raise Conflict("the written ranges are unknown")
     own_size, other_size = os.fstat(edit_fd).st_size, os.fstat(target_fd).st_size
     written = Ranges(step for step in steps if step.kind == StepKind.WRITE)
+    if after_emptying:
+        _require_own_ranges(written, edit_fd, target_fd)
     ends = (step.stop for step in steps if step.kind in (StepKind.WRITE, StepKind.EXTEND))
     size = max(other_size, min(own_size, max(ends, default=0)))
     if base_fd is not None:
@@ -203,6 +206,18 @@ def _set_words(page: bytes) -> int:
     bits = int.from_bytes(page.translate(_IS_SET), "little")
     bits |= bits >> 8
     return ((bits | bits >> 16) & _FIRST_BYTES) * 0xFFFFFFFF
+
+
+def _require_own_ranges(written: Ranges, edit_fd: int, newest_fd: int) -> None:
+    """Raises Conflict if writes would destroy data of the newest version. After O_TRUNC, that means two whole saves."""
+    for start, stop in written:
+        for chunk in _chunks(start, stop):
+            other = read(newest_fd, *chunk)
+            if other == bytes(len(other)):
+                continue
+            changed = int.from_bytes(other) ^ int.from_bytes(read(edit_fd, *chunk))
+            if changed & int.from_bytes(other.translate(_IS_SET)) * 0xFF:
+                raise Conflict(f"both nodes have emptied it, and written near offset {chunk[0]}")
 
 
 def _require_current_reads(steps: list[Step], edit_fd: int, newest_fd: int) -> None:

@@ -389,6 +389,16 @@ def test_ranks_that_all_empty_a_file_keep_their_slices(nodes, lane):
         assert (paths[0].read_bytes(), aside(paths[0])) == (b"".join(parts), [])
 
 
+def test_two_whole_saves_with_gaps_are_not_blended(nodes):
+    paths = [nodes.add(name, lane="plain").path / "state" for name in "ab"]
+    fds = [os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC) for path in paths]
+    for fd, letter, offset in zip(fds, (b"a", b"b"), (6, 3), strict=True):
+        os.pwrite(fd, letter, 0)
+        os.pwrite(fd, letter, offset)
+        os.close(fd)
+    assert paths[0].read_bytes() == b"b\0\0b"
+
+
 @pytest.mark.xfail(reason="other nodes see a truncation only after a close or fsync")
 def test_a_rank_joins_a_file_that_another_has_just_emptied(paths):
     paths[1].write_bytes(b"oo")
