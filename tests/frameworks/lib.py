@@ -151,7 +151,7 @@ def _wait(processes: Sequence[Process]) -> None:
         codes = [process.poll() for process in processes]
         return None not in codes or any(codes)
 
-    wait_until(ended, "the end of the processes", interval_s=0.01)
+    wait_until(ended, "the end of the processes", interval_s=0.01, limit_s=PROGRAM_S)
 
 
 def kill_session(process: Process) -> None:

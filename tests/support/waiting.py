@@ -25,7 +25,7 @@ def wait_until(
     """Waits until `condition()` is true and returns its value. Raises AssertionError with *what* at the deadline.
 
     *interval_s*: between two calls. By default it grows, so that a long wait costs little CPU time.
-    *limit_s*: only for a timer that no setting changes, such as those of Kubernetes and Slurm.
+    *limit_s*: only for a program, or a timer that no setting changes, such as those of Kubernetes and Slurm.
     """
     began_s = time.monotonic()
     while not (value := condition()):
