@@ -7,6 +7,7 @@ import os
 import random
 import signal
 import stat
+import sys
 
 import pytest
 
@@ -41,9 +42,12 @@ def test_node_that_ends_early_serves_the_others(site):
 @pytest.mark.long
 def test_requeued_cluster_resumes_after_sigkill(site):
     unfinished = 'exec 3> "$CKPTFS_DIR/open.bin"; echo x >&3; echo ready\n'
-    scripts = {"a": unfinished + "await never", "b": SAVE.format(1) + "await never"}
+    # a shell closes copies of its descriptors, which publishes the file
+    code = 'import signal; f = open("torn.pt", "wb", 0); f.write(b" " * 2_000_000); print("torn"); signal.pause()'
+    torn = f"""cd "$CKPTFS_DIR"; {sys.executable} -uc '{code}' """
+    scripts = {"a": unfinished + torn, "b": SAVE.format(1) + "await never"}
     tasks = site.start_step(scripts)
-    tasks[0].until_printed("ready")
+    tasks[0].until_printed("torn")
     wait_until((site.store / "step_1/w.pt").exists, "the upload")
     for task in tasks:
         task.kill_all()
@@ -53,9 +57,10 @@ def test_requeued_cluster_resumes_after_sigkill(site):
     assert (b.wait(), a.wait()) == (128 + signal.SIGTERM, 5), b.output + a.output
     assert "1" in b.output.splitlines()
     assert "waiting up to" not in b.output
-    kept = {name: list(node.run_dir.glob("job-*")) for name, node in site.nodes.items()}
-    for name, task in (("a", a), ("b", b)):
-        assert f"ckptfs umount {kept[name][0].name} --discard --force" in task.output
+    (kept,) = site.nodes["a"].run_dir.glob("job-*")
+    assert f"ckptfs umount {kept.name} --discard --force" in a.output
+    assert (kept / "arena/unsaved/torn.pt").read_text() == " " * 2_000_000
+    assert not list(site.nodes["b"].run_dir.glob("job-*/arena/unsaved/step_1"))
     assert not site.board.exists()
 
 
