@@ -1,7 +1,6 @@
-"""Makes the mounts of a job step one cluster, and ends it together.
+"""Ends the cluster of a job step together.
 
 Invariants:
-- No command starts before all nodes have mounted.
 - No node leaves while the command of another runs or its files are being uploaded, unless that node is dead.
 - The first node leaves last, so that one node releases the object store.
 """
@@ -11,21 +10,18 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from pathlib import Path
 
 from fs.errors import CkptfsError
 from mount.cli.calls import ask_worker
 from mount.launcher.job.ending import EXIT_S, drain_once
 from mount.launcher.job.job_mount import JobMount
 from mount.launcher.job.meeting import NOTICE_S, Meeting, Stage, WaitNotice, listed, pauses
-from mount.launcher.job.places import token_file
-from mount.launcher.job.processes import is_interrupted, pause_start
+from mount.launcher.job.processes import is_interrupted
+from mount.launcher.job.team_start import TeamStart
 from mount.protocol.requests import NodesRequest
 
-START_S = 3600.0  # the first node may have to import a large bucket
 OUTAGE_LEASES = 6  # without etcd for this long, a node cannot tell whether others are alive
 MARGIN_S = 60.0
-SLOW_MOUNT_S = 30.0
 
 
 class Team:
@@ -40,38 +36,7 @@ class Team:
 
     def start(self) -> None:
         """Returns when all nodes have mounted. Raises CkptfsError, OSError."""
-        meeting, mount = self._meeting, self._mount
-        mount.clear(in_cluster=True)
-        if meeting.is_first:
-            with token_file(mount.run) as path:
-                meeting.invite(self._mount_node(path, "--new-cluster"), path.read_text())
-        notice, late = WaitNotice(SLOW_MOUNT_S), ""
-        for pause_s in pauses(START_S):
-            meeting.refresh()
-            if not mount.is_mounted and (invitation := meeting.invitation()):
-                address, token = invitation
-                with token_file(mount.run) as path:
-                    path.write_text(token)
-                    self._mount_node(path, "--join", address)
-            if not (missing := meeting.nodes - meeting.at(Stage.MOUNTED)):
-                if meeting.is_first:
-                    meeting.tidy()
-                    if not meeting.is_private:
-                        mount.revoke_token()  # a versioned bucket keeps deleted objects
-                return
-            if failed := meeting.at(Stage.FAILED) & missing or meeting.at(Stage.LEFT):
-                raise CkptfsError(f"node {min(failed)} could not start; see its message")
-            late = listed("node", [meeting.first] if meeting.first in missing else sorted(missing))
-            notice.update(f"{late} to mount")
-            pause_start(pause_s)
-        raise CkptfsError(f"waited {START_S:.0f} s for {late} to mount; see the output there")
-
-    def _mount_node(self, token: Path, *how: str) -> str:
-        """Returns the address at which other nodes can join."""
-        options = ["--node", self._meeting.node, "--token-file", str(token)]
-        result = self._mount.mount(*how, *options, *self._mount.node_options())
-        self._meeting.mark(Stage.MOUNTED)
-        return str(result["join"])
+        TeamStart(self._meeting, self._mount).run()
 
     def fail(self) -> None:
         """Tells the others that this node could not start, or that its command has failed."""
