@@ -53,6 +53,10 @@ RUN_PROBLEMS = 3
 TITLE = 17  # columns
 Lines = Iterator[tuple[str, str]]  # text and colour; "" for the default colour
 NODE_COLUMNS = ("node", "address", "domain", "used", "size", "to copy", "version", "")
+JOB_RAM = (
+    "until it is uploaded, a save rests on this job's RAM: a restart finds it only on the same nodes, and only if "
+    "the site has not cleared their memory"
+)
 PLAIN_REASONS = {
     "unknown_size": "no similar file was written before, so the size is unknown",
     "disk": "a small or new kind of file must be able to continue on the disk",
@@ -242,6 +246,7 @@ def report_of(
         "name": run.name,
         "mountpoint": run.mountpoint(),
         "state": run.state(),
+        "is_job": run.is_of_job(),
     }
     if isinstance(run, run_dir.PodVolume):
         return report | {"in_pod": True}  # the other facts concern the files of all pods
@@ -292,6 +297,8 @@ def report_lines(report: dict[str, Any], *, verbose: bool = False) -> Lines:
     durable, cluster = report.get("durable"), report.get("cluster")
     if durable is not None:
         yield from _durable_lines(durable, verbose=verbose)
+        if report.get("is_job") and durable["pending_objects"]:
+            yield JOB_RAM, ""
     if cluster is not None:
         yield from cluster_lines(cluster)
     if "bootstrap" in report:

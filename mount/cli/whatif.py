@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 from collections.abc import Iterator
 from typing import Any
@@ -23,7 +24,7 @@ from mount.cli.output import (
     terminal_columns,
     wrapped,
 )
-from mount.cli.status import TITLE, agent_report, find_run
+from mount.cli.status import JOB_RAM, TITLE, agent_report, find_run
 from mount.protocol.answers import FailureOutcome, JobPreview, WhatifAnswer
 from mount.protocol.errors import CommandError
 from mount.protocol.requests import (
@@ -42,30 +43,46 @@ def answer_whatif(path: str, lose: list[str], *, as_json: bool) -> int:
     """Prints the answer, and returns the number of files that would be lost. Raises CkptfsError."""
     run, relative = find_run(path)
     run, below = run.require_live(path), os.fsencode(relative)
+    members, is_job = (agent_report(run) or {}).get("members", []), run.is_of_job()
     lost = _lost_files(run, below, lose) if lose else None
+    # the next start of a job finds the files in RAM only through a member of etcd
+    is_cold = is_job and bool(lose and members) and not _live_members(members, lose)
+    if is_cold:
+        lost = _lost_files(run, below, [ALL_NODES])
     jobs: list[JobPreview] = []
     try:
         if relative or not lose:
-            jobs = ask_worker(run, PreviewRequest(below, lose)).jobs
+            jobs = ask_worker(run, PreviewRequest(below, [ALL_NODES] if is_cold else lose)).jobs
+        if is_job and jobs and not lose:
+            _add_loss_of_all(jobs, ask_worker(run, PreviewRequest(below, [ALL_NODES])).jobs)
     except CommandError as error:
         if not lose:
             raise
         say_warnings([f"{path}: cannot tell what its job would resume from: {error}"])
-    members = (agent_report(run) or {}).get("members", [])
     if as_json:
-        answer = {"jobs": msgspec.to_builtins(jobs)}
+        answer = {"jobs": msgspec.to_builtins(jobs), "is_job": is_job}
         if lost is not None:
             answer |= msgspec.structs.asdict(lost) | {"loses_quorum": loses_quorum(members, lose)}
         print_json(answer)
     else:
-        _print_jobs(path, jobs, [] if lose else members)
+        _print_jobs(path, jobs, [] if lose else members, is_job=is_job)
         if lost is not None:
-            _print_lost(lost, lose, members)
+            _print_lost(lost, lose, members, is_job=is_job)
         elif not jobs:
             say_wrapped(
                 f"{path}: no process of yours is known to have saved here, so a kill would change nothing"
             )
+        if is_job and (jobs or lose) and not is_cold and ALL_NODES not in lose:
+            say_wrapped(JOB_RAM)
     return lost.files if lost else 0
+
+
+def _add_loss_of_all(jobs: list[JobPreview], without_all: list[JobPreview]) -> None:
+    for job, other in itertools.product(jobs, without_all):
+        pids = {(one.node, one.pid) for one in job.processes}
+        is_same = any((one.node, one.pid) in pids for one in other.processes)
+        if is_same and all(outcome.nodes != [ALL_NODES] for outcome in job.outcomes):
+            job.outcomes += other.outcomes
 
 
 def _lost_files(run: RunDir, below: bytes, lose: list[str]) -> WhatifAnswer:
@@ -102,20 +119,25 @@ def _not_uploaded(run: RunDir, below: bytes) -> WhatifAnswer:
 
 def loses_quorum(members: list[dict[str, Any]], lose: list[str]) -> bool | None:
     """Returns whether etcd has no majority of its *members* without some nodes; None if it runs elsewhere."""
-    if not members:
-        return None
+    return 2 * _live_members(members, lose) <= len(members) if members else None
+
+
+def _live_members(members: list[dict[str, Any]], lose: list[str]) -> int:
     if ALL_NODES in lose and not any(member["node"] == ALL_NODES for member in members):
-        return True
-    left = sum(1 for member in members if member["alive"] and member["node"] not in lose)
-    return 2 * left <= len(members)
+        return 0
+    return sum(1 for member in members if member["alive"] and member["node"] not in lose)
 
 
-def _print_lost(lost: WhatifAnswer, lose: list[str], members: list[dict[str, Any]]) -> None:
+def _print_lost(
+    lost: WhatifAnswer, lose: list[str], members: list[dict[str, Any]], *, is_job: bool
+) -> None:
     without = f"without {','.join(lose)}"
     if loses_quorum(members, lose):
         names = ", ".join(member["node"] for member in members)
         remedy = "a new cluster would start from the object store"
-        if ALL_NODES not in lose:
+        if is_job and _live_members(members, lose):
+            remedy = "no recovery runs until `ckptfs run` starts again"
+        elif not is_job and ALL_NODES not in lose:
             remedy = "no recovery runs until they return, or until `ckptfs recover-quorum`"
         say_wrapped(f"{without}: etcd (on {names}) would lose its quorum; {remedy}", "yellow")
     if not lost.files:
@@ -125,16 +147,20 @@ def _print_lost(lost: WhatifAnswer, lose: list[str], members: list[dict[str, Any
     say_some(lost.paths, lost.files, err=False, limit=len(lost.paths))
 
 
-def _print_jobs(path: str, jobs: list[JobPreview], members: list[dict[str, Any]]) -> None:
+def _print_jobs(
+    path: str, jobs: list[JobPreview], members: list[dict[str, Any]], *, is_job: bool
+) -> None:
     for job in jobs:
         is_running = any(process.is_running for process in job.processes)
         say_wrapped(f"{path}: {'a running job' if is_running else 'the last job has ended'}")
-        for title, fact in job_facts(job, members):
+        for title, fact in job_facts(job, members, is_job=is_job):
             for line in wrapped(f"{title:<{TITLE - 1}} {fact}", terminal_columns(), indent=TITLE):
                 say(line)
 
 
-def job_facts(job: JobPreview, members: list[dict[str, Any]]) -> Iterator[tuple[str, str]]:
+def job_facts(
+    job: JobPreview, members: list[dict[str, Any]], *, is_job: bool
+) -> Iterator[tuple[str, str]]:
     """Yields the lines about a job, each a title and a text. *members*: those of etcd."""
     processes = [
         f"{one.pid} ({one.name})" + (f" on {one.node}" if one.node else "") for one in job.processes
@@ -154,7 +180,9 @@ def job_facts(job: JobPreview, members: list[dict[str, Any]]) -> Iterator[tuple[
     for outcome in job.outcomes:
         title = f"without {','.join(outcome.nodes)}" if outcome.nodes else "if killed now"
         text = _outcome_text(outcome)
-        if outcome.nodes and loses_quorum(members, outcome.nodes):
+        if is_job and outcome.nodes == [ALL_NODES]:
+            title = "allocation ends"
+        elif outcome.nodes and loses_quorum(members, outcome.nodes):
             text += "; etcd would lose its quorum"
         yield title, text
 

@@ -4,6 +4,7 @@
       arena/         tmpfs (or a plain directory): data/<ino>
       index/         tmpfs (or a plain directory): index.sqlite
       lock           locked while the supervisor runs
+      job            exists if `ckptfs run` has made this mount
       log config.json reload.json
       control.sock state.json mountpoint metrics.port    other users can open only these
 
@@ -119,6 +120,7 @@ class RunDir:
         self.log = self.path / "log"
         self.control = self.path / "control.sock"
         self.mountpoint_file = self.path / "mountpoint"
+        self.job_mark = self.path / "job"
         self.top = "."  # the highest directory that this process sees, relative to the mount
 
     def local_path(self, relative: str) -> str:
@@ -251,6 +253,10 @@ class RunDir:
     def has_data(self) -> bool:
         """Returns whether it contains files of a mount."""
         return (self.index / "index.sqlite").exists()
+
+    def is_of_job(self) -> bool:
+        """Returns whether `ckptfs run` has made it."""
+        return os.path.exists(self.job_mark)
 
     def deleted_text(self) -> str:
         """Returns the message for a running mount whose run directory no longer exists."""

@@ -68,6 +68,7 @@ class RunStatus(msgspec.Struct):
     is_known: the answer covers all files
     is_file: the path is a file, which stands for the newest save
     is_keeper_silent: unfinished saves, and kept ones, may be unknown
+    is_job: `ckptfs run` has made the mount, so the end of its allocation counts as the loss of all nodes
     """
 
     newest: RunSave | None = None
@@ -85,6 +86,7 @@ class RunStatus(msgspec.Struct):
     is_known: bool = True
     is_file: bool = False
     is_keeper_silent: bool = False
+    is_job: bool = False
 
 
 class _Listed(NamedTuple):
@@ -100,7 +102,7 @@ def file_status(run: RunDir, relative: str) -> RunStatus:
     parent, name = posixpath.split(relative)
     entry = next(entries(run, relative))
     problem = Directory(run, parent or ".").problems_of_files([relative])[relative]
-    status = RunStatus(is_file=True)
+    status = RunStatus(is_file=True, is_job=run.is_of_job())
     _add_listed_save(
         status, _Listed(RunSave(name, relative, entry.mtime_ns), {name: entry}, problem)
     )
@@ -113,7 +115,7 @@ def run_status(run: RunDir, relative: str, *, has_store: bool) -> RunStatus:
     try:
         top = numbered = Directory(run, relative)
     except NoSuchFile:
-        return RunStatus(exists=False)
+        return RunStatus(exists=False, is_job=run.is_of_job())
     if next(top.newest_first(), None) is None and (below := top.newest_below(relative)):
         numbered = Directory(run, posixpath.dirname(below) or ".")
     request = CheckpointsRequest(os.fsencode(relative), timeout_s=0, with_tiers=True)
@@ -132,7 +134,7 @@ def run_status(run: RunDir, relative: str, *, has_store: bool) -> RunStatus:
         unfinished = itertools.takewhile(lambda listed: listed.problem, saves)
         saves.insert(sum(not 0 < one.save.saved_ns < since_ns for one in unfinished), fixed)
         fixed_home = fixed.save.path
-    status = RunStatus(has_store=has_store)
+    status = RunStatus(has_store=has_store, is_job=run.is_of_job())
     for save in saves:
         _add_listed_save(status, save)
     _add_kept_saves(status, run, kept, numbered.relative, fixed_home)

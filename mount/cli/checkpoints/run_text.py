@@ -12,6 +12,7 @@ from collections.abc import Iterator
 
 from mount.cli.checkpoints.run_status import RunSave, RunStatus, SavesAtRisk
 from mount.cli.output import age_text, count_text, duration_text, size_text
+from mount.cli.status import JOB_RAM
 from mount.system.run_dir import RunDir
 
 
@@ -34,7 +35,8 @@ def headline(status: RunStatus) -> tuple[str, str]:
             return f"{subject} is in the object store; at risk: {rest}", ""
         return f"safe, {subject} is in the object store", "green"
     if one is not None and one.is_newest_safe:
-        return f"{subject} survives the loss of a node, but not of all", ""
+        limit = "the end of the allocation" if status.is_job else "of all"
+        return f"{subject} survives the loss of a node, but not {limit}", ""
     if one is not None and one.paths:
         return f"at risk, {one.paths[0]} is on one node only", "yellow"
     place = "no node that answers" if status.copies == 0 else "one node only"
@@ -58,7 +60,10 @@ def facts(status: RunStatus) -> Iterator[tuple[str, str]]:
             _risk_text(status, each) for each in (status.risk_node, status.risk_all_nodes)
         )
         if one == every:
-            yield "at risk", one if one == "nothing" else f"{one}, if its node is lost"
+            cause = "its node is lost" + " or the allocation ends" * status.is_job
+            yield "at risk", one if one == "nothing" else f"{one}, if {cause}"
+        elif status.is_job:
+            yield "at risk", f"{every} if the allocation ends now, {one} if only a node is lost"
         else:
             yield "at risk", f"{one} if a node is lost, {every} if all are"
     if status.save_s:
@@ -74,6 +79,8 @@ def advice(status: RunStatus, run: RunDir, path: str, *, uploads_fail: bool) -> 
     risk = status.risk_all_nodes
     if status.newest is None:
         return
+    if status.is_job and status.has_store and not (risk and risk.is_newest_safe):
+        yield JOB_RAM
     if risk is not None and (risk.is_newest_safe or risk.paths):
         if risk.paths or not status.is_known:
             yield f"to see what is not uploaded, and why: ckptfs unsaved {shlex.quote(path)}"
