@@ -152,7 +152,7 @@ class EtcdProcess:
             f"--snapshot-count={SNAPSHOT_ENTRIES}",
         )
 
-    def start_alone(self) -> Endpoint:
+    def start_alone(self, *options: str) -> Endpoint:
         """Starts it without the other members, for a recovery. Returns an endpoint that no other client uses."""
         address = self._state.config().address
         self._start(
@@ -161,6 +161,7 @@ class EtcdProcess:
             f"--listen-peer-urls=https://{Address(address.host, 0)}",
             "--snapshot-count=1",
             "--force-new-cluster",
+            *options,
         )
         return address.peer_endpoint
 
