@@ -37,3 +37,4 @@ class HistoryRequest(PathRequest[HistoryAnswer], tag="history"):
     """Asks for the history and the space of runs. *is_final*: a job has ended; store the history, count no space."""
 
     is_final: bool = False
+    closes: bool = False  # the mount ends next, and records nothing more

@@ -92,6 +92,15 @@ class DrainRequest(Request[answers.DrainAnswer], tag="drain"):
     confirm: bool = False
 
 
+class JobEndRequest(Request[answers.DrainAnswer], tag="job_end"):
+    """A step of `ckptfs run` after its command.
+
+    hurry: rules delay no upload until this node has left. list_unreplicated: its closed files that lack replicas.
+    """
+
+    task: Literal["hurry", "list_unreplicated"]
+
+
 class PersistRequest(PathRequest[answers.PersistAnswer], tag="persist"):
     """Uploads files, whatever the rules say."""
 

@@ -19,7 +19,9 @@ PATIENCE_S = 5.0
 def last_line(mount: RunDir, settings: Settings, began_ns: int) -> str:
     """Stores the history, and sums up the run in which a job has saved most since *began_ns*; "" if there is none."""
     try:
-        answer = ask_worker(mount, HistoryRequest(is_final=True), patience_s=PATIENCE_S)
+        answer = ask_worker(
+            mount, HistoryRequest(is_final=True, closes=True), patience_s=PATIENCE_S
+        )
     except (CkptfsError, OSError):
         return ""  # the result of the job does not depend on it
     runs = [run for run in join_runs(answer.runs) if run.seen_ns >= began_ns]

@@ -10,7 +10,7 @@ import os
 import shutil
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from fs.errors import CkptfsError
 from mount import lifecycle
@@ -19,12 +19,14 @@ from mount.config import active
 from mount.launcher.job.places import remove_default_mountpoint, state_directory
 from mount.launcher.job.processes import is_interrupted
 from mount.protocol.answers import UnsavedReport
-from mount.protocol.requests import CheckpointsRequest, DrainRequest, UnsavedRequest
+from mount.protocol.requests import CheckpointsRequest, DrainRequest, JobEndRequest, UnsavedRequest
 from mount.system.run_dir import RunDir
 
 DRAIN_S = 2.0  # of one request; then signals and the other nodes are checked
 WRITERS_S = 10.0  # for child processes of the command that still have files open
 POLL_S = 0.1
+REPLICAS_S = 60.0  # other nodes may have no room for them
+NO_QUORUM = "the job's etcd has lost its quorum"
 EXIT_S = 30.0  # for the supervisor, which may have to hand its member of etcd over
 
 
@@ -34,7 +36,19 @@ def drain_once(run: RunDir) -> None:
         ask_worker(run, DrainRequest(DRAIN_S))
 
 
-def upload_rest(run: RunDir, timeout_s: float) -> list[UnsavedReport]:
+def await_replicas(run: RunDir, timeout_s: float, is_wanted: Callable[[], bool]) -> int:
+    """Waits until this node's closed files have their replicas. Returns the number of those that do not."""
+    deadline_s, left = time.monotonic() + timeout_s, 0
+    with contextlib.suppress(CkptfsError):
+        while left := ask_worker(run, JobEndRequest("list_unreplicated")).unsaved_count:
+            if time.monotonic() > deadline_s or not is_wanted() or is_interrupted(POLL_S):
+                break
+    return left
+
+
+def upload_rest(
+    run: RunDir, timeout_s: float, has_lost_etcd: Callable[[], bool] = lambda: False
+) -> list[UnsavedReport]:
     """Uploads until the store has the files of all nodes. Returns those that it lacks. Raises CkptfsError."""
     began_s = time.monotonic()
     drain_once(run)
@@ -47,14 +61,16 @@ def upload_rest(run: RunDir, timeout_s: float) -> list[UnsavedReport]:
         problem = None
         try:
             drain_once(run)
-            if not (left := list(_unsaved(run))):
+            if not (left := list(unsaved(run))):
                 ask_worker(run, DrainRequest(DRAIN_S, confirm=True))  # also writes the manifests
-                if not (left := list(_unsaved(run))):
+                if not (left := list(unsaved(run))):
                     return []
         except CkptfsError as error:
             if not run.is_live():
                 raise CkptfsError(f"the mount has ended early; see {run.log}") from error
             problem = error
+        if has_lost_etcd():
+            raise CkptfsError(NO_QUORUM)
         is_only_open = bool(left) and all(report.state == "writing" for report in left)
         limit_s = min(timeout_s, WRITERS_S) if is_only_open else timeout_s
         if time.monotonic() - began_s > limit_s or is_interrupted(POLL_S):
@@ -63,7 +79,7 @@ def upload_rest(run: RunDir, timeout_s: float) -> list[UnsavedReport]:
             return left
 
 
-def _unsaved(run: RunDir) -> Iterator[UnsavedReport]:
+def unsaved(run: RunDir) -> Iterator[UnsavedReport]:
     request = UnsavedRequest()
     while True:
         answer = ask_worker(run, request)

@@ -1,73 +1,224 @@
-"""Ends a node's part in a job after its command."""
+"""Ends a node's part in a job after its command.
+
+Invariants:
+- A node whose command has succeeded serves the others until their commands have ended, and waits for the upload.
+- The upload is left to the next start only if all remaining commands have failed, and no signal from outside came
+  first. After a preemption, the next start may get other nodes.
+- The last node whose daemons end releases the store, unless the files stay in RAM.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import math
 import time
 from pathlib import Path
+from typing import NamedTuple
 
 from fs.errors import CkptfsError
 from fs.storage.base import ObjectStore
+from mount.cli.calls import ask_worker
 from mount.cli.output import count_text, say_error, say_some, say_warnings
 from mount.cli.report.last_line import last_line
 from mount.cli.unsaved import unsaved_line
-from mount.launcher.job import ending, summary
+from mount.launcher.job import ending, processes, summary
+from mount.launcher.job.early_exit import EarlyExit
+from mount.launcher.job.halt import halt
 from mount.launcher.job.job_mount import JobMount
+from mount.launcher.job.meeting import Stage
 from mount.launcher.job.relay import Relay
-from mount.launcher.job.team import Team
+from mount.launcher.job.team import MARGIN_S, Team
+from mount.protocol.answers import UnsavedReport
+from mount.protocol.requests import JobEndRequest
+from mount.system.exit_status import EXIT_NOT_DURABLE
+
+NOTICE_S = 1800.0  # an older signal, such as "save now", has not ended the command
+LAUNCHER_S = 60.0  # a signal this soon after the exit of a failed node is the launcher's answer
 
 
-def finish(
-    mount: JobMount,
-    team: Team | None,
-    store: ObjectStore | None,
-    relay: Relay,
-    directory: Path,
-    began_ns: int | None,
-) -> bool:
-    """Uploads and unmounts. Returns whether the object store has the files.
+class CommandEnd(NamedTuple):
+    """How a command has ended. *signalled_s*: when the last signal was passed on to it."""
 
-    *directory*: where the command has seen the mount. *began_ns*: its start, on the node that sums the job up.
-    """
-    time.sleep(ending.POLL_S)  # the worker learns how the last writers have ended
-    relay.note_ending()
-    is_unwritten = not mount.settings.read_only and summary.is_unwritten(mount.run)
-    if team is not None:
-        if is_unwritten:
-            team.note_unwritten()
-        team.await_commands()
-        is_unwritten = team.is_unwritten()
-    if mount.is_deleted():
-        say_error(mount.run.deleted_text())
+    status: int
+    began_ns: int
+    signalled_s: float = -math.inf
+
+
+class EndOptions(NamedTuple):
+    """*directory*: where the command sees the mount. *upload_command*: a job that only uploads."""
+
+    directory: Path
+    upload_command: str
+    restart_follows: bool
+    kill_on_bad_exit: bool
+
+
+class JobEnd:
+    """Uploads and unmounts. *team*: None for a job on one node."""
+
+    def __init__(
+        self,
+        mount: JobMount,
+        team: Team | None,
+        store: ObjectStore | None,
+        relay: Relay,
+        command: CommandEnd,
+        options: EndOptions,
+    ) -> None:
+        self._mount = mount
+        self._team = team
+        self._store = store
+        self._relay = relay
+        self._command = command
+        self._options = options
+        self._may_restart = options.restart_follows and mount.uploads
+        self._signalled_s = command.signalled_s
+
+    def run(self) -> int:
+        """Returns the exit status of `ckptfs run`."""
+        mount, team, status = self._mount, self._team, self._command.status
+        if status and team is not None:
+            team.fail()
+        time.sleep(ending.POLL_S)  # the worker learns how the last writers have ended
+        self._relay.note_ending()
+        is_restarting = self._is_restarting()
+        is_unwritten = not (mount.settings.read_only or is_restarting)
+        is_unwritten = is_unwritten and summary.is_unwritten(mount.run)
+        has_failed = bool(status)
+        if team is not None:
+            meeting = team.meeting
+            if is_restarting or is_unwritten:
+                meeting.mark(Stage.RESTARTING if is_restarting else Stage.UNWRITTEN)
+            early = EarlyExit(mount, team)
+            for running in team.waiting(Stage.ENDED):
+                is_signalled = self._options.kill_on_bad_exit or self._signal_age_s() < NOTICE_S
+                is_restarting = self._is_restarting()
+                if status and early.is_due(
+                    running, is_restarting=is_restarting, is_signalled=is_signalled
+                ):
+                    meeting.refresh()
+                    if team.behind(Stage.ENDED):
+                        return self._exit_early(early, is_restarting=is_restarting)
+            is_unwritten = meeting.at(Stage.UNWRITTEN) == meeting.nodes
+            is_restarting = self._is_restarting() and team.present <= meeting.at(Stage.RESTARTING)
+            has_failed |= bool(team.present & meeting.at(Stage.FAILED))
+        if mount.is_deleted():
+            say_error(mount.run.deleted_text())
+            try:
+                mount.close_deleted()
+            except (CkptfsError, OSError) as error:
+                say_warnings([f"cannot clean up {mount.path}: {error}"])
+            return EXIT_NOT_DURABLE
+        if is_restarting and self._has_left_upload():
+            return status
+        return self._upload(keeps=self._may_restart and has_failed, is_unwritten=is_unwritten)
+
+    def _signal_age_s(self) -> float:
+        if processes.take_signal():
+            self._signalled_s = time.monotonic()
+        return time.monotonic() - self._signalled_s
+
+    def _is_restarting(self) -> bool:
+        """Returns whether this node may leave the upload to the next start."""
+        if not (self._may_restart and self._command.status):
+            return False
+        if (age_s := self._signal_age_s()) > NOTICE_S:
+            return True
+        return self._team is not None and self._team.left_for_restart(age_s + LAUNCHER_S)
+
+    def _exit_early(self, early: EarlyExit, *, is_restarting: bool) -> int:
+        """Leaves a cluster that goes on. This node speaks for it, as the others may be killed next."""
+        mount = self._mount
+        is_safe = is_restarting or not early.problem
+        self._relay.finish(has_failed=not is_safe, is_hurried=is_restarting)
+        if early.problem:
+            self._say_problem(early.problem, early.left)
+        elif is_restarting:
+            say_error(summary.restart_line(mount.run, self._options.upload_command))
+        elif mount.uploads:
+            began_ns = self._command.began_ns
+            say_error(summary.stored_line(mount.run, mount.settings, began_ns, is_uploaded=False))
+        self._close(erase=not (early.problem or self._may_restart), releases=False, halts=False)
+        return self._command.status if is_safe else EXIT_NOT_DURABLE
+
+    def _has_left_upload(self) -> bool:
+        """Ends without the upload. Returns False if a signal has come during the wait for replicas."""
+        mount, team = self._mount, self._team
+        if team is not None and not team.gone:  # new copies would wait for the dead node's lease
+            timeout_s = min(mount.settings.umount_drain_s, ending.REPLICAS_S)
+            left = ending.await_replicas(mount.run, timeout_s, self._is_restarting)
+            if not self._is_restarting():
+                return False
+            if left:
+                say_warnings([f"{count_text(left, 'file', 'is')} on too few nodes"])
+        self._relay.finish(has_failed=False, is_hurried=True)
+        if team is None or team.speaks:
+            if team is None or not team.gone:
+                last_line(mount.run, mount.settings, self._command.began_ns)  # stores the history
+            say_error(summary.restart_line(mount.run, self._options.upload_command))
+        self._end_together(erase=False, releases=False, halts_alone=True)
+        return True
+
+    def _upload(self, *, keeps: bool, is_unwritten: bool) -> int:
+        """*keeps*: the files stay in RAM for the next start."""
+        mount, team, began_ns = self._mount, self._team, self._command.began_ns
+        problem, left = "", []
         try:
-            mount.close_deleted()
+            if mount.uploads and (left := self._upload_rest()):
+                problem = f"{count_text(len(left), 'change', 'is')} not uploaded"
+        except CkptfsError as error:
+            problem = f"cannot upload the remaining files: {error}"
+        self._relay.finish(has_failed=bool(problem))
+        if problem:
+            self._say_problem(problem, left)
+        speaks = team is None or team.speaks
+        costs = last_line(mount.run, mount.settings, began_ns) if speaks and not problem else ""
+        if speaks and is_unwritten and not problem:
+            say_error(summary.unwritten_line(mount.run, self._options.directory))
+        if speaks and mount.uploads:
+            say_error(
+                summary.stored_line(mount.run, mount.settings, began_ns, is_uploaded=not problem)
+            )
+        is_only_open = bool(left) and all(report.state == "writing" for report in left)
+        releases = not keeps and (not problem or is_only_open)
+        self._end_together(erase=not (problem or keeps), releases=releases, halts_alone=keeps)
+        if costs:
+            say_error(costs)
+        return EXIT_NOT_DURABLE if problem else self._command.status
+
+    def _upload_rest(self) -> list[UnsavedReport]:
+        run, timeout_s = self._mount.run, self._mount.settings.umount_drain_s
+        if (team := self._team) is None:
+            return ending.upload_rest(run, timeout_s)
+        with contextlib.suppress(CkptfsError):
+            ask_worker(run, JobEndRequest("hurry"))
+        ending.drain_once(run)
+        team.reach(Stage.DRAINING, MARGIN_S)  # then no node stays, and the last save is finished
+        return ending.upload_rest(run, timeout_s, team.has_lost_etcd)
+
+    def _say_problem(self, problem: str, left: list[UnsavedReport]) -> None:
+        mount, fate = self._mount, "the files stay in RAM"
+        if self._team is None:
+            fate += ", and the next `ckptfs run` on this node continues the upload"
+        elif mount.uploads:
+            fate += f"; to upload them: {self._options.upload_command}"
+        say_error(f"{mount.settings.durable or mount.path}: {problem}; {fate}")
+        say_some([unsaved_line(report) for report in left])
+
+    def _end_together(self, *, erase: bool, releases: bool, halts_alone: bool) -> None:
+        """Waits until no node needs this one, and unmounts."""
+        mount, team, halts = self._mount, self._team, halts_alone
+        if team is not None:
+            halts = team.reach(Stage.UPLOADED, mount.settings.umount_drain_s + MARGIN_S)
+        self._close(erase=erase, releases=releases, halts=halts)
+
+    def _close(self, *, erase: bool, releases: bool, halts: bool) -> None:
+        mount, team = self._mount, self._team
+        try:
+            if halts:
+                halt(mount.run)
+            # after an orderly unmount, the last worker of a cluster releases the store
+            is_last = team is None or (halts and team.leave())
+            mount.close(erase=erase, owned=self._store if releases and is_last else None)
         except (CkptfsError, OSError) as error:
             say_warnings([f"cannot clean up {mount.path}: {error}"])
-        return False
-    problem, left = "", []
-    try:
-        if mount.uploads and (left := ending.upload_rest(mount.run, mount.settings.umount_drain_s)):
-            problem = f"{count_text(len(left), 'change', 'is')} not uploaded"
-    except CkptfsError as error:
-        problem = f"cannot upload the remaining files: {error}"
-    relay.finish(has_failed=bool(problem))
-    if problem:
-        fate = "the files stay in RAM"
-        if team is None:
-            fate += ", and the next `ckptfs run` on this node continues the upload"
-        say_error(f"{mount.settings.durable}: {problem}; {fate}")
-        say_some([unsaved_line(report) for report in left])
-    costs = last_line(mount.run, mount.settings, began_ns) if began_ns and not problem else ""
-    if began_ns and is_unwritten and not problem:
-        say_error(summary.unwritten_line(mount.run, directory))
-    if began_ns and mount.uploads:
-        say_error(summary.stored_line(mount.run, mount.settings, began_ns, is_uploaded=not problem))
-    if team is not None:
-        team.await_uploads()
-    is_last = team is None or team.is_last()
-    try:
-        mount.close(erase=not problem, owned=store if is_last and not problem else None)
-    except (CkptfsError, OSError) as error:
-        say_warnings([f"cannot clean up {mount.path}: {error}"])
-    if costs:
-        say_error(costs)
-    return not problem

@@ -4,6 +4,9 @@
     welcome.KEY                 the hellos of all nodes, from the first node. Its nonce names the SESSION
     invitation.SESSION          address and token for `ckptfs mount --join`
     STAGE.SESSION.NODE          a node has reached a stage
+    running.SESSION.KEY.HOST    the step takes latecomers. HOST: a hash of the place where its ranks meet, if known
+    late.SESSION.NODE           a node asks to join that session, under this name
+    stranded.SESSION.NODE+NODE  the first of these two nodes is alive, and has lost etcd
 
 Invariants:
 - The first node removes all earlier hellos of its step, and a waiting node writes its hello again. A node accepts only
@@ -16,11 +19,13 @@ from __future__ import annotations
 
 import contextlib
 import enum
+import hashlib
 import math
 import re
 import secrets
+import threading
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 
 from fs.errors import CkptfsError
@@ -28,21 +33,28 @@ from fs.storage.base import StoreRefused
 from mount.cli.output import say
 from mount.launcher.job.boards import ERRORS, Board, NotPrivate
 from mount.launcher.job.processes import pause_start
-from mount.launcher.job.step import JobStep
+from mount.launcher.job.step import JobStep, unique_name
 
 GATHER_S = 300.0
 ALONE_S = 30.0  # a node that may have a store of its own waits this long for a second node
 SECOND_BOARD_S = 5.0
+ADMISSION_S = 90.0  # then a step that has not answered a latecomer counts as killed
+SETTLE_S = 5.0  # an elastic job starts below its limit if no node has come for this long
 FIRST_POLL_S, POLL_S = 0.02, 2.0
 FIRST_NOTICE_S, NOTICE_S = 5.0, 60.0
 MAX_LISTED = 8
 _HELLO = re.compile(r"hello\.(?P<key>\w+)\.(?P<rank>[0-9]{1,6})\.(?P<nonce>\w+)\.(?P<node>[\w.-]+)")
+_RUNNING = re.compile(r"running\.(?P<session>\w+)\.(?P<key>\w+)\.(?P<host>\w+)")
+_ANY = "any"
 
 
 class Stage(enum.Enum):
     """The progress of a node."""
 
+    ADMITTED = "admitted"  # after the start; another node marks this
     MOUNTED = "mounted"
+    SIGNALLED = "signalled"  # its command has got a signal, and may save once more
+    RESTARTING = "restarting"  # it leaves the upload to the next start
     FAILED = "failed"  # to start, or its command has
     UNWRITTEN = "unwritten"  # its command has ended without writing to the mount
     ENDED = "ended"
@@ -78,32 +90,53 @@ class WaitNotice:
 
 
 class Meeting:
-    """One node's view of a step whose nodes have all arrived. *hellos*: by rank."""
+    """One node's view of a step whose nodes have all arrived. *hellos*: by rank.
 
-    def __init__(self, board: Board, step: JobStep, hellos: list[re.Match[str]]) -> None:
+    *running*: the session that has admitted this node after its start.
+    """
+
+    def __init__(
+        self, board: Board, step: JobStep, hellos: list[re.Match[str]], running: str = ""
+    ) -> None:
         self._board = board
-        self._session = hellos[0]["nonce"]
+        self._session = running or hellos[0]["nonce"]
+        self._refreshing = threading.RLock()
+        self._has_left = False
+        self.step = step
+        self.is_late = bool(running)
         self._greetings = {f"welcome.{step.key}", *(hello[0] for hello in hellos)}
         self._invitation = f"invitation.{self._session}"
         self._names: set[str] = set()
         self._unsent: set[str] = set()
         self.is_private = board.is_private
         self._failing_since_s = math.inf
-        self.is_first = step.rank == 0
         self.node = step.node
-        self.first = hellos[0]["node"]
-        self.nodes = {hello["node"] for hello in hellos}
+        self.first = "" if running else hellos[0]["node"]
+        self.is_first = step.rank == 0 and self.node == self.first
+        self.nodes = {step.node, *(hello["node"] for hello in hellos)}
 
     def refresh(self) -> None:
         """Writes this node's new stages, and reads those of the others."""
-        try:
-            for name in sorted(self._unsent):
-                self._board.write(name)
-                self._unsent.remove(name)
-            self._names |= self._board.names()
-            self._failing_since_s = math.inf
-        except ERRORS:
-            self._failing_since_s = min(self._failing_since_s, time.monotonic())
+        with contextlib.suppress(*ERRORS):
+            self._list()
+
+    def _list(self) -> set[str]:
+        """Like `refresh`. Returns the notes that exist now. Raises one of ERRORS."""
+        with self._refreshing:
+            try:
+                for name in sorted(self._unsent):
+                    self._board.write(name)
+                    self._unsent.remove(name)
+                names = self._board.names()
+            except ERRORS:
+                self._failing_since_s = min(self._failing_since_s, time.monotonic())
+                raise
+            self._names, self._failing_since_s = self._names | names, math.inf
+            for stage in (Stage.ADMITTED, Stage.MOUNTED) if self.is_late else (Stage.ADMITTED,):
+                head = f"{stage.value}.{self._session}."
+                more = {name.removeprefix(head) for name in names if name.startswith(head)}
+                self.nodes = self.nodes | more
+            return names
 
     @property
     def outage_s(self) -> float:
@@ -112,6 +145,7 @@ class Meeting:
 
     def mark(self, stage: Stage) -> None:
         """Tells the other nodes about this node's progress. After an error, `refresh` tries again."""
+        self._has_left |= stage is Stage.LEFT
         self._unsent.add(f"{stage.value}.{self._session}.{self.node}")
         self.refresh()
 
@@ -132,6 +166,26 @@ class Meeting:
                 return address, token
         return None
 
+    def end_invitation(self) -> None:
+        _remove(self._board, [self._invitation])
+
+    def latecomers(self) -> list[str]:
+        """Returns new names for the nodes that ask to join this session. Raises one of ERRORS."""
+        head = f"late.{self._session}."
+        asking = {name.removeprefix(head) for name in self._list() if name.startswith(head)}
+        return sorted(asking - self.nodes)
+
+    def admit(self, node: str) -> None:
+        """Makes a latecomer a node for which the others wait at the end. Raises one of ERRORS."""
+        self._board.write(f"{Stage.ADMITTED.value}.{self._session}.{node}")
+
+    def note_stranded(self, other: str) -> None:
+        """Tells the only other node that this one is alive. Raises one of ERRORS."""
+        self._board.write(f"stranded.{self._session}.{self.node}+{other}")
+
+    def is_stranded(self, other: str) -> bool:
+        return f"stranded.{self._session}.{other}+{self.node}" in self._names
+
     def tidy(self) -> None:
         """Removes the token, and the notes of killed jobs. Call it when all nodes have mounted."""
         others = [name for name in self._names if "." in name and not self._is_own(name)]
@@ -142,7 +196,8 @@ class Meeting:
 
     def close(self, gone: set[str]) -> None:
         """Leaves. The last node that is not *gone* removes the notes."""
-        self.mark(Stage.LEFT)
+        if not self._has_left:
+            self.mark(Stage.LEFT)
         if self.nodes - gone <= self.at(Stage.LEFT):
             _remove(self._board, filter(self._is_own, self._names))
             if self.at(Stage.MOUNTED) != self.nodes:
@@ -161,8 +216,15 @@ class _Arrival:
 
     def __init__(self, board: Board, step: JobStep) -> None:
         self._board = board
-        self._step = step
-        self._hello = f"hello.{step.key}.{step.rank}.{secrets.token_hex(8)}.{step.node}"
+        nonce = secrets.token_hex(8)
+        self._late_node = unique_name(step.node, nonce)
+        self._step = step = step._replace(node=self._late_node) if step.elastic_nodes else step
+        self._hello = f"hello.{step.key}.{step.rank}.{nonce}.{step.node}"
+        self._host = step.rendezvous and hashlib.sha256(step.rendezvous.encode()).hexdigest()[:12]
+        self._asked_s: dict[str, float] = {}  # by running session
+        self._admitted_by = ""
+        self._changed_s = time.monotonic()
+        self.awaits_admission = False
         self._has_arrived = False
         self._seen: list[re.Match[str]] = []
         self.error: Exception | None = None
@@ -174,7 +236,7 @@ class _Arrival:
     def _hellos(self, names: Iterable[str]) -> list[re.Match[str]]:
         hellos = filter(None, map(_HELLO.fullmatch, names))
         own = [hello for hello in hellos if hello["key"] == self._step.key]
-        return sorted(own, key=lambda hello: int(hello["rank"]))
+        return sorted(own, key=lambda hello: (int(hello["rank"]), hello["nonce"]))
 
     def poll(self) -> Meeting | None:
         """Returns the meeting if all nodes have arrived. Sets `error`."""
@@ -184,8 +246,48 @@ class _Arrival:
         except ERRORS as error:
             self.error = error
             return None
-        is_welcome = any(hello[0] == self._hello for hello in hellos)
-        return Meeting(self._board, self._step, hellos) if is_welcome else None
+        if self._admitted_by:
+            _remove(self._board, [self._hello, *self._requests()])
+            step = self._step._replace(node=self._late_node)
+            return Meeting(self._board, step, [], self._admitted_by)
+        if not any(hello[0] == self._hello for hello in hellos):
+            return None
+        _remove(self._board, self._requests())
+        if self._step.takes_latecomers and (hellos[0][0] == self._hello or self._host):
+            with contextlib.suppress(*ERRORS):
+                self._board.write(
+                    f"running.{hellos[0]['nonce']}.{self._step.key}.{self._host or _ANY}"
+                )
+        return Meeting(self._board, self._step, hellos)
+
+    def _requests(self) -> list[str]:
+        return [f"late.{session}.{self._late_node}" for session in self._asked_s]
+
+    def _ask_to_join(self, names: set[str]) -> None:
+        """Asks the sessions of this job that may still run. A killed one never answers."""
+        hosts = defaultdict(set)
+        for note in filter(None, map(_RUNNING.fullmatch, names)):
+            if note["key"] == self._step.key:
+                hosts[note["session"]].add(note["host"])
+        self.awaits_admission, now_s = False, time.monotonic()
+        for session, known in hosts.items():
+            if self._host and known != {_ANY} and self._host not in known:
+                continue  # another job of the same size
+            if f"{Stage.ADMITTED.value}.{session}.{self._late_node}" in names:
+                self._admitted_by = session
+            elif (request := f"late.{session}.{self._late_node}") not in names:
+                self._board.write(request)
+            self.awaits_admission |= now_s - self._asked_s.setdefault(session, now_s) < ADMISSION_S
+
+    def _may_welcome(self) -> bool:
+        """Returns whether this node is the first, and enough others have come."""
+        step, seen = self._step, self._seen
+        if self._admitted_by or seen[0][0] != self._hello:
+            return False
+        if not step.elastic_nodes:
+            return [int(hello["rank"]) for hello in seen] == list(range(step.nodes))
+        is_settled = time.monotonic() - self._changed_s > SETTLE_S and not self.awaits_admission
+        return len(seen) >= step.elastic_nodes or (len(seen) >= step.nodes and is_settled)
 
     def _greet(self) -> list[re.Match[str]]:
         board, step, welcome = self._board, self._step, f"welcome.{self._step.key}"
@@ -196,10 +298,13 @@ class _Arrival:
             self._has_arrived = True
         if self._hello not in (names := board.names()):
             board.write(self._hello)
-        self._seen = self._hellos(names | {self._hello})
-        if step.rank != 0:
-            return self._hellos(board.read(welcome).split()) if welcome in names else []
-        if [int(hello["rank"]) for hello in self._seen] != list(range(step.nodes)):
+        before, self._seen = self._seen, self._hellos(names | {self._hello})
+        if [hello[0] for hello in before] != [hello[0] for hello in self._seen]:
+            self._changed_s = time.monotonic()
+        if welcome in names and self._hello in (welcomed := board.read(welcome).split()):
+            return self._hellos(welcomed)
+        self._ask_to_join(names)
+        if not self._may_welcome():
             return []
         board.write(welcome, "\n".join(hello[0] for hello in self._seen))
         return self._seen
@@ -209,14 +314,19 @@ class _Arrival:
         counts = Counter(int(hello["rank"]) for hello in self._seen) or Counter([self._step.rank])
         missing = [rank for rank in range(self._step.nodes) if rank not in counts] or [0]
         text = f"{listed('rank', missing)} of {self._step.nodes} nodes in {self._board.place}"
-        if twice := [rank for rank, count in counts.items() if count > 1]:
+        if self._step.elastic_nodes:
+            text = f"at least {self._step.nodes} of {self._step.elastic_nodes} nodes in {self._board.place}"
+        elif twice := [rank for rank, count in counts.items() if count > 1]:
             text += f" (several nodes have {listed('rank', twice)})"
+        text += ", or for the running job to admit this node" * self.awaits_admission
         return text if self.error is None else f"{text} ({self.error})"
 
     def withdraw(self) -> None:
         """Removes the hellos, also those of killed nodes."""
         if self._has_arrived:
-            _remove(self._board, {self._hello, *(hello[0] for hello in self._seen)})
+            _remove(
+                self._board, {self._hello, *self._requests(), *(hello[0] for hello in self._seen)}
+            )
             self._board.close()
 
 
@@ -241,7 +351,7 @@ def gather(step: JobStep, boards: Sequence[Board], *, may_be_late: bool = False)
             if isinstance(main.error, NotPrivate) and len(arrivals) == 1:
                 raise main.error
             may_be_alone = may_be_alone and not main.has_company
-            if may_be_alone and waited_s > patience_s:
+            if may_be_alone and waited_s > patience_s and not main.awaits_admission:
                 break
             hint = "; if each node has its own store, pass --nodes 1" if may_be_alone else ""
             notice.update(main.awaited() + hint)

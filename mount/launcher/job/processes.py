@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import io
+import math
 import os
 import shutil
 import signal
@@ -86,6 +87,11 @@ def is_interrupted(seconds: float) -> bool:
     return received is not None and received.si_code == SI_KERNEL
 
 
+def take_signal() -> bool:
+    """Returns whether a signal that announces the end of the job has come after the command's end."""
+    return signal.sigtimedwait((STOPPING | WARNING) - {signal.SIGINT}, 0) is not None
+
+
 def _prepare_child(blocked: frozenset[signal.Signals], on_orphaned: signal.Signals) -> None:
     libc.prctl(PR_SET_PDEATHSIG, int(on_orphaned))
     signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
@@ -154,6 +160,7 @@ class UserCommand:
     ) -> None:
         pause_start(0)
         self._is_stopping = False
+        self.signalled_s = -math.inf  # when the last signal came from outside
         env = os.environ | {"PATH": _with_ckptfs(_callers_path())} | variables
         if SAVED_PRELOAD in env:
             env["LD_PRELOAD"] = env.pop(SAVED_PRELOAD)
@@ -177,11 +184,14 @@ class UserCommand:
             if received is None:
                 return None
             self._is_stopping |= received.si_signo == signal.SIGTERM
+            if received.si_signo != signal.SIGCHLD:
+                self.signalled_s = time.monotonic()
             # a terminal sends Ctrl-C to the command as well
             is_key = received.si_code == SI_KERNEL and received.si_signo != signal.SIGHUP
             if received.si_signo != signal.SIGCHLD and not is_key:
                 self._process.send_signal(received.si_signo)
-        is_interrupted(0)  # that Ctrl-C was meant for the command
+        if signal.sigtimedwait({signal.SIGINT}, 0):  # that Ctrl-C was meant for the command
+            self.signalled_s = time.monotonic()
         return status if status >= 0 else EXIT_SIGNAL - status
 
     def terminate(self) -> bool:

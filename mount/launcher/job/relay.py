@@ -24,7 +24,7 @@ from mount.system.run_dir import RunDir
 
 # each status asks the elected node, so all nodes but the first look less often
 FIRST_NODE_POLL_S, POLL_S, CONFIRM_S = 4.0, 10.0, 3.0
-ETCD_S, LAST_LOOK_S = 3.0, 15.0
+ETCD_S, LAST_LOOK_S, HURRIED_LOOK_S = 3.0, 15.0, 0.5
 
 
 class Relay:
@@ -48,11 +48,11 @@ class Relay:
         """Notes that the command has ended on this node."""
         self._is_ending = True
 
-    def finish(self, *, has_failed: bool) -> None:
+    def finish(self, *, has_failed: bool, is_hurried: bool = False) -> None:
         """Prints the last news, and keeps the log after trouble. *has_failed*: files are not uploaded."""
         self._stop.set()
         if self._thread.is_alive():
-            self._thread.join(LAST_LOOK_S)
+            self._thread.join(HURRIED_LOOK_S if is_hurried else LAST_LOOK_S)
         if not (self._has_trouble or (has_failed and self._is_first)):
             return
         if place := self._log.keep():

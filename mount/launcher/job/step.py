@@ -13,6 +13,8 @@ MAX_NODES = 100_000
 _MAX_STEP = 0xFFFFFFF0  # SLURM_MAX_NORMAL_STEP_ID
 _NUMBER = re.compile(r"[0-9]{1,10}")
 _FIXED_COUNT = re.compile(r"([0-9]{1,5})(:\1)?")  # torchrun also accepts MIN:MAX
+_RANGE = re.compile(r"([1-9][0-9]{0,4}):([0-9]{1,5})")
+_OWN_HOST = re.compile(r"localhost|127\.|0\.0\.0\.0|\[?::1?(\]|$)")
 _UNSAFE = re.compile(r"[^A-Za-z0-9._-]")
 _HOST_CHARACTERS = 56  # the name of a node has at most 64
 
@@ -26,11 +28,12 @@ class _Launcher(NamedTuple):
 
 
 _OPEN_MPI = _Launcher("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK", "PMIX_NAMESPACE")
+_KUBEFLOW = _Launcher("PET_NNODES", "PET_NODE_RANK", "PET_RDZV_ID")  # it sets them for torchrun
 _PLAIN = _Launcher("WORLD_SIZE", "RANK")
 _LAUNCHERS = (
     _OPEN_MPI,
     _Launcher("PMI_SIZE", "PMI_RANK"),  # mpirun of MPICH and Intel MPI
-    _Launcher("PET_NNODES", "PET_NODE_RANK"),  # Kubeflow sets them for torchrun
+    _KUBEFLOW,
     _Launcher("SKYPILOT_NUM_NODES", "SKYPILOT_NODE_RANK", "SKYPILOT_TASK_ID"),
     _Launcher("GROUP_WORLD_SIZE", "GROUP_RANK"),  # torchrun sets them for its children
     _PLAIN,
@@ -45,6 +48,8 @@ class JobStep(NamedTuple):
     restarts: how often Slurm has requeued the job
     idle_nodes: nodes of a batch script's job on which it does not run
     may_be_alone: only variables suggest a cluster, and the job may give each node its own store
+    elastic_nodes: the limit of an elastic job, which starts with at least *nodes*, all of rank 0; otherwise 0
+    rendezvous: the host at which the ranks meet, if a variable names another than this one
     """
 
     job: str
@@ -55,11 +60,22 @@ class JobStep(NamedTuple):
     node: str
     idle_nodes: int = 0
     may_be_alone: bool = False
+    elastic_nodes: int = 0
+    rendezvous: str = ""
+
+    @property
+    def most_nodes(self) -> int:
+        return self.elastic_nodes or self.nodes
+
+    @property
+    def takes_latecomers(self) -> bool:
+        """Whether nodes can come after the start. Slurm adds no task to a step."""
+        return not self.step
 
     @property
     def key(self) -> str:
         """A word that is the same on all nodes of the step."""
-        text = ascii((self.job, self.step, self.restarts, self.nodes))
+        text = ascii((self.job, self.step, self.restarts, self.nodes, self.elastic_nodes))
         return hashlib.sha256(text.encode()).hexdigest()[:12]
 
 
@@ -80,7 +96,8 @@ def find_step(
         nodes, rank = nodes or step.nodes, step.rank if rank is None else rank
     if rank >= nodes:
         raise ConfigError(f"node rank {rank}: must be below the number of nodes, {nodes}")
-    return JobStep("", "", 0, nodes, rank, _node_name(host, rank))
+    job, node = environ.get(_KUBEFLOW.job, ""), _node_name(host, rank)
+    return JobStep(job, "", 0, nodes, rank, node, rendezvous=_rendezvous(environ))
 
 
 def _of_variables(environ: Mapping[str, str], host: str) -> JobStep | None:
@@ -89,6 +106,8 @@ def _of_variables(environ: Mapping[str, str], host: str) -> JobStep | None:
     if slurm is not None and slurm.nodes > 1:
         return slurm
     for launcher in _LAUNCHERS:
+        if launcher is _KUBEFLOW and (elastic := _of_elastic(environ, host)):
+            return elastic
         count = _FIXED_COUNT.fullmatch(environ.get(launcher.nodes, ""))
         number = _NUMBER.fullmatch(environ.get(launcher.rank, ""))
         if count is None or number is None:
@@ -98,8 +117,41 @@ def _of_variables(environ: Mapping[str, str], host: str) -> JobStep | None:
             break
         if launcher is _PLAIN and environ.get("SLURM_JOB_NUM_NODES") == "1":
             break  # the batch script has counted its GPUs
-        return JobStep(job, "", 0, nodes, rank, _node_name(host, rank), may_be_alone=True)
+        return JobStep(
+            job,
+            "",
+            0,
+            nodes,
+            rank,
+            _node_name(host, rank),
+            may_be_alone=True,
+            rendezvous=_rendezvous(environ),
+        )
     return slurm
+
+
+def _of_elastic(environ: Mapping[str, str], host: str) -> JobStep | None:
+    """torchrun gives these nodes their ranks only when they meet."""
+    if (limits := _RANGE.fullmatch(environ.get(_KUBEFLOW.nodes, ""))) is None:
+        return None
+    least, most = map(int, limits.groups())
+    if most < max(2, least) or (least == most and environ.get(_KUBEFLOW.rank)):
+        return None
+    step = JobStep(environ.get(_KUBEFLOW.job, ""), "", 0, least, 0, _node_name(host, 0))
+    return step._replace(
+        may_be_alone=least > 1, elastic_nodes=most, rendezvous=_rendezvous(environ)
+    )
+
+
+def _rendezvous(environ: Mapping[str, str]) -> str:
+    names = "PET_RDZV_ENDPOINT", "PET_MASTER_ADDR", "MASTER_ADDR"
+    address = next(filter(None, map(environ.get, names)), "")
+    return "" if _OWN_HOST.match(address) else _UNSAFE.sub("_", address)
+
+
+def unique_name(node: str, nonce: str) -> str:
+    """Returns a name for a node whose host and rank another node may have, or have had."""
+    return f"{node[:_HOST_CHARACTERS]}-{nonce[:6]}"
 
 
 def _node_name(host: str, rank: int) -> str:

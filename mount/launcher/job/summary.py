@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shlex
 import threading
+from collections.abc import Sequence
 from pathlib import Path
 
 from fs.errors import CkptfsError
@@ -12,10 +14,12 @@ from mount.cli.calls import ask_worker, path_of
 from mount.cli.output import count_text, size_text
 from mount.cli.status import report_of
 from mount.config.settings import Settings
+from mount.launcher.job.ending import unsaved
+from mount.launcher.job.step import JobStep
 from mount.protocol.requests import CheckpointsRequest, TopRequest
 from mount.system.run_dir import RunDir
 
-SEARCH_S = 10.0
+SEARCH_S, HURRIED_SEARCH_S = 10.0, 1.0
 
 
 def start_line(run: RunDir, settings: Settings, directory: Path, nodes: int) -> str:
@@ -45,6 +49,38 @@ def unwritten_line(run: RunDir, directory: Path) -> str:
     if report_of(run, TopRequest()).get("activity", {}).get("loaded_bytes"):
         return line
     return f"warning: {line}; if the job saves checkpoints, give it that path ($CKPTFS_DIR)"
+
+
+def upload_command(step: JobStep | None, options: Sequence[str]) -> str:
+    """Returns a job that only uploads what this one leaves in RAM. *options*: its store and mount options."""
+    command = shlex.join(["ckptfs", "run", *options, "--", "true"])
+    if step is not None and step.step.isdigit():
+        return f"srun {command}"
+    return (
+        command if step is None or step.most_nodes == 1 else f"{command} (as a job on these nodes)"
+    )
+
+
+def restart_line(run: RunDir, command: str) -> str:
+    """Says what a failed job leaves to its next start. *command* uploads that."""
+    remedy = f"in RAM for the restart; if no job follows, run: {command}"
+    answers = [f"the newest changes may not be stored, and stay {remedy}"]
+
+    def search() -> None:
+        with contextlib.suppress(CkptfsError, OSError):
+            if not (left := list(unsaved(run))):
+                answers.append(f"no upload is pending, and the files stay {remedy}")
+                return
+            newest = max(left, key=lambda change: (change.size_bytes > 0, change.since_ns))
+            size = size_text(sum(change.size_bytes for change in left))
+            changes = f"{count_text(len(left), 'change')} ({size}, the newest: {newest.key})"
+            answers.append(f"not stored: {changes}; the files stay {remedy}")
+
+    # only the elected node knows the uploads, and it may be dead
+    thread = threading.Thread(target=search, daemon=True)
+    thread.start()
+    thread.join(HURRIED_SEARCH_S)
+    return answers[-1]
 
 
 def stored_line(run: RunDir, settings: Settings, began_ns: int, *, is_uploaded: bool) -> str:

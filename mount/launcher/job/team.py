@@ -1,116 +1,170 @@
-"""Ends the cluster of a job step together.
+"""Follows the other nodes of a job step, and waits for them at its end.
 
-Invariants:
-- No node leaves while the command of another runs or its files are being uploaded, unless that node is dead.
-- The first node leaves last, so that one node releases the object store.
+Invariant: no wait is for a node that has left or is dead.
 """
 
 from __future__ import annotations
 
-import contextlib
 import math
+import threading
 import time
+from collections.abc import Iterator
 
-from fs.errors import CkptfsError
-from mount.cli.calls import ask_worker
-from mount.launcher.job.ending import EXIT_S, drain_once
+from mount.launcher.job.ending import drain_once
 from mount.launcher.job.job_mount import JobMount
+from mount.launcher.job.late_join import Admission, join_running
 from mount.launcher.job.meeting import NOTICE_S, Meeting, Stage, WaitNotice, listed, pauses
+from mount.launcher.job.peers import Peers
 from mount.launcher.job.processes import is_interrupted
 from mount.launcher.job.team_start import TeamStart
-from mount.protocol.requests import NodesRequest
 
 OUTAGE_LEASES = 6  # without etcd for this long, a node cannot tell whether others are alive
 MARGIN_S = 60.0
+FIRST_KNOCK_S, KNOCK_S = 0.5, 5.0
+FEW_NODES = 4
 
 
 class Team:
-    """This node's part in the cluster of a job step."""
+    """This node's part in the cluster of a job step. `gone`: the nodes that it has found dead."""
 
     def __init__(self, meeting: Meeting, mount: JobMount) -> None:
-        self._meeting = meeting
+        self.meeting = meeting
+        self.gone: set[str] = set()
         self._mount = mount
+        self._peers = Peers(mount.run)
+        self._stop = threading.Event()
         self._missing_since_s: dict[str, float] = {}
-        self._gone: set[str] = set()
-        self._leaving: set[str] = set()
+        self._is_signalled = False
+        self._failed_before: set[str] = set()
 
     def start(self) -> None:
         """Returns when all nodes have mounted. Raises CkptfsError, OSError."""
-        TeamStart(self._meeting, self._mount).run()
+        if self.meeting.is_late:
+            join_running(self.meeting, self._mount)
+            self._failed_before = self.meeting.at(Stage.FAILED)
+        else:
+            TeamStart(self.meeting, self._mount).run()
+
+    def watch(self) -> None:
+        """Call it after the start of the command: a process with threads must not fork."""
+        self._peers.note_seen(self.meeting.at(Stage.MOUNTED))
+        threading.Thread(target=self._peers.watch, args=[self._stop], daemon=True).start()
+        if self.meeting.step.takes_latecomers:
+            admission = Admission(self.meeting, self._mount.run, self._peers)
+            threading.Thread(target=admission.watch, args=[self._stop], daemon=True).start()
 
     def fail(self) -> None:
         """Tells the others that this node could not start, or that its command has failed."""
-        self._meeting.mark(Stage.FAILED)
+        self.meeting.mark(Stage.FAILED)
+
+    def note_signal(self) -> None:
+        """Tells the others that this node's command may be making its last save. Does not wait for the store."""
+        if not self._is_signalled:
+            self._is_signalled = True
+            threading.Thread(target=self.meeting.mark, args=[Stage.SIGNALLED], daemon=True).start()
 
     def failed_nodes(self) -> set[str]:
-        self._meeting.refresh()
-        return self._meeting.at(Stage.FAILED)
+        """Returns the nodes whose commands have failed since this one has joined."""
+        meeting = self.meeting
+        meeting.refresh()
+        return (meeting.at(Stage.FAILED) & meeting.at(Stage.MOUNTED)) - self._failed_before
 
-    def note_unwritten(self) -> None:
-        """Tells the others that this node's command has written nothing."""
-        self._meeting.mark(Stage.UNWRITTEN)
+    @property
+    def present(self) -> set[str]:
+        """The nodes that have neither left nor died."""
+        return self.meeting.nodes - self.gone - self.meeting.at(Stage.LEFT)
 
-    def is_unwritten(self) -> bool:
-        """Returns whether all nodes have said so."""
-        return self._meeting.at(Stage.UNWRITTEN) == self._meeting.nodes
+    @property
+    def speaks(self) -> bool:
+        """Whether this node sums the job up."""
+        meeting = self.meeting
+        return meeting.node == min(self.present, key=lambda node: (node != meeting.first, node))
 
-    def await_commands(self) -> None:
-        """Serves the other nodes until their commands have ended. Then no node stays, and rules delay no upload."""
-        self._await(Stage.ENDED, math.inf)
-        if self._mount.uploads:
-            drain_once(self._mount.run)
-            self._await(Stage.DRAINING, MARGIN_S)
+    def behind(self, stage: Stage) -> set[str]:
+        """Returns the other nodes that have yet to reach a stage."""
+        meeting = self.meeting
+        return self.present - {meeting.node} - meeting.at(stage) - meeting.at(Stage.UPLOADED)
 
-    def await_uploads(self) -> None:
-        """Returns when this node may unmount."""
-        self._await(Stage.UPLOADED, self._mount.settings.umount_drain_s + MARGIN_S)
-        if self._meeting.is_first:
-            for pause_s in pauses(EXIT_S + MARGIN_S):
-                self._meeting.refresh()
-                if not (behind := self._behind(Stage.LEFT)) or is_interrupted(pause_s):
-                    break
-                if self._meeting.outage_s:
-                    self._note_dead(behind)
+    def left_for_restart(self, within_s: float) -> bool:
+        """Returns whether a node has lately exited, so that the launcher ends the step and starts another."""
+        nodes = self.meeting.at(Stage.RESTARTING) & self.meeting.at(Stage.LEFT)
+        return any(self._peers.unseen_s(node) < within_s for node in nodes)
 
-    def is_last(self) -> bool:
-        """Returns whether all other nodes have said that they have unmounted."""
-        return self._meeting.nodes - self._meeting.at(Stage.LEFT) == {self._meeting.node}
+    def has_lost_etcd(self) -> bool:
+        """Returns whether etcd is unlikely to answer again. No file is uploaded without it."""
+        leases = 1 if self.gone else OUTAGE_LEASES
+        return self._peers.outage_s > leases * self._mount.settings.lease_s
 
-    def close(self) -> None:
-        self._meeting.close(self._gone)
+    def reach(self, stage: Stage, timeout_s: float) -> bool:
+        """Marks a stage, and waits for the others. Returns whether they have all marked it."""
+        for _ in self.waiting(stage, timeout_s):
+            pass
+        return not self.behind(stage)
 
-    def _behind(self, stage: Stage) -> set[str]:
-        meeting = self._meeting
-        return meeting.nodes - {meeting.node} - self._gone - meeting.at(stage)
-
-    def _await(self, stage: Stage, timeout_s: float) -> None:
-        meeting, notice = self._meeting, WaitNotice(NOTICE_S)
+    def waiting(self, stage: Stage, timeout_s: float = math.inf) -> Iterator[set[str]]:
+        """Marks a stage. Yields the nodes that are behind, again and again, for as long as a wait can help."""
+        meeting, notice = self.meeting, WaitNotice(NOTICE_S)
         meeting.mark(stage)
+        knock_s = time.monotonic() + FIRST_KNOCK_S
         for pause_s in pauses(timeout_s):
-            behind = self._behind(stage) - meeting.at(Stage.LEFT)
-            if not behind or not self._mount.run.is_live() or is_interrupted(pause_s):
+            if not self.behind(stage) or not self._mount.run.is_live() or is_interrupted(pause_s):
+                return
+            meeting.refresh()
+            self._note_missing(self.behind(stage))
+            if time.monotonic() > knock_s:
+                self._note_silent(self.behind(stage))
+                knock_s = time.monotonic() + KNOCK_S
+                meeting.refresh()
+            if not (behind := self.behind(stage)):
                 return
             notice.update(f"{listed('node', sorted(behind))} to finish")
-            self._note_dead(behind)
             # Without the store, a node whose command has ended says through etcd that it leaves. Others that wait
-            # only for such nodes answer in the same way.
+            # only for such nodes answer in the same way. After a signal, nodes say so while they still save.
             is_cut_off = meeting.outage_s > self._mount.settings.lease_s
-            are_leaving = behind <= self._leaving
-            if is_cut_off or (are_leaving and stage is Stage.ENDED):
+            are_leaving = behind <= self._peers.leaving
+            is_asked = are_leaving and stage is Stage.ENDED and not meeting.at(Stage.SIGNALLED)
+            if is_cut_off or is_asked:
                 drain_once(self._mount.run)
             if is_cut_off and are_leaving:
                 return
-            meeting.refresh()
+            yield behind
 
-    def _note_dead(self, nodes: set[str]) -> None:
-        members, limit_s = set[str](), OUTAGE_LEASES * self._mount.settings.lease_s
-        with contextlib.suppress(CkptfsError):
-            status = ask_worker(self._mount.run, NodesRequest()).status
-            if status["etcd"] != "unreachable":
-                members, limit_s = set(status["members"]), self._mount.settings.lease_s
-                self._leaving = {name for name, node in status["nodes"].items() if node["leaving"]}
+    def _note_missing(self, nodes: set[str]) -> None:
+        members, limit_s = self._peers.members, self._mount.settings.lease_s
+        if self._peers.outage_s or not members:
+            members, limit_s = set(), OUTAGE_LEASES * limit_s
         now_s, before = time.monotonic(), self._missing_since_s
-        self._missing_since_s = {node: before.get(node, now_s) for node in nodes - members}
-        self._gone |= {
-            node for node, since_s in self._missing_since_s.items() if now_s - since_s > limit_s
+        self._missing_since_s = {
+            node: before.get(node, now_s - self._absence_s(node)) for node in nodes - members
         }
+        mounted = self.meeting.at(Stage.MOUNTED)
+        self.gone |= {
+            node
+            for node, since_s in self._missing_since_s.items()
+            if now_s - since_s > limit_s + MARGIN_S * (node not in mounted)
+        }
+
+    def _absence_s(self, node: str) -> float:
+        unseen_s = self._peers.unseen_s(node)
+        return unseen_s if math.isfinite(unseen_s) else 0.0
+
+    def _note_silent(self, nodes: set[str]) -> None:
+        """A healthy job may outlast a partition. After a failure, a silent node is its likely cause."""
+        meeting = self.meeting
+        if meeting.node not in meeting.at(Stage.FAILED):
+            return
+        # Before a restart nothing is erased, so no lease needs to end first.
+        if meeting.node not in meeting.at(Stage.RESTARTING) or len(nodes) > FEW_NODES:
+            nodes = nodes & self._missing_since_s.keys()
+        if nodes:
+            self.gone |= self._peers.silent(nodes)
+
+    def leave(self) -> bool:
+        """Tells the others that this node's daemons have ended. Returns whether it is the last node."""
+        self._stop.set()
+        self.meeting.mark(Stage.LEFT)
+        return not self.present
+
+    def close(self) -> None:
+        self._stop.set()
+        self.meeting.close(self.gone)

@@ -154,10 +154,10 @@ class Handover:
 
     async def _can_progress(self) -> bool:
         """Returns whether waiting can help: there are nodes that stay, or uploads."""
-        return self.has_staying_nodes() or await self._hurry_uploads()
+        return self.has_staying_nodes() or await self.hurry_uploads()
 
-    async def _hurry_uploads(self) -> bool:
-        """Ends the delays that rules ask for, because no node stays. Returns whether uploads may be left."""
+    async def hurry_uploads(self) -> bool:
+        """Ends the delays that rules ask for, as no node may stay. Returns whether uploads may be left."""
         if self._leader is None or self._publishing is None:
             return False
         if not self._leader.is_draining:
@@ -170,7 +170,7 @@ class Handover:
     async def _finish_uploads(self) -> None:
         """Lets the last node upload changes without contents, such as symlinks, empty files and renames."""
         with trio.move_on_after(LAST_UPLOADS_S):
-            while self._is_last_publisher() and await self._hurry_uploads():  # noqa: ASYNC110
+            while self._is_last_publisher() and await self.hurry_uploads():  # noqa: ASYNC110
                 await trio.sleep(POLL_S)
 
     def _is_last_publisher(self) -> bool:

@@ -48,6 +48,8 @@ async def describe_runs(node: Node, request: HistoryRequest, job: Job) -> Histor
     if node.historian is not None:
         runs = await node.historian.current(is_stored=request.is_final and user.is_manager)
         answer.remarks += filter(None, [node.historian.problem])
+        if request.closes and user.is_manager and runs is not None:
+            await node.historian.leave()  # `ckptfs run` may kill this worker next
     elif node.store is not None:
         stored = await run_in_thread(read_history, node.store, abandon_on_cancel=True)
         runs, answer.is_from_store = list(stored.runs.values()), True

@@ -54,7 +54,7 @@ def test_launcher_gives_count_and_rank(count, rank):
     assert find_step(environ, "h") == JobStep("", "", 0, 3, 2, "h-2", may_be_alone=True)
     assert find_step(environ, "h", nodes=3) == JobStep("", "", 0, 3, 2, "h-2")
     assert find_step(environ, "h", nodes=1).nodes == 1
-    assert find_step({count: "1:4", rank: "0"}, "h") is None
+    assert (find_step({count: "1:4", rank: "0"}, "h") is None) == (count != "PET_NNODES")
 
 
 def test_the_launcher_of_this_process_counts():

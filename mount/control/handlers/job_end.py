@@ -1,0 +1,26 @@
+"""The worker's share in the end of `ckptfs run`.
+
+Invariant: unlike a wait or a drain, it never tells the keeper that a save is finished. Ranks may hang inside one.
+"""
+
+from __future__ import annotations
+
+from mount.node.job import Job
+from mount.node.node import Node
+from mount.node.unreplicated import find_unreplicated, first_reports
+from mount.protocol.answers import DrainAnswer
+from mount.protocol.requests import JobEndRequest
+
+
+async def do_job_end(node: Node, request: JobEndRequest, job: Job) -> DrainAnswer:
+    await node.vfs.writing.catch_up()
+    cluster = node.require_cluster()
+    if request.task == "hurry":
+        await cluster.handover.hurry_uploads()
+        return DrainAnswer()
+    if not cluster.handover.has_staying_nodes():
+        return DrainAnswer()  # nodes that leave take no copies
+    metadata = cluster.names.metadata
+    inos = {metadata.inodes.node(record.ino) for record in metadata.cache.stored()}
+    left = await find_unreplicated(node, list(inos - {*metadata.open_files.writing_inodes()}))
+    return DrainAnswer(first_reports(node, left), len(left))

@@ -1,0 +1,104 @@
+"""Prepares the exit of a node whose command has failed while others still run. Launchers act only on an exit.
+
+Invariants:
+- The launcher may kill all nodes after the exit. So the store has the last whole save first, unless a restart follows.
+- The other commands may as well go on. So they get this node's files first.
+- After a signal, the exit waits for the commands that have got one too: they may be making their last save.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+
+from fs.errors import CkptfsError
+from mount.cli.calls import ask_worker
+from mount.launcher.job import ending
+from mount.launcher.job.job_mount import JobMount
+from mount.launcher.job.last_upload import LastUpload
+from mount.launcher.job.meeting import Stage
+from mount.launcher.job.team import Team
+from mount.protocol.answers import UnsavedReport
+from mount.protocol.requests import CheckpointsRequest, DrainRequest, JobEndRequest, StatusRequest
+
+TOGETHER_S = 2.0  # most ranks fail within this time of each other, and then all nodes end together
+SIGNAL_S = 5.0  # until the other nodes have got the same signal, and said so
+TURN_S = 10.0  # one exit is enough for most launchers, and each further one moves more files
+LOOK_S = 0.5
+
+
+class EarlyExit:
+    """`problem`: why the files are not safe yet, or "". `left`: these files, if they are known."""
+
+    def __init__(self, mount: JobMount, team: Team) -> None:
+        self._mount = mount
+        self._team = team
+        self._upload = LastUpload(time.time_ns())
+        self._began_s = self._looked_s = self._unsafe_s = time.monotonic()
+        self._left_before = team.meeting.at(Stage.LEFT)
+        self._is_stored = not mount.uploads
+        self.problem = ""
+        self.left: list[UnsavedReport] = []
+
+    def is_due(self, running: set[str], *, is_restarting: bool, is_signalled: bool) -> bool:
+        """Takes the next step. Returns whether the node must exit now. *running*: the nodes with a command."""
+        now_s, limit_s = time.monotonic(), self._mount.settings.umount_drain_s
+        waited_s = now_s - self._began_s
+        if waited_s < TOGETHER_S or now_s - self._looked_s < LOOK_S:
+            return False
+        self._looked_s = now_s
+        may_save = waited_s < SIGNAL_S or running & self._team.meeting.at(Stage.SIGNALLED)
+        if is_signalled and may_save and waited_s < limit_s:
+            self._upload = LastUpload(time.time_ns())
+            self._is_stored = not self._mount.uploads
+            with contextlib.suppress(CkptfsError):
+                ask_worker(self._mount.run, JobEndRequest("hurry"))
+            return False
+        if self._team.has_lost_etcd():
+            self.problem = ending.NO_QUORUM
+            return True
+        if is_restarting:
+            limit_s = min(limit_s, ending.REPLICAS_S)
+        try:
+            if not (self._has_replicas() if is_restarting else self._has_stored()):
+                self._unsafe_s = now_s
+            elif not self._is_first() and now_s - self._unsafe_s < TURN_S:
+                return False
+            elif self._has_handed_over():
+                self.problem = ""
+                return True
+            elif all(report.state == "writing" for report in self.left):
+                limit_s = min(limit_s, ending.WRITERS_S)
+        except CkptfsError as error:
+            self.problem = f"cannot upload the remaining files: {error}"
+        if waited_s > limit_s:
+            ending.drain_once(self._mount.run)  # a failing store must not cost the others a file
+        return waited_s > limit_s
+
+    def _is_first(self) -> bool:
+        meeting = self._team.meeting
+        failed = meeting.at(Stage.FAILED) - self._left_before - self._team.gone
+        return meeting.node == min(failed | {meeting.node})
+
+    def _has_replicas(self) -> bool:
+        self.problem = "files lack their replicas"
+        self.left = ask_worker(self._mount.run, JobEndRequest("list_unreplicated")).unsaved
+        return not self.left
+
+    def _has_stored(self) -> bool:
+        if not self._is_stored:
+            run, self.problem = self._mount.run, "the last save is not uploaded"
+            ask_worker(run, JobEndRequest("hurry"))
+            series = ask_worker(run, CheckpointsRequest(b"", ending.DRAIN_S, with_tiers=True)).kept
+            self.left = list(ending.unsaved(run))
+            uploads = ask_worker(run, StatusRequest()).status["durable"]
+            running = [upload["key"] for upload in (*uploads["uploading"], *uploads["troubles"])]
+            self._is_stored = uploads.get("is_known", True) and self._upload.is_done(
+                self.left, series, running, time.monotonic()
+            )
+        return self._is_stored
+
+    def _has_handed_over(self) -> bool:
+        self.problem = "files exist only on this node"
+        self.left = ask_worker(self._mount.run, DrainRequest(ending.DRAIN_S, confirm=True)).unsaved
+        return not self.left

@@ -1,0 +1,104 @@
+"""Lets a node join a job whose commands run: the replacement of a pod, or a further node of an elastic job.
+
+Invariants:
+- Only the member with the lowest name reads the board, and only while the job has room for a node.
+- A node is admitted under a new name, so no note or lease of its predecessor is taken for its own.
+- Of two members of etcd, one continues alone only if the other answers neither on the network nor on the board.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import threading
+import time
+
+from fs.errors import CkptfsError
+from mount.launcher.job.job_mount import JobMount
+from mount.launcher.job.meeting import Meeting, Stage
+from mount.launcher.job.peers import Peers
+from mount.launcher.job.places import state_directory, token_file
+from mount.system.run_dir import RunDir
+
+POLL_S = 4.0
+TOKEN_S = 240.0  # it is handed out during the first half of this time
+STRANDED_S = 15.0  # by then, a node that is only cut off has said so on the board
+
+
+def join_running(meeting: Meeting, mount: JobMount) -> None:
+    """Mounts a node that has been admitted. Raises CkptfsError, OSError."""
+    meeting.refresh()
+    if invitation := meeting.invitation():
+        mount.clear(in_cluster=True)
+        with token_file(mount.run) as path:
+            path.write_text(invitation[1])
+            options = "--node", meeting.node, "--token-file", str(path), *mount.node_options()
+            mount.mount("--join", invitation[0], *options)
+        meeting.mark(Stage.MOUNTED)
+    if not invitation or meeting.at(Stage.DRAINING) or meeting.at(Stage.UPLOADED):
+        raise CkptfsError("the job has ended while this node was joining it; start it again")
+
+
+class Admission:
+    """Admits nodes to the cluster of the mount *run*."""
+
+    def __init__(self, meeting: Meeting, run: RunDir, peers: Peers) -> None:
+        self._meeting = meeting
+        self._run = run
+        self._peers = peers
+        self._invited_s: float | None = None
+        self._stranded_s = math.inf
+
+    def watch(self, stop: threading.Event) -> None:
+        while not stop.wait(POLL_S):
+            with contextlib.suppress(CkptfsError, OSError):  # the node that waits says so
+                self._look()
+
+    def _look(self) -> None:
+        meeting, members = self._meeting, self._peers.members
+        if self._peers.outage_s:
+            if len(members) == 2:
+                self._continue_alone(min(members - {meeting.node}))
+            return
+        self._stranded_s = math.inf
+        if min(members, default="") == meeting.node and len(members) < meeting.step.most_nodes:
+            late = meeting.latecomers()
+            if late and members - meeting.at(Stage.ENDED):
+                self._invite()
+                for node in late:
+                    meeting.admit(node)
+        if self._invited_s is not None:
+            meeting.refresh()
+            joining = meeting.nodes - meeting.at(Stage.MOUNTED) - meeting.at(Stage.LEFT)
+            if not joining or time.monotonic() - self._invited_s > TOKEN_S:
+                self._revoke()
+
+    def _invite(self) -> None:
+        from mount.daemon.bootstrap import administration, state_dir  # slow to import
+
+        if self._invited_s is None or time.monotonic() - self._invited_s > TOKEN_S / 2:
+            state = state_dir.StateDir(state_directory(self._run))
+            with token_file(self._run) as path:
+                administration.replace_token(state, path, TOKEN_S)
+                self._meeting.invite(str(state.config().address), path.read_text())
+            self._invited_s = time.monotonic()
+
+    def _revoke(self) -> None:
+        from mount.daemon.bootstrap import administration, state_dir  # slow to import
+
+        administration.replace_token(state_dir.StateDir(state_directory(self._run)), None, 0)
+        self._meeting.end_invitation()
+        self._invited_s = None
+
+    def _continue_alone(self, other: str) -> None:
+        """Two nodes lose their quorum with either one, and then could admit no replacement."""
+        from mount.daemon.bootstrap import administration, state_dir  # slow to import
+
+        if self._stranded_s == math.inf:
+            self._meeting.note_stranded(other)
+            self._stranded_s = time.monotonic()
+        if time.monotonic() - self._stranded_s < STRANDED_S or not self._meeting.latecomers():
+            return
+        state = state_dir.StateDir(state_directory(self._run))
+        if not self._meeting.is_stranded(other) and self._peers.silent([other]):
+            administration.recover_quorum(state)
