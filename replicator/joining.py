@@ -78,7 +78,7 @@ async def join(etcd: Etcd, index: Index, state: ClusterState, me: JoinRequest) -
         cluster = await _find_or_create(etcd, None if identity is None else identity.cluster_id)
         incarnation = uuid.uuid4().hex[:12] if identity is None else identity.incarnation
         await _require_free_name(etcd, me.node, incarnation)
-        require_recent_releases(await _read_members(etcd), me.node)
+        require_recent_releases(await read_members(etcd), me.node)
         if identity is not None:
             if identity.cluster_id != cluster.cluster_id:
                 raise WrongCluster(
@@ -86,7 +86,7 @@ async def join(etcd: Etcd, index: Index, state: ClusterState, me: JoinRequest) -
                     "start with an empty arena (--set-aside)"
                 )
             return identity
-        number = await _take_arena_number(etcd)
+        number = await take_arena_number(etcd)
     except Unavailable:
         if identity is None:
             raise
@@ -164,7 +164,7 @@ async def _require_free_name(etcd: Etcd, node: str, incarnation: str) -> None:
         )
 
 
-async def _read_members(etcd: Etcd) -> dict[str, NodeRecord]:
+async def read_members(etcd: Etcd) -> dict[str, NodeRecord]:
     members = {}
     for kv in (await etcd.get_range(*below(NODES)))[0]:
         with contextlib.suppress(BadRecord):  # replicator.membership reports it
@@ -200,7 +200,7 @@ async def _read_last_number(etcd: Etcd) -> tuple[int, Txn]:
     return int(kv.value or b"0"), Txn().require_revision(MOUNTS_KEY, kv.revision)
 
 
-async def _take_arena_number(etcd: Etcd) -> int:
+async def take_arena_number(etcd: Etcd) -> int:
     for _ in range(ATTEMPTS):
         last, txn = await _read_last_number(etcd)
         if last + 1 >= MAX_ARENAS:
