@@ -11,7 +11,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import sysconfig
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -22,7 +21,6 @@ from tests.deploy.platforms.slurm import NODES, PROJECT, USER, Job, Slurm, run_i
 from tests.deploy.platforms.slurm import slurm as slurm
 from tests.support.waiting import NEVER_S, wait_until
 
-PYTHON = sysconfig.get_python_version()  # that of the tests, whose torch the job uses
 TORCHRUN = """#!/bin/sh
 export PYTHONPATH=/fsx/libraries
 exec /fsx/python/bin/python3 -m torch.distributed.run --nnodes 3 --node-rank "$SLURM_PROCID" --master-addr a "$@"
@@ -43,10 +41,7 @@ def download() -> dict[str, Path]:
     return {
         "apptainer": apptainer,
         "images": downloads.cached("images", build_image),
-        "python": downloads.cached(
-            f"job-python{PYTHON}", lambda into: downloads.conda(into, f"python={PYTHON}")
-        ),
-        "libraries": Path(sysconfig.get_path("platlib")),
+        **downloads.python_with_torch(),
     }
 
 

@@ -6,6 +6,7 @@ import os
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import tomllib
 from collections.abc import Callable
@@ -44,6 +45,15 @@ def conda(directory: Path, *packages: str) -> None:
         sys.exit(f"cannot get {packages[0]} from conda-forge: install micromamba or conda")
     channel = ("--override-channels", "-c", "conda-forge")
     subprocess.run([program, "create", "-qy", "-p", directory, *channel, *packages], check=True)
+
+
+def python_with_torch() -> dict[str, Path]:
+    """Returns the directories of a Python that runs at any path, and of the libraries of the tests."""
+    version = sysconfig.get_python_version()
+    return {
+        "python": cached(f"job-python{version}", lambda into: conda(into, f"python={version}")),
+        "libraries": Path(sysconfig.get_path("platlib")),
+    }
 
 
 def debian(directory: Path, suite: str, architecture: str, *packages: str, only: str = "*") -> None:

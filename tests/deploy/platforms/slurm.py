@@ -54,7 +54,6 @@ NODE_SETUP = """set -e; hostname "$1"
 mount -t tmpfs tmpfs /dev/shm
 mount -t tmpfs tmpfs /tmp; mount --bind "$2" /etc/hosts
 mknod -m 666 /dev/shm/fuse c 10 229; mount --bind /dev/shm/fuse /dev/fuse
-exec slurmd -D -N "$1"
 """
 # Each node saves its part of a step, and waits for the others. The first start of a job then waits for its end.
 TRAIN = """set -e
@@ -72,10 +71,29 @@ while :; do sleep 0.2; done
 """
 
 
+def add_user(base: Path, home: Path) -> None:
+    """Adds the user of the jobs, only in this mount namespace."""
+    accounts = {
+        "passwd": f"me:x:{USER}:{USER}::{home}:/bin/sh\n",
+        "group": f"me:x:{USER}:\nproject:x:{PROJECT}:me\n",
+    }
+    for name, lines in accounts.items():
+        (base / name).write_text(lines + Path("/etc", name).read_text())
+        subprocess.run(["mount", "--bind", base / name, f"/etc/{name}"], check=True)
+
+
+def write_hosts(path: Path, net: Net) -> None:
+    # torch waits for DNS unless it also finds the IPv6 form of an address
+    hosts = "".join(
+        f"{address} {name}\n::ffff:{address} {name}6\n" for name, address in net.address.items()
+    )
+    path.write_text(f"127.0.0.1 localhost\n{hosts}")
+
+
 class Slurm:
     """munged, slurmctld and a slurmd for each node, with all files below *base*."""
 
-    def __init__(self, base: Path) -> None:
+    def __init__(self, base: Path, nodes: str = NODES, kill_s: int = KILL_S) -> None:
         self.shared = base / "fsx"
         self.shared.mkdir()
         subprocess.run(
@@ -86,19 +104,14 @@ class Slurm:
         self.home.mkdir()
         os.chown(self.home, USER, PROJECT)
         self.home.chmod(0o2750)
-        accounts = {
-            "passwd": f"me:x:{USER}:{USER}::{self.home}:/bin/sh\n",
-            "group": f"me:x:{USER}:\nproject:x:{PROJECT}:me\n",
-        }
-        for name, lines in accounts.items():
-            (base / name).write_text(lines + Path("/etc", name).read_text())
-            subprocess.run(["mount", "--bind", base / name, f"/etc/{name}"], check=True)
+        add_user(base, self.home)
+        self._nodes, self._kill_s = nodes, kill_s
         self._base = base
-        self._net = Net(NODES)
+        self._net = Net(nodes)
         self._daemons: list[subprocess.Popen[bytes]] = []
         self.share(building.unpack_archive(base), "ckptfs")
         self._env = {
-            "PATH": "/usr/local/bin:/usr/bin:/usr/sbin",
+            "PATH": f"{self.shared}/bin:/usr/local/bin:/usr/bin:/usr/sbin",
             "SLURM_CONF": f"{base}/slurm.conf",
             "HOME": str(self.home),
         }
@@ -106,8 +119,8 @@ class Slurm:
     def start(self) -> None:
         base, net = self._base, self._net
         host = os.uname().nodename.partition(".")[0]
-        nodes = "".join(f"NodeName={name} NodeAddr={net.address[name]}\n" for name in NODES)
-        text = CONFIGURATION.format(host=host, net=net, base=base, kill_s=KILL_S)
+        nodes = "".join(f"NodeName={name} NodeAddr={net.address[name]}\n" for name in self._nodes)
+        text = CONFIGURATION.format(host=host, net=net, base=base, kill_s=self._kill_s)
         (base / "slurm.conf").write_text(nodes + text)
         munge = base / "munge"
         munge.mkdir()
@@ -117,17 +130,16 @@ class Slurm:
         self._daemon("munged", "-F", *(f"--{flag}={munge / name}" for flag, name in files.items()))
         wait_until((munge / "socket").exists, "the start of munged")
         self._daemon("slurmctld", "-D")
-        # torch waits for DNS unless it also finds the IPv6 form of an address
-        hosts = "".join(
-            f"{address} {name}\n::ffff:{address} {name}6\n" for name, address in net.address.items()
-        )
-        (base / "hosts").write_text(f"127.0.0.1 localhost\n{hosts}")
-        for name in NODES:
+        write_hosts(base / "hosts", net)
+        for name in self._nodes:
             route = ("ip", "route", "add", "default", "via", net.hub)
             subprocess.run([*net.prefix(name), *route], check=True)
             self._start_node(name)
-        idle = ("sinfo", "-h", "-o", "%D %t")
-        wait_until(lambda: self.run(*idle).stdout == "3 idle\n", "idle nodes", 0.5)
+        self.wait_until_idle()
+
+    def wait_until_idle(self) -> None:
+        states, idle = ("sinfo", "-h", "-o", "%D %t"), f"{len(self._nodes)} idle\n"
+        wait_until(lambda: self.run(*states).stdout == idle, "idle nodes", 0.5)
 
     def share(self, directory: Path, name: str) -> None:
         """Shows a directory to all nodes. It is read-only on those that start later."""
@@ -136,7 +148,14 @@ class Slurm:
 
     def _start_node(self, name: str) -> None:
         namespaces = ("unshare", "--mount", "--uts", "--propagation=slave")
-        setup = ("sh", "-c", NODE_SETUP, "-", name, f"{self._base}/hosts")
+        setup = (
+            "sh",
+            "-c",
+            NODE_SETUP + 'exec slurmd -D -N "$1"',
+            "-",
+            name,
+            f"{self._base}/hosts",
+        )
         self._daemon(*self._net.prefix(name), *namespaces, *setup)
 
     def processes(self, node: str) -> list[int]:
@@ -145,6 +164,17 @@ class Slurm:
 
     def replace_node(self, name: str) -> None:
         """Cuts the power of a node, so that Slurm requeues its job. Then starts it with empty memory."""
+        self.power_off(name)
+        wait_until(
+            lambda: self.run("squeue", "-ho", "%T").stdout == "PENDING\n",
+            "the requeue",
+            0.5,
+            limit_s=NEVER_S,
+        )
+        self.power_on(name)
+
+    def power_off(self, name: str) -> None:
+        """Tells Slurm at once, which would otherwise wait for SlurmdTimeout."""
         self._net.cut(name)
         while pids := self.processes(name):
             for number in (signal.SIGSTOP, signal.SIGKILL):
@@ -153,15 +183,11 @@ class Slurm:
                         os.kill(pid, number)
         update = ("scontrol", "update", f"NodeName={name}")
         self.run(*update, "State=DOWN", "Reason=power", as_root=True)
-        wait_until(
-            lambda: self.run("squeue", "-ho", "%T").stdout == "PENDING\n",
-            "the requeue",
-            0.5,
-            limit_s=NEVER_S,
-        )
+
+    def power_on(self, name: str) -> None:
         self._net.heal(name)
         self._start_node(name)
-        self.run(*update, "State=RESUME", as_root=True)
+        self.run("scontrol", "update", f"NodeName={name}", "State=RESUME", as_root=True)
 
     def submit(self, line: str) -> Job:
         """Submits a batch job for all nodes."""
@@ -216,7 +242,7 @@ class Job:
         self._slurm = slurm
         self._printed = 0
 
-    def lines(self, start: str) -> list[str]:
+    def lines(self, start: str | tuple[str, ...]) -> list[str]:
         output = self._slurm.home / f"slurm-{self.id}.out"
         text = output.read_text() if output.exists() else ""
         print(text[self._printed :], end="")
@@ -231,10 +257,10 @@ class Job:
     def _has_ended(self) -> bool:
         return self._state() in ("COMPLETED", "FAILED")
 
-    def wait_for_lines(self, start: str, count: int) -> None:
+    def wait_for_lines(self, start: str | tuple[str, ...], count: int) -> None:
         wait_until(
             lambda: len(self.lines(start)) >= count or self._has_ended(),
-            start,
+            f"{count} lines {start!r}",
             0.2,
             limit_s=NEVER_S,
         )
@@ -251,17 +277,23 @@ class Job:
         return self._state()
 
 
-@pytest.fixture(scope="module")
-def slurm(_nothing_left: None) -> Iterator[Slurm]:
+@contextlib.contextmanager
+def running_slurm(nodes: str = NODES, kill_s: int = KILL_S) -> Iterator[Slurm]:
     assert os.getppid() == 1, f"needs its own namespaces: run `python -m {__name__}`"
     base = harness.session_base() / "slurm"
     base.mkdir()
-    made = Slurm(base)
+    made = Slurm(base, nodes, kill_s)
     try:
         made.start()
         yield made
     finally:
         made.close()
+
+
+@pytest.fixture(scope="module")
+def slurm(_nothing_left: None) -> Iterator[Slurm]:
+    with running_slurm() as made:
+        yield made
 
 
 def test_nodes_share_files_and_return_the_status(slurm: Slurm) -> None:

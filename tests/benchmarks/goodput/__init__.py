@@ -1,0 +1,1 @@
+"""The time that failures and saves cost a job, with and without `ckptfs run`."""
