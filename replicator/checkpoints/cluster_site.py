@@ -35,6 +35,7 @@ from fs.storage.base import StoreError
 from fs.threads import in_slices
 from replicator.checkpoints import keys
 from replicator.checkpoints.dead_nodes import DeadNode, note_departures
+from replicator.checkpoints.held_names import with_names
 from replicator.checkpoints.keys import ENDED, MEMBERS, WRITING, Hold, value_of
 from replicator.checkpoints.large_records import LargeRecords
 from replicator.checkpoints.losses import KnownMembers, Losses
@@ -357,6 +358,9 @@ class ClusterSite:
         async for file, ino in in_slices(record.restoration.restored if record.restoration else ()):
             for arena in self._holders_of(file) & wanted.keys() if file.has_bytes else ():
                 wanted[arena].append(Hold((ino, file.version), file.size, twin=file.id))
+        names = {file.id: file.key async for file in in_slices(files)}
+        async for arena in in_slices(list(wanted)):
+            wanted[arena] = with_names(wanted[arena], names)
         await self._orders.order(series_id(record.name), wanted)
 
     def _holders_of(self, file: SavedFile) -> set[int]:

@@ -22,6 +22,7 @@ from fs.keeper.local_site import OwnFiles
 from fs.storage.base import StoreError, TransferDamaged
 from fs.storage.checksums import hash_file
 from fs.threads import in_slices, run_in_thread
+from replicator.checkpoints.held_names import record_names
 from replicator.checkpoints.keys import (
     HELD,
     HOLD,
@@ -142,6 +143,7 @@ class Holder:
             parse_arena_key(kv.key)[1]: value_of(list[Hold], kv) or []
             async for kv in in_slices(kvs)
         }
+        record_names(self._own.index, itertools.chain(*changed.values()))
         if snapshot_revision:
             self._orders, self._ordered = {}, {}
         for series, holds in changed.items():

@@ -47,6 +47,7 @@ class Hold(msgspec.Struct, frozen=True, array_like=True):
     size: int
     sources: tuple[int, ...] = ()
     twin: VersionId | None = None
+    key: str = ""  # replicator.checkpoints.held_names; earlier releases ignore it
 
 
 class HoldReport(msgspec.Struct, frozen=True, array_like=True):

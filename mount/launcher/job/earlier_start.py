@@ -16,6 +16,8 @@ import stat
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
+import msgspec
+
 from fs.cache.arena import DATA, HELD
 from fs.checkpoints.records import SeriesRecord, unpack
 from fs.keeper.keeper import FOLLOWED, NOTES
@@ -25,11 +27,12 @@ from fs.metadata.database import IS_DIRECTORY, Index
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys
 from fs.metadata.store_identity import arena_id
-from fs.storage.base import OWNER_KEY, ObjectInfo, ObjectStore, StoreError
+from fs.storage.base import OWNER_BYTES, OWNER_KEY, ObjectInfo, ObjectStore, StoreError
 from fs.storage.checksums import digest
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.directory.tree import last_name, parent_of
 from fs.storage.object_metadata import parse_metadata
+from fs.storage.ownership import Owner
 from fs.types import ROOT_INO, Attr
 from fs.upload.collisions import LEFT_BY_KILL, Collision, record_collisions
 from fs.upload.proof import KnownObject
@@ -69,7 +72,7 @@ def _catch_up(run: RunDir, store: ObjectStore) -> str:
         changes = [*comparison.changed(), *comparison.added(pending)]
         same = comparison.rewritten(changes, run.arena / DATA)
         changes = [change for change in changes if change.key not in same]
-        if key := find_obstacle(changes, pending, _series_in(index)) or comparison.moved(changes):
+        if key := find_obstacle(changes, pending, series_in(index)) or comparison.moved(changes):
             return obstacle_text(store, key)
         comparison.forget(changes, pending, same.values())
     return ""
@@ -79,7 +82,7 @@ def _opened(run: RunDir) -> contextlib.closing[Index]:
     return contextlib.closing(Index(run.index / "index.sqlite", check=False))
 
 
-def _series_in(index: Index) -> list[SeriesRecord]:
+def series_in(index: Index) -> list[SeriesRecord]:
     rows = index.db.execute("SELECT key,value FROM note WHERE key GLOB ?", (NOTE + "*",))
     others = NOTE + NOTES, NOTE + FOLLOWED
     return [unpack(SeriesRecord, data) for key, data in rows if key not in others]
@@ -128,7 +131,8 @@ class _Comparison:
             key for key, row in survey.rows.items() if not survey.is_foreign(row, self._has_digests)
         )
         used = set(map(parent_of, (*pending, *own)))
-        renewed_ns = self._store.head(OWNER_KEY).modified_ns
+        data, info = self._store.read(OWNER_KEY, OWNER_BYTES)  # this start may have released it
+        renewed_ns = min(info.modified_ns, msgspec.json.decode(data, type=Owner).renewed_ns)
         for key in survey.new_keys():
             parent = self._directory_of(key)
             # The index never knew all names of an unlisted directory, so only their times tell.

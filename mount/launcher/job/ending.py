@@ -16,7 +16,7 @@ from fs.errors import CkptfsError
 from mount import lifecycle
 from mount.cli.calls import ask_worker
 from mount.config import active
-from mount.launcher.job.places import remove_default_mountpoint, state_directory
+from mount.launcher.job.places import has_etcd_data, remove_default_mountpoint, state_directory
 from mount.launcher.job.processes import is_interrupted
 from mount.protocol.answers import UnsavedReport
 from mount.protocol.requests import CheckpointsRequest, DrainRequest, JobEndRequest, UnsavedRequest
@@ -137,7 +137,8 @@ def _is_uploaded(run: RunDir) -> bool:
     if not settings.durable:
         return True
     if settings.cluster:  # a node alone cannot prove that the store has its files
-        return not any(path.lstat().st_size for path in run.arena.glob("data/*"))
+        paths = *run.arena.glob("data/*"), *run.arena.glob("held/*")
+        return not (has_etcd_data(run) or any(path.lstat().st_size for path in paths))
     pending = find_pending_uploads(run)
     return pending is None or not pending.unsaved
 

@@ -23,6 +23,7 @@ from mount.lifecycle import MountBusy
 from mount.system.run_dir import RunDir
 
 LOCK_POLL_S = 0.1
+ASIDE = ".aside-"  # in the name of a run directory that no start will use
 
 
 def job_name(settings: Settings, step: JobStep | None) -> str:
@@ -30,9 +31,14 @@ def job_name(settings: Settings, step: JobStep | None) -> str:
     if settings.name:
         return settings.name
     if settings.durable and not settings.read_only:
-        store = f"{settings.s3.get('endpoint_url') or ''} {settings.durable.rstrip('/')}"
-        return f"job-{hashlib.sha256(os.fsencode(store)).hexdigest()[:12]}"
+        return store_name(settings)
     return f"job-{step.job}-{step.step}" if step is not None and step.step else f"job-{os.getpid()}"
+
+
+def store_name(settings: Settings) -> str:
+    """Returns the default name of the jobs that write to a store."""
+    store = f"{settings.s3.get('endpoint_url') or ''} {settings.durable.rstrip('/')}"
+    return f"job-{hashlib.sha256(os.fsencode(store)).hexdigest()[:12]}"
 
 
 def default_mountpoint(name: str) -> Path:
@@ -76,6 +82,12 @@ def state_directory(run: RunDir) -> Path:
     return _beside(run, "state")
 
 
+def has_etcd_data(run: RunDir) -> bool:
+    """Returns whether a node has a database of etcd, from which the next start could continue."""
+    states = state_directory(run), run.path / "earlier-state"
+    return any((state / "etcd/member").exists() for state in states)
+
+
 @contextlib.contextmanager
 def token_file(run: RunDir) -> Iterator[Path]:
     """Yields a path in a private directory, for this node's copy of the token."""
@@ -109,6 +121,18 @@ def reserved(run: RunDir) -> Iterator[int]:
             pause_start(LOCK_POLL_S)
         stack.callback(_unlock, ending, ending_fd)
         yield ending_fd
+
+
+@contextlib.contextmanager
+def unless_reserved(run: RunDir) -> Iterator[None]:
+    """Makes a new job with this name wait. Raises MountBusy if a job or its clean-up runs, and OSError."""
+    path = _beside(run, "ending")
+    if (fd := _lock(path)) is None:
+        raise MountBusy(f"{run.name}: in use")
+    try:
+        yield
+    finally:
+        _unlock(path, fd)
 
 
 def _lock(path: Path) -> int | None:
