@@ -186,6 +186,7 @@ METHODS = {
     "/lease/grant": Method("Lease/LeaseGrant", MessageType(TTL=(1, int)), _LEASE),
     "/lease/keepalive": Method("Lease/LeaseKeepAlive", _ID, _LEASE),
     "/lease/revoke": Method("Lease/LeaseRevoke", _ID),
+    "/lease/leases": Method("Lease/LeaseLeases", answer=MessageType(leases=(2, [_ID]))),
     "/cluster/member/list": Method(
         "Cluster/MemberList", answer=MessageType(header=_HEADER, members=(2, [_MEMBER]))
     ),

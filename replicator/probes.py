@@ -41,11 +41,11 @@ class Knock(enum.Enum):
     UNKNOWN = enum.auto()
 
 
-def knock(address: str) -> Knock:
+def knock(address: str, timeout_s: float = SILENCE_S) -> Knock:
     """Connects to HOST:PORT, and sends nothing. Blocks."""
     host, _, port = address.rpartition(":")
     try:
-        socket.create_connection((host.strip("[]"), int(port)), timeout=SILENCE_S).close()
+        socket.create_connection((host.strip("[]"), int(port)), timeout=timeout_s).close()
     except ConnectionRefusedError:
         return Knock.REFUSED
     except OSError as error:

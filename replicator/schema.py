@@ -10,6 +10,7 @@
     _converted                ConversionRecord
     _mounts                   number of the arena that joined last (replicator.joining)
     _tier                     identity of the object store
+    _owner                    ID under which the cluster of a job owns the store; without it, that of the cluster
     _rules                    rules that all nodes apply, as JSON (mount.config.cluster_rules)
     _imported                 whether the objects that existed before the cluster are in the namespace
     _summary                  files of the whole cluster without enough replicas (replicator.replication.report)
@@ -187,7 +188,7 @@ def decode(kind: type[T], key: bytes, value: bytes) -> T:
 
 FORMAT_KEY, MOUNTS_KEY, STORE_KEY, IMPORTED_KEY = b"_format", b"_mounts", b"_tier", b"_imported"
 WRITER_KEY, SUMMARY_KEY, HISTORY_KEY = b"writer", b"_summary", b"_era"
-RULES_KEY = b"_rules"
+RULES_KEY, OWNER_ID_KEY = b"_rules", b"_owner"
 CONVERTING_KEY, CONVERTED_KEY = b"_converting", b"_converted"
 # key prefixes
 NODES, UNSURE, FORCED = b"node/", b"_unsure/", b"_forced/"

@@ -3,6 +3,7 @@
 Invariants:
 - One small object, `OWNER_KEY`, names the owner. Listings hide it.
 - Only the owner changes objects. It reads the record every `RENEW_S` and stops writing when the record names another.
+  A job can lose the store at any time, to its next start. So it changes nothing `FENCE_S` after its last read.
 - A new mount may take the store if its owner has unmounted, has ended, or has not renewed the record for `EXPIRED_S`.
 - The record is replaced only if it is still the one that was read, so one of two simultaneous claims fails.
 - A new claim fails if a prefix above or below has a live owner. If the store is too large to search, each directory is
@@ -46,6 +47,7 @@ RETRY_S, REFUSED_RETRY_S = 1.0, 5.0  # after a failed renewal
 VALID_S = 90.0  # no other mount takes the store for this long after a renewal
 EXPIRED_S = 120.0  # longer than VALID_S, because the clocks of two machines differ
 RELEASE_TIMEOUT_S = 2.0
+FENCE_S = 1.0
 MAX_CHECKED_PREFIXES = 1 << 16
 _KEY_AT = {
     "put": 0,
@@ -130,6 +132,17 @@ class Owner(msgspec.Struct, frozen=True):
                 return True
         return not self.is_recent()
 
+    def age_s(self) -> float:
+        return max(0, time.time_ns() - self.renewed_ns) / 1e9
+
+    def refusal(self, store: ObjectStore) -> str:
+        """Returns the message for another mount that wants the store."""
+        return (
+            f"{store.describe()} belongs to {self.name}, which renewed its claim {self.age_s():.0f} s ago: unmount "
+            f"that one or choose another prefix; if it is dead, wait {EXPIRED_S:.0f} s or mount with --take-over; "
+            "to read beside it, mount with --read-only"
+        )
+
     def is_recent(self) -> bool:
         """Returns whether the claim is neither released nor expired."""
         return not self.released and time.time_ns() - self.renewed_ns <= EXPIRED_S * 1e9
@@ -157,13 +170,20 @@ def _decode(data: bytes) -> Owner | None:
         return None
 
 
-def release_ended(store: ObjectStore, owner_id: str) -> None:
-    """Releases the claim of an owner whose mounts have all ended, if it still has one. Raises StoreError."""
+def release_ended(store: ObjectStore, owner_id: str, new_id: str = "") -> bool:
+    """Releases the claim of an owner whose mounts have all ended. Returns False if the store has another one.
+
+    *new_id*: takes its place as the last owner. Raises StoreError, Owned.
+    """
     data, info = store.read(OWNER_KEY, OWNER_BYTES)
+    require_known_format(store, data)
     owner = _decode(data)
-    if owner is not None and owner.id == owner_id and not owner.released:
-        record = msgspec.structs.replace(owner, released=True)
+    if owner is None or owner.id != owner_id:
+        return False
+    record = msgspec.structs.replace(owner, id=new_id or owner_id, released=True)
+    if record != owner:
         store.put(OWNER_KEY, msgspec.json.encode(record), {}, info.etag)
+    return True
 
 
 class Ownership:
@@ -171,6 +191,7 @@ class Ownership:
 
     - *knows*: the arena was the last owner, and has recorded the contents of the store.
     - *takes_over*: replace any other owner.
+    - *is_job*: the claim can end before it expires.
     """
 
     def __init__(
@@ -180,11 +201,14 @@ class Ownership:
         *,
         knows: bool = False,
         takes_over: bool = False,
+        is_job: bool = False,
     ) -> None:
         self._store = store
         self._me = me
         self._was_last_owner = knows
         self._takes_over = takes_over
+        self._is_job = is_job
+        self._read_s = float("-inf")
         self._is_owner = False
         self._valid_until_s = float("-inf")
         self._refusal = self._replaced = ""
@@ -238,13 +262,7 @@ class Ownership:
                 )
                 raise Owned(self._replaced)
             if not self._takes_over and not found.may_be_replaced_by(self._me):
-                age_s = max(0, time.time_ns() - found.renewed_ns) / 1e9
-                raise Owned(
-                    f"{store} belongs to {found.name}, which renewed its claim {age_s:.0f} s ago: unmount that one or "
-                    f"choose another prefix; if it is dead, wait {EXPIRED_S:.0f} s or mount with --take-over; "
-                    "to read beside it, mount with --read-only",
-                    STORE_OWNED,
-                )
+                raise Owned(found.refusal(self._store), STORE_OWNED)
             if not self._takes_over and self._was_last_owner:
                 raise Owned(
                     f"{store} was changed by {found.name} since this arena was last mounted: mount with --set-aside to "
@@ -346,6 +364,15 @@ class Ownership:
                 f"{self._store.describe()} is not claimed yet: another mount may own it"
             )
 
+    def require_not_replaced(self) -> None:
+        """Raises StoreError if the next start of a job has taken the store. Blocks."""
+        if self._is_job and (now_s := time.monotonic()) - self._read_s > FENCE_S:
+            try:
+                self._require_claimable(self._read()[0])
+            except Owned as error:
+                raise StoreRefused(str(error)) from None
+            self._read_s = now_s
+
     def require_not_nested(self, key: str) -> None:
         """Raises StoreRefused if a key is in the store of another live mount. Blocks."""
         if self._has_searched_all or key.startswith(HIDDEN + "/"):
@@ -379,6 +406,7 @@ class OwnedStore:
 
         def guarded(*args: Any, **kwargs: Any) -> Any:
             self.ownership.require()
+            self.ownership.require_not_replaced()
             self.ownership.require_not_nested(args[_KEY_AT[name]])
             return found(*args, **kwargs)
 

@@ -36,6 +36,7 @@ from mount.node.resources import Resources
 from mount.node.room import Pools
 from mount.node.store import check_for_reading, check_for_uploads, claim_store
 from mount.system import disk_dir
+from mount.system.run_dir import RunDir
 from replicator.cluster_state import require_no_cluster
 
 if TYPE_CHECKING:
@@ -94,8 +95,9 @@ def open_resources(
     if settings.cluster:
         from mount.node.cluster.joining import join_cluster  # see builder.import_stages
 
-        resources, access = join_cluster(resources, takes_over=takes_over)
-        if may_overflow and settings.new_cluster:
+        resources, access = join_cluster(resources, run_dir, takes_over=takes_over)
+        # after a warm start, other nodes return with their overflows
+        if may_overflow and settings.new_cluster and access.has_new_arena:
             _tidy_old_overflows(resources)
         return resources, access
     if store is None:
@@ -113,6 +115,7 @@ def open_resources(
         Owner.of_mount(arena_id(index), str(run_dir), arguments["supervisor_pid"]),
         knows=recorded_store(index) == store.describe() and not ObjectTable(index).is_empty(),
         takes_over=takes_over,
+        is_job=RunDir(run_dir.name, run_dir.parent).is_of_job(),
     )
     claim = claim_store(store, ownership, is_reachable=is_reachable)
     index.index_names()

@@ -8,4 +8,5 @@ SHARED_FORMAT_WITH_LOCKS = 2
 # in the run directory
 PORT_FILE = "metrics.port"  # the port of /metrics, which the next worker reuses
 AGENT_FILE = "agent.json"  # the status of mount.daemon.bootstrap.agent; stays after an unmount
+OWNERS_FILE = "owners"  # of a job's node: the owners of the store for which its arena counts
 RELOAD_FILE = "reload.json"  # changed settings for the next worker

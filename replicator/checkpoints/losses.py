@@ -22,7 +22,7 @@ log = logging.getLogger("ckptfs.keeper")
 
 POLL_S = 0.1
 PROBES_AT_ONCE = 32
-KnownMembers = dict[int, tuple[str, str]]  # name and address by arena
+KnownMembers = dict[int, tuple[str, str]]  # name and address by arena; "": its job has ended
 
 
 class Losses:
@@ -58,7 +58,7 @@ class Losses:
             name, address = known[arena]
             if name in members and members[name].arena != arena:
                 return  # it has come back with an empty arena
-            if self._membership.was_found_dead(name):
+            if not address or self._membership.was_found_dead(name):
                 return
             async with self._limiter:
                 with trio.move_on_after(self._probe_s):

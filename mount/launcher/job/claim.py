@@ -1,23 +1,38 @@
 """Spares a job the wait for a claim on its object store that nobody uses any more.
 
 Invariants:
-- A store is taken over only from an earlier start of the same job, which Slurm has ended.
-- A claim is released only if the job's own database has its ID, and all nodes have unmounted.
+- A claim ends early only on proof (`has_ended`). A step with a node that answers keeps its store.
+- The note NOTE describes the start that owns the store. It stays until a job has finished and released the store.
+- A job releases its own claim only if its database has the ID, and all nodes have unmounted.
 """
 
 from __future__ import annotations
 
 import contextlib
+import hashlib
+import os
+import socket
+import time
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
-from fs.storage.base import OWNER_BYTES, OWNER_KEY, ObjectMissing, ObjectStore
-from mount.cli.output import say_warnings
+from fs.errors import CkptfsError
+from fs.storage.base import OWNER_BYTES, OWNER_KEY, ObjectMissing, ObjectStore, StoreError
+from mount.cli.output import say_error, say_warnings
 from mount.launcher.job.boards import ERRORS, Board
+from mount.launcher.job.processes import pause_start
 from mount.launcher.job.step import JobStep
 from mount.system.run_dir import RunDir
+from mount.system.shared_state import OWNERS_FILE
 
 NOTE = "claim"
+CLAIM_S = 130.0  # a little longer than fs.storage.ownership.EXPIRED_S
+OVERDUE_S = 50.0  # a live cluster renews its claim within 30 s, or a lease later
+RETRY_S = 2.0
+KNOCK_S, KNOCKS_AT_ONCE = 0.5, 64
 # without the record, the next start waits until the claim has expired
 _ERRORS = (*ERRORS, msgspec.DecodeError, UnicodeError, RecursionError)
 
@@ -31,9 +46,47 @@ class _Owner(msgspec.Struct):
 
 
 class _ClaimRecord(msgspec.Struct):
+    """*places* (see `place_of`) and *addresses*: of the nodes, by name. Release 0.5.0 records neither."""
+
     owner_id: str
     job: str
     restarts: int
+    places: dict[str, str] = {}
+    addresses: dict[str, str] = {}
+
+
+class Evidence(NamedTuple):
+    """The nodes of the start that has the claim, and the time since its renewal.
+
+    *ended*: a node of the new start has their lock, or their port refuses connections.
+    """
+
+    ended: int
+    answering: int
+    silent: int
+    age_s: float
+
+
+def has_ended(evidence: Evidence) -> bool:
+    """Returns whether the start that has the claim is over. Pure."""
+    if evidence.answering or not evidence.ended:
+        return False  # `srun --overlap`, or a job that this network does not reach
+    # Silent nodes are dead or cut off. A majority of them could still work, and would renew the claim.
+    return evidence.ended >= evidence.silent or evidence.age_s > OVERDUE_S
+
+
+def place_of(run: RunDir) -> str:
+    """Identifies the lock of a job's name, as MACHINE-LOCK. Only one `ckptfs run` at a time has it."""
+    machine = socket.gethostname(), Path("/proc/sys/kernel/random/boot_id").read_text()
+    base = run.path.parent.stat()  # containers on one machine can each have a /dev/shm
+    lock = base.st_dev, base.st_ino, run.name
+    return "-".join(
+        hashlib.sha256(ascii(part).encode()).hexdigest()[:12] for part in (machine, lock)
+    )
+
+
+def _machines(places: Collection[str]) -> set[str]:
+    return {place.partition("-")[0] for place in places}
 
 
 def _owner(store: ObjectStore) -> _Owner:
@@ -70,6 +123,9 @@ def release(store: ObjectStore, run: RunDir) -> None:
 
 
 def _owner_id(run: RunDir) -> str:
+    with contextlib.suppress(FileNotFoundError):
+        return (run.path / OWNERS_FILE).read_text().split()[-1]
+
     from fs.metadata.database import Index  # slow to import
     from fs.metadata.store_identity import arena_id
     from replicator.cluster_state import ClusterState, belongs_to_cluster
@@ -79,29 +135,130 @@ def _owner_id(run: RunDir) -> str:
         return arena_id(index) if identity is None else identity.cluster_id
 
 
-class JobClaim:
-    """Notes on the *board* of a store that a Slurm job owns the store."""
+class Predecessor(NamedTuple):
+    """The last owner of a store; *id*: "" for none. *is_unfinished*: it is a job that may have left files in RAM."""
 
-    def __init__(self, step: JobStep, store: ObjectStore, board: Board) -> None:
-        self._step = step
-        self._store = store
+    id: str = ""
+    is_unfinished: bool = False
+
+
+class JobClaim:
+    """The claim of the mount *run* on a *store*, and its note on the *board* there."""
+
+    def __init__(self, step: JobStep | None, run: RunDir, store: ObjectStore, board: Board) -> None:
+        self.store = store
+        self._job, self._restarts = (step.job, step.restarts) if step and step.step else ("", 0)
+        self._run = run
         self._board = board
 
-    def is_of_earlier_start(self) -> bool:
-        """Returns whether the store still belongs to this job as it ran before a requeue."""
+    def _read(self, owner_id: str) -> _ClaimRecord | None:
         with contextlib.suppress(*_ERRORS):
             record = msgspec.json.decode(self._board.read(NOTE), type=_ClaimRecord)
-            is_earlier = record.job == self._step.job and record.restarts < self._step.restarts
-            return is_earlier and record.owner_id == _owner(self._store).id
+            return record if record.owner_id == owner_id else None
+        return None
+
+    def await_predecessor(
+        self, places: Collection[str], known_id: str, known: Mapping[str, str]
+    ) -> Predecessor:
+        """Returns when the store is free, or does not answer. Raises CkptfsError.
+
+        *places*: of the nodes of this start. *known*: the addresses of the nodes of the owner *known_id*, as an arena
+        has them; "" for one whose arena is in this start.
+        """
+        deadline_s, has_said = time.monotonic() + CLAIM_S, False
+        while True:
+            try:
+                owner = _owner(self.store)
+                record, refusal = self._read(owner.id), ""
+                if not owner.released:
+                    nodes = known if owner.id == known_id else {}
+                    refusal = self._release_if_ended(owner.id, record, places, nodes)
+            except _ERRORS:
+                return Predecessor()  # the mount reports the error, or claims the store later
+            if not refusal:
+                return Predecessor(owner.id, record is not None)
+            if time.monotonic() > deadline_s:
+                raise CkptfsError(refusal)
+            if not has_said:
+                say_error(f"waiting up to {CLAIM_S:.0f} s: {refusal}")
+                has_said = True
+            pause_start(RETRY_S)
+
+    def _release_if_ended(
+        self,
+        owner_id: str,
+        record: _ClaimRecord | None,
+        places: Collection[str],
+        known: Mapping[str, str],
+    ) -> str:
+        """Returns why the store is not free, or ""."""
+        from fs.storage.ownership import Owner, release_ended  # slow to import
+
+        owner = msgspec.json.decode(self.store.read(OWNER_KEY, OWNER_BYTES)[0], type=Owner)
+        record = record or _ClaimRecord(owner_id, "", 0)
+        is_over = (
+            (record.job == self._job and record.restarts < self._restarts)  # Slurm has ended it
+            or owner.may_be_replaced_by(Owner.of_mount("", str(self._run.path), os.getpid()))
+            or has_ended(self._gather(record, places, known, owner.age_s()))
+        )
+        if is_over and release_ended(self.store, owner_id):
+            return ""
+        return owner.refusal(self.store)
+
+    def _gather(
+        self, record: _ClaimRecord, places: Collection[str], known: Mapping[str, str], age_s: float
+    ) -> Evidence:
+        from concurrent.futures import ThreadPoolExecutor  # slow to import
+
+        from replicator.probes import Knock, knock
+
+        ended = {name for name, place in record.places.items() if place in places}
+        addresses = dict.fromkeys(record.places, "") | record.addresses
+        if not addresses:
+            addresses, ended = dict(known), {name for name in known if not known[name]}
+        # In another network, the same address is another machine.
+        is_near = bool(ended) or record.job == self._job != ""
+        is_near = is_near or bool(_machines(places) & _machines(record.places.values()))
+        here = _machines([place_of(self._run)])
+
+        def ask(name: str) -> Knock:
+            is_loopback = addresses[name].startswith(("127.", "[::1]"))
+            if not is_near or (
+                is_loopback and not _machines([record.places.get(name, "")]) <= {"", *here}
+            ):
+                return Knock.UNKNOWN
+            return knock(addresses[name], KNOCK_S)
+
+        with ThreadPoolExecutor(KNOCKS_AT_ONCE) as pool:
+            knocks = list(pool.map(ask, addresses.keys() - ended))
+        refused, answering = knocks.count(Knock.REFUSED), knocks.count(Knock.ANSWERED)
+        return Evidence(len(ended) + refused, answering, len(knocks) - refused - answering, age_s)
+
+    def succeed(self, last_id: str, new_id: str) -> bool:
+        """Replaces the last owner, which has ended. Returns False if the store has another, or does not answer."""
+        from fs.storage.ownership import release_ended  # slow to import
+
+        with contextlib.suppress(StoreError):
+            return bool(last_id) and release_ended(self.store, last_id, new_id)
         return False
 
-    def record(self) -> None:
-        """Call it when the mount has claimed the store."""
+    def record(self, owner_id: str, places: dict[str, str], addresses: dict[str, str]) -> None:
+        """Adds nodes to the note of this start. *owner_id*: "" for that of the running mount."""
         with contextlib.suppress(*_ERRORS):
-            record = _ClaimRecord(_owner(self._store).id, self._step.job, self._step.restarts)
+            if not (owner_id or addresses or self._job):
+                return  # the claim of a lone mount names its process
+            owner_id = owner_id or _owner(self.store).id
+            if addresses and (before := self._read(owner_id)):
+                places, addresses = before.places | places, before.addresses | addresses
+            record = _ClaimRecord(owner_id, self._job, self._restarts, places, addresses)
             self._board.write(NOTE, msgspec.json.encode(record).decode())
 
-    def forget(self) -> None:
-        with contextlib.suppress(*ERRORS):
-            self._board.remove(NOTE)
+    def finish(self) -> None:
+        """Call it before the RAM of a job is freed. Does nothing while other nodes have the claim."""
+        with contextlib.suppress(*_ERRORS):
+            if (owner := _owner(self.store)).released:
+                if (self._run.path / OWNERS_FILE).exists():
+                    # a node that has died earlier must not bring back files that the job has deleted since
+                    self.succeed(_owner_id(self._run), f"{owner.id}-finished")
+                self._board.remove(NOTE)
         self._board.close()

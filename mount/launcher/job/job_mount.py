@@ -1,7 +1,7 @@
-"""Mounts for a job, whatever an earlier start has left behind.
+"""Mounts and unmounts for a job.
 
-Invariant: files of an earlier start that the object store lacks are uploaded if that undoes no later work
-(mount.launcher.job.earlier_start), and otherwise kept under another name.
+Invariant: files of an earlier start that the object store lacks are used again (mount.launcher.job.node_start), or
+kept under another name (mount.launcher.job.leftovers).
 """
 
 from __future__ import annotations
@@ -15,26 +15,36 @@ from typing import Any
 
 from fs.errors import STORE_CHANGED, STORE_OWNED, CkptfsError
 from fs.storage.base import ObjectStore
+from mount.cli.calls import ask_worker
 from mount.cli.output import say, say_warnings
 from mount.config import active
 from mount.config.loader import LoadedSettings
-from mount.config.settings import JOIN_ADVICE, ConfigError
+from mount.config.settings import JOIN_ADVICE, ConfigError, Settings
 from mount.launcher.job import ending
-from mount.launcher.job.claim import JobClaim, release
+from mount.launcher.job.claim import CLAIM_S, JobClaim, place_of, release
+from mount.launcher.job.leftovers import retire
 from mount.launcher.job.meeting import pauses
-from mount.launcher.job.places import state_directory
+from mount.launcher.job.places import state_directory, token_file
 from mount.launcher.job.processes import JobError, pause_start, run_ckptfs
-from mount.lifecycle import MountBusy, discard_arena
+from mount.lifecycle import MountBusy, check_device, prepare_mountpoint
+from mount.protocol.requests import NodesRequest
 from mount.system import fuse_device, mounts
 from mount.system.run_dir import RunDir
+from mount.system.shared_state import OWNERS_FILE
+from mount.system.small_files import replace_text
 
-CLAIM_S = 130.0  # a little longer than fs.storage.ownership.EXPIRED_S
 RETRY_S = 5.0
-MARK = "job"  # a file in the run directory: `ckptfs run` has made this mount
+
+
+class MountFailed(JobError):
+    """`ckptfs mount` has failed."""
 
 
 class JobMount:
-    """The mount *run* at *path*. *options*: of `ckptfs mount`. *claim*: on the first node of a Slurm job."""
+    """The mount *run* at *path*. *options*: of `ckptfs mount`. *claim*: if it uploads.
+
+    `is_warm`: it continues with the files of an earlier start.
+    """
 
     def __init__(
         self,
@@ -48,7 +58,10 @@ class JobMount:
         self.path = path
         self.settings = loaded.settings
         self.uploads = bool(self.settings.durable) and not self.settings.read_only
-        self._claim = claim
+        self.claim = claim
+        self.takes_over = "--take-over" in options
+        self.is_warm = False
+        self._is_cluster = False
         self._options = [*options, "--name", run.name, "--json"]
         if "metrics" not in loaded.origins:
             self._options += ["--metrics", ""]  # jobs share nodes
@@ -64,45 +77,29 @@ class JobMount:
     def require_free_name(self) -> None:
         """Raises MountBusy if `ckptfs mount` has used the name. Such files must not be erased."""
         run = self.run
-        if (run.has_data() or run.is_live()) and not (run.path / MARK).exists():
+        if (run.has_data() or run.is_live()) and not run.is_of_job():
             raise MountBusy(f"{run.name}: the name of a mount without a job; choose another --name")
 
-    def clear(self, *, in_cluster: bool) -> None:
-        """Removes the mount of an earlier start. Its files stay for this one if it can use them. Raises CkptfsError."""
-        run = self.run
-        ending.unmount(run)
-        try:
-            before = active.read(run).settings
-            is_usable = before.durable == self.settings.durable and not (
-                before.cluster or in_cluster
-            )
-        except ConfigError:
-            is_usable = False
-        if not (is_usable and run.has_data()):
-            self._start_empty()
-        elif self.uploads and (directory := self.settings.store_directory):
-            from mount.launcher.job.earlier_start import catch_up  # slow to import
+    def earlier_settings(self) -> Settings | None:
+        """Returns the settings of the earlier start whose files this node has, if it had the same store."""
+        with contextlib.suppress(ConfigError):
+            before = active.read(self.run).settings
+            if self.run.has_data() and before.durable == self.settings.durable:
+                return before
+        return None
 
-            if reason := catch_up(run, str(directory)):
-                self._start_empty(reason)
+    def catch_up(self) -> str:
+        """Prepares the files of an earlier mount without a cluster. Returns why they cannot be used, or ""."""
+        if self.claim is None:
+            return ""
+        from mount.launcher.job.earlier_start import catch_up  # slow to import
 
-    def _start_empty(self, reason: str = "") -> None:
-        if ending.erase_if_uploaded(self.run):
-            return
-        from mount.launcher.job.earlier_start import UNSAVED, keep_only_unsaved  # slow to import
+        return catch_up(self.run, self.claim.store)
 
-        # First the new name: no later start may use what is left after an interruption.
-        aside = RunDir(ending.set_aside(self.run), self.run.path.parent)
-        with contextlib.suppress(CkptfsError, OSError):  # then all files stay
-            directory = active.read(aside).settings.store_directory
-            if directory and not keep_only_unsaved(aside, str(directory)):
-                discard_arena(aside)
-                return
-        text = "an earlier start has left files that may not be uploaded"
-        text += f" in {aside.arena / UNSAVED}" if (aside.arena / UNSAVED).exists() else ""
-        text += f", but {reason}" if reason else ""
-        remedy = f"to free their memory: ckptfs umount {aside.name} --discard --force"
-        say_warnings([f"{text}; the job resumes from the object store; {remedy}"])
+    def start_empty(self, reason: str = "") -> None:
+        """Gives up the files of an earlier start, except for only copies. Raises CkptfsError."""
+        self.is_warm = False
+        retire(self.run, reason)
 
     @property
     def is_always_cluster(self) -> bool:
@@ -113,58 +110,96 @@ class JobMount:
             or bool(self.settings.etcd_quota)
         )
 
-    def mount_alone(self) -> None:
-        """Mounts for a job on one node."""
-        self.clear(in_cluster=self.is_always_cluster)
-        self.mount(*(["--new-cluster", *self.node_options()] if self.is_always_cluster else []))
+    def mount_lone(self, *options: str) -> None:
+        """Mounts without a cluster. Raises JobError."""
+        self.is_warm, self._is_cluster = self.uploads and self.run.has_data(), False
+        self._mount(options)
+        self.record_claim("", {"": place_of(self.run)})
 
-    def node_options(self) -> list[str]:
-        """Returns the options of a node that shares its machine with those of other jobs."""
-        return [
-            "--port",
-            str(self.settings.port or 0),
-            "--state-dir",
-            str(state_directory(self.run)),
-        ]
+    def found(self, node: str, owner_id: str = "") -> tuple[str, str]:
+        """Creates a cluster, and returns its address and token. *owner_id*: for an empty arena. Raises JobError."""
+        with token_file(self.run) as path:
+            result = self._mount_node(node, path, ["--new-cluster"], owner_id)
+            return str(result["join"]), path.read_text()
 
-    def mount(self, *options: str) -> dict[str, Any]:
-        """Returns the result of `ckptfs mount --json`. Waits for the claim of a dead job to expire. Raises JobError."""
+    def join(self, node: str, address: str, token: str) -> None:
+        """Raises JobError."""
+        with token_file(self.run) as path:
+            path.write_text(token)
+            self._mount_node(node, path, ["--join", address])
+
+    def join_late(self, node: str, address: str, token: str) -> None:
+        """Joins a running job with an empty arena. Raises CkptfsError."""
+        ending.unmount(self.run)
+        self.start_empty()
+        self.join(node, address, token)
+        self.record_claim("", {node: place_of(self.run)})
+
+    def record_claim(self, owner_id: str, places: dict[str, str]) -> None:
+        """Notes how the next start can tell that this one has ended (JobClaim.record)."""
+        if self.claim is None:
+            return
+        addresses = {}
+        if self.is_mounted and self._is_cluster:
+            with contextlib.suppress(CkptfsError):
+                nodes = ask_worker(self.run, NodesRequest()).status["nodes"]
+                addresses = {name: node["address"] for name, node in nodes.items()}
+        self.claim.record(owner_id, places, addresses)
+
+    def _mount_node(
+        self, node: str, token: Path, how: list[str], owner_id: str = ""
+    ) -> dict[str, Any]:
+        self._is_cluster = True
+        options = [*how, "--token-file", str(token), *(["--node", node] if node else [])]
+        # it shares its machine with the nodes of other jobs
+        options += ["--port", str(self.settings.port or 0)]
+        return self._mount([*options, "--state-dir", str(state_directory(self.run))], owner_id)
+
+    def _mount(self, options: Sequence[str], owner_id: str = "") -> dict[str, Any]:
+        """Returns the result of `ckptfs mount --json`. Waits if another job has just claimed the store."""
         if not self.path.exists():
             self.path.mkdir(mode=0o700, parents=True)
             self._is_new_directory = True
-        status, result = self._try(*options)
-        if result.get("code") == STORE_CHANGED:
-            self._start_empty()
-            status, result = self._try(*options)
-        if result.get("code") == STORE_OWNED and self._claim and self._claim.is_of_earlier_start():
-            self._start_empty()
-            status, result = self._try(*options, "--take-over")
+        status, result = self._try(options, owner_id)
         if result.get("code") == STORE_OWNED:
             say(f"ckptfs: waiting up to {CLAIM_S:.0f} s: {result['error']}", err=True)
-        for _ in pauses(CLAIM_S):
+        for _ in pauses(0 if self.is_warm and self._is_cluster else CLAIM_S):
             if result.get("code") == STORE_CHANGED:
-                self._start_empty()
+                self.start_empty()
             elif result.get("code") == STORE_OWNED:
                 pause_start(RETRY_S)
             else:
                 break
-            status, result = self._try(*options)
+            status, result = self._try(options, owner_id)
         if status:
-            raise JobError(result.get("error", f"cannot mount; see {self.run.log}"), max(1, status))
+            error = result.get("error", f"cannot mount; see {self.run.log}")
+            raise MountFailed(error, max(1, status))
         # after SIGTERM, the supervisor unmounts as soon as the mount is not in use
         self._busy_fd = os.open(self.path, os.O_PATH)
-        if self._claim is not None:
-            self._claim.record()
         return result
 
-    def _try(self, *options: str) -> tuple[int, dict[str, Any]]:
+    def _try(self, options: Sequence[str], owner_id: str = "") -> tuple[int, dict[str, Any]]:
         self.run.make()
-        (self.run.path / MARK).touch(mode=0o600)
-        status, output = run_ckptfs(["mount", str(self.path), *options, *self._options], self._env)
+        self.run.job_mark.touch(mode=0o600)
+        if owner_id:
+            replace_text(self.run.path / OWNERS_FILE, owner_id)
+        status, output = run_ckptfs(["mount", str(self.path), *self._options, *options], self._env)
         try:
             return status, dict(json.loads(output.replace(JOIN_ADVICE, "")))  # not for jobs
         except ValueError:
             return status or 1, {}
+
+    def require_mountable(self, *, in_cluster: bool) -> None:
+        """Raises CkptfsError if this machine or the options would also fail a mount without earlier files."""
+        from mount.daemon.bootstrap import own_address  # slow to import
+
+        check_device()
+        prepare_mountpoint(str(self.path), "--nonempty" in self._options)
+        status, result = self._try(["--dry-run", *(["--new-cluster"] if in_cluster else [])])
+        if status:
+            raise MountFailed(result.get("error", "cannot mount"), max(1, status))
+        if in_cluster:
+            own_address.choose(own_address.chosen_host(self.settings), self.settings.port or 0, [])
 
     def revoke_token(self) -> None:
         """Lets no further node join. Raises JobError after a signal."""
@@ -175,7 +210,7 @@ class JobMount:
 
     @property
     def is_mounted(self) -> bool:
-        """Whether `mount` has succeeded."""
+        """Whether this start has a mount."""
         return self._busy_fd is not None
 
     def is_deleted(self) -> bool:
@@ -191,17 +226,22 @@ class JobMount:
         if self._is_new_directory:
             self.path.rmdir()
 
-    def close(self, *, erase: bool, owned: ObjectStore | None = None) -> None:
-        """Unmounts. *owned*: the store, if no other node of the job uses it any more. Raises CkptfsError."""
+    def unmount(self) -> None:
+        """Ends the mount. Its files stay. Raises CkptfsError."""
         if self._busy_fd is not None:
             os.close(self._busy_fd)
+            self._busy_fd = None
         ending.unmount(self.run)
+
+    def close(self, *, erase: bool, owned: ObjectStore | None = None) -> None:
+        """Unmounts. *owned*: the store, if no other node of the job uses it any more. Raises CkptfsError."""
+        self.unmount()
         if owned is not None:
             release(owned, self.run)
+        if erase and self.claim is not None:
+            self.claim.finish()
         if erase or not self.run.has_data():
             ending.erase(self.run)
-        if erase and self.is_mounted and self._claim is not None:
-            self._claim.forget()
         if self._is_new_directory:
             with contextlib.suppress(OSError):
                 self.path.rmdir()

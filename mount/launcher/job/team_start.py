@@ -1,20 +1,62 @@
-"""Makes the mounts of a job step one cluster.
+"""Makes the mounts of a job step one cluster: warm, with the RAM of the last start, or cold, from the store.
 
-Invariant: no command starts before all nodes have mounted.
+    offer.SESSION.WORDS        the RAM of a node (mount.launcher.job.offers)
+    invitation.SESSION.KIND    address and token for `ckptfs mount --join`; KIND is "warm" or "cold"
+    back.SESSION.NODE          a node has joined the warm cluster
+    warm.SESSION.NODE          from the founder: the keeper has judged the last save
+    cold.SESSION.NODE          a node has given the warm start up
+
+Invariants:
+- No command starts before all nodes have mounted.
+- A failed warm start becomes a cold one only if all nodes agree, and can mount at all. So a step that is dying, or has
+  a broken node, leaves the RAM to the next.
+- A node gives up its RAM only when the store has a later owner.
 """
 
 from __future__ import annotations
 
-from pathlib import Path
+import secrets
+import socket
+from collections.abc import Callable
 
 from fs.errors import CkptfsError
-from mount.launcher.job.job_mount import JobMount
+from mount.launcher.job.job_mount import JobMount, MountFailed
 from mount.launcher.job.meeting import Meeting, Stage, WaitNotice, listed, pauses
-from mount.launcher.job.places import token_file
+from mount.launcher.job.node_start import NodeStart, NotWarm
+from mount.launcher.job.offers import Offer, Ram, StartPlan, plan_start
 from mount.launcher.job.processes import pause_start
 
 START_S = 3600.0  # the first node may have to import a large bucket
 SLOW_MOUNT_S = 30.0
+
+
+def start_alone(mount: JobMount) -> None:
+    """Mounts for a job on one node. That stays a cluster if it has the RAM of one. Raises CkptfsError, OSError."""
+    start = NodeStart(mount, socket.gethostname(), secrets.token_hex(8))
+    offers = [start.offer]
+    plan = plan_start(offers, start.offer.node)
+    start.await_store(offers)
+    why_cold = plan.why_cold
+    if plan.survivors:
+        try:
+            start.found_warm(plan, offers)
+            start.recover()
+            start.announce(plan, offers)
+            return
+        except NotWarm as error:
+            if isinstance(error.__cause__, MountFailed):
+                mount.require_mountable(in_cluster=mount.is_always_cluster)
+            why_cold = str(error)
+            start.give_up()
+    if mount.is_always_cluster:
+        start.prepare_cold(offers, why_cold)
+        start.found_cold(plan, offers, has_name=False)
+        start.announce(plan, offers)
+    elif start.offer.ram is Ram.NODE:
+        start.prepare_cold(offers, why_cold)
+        mount.mount_lone()
+    else:
+        start.continue_lone(offers)
 
 
 class TeamStart:
@@ -23,38 +65,92 @@ class TeamStart:
     def __init__(self, meeting: Meeting, mount: JobMount) -> None:
         self._meeting = meeting
         self._mount = mount
+        self._notice = WaitNotice(SLOW_MOUNT_S)
 
     def run(self) -> None:
         """Returns when all nodes have mounted. Raises CkptfsError, OSError."""
         meeting, mount = self._meeting, self._mount
-        mount.clear(in_cluster=True)
-        if meeting.is_first:
-            with token_file(mount.run) as path:
-                meeting.invite(self._mount_node(path, "--new-cluster"), path.read_text())
-        notice, late = WaitNotice(SLOW_MOUNT_S), ""
-        for pause_s in pauses(START_S):
-            meeting.refresh()
-            if not mount.is_mounted and (invitation := meeting.invitation()):
-                address, token = invitation
-                with token_file(mount.run) as path:
-                    path.write_text(token)
-                    self._mount_node(path, "--join", address)
-            if not (missing := meeting.nodes - meeting.at(Stage.MOUNTED)):
-                if meeting.is_first:
-                    meeting.tidy()
-                    if not meeting.is_private:
-                        mount.revoke_token()  # a versioned bucket keeps deleted objects
-                return
-            if failed := meeting.at(Stage.FAILED) & missing or meeting.at(Stage.LEFT):
-                raise CkptfsError(f"node {min(failed)} could not start; see its message")
-            late = listed("node", [meeting.first] if meeting.first in missing else sorted(missing))
-            notice.update(f"{late} to mount")
-            pause_start(pause_s)
-        raise CkptfsError(f"waited {START_S:.0f} s for {late} to mount; see the output there")
+        start = NodeStart(mount, meeting.node, meeting.session)
+        meeting.post("offer", start.offer.words())
+        self._await(lambda: meeting.nodes - {offer.node for offer in self._offers()})
+        offers = self._offers()
+        plan = plan_start(offers, meeting.first)
+        meeting.rename(plan.names)
+        if is_founder := meeting.node == plan.founder:
+            start.await_store(offers)
+        why_cold = self._try_warm(start, plan, offers) if plan.survivors else plan.why_cold
+        if not mount.is_mounted:
+            if is_founder:
+                start.prepare_cold(offers, why_cold)
+                meeting.post("invitation", "cold", " ".join(start.found_cold(plan, offers)))
+            else:
+                invitation = self._await_invitation(plan, "cold")
+                mount.start_empty()
+                mount.join(meeting.node, *invitation)
+        if is_founder:  # it is the last, so no command runs without the record of the nodes
+            self._await(lambda: meeting.nodes - {meeting.node} - meeting.at(Stage.MOUNTED))
+            start.announce(plan, offers)
+            for topic in ("invitation", "offer", "back"):
+                meeting.remove(topic)
+        meeting.mark(Stage.MOUNTED)
+        self._await(lambda: meeting.nodes - meeting.at(Stage.MOUNTED))
+        if is_founder:
+            meeting.tidy()
+            if not meeting.is_private:
+                mount.revoke_token()  # a versioned bucket keeps deleted objects
 
-    def _mount_node(self, token: Path, *how: str) -> str:
-        """Returns the address at which other nodes can join."""
-        options = ["--node", self._meeting.node, "--token-file", str(token)]
-        result = self._mount.mount(*how, *options, *self._mount.node_options())
-        self._meeting.mark(Stage.MOUNTED)
-        return str(result["join"])
+    def _offers(self) -> list[Offer]:
+        return list(map(Offer.parse, self._meeting.posted("offer")))
+
+    def _try_warm(self, start: NodeStart, plan: StartPlan, offers: list[Offer]) -> str:
+        """Returns "" if all nodes have mounted. Otherwise none has, and it returns the reason."""
+        meeting, node = self._meeting, self._meeting.node
+        try:
+            if node == plan.founder:
+                meeting.post("invitation", "warm", " ".join(start.found_warm(plan, offers)))
+                others = meeting.nodes - {node}
+                self._await(lambda: others & plan.survivors - meeting.posted("back"), is_warm=True)
+                start.recover()  # the mounts of new nodes wait for that
+                self._await(lambda: others - meeting.posted("back"), is_warm=True)
+                meeting.post("warm", node)
+            else:
+                start.join_warm(node, plan, *self._await_invitation(plan, "warm"))
+                meeting.post("back", node)
+                self._await(lambda: {plan.founder} - meeting.posted("warm"), is_warm=True)
+            return ""
+        except NotWarm as error:
+            if isinstance(error.__cause__, MountFailed):
+                self._mount.require_mountable(in_cluster=True)
+            meeting.post("cold", node, str(error))
+            self._await(lambda: meeting.nodes - meeting.posted("cold"))
+            start.give_up()
+            return str(error)
+
+    def _await_invitation(self, plan: StartPlan, kind: str) -> tuple[str, str]:
+        text = ""
+
+        def missing() -> set[str]:
+            nonlocal text
+            text = self._meeting.read("invitation", kind)
+            return set() if text else {plan.founder}
+
+        self._await(missing, is_warm=kind == "warm")
+        address, _, token = text.partition(" ")
+        return address, token
+
+    def _await(self, find_missing: Callable[[], set[str]], *, is_warm: bool = False) -> None:
+        """Waits until no node is missing. Raises CkptfsError; if *is_warm*, also NotWarm."""
+        meeting, late = self._meeting, ""
+        for pause_s in pauses(START_S):
+            if not (missing := find_missing()):
+                return
+            unmounted = meeting.at(Stage.FAILED) - meeting.at(Stage.MOUNTED)
+            if failed := unmounted or meeting.at(Stage.LEFT):
+                raise CkptfsError(f"node {min(failed)} could not start; see its message")
+            if is_warm and (cold := meeting.posted("cold")):
+                raise NotWarm(meeting.read("cold", min(cold)) or f"node {min(cold)} has failed")
+            late = listed("node", sorted(missing))
+            self._notice.update(f"{late} to mount")
+            pause_start(pause_s)
+            meeting.refresh()
+        raise CkptfsError(f"waited {START_S:.0f} s for {late} to mount; see the output there")

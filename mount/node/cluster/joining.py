@@ -31,9 +31,11 @@ from mount.node.resources import Resources
 from mount.node.store import check_for_uploads, claim_store
 from mount.system.addresses import address_in, advertised_address, own_address
 from mount.system.run_dir import loopback_secret
+from mount.system.shared_state import OWNERS_FILE
+from mount.system.small_files import replace_text
 from mount.upgrade.cluster import convert_cluster
 from replicator.cluster_state import ClusterState, Identity
-from replicator.etcd import GIVE_UP_S, Etcd, Unavailable
+from replicator.etcd import GIVE_UP_S, Etcd, Txn, Unavailable
 from replicator.joining import (
     JoinRequest,
     MemberInTheWay,
@@ -42,7 +44,7 @@ from replicator.joining import (
     join,
     require_recent_releases,
 )
-from replicator.schema import prefix_of
+from replicator.schema import OWNER_ID_KEY, prefix_of
 from replicator.transport.link import Credentials
 from replicator.transport.loopback import LoopbackSecret
 from replicator.transport.tls import TlsContexts
@@ -75,7 +77,9 @@ class ClusterAccess:
     address: str
 
 
-def join_cluster(resources: Resources, *, takes_over: bool) -> tuple[Resources, ClusterAccess]:
+def join_cluster(
+    resources: Resources, run_dir: Path, *, takes_over: bool
+) -> tuple[Resources, ClusterAccess]:
     """Joins, and adds the cluster's rules and its claim of the store to *resources*.
 
     *takes_over*: replace another owner of the store. Raises CkptfsError, also if a new node cannot reach etcd.
@@ -101,8 +105,16 @@ def join_cluster(resources: Resources, *, takes_over: bool) -> tuple[Resources, 
     credentials = _credentials(settings)
     claim = None
     if store is not None:
-        owner = Owner(identity.cluster_id, f"cluster {cluster}")
-        ownership = Ownership(store, owner, takes_over=takes_over)
+        if has_new_arena:
+            trio.run(_agree_on_owner, settings, run_dir)
+        job_id = _job_owner_id(run_dir)
+        ownership = Ownership(
+            store,
+            Owner(job_id or identity.cluster_id, f"cluster {cluster}"),
+            knows=bool(job_id) and not has_new_arena,
+            takes_over=takes_over,
+            is_job=bool(job_id),
+        )
         claim = claim_store(store, ownership, is_reachable=is_reachable)
         if resources.fresh or has_new_arena:
             trio.run(_import_objects, resources, claim.store)
@@ -117,6 +129,22 @@ def join_cluster(resources: Resources, *, takes_over: bool) -> tuple[Resources, 
         address=address,
     )
     return replace(resources, policy=rules.policy, claim=claim), access
+
+
+def _job_owner_id(run_dir: Path) -> str:
+    """Returns the ID under which this start of a job owns the store; "" for another cluster."""
+    with contextlib.suppress(FileNotFoundError):
+        return (run_dir / OWNERS_FILE).read_text().split()[-1]
+    return ""
+
+
+async def _agree_on_owner(settings: Settings, run_dir: Path) -> None:
+    """Passes that ID from the first node of a job to those that join."""
+    etcd = _connect(settings, give_up_s=JOIN_TIMEOUT_S)
+    if settings.new_cluster and (own := _job_owner_id(run_dir)):
+        await etcd.txn(Txn().put(OWNER_ID_KEY, own.encode()))
+    elif settings.join and (value := (await etcd.get(OWNER_ID_KEY))[0].value):
+        replace_text(run_dir / OWNERS_FILE, value.decode(errors="replace"))
 
 
 def _require_upgradable(index: Index, node: str) -> None:

@@ -1,0 +1,212 @@
+"""The steps of one node in the start of a job. mount.launcher.job.team_start puts them in order.
+
+Invariants:
+- The store has a new owner before it is compared with the RAM, so a node that was only cut off changes it no more.
+- Any failure of a warm start raises NotWarm, except for a signal.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from fs.errors import CkptfsError
+from fs.storage.base import ObjectStore, StoreError, StoreRefused
+from mount.cli.calls import ask_worker
+from mount.cli.output import count_text, say_error
+from mount.launcher.job import ending
+from mount.launcher.job.claim import Predecessor, last_owner, place_of
+from mount.launcher.job.job_mount import JobMount, MountFailed
+from mount.launcher.job.meeting import pauses
+from mount.launcher.job.offers import Offer, Ram, StartPlan
+from mount.launcher.job.processes import JobError, pause_start
+from mount.protocol.requests import CheckpointsRequest
+
+if TYPE_CHECKING:
+    from mount.launcher.job.revival import Revival
+
+STORE_S = 10.0
+KEEPER_S = 120.0
+SIGNAL_S = 0.5  # Slurm signals the processes of a step one after the other
+NO_RAM = "none of these nodes has the RAM of the last start"
+
+
+class NotWarm(Exception):
+    """The RAM of the last start cannot be used. The text says why."""
+
+
+@contextlib.contextmanager
+def _or_cold(action: str) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # the job can always start from the store
+        is_signal = isinstance(error, JobError) and not isinstance(error, MountFailed)
+        if is_signal or isinstance(error, NotWarm):
+            raise
+        pause_start(SIGNAL_S)
+        raise NotWarm(f"{action} has failed ({error})") from error
+
+
+def _read_last_owner(store: ObjectStore) -> str:
+    for pause_s in pauses(STORE_S):
+        try:
+            return last_owner(store)
+        except StoreRefused:
+            raise  # wrong credentials must not cost the RAM
+        except StoreError:
+            pause_start(pause_s)
+    return ""
+
+
+class NodeStart:
+    """Removes the mount of an earlier start, and makes the `offer` of *node*. Raises CkptfsError, OSError."""
+
+    _revival: Revival
+
+    def __init__(self, mount: JobMount, node: str, session: str) -> None:
+        self._mount = mount
+        self._warm_id, self._cold_id = f"{session}-warm", session
+        self._ram_id = ""  # the last owner at the time of the offer
+        self._addresses: dict[str, str] = {}
+        self._last = Predecessor()
+        ending.unmount(mount.run)
+        self.offer = Offer(node, place_of(mount.run))
+        if mount.claim is not None and mount.earlier_settings() is not None:
+            from mount.launcher.job.surviving import examine  # slow to import
+
+            self._ram_id = _read_last_owner(mount.claim.store)
+            self.offer, self._addresses = examine(
+                mount.run, self.offer, self._ram_id, self._warm_id
+            )
+
+    def await_store(self, offers: list[Offer]) -> None:
+        """Returns when the last owner has ended. Only the founder calls it."""
+        if (claim := self._mount.claim) is None:
+            return
+        if self._mount.takes_over or self.offer.ram is Ram.LONE:  # that one had this node's lock
+            self._last = Predecessor(self._ram_id)
+            return
+        known = self._addresses | {one.arena_node: "" for one in offers if one.ram is Ram.NODE}
+        self._last = claim.await_predecessor({one.place for one in offers}, self._ram_id, known)
+
+    def _record(self, owner_id: str, plan: StartPlan, offers: list[Offer]) -> None:
+        self._mount.record_claim(owner_id, {plan.names[one.node]: one.place for one in offers})
+
+    def announce(self, plan: StartPlan, offers: list[Offer]) -> None:
+        """Records the nodes for the next start. The founder calls it when all have mounted."""
+        is_warm = self._mount.is_warm
+        self._record(self._warm_id if is_warm else self._cold_id, plan, offers)
+        if is_warm:
+            self._say_warm(len(plan.survivors))
+
+    def _say_warm(self, nodes: int) -> None:
+        say_error(
+            f"warm start: continuing with the files of the last start in the RAM of {count_text(nodes, 'node')}"
+        )
+
+    # warm
+
+    def found_warm(self, plan: StartPlan, offers: list[Offer]) -> tuple[str, str]:
+        """Creates a cluster around the earlier database. Returns its address and token. Raises NotWarm."""
+        from mount.launcher.job import revival, surviving  # slow to import
+
+        mount, claim = self._mount, self._mount.claim
+        if claim is None or not claim.succeed(self._ram_id, self._warm_id):
+            raise NotWarm("another job has used the store since, or the store does not answer")
+        self._last = self._last._replace(id=self._warm_id)
+        self._record(self._warm_id, plan, offers)
+        revision = max(offer.revision for offer in offers)
+        self._revival = revival.Revival(
+            mount.run, mount.settings, claim.store, plan.survivors, revision
+        )
+        with _or_cold("reading the etcd of the last start"):
+            if reason := self._revival.prepare(self._warm_id):
+                raise NotWarm(reason)
+        mount.is_warm = True
+        with _or_cold(f"the mount of node {plan.founder}"):
+            invitation = mount.found(plan.founder)
+        surviving.discard(surviving.earlier_state(mount.run))
+        return invitation
+
+    def join_warm(self, node: str, plan: StartPlan, address: str, token: str) -> None:
+        """Raises NotWarm."""
+        mount = self._mount
+        if node not in plan.survivors:
+            mount.start_empty()
+        mount.is_warm = True
+        with _or_cold(f"the mount of node {node}"):
+            mount.join(node, address, token)
+        if node in plan.survivors:
+            from mount.launcher.job import surviving  # slow to import
+
+            surviving.discard(surviving.earlier_state(mount.run))
+
+    def recover(self) -> None:
+        """Waits until the keeper has handled lost nodes and torn saves. Raises NotWarm."""
+        with _or_cold("the recovery of the last save"):
+            self._revival.allow_election()
+            for pause_s in pauses(KEEPER_S):
+                answer = ask_worker(self._mount.run, CheckpointsRequest(b"", KEEPER_S))
+                if not (answer.is_offline or answer.is_keeper_silent):
+                    return
+                pause_start(pause_s)
+            raise CkptfsError(f"no answer within {KEEPER_S:.0f} s")
+
+    def give_up(self) -> None:
+        """Ends the mount of a failed warm start."""
+        self._mount.unmount()
+        self._mount.is_warm = False
+
+    # cold
+
+    def prepare_cold(self, offers: list[Offer], reason: str) -> None:
+        """Makes the founder's mount empty. *reason*: "" if no node has files of a cluster."""
+        if self.offer.ram is Ram.LONE:
+            reason = self._upload_lone()
+        if reason := reason or NO_RAM * self._last.is_unfinished:
+            say_error(f"cold start: {reason}, so the files come from the store")
+        self._give_up_ram(offers)
+
+    def _give_up_ram(self, offers: list[Offer], reason: str = "") -> None:
+        mount, claim = self._mount, self._mount.claim
+        if claim and mount.run.has_data() and not claim.succeed(self._last.id, self._cold_id):
+            self.await_store(offers)  # another job was faster
+            claim.succeed(self._last.id, self._cold_id)
+        mount.start_empty(reason)
+
+    def found_cold(
+        self, plan: StartPlan, offers: list[Offer], *, has_name: bool = True
+    ) -> tuple[str, str]:
+        """Creates an empty cluster. Returns its address and token."""
+        self._record(self._cold_id, plan, offers)
+        return self._mount.found(plan.founder if has_name else "", self._cold_id)
+
+    # a mount without a cluster
+
+    def continue_lone(self, offers: list[Offer]) -> None:
+        """Mounts without a cluster, with the files of an earlier such mount if they count."""
+        mount, before = self._mount, self._mount.earlier_settings()
+        if before is None or before.cluster:
+            self.prepare_cold(offers, "")
+        elif reason := mount.catch_up():
+            self._give_up_ram(offers, reason)
+        mount.mount_lone()
+        if mount.is_warm:
+            self._say_warm(1)
+
+    def _upload_lone(self) -> str:
+        """Passes the files of a mount without a cluster on through the store. Returns why the start is cold."""
+        mount = self._mount
+        if reason := mount.catch_up():
+            return reason
+        try:
+            with _or_cold("the upload of the last start's files"):
+                mount.mount_lone("--listen", "", "--replicas", "1")
+                if left := ending.upload_rest(mount.run, mount.settings.umount_drain_s):
+                    raise CkptfsError(f"{count_text(len(left), 'change', 'is')} left")
+        except NotWarm as error:
+            return str(error)
+        finally:
+            mount.unmount()
+        return "the last start had one node, which has now uploaded its files"

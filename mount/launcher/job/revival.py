@@ -1,0 +1,155 @@
+"""Prepares the etcd of an ended start for the next one. Slow to import.
+
+Invariants:
+- It works on a copy of the database, in an etcd that no other client can use.
+- Only the database passes on. The new cluster has a new authority, so no process of the ended start can connect.
+- No node is elected before all surviving arenas are back: the keeper would take the late ones for lost.
+- A database that lacks changes which an arena has seen is not used.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import time
+from collections.abc import Collection
+
+import trio
+
+from fs.checkpoints.records import pack, unpack
+from fs.storage.base import ObjectStore
+from mount.config.cluster_rules import RulesRecord
+from mount.config.settings import DEFAULT_NAME, Settings
+from mount.daemon.bootstrap import certificates, own_address
+from mount.daemon.bootstrap.etcd_process import EtcdFailed, EtcdProcess
+from mount.daemon.bootstrap.raft_log import RaftLog
+from mount.daemon.bootstrap.recovery import RECOVERY_S, SNAPSHOT_WRITES
+from mount.daemon.bootstrap.state_dir import NodeConfig, StateDir, write_private
+from mount.launcher.job import earlier_cluster
+from mount.launcher.job.places import state_directory
+from mount.launcher.job.surviving import discard, earlier_state
+from mount.system.run_dir import RunDir
+from replicator import schema
+from replicator.checkpoints.keys import MEMBERS, record_key
+from replicator.checkpoints.losses import KnownMembers
+from replicator.etcd import Endpoint, Etcd, EtcdError, Txn
+from replicator.transport.tls import CA, CERTIFICATE, KEY
+
+GATE = b"@starting"  # in place of the elected node
+NOBODY = b""
+POLL_S = 0.01
+GIVE_UP_S = 30.0
+_LOOPBACK = "127.0.0.1"
+_PREFIX = schema.prefix_of(DEFAULT_NAME)
+_QUICK_ELECTION = "--heartbeat-interval=10", "--election-timeout=50"  # it has no peer to wait for
+
+
+class Revival:
+    """Revives the earlier database of the node *run* for the *survivors*, whose arenas have seen *revision*."""
+
+    _verdict: earlier_cluster.Verdict
+
+    def __init__(
+        self,
+        run: RunDir,
+        settings: Settings,
+        store: ObjectStore,
+        survivors: Collection[str],
+        revision: int,
+    ) -> None:
+        self._earlier = earlier_state(run)
+        self._state = StateDir(state_directory(run))
+        self._settings = settings
+        self._store = store
+        self._survivors = survivors
+        self._revision = revision
+        self._has_publisher_ended = False
+
+    def prepare(self, owner_id: str) -> str:
+        """Leaves the database where `mount --new-cluster` finds it. Returns why it is of no use, or "".
+
+        Raises CkptfsError, OSError, ValueError.
+        """
+        self._state.make()
+        private = self._private_state()
+        try:
+            RaftLog(self._earlier.etcd_data).copy_committed(private.etcd_data)
+            if not (obstacle := trio.run(self._prepare, private, owner_id)):
+                private.etcd_data.rename(self._state.etcd_data)
+        finally:
+            discard(private)
+        return obstacle
+
+    def _private_state(self) -> StateDir:
+        state, old = StateDir(self._state.path / "revival"), self._earlier.config()
+        state.make()
+        authority, key = certificates.Authority.create(1), certificates.new_key()
+        certificate = authority.issue(certificates.signing_request(key), [old.node, _LOOPBACK], 1)
+        for name, text in ((CA, authority.certificate), (KEY, key), (CERTIFICATE, certificate)):
+            write_private(state.tls / name, text)
+        address = own_address.choose(_LOOPBACK, 0, [])
+        state.save(NodeConfig(old.node, address, {}, quota_bytes=old.quota_bytes))
+        return state
+
+    async def _prepare(self, private: StateDir, owner_id: str) -> str:
+        process = EtcdProcess(private)
+        try:
+            endpoint = process.start_alone(*_QUICK_ELECTION)
+            etcd = Etcd([endpoint], _PREFIX, certificates=private.tls, is_pinned=True)
+            if await _first_revision(process, endpoint, etcd) < self._revision:
+                return "the etcd on these nodes lacks the last changes of the last start"
+            if (await etcd.get(schema.IMPORTED_KEY))[0].value is None:
+                return "the last start has ended before it had read the store"
+            await self._end_nodes(etcd)
+            self._verdict = await earlier_cluster.compare(etcd, self._store)
+            if self._verdict.obstacle:
+                return self._verdict.obstacle
+            rules = RulesRecord(self._settings.rules, private.config().node, time.time_ns())
+            txn = Txn().put(schema.WRITER_KEY, GATE).put(schema.RULES_KEY, rules.encode())
+            txn.put(schema.OWNER_ID_KEY, owner_id.encode())
+            # New members then get a snapshot, and not the log with the addresses of earlier members.
+            for _ in range(SNAPSHOT_WRITES):
+                await etcd.txn(txn)
+            return ""
+        finally:
+            await process.stop(RECOVERY_S)  # it completes its snapshots
+
+    async def _end_nodes(self, etcd: Etcd) -> None:
+        """Spares the new cluster the wait for old leases, and the probes of old addresses."""
+        writer = (await etcd.get(schema.WRITER_KEY))[0].value
+        self._has_publisher_ended = writer == NOBODY or (
+            schema.node_of((writer or b"").decode()) in self._survivors
+        )
+        for lease in (await etcd.manage("/lease/leases", {})).get("leases", []):
+            with contextlib.suppress(EtcdError):  # it has just expired, or soon will
+                await etcd.revoke(lease["ID"])
+        if members := (await etcd.get(record_key(MEMBERS)))[0].value:
+            known = unpack(KnownMembers, members)
+            ended = {arena: (name, "") for arena, (name, _) in known.items()}
+            await etcd.txn(Txn().put(record_key(MEMBERS), pack(ended)))
+
+    def allow_election(self) -> None:
+        """Follows harmless changes of the store. Call it when the survivors have mounted. Raises CkptfsError."""
+        trio.run(self._allow_election)
+
+    async def _allow_election(self) -> None:
+        endpoints, tls = [self._state.config().address.endpoint], self._state.tls
+        etcd = Etcd(endpoints, _PREFIX, certificates=tls, give_up_s=GIVE_UP_S)
+        await earlier_cluster.follow(etcd, self._store, self._verdict)
+        txn = Txn().require_value(schema.WRITER_KEY, GATE)
+        if self._has_publisher_ended:
+            txn.put(schema.WRITER_KEY, NOBODY)
+        else:  # it may only be cut off: as after any death, its successor lets its requests end
+            txn.delete(schema.WRITER_KEY)
+        await etcd.txn(txn)
+
+
+async def _first_revision(process: EtcdProcess, endpoint: Endpoint, etcd: Etcd) -> int:
+    """Waits until etcd has applied its log. Raises EtcdFailed."""
+    with trio.move_on_after(RECOVERY_S):
+        while process.pid is not None:
+            with contextlib.suppress(OSError, EtcdError):
+                socket.create_connection(endpoint, 1).close()  # the client would pause for longer
+                return (await etcd.get(schema.FORMAT_KEY))[1]
+            await trio.sleep(POLL_S)
+    raise EtcdFailed(f"etcd did not start: {process.last_words().rpartition('; see ')[0]}")
