@@ -29,11 +29,7 @@ def join_running(meeting: Meeting, mount: JobMount) -> None:
     """Mounts a node that has been admitted. Raises CkptfsError, OSError."""
     meeting.refresh()
     if invitation := meeting.invitation():
-        mount.clear(in_cluster=True)
-        with token_file(mount.run) as path:
-            path.write_text(invitation[1])
-            options = "--node", meeting.node, "--token-file", str(path), *mount.node_options()
-            mount.mount("--join", invitation[0], *options)
+        mount.join_late(meeting.node, *invitation)
         meeting.mark(Stage.MOUNTED)
     if not invitation or meeting.at(Stage.DRAINING) or meeting.at(Stage.UPLOADED):
         raise CkptfsError("the job has ended while this node was joining it; start it again")

@@ -3,6 +3,7 @@
     hello.KEY.RANK.NONCE.NODE   a node of the step KEY is waiting
     welcome.KEY                 the hellos of all nodes, from the first node. Its nonce names the SESSION
     invitation.SESSION          address and token for `ckptfs mount --join`
+    TOPIC.SESSION.WORDS         a step of the start (mount.launcher.job.team_start)
     STAGE.SESSION.NODE          a node has reached a stage
     running.SESSION.KEY.HOST    the step takes latecomers. HOST: a hash of the place where its ranks meet, if known
     late.SESSION.NODE           a node asks to join that session, under this name
@@ -153,6 +154,41 @@ class Meeting:
         """Returns the nodes that had reached a stage at the last `refresh`."""
         prefix = f"{stage.value}.{self._session}."
         return {node for node in self.nodes if prefix + node in self._names}
+
+    def post(self, topic: str, words: str, text: str = "") -> None:
+        """Leaves a note. Only one with a *text* raises CkptfsError or OSError; `refresh` repeats the others."""
+        name = f"{topic}.{self._session}.{words}"
+        if text:
+            self._board.write(name, text)
+        else:
+            self._unsent.add(name)
+        self.refresh()
+
+    def posted(self, topic: str) -> set[str]:
+        """Returns the words of the notes on a topic at the last `refresh`."""
+        prefix = f"{topic}.{self._session}."
+        return {name.removeprefix(prefix) for name in self._names if name.startswith(prefix)}
+
+    def read(self, topic: str, words: str) -> str:
+        """Returns the text of a note; "" if it cannot be read yet."""
+        with contextlib.suppress(*ERRORS):
+            if (name := f"{topic}.{self._session}.{words}") in self._names:
+                return self._board.read(name)
+        return ""
+
+    def remove(self, topic: str) -> None:
+        names = {f"{topic}.{self._session}.{words}" for words in self.posted(topic)}
+        _remove(self._board, names)
+        self._names = self._names - names
+
+    @property
+    def session(self) -> str:
+        return self._session
+
+    def rename(self, names: dict[str, str]) -> None:
+        """Gives the nodes the *names* that they have in the cluster. All must do so before their first stage."""
+        self.node, self.first = names[self.node], names[self.first]
+        self.nodes = set(names.values())
 
     def invite(self, address: str, token: str) -> None:
         """Raises CkptfsError, OSError."""

@@ -17,7 +17,7 @@ from tests.support.waiting import PROGRAM_S, wait_until
 
 def without_routine(output: str) -> str:
     """Removes the lines with which each job starts and ends, and the notices that a node waits."""
-    routine = "serving|waiting for|newest stored|(warning: )?nothing was written|so far,"
+    routine = "serving|(warm|cold) start:|waiting for|newest stored|(warning: )?nothing was written|so far,"
     return re.sub(rf"ckptfs: ({routine}) .*\n", "", output)
 
 
