@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import secrets
 import socket
+import time
 from collections.abc import Callable
 
 from fs.errors import CkptfsError
@@ -28,6 +29,7 @@ from mount.launcher.job.processes import pause_start
 
 START_S = 3600.0  # the first node may have to import a large bucket
 SLOW_MOUNT_S = 30.0
+POLL_S, POLL_PER_NODE_S = 0.05, 0.002  # until a mount counts as slow
 
 
 def start_alone(mount: JobMount) -> None:
@@ -141,6 +143,8 @@ class TeamStart:
     def _await(self, find_missing: Callable[[], set[str]], *, is_warm: bool = False) -> None:
         """Waits until no node is missing. Raises CkptfsError; if *is_warm*, also NotWarm."""
         meeting, late = self._meeting, ""
+        slow_s = time.monotonic() + SLOW_MOUNT_S
+        short_s = POLL_S + POLL_PER_NODE_S * len(meeting.nodes)
         for pause_s in pauses(START_S):
             if not (missing := find_missing()):
                 return
@@ -151,6 +155,6 @@ class TeamStart:
                 raise NotWarm(meeting.read("cold", min(cold)) or f"node {min(cold)} has failed")
             late = listed("node", sorted(missing))
             self._notice.update(f"{late} to mount")
-            pause_start(pause_s)
+            pause_start(min(pause_s, short_s) if time.monotonic() < slow_s else pause_s)
             meeting.refresh()
         raise CkptfsError(f"waited {START_S:.0f} s for {late} to mount; see the output there")
