@@ -22,10 +22,11 @@ from mount.config.loader import LoadedSettings
 from mount.config.settings import JOIN_ADVICE, ConfigError, Settings
 from mount.launcher.job import ending
 from mount.launcher.job.claim import CLAIM_S, JobClaim, place_of, release
+from mount.launcher.job.leftovers import retire
 from mount.launcher.job.meeting import pauses
 from mount.launcher.job.places import state_directory, token_file
 from mount.launcher.job.processes import JobError, pause_start, run_ckptfs
-from mount.lifecycle import MountBusy, check_device, discard_arena, prepare_mountpoint
+from mount.lifecycle import MountBusy, check_device, prepare_mountpoint
 from mount.protocol.requests import NodesRequest
 from mount.system import fuse_device, mounts
 from mount.system.run_dir import RunDir
@@ -98,22 +99,7 @@ class JobMount:
     def start_empty(self, reason: str = "") -> None:
         """Gives up the files of an earlier start, except for only copies. Raises CkptfsError."""
         self.is_warm = False
-        if ending.erase_if_uploaded(self.run):
-            return
-        from mount.launcher.job.earlier_start import UNSAVED, keep_only_unsaved  # slow to import
-
-        # First the new name: no later start may use what is left after an interruption.
-        aside = RunDir(ending.set_aside(self.run), self.run.path.parent)
-        with contextlib.suppress(CkptfsError, OSError):  # then all files stay
-            directory = active.read(aside).settings.store_directory
-            if directory and not keep_only_unsaved(aside, str(directory)):
-                discard_arena(aside)
-                return
-        text = "an earlier start has left files that may not be uploaded"
-        text += f" in {aside.arena / UNSAVED}" if (aside.arena / UNSAVED).exists() else ""
-        text += f", but {reason}" if reason else ""
-        remedy = f"to free their memory: ckptfs umount {aside.name} --discard --force"
-        say_warnings([f"{text}; the job resumes from the object store; {remedy}"])
+        retire(self.run, reason)
 
     @property
     def is_always_cluster(self) -> bool:

@@ -109,7 +109,7 @@ class NodeStart:
 
     def found_warm(self, plan: StartPlan, offers: list[Offer]) -> tuple[str, str]:
         """Creates a cluster around the earlier database. Returns its address and token. Raises NotWarm."""
-        from mount.launcher.job import revival, surviving  # slow to import
+        from mount.launcher.job import revival  # slow to import
 
         mount, claim = self._mount, self._mount.claim
         if claim is None or not claim.succeed(self._ram_id, self._warm_id):
@@ -125,9 +125,7 @@ class NodeStart:
                 raise NotWarm(reason)
         mount.is_warm = True
         with _or_cold(f"the mount of node {plan.founder}"):
-            invitation = mount.found(plan.founder)
-        surviving.discard(surviving.earlier_state(mount.run))
-        return invitation
+            return mount.found(plan.founder)
 
     def join_warm(self, node: str, plan: StartPlan, address: str, token: str) -> None:
         """Raises NotWarm."""
@@ -137,10 +135,13 @@ class NodeStart:
         mount.is_warm = True
         with _or_cold(f"the mount of node {node}"):
             mount.join(node, address, token)
-        if node in plan.survivors:
+
+    def drop_earlier_database(self) -> None:
+        """Call it when the warm start has succeeded."""
+        if any(self.offer.position):
             from mount.launcher.job import surviving  # slow to import
 
-            surviving.discard(surviving.earlier_state(mount.run))
+            surviving.discard(surviving.earlier_state(self._mount.run))
 
     def recover(self) -> None:
         """Waits until the keeper has handled lost nodes and torn saves. Raises NotWarm."""

@@ -17,6 +17,7 @@ from collections.abc import Collection
 import trio
 
 from fs.checkpoints.records import pack, unpack
+from fs.errors import CkptfsError
 from fs.storage.base import ObjectStore
 from mount.config.cluster_rules import RulesRecord
 from mount.config.settings import DEFAULT_NAME, Settings
@@ -33,11 +34,12 @@ from replicator import schema
 from replicator.checkpoints.keys import MEMBERS, record_key
 from replicator.checkpoints.losses import KnownMembers
 from replicator.etcd import Endpoint, Etcd, EtcdError, Txn
+from replicator.joining import read_members
 from replicator.transport.tls import CA, CERTIFICATE, KEY
 
 GATE = b"@starting"  # in place of the elected node
 NOBODY = b""
-POLL_S = 0.01
+POLL_S, MEMBERS_POLL_S = 0.01, 0.05
 GIVE_UP_S = 30.0
 _LOOPBACK = "127.0.0.1"
 _PREFIX = schema.prefix_of(DEFAULT_NAME)
@@ -135,6 +137,7 @@ class Revival:
     async def _allow_election(self) -> None:
         endpoints, tls = [self._state.config().address.endpoint], self._state.tls
         etcd = Etcd(endpoints, _PREFIX, certificates=tls, give_up_s=GIVE_UP_S)
+        await self._await_survivors(etcd)
         await earlier_cluster.follow(etcd, self._store, self._verdict)
         txn = Txn().require_value(schema.WRITER_KEY, GATE)
         if self._has_publisher_ended:
@@ -142,6 +145,16 @@ class Revival:
         else:  # it may only be cut off: as after any death, its successor lets its requests end
             txn.delete(schema.WRITER_KEY)
         await etcd.txn(txn)
+
+    async def _await_survivors(self, etcd: Etcd) -> None:
+        """The mount of a node with files returns before it has sent its last changes to etcd."""
+        with trio.move_on_after(RECOVERY_S):
+            while True:
+                members = await read_members(etcd)
+                if all(name in members and members[name].settled_ns for name in self._survivors):
+                    return
+                await trio.sleep(MEMBERS_POLL_S)
+        raise CkptfsError(f"not all nodes have reached etcd within {RECOVERY_S:.0f} s")
 
 
 async def _first_revision(process: EtcdProcess, endpoint: Endpoint, etcd: Etcd) -> int:

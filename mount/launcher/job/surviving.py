@@ -5,7 +5,7 @@ Invariants:
   owner. Release 0.5.0 has no such file, and owns the store under the ID of its cluster.
 - A node adds the ID of a warm start to that file before its offer, and the store changes hands after all offers. So
   the same arenas count after a kill at any point. A cold start has an ID that no earlier arena has.
-- The database of an earlier member of etcd stays in EARLIER_STATE until the node has mounted again.
+- The database of an earlier member of etcd stays in EARLIER_STATE until all nodes have mounted again.
 """
 
 from __future__ import annotations

@@ -43,6 +43,7 @@ def start_alone(mount: JobMount) -> None:
         try:
             start.found_warm(plan, offers)
             start.recover()
+            start.drop_earlier_database()
             start.announce(plan, offers)
             return
         except NotWarm as error:
@@ -119,6 +120,7 @@ class TeamStart:
                 start.join_warm(node, plan, *self._await_invitation(plan, "warm"))
                 meeting.post("back", node)
                 self._await(lambda: {plan.founder} - meeting.posted("warm"), is_warm=True)
+            start.drop_earlier_database()
             return ""
         except NotWarm as error:
             if isinstance(error.__cause__, MountFailed):
