@@ -17,6 +17,7 @@ from typing import Any
 
 from fs.syscalls import seqpacket_pair
 from mount.daemon.supervision.worker_process import Worker
+from mount.system import forks
 
 log = logging.getLogger("ckptfs.supervisor")
 
@@ -43,8 +44,9 @@ class AgentProcess:
             "link_fd": link.fileno(),
             "supervisor_pid": os.getpid(),
         }
+        start = forks.start if is_first else subprocess.Popen
         with link:
-            process = subprocess.Popen(
+            process = start(
                 [*self._settings["agent_argv"], json.dumps(arguments)],
                 pass_fds=(link.fileno(),),
                 stdin=subprocess.DEVNULL,

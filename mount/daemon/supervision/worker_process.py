@@ -20,6 +20,7 @@ import time
 from typing import Any
 
 from fs.syscalls import seqpacket_pair
+from mount.system import forks
 
 MESSAGE_BYTES = 1 << 20
 
@@ -64,10 +65,12 @@ class Worker:
         ours, link = seqpacket_pair()
         passed = (link.fileno(), control.fileno())
         fds = {"link_fd": passed[0], "control_fd": passed[1]}
+        # a later worker must run the version that is installed then
+        start = forks.start if settings["is_first"] else subprocess.Popen
         # Ctrl-C in the foreground is for the supervisor only; the worker inherits the blocked signal
         before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         try:
-            process = subprocess.Popen(
+            process = start(
                 [*argv, json.dumps(settings | fds | {"supervisor_pid": os.getpid()})],
                 pass_fds=passed,
                 stdin=subprocess.DEVNULL,

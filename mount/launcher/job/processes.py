@@ -7,13 +7,17 @@ Invariants:
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import errno
 import io
+import json
 import math
 import os
+import select
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -23,9 +27,9 @@ from pathlib import Path
 from typing import Any
 
 from fs.errors import CkptfsError
-from fs.syscalls import PR_SET_PDEATHSIG, libc, memfd_create
+from fs.syscalls import PR_SET_PDEATHSIG, libc
 from mount.cli.output import say_error
-from mount.system import isolated
+from mount.system import forks, isolated
 
 STOPPING = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT})
 WARNING = frozenset({signal.SIGUSR1, signal.SIGUSR2})  # Slurm sends these before the time limit
@@ -33,6 +37,15 @@ SI_KERNEL = 0x80
 EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, EXIT_SIGNAL = 126, 127, 128  # as in shells
 POLL_S = 0.02
 SAVED_PRELOAD = "_CKPTFS_PRELOAD"
+# in the order in which a node needs them
+CLUSTER_MODULES = (
+    "mount.daemon.bootstrap.agent",
+    "mount.daemon.supervisor",
+    "mount.daemon.worker",
+    "mount.node.cluster.member",
+)
+
+_fork_servers: list[tuple[subprocess.Popen[bytes], socket.socket]] = []  # at most one
 
 
 class JobError(CkptfsError):
@@ -92,7 +105,7 @@ def take_signal() -> bool:
     return signal.sigtimedwait((STOPPING | WARNING) - {signal.SIGINT}, 0) is not None
 
 
-def _prepare_child(blocked: frozenset[signal.Signals], on_orphaned: signal.Signals) -> None:
+def prepare_child(blocked: frozenset[signal.Signals], on_orphaned: signal.Signals) -> None:
     libc.prctl(PR_SET_PDEATHSIG, int(on_orphaned))
     signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
 
@@ -103,28 +116,52 @@ def _prepare_command(prepare: Callable[[], None]) -> None:
     except (CkptfsError, OSError) as error:  # subprocess would drop its text
         say_error(f"cannot give the command its mount: {error}; try another --mountpoint")
         os._exit(EXIT_NOT_EXECUTABLE)
-    _prepare_child(frozenset(), signal.SIGKILL)
+    prepare_child(frozenset(), signal.SIGKILL)
+
+
+def start_fork_server(*, in_cluster: bool) -> None:
+    """Prepares `run_ckptfs`. Call it in the namespaces of the daemons, before a store or a database is open."""
+    forks.allow()
+    _add_fork_server(forks.start, CLUSTER_MODULES if in_cluster else ())
+
+
+def _add_fork_server(start: Callable[..., subprocess.Popen[bytes]], modules: Sequence[str]) -> None:
+    link, theirs = socket.socketpair()
+    command = isolated.command("mount.launcher.job.fork_server", *modules)
+    with theirs:
+        process = start(command, stdin=theirs, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    _fork_servers.append((process, link))
+    atexit.register(stop_fork_server)
+
+
+def stop_fork_server() -> None:
+    """Returns when it has ended, with its command."""
+    if _fork_servers:
+        process, link = _fork_servers.pop()
+        link.close()
+        process.wait()
 
 
 def run_ckptfs(arguments: Sequence[str], env: dict[str, str]) -> tuple[int, str]:
     """Runs `ckptfs ARGUMENTS` before the job's command. Returns exit status and stdout. Raises JobError."""
-    with open(memfd_create("output"), "w+") as output:  # a daemon may keep a pipe open
-        process = subprocess.Popen(
-            isolated.command("mount.cli.main", *arguments),
-            env=env,
-            stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=subprocess.DEVNULL,
-            preexec_fn=partial(_prepare_child, WARNING, signal.SIGTERM),
-        )
-        try:
-            while process.poll() is None:
-                pause_start(POLL_S)
-        finally:
-            process.terminate()
-            process.wait()
-        output.seek(0)
-        return process.returncode, output.read()
+    if not _fork_servers:
+        _add_fork_server(subprocess.Popen, ())
+    link, reply = _fork_servers[0][1], b""
+    readable = select.poll()
+    readable.register(link, select.POLLIN)
+    try:
+        with contextlib.suppress(ConnectionError), link.makefile("rb") as replies:
+            link.sendall(json.dumps([list(arguments), env]).encode() + b"\n")
+            while not readable.poll(POLL_S * 1000):
+                pause_start(0)
+            reply = replies.readline()
+    finally:
+        if not reply:
+            stop_fork_server()
+    status, output = json.loads(reply) if reply else (1, "")
+    if status:
+        pause_start(0)  # the same signal may have ended the command
+    return status, output
 
 
 @contextlib.contextmanager
@@ -158,6 +195,7 @@ class UserCommand:
         variables: dict[str, str],
         prepare: Callable[[], None] = lambda: None,
     ) -> None:
+        stop_fork_server()
         pause_start(0)
         self._is_stopping = False
         self.signalled_s = -math.inf  # when the last signal came from outside
