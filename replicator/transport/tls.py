@@ -33,21 +33,8 @@ class TlsContexts:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        try:
-            for name in (CA, CERTIFICATE, KEY):
-                if not (directory / name).exists():
-                    raise InvalidCertificates(
-                        f"{directory / name} is missing: create {CA}, {CERTIFICATE} and {KEY} in {directory} with "
-                        "`ckptfs certs`"
-                    )
-            paths = [directory / name for name in (CA, CERTIFICATE, KEY)]
-            self.server = make_context(ssl.PROTOCOL_TLS_SERVER, *paths)
-            self.client = make_context(ssl.PROTOCOL_TLS_CLIENT, *paths)
-        except OSError as error:
-            why = "node.key is not the key of node.pem" if "MISMATCH" in str(error) else error
-            raise InvalidCertificates(
-                f"cannot use the certificates in {directory}: {why}"
-            ) from None
+        self.server = _load_context(ssl.PROTOCOL_TLS_SERVER, directory)
+        self.client = _load_context(ssl.PROTOCOL_TLS_CLIENT, directory)
 
     def offer_records(self) -> TlsContexts:
         """Prepares both contexts for the protocol between nodes, and returns them. etcd would refuse them then."""
@@ -96,11 +83,25 @@ def etcd_context(directory: Path) -> ssl.SSLContext:
 
     From Python 3.13 on, default contexts reject an authority without keyUsage. Clusters have such authorities.
     """
-    context = TlsContexts(directory).client
+    context = _load_context(ssl.PROTOCOL_TLS_CLIENT, directory)
     context.minimum_version = ssl.TLSVersion.TLSv1_2  # the newest one of etcd 3.4
     context.check_hostname = True
     context.hostname_checks_common_name = False
     return context
+
+
+def _load_context(protocol: int, directory: Path) -> ssl.SSLContext:
+    try:
+        for name in (CA, CERTIFICATE, KEY):
+            if not (directory / name).exists():
+                raise InvalidCertificates(
+                    f"{directory / name} is missing: create {CA}, {CERTIFICATE} and {KEY} in {directory} with "
+                    "`ckptfs certs`"
+                )
+        return make_context(protocol, directory / CA, directory / CERTIFICATE, directory / KEY)
+    except OSError as error:
+        why = "node.key is not the key of node.pem" if "MISMATCH" in str(error) else error
+        raise InvalidCertificates(f"cannot use the certificates in {directory}: {why}") from None
 
 
 def make_context(
