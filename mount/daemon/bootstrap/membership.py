@@ -30,6 +30,7 @@ log = logging.getLogger("ckptfs.bootstrap")
 
 POLL_S = 0.1
 CATCH_UP_S = 120.0  # for a learner to copy the database
+FIRST_ANSWER_S = 7.0
 MAX_SILENT_ROUNDS = 30  # of about 2 s each
 DIFFERENT_S = 60.0  # pause before a node whose copy differed copies the database again
 
@@ -169,6 +170,7 @@ class OwnMembership:
         self._silent_rounds = 0
         self._etcd.start([member for member in members if member.id != member_id])
         with trio.move_on_after(CATCH_UP_S) as scope:
+            await self._await_first_answer()
             for voter in kept:
                 if voter.id in answering and not await self._has_data_of(voter):
                     self._difference = voter, trio.current_time() + DIFFERENT_S
@@ -180,6 +182,31 @@ class OwnMembership:
         await self._roster.announce(member_id, self._lease)
         log.info("this node is now a member of etcd")
         return True
+
+    async def _await_first_answer(self) -> None:
+        """Restarts a new member that has got a snapshot and does not answer.
+
+        A member serves clients once it has applied an entry with its own address. If the snapshot contains that entry,
+        it waits for 7 s before it writes another.
+        """
+        async with trio.open_nursery() as nursery:
+
+            async def ask() -> None:
+                while self._etcd.pid is not None:
+                    with contextlib.suppress(EtcdError):
+                        await self._roster.status(self._address)
+                        break
+                    await trio.sleep(POLL_S)
+                nursery.cancel_scope.cancel()
+
+            nursery.start_soon(ask)
+            nursery.cancel_scope.deadline = trio.current_time() + FIRST_ANSWER_S
+            while not self._state.has_etcd_snapshot():  # noqa: ASYNC110
+                await trio.sleep(POLL_S)
+            await trio.sleep(POLL_S)
+            nursery.cancel_scope.cancel()
+            await self._etcd.stop(0)
+            self._etcd.start()
 
     async def _has_data_of(self, voter: EtcdMember) -> bool:
         comparison = Comparison(self._roster, self._state.tls, self._address, voter.address)

@@ -183,6 +183,11 @@ class StateDir:
     def has_etcd_data(self) -> bool:
         return (self.etcd_data / "member/wal").is_dir()
 
+    def has_etcd_snapshot(self) -> bool:
+        """Returns whether etcd has a snapshot, and has made the database of a received one its own."""
+        snapshots = self.etcd_data / "member/snap"
+        return any(snapshots.glob("*.snap")) and not any(snapshots.glob("*.snap.db"))
+
     def erase_etcd_data(self) -> None:
         """Deletes the data of a member that its cluster has removed."""
         _remove([self.etcd_data])
