@@ -3,35 +3,30 @@
 Invariants:
 - If the RAM counts (mount.launcher.job.store_changes), it forgets each name that has changed, and lists again.
 - A log that both sides have changed is the directory's. Its pending version gets a name beside it.
-- RAM that does not count keeps only contents that never reached the store.
 - Nothing here changes a user's file in the store.
 """
 
 from __future__ import annotations
 
 import contextlib
-import functools
-import os
 import stat
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
 import msgspec
 
-from fs.cache.arena import DATA, HELD
+from fs.cache.arena import DATA
 from fs.checkpoints.records import SeriesRecord, unpack
 from fs.keeper.keeper import FOLLOWED, NOTES
 from fs.keeper.local_site import NOTE
-from fs.metadata.bucket_entries import attr_from_metadata, path_of_key
+from fs.metadata.bucket_entries import attr_from_metadata
 from fs.metadata.database import IS_DIRECTORY, Index
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys
 from fs.metadata.store_identity import arena_id
-from fs.storage.base import OWNER_BYTES, OWNER_KEY, ObjectInfo, ObjectStore, StoreError
+from fs.storage.base import OWNER_BYTES, OWNER_KEY, ObjectInfo, ObjectStore
 from fs.storage.checksums import digest
-from fs.storage.directory.store import DirectoryStore
 from fs.storage.directory.tree import last_name, parent_of
-from fs.storage.object_metadata import parse_metadata
 from fs.storage.ownership import Owner
 from fs.types import ROOT_INO, Attr
 from fs.upload.collisions import LEFT_BY_KILL, Collision, record_collisions
@@ -49,16 +44,13 @@ from mount.launcher.job.store_changes import (
 from mount.pending_uploads import find_pending_uploads
 from mount.system.run_dir import RunDir
 
-UNSAVED = "unsaved"  # a folder in an arena that was set aside: its files under their paths
 
-
-def catch_up(run: RunDir, store: ObjectStore | str) -> str:
+def catch_up(run: RunDir, store: ObjectStore) -> str:
     """Prepares an unmounted job for the next start. Returns why it cannot be used, or ""."""
-    opened = DirectoryStore(store) if isinstance(store, str) else store
     try:
-        return with_retries(lambda: _catch_up(run, opened))
+        return with_retries(lambda: _catch_up(run, store))
     except Exception as error:  # the job can always start from the store
-        return f"they cannot be compared with the {kind_of(opened)} ({error})"
+        return f"they cannot be compared with the {kind_of(store)} ({error})"
 
 
 def _catch_up(run: RunDir, store: ObjectStore) -> str:
@@ -233,79 +225,3 @@ class _Comparison:
         if mode != row.mode:
             self._index.set_attr(attr._replace(mode=mode))
             self._objects.put(row._replace(mode=mode))
-
-
-def keep_only_unsaved(run: RunDir, directory: str) -> bool:
-    """Frees the uploaded contents of an unmounted job, and names the others in UNSAVED. Returns whether any are left.
-
-    Raises CkptfsError, OSError.
-    """
-    store, has_any = DirectoryStore(directory), False
-    by_time = functools.cache(lambda: _keys_by_size_and_second(store))
-    with _opened(run) as index:
-        index.index_names()
-        objects, paths = ObjectTable(index), ObjectKeys(index)
-        for path in list((run.arena / HELD).glob("*-*")):
-            ino, _, version = path.name.partition("-")
-            if ino.isdigit() and version.isdigit() and objects.is_durable(int(ino), int(version)):
-                _remove(path)
-        for path in list((run.arena / DATA).iterdir()):
-            attr = index.attr(int(path.name))
-            if attr is None or not attr.cached:
-                _remove(path)  # some blocks of a download
-                continue
-            keys = paths.current_keys(attr.ino)
-            status = path.stat() if path.exists() else path.lstat()  # its disk may be away
-            is_closed = (status.st_size, status.st_mtime_ns) == (attr.size, attr.mtime_ns)
-            # A node of a cluster may not know the names of its replicas.
-            likely = keys or by_time().get((attr.size, attr.mtime_ns // 10**9), [])
-            if is_closed and _was_uploaded(store, objects, attr, likely, is_named=bool(keys)):
-                with index.transaction():
-                    index.set_cached(attr.ino, 0, 0)
-                _remove(path)
-            elif status.st_size:
-                has_any = True
-                for names in filter(None, map(path_of_key, keys)):
-                    link = run.arena.joinpath(UNSAVED, *map(os.fsdecode, names))
-                    with contextlib.suppress(OSError):  # the contents stay without that name
-                        link.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-                        if path.is_symlink():  # its relative target would not work there
-                            link.symlink_to(path.resolve())
-                        else:
-                            os.link(path, link)
-    return has_any or any((run.arena / HELD).iterdir())
-
-
-def _keys_by_size_and_second(store: DirectoryStore) -> dict[tuple[int, int], list[str]]:
-    """Groups the objects of one page of a listing, which bounds the cost in a huge directory."""
-    keys: dict[tuple[int, int], list[str]] = {}
-    for listed in store.list("", deep=True).objects:
-        keys.setdefault((listed.size, listed.modified_ns // 10**9), []).append(listed.key)
-    return keys
-
-
-def _remove(path: Path) -> None:
-    """Removes a name of the arena. The last one takes its contents on a disk with it."""
-    if path.is_symlink() and path.lstat().st_nlink == 1:
-        with contextlib.suppress(OSError):
-            path.resolve().unlink()
-    path.unlink()
-
-
-def _was_uploaded(
-    store: DirectoryStore, objects: ObjectTable, attr: Attr, keys: list[str], *, is_named: bool
-) -> bool:
-    """Returns whether the store has a version, or had it under its name until the user decided otherwise."""
-    recorded = [row.key for row in objects.of(attr.ino) if row.has_contents_of(attr)]
-    if not set(recorded).isdisjoint(keys):
-        return True
-    for key in (*keys, *recorded):  # in a cluster, only the elected node knows all uploads
-        with contextlib.suppress(StoreError):
-            info = store.head(key)
-            meta = parse_metadata(info.meta, info.size)
-            if (meta.version, meta.mtime_ns, info.size) == (attr.version, attr.mtime_ns, attr.size):
-                # two shards of one save can agree in all of these
-                known = objects.digests(attr.ino, attr.version)
-                if is_named or (known is not None and known == meta.digests):
-                    return True
-    return False

@@ -143,15 +143,6 @@ def _is_uploaded(run: RunDir) -> bool:
     return pending is None or not pending.unsaved
 
 
-def set_aside(run: RunDir) -> str:
-    """Keeps the files of an unmounted job under another name, and returns that name."""
-    aside = RunDir(f"{run.name}.aside-{time.strftime('%Y%m%dT%H%M%S')}", run.path.parent)
-    run.path.rename(aside.path)
-    with contextlib.suppress(FileNotFoundError):
-        state_directory(run).rename(aside.path / "state")
-    return aside.name
-
-
 def main() -> int:
     """Ends the mount that the first argument names, after `ckptfs run` was killed."""
     run = RunDir(sys.argv[1])

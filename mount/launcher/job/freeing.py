@@ -31,6 +31,7 @@ from mount.launcher.job.leftover_files import UNSAVED, Contents, LeftoverFiles
 from mount.launcher.job.places import ASIDE
 from mount.lifecycle import MountBusy, discard_arena
 from mount.system.run_dir import RunDir
+from mount.system.shared_state import OWNERS_FILE
 from replicator.cluster_state import ClusterState, belongs_to_cluster
 
 LIMIT_S = 120  # for this program; the next job with one of its stores waits for its lock
@@ -135,7 +136,7 @@ def _first_owner(index: Index) -> str:
 
 def _owners(run: RunDir, index: Index) -> list[str]:
     with contextlib.suppress(FileNotFoundError):
-        return [_first_owner(index), *(run.path / "owners").read_text().split()]
+        return [_first_owner(index), *(run.path / OWNERS_FILE).read_text().split()]
     return [_first_owner(index)]
 
 

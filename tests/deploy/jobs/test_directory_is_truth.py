@@ -5,16 +5,20 @@ from __future__ import annotations
 import itertools
 import os
 import random
+import signal
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from fs.storage.directory.store import DirectoryStore
 from fs.upload.store_watch import INTERVAL_S
 from mount.launcher.job.earlier_start import catch_up
 from mount.system.run_dir import RunDir
 from tests.deploy.jobs.test_alone import HOURLY
+from tests.s3.bucket import PREFIX, Bucket
+from tests.support.services.rgw import REGION
 
 pytestmark = pytest.mark.mount
 long = pytest.mark.long
@@ -117,17 +121,110 @@ def test_batch_script_costs_no_pending_save(site):
 
 
 def test_failed_comparison_is_a_reason_not_an_error(tmp_path):
-    assert "cannot be compared" in catch_up(RunDir("no-index", tmp_path), str(tmp_path))
+    assert "cannot be compared" in catch_up(
+        RunDir("no-index", tmp_path), DirectoryStore(str(tmp_path))
+    )
+
+
+def start_all(site, scripts, *options, **variables):
+    """Without *options*, the mount covers the directory."""
+    options = options or ("--mountpoint", str(site.store))
+    options += "--nodes", str(len(scripts)), "--node-rank", "{}"
+    options += ("--listen", "127.0.0.1") * (len(scripts) > 1)
+    scripts = {node: f'{TOOLS}cd "$CKPTFS_DIR"; {script}' for node, script in scripts.items()}
+    return site.start_ranks(scripts, *options, **variables)
 
 
 def start_on(site, nodes, script):
     """Runs a script on the last of the nodes, until it prints "ready"."""
-    options = "--mountpoint", str(site.store), "--nodes", str(len(nodes)), "--node-rank", "{}"
-    options += ("--listen", "127.0.0.1") * (len(nodes) - 1)
-    scripts = dict.fromkeys(nodes, "true") | {nodes[-1]: f'{TOOLS}cd "$CKPTFS_DIR"; {script}'}
-    tasks = site.start_ranks(scripts, *options)
+    tasks = start_all(site, dict.fromkeys(nodes, "true") | {nodes[-1]: script})
     tasks[-1].until_printed("ready")
     return tasks
+
+
+def killed(site, nodes, script, *options, then="true", **variables):
+    """Kills a job after a script on its last node. All nodes have read the files of its start."""
+    script += "; ckptfs wait . --until replicated" * (len(nodes) > 1) + f"; {then}"
+    scripts = dict.fromkeys(nodes, "true") | {nodes[-1]: script}
+    looked = "; ".join(f"await looked-{node}" for node in nodes)
+    for node in nodes:
+        first = f'look > /dev/null; touch "$SHARED/looked-{node}"; {looked}'
+        scripts[node] = f"{first}; {scripts[node]}; echo ready; await never"
+    tasks = start_all(site, scripts, *options, **variables)
+    tasks[-1].until_printed("ready")
+    for task in tasks:
+        task.signal_all(signal.SIGSTOP)
+    for task in tasks:
+        task.kill_all()
+
+
+def seen_by_all(site, nodes, script, *options, **variables):
+    """Returns the output of a script, which all nodes must agree on, and the messages of the job."""
+    scripts = {node: f'({script}) > "$SHARED/seen-{node}"' for node in nodes}
+    output = "".join(task.succeeds() for task in start_all(site, scripts, *options, **variables))
+    (seen,) = {(site.base / f"seen-{node}").read_text() for node in nodes}
+    return seen, output
+
+
+def in_bucket(site, rgw):
+    """Returns a new bucket, and the options and variables of its jobs."""
+    site.config.write_text(HOURLY)
+    bucket = Bucket(rgw)
+    flags = f"--durable s3://{bucket.name}/{PREFIX} --s3-endpoint {rgw.endpoint_url} --s3-region {REGION}"
+    return bucket, flags.split(), rgw.credentials_env()
+
+
+@long
+@pytest.mark.parametrize("work", ["harmless", *DECISIVE])
+def test_next_cluster_sees_what_the_user_has_made(site, work):
+    site.config.write_text(HOURLY)
+    bare(site.store, f"{BEFORE}; touch STOP")
+    killed(site, "ab", f"{UPLOADED}; save 4")
+    bare(site.store, "; ".join([*HARMLESS, "rm STOP", DECISIVE.get(work, "")]))
+    bare(site.base, "cp -a store control")
+    expected = bare(site.base / "control", "look" if work in DECISIVE else "save 4; look")
+    assert seen_by_all(site, "ba", "look")[0] == bare(site.store, "look") == expected
+
+
+@long
+def test_cluster_keeps_both_versions_of_a_log(site):
+    site.config.write_text(HOURLY)
+    script = f"echo a | tee train.log open.log gone.log; {UPLOADED}; echo 1 > args.json; ckptfs persist ."
+    script += "; ckptfs wait .; save 4; echo b | tee -a train.log gone.log"
+    killed(site, "ab", script, then="exec 5>> open.log; echo b >&5")
+    bare(
+        site.store, "echo c | tee -a train.log open.log; rm gone.log args.json; echo 1 > args.json"
+    )
+    show = "grep . latest *.log *.json"
+    seen, output = seen_by_all(site, "ab", show)
+    expected = "latest:step_4 open.log:a open.log:c train.log:a train.log:c args.json:1"
+    assert seen.split() == bare(site.store, show).split() == expected.split()
+    kept = {path.name.split(".")[1]: path.read_text() for path in site.store.glob(".*.conflict-*")}
+    assert kept == dict.fromkeys(["train", "open", "gone"], "a\nb\n")
+    assert all(f"conflict: {name}.log has changed" in output for name in kept)
+
+
+@long
+@pytest.mark.parametrize("nodes", ["a", "ab"])
+@pytest.mark.parametrize("is_harmless", [True, False])
+def test_bucket_is_the_truth_too(site, rgw, nodes, is_harmless):
+    bucket, options, keys = in_bucket(site, rgw)
+
+    def put(key, text):
+        bucket.client.put_object(Bucket=bucket.name, Key=f"{PREFIX}/{key}", Body=text)
+
+    put("config.yaml", "lr=1")
+    put("flags/STOP", "")
+    killed(site, nodes, f"{UPLOADED}; save 4", *options, **keys)
+    put("config.yaml", "lr=22")
+    put("notes/new.txt" if is_harmless else "step_9/model.data", "new")
+    for key in ("flags/STOP", "step_1/", "step_1/model.data", "step_1/optim.data"):
+        bucket.client.delete_object(Bucket=bucket.name, Key=f"{PREFIX}/{key}")
+    seen, _ = seen_by_all(site, nodes, "grep -h . config.yaml latest; echo */", *options, **keys)
+    rest = (
+        "step_4 notes/ step_2/ step_3/ step_4/" if is_harmless else "step_3 step_2/ step_3/ step_9/"
+    )
+    assert seen.split() == ["lr=22", *rest.split()]
 
 
 @pytest.mark.parametrize("nodes", ["a", pytest.param("ab", marks=long)])
