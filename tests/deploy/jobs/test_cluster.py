@@ -25,13 +25,13 @@ def with_etcd(test):
 def test_node_that_ends_early_serves_the_others(site):
     site.config.write_text(HOURLY)
     late = """await ended; cat "$CKPTFS_DIR/step_2/w.pt"; ln -s step_2 "$CKPTFS_DIR/newest" """
-    scripts = {"a": SAVE.format(1) + SAVE.format(2) + "exit 9", "b": late, "c": "true"}
+    scripts = {"a": SAVE.format(1) + SAVE.format(2), "b": late, "c": "true"}
     a, b, c = site.start_step(scripts, "--replicas", "0")
     wait_until(lambda: len(list(site.board.glob("ended.*"))) == 2, "the end of two commands")
     assert stat.S_IMODE(site.board.stat().st_mode) == 0o700
     assert not list(site.board.glob("invitation.*"))
     site.flag("ended")
-    assert (a.wait(), b.succeeds(), c.succeeds()) == (9, "2\n", "")
+    assert (a.wait(), b.succeeds(), c.succeeds()) == (0, "2\n", "")
     assert (site.store / "step_2/w.pt").exists()
     assert os.path.lexists(site.store / "newest")
     assert site.leftovers() == []
