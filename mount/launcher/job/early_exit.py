@@ -54,7 +54,7 @@ class EarlyExit:
             with contextlib.suppress(CkptfsError):
                 ask_worker(self._mount.run, JobEndRequest("hurry"))
             return False
-        if self._team.has_lost_etcd():
+        if self._team.has_lost_etcd(is_signalled=is_signalled):
             self.problem = ending.NO_QUORUM
             return True
         if is_restarting:

@@ -144,7 +144,9 @@ class JobEnd:
     def _has_left_upload(self) -> bool:
         """Ends without the upload. Returns False if a signal has come during the wait for replicas."""
         mount, team = self._mount, self._team
-        if team is not None and not team.gone:  # new copies would wait for the dead node's lease
+        # New copies would wait for the lease of a dead node. And no node takes any after the launcher's signal.
+        is_intact = team is None or not (team.gone or self._signal_age_s() < NOTICE_S)
+        if team is not None and is_intact:
             timeout_s = min(mount.settings.umount_drain_s, ending.REPLICAS_S)
             left = ending.await_replicas(mount.run, timeout_s, self._is_restarting)
             if not self._is_restarting():
@@ -153,7 +155,7 @@ class JobEnd:
                 say_warnings([f"{count_text(left, 'file', 'is')} on too few nodes"])
         self._relay.finish(has_failed=False, is_hurried=True)
         if team is None or team.speaks:
-            if team is None or not team.gone:
+            if is_intact:
                 last_line(mount.run, mount.settings, self._command.began_ns)  # stores the history
             say_error(summary.restart_line(mount.run, self._options.upload_command))
         self._end_together(erase=False, releases=False, halts_alone=True)
@@ -194,7 +196,9 @@ class JobEnd:
             ask_worker(run, JobEndRequest("hurry"))
         ending.drain_once(run)
         team.reach(Stage.DRAINING, MARGIN_S)  # then no node stays, and the last save is finished
-        return ending.upload_rest(run, timeout_s, team.has_lost_etcd)
+        return ending.upload_rest(
+            run, timeout_s, lambda: team.has_lost_etcd(is_signalled=self._signal_age_s() < NOTICE_S)
+        )
 
     def _say_problem(self, problem: str, left: list[UnsavedReport]) -> None:
         mount, fate = self._mount, "the files stay in RAM"

@@ -56,7 +56,9 @@ class Admission:
             if len(members) == 2:
                 self._continue_alone(min(members - {meeting.node}))
             return
-        self._stranded_s = math.inf
+        if self._stranded_s < math.inf:
+            meeting.end_stranded()
+            self._stranded_s = math.inf
         if min(members, default="") == meeting.node and len(members) < meeting.step.most_nodes:
             late = meeting.latecomers()
             if late and members - meeting.at(Stage.ENDED):

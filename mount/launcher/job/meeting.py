@@ -220,7 +220,11 @@ class Meeting:
         self._board.write(f"stranded.{self._session}.{self.node}+{other}")
 
     def is_stranded(self, other: str) -> bool:
-        return f"stranded.{self._session}.{other}+{self.node}" in self._names
+        return f"stranded.{self._session}.{other}+{self.node}" in self._list()
+
+    def end_stranded(self) -> None:
+        own = f"stranded.{self._session}.{self.node}+"
+        _remove(self._board, [name for name in self._list() if name.startswith(own)])
 
     def tidy(self) -> None:
         """Removes the token, and the notes of killed jobs. Call it when all nodes have mounted."""

@@ -90,9 +90,10 @@ class Team:
         nodes = self.meeting.at(Stage.RESTARTING) & self.meeting.at(Stage.LEFT)
         return any(self._peers.unseen_s(node) < within_s for node in nodes)
 
-    def has_lost_etcd(self) -> bool:
+    def has_lost_etcd(self, *, is_signalled: bool) -> bool:
         """Returns whether etcd is unlikely to answer again. No file is uploaded without it."""
-        leases = 1 if self.gone else OUTAGE_LEASES
+        # Slurm's SIGTERM also ends etcd, which then starts again
+        leases = 1 if self.gone and not is_signalled else OUTAGE_LEASES
         return self._peers.outage_s > leases * self._mount.settings.lease_s
 
     def reach(self, stage: Stage, timeout_s: float) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import signal
 import sys
+from functools import partial
 
 import pytest
 
@@ -34,8 +35,10 @@ RESTART = "--restart-follows"
 
 
 @pytest.fixture
-def site(site):
+def site(site, monkeypatch):
     site.config.write_text(HOURLY)
+    # the default, which other tests shorten: no wait may end by this limit
+    monkeypatch.setattr(site, "start", partial(site.start, CKPTFS_UMOUNT_DRAIN_S=300))
     return site
 
 
