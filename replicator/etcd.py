@@ -278,7 +278,9 @@ class Etcd:
         is_checked: bool = False,
         is_pinned: bool = False,
         give_up_s: float = GIVE_UP_S,
+        retry_s: float = RETRY_S,
     ) -> None:
+        self._retry_s = retry_s
         self._prefix = prefix
         self._certificates = certificates
         self.load_certificate()
@@ -505,7 +507,7 @@ class Etcd:
             self._failover.failed(endpoint)
             tried += 1
             if tried % len(self._failover.endpoints) == 0:
-                await trio.sleep(min(RETRY_S, max(0.0, deadline_s - trio.current_time())))
+                await trio.sleep(min(self._retry_s, max(0.0, deadline_s - trio.current_time())))
             if deadline_s - trio.current_time() <= 0.02:
                 self.distrust()
                 raise Unavailable(

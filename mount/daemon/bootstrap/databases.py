@@ -6,6 +6,7 @@ Invariant: two databases count as different only at the same position in the log
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 from mount.daemon.bootstrap.roster import Roster
 from mount.daemon.bootstrap.state_dir import Address
@@ -13,10 +14,10 @@ from replicator.etcd import Etcd, HistoryHash, Unavailable
 
 
 class Comparison:
-    """Compares the member at *new* with the one at *voter*. *tls*: the directory of certificates."""
+    """Compares this node's member at *new* with the one at *voter*. *tls*: the directory of certificates."""
 
     def __init__(self, roster: Roster, tls: Path, new: Address, voter: Address) -> None:
-        self._roster = roster
+        self._clients = {new: roster.local, voter: roster.client_of(voter)}
         self._tls = tls
         self._new = new
         self._voter = voter
@@ -25,18 +26,21 @@ class Comparison:
     async def is_same(self) -> bool:
         """Raises EtcdError if that is not known yet, for example while the new member catches up."""
         if self._goal is None:
-            revision = int((await self._roster.status(self._voter))["header"]["revision"])
-            self._goal = revision, int((await self._roster.status(self._voter))["raftIndex"])
+            revision = int((await self._status(self._voter))["header"]["revision"])
+            self._goal = revision, int((await self._status(self._voter))["raftIndex"])
         revision, index = self._goal
-        if int((await self._roster.status(self._new)).get("raftAppliedIndex", 0)) < index:
+        if int((await self._status(self._new)).get("raftAppliedIndex", 0)) < index:
             raise Unavailable("the new member has not caught up")
         self._goal = None  # a compaction may remove the revision
-        if int((await self._roster.status(self._new))["header"]["revision"]) < revision:
+        if int((await self._status(self._new))["header"]["revision"]) < revision:
             return False
         new, old = await self._hash(self._new, revision), await self._hash(self._voter, revision)
         if new.compact_revision != old.compact_revision:
             raise Unavailable("etcd is compacting its history")
         return new.hash == old.hash
+
+    async def _status(self, member: Address) -> dict[str, Any]:
+        return await self._clients[member].manage("/maintenance/status", {})
 
     async def _hash(self, member: Address, revision: int) -> HistoryHash:
         peers = Etcd([member.peer_endpoint], certificates=self._tls, is_pinned=True)

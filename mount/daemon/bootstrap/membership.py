@@ -194,7 +194,7 @@ class OwnMembership:
             async def ask() -> None:
                 while self._etcd.pid is not None:
                     with contextlib.suppress(EtcdError):
-                        await self._roster.status(self._address)
+                        await self._roster.local.manage("/maintenance/status", {})
                         break
                     await trio.sleep(POLL_S)
                 nursery.cancel_scope.cancel()

@@ -32,6 +32,7 @@ LIVE = _HEAD + b"live/"
 RECOVERED = _HEAD + b"recovered"  # never exists
 _TOKEN, _CHANGING = _HEAD + b"token", LIVE + b"changing"
 PROBE_S = 2.0
+RETRY_S = 0.05  # a member that starts refuses connections for about this long
 
 
 class RosterView(NamedTuple):
@@ -63,7 +64,7 @@ class Roster:
         self._tls = tls
         self._own = own
         self.etcd = Etcd([own.endpoint], certificates=tls)
-        self.local = self._client_of(own)
+        self.local = self.client_of(own)
         self.has_quorum = False  # at the last `read`
 
     def load_certificate(self) -> None:
@@ -92,12 +93,19 @@ class Roster:
         addresses = [member.address for member in voters(members)]
         remember_members(self._tls, sorted(addresses, key=lambda address: address != self._own))
 
-    def _client_of(self, address: Address) -> Etcd:
-        return Etcd([address.endpoint], certificates=self._tls, give_up_s=PROBE_S, is_pinned=True)
+    def client_of(self, address: Address) -> Etcd:
+        """Returns a new client that asks only one member."""
+        return Etcd(
+            [address.endpoint],
+            certificates=self._tls,
+            give_up_s=PROBE_S,
+            retry_s=RETRY_S,
+            is_pinned=True,
+        )
 
     async def status(self, address: Address) -> dict[str, Any]:
         """Returns the state of one member, which may be a learner."""
-        return await self._client_of(address).manage("/maintenance/status", {})
+        return await self.client_of(address).manage("/maintenance/status", {})
 
     async def probe(self, members: Sequence[EtcdMember]) -> set[int]:
         """Returns the ids of the members that answer now, and have a leader."""
@@ -151,7 +159,7 @@ class Roster:
 
     async def remove(self, member: EtcdMember, *, through: EtcdMember) -> None:
         """Removes a member. It exits at once, so another one must get the request."""
-        client = self._client_of(through.address)
+        client = self.client_of(through.address)
         await client.manage("/cluster/member/remove", {"ID": str(member.id)})
 
     async def hand_over_leadership(self, own: EtcdMember, successor: EtcdMember) -> None:
