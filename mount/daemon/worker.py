@@ -47,7 +47,6 @@ from mount.config.settings import Settings
 from mount.control.handlers.drain import drain_before_exit
 from mount.control.server import ControlServer
 from mount.monitoring import log_format
-from mount.monitoring.metrics_server import MetricsServer
 from mount.node.builder import build_worker, import_stages
 from mount.node.node import Node
 from mount.node.opening import open_resources, settings_in
@@ -171,7 +170,10 @@ async def _serve(
                 vfs, await root_like_store(node.store, vfs.getattr(ROOT_INO), arguments["root"])
             )
         nursery.start_soon(ControlServer(node).serve, control)
-        nursery.start_soon(MetricsServer(node, run_dir).serve)
+        if node.core.settings.metrics:
+            from mount.monitoring.metrics_server import MetricsServer  # see import_stages
+
+            nursery.start_soon(MetricsServer(node, run_dir).serve)
         nursery.start_soon(_report_serving, session, link)
         nursery.start_soon(_sweep, node, run_dir)
         nursery.start_soon(vfs.writing.run)

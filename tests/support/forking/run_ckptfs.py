@@ -10,6 +10,7 @@ from mount import pending_uploads
 from mount.cli import files, main, mount, status
 from mount.cli.checkpoints import latest, ls
 from mount.daemon import supervisor, worker
+from mount.monitoring import metrics_server
 from mount.node.cluster import member
 from tests.support.forking import forked_daemons, s3_models
 
@@ -22,6 +23,7 @@ _ = (
     pending_uploads,
     status,
     member,
+    metrics_server,
     s3_models,
     supervisor,
     worker,
