@@ -39,7 +39,10 @@ def run(module: str) -> None:
         if error.path is None or error.path.endswith(".py"):
             raise  # not the fault of a shared library
         sys.exit(f"ckptfs: cannot load {error.path}: {error}; reinstall that library, then ckptfs")
-    sys.exit(main())
+    try:
+        sys.exit(main())
+    finally:
+        gc.freeze()  # otherwise the exit examines all objects of the imports, several times
 
 
 def explain_missing(error: ModuleNotFoundError) -> str:
