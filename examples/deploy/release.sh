@@ -75,6 +75,8 @@ build_archive() {
     # Python cannot save compiled modules in a read-only directory. With hashes, they stay valid in a copy.
     quietly conda_python -m compileall -q --invalidation-mode checked-hash -s "$tree" -p $prefix "$tree/lib"
     chmod -R u+w,go=u-w "$tree"
+    cp -a "$tree" "$work/installed" # the packages are on a local disk, and keep the usual layout
+    quietly conda_python examples/deploy/packed_modules.py "$tree"
     quietly "$tree/bin/ckptfs" --version
     tar -C "$work" --owner 0 --group 0 -czf "$dist/$archive" ckptfs
 }
@@ -84,7 +86,7 @@ arrange_package() {
     local share=$root/usr/share
     mkdir -p "$root"/{etc/ckptfs,usr/{bin,sbin,lib/systemd/system}} "$scripts" \
         "$share"/{doc/ckptfs,bash-completion/completions,fish/vendor_completions.d}
-    tar -C "$root${prefix%/*}" -xf "$dist/$archive"
+    mv "$work/installed" "$root$prefix"
     mv "$root$prefix/share" "$share/ckptfs"
     mv "$root$prefix/LICENSES" "$share/doc/ckptfs/copyright"
     ln -s ../libexec/{python3,etcd,mount.fuse.ckptfs} "$root$prefix/bin" # mounts of release 0.4.0 use these paths

@@ -202,8 +202,10 @@ class MoverPool:
     def _spawn(self, control: socket.socket) -> subprocess.Popen[bytes]:
         search_path = [str(_PROCESS.parents[3]), *filter(os.path.isabs, sys.path)]
         arguments = [self._kind.module, str(PROTOCOL), str(os.getpid()), *search_path]
+        # in the archive of a release, `site` finds the compiled modules
+        flags = "-I" if "packed_modules" in sys.modules else "-IS"
         return subprocess.Popen(
-            [sys.executable, "-IS", str(_PROCESS), *arguments],
+            [sys.executable, flags, str(_PROCESS), *arguments],
             stdin=control.fileno(),
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
