@@ -43,7 +43,8 @@ class SlowDirectory:
             os.chown(directory, user, user)
         context = multiprocessing.get_context("spawn")
         self._mib_s, self._read = context.RawValue("d", math.inf), context.RawValue("q", 0)
-        arguments = self.on_server, path, user, self._mib_s, self._read
+        self._calls = context.RawValue("q", 0)
+        arguments = self.on_server, path, user, self._mib_s, self._read, self._calls
         self._server = context.Process(target=_serve, args=arguments, daemon=True)
         self._server.start()
         wait_until(path.is_mount, "the mount of the slow directory")
@@ -56,6 +57,11 @@ class SlowDirectory:
         """The bytes of checkpoint files that all clients have read."""
         return self._read.value
 
+    @property
+    def calls(self) -> int:
+        """The calls so far that name or open a file."""
+        return self._calls.value
+
     def close(self) -> None:
         self._server.kill()
         self._server.join()
@@ -65,11 +71,12 @@ class SlowDirectory:
 def _handler(delay_s=0):
     def wrap(function):
         @functools.wraps(function)
-        async def handle(*arguments):
+        async def handle(self, *arguments):
+            self.calls.value += 1
             if delay_s:
                 await trio.sleep(delay_s)
             try:
-                return function(*arguments)
+                return function(self, *arguments)
             except OSError as error:
                 raise pyfuse3.FUSEError(error.errno) from None
 
@@ -90,9 +97,9 @@ def _is_killed(pid):
 class _Operations(pyfuse3.Operations):
     supports_dot_lookup = False
 
-    def __init__(self, top, mib_s, read):
+    def __init__(self, top, mib_s, read, calls):
         super().__init__()
-        self._mib_s, self._read = mib_s, read
+        self._mib_s, self._read, self.calls = mib_s, read, calls
         self._fds = {pyfuse3.ROOT_INODE: os.open(top, os.O_PATH)}
         self._lookups = collections.Counter({pyfuse3.ROOT_INODE: 1})
         self._due_s = {"read": 0.0, "write": 0.0}
@@ -156,6 +163,10 @@ class _Operations(pyfuse3.Operations):
     @_handler()
     def getattr(self, inode, ctx):
         return self._attributes(inode)
+
+    @_handler(CALL_S)
+    def readlink(self, inode, ctx):
+        return os.readlink(b"", dir_fd=self._fds[inode])
 
     @_handler(CALL_S)
     def setattr(self, inode, new, fields, fd, ctx):
@@ -231,7 +242,7 @@ class _Operations(pyfuse3.Operations):
         return answer
 
 
-def _serve(top, path, user, mib_s, read):
+def _serve(top, path, user, mib_s, read, calls):
     async def serve():
         os.setgid(user)
         os.setuid(user)
@@ -239,5 +250,5 @@ def _serve(top, path, user, mib_s, read):
 
     os.umask(0)
     resource.setrlimit(resource.RLIMIT_NOFILE, 2 * resource.getrlimit(resource.RLIMIT_NOFILE)[1:])
-    pyfuse3.init(_Operations(top, mib_s, read), str(path), {"allow_other", "fsname=slow"})
+    pyfuse3.init(_Operations(top, mib_s, read, calls), str(path), {"allow_other", "fsname=slow"})
     trio.run(serve)
