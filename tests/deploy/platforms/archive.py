@@ -100,6 +100,21 @@ def test_path_of_the_build_is_not_used(unpacked):
     assert subprocess.call(["grep", "-rlE", r"/tmp\.\w{10}/", unpacked]) == 1
 
 
+def test_imports_open_no_module_and_tracebacks_have_lines(unpacked):
+    program = """import sys
+sys.addaudithook(lambda event, details: event == "open" and print(details[0]))
+import ckptfs
+sys.path.insert(0, ckptfs.PACKAGES)
+import boto3, ckptfs.api, fs.storage.options, mount.daemon.worker
+print("imported")
+fs.storage.options.parse_url("ftp://host")"""
+    command = [unpacked / "libexec/python3", "-I", "-c", program]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    opened, _ = done.stdout.split("imported\n")
+    assert not re.findall(r".*\.pyc?$", opened, re.M)
+    assert re.search(rf'"{unpacked}/.*/options.py", line .*\n +raise ', done.stderr), done.stderr
+
+
 def test_archive_hides_no_program_of_the_job(unpacked):
     assert os.listdir(unpacked / "bin") == ["ckptfs"]
 
