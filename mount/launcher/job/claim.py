@@ -115,6 +115,9 @@ def release(store: ObjectStore, run: RunDir) -> None:
 
             release_ended(store, _owner_id(run))
     except _ERRORS as error:
+        with contextlib.suppress(*_ERRORS):
+            if _owner(store).released:
+                return  # two nodes have left at the same moment
         say_warnings(
             [
                 f"cannot release the claim on {store.describe()}: {error}; the next job may have to wait"
@@ -252,6 +255,13 @@ class JobClaim:
                 places, addresses = before.places | places, before.addresses | addresses
             record = _ClaimRecord(owner_id, self._job, self._restarts, places, addresses)
             self._board.write(NOTE, msgspec.json.encode(record).decode())
+
+    def remove_notes(self, session: str) -> None:
+        """Removes the notes that the nodes of an ended start have left for each other."""
+        with contextlib.suppress(*ERRORS):
+            for name in self._board.names():
+                if name.split(".")[1:2] == [session]:
+                    self._board.remove(name)
 
     def finish(self) -> None:
         """Call it before the RAM of a job is freed. Does nothing while other nodes have the claim."""

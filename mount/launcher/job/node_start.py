@@ -89,6 +89,8 @@ class NodeStart:
             return
         known = self._addresses | {one.arena_node: "" for one in offers if one.ram is Ram.NODE}
         self._last = claim.await_predecessor({one.place for one in offers}, self._ram_id, known)
+        if self._last.is_unfinished and len(offers) == 1:  # otherwise the meeting does it
+            claim.remove_notes(self._last.id.partition("-")[0])
 
     def _record(self, owner_id: str, plan: StartPlan, offers: list[Offer]) -> None:
         self._mount.record_claim(owner_id, {plan.names[one.node]: one.place for one in offers})

@@ -7,12 +7,16 @@ import os
 import random
 import shutil
 import signal
+import subprocess
 
 import pytest
 
 from tests.deploy.jobs.lib import JobSite, Task
 from tests.deploy.jobs.test_alone import HOURLY
+from tests.s3.bucket import PREFIX, Bucket
+from tests.support.services.rgw import REGION
 from tests.support.waiting import wait_until
+from tests.upgrade import installing
 
 pytestmark = [pytest.mark.mount, pytest.mark.services]
 long = pytest.mark.long
@@ -22,6 +26,7 @@ SAVE = """cd "$CKPTFS_DIR"
 mkdir step_1; echo 1 > step_1/w.pt; ckptfs persist step_1; ckptfs wait step_1; await go
 mkdir step_2; echo 2 > step_2/w.pt; {wait}
 echo ready; await never"""
+TWO_RANKS = "--nodes", "2", "--node-rank", "{}", "--listen", "127.0.0.1"
 IDLE = "echo ready; await never"
 READ = 'echo found $(cat "$CKPTFS_DIR"/step_*/w.pt)\n'
 
@@ -97,9 +102,45 @@ def test_files_of_one_node_reach_a_cluster(site):
 
 @long
 def test_node_keeps_a_name_that_contains_its_old_rank(site):
-    options = "--nodes", "2", "--node-rank", "{}", "--listen", "127.0.0.1"
-    kill(until_ready(site, site.start_ranks(saving(site, "ab"), *options)))
-    assert WARM in finds(site.start_ranks(dict.fromkeys("bc", READ), *options), "1 2")
+    kill(until_ready(site, site.start_ranks(saving(site, "ab"), *TWO_RANKS)))
+    assert WARM in finds(site.start_ranks(dict.fromkeys("bc", READ), *TWO_RANKS), "1 2")
+
+
+@long
+def test_warm_start_with_a_bucket(site, rgw):
+    bucket, keys = Bucket(rgw), rgw.credentials_env()
+    store = f"--durable s3://{bucket.name}/{PREFIX} --s3-endpoint {rgw.endpoint_url} --s3-region {REGION}"
+    options = *store.split(), *TWO_RANKS
+    kill(until_ready(site, site.start_ranks(saving(site, "ab"), *options, **keys)))
+    assert "step_2/w.pt" not in bucket.objects()
+    assert WARM in finds(site.start_ranks(dict.fromkeys("cb", READ), *options, **keys), "1 2")
+    assert bucket.objects()["step_2/w.pt"] == b"2\n"
+
+
+@long
+def test_ram_of_release_0_5_0_counts(site, monkeypatch):
+    command = installing.install(site.base / "release", "45acb91")
+
+    def start_release(arguments, server, **options):
+        return subprocess.Popen([*command, *arguments[1:]], **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr("tests.deploy.jobs.lib.Script", start_release)
+        kill(at_risk(site, "ab"))
+    assert not list(site.nodes["b"].run_dir.glob("job-*/owners"))
+    assert WARM in finds(read_on(site, "cb"), "1 2")
+
+
+@long
+def test_node_that_was_only_cut_off_uploads_nothing(site):
+    late = 'echo ready; await go; cd "$CKPTFS_DIR"; echo 1 > late.pt; ckptfs wait --timeout 5s . || true; echo done'
+    first = site.start_step({"a": f"{late}; await never", "b": IDLE})
+    first[0].until_printed("ready")
+    site.start_step({"c": "true"}, restarts=1)[0].succeeds()
+    site.flag("go")
+    first[0].until_printed("done\n")
+    assert not (site.store / "late.pt").exists()
+    kill(first)
 
 
 @long
