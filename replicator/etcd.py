@@ -306,6 +306,10 @@ class Etcd:
         context = None if directory is None else etcd_context(directory)  # offers another protocol
         self._http = urllib3.PoolManager(maxsize=REQUESTS_AT_ONCE, ssl_context=context)
 
+    def disconnect(self) -> None:
+        """Closes the idle connections. An etcd that stops would wait for them for a second."""
+        self._connections.close_idle()
+
     @property
     def names(self) -> str:
         """The endpoints, for messages."""

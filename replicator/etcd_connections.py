@@ -340,6 +340,10 @@ class Connections:
             raise
         self._idle.setdefault(endpoint, []).append(connection)
 
+    def close_idle(self) -> None:
+        _close_all(self._idle)
+        self._idle.clear()
+
     def _take_idle(self, endpoint: Endpoint) -> Connection | None:
         idle = self._idle.get(endpoint)
         while idle:
