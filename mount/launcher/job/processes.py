@@ -10,6 +10,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import errno
+import importlib
 import io
 import json
 import math
@@ -119,8 +120,11 @@ def _prepare_command(prepare: Callable[[], None]) -> None:
     prepare_child(frozenset(), signal.SIGKILL)
 
 
-def start_fork_server(*, in_cluster: bool) -> None:
+def start_fork_server(*, in_cluster: bool, has_ram: bool) -> None:
     """Prepares `run_ckptfs`. Call it in the namespaces of the daemons, before a store or a database is open."""
+    if in_cluster:
+        # this process needs modules of the daemons too: most for a warm start, and some to release the store
+        importlib.import_module("mount.launcher.job.revival" if has_ram else "fs.storage.ownership")
     forks.allow()
     _add_fork_server(forks.start, CLUSTER_MODULES if in_cluster else ())
 
