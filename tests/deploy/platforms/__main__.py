@@ -128,6 +128,7 @@ PARTS: dict[str, Callable[[], bool]] = {
     "etcd": on_newest_etcd,
     "etcd3.4": on_oldest_etcd,
     "slurm": partial(run_module, "slurm"),
+    "restarts": partial(run_module, "restarts"),
     "apptainer": partial(run_module, "apptainer"),
     "nfs": on_nfs,
     "installation": partial(run_module, "installation"),
