@@ -103,6 +103,7 @@ class KeptSaves(msgspec.Struct):
     """The saves of a series that are safe now. *key*: a file of its newest. *save_s*: how long the last ones took.
 
     *paths*: the first files that the last save has not written, unlike the saves before it.
+    *whole_ns*, *uploading_ns*: the times of the last whole save in RAM, and of the one being uploaded; 0 without one.
     """
 
     key: str
@@ -110,6 +111,8 @@ class KeptSaves(msgspec.Struct):
     stored: KeptSave
     save_s: list[float]
     paths: list[str] = []
+    whole_ns: int = 0
+    uploading_ns: int = 0
 
 
 class DoubtedFile(msgspec.Struct):

@@ -7,12 +7,14 @@ again.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from posixpath import dirname
 
-from fs.checkpoints.names import is_log
+from fs.checkpoints.names import is_best, is_log
 from mount.protocol.answers import KeptSaves, UnsavedReport
 
 LATE_NS = 5 * 10**9  # other ranks may end the same save this much later
 REST_S, LONG_REST_S = 3.0, 10.0
+LOGS_S = 15.0  # after the saves; the log of a rank that goes on may always have new lines
 _BEING_WRITTEN = "it is being written"  # the reason of fs.upload.round.BEING_WRITTEN
 
 
@@ -22,6 +24,7 @@ class LastUpload:
     def __init__(self, failed_ns: int) -> None:
         self._until_ns = failed_ns + LATE_NS
         self._busy_s: float | None = None
+        self._saved_s: float | None = None
 
     def is_done(
         self,
@@ -31,25 +34,46 @@ class LastUpload:
         now_s: float,
     ) -> bool:
         """*running*: the keys of the uploads that are under way, or fail."""
-        # train.log of a rank that goes on always has new lines
-        owed = [
-            change
-            for change in unsaved
-            if change.since_ns <= self._until_ns and not is_log(change.key)
-        ]
-        # model.pt is being replaced, and its whole version is uploaded from a copy without a name
-        is_behind = any(
-            saves.stored.saved_ns < min(saves.replicated.saved_ns, self._until_ns)
+        owed = [change for change in unsaved if change.since_ns <= self._until_ns]
+        files = [change for change in owed if not is_log(change.key)]
+        if not self._has_saves(files, series, running, now_s):
+            self._saved_s = None
+            return False
+        if self._saved_s is None:
+            self._saved_s = now_s
+        # error.log has the traceback
+        has_lines = any(is_log(change.key) and change.state != "writing" for change in owed)
+        return not has_lines or now_s - self._saved_s >= LOGS_S
+
+    def _has_saves(
+        self,
+        owed: Sequence[UnsavedReport],
+        series: Sequence[KeptSaves],
+        running: Sequence[str],
+        now_s: float,
+    ) -> bool:
+        # model.pt may be saved again before each upload ends. A later save of it in the store is as good.
+        overtaken = {
+            dirname(saves.stored.key)
             for saves in series
-        )
-        is_sending = not all(map(is_log, running))
-        is_overtaken = any(saves.stored.saved_ns > self._until_ns for saves in series)
-        if not is_behind and (is_overtaken or not (owed or is_sending)):
+            if saves.stored.saved_ns > self._until_ns and not is_best(saves.stored.key)
+        }
+        owed = [change for change in owed if dirname(change.key) not in overtaken]
+        # model.pt is being replaced, and its whole version is uploaded from a copy without a name
+        behind = [
+            saves
+            for saves in series
+            if saves.stored.saved_ns < min(max(saves.whole_ns, saves.uploading_ns), self._until_ns)
+        ]
+        if not (owed or behind):
             return True
-        if self._busy_s is None or is_sending or any(map(_is_queued, owed)):
+        is_busy = any(saves.uploading_ns for saves in behind) or any(
+            _is_queued(change) or change.key in running for change in owed
+        )
+        if self._busy_s is None or is_busy:
             self._busy_s = now_s
         # The rest waits for a rank that hangs, as `latest` does for step_9/rank_1.pt. Or a rule excludes the series.
-        return now_s - self._busy_s >= (LONG_REST_S if is_behind else REST_S)
+        return now_s - self._busy_s >= (LONG_REST_S if behind else REST_S)
 
 
 def _is_queued(change: UnsavedReport) -> bool:

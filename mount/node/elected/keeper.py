@@ -168,7 +168,9 @@ async def _kept_saves(node: Node, series: KeptSeries, saves: list[Save]) -> Kept
         if await _is_on_two_nodes(node, record.ram.safe):
             replicated = describe(record.ram.safe, lambda file: True)
     stored = describe(record.store.safe, is_uploaded)
-    return KeptSaves(newest.key, replicated, stored, lengths_s, unwritten)
+    whole, uploading = record.ram.target or record.ram.safe, record.store.target
+    times_ns = whole.saved_ns if whole else 0, uploading.saved_ns if uploading else 0
+    return KeptSaves(newest.key, replicated, stored, lengths_s, unwritten, *times_ns)
 
 
 def _late_files(saves: list[Save], kept: WholeSave) -> Iterator[SavedFile]:

@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 
 from fs.upload.round import BEING_WRITTEN
-from mount.launcher.job.last_upload import LATE_NS, LONG_REST_S, LastUpload
+from mount.launcher.job.last_upload import LATE_NS, LOGS_S, LONG_REST_S, LastUpload
 from mount.protocol.answers import KeptSave, KeptSaves, UnsavedReport
 from tests.deploy.jobs.test_alone import HOURLY, SAVE
 from tests.deploy.jobs.test_cluster import with_etcd
@@ -135,14 +135,20 @@ def test_exit_waits_for_uploads_but_not_for_ranks():
             UnsavedReport("step_9/a.pt", 1, 2 * LATE_NS, "local", ""),
         ]
         endless = rng.sample(endless, rng.randrange(6))
-        replicated = KeptSave("a.pt", rng.choice([0, 5]))
+        later = KeptSave(rng.choice(["best.pt", "eval/a.pt"]), 2 * LATE_NS)
+        other = KeptSaves(later.key, later, later, [], whole_ns=later.saved_ns)
         for now_s in range(end_s := rng.randrange(1, 60)):
-            state = rng.choice(["local", "uploading", "replaced"])
-            owed = [UnsavedReport("a.pt", 1, 5, state, "")] * (state != "replaced")
-            running = ["a.pt"] * (state != "local")
-            series = [KeptSaves("a.pt", replicated, KeptSave("a.pt", 1), [])]
-            assert not upload.is_done(endless + owed, series, running, now_s), seed
-        series = [KeptSaves("a.pt", replicated, KeptSave("a.pt", 5), [])]
-        assert upload.is_done(
-            endless, series, ["train.log"], end_s + LONG_REST_S * bool(endless)
-        ), seed
+            if seed % 2:  # a rank overwrites it, so only the keeper knows of its upload
+                owed = []
+                series = [KeptSaves("a.pt", KeptSave(), KeptSave("a.pt", 1), [], [], 5, 5)]
+            else:  # the keeper does not know its name
+                owed, series = (
+                    [UnsavedReport("a.x", 1, 5, rng.choice(["local", "uploading"]), "")],
+                    [],
+                )
+            assert not upload.is_done(endless + owed, [other, *series], [], now_s), seed
+        series = [other, KeptSaves("a.pt", KeptSave(), KeptSave("a.pt", 5), [], whole_ns=5)]
+        has_log = any(change.key == "train.log" for change in endless)
+        end_s += LONG_REST_S * bool(endless)
+        assert upload.is_done(endless, series, [], end_s) != has_log, seed
+        assert upload.is_done(endless, series, [], end_s + LOGS_S), seed
