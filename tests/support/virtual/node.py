@@ -273,7 +273,9 @@ class Node:
             catalog, ino = self._vfs.catalog, (await self._find(path)).ino
             if catalog.is_shared:
                 await catalog.open_directory(ino)
-            entries = await catalog.entries(ino, 0, 1 << 20)
+            entries = []
+            while page := await catalog.entries(ino, entries[-1].cookie if entries else 0, 1 << 20):
+                entries += page
             return sorted(
                 each.name.decode() + "/" * stat.S_ISDIR(each.attr.mode) for each in entries
             )

@@ -1,0 +1,1 @@
+"""Generated jobs fail at random points, and an oracle that knows no rule of ckptfs judges what is left."""

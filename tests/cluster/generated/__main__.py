@@ -1,0 +1,49 @@
+"""Counts the faults of generated jobs on the virtual clock: python -m tests.cluster.generated 0 1000
+
+Half of the failures hit a save, and the store is slow. So the counts compare versions; they are no rates of a site.
+"""
+
+import argparse
+import gc
+import os
+import statistics
+import sys
+from collections import Counter, defaultdict
+
+from tests.cluster.generated.script import JobScript
+from tests.cluster.generated.simulated import LOSSES, simulate
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("first", type=int, help="the first seed")
+    parser.add_argument("end", type=int, nargs="?", help="without it, trace the first seed")
+    parser.add_argument("--lose", choices=LOSSES, default="all")
+    parser.add_argument("--nodes", type=int, help="default: 3 with --lose one, else a single mount")
+    parser.add_argument("--commit", action="store_true", help="declare the last file of each save")
+    options = parser.parse_args()
+    if os.environ.get("PYTHONHASHSEED") != "0":
+        os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
+    gc.freeze()
+    places, is_traced = defaultdict(list), options.end is None
+    for seed in range(options.first, options.end or options.first + 1):
+        script = JobScript(seed, has_commit=options.commit)
+        if is_traced:
+            print(vars(script.habits))
+        for place, one in simulate(
+            script, options.lose, options.nodes, is_traced=is_traced
+        ).items():
+            places[place].append(one)
+            if one.faults or is_traced:
+                print(f"{seed}, {place}, {script.habits.layout}: {one}"[:300], flush=True)
+    for place, found in places.items():
+        faults = dict(Counter(fault for one in found for fault in one.faults))
+        lost = [max(0, one.saves - one.loads) for one in found if isinstance(one.loads, int)]
+        print(
+            f"{place}: {len(found)} jobs, {statistics.fmean(lost or [0]):.2f} saves lost, {faults}"
+        )
+    return any(one.faults for found in places.values() for one in found)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

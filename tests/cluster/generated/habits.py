@@ -1,0 +1,149 @@
+"""How a generated job names, writes and loads its saves."""
+
+import itertools
+import json
+import posixpath
+
+from tests.cluster.generated.trees import Contents
+
+SAVES = 7
+ERROR, MIXTURE = "error", "mixture"
+LAYOUTS = {"directories": 4, "files": 2, "fixed": 3, "swap": 1, "slots": 1, "incremental": 1}
+DELTAS = 3  # saves from one base of an incremental job to the next
+
+
+class JobHabits:
+    """Drawn from *rng*, unless *chosen*. *has_commit*: each save ends with a file, and a rule declares it."""
+
+    def __init__(self, rng, *, has_commit, **chosen):
+        def pick(*options):
+            return rng.choice(options)
+
+        def word(known, unknown):
+            return rng.choice(known.split() + 3 * unknown.split() * self.has_unknown_names)
+
+        self.has_commit = has_commit
+        self.has_unknown_names = rng.random() < 0.4
+        (self.layout,) = rng.choices(list(LAYOUTS), list(LAYOUTS.values()))
+        self.pattern = word("step_{} checkpoint-{} epoch_{}", "snap{} {} v{} update_{}")
+        self.stride = pick(1, 100, 500)
+        self.home = pick("", "", "checkpoints/")
+        self.suffix = word(".pt .pth .ckpt .safetensors", ".msgpack .eqx .params .pkl")
+        nested = word("actor/model,critic/model", "gen/net,disc/net")
+        self.parts = pick("model", "model,optim", "model,optim", nested).split(",")
+        self.ranks = pick(1, 1, 1, 2, 3)
+        self.size = pick(140_000, 1_100_000, 1_100_000, 1_100_000)
+        self.state = pick("", "first", "last", "last")
+        self.renames = pick("", "", "file", "directory")
+        self.temporary = word(".tmp", ".new .partial .writing")
+        self.end = pick("", "marker", "pointer")
+        self.marker = word("meta.json done", "_SUCCESS COMMITTED")
+        self.pointer = word("latest", "CURRENT resume.json")
+        self.pointing = pick("rewrite", "rename", "rename", "symlink")
+        self.keeps = pick(0, 1, 2, 2)  # 0: all
+        self.rotates = pick("after", "after", "before")
+        self.has_best = pick(False, False, True)
+        self.log = pick("", "append", "open")
+        self.waits_after = pick(0, 0, 0, 0, 1, 2, 3)
+        self.finale = pick("", "export", "export and delete")
+        # both in pauses between saves; a gap comes before each file of weights
+        self.gap = pick(0, 0, 0, 0.02, 0.02, 0.3)
+        self.upload = pick(0.1, 0.5, 1.5)
+        self.samplers = pick(0, 0, 0, 0, 0, 2)  # further processes, never quiet together
+        self.persist = pick(*6 * ["always"], "latest", "every 2nd")
+        vars(self).update(chosen)
+        self._remove_contradictions()
+
+    def _remove_contradictions(self):
+        if self.layout == "slots":
+            self.end = "pointer"
+        if self.layout in ("fixed", "swap") and self.end == "pointer":
+            self.end = ""
+        if self.has_commit:
+            self.end = self.end or "marker"
+        if self.layout == "incremental":
+            self.end, self.pointer, self.pointing = "pointer", "manifest.json", "rename"
+            self.state, self.persist = "", "always"  # each save needs its predecessors
+        if self.layout == "swap":
+            self.renames = "directory"
+        elif self.renames and self.layout != "directories":
+            self.renames = "file"
+        if self.pointing == "symlink" and (self.pointer.endswith(".json") or self.has_commit):
+            self.pointing = "rename"
+        if self.samplers or self.persist != "always":
+            self.waits_after = 0  # `wait` waits for open files, and fails for skipped ones
+        if self.waits_after and self.log:
+            self.log = "append"
+
+    def rule(self):
+        """Returns the settings of its rule; none by default."""
+        rule = {} if self.persist == "always" else {"persist": self.persist}
+        if self.has_commit:
+            marker = "*." * (self.layout == "files") + self.marker
+            rule["commit"] = marker if self.end == "marker" else self.pointer
+        return rule and {"path": "**", **rule}
+
+    def label(self, save):
+        fixed = {"fixed": "", "swap": "current", "slots": "slot_" + "ab"[save % 2]}
+        return fixed.get(self.layout, self.pattern.format(save * self.stride))
+
+    def _path(self, label, stem, suffix):
+        if self.layout in ("files", "incremental"):
+            return f"{self.home}{stem}_{label}{suffix}"
+        return self.home + posixpath.join(label, stem + suffix)
+
+    def weights(self, stem, save):
+        size = self.size * (2 if stem.startswith("optim") else 1)
+        return Contents(f"{stem} of save {save}", save, self.suffix, size)
+
+    def files(self, save, label=None):
+        """Returns what the loader of a save reads: contents and rank by path. The state has no rank."""
+        files, label = {}, label or self.label(save)
+        for part, rank in itertools.product(self.parts, range(self.ranks)):
+            stem = part + f"_rank{rank}" * (self.ranks > 1)
+            if self.layout != "incremental":
+                files[self._path(label, stem, self.suffix)] = self.weights(stem, save), rank
+                continue
+            for one in range(base := save - (save - 1) % DELTAS, save + 1):
+                path = self._path(self.label(one), stem + "_delta" * (one > base), self.suffix)
+                files[path] = self.weights(stem, one), rank
+        if self.state:
+            state = json.dumps({"step": save * self.stride, "lr": 0.001, "loss": 0.25, "seed": 47})
+            files[self._path(label, "state", ".json")] = Contents(state, save), None
+        return files
+
+    def marker_of(self, label):
+        if self.layout == "files":
+            return f"{self.home}{label}.{self.marker}"
+        return self.home + posixpath.join(label, self.marker)
+
+    def pointer_to(self, save):
+        names = [path.removeprefix(self.home) for path in self.files(save)]
+        target = names[0] if self.layout == "files" else self.label(save)
+        if self.layout == "incremental":
+            return Contents(json.dumps({"step": save * self.stride, "files": names}))
+        if self.pointing == "symlink":
+            return Contents(target, form="link")
+        return Contents(json.dumps({"path": target}) if "." in self.pointer else target + "\n")
+
+    def load(self, tree):
+        """Returns the save from which the job resumes (0: it starts anew), ERROR or MIXTURE."""
+        choices = [(save, self.label(save)) for save in range(SAVES, 0, -1)]
+        if self.layout == "swap":
+            choices.append((1, "previous"))
+        if (choice := next((one for one in choices if self._finds(tree, *one)), None)) is None:
+            return ERROR if self.home + self.pointer in tree else 0
+        saves = {getattr(tree.get(path), "save", 0) for path in self.files(*choice)}
+        if 0 in saves:
+            return ERROR
+        return max(saves) if len(saves) == 1 or self.layout == "incremental" else MIXTURE
+
+    def _finds(self, tree, save, label):
+        if self.end == "pointer":
+            return tree.get(self.home + self.pointer) == self.pointer_to(save)
+        if self.end == "marker":
+            return self.marker_of(label) in tree
+        if self.layout in ("directories", "swap"):
+            return f"{self.home}{label}/" in tree
+        written_last = list(self.files(save))[-2 if self.state == "first" else -1]
+        return written_last in tree

@@ -1,0 +1,165 @@
+"""Turns a seed into the calls of a job, and the moment of its failure."""
+
+import json
+import posixpath
+import random
+
+from tests.cluster.generated.habits import SAVES, JobHabits
+from tests.cluster.generated.trees import EMPTY, LOG, Contents, JobCall, after, below
+
+CALL_S = 0.004
+
+
+class JobScript:
+    """*pause_s*: between saves. The job fails at *fails_at_s*, in half of all seeds inside a save."""
+
+    def __init__(self, seed, pause_s=90.0, has_commit=False, **chosen):
+        self.seed, self.pause_s = seed, pause_s
+        self._rng = rng = random.Random(f"job {seed}")
+        self.habits = habits = JobHabits(rng, has_commit=has_commit, **chosen)
+        self.processes = habits.ranks + habits.samplers
+        self.save_bytes = sum(contents.size for contents, _ in habits.files(1).values())
+        self.calls, self._tree, self._now_s = [], {}, 0.0
+        self._begins_s, self._ends_s, self._phases = {}, {}, {}
+        self._write_s = pause_s * rng.uniform(0.01, 0.03)
+        self._train()
+        self._sample()
+        self.calls = sorted(map(self._with_phase, self.calls), key=lambda call: call.at_s)
+        save = rng.randint(1, SAVES - 1)
+        other_s = rng.choice([self._begins_s[save], self._begins_s[save + 1]])
+        self.fails_at_s = rng.uniform(self._ends_s[save], other_s)
+        self.lost_rank = rng.randrange(habits.ranks)
+        self.stop = self._calls_until(self.fails_at_s)
+        self.ends = list(map(self._calls_until, self._ends_s.values()))
+
+    def saves_after(self, calls):
+        return sum(end <= calls for end in self.ends)
+
+    def _calls_until(self, at_s):
+        return sum(call.at_s <= at_s for call in self.calls)
+
+    def _with_phase(self, call):
+        phases = (save for save, (low, high) in self._phases.items() if low < call.at_s <= high)
+        return call._replace(phase=next(phases, 0))
+
+    def _train(self):
+        habits = self.habits
+        self._write("config.yaml", Contents("learning_rate: 0.001\nlayers: twelve\nloss: l2\n"))
+        for save in range(1, SAVES + 1):
+            self._now_s += self.pause_s / 2
+            if habits.log:
+                self._call("log", LOG, f"loss {1 / save:.3f}\n".encode())
+            self._now_s += self.pause_s / 2
+            self._begins_s[save] = self._now_s
+            self._rotate(save, "before")
+            self._save(save)
+            self._ends_s[save] = self._now_s
+            self._after_save(save)
+        if habits.finale:
+            self._write("final" + habits.suffix, habits.weights("final", SAVES))
+        if "delete" in habits.finale:
+            self._remove(*habits.files(SAVES))
+
+    def _sample(self):
+        """Each sampler opens its next file before the other one closes its own."""
+        habits, turn_s = self.habits, self.pause_s / 2
+        for turn in range(int(self._now_s / turn_s) + 1 if habits.samplers else 0):
+            sampler, self._now_s = turn % habits.samplers, (turn + 0.1) * turn_s
+            path = f"samples/{'ab'[sampler]}.dat"
+            contents = Contents(f"sample {turn}.", form=".dat", size=20_000)
+            self._make_parents(path)
+            self._call("open", path, contents, habits.ranks + sampler)
+            self._now_s += 1.5 * turn_s
+            self._call("close", path, contents, habits.ranks + sampler)
+
+    def _save(self, save):
+        habits = self.habits
+        label = habits.label(save) + habits.temporary * (habits.renames == "directory")
+        files = {
+            path: one for path, one in habits.files(save, label).items() if one[0].save == save
+        }
+        is_renamed = habits.renames == "file"
+
+        def write_files_of(rank):
+            for path, (contents, owner) in files.items():
+                if owner == rank:
+                    self._now_s += habits.gap * self.pause_s * bool(contents.size)
+                    self._write(path, contents, rank or 0, is_renamed=is_renamed)
+
+        for path in files:
+            self._make_parents(path)
+        if habits.state == "first":
+            write_files_of(None)
+        began_s = self._now_s
+        for rank in range(habits.ranks):
+            self._now_s = began_s + rank * CALL_S / 4
+            write_files_of(rank)
+        self._now_s = max(call.at_s for call in self.calls)  # a barrier
+        self._phases[save] = began_s, self._now_s
+        if habits.state == "last":
+            write_files_of(None)
+        self._publish(save, label)
+
+    def _publish(self, save, label):
+        habits, home = self.habits, self.habits.home
+        if habits.end == "marker":
+            text = json.dumps({"complete": True, "time": 1.7e9 + save})
+            contents = Contents(text) if "." in habits.marker else EMPTY
+            self._write(habits.marker_of(label), contents, is_renamed=habits.renames == "file")
+        if habits.layout == "swap" and save > 1:
+            self._call("rename", home + "current", home + "previous")
+        if habits.renames == "directory":
+            self._call("rename", home + label, home + habits.label(save))
+        if habits.end == "pointer":
+            is_renamed = habits.pointing != "rewrite"
+            self._write(home + habits.pointer, habits.pointer_to(save), is_renamed=is_renamed)
+
+    def _after_save(self, save):
+        habits = self.habits
+        self._remove(habits.home + "previous")
+        if habits.layout == "incremental" and habits.keeps and save > 1:
+            self._remove(*sorted(habits.files(save - 1).keys() - habits.files(save).keys()))
+        self._rotate(save, "after")
+        if habits.has_best and save in (1, 2, 4):
+            best = habits.weights("best", save)
+            self._write("best" + habits.suffix, best, is_renamed=habits.renames == "file")
+        if save == habits.waits_after:
+            self._call("wait", "")
+
+    def _rotate(self, save, moment):
+        habits, old = self.habits, save - self.habits.keeps
+        if (
+            0 < old < save
+            and moment == habits.rotates
+            and habits.layout in ("directories", "files")
+        ):
+            label = habits.label(old)
+            self._remove(habits.marker_of(label), habits.home + label, *habits.files(old))
+
+    def _call(self, kind, path, argument=None, process=0):
+        self._now_s += CALL_S
+        self.calls.append(JobCall(self._now_s, kind, path, argument, process))
+        self._tree = after(self._tree, self.calls[-1])
+
+    def _make_parents(self, path):
+        if (parent := posixpath.dirname(path)) and parent + "/" not in self._tree:
+            self._make_parents(parent)
+            self._call("mkdir", parent)
+
+    def _write(self, path, contents, process=0, *, is_renamed=False):
+        self._make_parents(path)
+        name = path + self.habits.temporary * is_renamed
+        if contents.form == "link":
+            self._call("symlink", name, contents)
+        else:
+            self._call("open", name, contents, process)
+            share = contents.size / self.habits.size
+            self._now_s += self._write_s * share * self._rng.uniform(0.8, 1.2)
+            self._call("close", name, contents, process)
+        if is_renamed:
+            self._call("rename", name, path, process)
+
+    def _remove(self, *tops):
+        for top in tops:
+            for path in sorted(below(self._tree, top), reverse=True):
+                self._call("rmdir" if path.endswith("/") else "unlink", path.rstrip("/"))

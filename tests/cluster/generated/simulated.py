@@ -1,0 +1,118 @@
+"""Plays a generated job on the virtual clock, with real workers and a slow store like S3."""
+
+import os
+import random
+
+from tests.cluster.generated.oracle import StateOracle
+from tests.cluster.generated.trees import DIRECTORY, UNREADABLE
+from tests.support.virtual import network
+from tests.support.virtual.cluster import run
+from tests.support.virtual.writer import Process
+
+LOSSES = "all", "one", "job", "nothing"
+PEERS_FASTER = 10  # than the store
+RESTART_S, PATIENCE_S = 20, 40
+
+
+def simulate(script, loss, nodes=None, *, is_traced=False):
+    """Returns a judgement for each place in which a restarted job could look."""
+    nodes = nodes or (3 if loss == "one" else 1)
+    done = len(script.calls) if loss == "nothing" else script.stop
+    views = run(
+        lambda cluster: _Play(cluster, script).run(loss, nodes, done),
+        seed=script.seed,
+        has_store=True,
+        is_traced=is_traced,
+        rules=[rule] if (rule := script.habits.rule()) else [],
+        **({"cluster": ""} if nodes == 1 else {}),
+    )
+    oracle = StateOracle(script)
+    return {place: oracle.judge(oracle.identify(found), done) for place, found in views.items()}
+
+
+class _Play:
+    def __init__(self, cluster, script):
+        self._cluster, self._script = cluster, script
+        self._files = {}
+        self._is_slow = True
+        cluster.network.transfer = self._transfer
+
+    async def _transfer(self, link, size):
+        """Sends slices, so that transfers share a link, and end with their node."""
+        cluster, script, worker = self._cluster, self._script, network.current.get()
+        bytes_per_s = script.save_bytes / (script.habits.upload * script.pause_s)
+        bytes_per_s *= PEERS_FASTER if link == network.PEERS else 1
+        while size > network.UNMETERED_BYTES and worker.is_alive and self._is_slow:
+            async with cluster.network._in_use[link]:
+                await cluster.sleep(min(size, script.habits.size) / bytes_per_s)
+            size -= script.habits.size
+        await cluster.network.travel()
+        cluster.clock.touch()
+
+    async def run(self, loss, count, done):
+        cluster, script = self._cluster, self._script
+        nodes = [await cluster.add() for _ in range(count)]
+        if count > 1:
+            await cluster.elected()
+        random.Random(script.seed).shuffle(nodes)
+        processes = [Process(nodes[number % count]) for number in range(script.processes)]
+        now_s = 0
+        for call in script.calls[:done]:
+            await cluster.sleep(call.at_s - now_s)
+            now_s = call.at_s
+            cluster.trace("job:", call.process, call.kind, call.path, call.argument or "")
+            await self._make(processes[call.process], call)
+        await cluster.sleep(max(0, script.fails_at_s - now_s))
+        await self._end(loss, nodes, processes)
+        await cluster.sleep(RESTART_S)
+        if loss in ("one", "job"):
+            return {"mount": await self._read(cluster.reachable()[0])}
+        stored = {key: one.data for key, one in cluster.store._objects.items()}
+        return {"store": stored, "new mount": await self._read(await cluster.add(cluster=""))}
+
+    async def _end(self, loss, nodes, processes):
+        self._cluster.trace("lost:", loss)
+        self._is_slow = False
+        for node in {"all": nodes, "one": [processes[self._script.lost_rank].node]}.get(loss, ()):
+            node.power_off()
+        await self._cluster.sleep(1 if loss == "one" else 0)
+        for process in processes:
+            await (process.exit() if loss == "nothing" else process.kill())
+        for node in nodes if loss == "nothing" else ():
+            await node.umount()
+
+    async def _make(self, process, call):
+        files, path = self._files, call.path
+        match call.kind:
+            case "open":
+                files[path] = await process.begin(path, call.argument.halves()[0])
+            case "close":
+                process.node.append(files[path], call.argument.halves()[1])
+                await process.close(files.pop(path))
+            case "log":
+                files[path] = files.get(path) or await process.open(path, os.O_APPEND)
+                process.node.append(files[path], call.argument)
+                if self._script.habits.log == "append":
+                    await process.close(files.pop(path))
+            case "wait":
+                assert not (await process.node.ask("wait", "", timeout_s=3000.0)).timed_out
+            case "rename":
+                await process.rename(path, call.argument)
+            case "symlink":
+                await process.symlink(call.argument.text, path)
+            case "mkdir":
+                await process.makedirs(path)
+            case _:
+                await process.remove(path)
+
+    async def _read(self, node):
+        await node.walk()  # starts recoveries
+        await self._cluster.sleep(PATIENCE_S)
+        found = {}
+        for path in await node.walk():
+            try:
+                if not path.startswith(".ckptfs-"):
+                    found[path] = DIRECTORY if path.endswith("/") else await node.read(path)
+            except OSError:
+                found[path] = UNREADABLE
+        return found
