@@ -42,7 +42,7 @@ from fs.threads import run_in_thread
 
 log = logging.getLogger("ckptfs.tier")
 
-RENEW_S = 30.0
+RENEW_S, JOB_RENEW_S = 30.0, 10.0
 RETRY_S, REFUSED_RETRY_S = 1.0, 5.0  # after a failed renewal
 VALID_S = 90.0  # no other mount takes the store for this long after a renewal
 EXPIRED_S = 120.0  # longer than VALID_S, because the clocks of two machines differ
@@ -324,7 +324,7 @@ class Ownership:
             if not is_active():
                 await trio.sleep(RETRY_S)
                 continue
-            wait_s = RENEW_S
+            wait_s = JOB_RENEW_S if self._is_job else RENEW_S
             try:
                 async with self._writing:
                     await run_in_thread(self.claim, abandon_on_cancel=True)

@@ -1,4 +1,4 @@
-"""Reads the end of the write-ahead log of a stopped member of etcd (3.4 to 3.7), and commits a copy of it.
+"""Reads the end of the write-ahead log of a stopped member of etcd, and commits a copy of it.
 
 A member writes each entry before it acknowledges it, but the commit index only with a later entry. And
 --force-new-cluster drops the entries after that index. After a kill, these include acknowledged changes.

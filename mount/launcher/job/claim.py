@@ -13,16 +13,25 @@ import hashlib
 import os
 import socket
 import time
-from collections.abc import Collection, Mapping
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
 from fs.errors import CkptfsError
-from fs.storage.base import OWNER_BYTES, OWNER_KEY, ObjectMissing, ObjectStore, StoreError
+from fs.storage.base import (
+    OWNER_BYTES,
+    OWNER_KEY,
+    ObjectMissing,
+    ObjectStore,
+    StoreError,
+    StoreRefused,
+)
 from mount.cli.output import say_error, say_warnings
 from mount.launcher.job.boards import ERRORS, Board
+from mount.launcher.job.meeting import FIRST_NOTICE_S, WaitNotice
 from mount.launcher.job.processes import pause_start
 from mount.launcher.job.step import JobStep
 from mount.system.run_dir import RunDir
@@ -30,11 +39,13 @@ from mount.system.shared_state import OWNERS_FILE
 
 NOTE = "claim"
 CLAIM_S = 130.0  # a little longer than fs.storage.ownership.EXPIRED_S
-OVERDUE_S = 50.0  # a live cluster renews its claim within 30 s, or a lease later
+OVERDUE_S = 30.0  # a live job renews its claim within 10 s, or a lease later
+WATCH_S = 12.0
 RETRY_S = 2.0
 KNOCK_S, KNOCKS_AT_ONCE = 0.5, 64
 # without the record, the next start waits until the claim has expired
 _ERRORS = (*ERRORS, msgspec.DecodeError, UnicodeError, RecursionError)
+T = TypeVar("T")
 
 
 class _Owner(msgspec.Struct):
@@ -46,7 +57,7 @@ class _Owner(msgspec.Struct):
 
 
 class _ClaimRecord(msgspec.Struct):
-    """*places* (see `place_of`) and *addresses*: of the nodes, by name. Release 0.5.0 records neither."""
+    """*places* (see `place_of`) and *addresses*: of the nodes, by name ("" without a cluster). 0.5.0 has neither."""
 
     owner_id: str
     job: str
@@ -56,23 +67,41 @@ class _ClaimRecord(msgspec.Struct):
 
 
 class Evidence(NamedTuple):
-    """The nodes of the start that has the claim, and the time since its renewal.
+    """The nodes of the start that has the claim.
 
-    *ended*: a node of the new start has their lock, or their port refuses connections.
+    ended: a node of the new start has their lock, or their port refuses connections
+    is_overdue: a live start would have renewed the claim
+    is_own_job: it is a step of the same job, and all its nodes had mounted
     """
 
     ended: int
     answering: int
     silent: int
-    age_s: float
+    is_overdue: bool = False
+    is_own_job: bool = False
 
 
 def has_ended(evidence: Evidence) -> bool:
     """Returns whether the start that has the claim is over. Pure."""
-    if evidence.answering or not evidence.ended:
-        return False  # `srun --overlap`, or a job that this network does not reach
+    if evidence.answering:
+        return False  # `srun --overlap`
     # Silent nodes are dead or cut off. A majority of them could still work, and would renew the claim.
-    return evidence.ended >= evidence.silent or evidence.age_s > OVERDUE_S
+    if evidence.ended >= max(1, evidence.silent):
+        return True
+    return evidence.is_overdue and (evidence.ended > 0 or evidence.is_own_job)
+
+
+def patiently(call: Callable[[], T]) -> T:
+    """Repeats a call while the store does not answer. Raises StoreError after CLAIM_S, and JobError."""
+    deadline_s, notice = time.monotonic() + CLAIM_S, WaitNotice(FIRST_NOTICE_S)
+    while True:
+        try:
+            return call()
+        except StoreError as error:
+            if isinstance(error, (StoreRefused, ObjectMissing)) or time.monotonic() > deadline_s:
+                raise
+            notice.update(f"the store ({error})")
+        pause_start(RETRY_S)
 
 
 def place_of(run: RunDir) -> str:
@@ -109,20 +138,19 @@ def had_cluster(store: ObjectStore | None) -> bool:
 
 def release(store: ObjectStore, run: RunDir) -> None:
     """Releases the claim of the job's last mount, which has ended. Its worker has only a moment to do that."""
-    try:
-        if not _owner(store).released:
-            from fs.storage.ownership import release_ended  # slow to import
+    problem = ""
+    for _ in range(
+        2
+    ):  # another node, or a last request of the worker, may write at the same moment
+        try:
+            if not _owner(store).released:
+                from fs.storage.ownership import release_ended  # slow to import
 
-            release_ended(store, _owner_id(run))
-    except _ERRORS as error:
-        with contextlib.suppress(*_ERRORS):
-            if _owner(store).released:
-                return  # two nodes have left at the same moment
-        say_warnings(
-            [
-                f"cannot release the claim on {store.describe()}: {error}; the next job may have to wait"
-            ]
-        )
+                release_ended(store, _owner_id(run))
+            return
+        except _ERRORS as error:
+            problem = f"cannot release the claim on {store.describe()}: {error}"
+    say_warnings([f"{problem}; the next job may have to wait"])
 
 
 def _owner_id(run: RunDir) -> str:
@@ -153,6 +181,7 @@ class JobClaim:
         self._job, self._restarts = (step.job, step.restarts) if step and step.step else ("", 0)
         self._run = run
         self._board = board
+        self._looks = Counter[int]()  # at the claim, by the time of its renewal
 
     def _read(self, owner_id: str) -> _ClaimRecord | None:
         with contextlib.suppress(*_ERRORS):
@@ -163,7 +192,7 @@ class JobClaim:
     def await_predecessor(
         self, places: Collection[str], known_id: str, known: Mapping[str, str]
     ) -> Predecessor:
-        """Returns when the store is free, or does not answer. Raises CkptfsError.
+        """Returns when the store is free. Raises CkptfsError; StoreError if it does not answer.
 
         *places*: of the nodes of this start. *known*: the addresses of the nodes of the owner *known_id*, as an arena
         has them; "" for one whose arena is in this start.
@@ -176,8 +205,8 @@ class JobClaim:
                 if not owner.released:
                     nodes = known if owner.id == known_id else {}
                     refusal = self._release_if_ended(owner.id, record, places, nodes)
-            except _ERRORS:
-                return Predecessor()  # the mount reports the error, or claims the store later
+            except (ObjectMissing, msgspec.DecodeError, UnicodeError, RecursionError):
+                return Predecessor()
             if not refusal:
                 return Predecessor(owner.id, record is not None)
             if time.monotonic() > deadline_s:
@@ -199,17 +228,21 @@ class JobClaim:
 
         owner = msgspec.json.decode(self.store.read(OWNER_KEY, OWNER_BYTES)[0], type=Owner)
         record = record or _ClaimRecord(owner_id, "", 0)
+        # The age alone could come from a wrong clock, or an outage of the store. Release 0.5.0 renews less often.
+        watched_s = self._looks[owner.renewed_ns] * RETRY_S
+        self._looks[owner.renewed_ns] += 1
+        is_overdue = bool(record.places) and owner.age_s() > OVERDUE_S and watched_s >= WATCH_S
         is_over = (
             (record.job == self._job and record.restarts < self._restarts)  # Slurm has ended it
             or owner.may_be_replaced_by(Owner.of_mount("", str(self._run.path), os.getpid()))
-            or has_ended(self._gather(record, places, known, owner.age_s()))
+            or has_ended(self._gather(record, places, known)._replace(is_overdue=is_overdue))
         )
         if is_over and release_ended(self.store, owner_id):
             return ""
         return owner.refusal(self.store)
 
     def _gather(
-        self, record: _ClaimRecord, places: Collection[str], known: Mapping[str, str], age_s: float
+        self, record: _ClaimRecord, places: Collection[str], known: Mapping[str, str]
     ) -> Evidence:
         from concurrent.futures import ThreadPoolExecutor  # slow to import
 
@@ -219,8 +252,9 @@ class JobClaim:
         addresses = dict.fromkeys(record.places, "") | record.addresses
         if not addresses:
             addresses, ended = dict(known), {name for name in known if not known[name]}
+        is_own_job = record.job == self._job != ""
         # In another network, the same address is another machine.
-        is_near = bool(ended) or record.job == self._job != ""
+        is_near = bool(ended) or is_own_job
         is_near = is_near or bool(_machines(places) & _machines(record.places.values()))
         here = _machines([place_of(self._run)])
 
@@ -235,14 +269,21 @@ class JobClaim:
         with ThreadPoolExecutor(KNOCKS_AT_ONCE) as pool:
             knocks = list(pool.map(ask, addresses.keys() - ended))
         refused, answering = knocks.count(Knock.REFUSED), knocks.count(Knock.ANSWERED)
-        return Evidence(len(ended) + refused, answering, len(knocks) - refused - answering, age_s)
+        silent, has_mounted = (
+            len(knocks) - refused - answering,
+            bool(record.addresses) or "" in record.places,
+        )
+        return Evidence(
+            len(ended) + refused, answering, silent, is_own_job=is_own_job and has_mounted
+        )
 
     def succeed(self, last_id: str, new_id: str) -> bool:
-        """Replaces the last owner, which has ended. Returns False if the store has another, or does not answer."""
+        """Replaces the last owner, which has ended. Returns False if the store has another. Raises StoreError."""
         from fs.storage.ownership import release_ended  # slow to import
 
-        with contextlib.suppress(StoreError):
-            return bool(last_id) and release_ended(self.store, last_id, new_id)
+        with contextlib.suppress(ObjectMissing):
+            # the answer to an earlier attempt may have been lost
+            return release_ended(self.store, last_id, new_id) or last_owner(self.store) == new_id
         return False
 
     def record(self, owner_id: str, places: dict[str, str], addresses: dict[str, str]) -> None:

@@ -3,20 +3,22 @@
 Invariants:
 - The store has a new owner before it is compared with the RAM, so a node that was only cut off changes it no more.
 - Any failure of a warm start raises NotWarm, except for a signal.
+- A store that does not answer has no other owner. The start waits for it, and then fails with its RAM intact.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
+from functools import partial
 from typing import TYPE_CHECKING
 
 from fs.errors import CkptfsError
-from fs.storage.base import ObjectStore, StoreError, StoreRefused
+from fs.storage.base import StoreError
 from mount.cli.calls import ask_worker
 from mount.cli.output import count_text, say_error
 from mount.launcher.job import ending
-from mount.launcher.job.claim import Predecessor, last_owner, place_of
+from mount.launcher.job.claim import Predecessor, last_owner, patiently, place_of
 from mount.launcher.job.job_mount import JobMount, MountFailed
 from mount.launcher.job.meeting import pauses
 from mount.launcher.job.offers import Offer, Ram, StartPlan
@@ -26,7 +28,6 @@ from mount.protocol.requests import CheckpointsRequest
 if TYPE_CHECKING:
     from mount.launcher.job.revival import Revival
 
-STORE_S = 10.0
 KEEPER_S = 120.0
 SIGNAL_S = 0.5  # Slurm signals the processes of a step one after the other
 NO_RAM = "none of these nodes has the RAM of the last start"
@@ -48,23 +49,12 @@ def _or_cold(action: str) -> Iterator[None]:
         raise NotWarm(f"{action} has failed ({error})") from error
 
 
-def _read_last_owner(store: ObjectStore) -> str:
-    for pause_s in pauses(STORE_S):
-        try:
-            return last_owner(store)
-        except StoreRefused:
-            raise  # wrong credentials must not cost the RAM
-        except StoreError:
-            pause_start(pause_s)
-    return ""
-
-
 class NodeStart:
     """Removes the mount of an earlier start, and makes the `offer` of *node*. Raises CkptfsError, OSError."""
 
     _revival: Revival
 
-    def __init__(self, mount: JobMount, node: str, session: str) -> None:
+    def __init__(self, mount: JobMount, node: str, session: str, *, is_alone: bool = False) -> None:
         self._mount = mount
         self._warm_id, self._cold_id = f"{session}-warm", session
         self._ram_id = ""  # the last owner at the time of the offer
@@ -72,10 +62,14 @@ class NodeStart:
         self._last = Predecessor()
         ending.unmount(mount.run)
         self.offer = Offer(node, place_of(mount.run))
-        if mount.claim is not None and mount.earlier_settings() is not None:
+        if mount.claim is not None and (before := mount.earlier_settings()) is not None:
             from mount.launcher.job.surviving import examine  # slow to import
 
-            self._ram_id = _read_last_owner(mount.claim.store)
+            if before.cluster or not is_alone:
+                self._ram_id = patiently(partial(last_owner, mount.claim.store))
+            else:
+                with contextlib.suppress(StoreError):  # JobMount.catch_up decides
+                    self._ram_id = last_owner(mount.claim.store)
             self.offer, self._addresses = examine(
                 mount.run, self.offer, self._ram_id, self._warm_id
             )
@@ -88,9 +82,18 @@ class NodeStart:
             self._last = Predecessor(self._ram_id)
             return
         known = self._addresses | {one.arena_node: "" for one in offers if one.ram is Ram.NODE}
-        self._last = claim.await_predecessor({one.place for one in offers}, self._ram_id, known)
+        wait = partial(claim.await_predecessor, {one.place for one in offers}, self._ram_id, known)
+        if self._ram_id:
+            self._last = patiently(wait)
+        else:
+            with contextlib.suppress(StoreError):  # the mount reports it, or claims the store later
+                self._last = wait()
         if self._last.is_unfinished and len(offers) == 1:  # otherwise the meeting does it
             claim.remove_notes(self._last.id.partition("-")[0])
+
+    def _succeed(self, owner_id: str) -> bool:
+        claim = self._mount.claim
+        return claim is None or patiently(partial(claim.succeed, self._last.id, owner_id))
 
     def _record(self, owner_id: str, plan: StartPlan, offers: list[Offer]) -> None:
         self._mount.record_claim(owner_id, {plan.names[one.node]: one.place for one in offers})
@@ -114,8 +117,8 @@ class NodeStart:
         from mount.launcher.job import revival  # slow to import
 
         mount, claim = self._mount, self._mount.claim
-        if claim is None or not claim.succeed(self._ram_id, self._warm_id):
-            raise NotWarm("another job has used the store since, or the store does not answer")
+        if claim is None or self._last.id != self._ram_id or not self._succeed(self._warm_id):
+            raise NotWarm("another job has used the store since")
         self._last = self._last._replace(id=self._warm_id)
         self._record(self._warm_id, plan, offers)
         revision = max(offer.revision for offer in offers)
@@ -123,7 +126,7 @@ class NodeStart:
             mount.run, mount.settings, claim.store, plan.survivors, revision
         )
         with _or_cold("reading the etcd of the last start"):
-            if reason := self._revival.prepare(self._warm_id):
+            if reason := patiently(partial(self._revival.prepare, self._warm_id)):
                 raise NotWarm(reason)
         mount.is_warm = True
         with _or_cold(f"the mount of node {plan.founder}"):
@@ -172,11 +175,10 @@ class NodeStart:
         self._give_up_ram(offers)
 
     def _give_up_ram(self, offers: list[Offer], reason: str = "") -> None:
-        mount, claim = self._mount, self._mount.claim
-        if claim and mount.run.has_data() and not claim.succeed(self._last.id, self._cold_id):
+        if self._mount.run.has_data() and not self._succeed(self._cold_id):
             self.await_store(offers)  # another job was faster
-            claim.succeed(self._last.id, self._cold_id)
-        mount.start_empty(reason)
+            self._succeed(self._cold_id)
+        self._mount.start_empty(reason)
 
     def found_cold(
         self, plan: StartPlan, offers: list[Offer], *, has_name: bool = True

@@ -96,7 +96,7 @@ class Revival:
     async def _prepare(self, private: StateDir, owner_id: str) -> str:
         process = EtcdProcess(private)
         try:
-            endpoint = process.start_alone(*_QUICK_ELECTION)
+            endpoint = process.start_alone(*_QUICK_ELECTION, "--enable-grpc-gateway=false")
             etcd = Etcd([endpoint], _PREFIX, certificates=private.tls, is_pinned=True)
             if await _first_revision(process, endpoint, etcd) < self._revision:
                 return "the etcd on these nodes lacks the last changes of the last start"
@@ -112,6 +112,7 @@ class Revival:
             # New members then get a snapshot, and not the log with the addresses of earlier members.
             for _ in range(SNAPSHOT_WRITES):
                 await etcd.txn(txn)
+            etcd.disconnect()
             return ""
         finally:
             await process.stop(RECOVERY_S)  # it completes its snapshots

@@ -57,10 +57,9 @@ def test_requeued_cluster_resumes_after_sigkill(site):
     assert (b.wait(), a.wait()) == (128 + signal.SIGTERM, 5), b.output + a.output
     assert "1" in b.output.splitlines()
     assert "waiting up to" not in b.output
-    (kept,) = site.nodes["a"].run_dir.glob("job-*")
-    assert f"ckptfs umount {kept.name} --discard --force" in a.output
-    assert (kept / "arena/unsaved/torn.pt").read_text() == " " * 2_000_000
-    assert not list(site.nodes["b"].run_dir.glob("job-*/arena/unsaved/step_1"))
+    assert "warm start" in a.whole_output + b.whole_output
+    assert (site.store / "torn.pt").read_text() == " " * 2_000_000  # as without ckptfs
+    assert site.leftovers() == []
     assert not site.board.exists()
 
 

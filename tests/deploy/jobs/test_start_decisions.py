@@ -16,7 +16,7 @@ from mount.daemon.bootstrap.etcd_process import EtcdProcess
 from mount.daemon.bootstrap.raft_log import WAL, RaftLog
 from mount.daemon.bootstrap.state_dir import NodeConfig, StateDir
 from mount.daemon.bootstrap.tokens import JoinToken
-from mount.launcher.job.claim import OVERDUE_S, Evidence, has_ended
+from mount.launcher.job.claim import Evidence, has_ended
 from mount.launcher.job.offers import Offer, Ram, plan_start
 from replicator.etcd import Etcd, Txn
 from replicator.transport.tls import CA, CERTIFICATE, KEY
@@ -46,12 +46,13 @@ def test_all_nodes_plan_the_same_start_with_distinct_names():
 
 
 def test_claim_ends_early_only_on_proof():
-    for count, silent, age_s in itertools.product(range(4), range(4), (0, 100)):
-        assert not has_ended(Evidence(ended=count, answering=1, silent=silent, age_s=age_s))
-        assert not has_ended(Evidence(ended=0, answering=count, silent=silent, age_s=age_s))
-    assert has_ended(Evidence(ended=1, answering=0, silent=1, age_s=0))
-    assert not has_ended(Evidence(ended=1, answering=0, silent=2, age_s=ownership.RENEW_S + 10))
-    assert has_ended(Evidence(ended=1, answering=0, silent=2, age_s=OVERDUE_S + 1))
+    for ended, silent, flag in itertools.product(range(4), range(4), (False, True)):
+        assert not has_ended(Evidence(ended, 1, silent, is_overdue=True, is_own_job=flag))
+        assert not has_ended(Evidence(0, 0, silent, is_overdue=flag, is_own_job=not flag))
+    assert has_ended(Evidence(ended=1, answering=0, silent=1))
+    assert not has_ended(Evidence(ended=1, answering=0, silent=2, is_own_job=True))
+    assert has_ended(Evidence(ended=1, answering=0, silent=2, is_overdue=True))
+    assert has_ended(Evidence(ended=0, answering=0, silent=1, is_overdue=True, is_own_job=True))
 
 
 def test_replaced_job_stops_before_its_next_renewal(monkeypatch):

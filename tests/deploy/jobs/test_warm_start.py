@@ -11,6 +11,7 @@ import subprocess
 
 import pytest
 
+from mount.launcher.job.claim import OVERDUE_S
 from tests.deploy.jobs.lib import JobSite, Task
 from tests.deploy.jobs.test_alone import HOURLY
 from tests.s3.bucket import PREFIX, Bucket
@@ -161,6 +162,23 @@ def test_step_that_lives_keeps_its_store(site):
     assert (now["id"], now["released"]) == (json.loads(owner)["id"], False)
     kill(first[:1])
     assert all("found 1 2" in task.succeeds() for task in second)
+
+
+@long
+@pytest.mark.timed
+def test_lone_step_loses_its_store_only_when_it_is_silent(site):
+    def renewed_s() -> float:
+        return json.loads((site.store / ".ckptfs-tier/owner").read_bytes())["renewed_ns"] / 1e9
+
+    (first,) = at_risk(site, "a")
+    (second,) = read_on(site, "b")
+    second.until_printed("waiting up to")
+    began_s = renewed_s()
+    wait_until(lambda: renewed_s() > began_s + OVERDUE_S, "several renewals")
+    assert "found" not in second.output
+    first.signal_all(signal.SIGSTOP)
+    assert "found 1\n" in second.succeeds()  # a claim whose process exists never expires
+    kill([first])
 
 
 @long
