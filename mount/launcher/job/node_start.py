@@ -54,7 +54,7 @@ class NodeStart:
 
     _revival: Revival
 
-    def __init__(self, mount: JobMount, node: str, session: str, *, is_alone: bool = False) -> None:
+    def __init__(self, mount: JobMount, node: str, session: str) -> None:
         self._mount = mount
         self._warm_id, self._cold_id = f"{session}-warm", session
         self._ram_id = ""  # the last owner at the time of the offer
@@ -62,14 +62,10 @@ class NodeStart:
         self._last = Predecessor()
         ending.unmount(mount.run)
         self.offer = Offer(node, place_of(mount.run))
-        if mount.claim is not None and (before := mount.earlier_settings()) is not None:
+        if mount.claim is not None and mount.earlier_settings() is not None:
             from mount.launcher.job.surviving import examine  # slow to import
 
-            if before.cluster or not is_alone:
-                self._ram_id = patiently(partial(last_owner, mount.claim.store))
-            else:
-                with contextlib.suppress(StoreError):  # JobMount.catch_up decides
-                    self._ram_id = last_owner(mount.claim.store)
+            self._ram_id = patiently(partial(last_owner, mount.claim.store))
             self.offer, self._addresses = examine(
                 mount.run, self.offer, self._ram_id, self._warm_id
             )

@@ -34,7 +34,7 @@ POLL_S, POLL_PER_NODE_S = 0.05, 0.002  # until a mount counts as slow
 
 def start_alone(mount: JobMount) -> None:
     """Mounts for a job on one node. That stays a cluster if it has the RAM of one. Raises CkptfsError, OSError."""
-    start = NodeStart(mount, socket.gethostname(), secrets.token_hex(8), is_alone=True)
+    start = NodeStart(mount, socket.gethostname(), secrets.token_hex(8))
     offers = [start.offer]
     plan = plan_start(offers, start.offer.node)
     start.await_store(offers)
