@@ -21,6 +21,7 @@ from collections.abc import Collection, Iterator
 from fs.errors import CkptfsError
 from fs.metadata.database import Index
 from fs.metadata.store_identity import arena_id, recorded_store
+from fs.policy.rules import Policy
 from fs.storage.base import ObjectStore
 from fs.storage.options import S3Options, open_store
 from mount.cli.output import count_text, say
@@ -29,6 +30,7 @@ from mount.launcher.job import ending, places
 from mount.launcher.job.claim import last_owner
 from mount.launcher.job.leftover_files import UNSAVED, Contents, LeftoverFiles
 from mount.launcher.job.places import ASIDE
+from mount.launcher.job.surviving import retire_state
 from mount.lifecycle import MountBusy, discard_arena
 from mount.system.run_dir import RunDir
 from mount.system.shared_state import OWNERS_FILE
@@ -52,7 +54,7 @@ def set_aside(run: RunDir) -> RunDir:
     names = (RunDir(name + "_" * count, run.path.parent) for count in itertools.count())
     aside = next(other for other in names if not other.path.exists())
     run.path.rename(aside.path)
-    for state in (places.state_directory(run), aside.path / "earlier-state"):
+    for state in (places.state_directory(run), aside.path / places.EARLIER_STATE):
         shutil.rmtree(state, ignore_errors=True)
     return aside
 
@@ -62,13 +64,19 @@ def free_aside(aside: RunDir, reason: str = "") -> str:
     because = f"; they are not used, because {reason}" if reason else ""
     try:
         shutil.rmtree(aside.path / "state", ignore_errors=True)  # the etcd that 0.5.0 has kept
+        settings = active.read(aside).settings
+        policy = Policy(settings.at(aside.mountpoint()).rules)
         with _opened(aside) as index:
-            left = LeftoverFiles(aside.arena, index, _store_of(aside, index)).keep_only_unsaved()
+            left = LeftoverFiles(aside.arena, index, _store_of(aside, index)).keep_only_unsaved(
+                policy
+            )
             folder = f"unsaved-{_first_owner(index)[:8]}"
         if not left:
             discard_arena(aside)
             return ""
-        remedy = f"to upload them after this job: {_copy_command(aside, folder)}"
+        when = "" if settings.store_directory else " when no job uses that store"
+        remedy = "checkpoints among them are freed once the store has a later save of their series"
+        remedy += f"; to upload them{when}: {_copy_command(aside, folder)}"
         text = f"an earlier start has left {_describe(left)}{because}; {remedy}"
     except MountBusy:
         return ""
@@ -95,9 +103,11 @@ def _free_other(run: RunDir) -> str:
     if is_outdated:
         places.remove_default_mountpoint(run)
         return free_aside(set_aside(run), f"another job has used {settings.durable} since")
-    if settings.cluster and not left and not places.has_etcd_data(run):
-        ending.erase(run)
-        return ""
+    if settings.cluster:
+        retire_state(run)  # frees the space that etcd has reserved
+        if not (left or places.has_etcd_data(run)):
+            ending.erase(run)
+            return ""
     what = _describe(left) if left else "records of changes that may not be uploaded"
     command = f"{_run_command(run, settings.durable, run.name)} -- true"
     if not owner:

@@ -16,13 +16,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fs.cache.arena import DATA, HELD
-from fs.checkpoints.names import is_log, is_temporary
+from fs.checkpoints.names import is_best, is_log, is_temporary
 from fs.checkpoints.records import SMALL_BYTES
 from fs.checkpoints.writes import role_in_job
 from fs.metadata.bucket_entries import path_of_key
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys
+from fs.policy.rules import Policy, RetainMode
 from fs.storage.base import (
     MANIFESTS,
     ListedObject,
@@ -59,6 +60,8 @@ def supersedes(manifest: Manifest, key: str, mtime_ns: int) -> bool:
     """Returns whether a safe checkpoint has a later file in the place of this one. Pure."""
     if is_log(key):
         return False  # a later train.log lacks these lines
+    if any(map(is_best, key.split("/"))):
+        return False  # the later job has not compared its best.pt with this one
     later = {
         file.path for file in (*manifest.files, *manifest.pointers) if file.mtime_ns > mtime_ns
     }
@@ -101,7 +104,7 @@ class LeftoverFiles:
                 self._free(contents)
         return left
 
-    def keep_only_unsaved(self) -> list[Contents]:
+    def keep_only_unsaved(self, policy: Policy) -> list[Contents]:
         """Returns the contents that stay, and names them in UNSAVED. No start can use the arena afterwards."""
         links = [path for path in (self._arena / UNSAVED).rglob("*") if path.is_file()]
         named: dict[tuple[int, int], list[Path]] = {}
@@ -110,7 +113,7 @@ class LeftoverFiles:
         left = []
         for contents in self._contents():
             names = named.get(_identity(contents.paths[0]), [])
-            if self._is_stored(contents) or self._is_superseded(contents):
+            if self._is_stored(contents) or self._is_superseded(contents, policy):
                 for link in names:
                     link.unlink()
                     with contextlib.suppress(OSError):
@@ -205,7 +208,9 @@ class LeftoverFiles:
             if later_s == 0 or (later_s > 0 and self._store and not as_directory(self._store)):
                 yield listed.key
 
-    def _is_superseded(self, contents: Contents) -> bool:
+    def _is_superseded(self, contents: Contents, policy: Policy) -> bool:
+        if any(policy.rule_for(key).retain.mode is not RetainMode.MIRROR for key in contents.keys):
+            return False  # the user wants older checkpoints too
         # Under all its names: `ln step_9/w.pt final.pt` makes an export.
         return bool(contents.keys) and all(
             any(

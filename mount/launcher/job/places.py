@@ -23,6 +23,7 @@ from mount.lifecycle import MountBusy
 from mount.system.run_dir import RunDir
 
 LOCK_POLL_S = 0.1
+EARLIER_STATE = "earlier-state"  # in a run directory; see mount.launcher.job.surviving
 ASIDE = ".aside-"  # in the name of a run directory that no start will use
 
 
@@ -84,7 +85,7 @@ def state_directory(run: RunDir) -> Path:
 
 def has_etcd_data(run: RunDir) -> bool:
     """Returns whether a node has a database of etcd, from which the next start could continue."""
-    states = state_directory(run), run.path / "earlier-state"
+    states = state_directory(run), run.path / EARLIER_STATE
     return any((state / "etcd/member").exists() for state in states)
 
 

@@ -21,13 +21,12 @@ from mount.daemon.bootstrap.raft_log import RaftLog
 from mount.daemon.bootstrap.roster import known_members
 from mount.daemon.bootstrap.state_dir import StateDir
 from mount.launcher.job.offers import Offer, Ram
-from mount.launcher.job.places import state_directory
+from mount.launcher.job.places import EARLIER_STATE, state_directory
 from mount.system.run_dir import RunDir
 from mount.system.shared_state import OWNERS_FILE
 from mount.system.small_files import replace_text
 from replicator.cluster_state import ClusterState
 
-EARLIER_STATE = "earlier-state"
 _DAMAGE = (CkptfsError, OSError, ValueError, sqlite3.Error)
 
 
@@ -49,13 +48,13 @@ def examine(run: RunDir, empty: Offer, last_id: str, warm_id: str) -> tuple[Offe
             addresses = {name: record.address for name, record in cluster.members().items()}
             revision = index.db.execute("SELECT max(as_of) FROM record").fetchone()[0] or 0
         replace_text(owners, f"{last_id} {warm_id}")
-        position = _retire_state(run)
+        position = retire_state(run)
     except _DAMAGE:
         return stale
     return Offer(empty.node, empty.place, Ram.NODE, identity.node, position, revision), addresses
 
 
-def _retire_state(run: RunDir) -> tuple[int, int]:
+def retire_state(run: RunDir) -> tuple[int, int]:
     """Frees the state directory for new keys. Returns the position of the newest database of a voter."""
     state, earlier = StateDir(state_directory(run)), earlier_state(run)
     if (log := _log_of_voter(state)) is not None:

@@ -187,6 +187,33 @@ def test_next_cluster_sees_what_the_user_has_made(site, work):
 
 
 @long
+def test_lagging_etcd_brings_no_deleted_file_back(site):
+    site.config.write_text(HOURLY)
+    bare(site.store, f"{BEFORE}; touch STOP")
+    script = f"{UPLOADED}; echo stored; await copied; save 4; look > /dev/null; ckptfs wait . --until replicated"
+    tasks = start_all(site, {"a": "await never", "b": f"{script}; echo ready; await never"})
+    tasks[1].until_printed("stored")
+    databases = [path for task in tasks for path in task.node.run_dir.glob(".jobs/*/etcd")]
+    assert databases
+    for task in tasks:
+        task.signal_all(signal.SIGSTOP)
+    for path in databases:
+        bare(path.parent, "cp -a etcd lagging")
+    for task in tasks:
+        task.signal_all(signal.SIGCONT)
+    site.flag("copied")
+    tasks[1].until_printed("ready")
+    for task in tasks:
+        task.kill_all()
+    for path in databases:
+        bare(path.parent, "rm -r etcd; mv lagging etcd")
+    expected = bare(site.store, "rm -r STOP step_1; echo lr=22 > config.yaml; look")
+    assert seen_by_all(site, "ab", "look")[0] == bare(site.store, "look") == expected
+    assert "lacks the last changes" in "".join(task.whole_output for task in site.tasks)
+    assert list(site.nodes["b"].run_dir.glob("*.aside-*/arena/unsaved/step_4/model.data"))
+
+
+@long
 def test_cluster_keeps_both_versions_of_a_log(site):
     site.config.write_text(HOURLY)
     script = f"echo a | tee train.log open.log gone.log; {UPLOADED}; echo 1 > args.json; ckptfs persist ."
@@ -218,8 +245,9 @@ def test_bucket_is_the_truth_too(site, rgw, nodes, is_harmless):
     killed(site, nodes, f"{UPLOADED}; save 4", *options, **keys)
     put("config.yaml", "lr=22")
     put("notes/new.txt" if is_harmless else "step_9/model.data", "new")
-    for key in ("flags/STOP", "step_1/", "step_1/model.data", "step_1/optim.data"):
-        bucket.client.delete_object(Bucket=bucket.name, Key=f"{PREFIX}/{key}")
+    for listed in bucket.client.list_objects_v2(Bucket=bucket.name)["Contents"]:
+        if listed["Key"].startswith((f"{PREFIX}/flags/", f"{PREFIX}/step_1/")):
+            bucket.client.delete_object(Bucket=bucket.name, Key=listed["Key"])
     seen, _ = seen_by_all(site, nodes, "grep -h . config.yaml latest; echo */", *options, **keys)
     rest = (
         "step_4 notes/ step_2/ step_3/ step_4/" if is_harmless else "step_3 step_2/ step_3/ step_9/"

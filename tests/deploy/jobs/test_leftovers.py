@@ -20,6 +20,7 @@ from tests.deploy.jobs.lib import Task
 from tests.deploy.jobs.test_alone import HOURLY
 from tests.deploy.jobs.test_directory_is_truth import TOOLS, bare, in_bucket, killed, start_on
 from tests.support.waiting import wait_until
+from tests.upgrade import installing
 
 long, mount = pytest.mark.long, pytest.mark.mount
 STORE = "ckptfs persist .; ckptfs wait . --timeout 1m"
@@ -40,11 +41,16 @@ def test_only_a_later_save_of_its_series_supersedes(seed):
     safe = manifest(label, f"lr_1/{label}/rank_0.pt")
     assert supersedes(safe, f"lr_1/{earlier}/rank_{rank}.pt", 99)
     assert not supersedes(safe, f"lr_1/{earlier}/rank_0.pt", 100)
-    for other in (f"lr_2/{earlier}/rank_0.pt", "lr_1/final/rank_0.pt", f"lr_1/{earlier}/ema.pt"):
+    for other in (
+        f"lr_2/{earlier}/rank_0.pt",
+        "lr_1/final/rank_0.pt",
+        f"lr_1/{earlier}_final/rank_0.pt",
+        f"lr_1/{earlier}/ema.pt",
+    ):
         assert not supersedes(safe, other, 99)
-    fixed = manifest("", f"model_{new}.pt", "train.log")
-    keys = f"model_{new}.pt", f"model_{old}.pt", "train.log"
-    assert [supersedes(fixed, key, 99) for key in keys] == [True, False, False]
+    fixed = manifest("", f"model_{new}.pt", "train.log", "best.pt")
+    keys = f"model_{new}.pt", f"model_{old}.pt", "train.log", "best.pt"
+    assert [supersedes(fixed, key, 99) for key in keys] == [True, False, False, False]
 
 
 def test_orders_name_the_largest_files_for_any_release():
@@ -203,3 +209,35 @@ def test_bucket_that_hangs_and_then_has_another_owner(site, rgw):
     wait_until(lambda: not [*task.node.run_dir.glob("*.aside-*")], "the arena to be freed")
     site.flag("freed")
     task.succeeds()
+
+
+@mount
+@long
+def test_rule_keeps_a_superseded_save(site):
+    site.config.write_text(HOURLY + 'retain = "all"')
+    killed(site, "a", AT_RISK)
+    site.start(f'{TOOLS}cd "$CKPTFS_DIR"; save 4', node="b").succeeds()
+    assert "step_3/" in site.start("true").succeeds()
+    assert in_ram(site) == {"3"}
+
+
+@mount
+@long
+def test_cluster_of_release_0_5_0_is_freed_and_uploaded(site, monkeypatch):
+    command = installing.install(site.base / "release", "45acb91")
+
+    def start_release(arguments, server, **options):
+        return subprocess.Popen([*command, *arguments[1:]], **options)
+
+    site.config.write_text(HOURLY)
+    with monkeypatch.context() as patch:
+        patch.setattr("tests.deploy.jobs.lib.Script", start_release)
+        killed(site, "ab", AT_RISK)
+    tasks = [other_job(site, node) for node in "ab"]
+    words, _ = map(printed, tasks)
+    assert in_ram(site) == {"3"}
+    site.flag("done")
+    for task in tasks:
+        task.succeeds()
+    run_printed(site, words, "a")  # the writer is lost
+    assert (site.store / "step_3/model.data").stat().st_size == 99999
