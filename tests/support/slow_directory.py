@@ -1,7 +1,7 @@
 """A shared filesystem with little bandwidth: FUSE in front of a local directory. Needs root.
 
 - Large reads share one limit, and large writes another. A change of a name and an open take 2 ms, an fsync 20 ms.
-- Each open empties the file's page cache, so no node profits from what another has read or written.
+- An open by another process than the last empties the file's page cache, so no node profits from another's reads.
 - As on NFS, a killed process does not wait for its write, and there are no O_TMPFILE, xattrs or flags of renameat2.
 """
 
@@ -103,7 +103,7 @@ class _Operations(pyfuse3.Operations):
         self._fds = {pyfuse3.ROOT_INODE: os.open(top, os.O_PATH)}
         self._lookups = collections.Counter({pyfuse3.ROOT_INODE: 1})
         self._due_s = {"read": 0.0, "write": 0.0}
-        self._openers, self._listings = {}, {}
+        self._openers, self._last_openers, self._listings = {}, {}, {}
 
     def _path(self, inode, name=None):
         return b"/proc/self/fd/%d" % self._fds[inode] + (b"/" + name if name else b"")
@@ -127,8 +127,11 @@ class _Operations(pyfuse3.Operations):
         status = Path(f"/proc/{ctx.pid}/status").read_text()
         fd = os.open(path, flags & (os.O_ACCMODE | os.O_TRUNC | os.O_EXCL | os.O_CREAT), mode)
         self._openers[fd] = re.search(r"Tgid:\t(\d+)", status)[1]
+        inode = os.fstat(fd).st_ino
+        is_cached = self._last_openers.get(inode) == self._openers[fd]
+        self._last_openers[inode] = self._openers[fd]
         is_direct = flags & os.O_ACCMODE == os.O_WRONLY
-        return pyfuse3.FileInfo(fh=fd, keep_cache=False, direct_io=is_direct)
+        return pyfuse3.FileInfo(fh=fd, keep_cache=is_cached, direct_io=is_direct)
 
     async def _transfer(self, direction, fd, size):
         for start in range(0, size if size >= LARGE_BYTES else 0, PIECE_BYTES):

@@ -269,7 +269,8 @@ class Job:
     def start_again(self) -> None:
         """Waits until it is requeued, and skips Slurm's pause of two minutes."""
         wait_until(lambda: self._state() == "PENDING", "the requeue", 0.5)
-        self._slurm.run("scontrol", "update", f"JobId={self.id}", "StartTime=now", as_root=True)
+        # slurmd refuses a job in the second in which it has revoked the job's last credential
+        self._slurm.run("scontrol", "update", f"JobId={self.id}", "StartTime=now+3", as_root=True)
 
     def wait_for_end(self) -> str:
         """Returns its last state."""
