@@ -26,6 +26,7 @@ def install() -> None:
     with open(top + PACK, "rb") as file:  # the forks of ckptfs close all descriptors
         data = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ, trackfd=False)
     table = marshal.loads(data[int.from_bytes(data[-OFFSET_BYTES:]) :])
+    directories = {top + source[: source.rfind("/") + 1] for source in table}
 
     class Loader(machinery.SourceFileLoader):
         def get_code(self, fullname: str) -> CodeType:
@@ -45,8 +46,8 @@ def install() -> None:
             return super().find_spec(fullname, target)
 
     def finder_of(directory: str) -> Finder:
-        if not f"{directory}/".startswith(top):
-            raise ImportError("not in the archive")
+        if f"{directory}/" not in directories:  # Python also asks about the script that it runs
+            raise ImportError("not a directory with packed modules")
         extensions = machinery.ExtensionFileLoader, machinery.EXTENSION_SUFFIXES
         return Finder(directory, extensions, (machinery.SourceFileLoader, [".py"]))
 
@@ -73,9 +74,9 @@ def pack(tree: str) -> None:
             shutil.rmtree(cache)
     shutil.copyfile(__file__, top / "packed_modules.py")
     (top / "sitecustomize.py").write_text("import packed_modules\n\npacked_modules.install()\n")
-    early = "sitecustomize", "packed_modules", "types", "importlib/__init__", "importlib/machinery"
+    early = "sitecustomize packed_modules linecache types importlib/__init__ importlib/machinery"
     mode = py_compile.PycInvalidationMode.CHECKED_HASH
-    for name in early:
+    for name in early.split():
         py_compile.compile(f"{top}/{name}.py", dfile=name, doraise=True, invalidation_mode=mode)
 
 

@@ -105,8 +105,9 @@ def test_imports_open_no_module_and_tracebacks_have_lines(unpacked):
 sys.addaudithook(lambda event, details: event == "open" and print(details[0]))
 import ckptfs
 sys.path.insert(0, ckptfs.PACKAGES)
-import boto3, ckptfs.api, fs.storage.options, mount.daemon.worker
+import boto3, fs.storage.options, mount.daemon.worker
 print("imported")
+ckptfs.__version__  # loads one module by its path
 fs.storage.options.parse_url("ftp://host")"""
     command = [unpacked / "libexec/python3", "-I", "-c", program]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
