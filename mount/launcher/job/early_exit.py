@@ -25,6 +25,7 @@ TOGETHER_S = 2.0  # most ranks fail within this time of each other, and then all
 SIGNAL_S = 5.0  # until the other nodes have got the same signal, and said so
 TURN_S = 10.0  # one exit is enough for most launchers, and each further one moves more files
 LOOK_S = 0.5
+STUCK = "the last whole save cannot be uploaded while other ranks overwrite it"
 
 
 class EarlyExit:
@@ -65,7 +66,7 @@ class EarlyExit:
             elif not self._is_first() and now_s - self._unsafe_s < TURN_S:
                 return False
             elif self._has_handed_over():
-                self.problem = ""
+                self.problem = STUCK if self._upload.is_stuck else ""
                 return True
             elif all(report.state == "writing" for report in self.left):
                 limit_s = min(limit_s, ending.WRITERS_S)

@@ -60,8 +60,10 @@ def upload_rest(
         left: list[UnsavedReport] = []
         problem = None
         try:
-            drain_once(run)
-            if not (left := list(unsaved(run))):
+            if next(unsaved(run), None) is not None:
+                drain_once(run)
+                left = list(unsaved(run))
+            if not left:
                 ask_worker(run, DrainRequest(DRAIN_S, confirm=True))  # also writes the manifests
                 if not (left := list(unsaved(run))):
                     return []

@@ -19,10 +19,15 @@ _BEING_WRITTEN = "it is being written"  # the reason of fs.upload.round.BEING_WR
 
 
 class LastUpload:
-    """Follows the uploads of a cluster after a command has failed at *failed_ns*."""
+    """Follows the uploads of a cluster after a command has failed at *failed_ns*.
+
+    `is_stuck`: the store has an older save than the RAM. Ranks that hang have overwritten the newer one before its
+    upload began, and only the recovery after their end brings it back.
+    """
 
     def __init__(self, failed_ns: int) -> None:
         self._until_ns = failed_ns + LATE_NS
+        self.is_stuck = False
         self._busy_s: float | None = None
         self._saved_s: float | None = None
 
@@ -65,6 +70,7 @@ class LastUpload:
             for saves in series
             if saves.stored.saved_ns < min(max(saves.whole_ns, saves.uploading_ns), self._until_ns)
         ]
+        self.is_stuck = any(saves.stored.saved_ns for saves in behind)
         if not (owed or behind):
             return True
         is_busy = any(saves.uploading_ns for saves in behind) or any(

@@ -152,3 +152,11 @@ def test_exit_waits_for_uploads_but_not_for_ranks():
         end_s += LONG_REST_S * bool(endless)
         assert upload.is_done(endless, series, [], end_s) != has_log, seed
         assert upload.is_done(endless, series, [], end_s + LOGS_S), seed
+        assert not upload.is_stuck
+
+
+def test_overwritten_save_does_not_pass_for_stored():
+    upload = LastUpload(10)
+    series = [KeptSaves("a.pt", KeptSave(), KeptSave("a.pt", 1), [], whole_ns=5)]
+    assert not upload.is_done([], series, [], 0)
+    assert upload.is_done([], series, [], LONG_REST_S) and upload.is_stuck
