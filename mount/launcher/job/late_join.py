@@ -16,7 +16,7 @@ import time
 from fs.errors import CkptfsError
 from mount.launcher.job.job_mount import JobMount
 from mount.launcher.job.meeting import Meeting, Stage
-from mount.launcher.job.peers import Peers
+from mount.launcher.job.peers import JobPeers
 from mount.launcher.job.places import state_directory, token_file
 from mount.system.run_dir import RunDir
 
@@ -35,10 +35,10 @@ def join_running(meeting: Meeting, mount: JobMount) -> None:
         raise CkptfsError("the job has ended while this node was joining it; start it again")
 
 
-class Admission:
+class LateAdmission:
     """Admits nodes to the cluster of the mount *run*."""
 
-    def __init__(self, meeting: Meeting, run: RunDir, peers: Peers) -> None:
+    def __init__(self, meeting: Meeting, run: RunDir, peers: JobPeers) -> None:
         self._meeting = meeting
         self._run = run
         self._peers = peers

@@ -21,7 +21,7 @@ POLL_S = 1.0
 LOOKS_PER_S = 20  # of all nodes together: each look reads from etcd
 
 
-class Peers:
+class JobPeers:
     """The members of the cluster of *run*, as of the last look at which etcd has answered."""
 
     def __init__(self, run: RunDir) -> None:

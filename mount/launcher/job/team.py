@@ -12,9 +12,9 @@ from collections.abc import Iterator
 
 from mount.launcher.job.ending import drain_once
 from mount.launcher.job.job_mount import JobMount
-from mount.launcher.job.late_join import Admission, join_running
+from mount.launcher.job.late_join import LateAdmission, join_running
 from mount.launcher.job.meeting import NOTICE_S, Meeting, Stage, WaitNotice, listed, pauses
-from mount.launcher.job.peers import Peers
+from mount.launcher.job.peers import JobPeers
 from mount.launcher.job.processes import is_interrupted
 from mount.launcher.job.team_start import TeamStart
 
@@ -31,7 +31,7 @@ class Team:
         self.meeting = meeting
         self.gone: set[str] = set()
         self._mount = mount
-        self._peers = Peers(mount.run)
+        self._peers = JobPeers(mount.run)
         self._stop = threading.Event()
         self._missing_since_s: dict[str, float] = {}
         self._is_signalled = False
@@ -50,7 +50,7 @@ class Team:
         self._peers.note_seen(self.meeting.at(Stage.MOUNTED))
         threading.Thread(target=self._peers.watch, args=[self._stop], daemon=True).start()
         if self.meeting.step.takes_latecomers:
-            admission = Admission(self.meeting, self._mount.run, self._peers)
+            admission = LateAdmission(self.meeting, self._mount.run, self._peers)
             threading.Thread(target=admission.watch, args=[self._stop], daemon=True).start()
 
     def fail(self) -> None:
