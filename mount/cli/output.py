@@ -30,6 +30,10 @@ if TYPE_CHECKING:
 else:
     _Parameter = click.ParamType  # not generic before click 8.2
 
+JOB_RAM = (
+    "until it is uploaded, a save rests on this job's RAM: a restart finds it only on the same nodes, and only if "
+    "the site has not cleared their memory"
+)
 LISTED = 20
 _STEP = re.compile(
     r"(steps?|iter[a-z]*|epoch|checkpoint|ckpt)[-_=]?\d+|(?<![^/])\d+(?![^/])", re.IGNORECASE

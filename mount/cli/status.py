@@ -21,6 +21,7 @@ import msgspec
 from fs.errors import CkptfsError
 from mount.cli.calls import ask_worker
 from mount.cli.output import (
+    JOB_RAM,
     LISTED,
     age_text,
     count_text,
@@ -53,10 +54,6 @@ RUN_PROBLEMS = 3
 TITLE = 17  # columns
 Lines = Iterator[tuple[str, str]]  # text and colour; "" for the default colour
 NODE_COLUMNS = ("node", "address", "domain", "used", "size", "to copy", "version", "")
-JOB_RAM = (
-    "until it is uploaded, a save rests on this job's RAM: a restart finds it only on the same nodes, and only if "
-    "the site has not cleared their memory"
-)
 PLAIN_REASONS = {
     "unknown_size": "no similar file was written before, so the size is unknown",
     "disk": "a small or new kind of file must be able to continue on the disk",

@@ -13,6 +13,7 @@ from fs.checkpoints.aside import is_aside
 from fs.errors import CkptfsError
 from mount.cli.calls import ask_worker, path_of
 from mount.cli.output import (
+    JOB_RAM,
     age_text,
     count_text,
     print_json,
@@ -24,7 +25,7 @@ from mount.cli.output import (
     terminal_columns,
     wrapped,
 )
-from mount.cli.status import JOB_RAM, TITLE, agent_report, find_run
+from mount.cli.status import TITLE, agent_report, find_run
 from mount.protocol.answers import FailureOutcome, JobPreview, WhatifAnswer
 from mount.protocol.errors import CommandError
 from mount.protocol.requests import (

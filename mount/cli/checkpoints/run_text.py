@@ -11,8 +11,7 @@ import shlex
 from collections.abc import Iterator
 
 from mount.cli.checkpoints.run_status import RunSave, RunStatus, SavesAtRisk
-from mount.cli.output import age_text, count_text, duration_text, size_text
-from mount.cli.status import JOB_RAM
+from mount.cli.output import JOB_RAM, age_text, count_text, duration_text, size_text
 from mount.system.run_dir import RunDir
 
 

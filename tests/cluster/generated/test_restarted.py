@@ -49,8 +49,9 @@ def slow_bucket(request, base, bytes_per_s):
     yield options.split(), proxy.heal, bucket.objects
 
 
+@pytest.mark.usefixtures("_nothing_left")
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + 10))
-def test_next_step_has_each_finished_save(seed, request, tmp_path, _nothing_left):
+def test_next_step_has_each_finished_save(seed, request, tmp_path):
     script, (before, later) = JobScript(seed, player.PAUSE_S), NODES[seed % len(NODES)]
     oracle, store = StateOracle(script), slow_bucket if seed % 4 == 3 else slow_directory
     print(vars(script.habits))
