@@ -56,7 +56,7 @@ from replicator.uploads.bucket_import import Importer
 SETTLE_S, POLL_S = 180.0, 0.05
 
 
-class Verdict(NamedTuple):
+class StoreVerdict(NamedTuple):
     """*obstacle*: why the RAM does not count, or "". *changed*: the keys to import again.
 
     *refreshed*: new records of objects that have the same bytes under another ETag or mode.
@@ -67,7 +67,7 @@ class Verdict(NamedTuple):
     refreshed: dict[str, StoredObjectRecord]
 
 
-class _Tree:
+class _EtcdTree:
     """The names and the records of objects in etcd, by object key."""
 
     def __init__(self) -> None:
@@ -78,7 +78,7 @@ class _Tree:
         self.record_keys: dict[str, list[bytes]] = {}  # a restore of etcd can add outdated ones
 
     @classmethod
-    async def read(cls, etcd: Etcd) -> _Tree:
+    async def read(cls, etcd: Etcd) -> _EtcdTree:
         tree = cls()
         entries: dict[InodeNumber, dict[bytes, Record]] = {}
         for kv in (await etcd.get_range(*below(b"name/")))[0]:
@@ -109,13 +109,13 @@ class _Tree:
         return file.ino == stored.ino and (file.is_dir or file.version == stored.version)
 
 
-async def compare(etcd: Etcd, store: ObjectStore) -> Verdict:
+async def compare(etcd: Etcd, store: ObjectStore) -> StoreVerdict:
     """Decides whether the RAM of the store's last owner counts. Raises CkptfsError."""
 
     async def ignore(_: Txn) -> None:
         pass
 
-    tree = await _Tree.read(etcd)
+    tree = await _EtcdTree.read(etcd)
     kept = await LargeRecords(etcd, ignore).load()
     series = [unpack(SeriesRecord, kept[name]) for name in kept.keys() - {NOTES, FOLLOWED, MEMBERS}]
     intents, _ = await etcd.get_range(*below(schema.UNSURE))
@@ -123,14 +123,14 @@ async def compare(etcd: Etcd, store: ObjectStore) -> Verdict:
         key for kv in intents for key in msgspec.json.decode(kv.value or b"[]", type=list[str])
     }
     return await run_in_thread(
-        with_retries, lambda: _Comparison(tree, unsure, store).decide(series)
+        with_retries, lambda: _ClusterComparison(tree, unsure, store).decide(series)
     )
 
 
-class _Comparison:
+class _ClusterComparison:
     """*unsure*: the keys that the elected node was about to change at the kill. Raises StoreError."""
 
-    def __init__(self, tree: _Tree, unsure: set[str], store: ObjectStore) -> None:
+    def __init__(self, tree: _EtcdTree, unsure: set[str], store: ObjectStore) -> None:
         self._tree = tree
         self._unsure = unsure
         self._store = store
@@ -142,7 +142,7 @@ class _Comparison:
         ]  # fmt: skip
         self._survey = StoreSurvey(store, rows, (*unsure, *tree.files))
 
-    def decide(self, series: Collection[SeriesRecord]) -> Verdict:
+    def decide(self, series: Collection[SeriesRecord]) -> StoreVerdict:
         tree, survey = self._tree, self._survey
         changes = [
             change
@@ -154,7 +154,7 @@ class _Comparison:
         pending = {key for key in {*tree.files, *survey.rows} if self._is_pending(key)}
         key = find_obstacle(changes, pending, series) or self._moved(changes)
         obstacle = obstacle_text(self._store, key) if key else ""
-        return Verdict(obstacle, sorted({change.key for change in changes}), refreshed)
+        return StoreVerdict(obstacle, sorted({change.key for change in changes}), refreshed)
 
     def _has_digests(self, row: StoredObject) -> bool:
         return row.key in self._tree.objects and self._tree.objects[row.key].block_bytes > 0
@@ -232,7 +232,7 @@ class _Comparison:
         return next((key for key, old, *_ in changes if old and old.ino in needed), None)
 
 
-async def follow(etcd: Etcd, store: ObjectStore, verdict: Verdict) -> None:
+async def follow(etcd: Etcd, store: ObjectStore, verdict: StoreVerdict) -> None:
     """Brings the harmless changes into the cluster. Raises CkptfsError.
 
     Call it when all old arenas are mounted, before a node is elected and before a command starts.
@@ -240,7 +240,7 @@ async def follow(etcd: Etcd, store: ObjectStore, verdict: Verdict) -> None:
     if not (verdict.changed or verdict.refreshed):
         return
     arenas = await _await_settled(etcd)
-    tree = await _Tree.read(etcd)
+    tree = await _EtcdTree.read(etcd)
     for key, stored in verdict.refreshed.items():
         txn = Txn().put(records.object_key(stored.version, stored.ino, key), schema.encode(stored))
         if tree.is_stored(key) and stored.mode != tree.objects[key].mode:
@@ -266,7 +266,7 @@ async def _await_settled(etcd: Etcd) -> set[int]:
     )
 
 
-async def _forget(etcd: Etcd, tree: _Tree, key: str, arenas: set[int]) -> None:
+async def _forget(etcd: Etcd, tree: _EtcdTree, key: str, arenas: set[int]) -> None:
     """Frees a name, and drops the record of its object."""
     txn = Txn()
     for record_key in tree.record_keys.get(key, ()):

@@ -28,7 +28,7 @@ from mount.cli.output import count_text, say
 from mount.config import active
 from mount.launcher.job import ending, places
 from mount.launcher.job.claim import last_owner
-from mount.launcher.job.leftover_files import UNSAVED, Contents, LeftoverFiles
+from mount.launcher.job.leftover_files import UNSAVED, LeftoverFiles, LeftVersion
 from mount.launcher.job.places import ASIDE
 from mount.launcher.job.surviving import retire_state
 from mount.lifecycle import MountBusy, discard_arena
@@ -150,7 +150,7 @@ def _owners(run: RunDir, index: Index) -> list[str]:
     return [_first_owner(index)]
 
 
-def _describe(left: Collection[Contents]) -> str:
+def _describe(left: Collection[LeftVersion]) -> str:
     largest = max(left, key=lambda contents: (bool(contents.keys), contents.size))
     example = f", such as {largest.keys[0]}" if largest.keys else ""
     mib = sum(contents.size for contents in left) / (1 << 20)

@@ -45,7 +45,7 @@ UNSAVED = "unsaved"  # a folder in an arena that was set aside: its files under 
 UNNAMED = "unnamed"  # a folder in UNSAVED
 
 
-class Contents(NamedTuple):
+class LeftVersion(NamedTuple):
     """One version of the file *node*. *paths*: its names in the arena. *version*: None if it was still open."""
 
     paths: list[Path]
@@ -94,7 +94,7 @@ class LeftoverFiles:
         self._store = store
         self._infos: dict[str, ObjectInfo | None] = {}
 
-    def evict_stored(self) -> list[Contents]:
+    def evict_stored(self) -> list[LeftVersion]:
         """Keeps the arena fit for a warm start. Returns the contents that the store may lack."""
         left = []
         for contents in self._contents():
@@ -104,7 +104,7 @@ class LeftoverFiles:
                 self._free(contents)
         return left
 
-    def keep_only_unsaved(self, policy: Policy) -> list[Contents]:
+    def keep_only_unsaved(self, policy: Policy) -> list[LeftVersion]:
         """Returns the contents that stay, and names them in UNSAVED. No start can use the arena afterwards."""
         links = [path for path in (self._arena / UNSAVED).rglob("*") if path.is_file()]
         named: dict[tuple[int, int], list[Path]] = {}
@@ -128,12 +128,12 @@ class LeftoverFiles:
                 _remove(path)  # some blocks of a download
         return left
 
-    def _contents(self) -> list[Contents]:
+    def _contents(self) -> list[LeftVersion]:
         index, paths = self._index, ObjectKeys(self._index)
         saved = read_names(index) | {
             file.id: file.key for series in series_in(index) for file in series.files()
         }
-        by_file: dict[tuple[int, int], Contents] = {}
+        by_file: dict[tuple[int, int], LeftVersion] = {}
         for path in (self._arena / DATA).iterdir():
             if (attr := index.attr(int(path.name))) is None or not attr.cached:
                 continue
@@ -143,25 +143,25 @@ class LeftoverFiles:
             if (key := saved.get(index.version_id(attr.ino, attr.version))) and key not in keys:
                 keys = [*(old for old in keys if not any(map(is_temporary, old.split("/")))), key]
             version = attr.version if state == (attr.size, attr.mtime_ns) else None
-            contents = Contents([], keys, attr.ino, version, *state)
+            contents = LeftVersion([], keys, attr.ino, version, *state)
             by_file.setdefault(_identity(path), contents).paths.append(path)
         for path in (self._arena / HELD).glob("*-*"):
             ino, _, number = path.name.partition("-")
             if ino.isdigit() and number.isdigit():
                 held, status = (InodeNumber(int(ino)), int(number)), _status(path)
                 keys, node = [saved[held]] if held in saved else [], index.node_ids.node(held[0])
-                contents = Contents([], keys, node, held[1], status.st_size, status.st_mtime_ns)
+                contents = LeftVersion([], keys, node, held[1], status.st_size, status.st_mtime_ns)
                 by_file.setdefault(_identity(path), contents).paths.append(path)
         return [contents for contents in by_file.values() if contents.size]
 
-    def _free(self, contents: Contents) -> None:
+    def _free(self, contents: LeftVersion) -> None:
         for path in contents.paths:
             if path.parent.name == DATA:
                 with self._index.transaction():
                     self._index.set_cached(int(path.name), 0, 0)
             _remove(path)
 
-    def _name(self, contents: Contents) -> None:
+    def _name(self, contents: LeftVersion) -> None:
         path, top = contents.paths[0], self._arena / UNSAVED
         places = [
             top.joinpath(*map(os.fsdecode, names))
@@ -171,7 +171,7 @@ class LeftoverFiles:
         if not sum(_link(path, place) for place in places):
             _link(path, top / UNNAMED / path.name)
 
-    def _is_stored(self, contents: Contents) -> bool:
+    def _is_stored(self, contents: LeftVersion) -> bool:
         """Returns whether the store has a version, or had it under its name until the user decided otherwise."""
         if contents.version is None:
             return False
@@ -186,13 +186,13 @@ class LeftoverFiles:
             return True
         return any(self._has_bytes(key, contents) for key in self._similar_keys(contents))
 
-    def _has_version(self, key: str, contents: Contents) -> bool:
+    def _has_version(self, key: str, contents: LeftVersion) -> bool:
         if (info := self._head(key)) is None or info.size != contents.size:
             return False
         meta = parse_metadata(info.meta, info.size)
         return (meta.version, meta.mtime_ns) == (contents.version, contents.mtime_ns)
 
-    def _has_bytes(self, key: str, contents: Contents) -> bool:
+    def _has_bytes(self, key: str, contents: LeftVersion) -> bool:
         """Compares the checksums too: two shards of one save can agree in all else."""
         if (info := self._head(key)) is None or not self._has_version(key, contents):
             return False
@@ -201,14 +201,14 @@ class LeftoverFiles:
                 digests, _ = hash_file(file.fileno(), contents.size)
         return digests == parse_metadata(info.meta, info.size).digests
 
-    def _similar_keys(self, contents: Contents) -> Iterator[str]:
+    def _similar_keys(self, contents: LeftVersion) -> Iterator[str]:
         for listed in self._listed_by_size.get(contents.size, ()):
             later_s = listed.modified_ns // 10**9 - contents.mtime_ns // 10**9
             # a bucket lists the time of the upload
             if later_s == 0 or (later_s > 0 and self._store and not as_directory(self._store)):
                 yield listed.key
 
-    def _is_superseded(self, contents: Contents, policy: Policy) -> bool:
+    def _is_superseded(self, contents: LeftVersion, policy: Policy) -> bool:
         if any(policy.rule_for(key).retain.mode is not RetainMode.MIRROR for key in contents.keys):
             return False  # the user wants older checkpoints too
         # Under all its names: `ln step_9/w.pt final.pt` makes an export.

@@ -49,7 +49,7 @@ _QUICK_ELECTION = "--heartbeat-interval=10", "--election-timeout=50"  # it has n
 class Revival:
     """Revives the earlier database of the node *run* for the *survivors*, whose arenas have seen *revision*."""
 
-    _verdict: earlier_cluster.Verdict
+    _verdict: earlier_cluster.StoreVerdict
 
     def __init__(
         self,

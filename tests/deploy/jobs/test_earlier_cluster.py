@@ -9,7 +9,7 @@ import pytest
 
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.object_metadata import PREFIX
-from mount.launcher.job.earlier_cluster import _Comparison, _Tree
+from mount.launcher.job.earlier_cluster import _ClusterComparison, _EtcdTree
 from replicator.metadata.records import Record
 from replicator.schema import StoredObjectRecord
 
@@ -39,7 +39,7 @@ def upload(store, key, ino):
 
 @pytest.mark.parametrize("seed", range(40))
 def test_unrecorded_requests_are_no_outside_changes(tmp_path, seed):
-    chance, store, tree = random.Random(seed), DirectoryStore(str(tmp_path)), _Tree()
+    chance, store, tree = random.Random(seed), DirectoryStore(str(tmp_path)), _EtcdTree()
     tree.objects = {key: upload(store, key, ino) for key, ino in OLD.items()}
     tree.files = {key: file_of(key, ino) for key, ino in NEW.items()}
     tree.names = {ino: [] for ino in NEW.values()}
@@ -51,7 +51,7 @@ def test_unrecorded_requests_are_no_outside_changes(tmp_path, seed):
         else:
             store.delete(key)
             objects.pop(key, None)
-    assert _Comparison(tree, {*OLD, *NEW}, store).decide([]) == ("", [], {})
+    assert _ClusterComparison(tree, {*OLD, *NEW}, store).decide([]) == ("", [], {})
     chance.choice(USERS)(tmp_path)
     store = DirectoryStore(str(tmp_path))
-    assert "has changed" in _Comparison(tree, {*OLD, *NEW}, store).decide([]).obstacle
+    assert "has changed" in _ClusterComparison(tree, {*OLD, *NEW}, store).decide([]).obstacle
