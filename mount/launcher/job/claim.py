@@ -2,7 +2,7 @@
 
 Invariants:
 - A claim ends early only on proof (`has_ended`). A step with a node that answers keeps its store.
-- The note NOTE describes the start that owns the store. It stays until a job has finished and released the store.
+- CLAIM_NOTE describes the start that owns the store. It stays until a job has finished and released the store.
 - A job releases its own claim only if its database has the ID, and all nodes have unmounted.
 """
 
@@ -31,13 +31,12 @@ from fs.storage.base import (
 )
 from mount.cli.output import say_error, say_warnings
 from mount.launcher.job.boards import ERRORS, Board
-from mount.launcher.job.meeting import FIRST_NOTICE_S, WaitNotice
+from mount.launcher.job.meeting import CLAIM_NOTE, FIRST_NOTICE_S, WaitNotice
 from mount.launcher.job.processes import pause_start
 from mount.launcher.job.step import JobStep
 from mount.system.run_dir import RunDir
 from mount.system.shared_state import OWNERS_FILE
 
-NOTE = "claim"
 CLAIM_S = 130.0  # a little longer than fs.storage.ownership.EXPIRED_S
 OVERDUE_S = 30.0  # a live job renews its claim within 10 s, or a lease later
 WATCH_S = 12.0
@@ -66,7 +65,7 @@ class _ClaimRecord(msgspec.Struct):
     addresses: dict[str, str] = {}
 
 
-class Evidence(NamedTuple):
+class ClaimEvidence(NamedTuple):
     """The nodes of the start that has the claim.
 
     ended: a node of the new start has their lock, or their port refuses connections
@@ -81,7 +80,7 @@ class Evidence(NamedTuple):
     is_own_job: bool = False
 
 
-def has_ended(evidence: Evidence) -> bool:
+def has_ended(evidence: ClaimEvidence) -> bool:
     """Returns whether the start that has the claim is over. Pure."""
     if evidence.answering:
         return False  # `srun --overlap`
@@ -185,7 +184,7 @@ class JobClaim:
 
     def _read(self, owner_id: str) -> _ClaimRecord | None:
         with contextlib.suppress(*_ERRORS):
-            record = msgspec.json.decode(self._board.read(NOTE), type=_ClaimRecord)
+            record = msgspec.json.decode(self._board.read(CLAIM_NOTE), type=_ClaimRecord)
             return record if record.owner_id == owner_id else None
         return None
 
@@ -243,7 +242,7 @@ class JobClaim:
 
     def _gather(
         self, record: _ClaimRecord, places: Collection[str], known: Mapping[str, str]
-    ) -> Evidence:
+    ) -> ClaimEvidence:
         from concurrent.futures import ThreadPoolExecutor  # slow to import
 
         from replicator.probes import Knock, knock
@@ -273,7 +272,7 @@ class JobClaim:
             len(knocks) - refused - answering,
             bool(record.addresses) or "" in record.places,
         )
-        return Evidence(
+        return ClaimEvidence(
             len(ended) + refused, answering, silent, is_own_job=is_own_job and has_mounted
         )
 
@@ -295,7 +294,7 @@ class JobClaim:
             if addresses and (before := self._read(owner_id)):
                 places, addresses = before.places | places, before.addresses | addresses
             record = _ClaimRecord(owner_id, self._job, self._restarts, places, addresses)
-            self._board.write(NOTE, msgspec.json.encode(record).decode())
+            self._board.write(CLAIM_NOTE, msgspec.json.encode(record).decode())
 
     def remove_notes(self, session: str) -> None:
         """Removes the notes that the nodes of an ended start have left for each other."""
@@ -311,5 +310,5 @@ class JobClaim:
                 if (self._run.path / OWNERS_FILE).exists():
                     # a node that has died earlier must not bring back files that the job has deleted since
                     self.succeed(_owner_id(self._run), f"{owner.id}-finished")
-                self._board.remove(NOTE)
+                self._board.remove(CLAIM_NOTE)
         self._board.close()

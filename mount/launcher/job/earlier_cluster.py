@@ -13,7 +13,7 @@ from __future__ import annotations
 import itertools
 import stat
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -41,6 +41,7 @@ from mount.launcher.job.store_changes import (
     directories_of,
     find_obstacle,
     obstacle_text,
+    outdated_choice,
     with_retries,
 )
 from replicator import schema
@@ -109,7 +110,7 @@ class _EtcdTree:
         return file.ino == stored.ino and (file.is_dir or file.version == stored.version)
 
 
-async def compare(etcd: Etcd, store: ObjectStore) -> StoreVerdict:
+async def compare(etcd: Etcd, store: ObjectStore, command: Sequence[str]) -> StoreVerdict:
     """Decides whether the RAM of the store's last owner counts. Raises CkptfsError."""
 
     async def ignore(_: Txn) -> None:
@@ -123,7 +124,7 @@ async def compare(etcd: Etcd, store: ObjectStore) -> StoreVerdict:
         key for kv in intents for key in msgspec.json.decode(kv.value or b"[]", type=list[str])
     }
     return await run_in_thread(
-        with_retries, lambda: _ClusterComparison(tree, unsure, store).decide(series)
+        with_retries, lambda: _ClusterComparison(tree, unsure, store).decide(series, command)
     )
 
 
@@ -142,7 +143,7 @@ class _ClusterComparison:
         ]  # fmt: skip
         self._survey = StoreSurvey(store, rows, (*unsure, *tree.files))
 
-    def decide(self, series: Collection[SeriesRecord]) -> StoreVerdict:
+    def decide(self, series: Collection[SeriesRecord], command: Sequence[str]) -> StoreVerdict:
         tree, survey = self._tree, self._survey
         changes = [
             change
@@ -153,7 +154,8 @@ class _ClusterComparison:
         changes = [change for change in changes if change.key not in refreshed]
         pending = {key for key in {*tree.files, *survey.rows} if self._is_pending(key)}
         key = find_obstacle(changes, pending, series) or self._moved(changes)
-        obstacle = obstacle_text(self._store, key) if key else ""
+        deleted = (pending & survey.listed) - tree.files.keys()
+        obstacle = obstacle_text(self._store, key) if key else outdated_choice(command, deleted)
         return StoreVerdict(obstacle, sorted({change.key for change in changes}), refreshed)
 
     def _has_digests(self, row: StoredObject) -> bool:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import stat
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
 import msgspec
@@ -36,24 +36,26 @@ from mount.launcher.job.store_changes import (
     OutsideChange,
     StoreSurvey,
     conflict_name,
+    directories_of,
     find_obstacle,
     kind_of,
     obstacle_text,
+    outdated_choice,
     with_retries,
 )
 from mount.pending_uploads import find_pending_uploads
 from mount.system.run_dir import RunDir
 
 
-def catch_up(run: RunDir, store: ObjectStore) -> str:
+def catch_up(run: RunDir, store: ObjectStore, command: Sequence[str] = ()) -> str:
     """Prepares an unmounted job for the next start. Returns why it cannot be used, or ""."""
     try:
-        return with_retries(lambda: _catch_up(run, store))
+        return with_retries(lambda: _catch_up(run, store, command))
     except Exception as error:  # the job can always start from the store
         return f"they cannot be compared with the {kind_of(store)} ({error})"
 
 
-def _catch_up(run: RunDir, store: ObjectStore) -> str:
+def _catch_up(run: RunDir, store: ObjectStore, command: Sequence[str]) -> str:
     uploads = find_pending_uploads(run)
     pending = {report.key for report in (uploads.unsaved + uploads.skipped if uploads else ())}
     with _opened(run) as index:
@@ -66,6 +68,8 @@ def _catch_up(run: RunDir, store: ObjectStore) -> str:
         changes = [change for change in changes if change.key not in same]
         if key := find_obstacle(changes, pending, series_in(index)) or comparison.moved(changes):
             return obstacle_text(store, key)
+        if reason := outdated_choice(command, comparison.only_stored(pending)):
+            return reason
         comparison.forget(changes, pending, same.values())
     return ""
 
@@ -102,6 +106,10 @@ class _Comparison:
         if wanted is None or info is None:
             return wanted is None and info is None
         return KnownObject.of(self._objects, wanted).matches(info)
+
+    def only_stored(self, pending: set[str]) -> list[str]:
+        keys = (pending | directories_of(pending)) & self._survey.listed
+        return [key for key in keys if self._paths.find(key) is None]
 
     def is_deleted_by_both(self, key: str) -> bool:
         """Returns whether the user has done a deletion that was pending."""

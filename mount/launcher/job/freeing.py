@@ -28,6 +28,7 @@ from mount.cli.output import count_text, say
 from mount.config import active
 from mount.launcher.job import ending, places
 from mount.launcher.job.claim import last_owner
+from mount.launcher.job.job_mark import JobMark, inode_of, own_node
 from mount.launcher.job.leftover_files import UNSAVED, LeftoverFiles, LeftVersion
 from mount.launcher.job.places import ASIDE
 from mount.launcher.job.surviving import retire_state
@@ -43,9 +44,8 @@ _S3_FLAGS = {"endpoint_url": "--s3-endpoint", "region": "--s3-region", "profile"
 
 def warn(text: str) -> None:
     if text:
-        say(
-            f"warning: {text}", "yellow", err=True
-        )  # in one line, so that its commands can be copied
+        for line in f"ckptfs: warning: {text}".splitlines():
+            say(line, "yellow", err=True)  # not wrapped, so that commands can be copied
 
 
 def set_aside(run: RunDir) -> RunDir:
@@ -65,7 +65,9 @@ def free_aside(aside: RunDir, reason: str = "") -> str:
     try:
         shutil.rmtree(aside.path / "state", ignore_errors=True)  # the etcd that 0.5.0 has kept
         settings = active.read(aside).settings
-        policy = Policy(settings.at(aside.mountpoint()).rules)
+        # after `mv run archived; mkdir run`, the store has another inode
+        is_same_run = JobMark.read(aside).store_inode in (0, inode_of(settings.store_directory))
+        policy = Policy(settings.at(aside.mountpoint()).rules) if is_same_run else None
         with _opened(aside) as index:
             left = LeftoverFiles(aside.arena, index, _store_of(aside, index)).keep_only_unsaved(
                 policy
@@ -75,22 +77,26 @@ def free_aside(aside: RunDir, reason: str = "") -> str:
             discard_arena(aside)
             return ""
         when = "" if settings.store_directory else " when no job uses that store"
-        remedy = "checkpoints among them are freed once the store has a later save of their series"
-        remedy += f"; to upload them{when}: {_copy_command(aside, folder)}"
-        text = f"an earlier start has left {_describe(left)}{because}; {remedy}"
+        text = f"an earlier start has left {_describe(left)}{because}"
+        if is_same_run:
+            text += (
+                "; checkpoints among them are freed once the store has a later save of their series"
+            )
+        text += f"\n  to upload them{when}: {_copy_command(aside, folder)}"
     except MountBusy:
         return ""
     except ERRORS as error:
         text = f"an earlier start has left files that cannot be checked ({error}){because}"
-    return f"{text}; {_how_to_free(aside)}"
+    return f"{text}{_how_to_free(aside)}"
 
 
 def _free_other(run: RunDir) -> str:
     """Frees the RAM of a job with another store. Returns a warning, or ""."""
     ending.unmount(run)
     settings = active.read(run).settings
-    if not settings.durable and not run.name.startswith("job-"):
-        return f"{run.name}: files without a store stay for the next job with this --name; {_how_to_free(run)}"
+    is_named = any(word.startswith("--name") for word in JobMark.read(run).options)
+    if not settings.durable and (is_named or not run.name.startswith("job-")):
+        return f"{run.name}: files without a store stay for the next job with this --name{_how_to_free(run)}"
     if ending.erase_if_uploaded(run):
         return ""
     with _opened(run) as index:
@@ -109,14 +115,14 @@ def _free_other(run: RunDir) -> str:
             ending.erase(run)
             return ""
     what = _describe(left) if left else "records of changes that may not be uploaded"
-    command = f"{_run_command(run, settings.durable, run.name)} -- true"
-    if not owner:
-        remedy = "that store is missing or unreachable"
-    elif len(nodes) > 1:
-        remedy = f"to upload them, on its remaining nodes ({','.join(nodes)}): srun {command}"
-    else:
-        remedy = f"to upload them, on this node: {command}"
-    return f"a job in {settings.durable} has left {what}; {remedy}; {_how_to_free(run)}"
+    mark = JobMark.read(run)
+    if not mark.options:
+        mark = JobMark(_options(run, settings.durable, run.name), has_srun=len(nodes) > 1)
+    remedy = "; that store is missing or unreachable"
+    if owner:
+        command = mark.upload_command(nodes if len(nodes) > 1 else [own_node()])
+        remedy = f"\n  to upload them{' (leave dead nodes out)' * (len(nodes) > 1)}: {command}"
+    return f"a job in {settings.durable} has left {what}{remedy}{_how_to_free(run)}"
 
 
 @contextlib.contextmanager
@@ -158,15 +164,15 @@ def _describe(left: Collection[LeftVersion]) -> str:
 
 
 def _how_to_free(run: RunDir) -> str:
-    return f"to free their memory: ckptfs umount {run.name} --discard --force"
+    return f"\n  to erase them: ckptfs umount {run.name} --discard --force"
 
 
-def _run_command(run: RunDir, url: str, name: str = "") -> str:
-    """Returns `ckptfs run` with the options that decide where and what a job uploads."""
+def _options(run: RunDir, url: str, name: str = "") -> list[str]:
+    """Returns the options that decide where and what a job uploads."""
     before = active.read(run)
-    settings, words = before.settings, ["ckptfs", "run", "--durable", url]
+    settings, words = before.settings, ["--durable", url]
     if run.mountpoint() == str(run.hidden_mountpoint):
-        words[2:] = "--over", str(settings.store_directory)
+        words[:] = "--over", str(settings.store_directory)
     if name and name != places.store_name(settings):
         words += "--name", name
     if before.path and os.path.isfile(before.path):
@@ -174,7 +180,7 @@ def _run_command(run: RunDir, url: str, name: str = "") -> str:
     for key, flag in _S3_FLAGS.items():
         if value := settings.s3.get(key):
             words += flag, str(value)
-    return shlex.join(words)
+    return words
 
 
 def _copy_command(aside: RunDir, folder: str) -> str:
@@ -184,7 +190,7 @@ def _copy_command(aside: RunDir, folder: str) -> str:
         return shlex.join([*copy, os.path.join(settings.store_directory, folder)])
     script = shlex.quote(f'{shlex.join(copy)} "$CKPTFS_DIR"')
     url = f"{settings.durable.rstrip('/')}/{folder}"
-    return f"{_run_command(aside, url)} -- sh -c {script}"
+    return f"ckptfs run {shlex.join(_options(aside, url))} -- sh -c {script}"
 
 
 def main() -> int:
@@ -199,6 +205,6 @@ def main() -> int:
             continue
         except ERRORS as error:
             warn(
-                f"{run.name}: cannot check the files of this ended job ({error}); {_how_to_free(run)}"
+                f"{run.name}: cannot check the files of this ended job ({error}){_how_to_free(run)}"
             )
     return 0

@@ -4,7 +4,7 @@ Invariants:
 - A node whose command has succeeded serves the others until their commands have ended, and waits for the upload.
 - The upload is left to the next start only if all remaining commands have failed, and no signal from outside came
   first. After a preemption, the next start may get other nodes.
-- The last node whose daemons end releases the store, unless the files stay in RAM.
+- The last node whose daemons end releases the store, unless the upload has failed.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from mount.cli.unsaved import unsaved_line
 from mount.launcher.job import ending, processes, summary
 from mount.launcher.job.early_exit import EarlyExit
 from mount.launcher.job.halt import halt
+from mount.launcher.job.job_mark import own_node
 from mount.launcher.job.job_mount import JobMount
 from mount.launcher.job.meeting import Stage
 from mount.launcher.job.relay import Relay
@@ -45,10 +46,9 @@ class CommandEnd(NamedTuple):
 
 
 class EndOptions(NamedTuple):
-    """*directory*: where the command sees the mount. *upload_command*: a job that only uploads."""
+    """*directory*: where the command sees the mount."""
 
     directory: Path
-    upload_command: str
     restart_follows: bool
     kill_on_bad_exit: bool
 
@@ -111,7 +111,17 @@ class JobEnd:
             return EXIT_NOT_DURABLE
         if is_restarting and self._has_left_upload():
             return status
-        return self._upload(keeps=self._may_restart and has_failed, is_unwritten=is_unwritten)
+        # Slurm also signals after the death of a node. Without one, the job is cancelled, or gives way to another.
+        is_dismissed = self._signal_age_s() < NOTICE_S and not (team and team.gone)
+        return self._upload(
+            keeps=self._may_restart and has_failed and not is_dismissed, is_unwritten=is_unwritten
+        )
+
+    def _upload_command(self) -> str:
+        team = self._team
+        return self._mount.mark.upload_command(
+            team.meeting.nodes - team.gone if team else [own_node()]
+        )
 
     def _signal_age_s(self) -> float:
         if processes.take_signal():
@@ -134,7 +144,7 @@ class JobEnd:
         if early.problem:
             self._say_problem(early.problem, early.left)
         elif is_restarting:
-            say_error(summary.restart_line(mount.run, self._options.upload_command))
+            say_error(summary.restart_line(mount.run, self._upload_command()))
         elif mount.uploads:
             began_ns = self._command.began_ns
             say_error(summary.stored_line(mount.run, mount.settings, began_ns, is_uploaded=False))
@@ -157,8 +167,8 @@ class JobEnd:
         if team is None or team.speaks:
             if is_intact:
                 last_line(mount.run, mount.settings, self._command.began_ns)  # stores the history
-            say_error(summary.restart_line(mount.run, self._options.upload_command))
-        self._end_together(erase=False, releases=False, halts_alone=True)
+            say_error(summary.restart_line(mount.run, self._upload_command()))
+        self._end_together(erase=False, releases=True, halts_alone=True)
         return True
 
     def _upload(self, *, keeps: bool, is_unwritten: bool) -> int:
@@ -181,8 +191,10 @@ class JobEnd:
             say_error(
                 summary.stored_line(mount.run, mount.settings, began_ns, is_uploaded=not problem)
             )
+        if speaks and keeps and not problem:
+            say_error(summary.restart_line(mount.run, self._upload_command()))
         is_only_open = bool(left) and all(report.state == "writing" for report in left)
-        releases = not keeps and (not problem or is_only_open)
+        releases = not problem or is_only_open
         self._end_together(erase=not (problem or keeps), releases=releases, halts_alone=keeps)
         if costs:
             say_error(costs)
@@ -205,7 +217,7 @@ class JobEnd:
         if self._team is None:
             fate += ", and the next `ckptfs run` on this node continues the upload"
         elif mount.uploads:
-            fate += f"; to upload them: {self._options.upload_command}"
+            fate += f"; to upload them: {self._upload_command()}"
         say_error(f"{mount.settings.durable or mount.path}: {problem}; {fate}")
         say_some([unsaved_line(report) for report in left])
 

@@ -22,6 +22,7 @@ from mount.config.loader import LoadedSettings
 from mount.config.settings import JOIN_ADVICE, ConfigError, Settings
 from mount.launcher.job import ending
 from mount.launcher.job.claim import CLAIM_S, JobClaim, place_of, release
+from mount.launcher.job.job_mark import JobMark
 from mount.launcher.job.leftovers import retire
 from mount.launcher.job.meeting import pauses
 from mount.launcher.job.places import state_directory, token_file
@@ -53,7 +54,12 @@ class JobMount:
         loaded: LoadedSettings,
         options: Sequence[str],
         claim: JobClaim | None,
+        *,
+        mark: JobMark,
+        command: Sequence[str],
     ) -> None:
+        self.mark = mark
+        self.command = command
         self.run = run
         self.path = path
         self.settings = loaded.settings
@@ -94,7 +100,7 @@ class JobMount:
             return ""
         from mount.launcher.job.earlier_start import catch_up  # slow to import
 
-        return catch_up(self.run, self.claim.store)
+        return catch_up(self.run, self.claim.store, self.command)
 
     def start_empty(self, reason: str = "") -> None:
         """Gives up the files of an earlier start, except for only copies. Raises CkptfsError."""
@@ -180,7 +186,7 @@ class JobMount:
 
     def _try(self, options: Sequence[str], owner_id: str = "") -> tuple[int, dict[str, Any]]:
         self.run.make()
-        self.run.job_mark.touch(mode=0o600)
+        self.mark.write(self.run)
         if owner_id:
             replace_text(self.run.path / OWNERS_FILE, owner_id)
         status, output = run_ckptfs(["mount", str(self.path), *self._options, *options], self._env)

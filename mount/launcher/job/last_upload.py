@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from posixpath import dirname
 
-from fs.checkpoints.names import is_best, is_log
+from fs.checkpoints.names import is_log
 from mount.protocol.answers import KeptSaves, UnsavedReport
 
 LATE_NS = 5 * 10**9  # other ranks may end the same save this much later
@@ -28,6 +28,8 @@ class LastUpload:
     def __init__(self, failed_ns: int) -> None:
         self._until_ns = failed_ns + LATE_NS
         self.is_stuck = False
+        self._running: set[str] = set()
+        self._sent: set[str] = set()
         self._busy_s: float | None = None
         self._saved_s: float | None = None
 
@@ -58,12 +60,12 @@ class LastUpload:
         now_s: float,
     ) -> bool:
         # model.pt may be saved again before each upload ends. A later save of it in the store is as good.
-        overtaken = {
-            dirname(saves.stored.key)
-            for saves in series
-            if saves.stored.saved_ns > self._until_ns and not is_best(saves.stored.key)
-        }
-        owed = [change for change in owed if dirname(change.key) not in overtaken]
+        later = {saves.stored.key for saves in series if saves.stored.saved_ns > self._until_ns}
+        # That save may include optim.pt beside it, but not final.pt, whose first upload has yet to end.
+        self._sent |= self._running.difference(running)
+        self._running = set(running)
+        later |= {key for key in self._sent if dirname(key) in map(dirname, later)}
+        owed = [change for change in owed if change.key not in later]
         # model.pt is being replaced, and its whole version is uploaded from a copy without a name
         behind = [
             saves

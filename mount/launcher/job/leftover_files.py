@@ -43,6 +43,7 @@ from replicator.checkpoints.held_names import read_names
 
 UNSAVED = "unsaved"  # a folder in an arena that was set aside: its files under their paths
 UNNAMED = "unnamed"  # a folder in UNSAVED
+PARTIAL = ".partial"  # ends the name of a file that was still being written
 
 
 class LeftVersion(NamedTuple):
@@ -104,8 +105,11 @@ class LeftoverFiles:
                 self._free(contents)
         return left
 
-    def keep_only_unsaved(self, policy: Policy) -> list[LeftVersion]:
-        """Returns the contents that stay, and names them in UNSAVED. No start can use the arena afterwards."""
+    def keep_only_unsaved(self, policy: Policy | None) -> list[LeftVersion]:
+        """Returns the contents that stay, and names them in UNSAVED. No start can use the arena afterwards.
+
+        *policy*: None if the store is that of another run now, whose saves supersede nothing.
+        """
         links = [path for path in (self._arena / UNSAVED).rglob("*") if path.is_file()]
         named: dict[tuple[int, int], list[Path]] = {}
         for link in links:
@@ -113,7 +117,7 @@ class LeftoverFiles:
         left = []
         for contents in self._contents():
             names = named.get(_identity(contents.paths[0]), [])
-            if self._is_stored(contents) or self._is_superseded(contents, policy):
+            if self._is_stored(contents) or (policy and self._is_superseded(contents, policy)):
                 for link in names:
                     link.unlink()
                     with contextlib.suppress(OSError):
@@ -163,10 +167,11 @@ class LeftoverFiles:
 
     def _name(self, contents: LeftVersion) -> None:
         path, top = contents.paths[0], self._arena / UNSAVED
+        keys = (
+            key + PARTIAL * (contents.version is None and not is_log(key)) for key in contents.keys
+        )
         places = [
-            top.joinpath(*map(os.fsdecode, names))
-            for names in map(path_of_key, contents.keys)
-            if names
+            top.joinpath(*map(os.fsdecode, names)) for names in map(path_of_key, keys) if names
         ]
         if not sum(_link(path, place) for place in places):
             _link(path, top / UNNAMED / path.name)

@@ -41,6 +41,8 @@ ALONE_S = 30.0  # a node that may have a store of its own waits this long for a 
 SECOND_BOARD_S = 5.0
 ADMISSION_S = 90.0  # then a step that has not answered a latecomer counts as killed
 SETTLE_S = 5.0  # an elastic job starts below its limit if no node has come for this long
+RETURN_S = 30.0  # the same after an unfinished start, whose nodes may return with their RAM
+CLAIM_NOTE = "claim"  # see mount.launcher.job.claim
 FIRST_POLL_S, POLL_S = 0.02, 2.0
 FIRST_NOTICE_S, NOTICE_S = 5.0, 60.0
 MAX_LISTED = 8
@@ -319,14 +321,14 @@ class _Arrival:
                 self._board.write(request)
             self.awaits_admission |= now_s - self._asked_s.setdefault(session, now_s) < ADMISSION_S
 
-    def _may_welcome(self) -> bool:
+    def _may_welcome(self, settle_s: float) -> bool:
         """Returns whether this node is the first, and enough others have come."""
         step, seen = self._step, self._seen
         if self._admitted_by or seen[0][0] != self._hello:
             return False
         if not step.elastic_nodes:
             return [int(hello["rank"]) for hello in seen] == list(range(step.nodes))
-        is_settled = time.monotonic() - self._changed_s > SETTLE_S and not self.awaits_admission
+        is_settled = time.monotonic() - self._changed_s > settle_s and not self.awaits_admission
         return len(seen) >= step.elastic_nodes or (len(seen) >= step.nodes and is_settled)
 
     def _greet(self) -> list[re.Match[str]]:
@@ -344,7 +346,7 @@ class _Arrival:
         if welcome in names and self._hello in (welcomed := board.read(welcome).split()):
             return self._hellos(welcomed)
         self._ask_to_join(names)
-        if not self._may_welcome():
+        if not self._may_welcome(RETURN_S if CLAIM_NOTE in names else SETTLE_S):
             return []
         board.write(welcome, "\n".join(hello[0] for hello in self._seen))
         return self._seen

@@ -21,7 +21,7 @@ from mount.launcher.job import ending
 from mount.launcher.job.claim import Predecessor, last_owner, patiently, place_of
 from mount.launcher.job.job_mount import JobMount, MountFailed
 from mount.launcher.job.meeting import pauses
-from mount.launcher.job.offers import Offer, Ram, StartPlan
+from mount.launcher.job.offers import Ram, RamOffer, StartPlan
 from mount.launcher.job.processes import JobError, pause_start
 from mount.protocol.requests import CheckpointsRequest
 
@@ -61,7 +61,7 @@ class NodeStart:
         self._addresses: dict[str, str] = {}
         self._last = Predecessor()
         ending.unmount(mount.run)
-        self.offer = Offer(node, place_of(mount.run))
+        self.offer = RamOffer(node, place_of(mount.run))
         if mount.claim is not None and mount.earlier_settings() is not None:
             from mount.launcher.job.surviving import examine  # slow to import
 
@@ -70,7 +70,7 @@ class NodeStart:
                 mount.run, self.offer, self._ram_id, self._warm_id
             )
 
-    def await_store(self, offers: list[Offer]) -> None:
+    def await_store(self, offers: list[RamOffer]) -> None:
         """Returns when the last owner has ended. Only the founder calls it."""
         if (claim := self._mount.claim) is None:
             return
@@ -91,10 +91,10 @@ class NodeStart:
         claim = self._mount.claim
         return claim is None or patiently(partial(claim.succeed, self._last.id, owner_id))
 
-    def _record(self, owner_id: str, plan: StartPlan, offers: list[Offer]) -> None:
+    def _record(self, owner_id: str, plan: StartPlan, offers: list[RamOffer]) -> None:
         self._mount.record_claim(owner_id, {plan.names[one.node]: one.place for one in offers})
 
-    def announce(self, plan: StartPlan, offers: list[Offer]) -> None:
+    def announce(self, plan: StartPlan, offers: list[RamOffer]) -> None:
         """Records the nodes for the next start. The founder calls it when all have mounted."""
         is_warm = self._mount.is_warm
         self._record(self._warm_id if is_warm else self._cold_id, plan, offers)
@@ -108,7 +108,7 @@ class NodeStart:
 
     # warm
 
-    def found_warm(self, plan: StartPlan, offers: list[Offer]) -> tuple[str, str]:
+    def found_warm(self, plan: StartPlan, offers: list[RamOffer]) -> tuple[str, str]:
         """Creates a cluster around the earlier database. Returns its address and token. Raises NotWarm."""
         from mount.launcher.job import revival  # slow to import
 
@@ -119,7 +119,7 @@ class NodeStart:
         self._record(self._warm_id, plan, offers)
         revision = max(offer.revision for offer in offers)
         self._revival = revival.Revival(
-            mount.run, mount.settings, claim.store, plan.survivors, revision
+            mount.run, mount.settings, claim.store, plan.survivors, revision, command=mount.command
         )
         with _or_cold("reading the etcd of the last start"):
             if reason := patiently(partial(self._revival.prepare, self._warm_id)):
@@ -162,7 +162,7 @@ class NodeStart:
 
     # cold
 
-    def prepare_cold(self, offers: list[Offer], reason: str) -> None:
+    def prepare_cold(self, offers: list[RamOffer], reason: str) -> None:
         """Makes the founder's mount empty. *reason*: "" if no node has files of a cluster."""
         if self.offer.ram is Ram.LONE:
             reason = self._upload_lone()
@@ -170,14 +170,14 @@ class NodeStart:
             say_error(f"cold start: {reason}, so the files come from the store")
         self._give_up_ram(offers)
 
-    def _give_up_ram(self, offers: list[Offer], reason: str = "") -> None:
+    def _give_up_ram(self, offers: list[RamOffer], reason: str = "") -> None:
         if self._mount.run.has_data() and not self._succeed(self._cold_id):
             self.await_store(offers)  # another job was faster
             self._succeed(self._cold_id)
         self._mount.start_empty(reason)
 
     def found_cold(
-        self, plan: StartPlan, offers: list[Offer], *, has_name: bool = True
+        self, plan: StartPlan, offers: list[RamOffer], *, has_name: bool = True
     ) -> tuple[str, str]:
         """Creates an empty cluster. Returns its address and token."""
         self._record(self._cold_id, plan, offers)
@@ -185,7 +185,7 @@ class NodeStart:
 
     # a mount without a cluster
 
-    def continue_lone(self, offers: list[Offer]) -> None:
+    def continue_lone(self, offers: list[RamOffer]) -> None:
         """Mounts without a cluster, with the files of an earlier such mount if they count."""
         mount, before = self._mount, self._mount.earlier_settings()
         if before is None or before.cluster:

@@ -16,7 +16,7 @@ class Ram(enum.IntEnum):
     NODE = 3
 
 
-class Offer(NamedTuple):
+class RamOffer(NamedTuple):
     """One node before its mount.
 
     node: its name in the meeting
@@ -39,7 +39,7 @@ class Offer(NamedTuple):
         return "=".join((self.node, self.place, self.arena_node, *map(str, numbers)))
 
     @classmethod
-    def parse(cls, words: str) -> Offer:
+    def parse(cls, words: str) -> RamOffer:
         node, place, arena_node, *numbers = words.split("=")
         ram, term, index, revision = map(int, numbers)
         return cls(node, place, Ram(ram), arena_node, (term, index), revision)
@@ -59,7 +59,7 @@ class StartPlan(NamedTuple):
     why_cold: str = ""
 
 
-def plan_start(offers: Collection[Offer], first: str) -> StartPlan:
+def plan_start(offers: Collection[RamOffer], first: str) -> StartPlan:
     """Returns the same plan on all nodes. *first*: the first node of the meeting."""
     ranked = sorted(offers, key=lambda one: (one.position, one.ram, one.revision, one.node))
     best, names = ranked[-1], {offer.node: offer.node for offer in ranked}

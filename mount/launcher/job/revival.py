@@ -12,7 +12,7 @@ from __future__ import annotations
 import contextlib
 import socket
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 import trio
 
@@ -58,7 +58,10 @@ class Revival:
         store: ObjectStore,
         survivors: Collection[str],
         revision: int,
+        *,
+        command: Sequence[str],
     ) -> None:
+        self._command = command
         self._earlier = earlier_state(run)
         self._state = StateDir(state_directory(run))
         self._settings = settings
@@ -103,7 +106,7 @@ class Revival:
             if (await etcd.get(schema.IMPORTED_KEY))[0].value is None:
                 return "the last start has ended before it had read the store"
             await self._end_nodes(etcd)
-            self._verdict = await earlier_cluster.compare(etcd, self._store)
+            self._verdict = await earlier_cluster.compare(etcd, self._store, self._command)
             if self._verdict.obstacle:
                 return self._verdict.obstacle
             rules = RulesRecord(self._settings.rules, private.config().node, time.time_ns())

@@ -9,9 +9,10 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import re
 import stat
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple, TypeVar
 
@@ -76,10 +77,23 @@ def find_obstacle(
                 return key  # step_6/ was saved without ckptfs
         elif key == path and old.mtime_ns >= safe_ns:
             is_input = was_foreign and not may_hold_weights(key, old.size)
-            if not is_input:
+            is_result = (
+                safe_ns and not may_hold_weights(key, old.size) and role_in_job(key) not in roles
+            )
+            if not (is_input or is_result):
                 return key  # it may be part of a save that no record names yet
-        # Otherwise the user has edited config.yaml, or deleted step_1/ to get below the quota.
+        # Otherwise the user has edited config.yaml, or deleted samples/9.png or step_1/.
     return None
+
+
+def outdated_choice(command: Sequence[str], deleted: Iterable[str]) -> str:
+    """Returns why a command needs the store's files, or "". *deleted*: keys that only the store still has. Pure."""
+    # The batch script sees the store when it expands --resume "$DIR/$(cat $DIR/latest)".
+    text = " ".join(command)
+    for path in sorted(key.removesuffix("/") for key in deleted):
+        if re.search(r"\d", path) and re.search(rf"/{re.escape(path)}(?![\w.=-])", text):
+            return f"the command names {path}, which the last start has deleted (let the command choose its checkpoint)"
+    return ""
 
 
 def obstacle_text(store: ObjectStore, key: str) -> str:

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shlex
 import threading
-from collections.abc import Sequence
 from pathlib import Path
 
 from fs.errors import CkptfsError
@@ -15,7 +13,6 @@ from mount.cli.output import count_text, size_text
 from mount.cli.status import report_of
 from mount.config.settings import Settings
 from mount.launcher.job.ending import unsaved
-from mount.launcher.job.step import JobStep
 from mount.protocol.requests import CheckpointsRequest, TopRequest
 from mount.system.run_dir import RunDir
 
@@ -49,16 +46,6 @@ def unwritten_line(run: RunDir, directory: Path) -> str:
     if report_of(run, TopRequest()).get("activity", {}).get("loaded_bytes"):
         return line
     return f"warning: {line}; if the job saves checkpoints, give it that path ($CKPTFS_DIR)"
-
-
-def upload_command(step: JobStep | None, options: Sequence[str]) -> str:
-    """Returns a job that only uploads what this one leaves in RAM. *options*: its store and mount options."""
-    command = shlex.join(["ckptfs", "run", *options, "--", "true"])
-    if step is not None and step.step.isdigit():
-        return f"srun {command}"
-    return (
-        command if step is None or step.most_nodes == 1 else f"{command} (as a job on these nodes)"
-    )
 
 
 def restart_line(run: RunDir, command: str) -> str:

@@ -20,7 +20,7 @@ from fs.metadata.store_identity import arena_id
 from mount.daemon.bootstrap.raft_log import RaftLog
 from mount.daemon.bootstrap.roster import known_members
 from mount.daemon.bootstrap.state_dir import StateDir
-from mount.launcher.job.offers import Offer, Ram
+from mount.launcher.job.offers import Ram, RamOffer
 from mount.launcher.job.places import EARLIER_STATE, state_directory
 from mount.system.run_dir import RunDir
 from mount.system.shared_state import OWNERS_FILE
@@ -34,7 +34,9 @@ def earlier_state(run: RunDir) -> StateDir:
     return StateDir(run.path / EARLIER_STATE)
 
 
-def examine(run: RunDir, empty: Offer, last_id: str, warm_id: str) -> tuple[Offer, dict[str, str]]:
+def examine(
+    run: RunDir, empty: RamOffer, last_id: str, warm_id: str
+) -> tuple[RamOffer, dict[str, str]]:
     """Completes the offer of an unmounted node. Also returns the addresses of the nodes that it has last seen."""
     stale = empty._replace(ram=Ram.STALE), dict[str, str]()
     try:
@@ -51,7 +53,7 @@ def examine(run: RunDir, empty: Offer, last_id: str, warm_id: str) -> tuple[Offe
         position = retire_state(run)
     except _DAMAGE:
         return stale
-    return Offer(empty.node, empty.place, Ram.NODE, identity.node, position, revision), addresses
+    return RamOffer(empty.node, empty.place, Ram.NODE, identity.node, position, revision), addresses
 
 
 def retire_state(run: RunDir) -> tuple[int, int]:

@@ -24,7 +24,7 @@ from fs.errors import CkptfsError
 from mount.launcher.job.job_mount import JobMount, MountFailed
 from mount.launcher.job.meeting import Meeting, Stage, WaitNotice, listed, pauses
 from mount.launcher.job.node_start import NodeStart, NotWarm
-from mount.launcher.job.offers import Offer, Ram, StartPlan, plan_start
+from mount.launcher.job.offers import Ram, RamOffer, StartPlan, plan_start
 from mount.launcher.job.processes import pause_start
 
 START_S = 3600.0  # the first node may have to import a large bucket
@@ -102,10 +102,10 @@ class TeamStart:
             if not meeting.is_private:
                 mount.revoke_token()  # a versioned bucket keeps deleted objects
 
-    def _offers(self) -> list[Offer]:
-        return list(map(Offer.parse, self._meeting.posted("offer")))
+    def _offers(self) -> list[RamOffer]:
+        return list(map(RamOffer.parse, self._meeting.posted("offer")))
 
-    def _try_warm(self, start: NodeStart, plan: StartPlan, offers: list[Offer]) -> str:
+    def _try_warm(self, start: NodeStart, plan: StartPlan, offers: list[RamOffer]) -> str:
         """Returns "" if all nodes have mounted. Otherwise none has, and it returns the reason."""
         meeting, node = self._meeting, self._meeting.node
         try:

@@ -74,9 +74,13 @@ def test_upload_is_left_to_the_restart(site, others):
     scripts = {"a": TWO_SAVES + "exit 9"} | dict.fromkeys(others, "await saved; exit 9")
     tasks = site.start_step(scripts, RESTART)
     assert {task.wait() for task in tasks} == {9}
-    assert all(map(has_memory, tasks)) and not is_stored(site, 2) and not site.is_released()
+    assert all(map(has_memory, tasks)) and not is_stored(site, 2) and site.is_released()
     line = tasks[0].last_line
-    assert "step_2/w.pt" in line and "srun ckptfs run " in line and line.endswith(" -- true")
+    assert (
+        "step_2/w.pt" in line
+        and f" -w {','.join('a' + others)} ckptfs run " in line
+        and line.endswith(" -- true")
+    )
     for task in site.start_step(dict.fromkeys(scripts, "true"), RESTART, step=1):
         task.succeeds()
     assert is_stored(site, 2) and site.is_released() and site.leftovers() == []
@@ -108,7 +112,7 @@ def test_preempted_node_waits_for_the_last_save_of_another(site):
         task.signal_all(signal.SIGTERM)
     assert a.wait() == 128 + signal.SIGTERM, a.output
     assert is_stored(site, 3)
-    assert b.wait() == 1 and has_memory(a) and has_memory(b)
+    assert b.wait() == 1 and site.is_released() and site.leftovers() == []
 
 
 @with_etcd
@@ -153,6 +157,15 @@ def test_exit_waits_for_uploads_but_not_for_ranks():
         assert upload.is_done(endless, series, [], end_s) != has_log, seed
         assert upload.is_done(endless, series, [], end_s + LOGS_S), seed
         assert not upload.is_stuck
+
+
+def test_later_save_stands_only_for_files_that_were_uploaded_since():
+    upload, later = LastUpload(10), KeptSave("last.pt", 2 * LATE_NS)
+    series = [KeptSaves(later.key, later, later, [], whole_ns=later.saved_ns)]
+    owed = [UnsavedReport(key, 1, 5, "local", "") for key in ("last.pt", "other.pt")]
+    assert not upload.is_done(owed, series, [], 0)
+    assert not upload.is_done(owed, series, ["other.pt"], 60)
+    assert upload.is_done(owed, series, [], 61)
 
 
 def test_overwritten_save_does_not_pass_for_stored():

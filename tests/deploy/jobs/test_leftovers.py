@@ -87,7 +87,7 @@ def other_job(site, node, **variables):
 
 def printed(task):
     task.until_printed("--discard --force")
-    return shlex.split(re.search(r"to upload them[^:]*: (.*); to free", task.output)[1])
+    return shlex.split(re.search(r"to upload them[^:]*: (.*)", task.output)[1], comments=True)
 
 
 def run_printed(site, words, nodes, **variables):

@@ -16,8 +16,8 @@ from mount.daemon.bootstrap.etcd_process import EtcdProcess
 from mount.daemon.bootstrap.raft_log import WAL, RaftLog
 from mount.daemon.bootstrap.state_dir import NodeConfig, StateDir
 from mount.daemon.bootstrap.tokens import JoinToken
-from mount.launcher.job.claim import Evidence, has_ended
-from mount.launcher.job.offers import Offer, Ram, plan_start
+from mount.launcher.job.claim import ClaimEvidence, has_ended
+from mount.launcher.job.offers import Ram, RamOffer, plan_start
 from replicator.etcd import Etcd, Txn
 from replicator.transport.tls import CA, CERTIFICATE, KEY
 from tests.support.nodes.memory_store import MemoryStore
@@ -30,10 +30,12 @@ def test_all_nodes_plan_the_same_start_with_distinct_names():
         offers = []
         for node in rng.sample(names, rng.randint(1, 5)):
             position = rng.choice([(0, 0), (rng.randint(1, 2), rng.randint(1, 3))])
-            with_arena = Offer(node, "m-l", Ram.NODE, rng.choice(names), position, rng.randrange(3))
-            offers.append(rng.choice([with_arena, Offer(node, "m-l", Ram(rng.randrange(2)))]))
+            with_arena = RamOffer(
+                node, "m-l", Ram.NODE, rng.choice(names), position, rng.randrange(3)
+            )
+            offers.append(rng.choice([with_arena, RamOffer(node, "m-l", Ram(rng.randrange(2)))]))
         plan = plan_start(offers, offers[0].node)
-        received = [Offer.parse(offer.words()) for offer in rng.sample(offers, len(offers))]
+        received = [RamOffer.parse(offer.words()) for offer in rng.sample(offers, len(offers))]
         assert plan_start(received, offers[0].node) == plan
         by_name = {plan.names[offer.node]: offer for offer in offers}
         assert len(by_name) == len(offers)
@@ -47,12 +49,14 @@ def test_all_nodes_plan_the_same_start_with_distinct_names():
 
 def test_claim_ends_early_only_on_proof():
     for ended, silent, flag in itertools.product(range(4), range(4), (False, True)):
-        assert not has_ended(Evidence(ended, 1, silent, is_overdue=True, is_own_job=flag))
-        assert not has_ended(Evidence(0, 0, silent, is_overdue=flag, is_own_job=not flag))
-    assert has_ended(Evidence(ended=1, answering=0, silent=1))
-    assert not has_ended(Evidence(ended=1, answering=0, silent=2, is_own_job=True))
-    assert has_ended(Evidence(ended=1, answering=0, silent=2, is_overdue=True))
-    assert has_ended(Evidence(ended=0, answering=0, silent=1, is_overdue=True, is_own_job=True))
+        assert not has_ended(ClaimEvidence(ended, 1, silent, is_overdue=True, is_own_job=flag))
+        assert not has_ended(ClaimEvidence(0, 0, silent, is_overdue=flag, is_own_job=not flag))
+    assert has_ended(ClaimEvidence(ended=1, answering=0, silent=1))
+    assert not has_ended(ClaimEvidence(ended=1, answering=0, silent=2, is_own_job=True))
+    assert has_ended(ClaimEvidence(ended=1, answering=0, silent=2, is_overdue=True))
+    assert has_ended(
+        ClaimEvidence(ended=0, answering=0, silent=1, is_overdue=True, is_own_job=True)
+    )
 
 
 def test_replaced_job_stops_before_its_next_renewal(monkeypatch):

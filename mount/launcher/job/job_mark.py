@@ -1,0 +1,51 @@
+"""What a start notes in its run directory for whoever finds its RAM, and the job that uploads that RAM."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shlex
+from collections.abc import Collection
+
+import msgspec
+
+from mount.system.run_dir import RunDir
+
+
+class JobMark(msgspec.Struct):
+    """*options*: of its store and mount. *store_inode*: of a directory store. Release 0.5.0 notes nothing."""
+
+    options: list[str] = []
+    has_srun: bool = True
+    store_inode: int = 0
+
+    def write(self, run: RunDir) -> None:
+        run.job_mark.touch(mode=0o600)
+        with contextlib.suppress(OSError):  # the mount explains a full tmpfs
+            run.job_mark.write_text(json.dumps(msgspec.structs.asdict(self)))
+
+    @classmethod
+    def read(cls, run: RunDir) -> JobMark:
+        with contextlib.suppress(OSError, ValueError, TypeError):
+            return cls(**json.loads(run.job_mark.read_text()))
+        return cls()
+
+    def upload_command(self, nodes: Collection[str]) -> str:
+        """It names the nodes: a job on others would become the last owner of the store, and outdate their RAM."""
+        command = shlex.join(["ckptfs", "run", *self.options, "--", "true"])
+        names = ",".join(sorted(nodes))
+        if self.has_srun:
+            return f"srun -N {len(nodes)} -n {len(nodes)} -w {names} {command}"
+        return f"{command}  # {'as one job ' * (len(nodes) > 1)}on {names}"
+
+
+def inode_of(directory: str) -> int:
+    """Returns 0 if it is unknown."""
+    with contextlib.suppress(OSError):
+        return os.stat(directory).st_ino
+    return 0
+
+
+def own_node() -> str:
+    return os.environ.get("SLURMD_NODENAME") or os.uname().nodename
