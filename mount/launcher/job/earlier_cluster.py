@@ -143,7 +143,7 @@ class _ClusterComparison:
         ]  # fmt: skip
         self._survey = StoreSurvey(store, rows, (*unsure, *tree.files))
 
-    def decide(self, series: Collection[SeriesRecord], command: Sequence[str]) -> StoreVerdict:
+    def decide(self, series: Collection[SeriesRecord], command: Sequence[str] = ()) -> StoreVerdict:
         tree, survey = self._tree, self._survey
         changes = [
             change
@@ -154,8 +154,8 @@ class _ClusterComparison:
         changes = [change for change in changes if change.key not in refreshed]
         pending = {key for key in {*tree.files, *survey.rows} if self._is_pending(key)}
         key = find_obstacle(changes, pending, series) or self._moved(changes)
-        deleted = (pending & survey.listed) - tree.files.keys()
-        obstacle = obstacle_text(self._store, key) if key else outdated_choice(command, deleted)
+        choice = outdated_choice(command, survey.rows.keys() & survey.listed, tree.files.get)
+        obstacle = obstacle_text(self._store, key) if key else choice
         return StoreVerdict(obstacle, sorted({change.key for change in changes}), refreshed)
 
     def _has_digests(self, row: StoredObject) -> bool:

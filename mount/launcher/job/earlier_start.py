@@ -68,7 +68,7 @@ def _catch_up(run: RunDir, store: ObjectStore, command: Sequence[str]) -> str:
         changes = [change for change in changes if change.key not in same]
         if key := find_obstacle(changes, pending, series_in(index)) or comparison.moved(changes):
             return obstacle_text(store, key)
-        if reason := outdated_choice(command, comparison.only_stored(pending)):
+        if reason := comparison.outdated_choice(command):
             return reason
         comparison.forget(changes, pending, same.values())
     return ""
@@ -107,9 +107,10 @@ class _Comparison:
             return wanted is None and info is None
         return KnownObject.of(self._objects, wanted).matches(info)
 
-    def only_stored(self, pending: set[str]) -> list[str]:
-        keys = (pending | directories_of(pending)) & self._survey.listed
-        return [key for key in keys if self._paths.find(key) is None]
+    def outdated_choice(self, command: Sequence[str]) -> str:
+        rows = self._survey.rows.keys()
+        stored = (rows | directories_of(rows)) & self._survey.listed
+        return outdated_choice(command, stored, self._paths.find)
 
     def is_deleted_by_both(self, key: str) -> bool:
         """Returns whether the user has done a deletion that was pending."""

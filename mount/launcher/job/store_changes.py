@@ -86,12 +86,16 @@ def find_obstacle(
     return None
 
 
-def outdated_choice(command: Sequence[str], deleted: Iterable[str]) -> str:
-    """Returns why a command needs the store's files, or "". *deleted*: keys that only the store still has. Pure."""
+def outdated_choice(
+    command: Sequence[str], stored: Iterable[str], find: Callable[[str], object]
+) -> str:
+    """Returns why a command needs the *stored* keys, or "". *find*: gives None for one that the RAM lacks."""
     # The batch script sees the store when it expands --resume "$DIR/$(cat $DIR/latest)".
     text = " ".join(command)
-    for path in sorted(key.removesuffix("/") for key in deleted):
-        if re.search(r"\d", path) and re.search(rf"/{re.escape(path)}(?![\w.=-])", text):
+    for key in sorted(stored):
+        path = key.removesuffix("/")
+        is_named = path in text and re.search(rf"/{re.escape(path)}(?![\w.=-])", text)
+        if is_named and re.search(r"\d", path) and not is_log(key) and find(key) is None:
             return f"the command names {path}, which the last start has deleted (let the command choose its checkpoint)"
     return ""
 

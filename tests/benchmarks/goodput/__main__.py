@@ -118,7 +118,7 @@ def choose_cases(texts, other):
 @click.argument("cases", nargs=-1)
 @click.option("--samples", type=click.IntRange(1), default=5, help="Failures in each case.")
 @click.option("--seed", default=0)
-@click.option("--parallel", type=click.IntRange(1), default=6, help="Jobs that run at once.")
+@click.option("--parallel", type=click.IntRange(1), default=2, help="Jobs that run at once.")
 @click.option("--ckptfs", type=COMMAND, help="Default: the archive of this checkout.")
 @click.option("--other", type=COMMAND, help="Like --ckptfs: outside /tmp, and open to all users.")
 @click.option("--results", type=click.Path(file_okay=False, path_type=Path))

@@ -76,10 +76,20 @@ def test_new_experiment_keeps_the_only_copy_of_the_archived_one(site):
     assert (subprocess.call(words), "3" in in_ram(site)) == (0, True)
 
 
-def test_rescued_file_is_the_whole_save(site):
+@pytest.mark.parametrize(
+    "torn",
+    [
+        "(echo torn; await never) | dd bs=5 of=last.pt & until grep -q torn last.pt; do sleep 0.1; done",
+        pytest.param(
+            "exec 5> last.pt; echo torn >&5",
+            marks=pytest.mark.xfail(strict=True, reason="the close of a duplicate makes a version"),
+        ),
+    ],
+)
+def test_rescued_file_is_the_whole_save(site, torn):
     save = "yes {} | head -c 2000000 > last.pt; ".format
     script = f"{save(1)}{STORE}; {save(2)}{STORE}; {save(3)}sleep 6; "
-    kill_when_ready(over(site, script + "exec 5> last.pt; echo torn >&5; echo ready; await never"))
+    kill_when_ready(over(site, f"{script}{torn}; echo ready; await never"))
     site.start('echo 1 > "$CKPTFS_DIR/eval.json"', node="b").succeeds()
     (task := over(site, "true")).succeeds()
     subprocess.check_call(printed(task))

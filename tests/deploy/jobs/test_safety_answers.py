@@ -9,6 +9,13 @@ from tests.deploy.jobs.test_output import saves
 from tests.support.waiting import wait_until
 
 
+@pytest.fixture(autouse=True)
+def _killed_afterwards(site):
+    yield
+    for task in site.tasks:
+        task.kill_all()
+
+
 def start_with_unstored_save(site, nodes, *options):
     """Returns a function that asks node a. The store has step_1, and a rule delays step_2."""
     site.config.write_text('[[rules]]\npath = "**"\npersist = "every 1h"\n')
