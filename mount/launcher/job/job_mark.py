@@ -33,11 +33,13 @@ class JobMark(msgspec.Struct):
 
     def upload_command(self, nodes: Collection[str]) -> str:
         """It names the nodes: a job on others would become the last owner of the store, and outdate their RAM."""
-        command = shlex.join(["ckptfs", "run", *self.options, "--", "true"])
+        command, count = shlex.join(["ckptfs", "run", *self.options]), len(nodes)
         names = ",".join(sorted(nodes))
         if self.has_srun:
-            return f"srun -N {len(nodes)} -n {len(nodes)} -w {names} {command}"
-        return f"{command}  # {'as one job ' * (len(nodes) > 1)}on {names}"
+            return f"srun -N {count} -n {count} -w {names} {command} -- true"
+        if count == 1:
+            return f"{command} -- true  # on {names}"
+        return f"{command} --nodes {count} --node-rank RANK -- true  # on each of {names}, with RANK from 0"
 
 
 def inode_of(directory: str) -> int:

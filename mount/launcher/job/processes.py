@@ -135,7 +135,8 @@ def _add_fork_server(start: Callable[..., subprocess.Popen[bytes]], modules: Seq
     with theirs:
         process = start(command, stdin=theirs, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     _fork_servers.append((process, link))
-    atexit.register(stop_fork_server)
+    pid = os.getpid()
+    atexit.register(lambda: stop_fork_server() if os.getpid() == pid else None)
 
 
 def stop_fork_server() -> None:

@@ -101,7 +101,8 @@ def run_printed(site, words, nodes, **variables):
             env |= {"SLURM_JOB_ID": "9", "SLURM_STEP_ID": "0", "SLURM_PROCID": str(rank)}
             env |= {"SLURMD_NODENAME": node, "CKPTFS_LISTEN": "127.0.0.1"}
         output = site.base / f"output-{len(site.tasks)}"
-        site.tasks.append(Task(site.nodes[node], output, words[words.index("run") + 1 :], env))
+        arguments = [word.replace("RANK", str(rank)) for word in words[words.index("run") + 1 :]]
+        site.tasks.append(Task(site.nodes[node], output, arguments, env))
     for task in site.tasks[-len(nodes) :]:
         task.succeeds()
 
