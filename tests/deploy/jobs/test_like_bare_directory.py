@@ -1,0 +1,40 @@
+"""The same random work under `--over` and in a bare directory, with the user's changes between the jobs."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.deploy.jobs import random_work
+from tests.deploy.jobs.test_cluster import with_etcd
+from tests.support.tiers import by_tier, mostly_long
+
+WORK = f"{sys.executable} -S {random_work.__file__}"
+CASES = [(seed, "ab" if seed % 4 == 3 else "a") for seed in range(8)]
+
+
+def work(directory, seed, count):
+    return subprocess.check_output(f"{WORK} {seed} {count}", shell=True, cwd=directory, text=True)
+
+
+@with_etcd
+@pytest.mark.parametrize(("seed", "nodes"), mostly_long(CASES))
+def test_jobs_see_and_leave_what_they_would_without_ckptfs(site, seed, nodes):
+    (bare := site.base / "bare").mkdir()
+    site.config.write_text("umount_drain_s = 60\n")
+    count = 60 // len(nodes)
+    for job in range(by_tier(1, 2)):
+        for directory in (bare, site.store):
+            work(directory, f"{seed}-user-{job}", 8 if job else 70)
+        wanted = "".join(work(bare, f"{seed}-{job}-{node}", count) for node in nodes)
+        site.flag(f"{job}-0")
+        # the pause: other nodes cache attributes for a second
+        scripts = {
+            node: f'await {job}-{rank}; cd "$CKPTFS_DIR"; sleep {1.2 * rank}; '
+            f'{WORK} {seed}-{job}-{node} {count} >> "$SHARED/seen-{job}"; touch "$SHARED/{job}-{rank + 1}"'
+            for rank, node in enumerate(nodes)
+        }
+        for task in site.start_step(scripts, "--mountpoint", str(site.store), step=job):
+            task.succeeds()
+        assert (site.base / f"seen-{job}").read_text().splitlines() == wanted.splitlines()
+        assert work(site.store, "", 0).splitlines() == work(bare, "", 0).splitlines()
