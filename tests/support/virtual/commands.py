@@ -12,7 +12,9 @@ from mount.protocol import client, wire
 from mount.protocol.errors import CommandError
 from tests.support.virtual.processes import block_on, run_sync
 
-RUN_DIR = SimpleNamespace(control=Path(), top=".", local_path=lambda path: f"/nonexistent/{path}")
+RUN_DIR = SimpleNamespace(
+    control=Path(), top=".", local_path=lambda path: f"/nonexistent/{path}", is_of_job=lambda: False
+)
 NO_THREADS = SimpleNamespace(map=map, shutdown=lambda **options: None)
 
 
