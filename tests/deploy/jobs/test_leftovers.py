@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import glob
 import random
 import re
 import shlex
 import socket
 import subprocess
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -70,7 +72,8 @@ def in_ram(site, pattern="*"):
     """Returns the last words of the first lines of all shards in the RAM of the nodes."""
     words = set()
     for node in site.nodes.values():
-        for path in node.run_dir.glob(f"{pattern}/arena/**/*"):
+        # unlike that of pathlib, this glob skips a directory that is removed meanwhile
+        for path in map(Path, glob.glob(f"{node.run_dir}/{pattern}/arena/**", recursive=True)):
             try:
                 if path.stat().st_size == 99999:
                     words.add(path.read_text().partition("\n")[0].split()[-1])

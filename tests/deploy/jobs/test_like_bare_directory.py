@@ -7,7 +7,7 @@ import pytest
 
 from tests.deploy.jobs import random_work
 from tests.deploy.jobs.test_cluster import with_etcd
-from tests.support.tiers import by_tier, mostly_long
+from tests.support.tiers import mostly_long
 
 WORK = f"{sys.executable} -S {random_work.__file__}"
 CASES = [(seed, "ab" if seed % 4 == 3 else "a") for seed in range(8)]
@@ -21,9 +21,9 @@ def work(directory, seed, count):
 @pytest.mark.parametrize(("seed", "nodes"), mostly_long(CASES))
 def test_jobs_see_and_leave_what_they_would_without_ckptfs(site, seed, nodes):
     (bare := site.base / "bare").mkdir()
-    site.config.write_text("umount_drain_s = 60\n")
+    site.config.write_text("umount_drain_s = 30\n")
     count = 60 // len(nodes)
-    for job in range(by_tier(1, 2)):
+    for job in range(2):
         for directory in (bare, site.store):
             work(directory, f"{seed}-user-{job}", 8 if job else 70)
         wanted = "".join(work(bare, f"{seed}-{job}-{node}", count) for node in nodes)
@@ -37,4 +37,4 @@ def test_jobs_see_and_leave_what_they_would_without_ckptfs(site, seed, nodes):
         for task in site.start_step(scripts, "--mountpoint", str(site.store), step=job):
             task.succeeds()
         assert (site.base / f"seen-{job}").read_text().splitlines() == wanted.splitlines()
-        assert work(site.store, "", 0).splitlines() == work(bare, "", 0).splitlines()
+        assert work(site.store, 0, 0).splitlines() == work(bare, 0, 0).splitlines()

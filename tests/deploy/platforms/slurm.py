@@ -190,8 +190,8 @@ class Slurm:
         self.run("scontrol", "update", f"NodeName={name}", "State=RESUME", as_root=True)
 
     def submit(self, line: str) -> Job:
-        """Submits a batch job for all nodes."""
-        options = ("--parsable", "-N3", "--requeue", "--open-mode=append")
+        """Submits a batch job for the first three nodes."""
+        options = ("--parsable", "-N3", "--nodelist=a,b,c", "--requeue", "--open-mode=append")
         return Job(self, self.run("sbatch", *options, "--wrap", line).stdout.strip())
 
     def _daemon(self, *command: str) -> None:

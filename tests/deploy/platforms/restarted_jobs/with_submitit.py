@@ -31,5 +31,5 @@ if __name__ == "__main__":
     directory = sys.argv[1]
     executor = submitit.SlurmExecutor("submitit", python=f"ckptfs run --over {directory} -- python")
     output = ["--output", "slurm-%j.out", "--error", "slurm-%j.out"]
-    executor.update_parameters(nodes=3, ntasks_per_node=1, time=60, srun_args=output)
+    executor.update_parameters(nodes=3, ntasks_per_node=1, time=60, exclude="d", srun_args=output)
     print(executor.submit(Training(), directory).job_id)
