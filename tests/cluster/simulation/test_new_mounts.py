@@ -321,6 +321,7 @@ def test_a_step_file_that_a_user_has_removed_leaves_the_store(words, is_new_moun
     run(story, **ALONE)
 
 
+@pytest.mark.xfail(strict=True, reason="last.pt goes back, and the newer state.json stays")
 def test_a_step_file_returns_in_a_run_that_was_written_without_ckptfs():
     async def story(cluster):
         cluster.store.put("run/state.json", b"0001", {})

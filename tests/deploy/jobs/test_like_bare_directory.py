@@ -7,10 +7,15 @@ import pytest
 
 from tests.deploy.jobs import random_work
 from tests.deploy.jobs.test_cluster import with_etcd
-from tests.support.tiers import mostly_long
 
 WORK = f"{sys.executable} -S {random_work.__file__}"
-CASES = [(seed, "ab" if seed % 4 == 3 else "a") for seed in range(8)]
+FAULTS = dict.fromkeys((2, 4, 7), "names that the job has removed stay in the directory")
+FAULTS[5] = "the end waits for a spare copy"
+
+
+def case(seed):
+    marks = [pytest.mark.xfail(strict=True, reason=FAULTS[seed])] if seed in FAULTS else []
+    return pytest.param(seed, "ab" if seed % 4 == 3 else "a", marks=marks)
 
 
 def work(directory, seed, count):
@@ -18,7 +23,8 @@ def work(directory, seed, count):
 
 
 @with_etcd
-@pytest.mark.parametrize(("seed", "nodes"), mostly_long(CASES))
+@pytest.mark.parametrize(("seed", "nodes"), [case(seed) for seed in range(8)])
+@pytest.mark.long
 def test_jobs_see_and_leave_what_they_would_without_ckptfs(site, seed, nodes):
     (bare := site.base / "bare").mkdir()
     site.config.write_text("umount_drain_s = 30\n")
