@@ -129,11 +129,16 @@ def _by_torn_new_name(case: ComparedSave) -> Decision | None:
         if not is_torn or file.role in case.known_roles or file.replaced_ns is not None:
             continue
         writes = [file]
-        if is_next := file.role in map(role_in_job, facts.numbered_keys):
-            # A job that has loaded nothing continues the series of another one with step_4/.
-            writes += [
-                one for one in case.save.writes if checkpoint & case.checkpoints_of([one.key])
-            ]
+        # A job that has loaded nothing continues the series of another one with step_4/.
+        is_next = file.role in map(role_in_job, facts.numbered_keys)
+        beside = [one for one in case.save.writes if checkpoint & case.checkpoints_of([one.key])]
+        directory = posixpath.dirname(file.key) + "/"
+        is_new = any(one.kind is Kind.DIRECTORY and directory.startswith(one.key) for one in beside)
+        usual = {posixpath.basename(role) for role in case.known_roles}
+        is_new &= all(posixpath.basename(one.role) in usual for one in beside if one.is_data)
+        if is_next or (is_new and not any(one.role in case.known_roles for one in beside)):
+            # Half of epoch_1/ must not stay beside step_3/.
+            writes += beside
         torn = Burst(list(dict.fromkeys(writes)), {*case.save.large_roles, file.role})
         rest = Burst([one for one in case.save.writes if one not in writes], torn.large_roles)
         saves = [*job.saves[:-1], *([rest] if rest.writes else []), torn]
@@ -299,7 +304,9 @@ def _whole_save(case: ComparedSave) -> list[Write]:
         if later.kind & save.kind or not later.kind:
             writes += later.writes
     # state.json must not keep the step of a save that is undone.
-    writes = list(dict.fromkeys(writes + case.distant_files()))
+    writes += case.distant_files()
+    torn = [write for write in case.job.last_weights if _is_torn_export(case, write)]
+    writes = list(dict.fromkeys(writes + torn))
     if not case.exports:
         return writes
     # final/model.pt stays with final/config.json. A first step_5/ema.pt goes with step_5/.
@@ -310,4 +317,12 @@ def _whole_save(case: ComparedSave) -> list[Write]:
         if write.role in case.known_roles
         or write.kind is not Kind.FILE
         or own & case.checkpoints_of([write.key])
+        or write in torn
     ]
+
+
+def _is_torn_export(case: ComparedSave, write: Write) -> bool:
+    """Returns whether a new file of weights was begun inside a save, and is not finished either."""
+    is_inside = write.replaced_ns is None and write.began_ns >= case.save.began_ns
+    is_new = write.role not in case.known_roles
+    return is_inside and is_new and bool(_how_torn(case, write))

@@ -22,7 +22,10 @@ LAG_SHARE = 0.25  # of the time between two saves; a slow rank can be this late
 
 def with_partners(decision: Decision, group_of: GroupOf, now_ns: int) -> Decision:
     """Extends a decision to the fixed names that other processes save together with those that it restores."""
-    for neighbour in decision.job.neighbours if _overwritten(decision.save) else ():
+    # Of workers that save in turn, each is near only to the next.
+    began_ns = decision.save.began_ns
+    neighbours = sorted(decision.job.neighbours, key=lambda one: abs(one.active_ns - began_ns))
+    for neighbour in neighbours if _overwritten(decision.save) else ():
         if any(write.replaced_ns is not None for write in neighbour.writes):
             saves = saves_of(neighbour.writes, group_of, neighbour.loaded)
             if pairs := _saved_together(decision, neighbour, saves):
@@ -94,7 +97,7 @@ def _saved_together(decision: Decision, other: Writer, saves: list[Burst]) -> di
         # lr_1/last.pt and lr_2/last.pt are two runs, and so are seed_1.pt and seed_2.pt.
         return {}
     has_optimizer = [any("optim" in role for role in one.kind) for one in (save, saves[-1])]
-    if save.kind & saves[-1].kind or sum(has_optimizer) == 1:
+    if save.kind & saves[-1].kind or sum(has_optimizer) == 1 or _are_parts([*theirs, *save.large]):
         # model_1.pt or optim.pt may follow model_0.pt late. vit.pt after cnn.pt is another job.
         since_ns = own[-2].ended_ns if len(own) > 1 else job.first_end.born_ns
         margin_ns = max(margin_ns, int(LAG_SHARE * (save.began_ns - since_ns)))
@@ -107,6 +110,15 @@ def _saved_together(decision: Decision, other: Writer, saves: list[Burst]) -> di
     is_usual = 2 * len(pairs) > max(len(own), len(saves)) and (len(pairs) > 1 or has_resumed)
     # A process that has saved again since did not depend on the job.
     return pairs if is_usual and pairs.get(save) is saves[-1] else {}
+
+
+def _are_parts(files: list[Write]) -> bool:
+    """Returns whether all files are named like actor.pt and critic.pt."""
+    stems = (posixpath.splitext(file.key)[0] for file in files)
+    return all(
+        without_part("run/" + stem) == without_part(posixpath.dirname("run/" + stem))
+        for stem in stems
+    )
 
 
 def _runs(files: list[Write]) -> set[tuple[str, ...]]:

@@ -180,7 +180,8 @@ class _Undo:
         self._roles |= set(map(role_in_job, job.loaded))
         self._versions: dict[str, list[SavedFile]] = {}
         files = (file for kept in (*scene.own, *scene.others) for file in kept.files())
-        for file in (*files, *scene.unproven):
+        texts = (one.replaced for writer in job.writers for one in writer.writes if one.replaced)
+        for file in (*files, *scene.unproven, *texts):
             self._versions.setdefault(file.key, []).append(file)
         self._removals = {
             write.source or write.key: write

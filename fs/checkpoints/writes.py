@@ -49,6 +49,7 @@ class Write(msgspec.Struct, frozen=True, array_like=True):
     *is_open*: the process has not closed the file itself. *ended_ns*: its close, or else its last known change.
     *given_ns*: an mtime that the process has set, as `cp -p` does.
     *is_sparse*: the process has closed the file with holes, which others may fill.
+    *replaced*: the version that had the name, with its text, if it was a symlink or a tiny file.
     """
 
     writer: WriterId
@@ -63,6 +64,7 @@ class Write(msgspec.Struct, frozen=True, array_like=True):
     source: str = ""
     given_ns: int | None = None
     is_sparse: bool = False
+    replaced: SavedFile | None = None
 
     @property
     def role(self) -> str:

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from fs.cache.open_files import OpenFiles
 from fs.checkpoints.aside import is_aside
 from fs.checkpoints.names import guess, is_log, recognise
-from fs.checkpoints.records import SMALL_BYTES, may_hold_weights, replace
+from fs.checkpoints.records import SMALL_BYTES, SavedFile, may_hold_weights, replace
 from fs.checkpoints.writes import SECOND_NS, Kind, Write, Writer
 from fs.keeper.journal import EntryId, Journal
 from fs.metadata.database import Index
@@ -27,6 +27,7 @@ Place = tuple[int, bytes]
 RECENT_ENTRIES = 16
 SPARSE_ROLES = 1024
 TIMED_READS = 64
+TEXT_BYTES = 256
 
 
 class OpenEntries:
@@ -214,6 +215,21 @@ class RecordingVfs:
             replaced_ns=None if old is None else old.mtime_ns, is_open=kind is Kind.FILE,
         )  # fmt: skip
 
+    def _with_text(self, key: str | None, old: Attr | None) -> SavedFile | None:
+        """Returns a version that is about to be replaced, if it is short enough for the record. It may be a pointer."""
+        if key is None or old is None or not 0 < old.size <= TEXT_BYTES or may_hold_weights(key, 0):
+            return None
+        vfs, text = self._vfs, None
+        if stat.S_ISLNK(old.mode):
+            text = self._index.target(old.ino)
+        elif stat.S_ISREG(old.mode) and old.cached and not vfs.open_files.has_writers(old.ino):
+            with contextlib.suppress(OSError):
+                text = None if vfs.arena.is_on_disk(old.ino) else vfs.arena.read(old.ino, old.size)
+        if text is None or len(text) != old.size:
+            return None
+        version = self._index.version_id(old.ino, old.version)
+        return SavedFile(key, *version, old.size, old.mtime_ns, old.mode, old.uid, old.gid, text)
+
     @contextlib.contextmanager
     def _recording(self, write: Write | None) -> Iterator[EntryId | None]:
         entry = None if write is None else self._journal.add(write)
@@ -253,7 +269,11 @@ class RecordingVfs:
             return await self._vfs.link(ino, parent, name, op)
 
     async def unlink(self, parent: int, name: bytes, op: Op) -> None:
-        with self._changing(op, Kind.DELETE, (parent, name), self._index.child(parent, name)):
+        old = self._index.child(parent, name)
+        write = self._entry(op, Kind.DELETE, self._paths.key(parent, name), old, None)
+        if write is not None and old is not None and stat.S_ISLNK(old.mode):
+            write = replace(write, replaced=self._with_text(write.key, old))
+        with self._recording(write):
             await self._vfs.unlink(parent, name, op)
 
     async def rmdir(self, parent: int, name: bytes, op: Op) -> None:
@@ -265,7 +285,9 @@ class RecordingVfs:
         write = moved and self._entry(op, Kind.MOVE, self._paths.key(*destination), moved, old)
         if write is not None:
             write = replace(
-                write, source=f"{self._paths.key(*source)}{'/' * write.key.endswith('/')}"
+                write,
+                source=f"{self._paths.key(*source)}{'/' * write.key.endswith('/')}",
+                replaced=self._with_text(write.key, old),
             )
         with self._recording(write):
             await self._vfs.rename(source, destination, flags, op)
@@ -282,6 +304,7 @@ class RecordingVfs:
 
     async def open(self, ino: int, flags: int, op: Op) -> int:
         old = self._index.attr(ino)
+        replaced = self._with_text(self._key_of(ino), old) if flags & os.O_TRUNC else None
         fh = await self._open_file(ino, flags, op)
         key = self._key_of(ino)
         if old is None or key is None:
@@ -294,7 +317,7 @@ class RecordingVfs:
         may_continue = not (old.size and flags & os.O_TRUNC)
         is_continued = may_continue and self._entries.reopen(ino, self._writer_of(op))
         if flags & os.O_TRUNC and not is_continued:
-            self._begin(op, key, old, old)
+            self._begin(op, key, old, old, replaced)
         elif not flags & os.O_APPEND and may_hold_weights(key, old.size):
             is_numbered = recognise(key) or guess(key)
             if is_numbered and (edit := self._entry(op, Kind.FILE, key, old, old)):
@@ -322,7 +345,14 @@ class RecordingVfs:
     def _key_of(self, node: int) -> str | None:
         return next(iter(self._paths.current_keys(node)), None)
 
-    def _begin(self, op: Op, key: str | None, attr: Attr, old: Attr | None) -> None:
+    def _begin(
+        self,
+        op: Op,
+        key: str | None,
+        attr: Attr,
+        old: Attr | None,
+        replaced: SavedFile | None = None,
+    ) -> None:
         if (write := self._entry(op, Kind.FILE, key, attr, old)) is not None:
             emptied = self._vfs.getattr(attr.ino)
             is_touched = old is None or emptied.mtime_ns != old.mtime_ns
@@ -331,4 +361,4 @@ class RecordingVfs:
                 if is_touched and not emptied.size
                 else write.began_ns
             )
-            self._entries.begin(attr.ino, replace(write, began_ns=began_ns))
+            self._entries.begin(attr.ino, replace(write, began_ns=began_ns, replaced=replaced))

@@ -268,7 +268,7 @@ class LastSaves:
         others = [kept for other in related - {series} for kept in kept_of(other)]
         unproven = [file for one in {series, *related} for file in unproven_files(one.record)]
         directories = directories_of(writes, book.group_of)
-        keys = {*directories, *job.loaded, *(write.key for write in writes)}
+        keys = {*directories, *job.loaded, *(write.key for write in (*writes, *decision.writes))}
         keys |= {file.key for kept in own for file in kept.files()}
         keys |= {
             key

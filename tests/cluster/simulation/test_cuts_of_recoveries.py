@@ -1,0 +1,62 @@
+"""A recovery returns to a state that the run has had, also if its saves are irregular."""
+
+import pytest
+
+from tests.cluster.simulation.stories import Story, saves
+from tests.cluster.simulation.test_last_saves import ALONE
+from tests.support.virtual.cluster import run
+
+pytestmark = pytest.mark.slow
+KILL = "!kill 1:!kill 2:!kill 20s"
+IN_TURN = "rank_0.pt 4s 1:rank_1.pt 4s 2:rank_2.pt"
+NAMED_IN_TURN = "actor.pt 4s 1:critic.pt 4s 2:reward.pt"
+NUMBERED_IN_TURN = IN_TURN.replace("rank", "step_#/rank")
+PAIR, STEP = "model.pt optim.pt", "step_#/model.pt step_#/optim.pt"
+TWO_SERIES = "model_step_#.pt ema/step_#.pt"
+RARE = "keep/step_#/a.pt keep/step_#/b.pt"
+
+
+def torn(words, pause_s=10):
+    return f"{saves(words, pause_s=pause_s)} | {words.replace('#', '4')}... !kill"
+
+
+STORIES = {
+    "in turn, torn": f"{saves(IN_TURN, pause_s=60)} | {IN_TURN}... {KILL}",
+    "in turn, between two": f"{saves(IN_TURN, pause_s=60)} | rank_0.pt 4s 1:rank_1.pt 1s {KILL}",
+    "in turn, whole": f"{saves(IN_TURN, pause_s=60)} {IN_TURN} | {KILL}",
+    "in turn, other names": f"{saves(NAMED_IN_TURN, pause_s=60)} | {NAMED_IN_TURN}... {KILL}",
+    "in turn, parts": torn("actor.pt 4s 1:critic.pt", 60) + " 1:!kill",
+    "in turn, without a gap": torn("x.pt 0.4s 1:y.pt 0.4s 2:z.pt", 60) + " 1:!kill 2:!kill",
+    "two jobs in turn": f"{saves('cnn.pt 5s 1:vit.pt', pause_s=60)} cnn.pt 5s | 1:vit.pt... !kill 1:!kill",
+    "a finished export": f"{saves(STEP)} hf/checkpoint-3/merged.pt | hf/checkpoint-3/int8.pt... !kill",
+    "in turn, numbered": f"{saves(NUMBERED_IN_TURN, pause_s=60)} | {NUMBERED_IN_TURN.replace('#', '4')}... {KILL}",
+    "one more file first": f"{saves(STEP)} | step_4/ema.pt step_4/model.pt !kill",
+    "one more file, torn": f"{saves(STEP)} | step_4/model.pt step_4/ema.pt... !kill",
+    "one more file before": f"{saves(PAIR)} {PAIR} ema.pt 10s | model.pt optim.pt... !kill",
+    "one more fixed name": f"{saves(PAIR)} | model.pt +ema.pt optim.pt... !kill",
+    "one more fixed name, torn": f"{saves(PAIR)} | model.pt ema.pt... !kill",
+    "one more file, whole": f"{saves(STEP)} step_4/ema.pt step_4/model.pt step_4/optim.pt | !kill",
+    "a second series": f"{saves(TWO_SERIES)} | model_step_4.pt ema/step_4.pt... !kill",
+    "a rarer series": f"{saves(PAIR)} {saves(RARE, [1])} {saves(PAIR)} | {RARE.replace('#', '2')}... !kill",
+    "the first of a second series": f"{saves(STEP)} | epoch_1/model.pt epoch_1/optim.pt... !kill",
+    "a second series of fixed names": torn(f"{STEP} last/model.pt last/optim.pt"),
+    "an unknown pointer": torn("NOW=v# v#/model.params v#/optim.params"),
+    "a renamed pointer": torn("NOW.new=v# NOW.new>NOW v#/model.params v#/optim.params"),
+}
+FAULTS = {
+    "in turn, other names": pytest.mark.xfail(strict=True, reason="they look like three jobs")
+}
+
+
+@pytest.mark.parametrize(
+    "options", [ALONE, pytest.param({}, marks=pytest.mark.long)], ids=["a store", "replicas"]
+)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=FAULTS.get(name, ())) for name in STORIES]
+)
+def test_a_recovery_returns_to_the_cut_before_the_save(name, options):
+    async def story(cluster):
+        nodes = [await cluster.add() for _ in range(1 if options else 2)]
+        await Story(cluster, *nodes).check(STORIES[name])
+
+    run(story, **options)
