@@ -14,9 +14,10 @@ names that are not UTF-8 are written. A key that ends in "/" is a directory. Met
 
 from __future__ import annotations
 
+import errno
 import io
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from typing import NamedTuple, Protocol, cast
 
 from fs.errors import CkptfsError
@@ -71,6 +72,12 @@ class ObjectChanged(StoreError):
 
 class KeyTaken(ObjectChanged):
     """The key that a call was to change does not have the expected object."""
+
+
+def lacks_space(error: object) -> bool:
+    """Returns whether an error is that of a full disk or quota. Other nodes report only its text."""
+    texts = os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT), "QuotaExceeded"
+    return any(text in str(error) for text in texts)
 
 
 def require_etag(name: str, etag: str, expect: str | None) -> None:
@@ -291,6 +298,22 @@ class PlainDirectory(Protocol):
 
     def append(self, key: str, tail: bytes, meta: Meta, expect: str | None) -> str:
         """Extends a file in place, if it has the checksums in *meta* then. Returns its ETag. Raises CannotAppend."""
+        ...
+
+    def rename(self, source: str, key: str, names: Sequence[str]) -> None:
+        """Renames a directory. *names*: of its objects, relative to it. Raises ObjectMissing, KeyTaken."""
+        ...
+
+    def complete_as(self, key: str, upload_id: str, parts: list[tuple[int, str]], to: str) -> str:
+        """Like `complete`, but the object gets the key *to*."""
+        ...
+
+    def remove_staged(self, prefix: str, names: Sequence[str]) -> None:
+        """Removes a hidden directory that was to be renamed, if it exists."""
+        ...
+
+    def abort_others(self, prefix: str, upload_ids: Container[str | None]) -> None:
+        """Aborts this user's uploads below a prefix, except some."""
         ...
 
     def set_times(self, key: str, times_ns: Mapping[str, int]) -> None:

@@ -142,9 +142,13 @@ def write_record(store: ObjectStore, key: str, record: object, mode: int = 0) ->
 
 def list_unfinished(store: ObjectStore) -> list[str]:
     """Returns the keys that mark unfinished series. Blocks. Raises StoreError."""
-    page = store.list(UNFINISHED, deep=True)
+    return list_records(store, UNFINISHED)
+
+
+def list_records(store: ObjectStore, prefix: str) -> list[str]:
+    page = store.list(prefix, deep=True)
     keys = [each.key for each in page.objects]
     while page.next_token is not None:
-        page = store.list(UNFINISHED, deep=True, token=page.next_token)
+        page = store.list(prefix, deep=True, token=page.next_token)
         keys += [each.key for each in page.objects]
     return [key for key in keys if key.endswith(".json")]

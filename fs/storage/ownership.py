@@ -35,6 +35,7 @@ from fs.storage.base import (
     StoreError,
     StoreRefused,
     TransferDamaged,
+    lacks_space,
 )
 from fs.storage.nested_stores import find_nested, prefixes_above
 from fs.storage.object_metadata import STORE_FORMAT
@@ -57,6 +58,10 @@ _KEY_AT = {
     "append": 0,
     "keep_beside": 0,
     "set_times": 0,
+    "rename": 1,
+    "complete_as": 0,
+    "remove_staged": 0,
+    "abort_others": 0,
 }  # position of the key that a call changes
 
 
@@ -364,6 +369,15 @@ class Ownership:
                 f"{self._store.describe()} is not claimed yet: another mount may own it"
             )
 
+    def is_only_short_of_space(self) -> bool:
+        """Returns whether the store is free for this mount, but too full for its claim. Blocks."""
+        if self._refusal or not lacks_space(self._failure):
+            return False
+        with contextlib.suppress(Owned):
+            self._require_claimable(self._read()[0])
+            return True
+        return False
+
     def require_not_replaced(self) -> None:
         """Raises StoreError if the next start of a job has taken the store. Blocks."""
         if self._is_job and (now_s := time.monotonic()) - self._read_s > FENCE_S:
@@ -405,7 +419,8 @@ class OwnedStore:
             return found
 
         def guarded(*args: Any, **kwargs: Any) -> Any:
-            self.ownership.require()
+            if name != "delete" or not self.ownership.is_only_short_of_space():
+                self.ownership.require()
             self.ownership.require_not_replaced()
             self.ownership.require_not_nested(args[_KEY_AT[name]])
             return found(*args, **kwargs)

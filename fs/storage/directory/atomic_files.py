@@ -39,7 +39,7 @@ from fs.storage.directory.attributes import (
     target_tag,
     version_of,
 )
-from fs.storage.directory.directories import Directories
+from fs.storage.directory.directories import STAGING, Directories
 from fs.storage.directory.permissions import ACCESS_ACL, DEFAULT_ACL, if_permitted, read_acl
 from fs.storage.directory.tree import MISSING, Tree, descriptor, is_record, sync_parent
 from fs.storage.local_ids import local_gid
@@ -110,7 +110,7 @@ class AtomicFiles:
         """Sets time, owner, mode and attributes of a temporary file. Returns its ETag."""
         wanted = parse_metadata(dict(meta), -1)
         if wanted.mtime_ns is not None:
-            os.utime(fd, ns=(wanted.mtime_ns, wanted.mtime_ns))
+            os.utime(fd, ns=(time.time_ns(), wanted.mtime_ns))  # sites purge by the access time
         if is_record(key):
             self._tree.share(fd, _record_mode(meta))
         else:
@@ -214,7 +214,8 @@ class AtomicFiles:
                             self._directories.make_way(path, key)
                         if key.startswith(SPARE):
                             self._close_like(source, os.path.dirname(path))
-                        os.replace(temporary, path)
+                        if STAGING not in key or not _link(temporary, path):
+                            os.replace(temporary, path)
                 except FileNotFoundError:  # another node has removed the empty parent directory
                     if attempts_left:
                         continue
@@ -272,7 +273,7 @@ class AtomicFiles:
         permissions.set_owner(path, wanted)
         if wanted.mtime_ns is not None:
             with if_permitted():
-                os.utime(path, ns=(wanted.mtime_ns, wanted.mtime_ns), follow_symlinks=False)
+                os.utime(path, ns=(time.time_ns(), wanted.mtime_ns), follow_symlinks=False)
         return self._record(path, key, meta, etag)
 
     def link(self, fd: int, source: ObjectInfo, key: str, meta: Meta, expect: str | None) -> bool:
@@ -313,7 +314,7 @@ class AtomicFiles:
             self._attributes.save(
                 fd, key, ObjectAttributes(info.etag, dict(meta), info.size, tuple(times))
             )
-            os.utime(fd, ns=(mtime_ns, mtime_ns))
+            os.utime(fd, ns=(time.time_ns(), mtime_ns))
         self._record(fd, key, meta, info.etag)
         os.fsync(fd)
         times.discard(os.fstat(fd).st_mtime_ns)
@@ -330,6 +331,14 @@ class AtomicFiles:
                 os.unlink(path)
                 self._attributes.forget(key, version_of(status))
                 self._directories.prune(path, key)
+
+
+def _link(temporary: bytes, path: bytes) -> bool:
+    """Gives a file a name in a new directory. For a rename between directories, Lustre takes a global lock."""
+    with contextlib.suppress(OSError):
+        os.link(temporary, path, follow_symlinks=False)
+        return True
+    return False
 
 
 def _record_mode(meta: Meta) -> int:

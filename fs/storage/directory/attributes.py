@@ -17,6 +17,7 @@ import hashlib
 import os
 import secrets
 import stat
+from collections.abc import Iterator, Sequence
 
 import msgspec
 
@@ -259,6 +260,25 @@ class AttributeTable:
                 with contextlib.suppress(FileNotFoundError):
                     os.unlink(folder + _sidecar(key, version))
 
+    @contextlib.contextmanager
+    def moving(self, source: str, key: str | None, names: Sequence[str]) -> Iterator[None]:
+        """Lets the sidecar files of a directory follow its rename to *key*, or its removal."""
+        heads = {_sidecar(source + name, ""): name for name in names}
+        with contextlib.ExitStack() as stack:
+            paths = []
+            with contextlib.suppress(*MISSING):
+                folder = stack.enter_context(self._tree.directory(f"{HIDDEN}/meta/"))
+                for entry in os.listdir(folder):
+                    head, dash, version = entry.partition(b"-")
+                    if (name := heads.get(head + dash)) is not None:
+                        paths.append(folder + entry)
+                        if key is not None:
+                            _duplicate(paths[-1], folder + _sidecar(key + name, "") + version)
+            yield
+            for path in paths:
+                with contextlib.suppress(FileNotFoundError):
+                    os.unlink(path)
+
     @property
     def _sidecars(self) -> bytes:
         return os.path.join(self._tree.root, HIDDEN.encode(), b"meta/")
@@ -271,6 +291,19 @@ class AttributeTable:
             if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
                 raise
             return b""
+
+
+def _duplicate(path: bytes, new: bytes) -> None:
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(new)
+    try:
+        os.link(path, new, follow_symlinks=False)
+    except OSError:  # no hard links here, or the file of another user
+        with contextlib.suppress(PermissionError), descriptor(path) as old:
+            flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
+            with descriptor(new, flags, os.fstat(old).st_mode & 0o644) as fd:
+                os.write(fd, os.read(old, MAX_RECORD_BYTES))
+                os.fsync(fd)
 
 
 def _decode(data: bytes | None) -> ObjectAttributes | None:

@@ -16,9 +16,17 @@ import shutil
 import stat
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 
-from fs.storage.base import ABSENT, HIDDEN, Meta, StoreRefused, require_etag
+from fs.storage.base import (
+    ABSENT,
+    HIDDEN,
+    KeyTaken,
+    Meta,
+    ObjectMissing,
+    StoreRefused,
+    require_etag,
+)
 from fs.storage.directory import permissions
 from fs.storage.directory.attributes import AttributeTable, ObjectAttributes, version_of
 from fs.storage.directory.permissions import DEFAULT_ACL, if_permitted, inherit_alike, read_acl
@@ -28,6 +36,7 @@ from fs.storage.directory.tree import (
     descriptor,
     is_hidden,
     is_record,
+    last_name,
     parent_of,
     path_of,
     sync_parent,
@@ -114,6 +123,36 @@ class Directories:
                 self._mark_implicit(path, key)
                 sync_parent(path)
 
+    def rename(self, source: str, key: str, names: Sequence[str]) -> None:
+        """Renames a directory to a free key. Raises ObjectMissing, KeyTaken."""
+        with self.lock, contextlib.ExitStack() as stack:
+            try:
+                stack.enter_context(self._tree.directory(source))
+            except MISSING as error:
+                raise ObjectMissing("no such directory") from error
+            old = stack.enter_context(self._tree.entry(source))
+            new = stack.enter_context(self._tree.entry(key, self.make_implicit))
+            if os.path.lexists(new):
+                raise KeyTaken(f"{key} exists")
+            with self._attributes.moving(source, key, names):
+                try:
+                    os.rename(old, new)
+                except OSError as error:
+                    if error.errno in (errno.EXDEV, errno.EBUSY, errno.EACCES, errno.EPERM):
+                        raise KeyTaken(f"it cannot move to {key}: {error.strerror}") from error
+                    raise
+                sync_parent(new)
+            if parent_of(source) != parent_of(key):
+                self.prune(old, source)
+
+    def remove_staged(self, prefix: str, names: Sequence[str]) -> None:
+        if not last_name(prefix).startswith(STAGING.encode()):
+            raise StoreRefused("it is no hidden directory")
+        with contextlib.suppress(*MISSING), self._tree.entry(prefix) as path:
+            if stat.S_ISDIR(os.lstat(path).st_mode):
+                with self._attributes.moving(prefix, None, names):
+                    shutil.rmtree(path)
+
     def set_time(self, key: str, mtime_ns: int) -> None:
         """Sets the modification time of a directory, if it exists."""
         with contextlib.suppress(*MISSING), if_permitted(), self._tree.directory(key) as path:
@@ -179,6 +218,18 @@ class Directories:
                 return
         os.mkdir(path, 0o700)
 
+    def create_at_home(self, key: str, path: bytes) -> None:
+        """Creates an empty file at a hidden *path*, with the striping and the pool that Lustre would give *key*."""
+        for prefix in reversed(["", *prefixes_above(parent_of(key))]):
+            with contextlib.suppress(*MISSING), self._tree.directory(prefix) as home:
+                # without hard links, or on another filesystem, it inherits from the hidden folder
+                with contextlib.suppress(OSError), self.lock:
+                    _create_inside(home, path)
+                    return
+                break
+        with descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666):
+            pass
+
     @contextlib.contextmanager
     def staged(self, key: str) -> Iterator[bytes]:
         """Yields a free path for the next file of a key. A file that is still there at the end is removed."""
@@ -205,8 +256,8 @@ class Directories:
             stack.callback(_try, os.unlink, path)
             yield path
 
-    def sweep(self) -> None:
-        """Removes temporary files that crashes left behind."""
+    def sweep(self, *, only_files_of_users: bool = False) -> None:
+        """Removes the old temporary files that crashes left behind, or those of users' files at any age."""
         with (
             contextlib.suppress(*MISSING, PermissionError),
             self._tree.directory(f"{HIDDEN}/tmp/") as folder,
@@ -214,7 +265,9 @@ class Directories:
         ):
             for entry in entries:
                 with contextlib.suppress(OSError):
-                    if entry.stat(follow_symlinks=False).st_ctime < time.time() - STALE_S:
+                    status = entry.stat(follow_symlinks=False)
+                    is_old = status.st_ctime < time.time() - STALE_S
+                    if stat.S_ISDIR(status.st_mode) if only_files_of_users else is_old:
                         if entry.is_dir(follow_symlinks=False):
                             shutil.rmtree(entry.path)
                         else:
@@ -232,6 +285,25 @@ def _make_heir(model: bytes, path: bytes, mode: int) -> None:
         if error.errno != errno.EXDEV:
             raise
         os.mkdir(path, mode)
+
+
+def _create_inside(home: bytes, path: bytes) -> None:
+    """Creates a file in a private directory inside *home*, and links it: Lustre locks all for a rename."""
+    inside, before = home + (STAGING + secrets.token_hex(8)).encode(), os.stat(home)
+    os.mkdir(inside, 0o700)
+    try:
+        with descriptor(inside, os.O_DIRECTORY) as fd:
+            first = path_of(fd) + b"data"
+            with descriptor(first, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666):
+                pass
+            try:
+                os.link(first, path, follow_symlinks=False)
+            finally:
+                os.unlink(first)
+    finally:
+        _try(os.rmdir, inside)
+        with if_permitted():  # scripts choose a checkpoint with `ls -t`
+            os.utime(home, ns=(before.st_atime_ns, before.st_mtime_ns))
 
 
 def _try(remove: Callable[[bytes], None], path: bytes) -> None:

@@ -18,7 +18,7 @@ import secrets
 import shutil
 import stat
 import time
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 
 import msgspec
 
@@ -64,9 +64,9 @@ class MultipartFiles:
         info = msgspec.json.encode(_UploadInfo(key, dict(meta), part_bytes, time.time_ns()))
         try:
             with self._tree.directory(f"{_UPLOADS}{upload_id}/") as upload:
-                for name, content in ((b"data", b""), (b"about", info)):
-                    with open(upload + name, "xb") as file:
-                        file.write(content)
+                self._directories.create_at_home(key, upload + b"data")
+                with open(upload + b"about", "xb") as file:
+                    file.write(info)
         except OSError:
             self.remove(key, upload_id)
             raise
@@ -125,10 +125,20 @@ class MultipartFiles:
             with self._tree.directory(prefix) as upload:
                 info = _read_info(upload)
             if info is None or info.key == key:
-                with self._tree.hidden("tmp/") as folder:
-                    removed = folder + b"removed-" + secrets.token_hex(8).encode()
-                    os.rename(path, removed)
-                    shutil.rmtree(removed, ignore_errors=True)
+                # under another ID it gets no further part, and `remove_others` finds its remains
+                removed = os.path.dirname(path) + b"/" + secrets.token_hex(16).encode()
+                os.rename(path, removed)
+                shutil.rmtree(removed, ignore_errors=True)
+
+    def remove_others(self, prefix: str, upload_ids: Container[str | None]) -> None:
+        """Removes the uploads below a prefix, except some. Those of other users are private."""
+        with contextlib.suppress(*MISSING), self._tree.directory(_UPLOADS) as folder:
+            for upload_id in map(os.fsdecode, os.listdir(folder)):
+                with contextlib.suppress(*MISSING, PermissionError):
+                    with self._tree.directory(f"{_UPLOADS}{upload_id}/") as upload:
+                        key = info.key if (info := _read_info(upload)) else prefix
+                    if upload_id not in upload_ids and key.startswith(prefix):
+                        self.remove(key, upload_id)
 
     def pending(self, key: str) -> list[PendingUpload]:
         """Returns the uploads to a key. Those of other users are private."""

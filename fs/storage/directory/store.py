@@ -15,7 +15,7 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from fs.checkpoints.names import is_log
@@ -238,6 +238,20 @@ class DirectoryStore:
             with self._tree.entry(key) as path:
                 return append_in_place(self._attributes, path, key, tail, meta)
 
+    def rename(self, source: str, key: str, names: Sequence[str]) -> None:
+        with self._errors("renaming", source):
+            self._tree.check_key(key)
+            self._directories.rename(source, key, names)
+
+    def remove_staged(self, prefix: str, names: Sequence[str]) -> None:
+        with self._errors("removing", prefix):
+            self._directories.remove_staged(prefix, names)
+
+    def abort_others(self, prefix: str, upload_ids: Container[str | None]) -> None:
+        with self._errors("aborting the uploads to", prefix):
+            self._uploads.remove_others(prefix, upload_ids)
+            self._directories.sweep(only_files_of_users=True)
+
     def set_times(self, key: str, times_ns: Mapping[str, int]) -> None:
         with self._errors("setting the times of the directories of", key):
             for prefix, mtime_ns in times_ns.items():
@@ -291,14 +305,24 @@ class DirectoryStore:
     def complete(
         self, key: str, upload_id: str, parts: list[tuple[int, str]], expect: str | None = None
     ) -> str:
+        return self.complete_as(key, upload_id, parts, key, expect)
+
+    def complete_as(
+        self,
+        key: str,
+        upload_id: str,
+        parts: list[tuple[int, str]],
+        to: str,
+        expect: str | None = None,
+    ) -> str:
         with self._errors("completing the upload of", key, upload_id):
             with (
-                self._syncs.expecting(parent_of(key)) as sync,
+                self._syncs.expecting(parent_of(to)) as sync,
                 self._uploads.whole_file(key, upload_id, parts) as (fd, temporary, meta),
             ):
                 # the parts are synced, and the attributes become durable with the name
-                etag = self._files.finish(fd, temporary, key, meta)
-                self._files.publish(temporary, key, expect, sync=sync)
+                etag = self._files.finish(fd, temporary, to, meta)
+                self._files.publish(temporary, to, expect, sync=sync)
             self._uploads.remove(key, upload_id)
             return etag
 
