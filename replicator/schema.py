@@ -161,6 +161,7 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=False):
     settled_ns: int = 0  # since when it has had this lease and no changes for etcd; 0: it has some
     lease: int = 0
     is_dead: bool = False  # set by a probe, which then ends the lease
+    has_room_left: bool = False  # its memory pressure is only a forecast
     keeps_port: bool = False  # it refuses connections only if its mount has ended
     # the part of `arena_bytes` and `used_bytes` that is on a local disk; other nodes place replicas by the totals
     disk_bytes: int = 0

@@ -342,3 +342,11 @@ def _fresh_directory(parent: Path) -> Iterator[Path]:
 def disk(tmp_path: Path) -> Disk:
     """A directory that serves as the object store."""
     return Disk(tmp_path)
+
+
+@pytest.fixture
+def _forced_cuts(monkeypatch):
+    """Publishers in this process wait for no pause, as when RAM is full. So the store can get half a save."""
+    from fs.upload.cuts import CutChoice, Cuts
+
+    monkeypatch.setattr(Cuts, "choose", lambda self, name: CutChoice(is_forced=True))

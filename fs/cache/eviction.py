@@ -97,6 +97,7 @@ class Evictor:
         self.space_requests: list[tuple[int, int]] = []  # inode and size of each blocked write
         self.room_requests: list[int] = []  # free bytes that each blocked download needs
         self.has_memory_pressure = False
+        self._has_room_left = False
         self.evicted_files = 0
         self.evicted_bytes = 0
 
@@ -161,11 +162,19 @@ class Evictor:
             )
             if waiting_bytes > 0:
                 await self.free(waiting_bytes, is_forecast=False)
-        if has_memory_pressure != self.has_memory_pressure:
-            self.has_memory_pressure = has_memory_pressure
-            if has_memory_pressure:
+        # with passthrough, a writer cannot wait for space
+        is_needed_now = (
+            bool(self.space_requests or self.room_requests) or self._owner.has_passthrough()
+        )
+        has_room_left = (
+            has_memory_pressure and not is_needed_now and space.free_bytes > reserve_bytes
+        )
+        if (has_memory_pressure, has_room_left) != (self.has_memory_pressure, self._has_room_left):
+            is_news = has_memory_pressure and not self.has_memory_pressure
+            self.has_memory_pressure, self._has_room_left = has_memory_pressure, has_room_left
+            if is_news:
                 log.info("the arena is nearly full of files that cannot be evicted")
-            self._owner.on_pressure(has_memory_pressure)
+            self._owner.on_pressure(has_memory_pressure, has_room_left)
 
     def _disk_takes_files(self) -> bool:
         return self._arena.disk is not None and self._arena.disk.takes_files

@@ -52,8 +52,11 @@ class CacheOwner:
         """Returns whether `read_directly` serves a file, so that no block of it may be cached."""
         return False
 
-    def on_pressure(self, has_memory_pressure: bool) -> None:
-        """Called when the arena becomes full of files that cannot be evicted, and when it no longer is."""
+    def on_pressure(self, has_memory_pressure: bool, has_room_left: bool) -> None:
+        """Called when the arena becomes full of files that cannot be evicted, and when it no longer is.
+
+        *has_room_left*: that is only a forecast, and no writer waits yet.
+        """
 
     def uses_passthrough(self, ino: int) -> bool | None:
         """Returns whether the kernel writes to a file directly. None: the file is not open."""

@@ -113,12 +113,15 @@ class KeptSeries:
     kept: set[VersionId] = field(default_factory=set)
     # inodes whose objects wait for their deletion
     spared: set[InodeNumber] = field(default_factory=set)
-    removed: set[InodeNumber] = field(default_factory=set)  # of an earlier run under its name
+    removed: set[InodeNumber] = field(
+        default_factory=set
+    )  # of an earlier run, or replaced by a cut
     is_loaded: bool = False  # its manifest is known
     delayed_undo: RefusalReport | None = None  # while its recovery waits for a process
     awaits_parent: bool = False  # its recovery waits for a job that goes on, so no first look does
     awaits_store: bool = False  # its recovery waits for the last requests of a dead publisher
     is_released: bool = False
+    is_bare: bool = False  # the store keeps nothing of it that has no name (fs.keeper.letting_go)
     is_recording: bool = False  # its manifest is out of date
 
     def wake(self, *, has_changed: bool = False) -> None:
@@ -337,7 +340,7 @@ class SeriesBook:
         series = self.series_of(key)
         if series is None or version[0] in series.removed:
             return False
-        has_no_proof = not series.record.is_fixed and series.record.store.safe is None
+        has_no_proof = not (series.record.is_fixed or series.record.store.safe or series.is_bare)
         if series.is_released or not (
             has_no_proof or not series.is_loaded or self.is_kept(version)
         ):

@@ -162,11 +162,14 @@ class Keeper:
             while not await _retried(f"review {series.record.name}", partial(self._review, series)):
                 series.reviewed.send()
                 self.book.progress.send()
+                paused_s = trio.current_time()
                 await _pause(series)
                 idle_s = (self.names.now_ns() - series.changed_ns) / 1e9
                 if not series.needs_review:
                     least_s = max(REVIEW_S, PAUSE_PER_FILE_S * len(series.inos))
-                    with trio.move_on_after(min(least_s + idle_s / 20, IDLE_REVIEW_S)):
+                    # a recovery may wait for a time to pass
+                    since_s = paused_s if series.deaths else trio.current_time()
+                    with trio.move_on_at(since_s + min(least_s + idle_s / 20, IDLE_REVIEW_S)):
                         await series.wakeup.next.wait()
             nursery.cancel_scope.cancel()
 

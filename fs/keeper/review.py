@@ -36,6 +36,7 @@ from fs.keeper.deaths import Deaths
 from fs.keeper.habits import Habits
 from fs.keeper.journal import MAX_WRITES
 from fs.keeper.late_parts import late_part, may_have_more_ranks
+from fs.keeper.letting_go import let_go
 from fs.keeper.listing import SeriesReader
 from fs.keeper.parts import learn_parts
 from fs.keeper.removals import pruned_saves, was_removed
@@ -77,6 +78,8 @@ class Reviewer:
         note_begun_save(self._book, series)
         await self._release_if_unused(series)
         await self._choose_targets(series)
+        if self._store is not None:
+            await let_go(series, self._book, self._names, self._store)
         tier = series.record.ram if self._site.has_replicas else series.record.store
         await self._companions.update(series, list(filter(None, (tier.safe, tier.target))))
         await self.commit(series)
@@ -296,13 +299,24 @@ class Reviewer:
                 series.wake()  # a newer one may wait
         is_current = stored.target is None and candidates[:1] == [stored.safe]
         if store is not None and series.is_loaded and not is_current:
-            stored = await prepared(stored, [await store.select(each) for each in candidates])(
+            selected = [await store.select(each) for each in candidates]
+            if stored.target and selected and await self._overtakes(store, selected[0], stored):
+                stored = TierRecord(stored.safe)
+            stored = await prepared(stored, selected)(
                 can_copy=partial(self._can_upload, store),
                 is_due=lambda each: store.is_due(each, record.store.safe),
             )
         if series.record.store is not record.store:  # a manifest was written meanwhile
             stored = series.record.store
         series.record = replace(series.record, ram=ram, store=stored, pause_ns=history.pause_ns)
+
+    async def _overtakes(self, store: StoreSide, newest: WholeSave, tier: TierRecord) -> bool:
+        """Returns whether a later save takes the place of the store's target."""
+        if tier.target is None or newest.saved_ns <= tier.target.saved_ns:
+            return False
+        if not await store.is_replaceable(tier.target):
+            return False
+        return await store.is_due(newest, tier.safe) and await self._can_upload(store, newest)
 
     def _was_closed(self, series: KeptSeries, file: SavedFile) -> bool:
         """Returns False for a file that a death has closed, until the keeper has decided about its save."""

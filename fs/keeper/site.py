@@ -144,6 +144,8 @@ class StoreSide(Protocol):
     async def tend(self, series: KeptSeries) -> None:
         """Reads the manifest of a series, and writes it whenever its target is uploaded, until cancelled."""
 
+    def is_full(self) -> bool: ...
+
     def retains(self) -> bool:
         """Returns whether a rule may retain checkpoints in this store, or has done so."""
 
@@ -162,6 +164,9 @@ class StoreSide(Protocol):
         """Returns whether the rules upload a checkpoint now."""
 
     async def can_upload(self, checkpoint: WholeSave) -> bool: ...
+
+    async def is_replaceable(self, target: WholeSave) -> bool:
+        """Returns whether no round has taken a target yet, so that the next cut would bring a newer save."""
 
     async def select(self, checkpoint: WholeSave) -> WholeSave:
         """Returns a checkpoint without the files that rules exclude."""

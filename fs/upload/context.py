@@ -17,7 +17,7 @@ from fs.metadata.catalog import no_fault
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys, paths_above
-from fs.storage.base import ObjectStore
+from fs.storage.base import ObjectStore, lacks_space
 from fs.storage.checksums import Digests
 from fs.storage.retry import StoreCaller
 from fs.storage.size_classes import BySize, hashing_limiters
@@ -169,6 +169,10 @@ class TransferContext:
         """The bound on the publisher's own parts. In a cluster they must not delay requests for other nodes."""
         limiter = self.caller.limiter
         return limiter if self.remote is None else trio.CapacityLimiter(limiter.total_tokens)
+
+    def is_full(self) -> bool:
+        """Returns whether an upload fails for lack of space."""
+        return any(lacks_space(problem.reason) for problem in self.caller.troubles.values())
 
     def may_commit(self) -> bool:
         return self.commits is None or self.commits.may_commit()

@@ -179,6 +179,11 @@ class Differences:
         self._counts = PathCounts()
         self._skipped = PathCounts()
         self._number = 0
+        self._noted: set[int] = set()  # inodes that programs have changed since their comparison
+        self._joined: dict[str, str] = {}  # unit -> the one that it is a part of (fs.upload.scopes)
+        self.is_one_unit = False
+        self.on_difference: Callable[[Difference], None] = lambda found: None
+        self.on_change: Callable[[str, Attr | None], None] = lambda key, written: None
         self.units: dict[str, dict[str, Difference]] = {}
         self.changes: Counter[str] = Counter()  # how often each unit has changed
         self.pointers: dict[str, Difference] = {}
@@ -215,7 +220,7 @@ class Differences:
         for table in (
             self._queue, self._moved, self._scanned, self._unit_of, self._keys_of, self.units,
             self.changes, self.pointers, self.forced, self.decisions, self.saving, self._savers,
-            self.displaced, self._deleting, self.logs, self.touched,
+            self.displaced, self._deleting, self.logs, self.touched, self._noted,
         ):  # fmt: skip
             table.clear()
         self._counts, self._skipped, self._bytes = PathCounts(), PathCounts(), PathCounts()
@@ -227,6 +232,7 @@ class Differences:
             "INSERT INTO changed VALUES(?,?,?,0) ON CONFLICT(ino) DO UPDATE SET moved=max(moved,excluded.moved)",
             (ino, now_ns, moved),
         )
+        self._noted.add(ino)
         self._enqueue(ino, moved=moved)
 
     def _enqueue(self, ino: int, *, moved: bool = False) -> None:
@@ -339,6 +345,9 @@ class Differences:
         since_ns, forced = row or (0, 0)
         since_ns = since_ns or time.time_ns()
         differs = False
+        if ino in self._noted:
+            self._noted.remove(ino)
+            self._report(ino, attr, keys, stored)
         for key in {*keys, *stored, *self._keys_of.get(ino, ())}:
             now = attr if key in keys else self._find(key)
             if now is None and (attr is None or not attr.nlink):
@@ -356,6 +365,29 @@ class Differences:
         if not keys and not stored:
             self._db.execute("DELETE FROM digest WHERE ino=?", (ino,))
             self._dismissed.pop(ino, None)
+
+    def _report(
+        self, ino: int, attr: Attr | None, keys: Collection[str], stored: dict[str, StoredObject]
+    ) -> None:
+        """Calls `on_change` for new contents, and for each name that an inode has gained or lost."""
+        pending = {
+            one.key: one.new.attr for one in self.of(ino) if one.new and one.new.attr.ino == ino
+        }
+        known = pending.keys() | {key for key in stored if not self.is_pending(key)}
+        for key in known - {*keys}:
+            self.on_change(key, None)
+        if attr is None or (stat.S_ISREG(attr.mode) and not attr.version):
+            return
+        earlier: list[Attr | StoredObject] = [*pending.values(), *stored.values()]
+        # a close after fsync can give the same bytes a new version
+        is_written = stat.S_ISREG(attr.mode) and not any(
+            one.size == attr.size and (one.version == attr.version or one.mtime_ns == attr.mtime_ns)
+            for one in earlier
+        )
+        for key in keys:
+            if is_written or key not in known:
+                self.on_change(key, attr if is_written else None)
+                is_written = False
 
     def _note_removal(self, key: str, at_ns: int) -> None:
         _, group = self._grouping.place(key)
@@ -409,7 +441,7 @@ class Differences:
             since_ns, forced = min(since_ns, before.since_ns), forced or before.forced
         if attr is None and old is not None:
             is_of_other = before and before.new and before.new.attr.uid != old.uid
-            if is_of_other or folder_of(key):
+            if is_of_other or folder_of(key) or key.startswith(SPARE):
                 forced = False  # the request was for another user's file, or for the original
             if self.retention.is_needed_directory(old) if forced else self.retention.keeps(old):
                 self._remove(key)
@@ -431,6 +463,7 @@ class Differences:
             found = Difference(key, name, unit, old, new, since_ns, self._number, forced)
             is_known = before is not None and _has_same_contents(before.new, found.new)
             self._add(found, is_known=is_known)
+            self.on_difference(found)
         is_obsolete = old is not None and (attr is None or attr.ino != old.ino)
         self.displaced.pop(key, None)
         if old and is_obsolete and (taken := self.retention.taken_directory(old)) is not None:
@@ -441,10 +474,30 @@ class Differences:
 
     def unit_of(self, key: str) -> str:
         """Returns the unit that a key is published with."""
+        if self.is_one_unit and not is_aside(key):
+            return TOP
         unit, slash, _ = key.partition("/")
         _, group = self._grouping.place(key)
         is_at_top = not slash or (group is not None and not group.directory)
-        return TOP if is_at_top or key.startswith(SPARE) else unit
+        return TOP if is_at_top or key.startswith(SPARE) else self._joined.get(unit, unit)
+
+    def join(self, first: str, units: set[str]) -> None:
+        """Makes some units parts of one of them."""
+        parts = {part for part, whole in self._joined.items() if whole in units}
+        self._joined |= dict.fromkeys(parts | units, first)
+        changes = (self.units.pop(unit).values() for unit in units & self.units.keys())
+        for found in list(heapq.merge(*changes, key=lambda found: found.number)):
+            self.units.setdefault(first, {})[found.key] = joined = (
+                found if found.unit == first else found._replace(unit=first)
+            )
+            self._unit_of[found.key] = first
+            if found.key in self.pointers:
+                self.pointers[found.key] = joined
+        self.changes[first] += 1
+
+    def divide(self, unit: str) -> None:
+        """Undoes the joins of a unit without differences."""
+        self._joined = {part: whole for part, whole in self._joined.items() if whole != unit}
 
     def at(self, key: str) -> Difference | None:
         """Returns the difference of a key, or None. The key of a directory ends in "/"."""

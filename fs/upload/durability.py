@@ -24,7 +24,7 @@ from fs.types import Attr
 from fs.upload.context import TransferContext
 from fs.upload.differences import Difference
 from fs.upload.publisher import Publisher, UploadProgress
-from fs.upload.round import BEING_WRITTEN
+from fs.upload.staging import BEING_WRITTEN
 
 # states of a file, as users see them
 WRITING, LOCAL, UPLOADING, HELD, SKIPPED = "writing", "local", "uploading", "held", "skipped"
@@ -173,7 +173,8 @@ class Durable:
         problem = self.transfer.caller.troubles.get(found.key)
         if problem is not None:
             return problem.reason
-        return self._decision(found).reason
+        is_uncut = found.unit in self.publisher.schedule.uncut
+        return self._decision(found).reason or ("its job may still be saving" if is_uncut else "")
 
     # waiting
 

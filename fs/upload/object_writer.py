@@ -15,8 +15,9 @@ from __future__ import annotations
 import contextlib
 import logging
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 import trio
@@ -38,6 +39,7 @@ from fs.storage.base import (
 )
 from fs.storage.checksums import MIN_BLOCK_BYTES, Digests, digest
 from fs.storage.directory.attributes import is_plain
+from fs.storage.intents import DirectoryMove
 from fs.storage.object_metadata import (
     PREFIX,
     foreign_metadata,
@@ -46,25 +48,37 @@ from fs.storage.object_metadata import (
     parse_metadata,
 )
 from fs.storage.retry import KeyRefused
+from fs.threads import for_each
 from fs.types import Attr
 from fs.upload.collisions import NOT_DELETED, Collision, record_collisions
-from fs.upload.context import DAMAGED_COPY, TransferContext
+from fs.upload.context import DAMAGED_COPY, SnapshotOutdated, TransferContext
 from fs.upload.differences import Differences, Version
 from fs.upload.directory_times import copy_times
 from fs.upload.multipart import CompletedParts, begin_upload
 from fs.upload.proof import GuardedChange, KnownObject, head_or_none, is_from_ckptfs
 from fs.upload.reupload import Reupload
+from fs.upload.stages import MAX_STEPS
 from fs.upload.stored_tables import update_table
 
 log = logging.getLogger("ckptfs.upload")
 
 PERMISSION_POLL_S = 0.1
 MAX_APPEND_BYTES = 64 << 20
+MOVED_AT_ONCE = 32
 Check = Callable[[], None]
 
 
 class _CopyRefused(Exception):
     """The store does not copy an object; it may accept an upload."""
+
+
+class MovedObject(NamedTuple):
+    """An object that moves with its directory from the key *source*. *entry_id*: the upload that has made it."""
+
+    source: str
+    now: StoredObject
+    digests: Digests | None = None
+    entry_id: int | None = None
 
 
 def _digests_of(data: bytes) -> Digests:
@@ -92,12 +106,7 @@ class ObjectWriter:
     async def put(self, key: str, version: Version, data: bytes, check: Check) -> None:
         """Uploads a small file, a symlink or a directory."""
         transfer, attr = self._transfer, version.attr
-        digests, target = None, None
-        if stat.S_ISREG(attr.mode):
-            data, digests = await self._intact_contents(key, attr, data)
-        elif stat.S_ISLNK(attr.mode):
-            target = data
-        meta = metadata_of(attr, digests, target)
+        data, meta, digests = await self.describe(key, attr, data)
         wanted = StoredObject.of_version(key, attr, version.names)
         directory, offset = as_directory(transfer.store), self.append_offset(key, attr)
 
@@ -108,6 +117,15 @@ class ObjectWriter:
             return transfer.store.put(key, data, meta, expect)
 
         await self._change(key, wanted, "uploading", request, check, digests)
+
+    async def describe(
+        self, key: str, attr: Attr, data: bytes
+    ) -> tuple[bytes, dict[str, str], Digests | None]:
+        """Returns the body, the metadata and the checksums of a small object."""
+        digests = None
+        if stat.S_ISREG(attr.mode):
+            data, digests = await self._intact_contents(key, attr, data)
+        return data, metadata_of(attr, digests, data if stat.S_ISLNK(attr.mode) else None), digests
 
     def append_offset(self, key: str, attr: Attr) -> int | None:
         """Returns the size of a log's object, if the store may need only the bytes after it."""
@@ -304,6 +322,58 @@ class ObjectWriter:
 
         await self._change(key, None, "deleting", request, check)
 
+    async def move(self, unit: str, move: DirectoryMove, moved: list[MovedObject]) -> None:
+        """Renames a directory with its objects. Raises SnapshotOutdated, StoreError."""
+        transfer, objects = self._transfer, self._transfer.objects
+        directory = as_directory(transfer.store)
+        assert directory is not None
+        wanted: dict[str, StoredObject | None] = {one.now.key: one.now for one in moved}
+        wanted |= {} if move.is_new else dict.fromkeys(one.source for one in moved)
+        keys = sorted(wanted)
+        pages = {f"{unit}/{at}": keys[at : at + MAX_STEPS] for at in range(0, len(keys), MAX_STEPS)}
+        for name, page in pages.items():
+            await transfer.record_intent(name, page)
+        lock = trio.Lock()
+        async with lock:
+            while not transfer.may_commit():  # noqa: ASYNC110 (no event to wait for)
+                await trio.sleep(PERMISSION_POLL_S)
+            if objects.has_below(move.key) or not wanted.keys().isdisjoint(objects.unsure()):
+                raise SnapshotOutdated
+            self._locks.update(dict.fromkeys(keys, lock))
+            for page in pages.values():
+                with transfer.index.transaction():
+                    for key in page:
+                        objects.mark_unsure(key, wanted[key])
+                await trio.lowlevel.checkpoint()
+            transfer.fault("commit:begun")
+            rename = partial(directory.rename, move.source, move.key, move.names)
+            await transfer.caller.attempt(move.key, "renaming", rename)
+            transfer.fault("commit:visible")
+            await for_each(moved, self._record_move, MOVED_AT_ONCE)
+        for name in pages:
+            await transfer.record_intent(name, [])
+
+    async def _record_move(self, moved: MovedObject) -> None:
+        transfer, now = self._transfer, moved.now
+        if moved.digests is not None:
+            with transfer.index.transaction():
+                transfer.objects.set_digests(now.ino, now.version, moved.digests)
+        digests = moved.digests or transfer.objects.digests(now.ino, now.version)
+        await update_table(transfer, now.key, now, digests)
+        if now.key.endswith("/"):
+            await copy_times(transfer, now.key)
+        before = transfer.objects.get(moved.source)
+        if before is not None:
+            await update_table(transfer, before.key, None, None)
+        self._record(now.key, now, moved.entry_id)
+        if before is not None:
+            self._record(before.key, None)
+        transfer.caller.accept(now.key)
+        self.written_objects += 1
+        self.written_bytes += now.size
+        await transfer.announce(before, now)
+        await trio.lowlevel.checkpoint()
+
     async def _change(
         self,
         key: str,
@@ -387,8 +457,20 @@ class ObjectWriter:
 
     # requests without an answer
 
-    async def settle(self, key: str, wanted: StoredObject | None) -> None:
-        """Asks the store which object an unsure key has. *wanted*: the object that the lost request was to create."""
+    def is_busy(self, key: str) -> bool:
+        """Returns whether a request for a key is running."""
+        return (lock := self._locks.get(key)) is not None and lock.locked()
+
+    async def settle(
+        self,
+        key: str,
+        wanted: StoredObject | None,
+        moving: Mapping[str, StoredObject] | None = None,
+    ) -> None:
+        """Asks the store which object an unsure key has. *wanted*: the object that the lost request was to create.
+
+        *moving*: by ETag, the objects that may have moved with their directory.
+        """
         transfer = self._transfer
         async with self._locks.setdefault(key, trio.Lock()):
             if not transfer.objects.is_unsure(key):
@@ -397,6 +479,8 @@ class ObjectWriter:
                 key, "asking for", lambda: head_or_none(transfer.store, key)
             )
             old = transfer.objects.get(key)
+            if info is not None and wanted is None and moving and info.etag in moving:
+                wanted = moving[info.etag]._replace(key=key)
             found = None if info is None else self._identify(info, old, wanted)
             if info is not None and found is None and old is not None:
                 log.warning(

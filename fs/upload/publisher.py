@@ -1,11 +1,10 @@
-"""Publishes the filesystem to the object store, from one snapshot to the next.
+"""Publishes the filesystem to the object store, from one cut to the next.
 
 Invariants:
-- Each unit (a top-level directory, or everything at the top) has its own rounds, side by side. A round takes a
-  snapshot, pins the contents, uploads the parts of large files, and then makes the changes visible in the order of
-  fs.upload.plan.
-- A snapshot is published as a whole, even if the files change meanwhile. If contents are lost, the rest is planned
-  again without them. After an error or a crash, the next round starts from a new snapshot.
+- Each unit has its own rounds, side by side. The mount of a job is one unit. Otherwise each top-level directory is one,
+  and so is everything at the top, unless they are joined (fs.upload.scopes).
+- A cut is published as a whole, even if the files change meanwhile. After an error or a crash, the next round starts
+  from a new one.
 - An object that is the only copy of something still needed is copied to a spare key before it is replaced or deleted.
 - A file that a user or fsync(2) waits for does not wait for a round, if no pointer can name it. Nor does a log in a
   directory store.
@@ -27,16 +26,22 @@ from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import SPARE, as_directory
 from fs.threads import in_slices
 from fs.types import Attr
+from fs.upload.closed_versions import ClosedVersions
 from fs.upload.context import TransferContext
+from fs.upload.cuts import Cuts
+from fs.upload.deletions import EarlyDeletions
 from fs.upload.differences import Difference
 from fs.upload.directory_times import copy_times
 from fs.upload.multipart import AbandonedUploads, MultipartUpload
 from fs.upload.multipart_table import UploadEntry
 from fs.upload.object_writer import ObjectWriter
 from fs.upload.plan import PathSet
-from fs.upload.round import Round, Sending
+from fs.upload.remains import Remains
+from fs.upload.round import Round
 from fs.upload.running_uploads import RunningUploads
 from fs.upload.scheduler import Schedule
+from fs.upload.scopes import Scopes
+from fs.upload.staging import Sending
 from fs.upload.store_side import SafeStore
 
 T = TypeVar("T")
@@ -46,6 +51,8 @@ SETTLE_S = 0.02  # changes that come together are published together
 REVIEW_S = 1.0  # rules depend on the time
 REVIEWS_PER_S = 2000  # differences that wait, and are planned again
 URGENT_UPLOADS = 4
+BUSY_S = 0.5  # a round that takes longer lets some deletions pass it
+EARLY = "/deletions"  # in place of a unit
 LOG_PATIENCE_S = 10.0  # with a round that is busy with a checkpoint
 
 
@@ -74,12 +81,22 @@ class Publisher:
         self.writer = ObjectWriter(transfer, schedule.differences)
         self.safe = SafeStore(transfer, schedule, names, self.reconsider)
         self.keeper = Keeper(schedule.book, names, site, self.safe)
+        self.cuts = Cuts(transfer, schedule, site)
+        self.differences.on_change = self.cuts.note
+        self.closed = ClosedVersions(transfer)
+        self.differences.on_difference = self.closed.note
+        self.scopes = Scopes(transfer, self.differences, self.cuts, self._has_snapshot)
+        self.deletions = EarlyDeletions(transfer, schedule)
+        self.remains = Remains(transfer)
+        self.unmovable: set[str] = set()  # directories that change file by file
         self.claimed: dict[str, trio.Event] = {}  # keys that are uploaded beside a round
         self.sending: dict[tuple[int, int], Sending] = {}  # versions, in a directory store
         self._is_directory = as_directory(transfer.store) is not None
         self.extra_steps = trio.Semaphore(int(transfer.caller.limiter.total_tokens) - 1)
-        self.uploads = RunningUploads(transfer, self._start_task)
+        self.uploads = RunningUploads(transfer, self.start_task)
         self._abandoned = AbandonedUploads(transfer, self._is_wanted)
+        self._aborting = trio.Lock()
+        self._swept: set[int] = set()  # the entries of uploads at which a drain has looked
         self._is_touching = False
         self._rounds: dict[str, float] = {}  # unit -> when its round began
         self._oldest_ns: dict[str, int | None] = {}  # unit -> since when its oldest change waits
@@ -129,6 +146,9 @@ class Publisher:
         self._progress.set()
         self._progress = trio.Event()
 
+    async def next_progress(self) -> None:
+        await self._progress.wait()
+
     async def wait_until(self, condition: Callable[[], bool]) -> None:
         """Returns when *condition* holds. It is called after each change."""
         while not condition():
@@ -149,12 +169,17 @@ class Publisher:
                 promises = self.differences.retention.promises
                 self.nursery.start_soon(promises.run, self.transfer, self.reconsider)
                 await self.nursery.start(self.keeper.run)
+                if not self.schedule.book.has_followed:
+                    await self.remains.remove_parts()
+                self.remains.has_intents = True
                 await self._guarded(self._recheck_spares)
+                self.nursery.start_soon(self._delete_early)
                 self.nursery.start_soon(self._sweep)
                 self.nursery.start_soon(self._end_early_uploads)
                 self.nursery.start_soon(self._follow_keeper)
                 if self._is_directory:
                     self.nursery.start_soon(self._copy_times)
+                self.nursery.start_soon(self._tidy_in_drains)
                 await self._loop()
         finally:
             self.nursery = None
@@ -182,6 +207,19 @@ class Publisher:
 
     def is_idle(self) -> bool:
         """Returns whether the store has everything that the rules allow."""
+        if self.remains.running or not self._has_published_all():
+            return False
+        return not (self.schedule.draining and self._has_remains())
+
+    def _has_remains(self) -> bool:
+        """Returns whether a drain has yet to look for spare objects, or at unfinished uploads."""
+        if self.transfer.caller.troubles:
+            return False
+        return self.remains.has_spares or not self._swept.issuperset(
+            self.transfer.multipart_table.ids()
+        )
+
+    def _has_published_all(self) -> bool:
         differences = self.differences
         if not all(map(self.transfer.holds, differences.retention.being_read)):
             return False  # a spare object is about to be deleted
@@ -197,6 +235,7 @@ class Publisher:
             await self._guarded(self.differences.update)
             await self._guarded(self._start_rounds)
             self._forget_reviews()
+            self.unmovable = set(filter(self.differences.is_changing, self.unmovable))
             if not self._is_directory:
                 self.differences.touched.clear()
             self.report_progress()
@@ -216,12 +255,48 @@ class Publisher:
 
     async def _sweep(self) -> None:
         while True:
-            in_use = {upload.entry_id for upload in self.uploads} | self.writer.copies
-            await self._guarded(partial(self._abandoned.sweep, in_use))
+            await self._abort_unused()
             await self._guarded(self._recall_dismissed)
+            await self._guarded(self.remains.remove_intents)
+            self.scopes.divide_idle(self._rounds)
+            self.cuts.forget_removed()
+            self.closed.forget(self.differences.is_pending)
             if self.differences.retention.being_read:
                 await self._guarded(self._release_spares)
             await trio.sleep(REVIEW_S)
+
+    async def _tidy_in_drains(self) -> None:
+        while True:
+            await self.wait_until(
+                lambda: self.schedule.draining and self._has_published_all() and self._has_remains()
+            )
+            entries = set(self.transfer.multipart_table.ids())
+            self.uploads.end_early(self._is_due_early)
+            await self._abort_unused()
+            if self.remains.has_spares:
+                await self._guarded(self.remains.remove_spares)
+            self._swept = entries
+            self.report_progress()
+
+    async def _abort_unused(self) -> None:
+        async with self._aborting:
+            in_use = {upload.entry_id for upload in self.uploads} | self.writer.copies
+            await self._guarded(partial(self._abandoned.sweep, in_use))
+
+    async def _delete_early(self) -> None:
+        async def delete() -> None:
+            if self.deletions.release_replaced():
+                await self.differences.update()
+                self.wake()
+            early_s = trio.current_time() - BUSY_S
+            busy = [unit for unit, began_s in self._rounds.items() if began_s < early_s]
+            if not self.schedule.book.restoring and (changes := await self.deletions.find(busy)):
+                await Round(self, EARLY).run_deletions(changes)
+
+        while True:
+            await self.wait_until(lambda: self.deletions.may_be_due(self._rounds.keys()))
+            await trio.sleep(BUSY_S)
+            await self._guarded(delete)
 
     async def _recall_dismissed(self) -> None:
         self.differences.recall(self._has_copy)
@@ -234,16 +309,14 @@ class Publisher:
             being_read -= unused
             self.wake()
 
-    async def _end_early_uploads(self) -> None:
-        def is_due(upload: MultipartUpload) -> bool:
-            is_held = upload.key in self.differences.decisions
-            return not is_held and self._is_pending(
-                upload.key, upload.attr.ino, upload.attr.version
-            )
+    def _is_due_early(self, upload: MultipartUpload) -> bool:
+        is_held = upload.key in self.differences.decisions
+        return not is_held and self._is_pending(upload.key, upload.attr.ino, upload.attr.version)
 
-        while self.transfer.remote is not None:
+    async def _end_early_uploads(self) -> None:
+        while True:
             await trio.sleep(REVIEW_S)
-            self.uploads.end_early(is_due)
+            self.uploads.end_early(self._is_due_early)
 
     def _is_wanted(self, entry: UploadEntry) -> bool:
         """Returns whether an interrupted upload may be continued."""
@@ -326,8 +399,9 @@ class Publisher:
             return None
         at_ns = pointer.new.attr.ctime_ns  # `since_ns` may be the time of an earlier version
         for named in names:
-            changes = self.differences.units.get(named.partition("/")[0])
-            if not changes or named.partition("/")[0] == pointer.unit:
+            unit = self.differences.unit_of(named + "/")
+            changes = self.differences.units.get(unit)
+            if not changes or unit == pointer.unit:
                 continue
             below = PathSet([named])
             for found in changes.values():
@@ -363,11 +437,16 @@ class Publisher:
             lambda key: self.differences.is_changing(key) or key.startswith(SPARE)
         )
         await self._start_urgent(self.nursery)
+        for unit in self.differences.units.keys() - self._rounds.keys() - self._reviews.keys():
+            self.scopes.widen(unit)
         unsure = map(self.differences.unit_of, self.transfer.objects.unsure())
         for unit in {*self.differences.units, *unsure, *self.safe.units()} - self._rounds.keys():
             if self._is_due(unit):
                 self._rounds[unit] = trio.current_time()
                 self.nursery.start_soon(self._run_round, unit)
+
+    def _has_snapshot(self, unit: str) -> bool:
+        return unit in self._rounds and unit not in self.schedule.uncut
 
     async def _run_round(self, unit: str) -> None:
         """Runs one round, and the next one at once if this one has changed something."""
@@ -384,7 +463,7 @@ class Publisher:
 
     # one file
 
-    def _start_task(self, task: Callable[[], Awaitable[None]]) -> None:
+    def start_task(self, task: Callable[[], Awaitable[None]]) -> None:
         assert self.nursery is not None
         self.nursery.start_soon(task)
 
@@ -414,7 +493,8 @@ class Publisher:
         """Yields the logs that are due, but wait for a long round."""
         early_s, now_ns = trio.current_time() - LOG_PATIENCE_S, self.transfer.now_ns()
         slow = {unit for unit, began_s in self._rounds.items() if began_s < early_s}
-        for key in self.differences.logs if self._is_directory and slow else ():
+        slow = slow if self._is_directory else slow & self.schedule.uncut
+        for key in self.differences.logs if slow else ():
             found = self.differences.at(key)
             if found is None or found.unit not in slow:
                 continue

@@ -65,6 +65,10 @@ class RunningUploads:
             self._early.pop(upload, None)
         return upload
 
+    def pass_on(self, upload: MultipartUpload) -> None:
+        """Leaves an upload to the next round."""
+        self._early[upload] = None
+
     def end(self, upload: MultipartUpload) -> None:
         """Forgets an upload whose object is complete or no longer wanted."""
         upload.stop()

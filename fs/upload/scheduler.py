@@ -31,6 +31,7 @@ from fs.upload.differences import Difference, Differences
 REMOVAL_NS = 10**9  # a checkpoint that has lost a file since then is probably being removed
 UNKNOWN_REMOVAL_NS = 5 * 10**9  # until then, a numbered directory may follow its deleted file
 APPEND_INTERVAL_NS = 20 * 10**9  # users follow a log in the store
+MAX_BACKLOG = 2
 TEMPORARY_NS = 600 * 10**9  # how long a file with a temporary name waits for its final one
 
 
@@ -61,6 +62,7 @@ class Schedule:
         self.draining = False
         self.awaited: list[str] = []  # paths for which `ckptfs wait` is running
         self.has_memory_pressure = False
+        self.has_room_left = False  # the pressure is only a forecast
         self.overrides = Overrides(index)
         self._index = index
         self._objects = objects
@@ -68,6 +70,7 @@ class Schedule:
         self.place = grouping.place
         self._series = SeriesTable(index)
         self._rules: dict[str, str] = {}  # by series: a key, whose rule applies
+        self.uncut: set[str] = set()  # units whose rounds wait for a cut
         self.uploading: set[str] = set()  # checkpoints in a running round
         self._blocked: set[str] = set()  # chosen, but a pointer or a writer prevents their upload
 
@@ -109,6 +112,21 @@ class Schedule:
         if group is not None and self._series.get(group.series).choose(group.name, now_ns):
             self._rules[group.series] = key
             self._series.save(group.series)
+
+    def choose_backlog(self, unit: str, now_ns: int) -> None:
+        """Chooses all checkpoints that wait only for their turn, so that a cut leaves none out.
+
+        With a long backlog the newest still goes first: each cut would take longer than the one before.
+        """
+        for name, key in self._rules.items():
+            is_always = self.policy.rule_for(key).persist.mode is PersistMode.ALWAYS
+            if is_always and self.differences.unit_of(key) == unit:
+                series = self._series.get(name)
+                waiting = [seen.name for seen in series.groups if self._is_busy(seen.name)]
+                for checkpoint in waiting if len(waiting) <= MAX_BACKLOG else ():
+                    if series.choose(checkpoint, now_ns):
+                        with self._index.transaction():
+                            self._series.save(name)
 
     def _review_series(self, name: str, now_ns: int) -> None:
         """Chooses a checkpoint of one series if an upload is due."""

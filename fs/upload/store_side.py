@@ -40,7 +40,7 @@ from fs.metadata.bucket_entries import MAX_VERSION
 from fs.metadata.object_table import StoredObject
 from fs.metadata.paths import paths_above
 from fs.storage import manifests
-from fs.storage.base import ObjectMissing, StoreRefused, as_directory
+from fs.storage.base import ObjectMissing, StoreError, StoreRefused, as_directory, lacks_space
 from fs.storage.local_ids import local_uid
 from fs.storage.manifests import LESSONS_KEY, ListedFile, Manifest, manifest_key, unfinished_key
 from fs.storage.object_metadata import ALL_READERS, parse_metadata, readers_of
@@ -94,6 +94,9 @@ class SafeStore(StoreTargets):
         self._writing_lessons = trio.Lock()
         self._without_manifest: set[str] = set()  # names of series that the book does not have
         self.recent_history: dict[str, bytes] = {}  # by directory; manifests take it along
+
+    def is_full(self) -> bool:
+        return self._transfer.is_full()
 
     def retains(self) -> bool:
         return self._differences.retention.promises.may_exist
@@ -164,7 +167,9 @@ class SafeStore(StoreTargets):
         def once() -> T | None:
             try:
                 return request()
-            except StoreRefused as error:
+            except StoreError as error:
+                if not (isinstance(error, StoreRefused) or lacks_space(error)):
+                    raise
                 if not self.problem:
                     log.warning("%s %s: %s", action, key, error)
                 self.problem = f"a new mount may not find the last safe checkpoint: {error}"
@@ -283,6 +288,15 @@ class SafeStore(StoreTargets):
             series.is_recording = True
             series.wake()
 
+    def review_outdated(self) -> None:
+        """Asks the keeper to look at the targets that a later save could replace."""
+        for series in self._book.series.values():
+            target, saves = series.record.store.target, series.history.saves
+            if target and any(
+                save.checkpoint and save.checkpoint.saved_ns > target.saved_ns for save in saves
+            ):
+                series.wake()
+
     async def _mark(self, series: KeptSeries, *, is_unfinished: bool) -> None:
         state = self._state(series)
         async with state.lock:
@@ -318,7 +332,7 @@ class SafeStore(StoreTargets):
                     tier = TierRecord(target, None if now == target else now)
                     series.record = replace(series.record, store=tier)
                 series.wake()
-            elif series.is_released and state.has_manifest is not False:
+            elif _has_no_checkpoint(series) and state.has_manifest is not False:
                 await self._write(key, None)
                 state.has_manifest = False
             elif state.is_marked is not False and await self._is_at_rest(series):
@@ -518,6 +532,11 @@ class SafeStore(StoreTargets):
                 self._objects.set_digests(found.ino, saved.version, digests)
         await self._transfer.announce(None, found)
         return saved
+
+
+def _has_no_checkpoint(series: KeptSeries) -> bool:
+    is_empty = series.is_bare and not series.needs_review and series.record.store == TierRecord()
+    return series.is_released or is_empty
 
 
 def _facts_of_mark(series: KeptSeries) -> object:

@@ -9,6 +9,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 
 from fs.checkpoints.names import Group
 from fs.checkpoints.pointers import is_index, named_by_index
@@ -193,8 +194,8 @@ class StoreTargets:
         samples |= {pointer.key: pointer.key for pointer in target.pointers}
         return {path: self._differences.unit_of(key) for path, key in samples.items()}
 
-    async def add_to(self, changes: dict[str, Difference], unit: str) -> None:
-        """Makes the snapshot of a unit show its targets as they were saved."""
+    async def add_to(self, changes: dict[str, Difference], unit: str, *, is_exact: bool) -> None:
+        """Makes the snapshot of a unit show its targets as they were saved. *is_exact*: only those that it has."""
         unit_of, place = self._differences.unit_of, self._schedule.place
         for target in self._targets():
             units = self._units_of(target)
@@ -202,7 +203,11 @@ class StoreTargets:
                 continue
             files = [file for file in target.files if units[_parent(file)] == unit]
             pointers = [file for file in target.pointers if units[file.key] == unit]
-            if target.label and not await is_true_of_all(self._has_name, files):
+            if is_exact and not await is_true_of_all(
+                partial(self._is_in, changes), (*files, *pointers)
+            ):
+                continue
+            if target.label and not is_exact and not await is_true_of_all(self._has_name, files):
                 await self._leave_out_next_save(changes, target)
             beside: dict[str, list[str]] = {}
             for file in files:
@@ -221,6 +226,18 @@ class StoreTargets:
                 entries = {group.entry for group in await self._groups_of(target)}
                 for pointer in pointers:
                     self._add(changes, pointer, tuple(sorted(entries)))
+
+    def _is_in(self, changes: Mapping[str, Difference], file: SavedFile) -> bool:
+        if (found := changes.get(file.key)) is None:
+            return self._is_in_place(file)
+        return found.new is not None and self._is_version(
+            found.new.attr.ino, found.new.attr.version, file
+        )
+
+    async def is_replaceable(self, target: WholeSave) -> bool:
+        is_uncut = self._schedule.uncut.issuperset(self._units_of(target).values())
+        is_retained = self._differences.retention.is_used  # then each save is worth its upload
+        return is_uncut and not is_retained and not await self.is_uploaded(target)
 
     async def _groups_of(self, target: WholeSave) -> set[Group]:
         place = self._schedule.place

@@ -263,14 +263,12 @@ class Copies(CacheOwner):
     def is_read_directly(self, ino: int) -> bool:
         return self._store_opens is not None and self._store_opens.is_direct(ino)
 
-    def on_pressure(self, has_memory_pressure: bool) -> None:
+    def on_pressure(self, has_memory_pressure: bool, has_room_left: bool) -> None:
         """Uploads delayed files too when memory is short, so that they can be evicted."""
         if self._uploads is None:
             return
-        if self._publishing is None:
-            self._uploads.schedule.has_memory_pressure = has_memory_pressure
-        else:
-            self._publishing.leader.has_memory_pressure = has_memory_pressure
+        owner = self._uploads.schedule if self._publishing is None else self._publishing.leader
+        owner.has_memory_pressure, owner.has_room_left = has_memory_pressure, has_room_left
         self._uploads.publisher.reconsider()
 
     def uses_passthrough(self, ino: int) -> bool | None:

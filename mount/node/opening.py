@@ -27,6 +27,7 @@ from fs.metadata.store_identity import (
 )
 from fs.policy.rules import Policy
 from fs.storage.base import StoreError, as_directory
+from fs.storage.intents import finish_intents
 from fs.storage.options import S3Options, open_moved_store
 from fs.storage.ownership import Owner, Ownership
 from fs.storage.request_metrics import MeteredStore
@@ -89,6 +90,7 @@ def open_resources(
         store=store,
         fault=fault,
         on_progress=on_progress,
+        is_job=RunDir(run_dir.name, run_dir.parent).is_of_job(),
         keeps_port=arguments.get("keeps_port", False),
         port=port,
     )
@@ -115,9 +117,11 @@ def open_resources(
         Owner.of_mount(arena_id(index), str(run_dir), arguments["supervisor_pid"]),
         knows=recorded_store(index) == store.describe() and not ObjectTable(index).is_empty(),
         takes_over=takes_over,
-        is_job=RunDir(run_dir.name, run_dir.parent).is_of_job(),
+        is_job=resources.is_job,
     )
     claim = claim_store(store, ownership, is_reachable=is_reachable)
+    if is_reachable and recorded_store(index) != store.describe():
+        finish_intents(claim.store, on_progress)
     index.index_names()
     adopt(index, store.describe())
     resources = replace(resources, claim=claim)

@@ -36,6 +36,7 @@ class Resources:
     *fresh*: a new mount, not only a new worker. *claim*: None without a store, and if the mount only reads it.
     *on_progress*: called from time to time if the start takes long. *keeps_port*: the port for other nodes is open
     for as long as the mount exists. *port*: its socket, if an earlier worker has opened it.
+    *is_job*: `ckptfs run` has made the mount.
     """
 
     settings: Settings
@@ -47,5 +48,6 @@ class Resources:
     claim: StoreClaim | None = None
     fault: Fault = no_fault
     on_progress: Callable[[], None] = lambda: None
+    is_job: bool = False
     keeps_port: bool = False
     port: socket.socket | None = None

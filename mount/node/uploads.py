@@ -59,6 +59,7 @@ class Uploads:
             is_directory=as_directory(store) is not None,
         )
         self.differences = self.schedule.differences
+        self.differences.is_one_unit = resources.is_job
         sizes = TransferSizes(part_bytes=settings.part_bytes())
         if as_directory(store) is not None and sizes == TransferSizes():
             sizes = TransferSizes(file_part_bytes=DIRECTORY_PART_BYTES)

@@ -53,8 +53,6 @@ from replicator.replication.placement import ReplicaSet, relevant_fields
 from replicator.schema import node_key
 from replicator.transport.peer_client import PeerClient, PeerKey
 
-ANSWER_S = 1.0
-
 
 class ClusterSite:
     """The nodes of *membership*. *is_elected*: whether this node is the keeper."""
@@ -94,7 +92,6 @@ class ClusterSite:
         self._reading: list[str] = []  # the nodes that threads are reading from
         self._uploading: Counter[VersionId] = Counter()
         self._uploads_changed = Signal()
-        self._answered = Signal()
         self._relevant: object = None
         self._live: dict[int, str] = {}
         self._capable: dict[int, str] = {}
@@ -186,7 +183,6 @@ class ClusterSite:
         await self._metadata.catch_up()
 
     def _on_answers(self, ids: set[str]) -> None:
-        self._answered.send()
         for name, series in self._book.series.items():
             if series_id(name) in ids:
                 series.wake()
@@ -382,12 +378,6 @@ class ClusterSite:
         self._uploading += Counter(versions)
         self._uploads_changed.send()
         try:
-            with trio.move_on_after(ANSWER_S):
-                while any(
-                    self._capable.keys() & self._sources(each) and not self._holding(each)
-                    for each in versions
-                ):
-                    await self._answered.next.wait()
             yield
         finally:
             self._uploading -= Counter(versions)

@@ -42,6 +42,7 @@ from fs.storage.base import (
     TransferDamaged,
 )
 from fs.storage.checksums import Digests
+from fs.storage.intents import finish_intents
 from fs.storage.object_metadata import (
     PREFIX,
     parse_metadata,
@@ -115,6 +116,7 @@ class Importer:
         """Imports the bucket, unless that was done before. Raises EtcdError, StoreError."""
         kv, _ = await self._etcd.get(IMPORTED_KEY)
         if kv.value is None:
+            await run_in_thread(finish_intents, self._store, self._on_progress)
             await self._import("")
             await self._etcd.txn(Txn().put(IMPORTED_KEY, b"done"))
             if self.imported:

@@ -107,6 +107,7 @@ class Leader:
         self.needs_names = False
         self.changed = Signal()  # sent when another node publishes, or this one needs the names
         self.has_memory_pressure = False
+        self.has_room_left = False  # the pressure is only a forecast
         self.is_draining = False
 
     async def follow(self) -> None:
@@ -295,6 +296,11 @@ class Leader:
             has_memory_pressure = self.has_memory_pressure or any(
                 record.has_memory_pressure for record in members
             )
+            is_full = self.has_memory_pressure and not self.has_room_left
+            is_full |= any(one.has_memory_pressure and not one.has_room_left for one in members)
+            if schedule.has_room_left == is_full:
+                schedule.has_room_left = not is_full
+                self._publisher.wake()
             draining = self.is_draining or any(record.draining for record in members)
             if (has_memory_pressure, draining) != (schedule.has_memory_pressure, schedule.draining):
                 schedule.has_memory_pressure, schedule.draining = has_memory_pressure, draining

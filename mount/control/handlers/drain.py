@@ -37,9 +37,14 @@ POLL_S = 0.1
 async def do_drain(node: Node, request: DrainRequest, job: Job) -> DrainAnswer:
     node.require_cache()
     await await_news_of_deaths(node)
-    if (cluster := node.cluster) is None or not cluster.handover.has_staying_nodes():
-        await node.keeping.accept(b"")
-    return await _drain(node, request, job)
+    if (cluster := node.cluster) is not None and cluster.handover.has_staying_nodes():
+        return await _drain(node, request, job)
+    await node.keeping.accept(b"")
+    answer = await _drain(node, request, job)
+    if not answer.timed_out and (await node.keeping.accept(b"")).series:
+        # the keeper has heard of a change or an exit only during the uploads
+        return await _drain(node, request, job)
+    return answer
 
 
 async def drain_before_exit(node: Node, timeout_s: float, *, is_first: bool) -> int:

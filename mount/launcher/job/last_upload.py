@@ -15,7 +15,7 @@ from mount.protocol.answers import KeptSaves, UnsavedReport
 LATE_NS = 5 * 10**9  # other ranks may end the same save this much later
 REST_S, LONG_REST_S = 3.0, 10.0
 LOGS_S = 15.0  # after the saves; the log of a rank that goes on may always have new lines
-_BEING_WRITTEN = "it is being written"  # the reason of fs.upload.round.BEING_WRITTEN
+_BEING_WRITTEN = "it is being written"  # the reason of fs.upload.staging.BEING_WRITTEN
 
 
 class LastUpload:

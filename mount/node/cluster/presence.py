@@ -64,6 +64,7 @@ class Presence:
             leaving=self._handover.is_leaving,
             refuses_bytes=self._replicas.space.refuses_bytes,
             has_memory_pressure=leader is not None and leader.has_memory_pressure,
+            has_room_left=leader is not None and leader.has_room_left,
             draining=leader is not None and leader.is_draining,
             unreachable={
                 name: reason

@@ -33,7 +33,9 @@ def make_call(script, call, files):
                 os.close(files.pop(path))
         case "wait":
             if "CKPTFS_DIR" in os.environ:
-                subprocess.run([f"{sys.prefix}/bin/ckptfs", "wait", "-q", "."], check=True)
+                subprocess.run(
+                    [Path(sys.executable).with_name("ckptfs"), "wait", "-q", "."], check=True
+                )
         case "rename":
             os.rename(path, call.argument)
         case "symlink":

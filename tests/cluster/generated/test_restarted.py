@@ -1,4 +1,4 @@
-"""Generated jobs under `ckptfs run` with a slow store: their step is killed, and the next one finds their work."""
+"""Generated jobs under `ckptfs run` with a slow store: their step is killed, their nodes are lost, or they end."""
 
 import contextlib
 import json
@@ -49,6 +49,18 @@ def slow_bucket(request, base, bytes_per_s):
     yield options.split(), proxy.heal, bucket.objects
 
 
+def play(site, script, nodes, counter, stop, options):
+    """Returns the tasks of a job after *stop* calls."""
+    if rule := script.habits.rule():
+        lines = (f"{key} = {json.dumps(value)}\n" for key, value in rule.items())
+        site.config.write_text("[[rules]]\n" + "".join(lines))
+    command = f"{PLAYER} play {counter} {script.seed} {stop}"
+    scripts = {node: f"{command} {rank} {len(nodes)}" for rank, node in enumerate(nodes)}
+    tasks = site.start_step(scripts, *options)
+    wait_until(lambda: counter.stat().st_size == stop, "the job's last call")
+    return tasks
+
+
 @pytest.mark.usefixtures("_nothing_left")
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + 10))
 def test_next_step_has_each_finished_save(seed, request, tmp_path):
@@ -64,13 +76,10 @@ def test_next_step_has_each_finished_save(seed, request, tmp_path):
         ),
         contextlib.closing(JobSite(tmp_path)) as site,
     ):
-        if rule := script.habits.rule():
-            lines = (f"{key} = {json.dumps(value)}\n" for key, value in rule.items())
-            site.config.write_text("[[rules]]\n" + "".join(lines))
-        play = f"{PLAYER} play {counter} {seed} {script.stop}"
-        scripts = {node: f"{play} {rank} {len(before)}" for rank, node in enumerate(before)}
-        tasks = site.start_step(scripts, *options)
-        wait_until(lambda: counter.stat().st_size == script.stop, "the job's last call")
+        tasks, rule = (
+            play(site, script, before, counter, script.stop, options),
+            script.habits.rule(),
+        )
         for task in tasks:
             task.kill_all()
         scripts = {node: f"{PLAYER} read {tmp_path / node}; echo read" for node in later}
@@ -87,3 +96,28 @@ def test_next_step_has_each_finished_save(seed, request, tmp_path):
                     place,
                     result,
                 )
+
+
+@pytest.mark.usefixtures("_nothing_left")
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + 10))
+@pytest.mark.parametrize("loss", ["all", "nothing"])
+def test_the_store_has_a_state_of_the_run(loss, seed, request, tmp_path):
+    script, nodes = JobScript(seed, player.PAUSE_S), "ab" if seed % 3 == 2 else "a"
+    oracle, store = StateOracle(script), slow_bucket if seed % 4 == 3 else slow_directory
+    stop = script.stop if loss == "all" else len(script.calls)
+    print(vars(script.habits))
+    (counter := tmp_path / "counter").touch()
+    with (
+        store(request, tmp_path, script.save_bytes / player.PAUSE_S) as (options, speed_up, read),
+        contextlib.closing(JobSite(tmp_path)) as site,
+    ):
+        tasks = play(site, script, nodes, counter, stop, options)
+        for task in tasks if loss == "all" else ():
+            task.kill_all()
+        speed_up()
+        if loss == "all":
+            site.start("true", *options, "--take-over", node="new").succeeds()
+        else:
+            assert not any(task.wait() for task in tasks)
+        result = oracle.judge(oracle.identify(read()), stop)
+        assert not result.faults, result

@@ -8,16 +8,13 @@ from tests.cluster.generated.simulated import LOSSES, simulate
 pytestmark = pytest.mark.slow
 
 FAULTS = {
-    ("all", 2): "best.pth is uploaded apart from the saves",
-    ("all", 13): "best.safetensors and the samples are uploaded apart from the saves",
-    ("all", 16): "the store's old saves do not match its newest one",
     ("one", 4): "a lost file of the first save leaves the later ones in place",
     ("one", 8): "a lost file of the first save leaves the later ones in place",
 }
 
 
 def case(loss, seed):
-    marks = [pytest.mark.long] if seed else []
+    marks = [] if seed == (13 if loss == "all" else 0) else [pytest.mark.long]
     if reason := FAULTS.get((loss, seed)):
         marks.append(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
     return pytest.param(loss, seed, marks=marks)

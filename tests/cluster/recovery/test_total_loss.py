@@ -30,7 +30,9 @@ def start_single(nodes, store):
     return start
 
 
-def wait_for_first_ranks(store, step):
+def wait_for_first_ranks(mount, store, step):
+    mount.cli("persist", str(mount.path))  # only a forced cut has half a save
+
     def count():
         files = [path for job in JOBS for path in (store / job.name).glob("**/*_0.pt")]
         return sum(path.read_bytes() == weights(step, 0) for path in files)
@@ -49,7 +51,7 @@ def test_half_a_save_in_the_store_is_set_aside(nodes, make_cluster, start_single
         save_all(ranks, step)
         wait(ranks[0])
     save_all(ranks, 3, finishes=False)
-    wait_for_first_ranks(store, 3)
+    wait_for_first_ranks(ranks[0], store, 3)
     for mount in ranks:
         mount.kill_supervisor()
     cluster = nodes if successor == "same cluster" else make_cluster(nodes.etcd)
@@ -73,7 +75,7 @@ def test_a_cold_mount_protects_the_checkpoint_that_it_finds(start_single, store)
     second = start_single()
     shutil.rmtree(second.path / "numbered/step_2")
     save_all([second, second], 3, finishes=False)
-    wait_for_first_ranks(store, 3)
+    wait_for_first_ranks(second, store, 3)
     second.kill_supervisor()
     third = start_single()
     assert resume_all([third, third]) == {2}
@@ -95,7 +97,7 @@ def test_a_damaged_manifest_stops_no_mount(start_single, store):
     save_all([first, first], 1)
     wait(first)
     save_all([first, first], 2, finishes=False)
-    wait_for_first_ranks(store, 2)
+    wait_for_first_ranks(first, store, 2)
     first.kill_supervisor()
     for path in store.glob(".ckptfs-tier/manifests/series/*.json"):
         path.write_text('{"format": 99}')

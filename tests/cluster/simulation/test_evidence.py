@@ -221,6 +221,7 @@ def test_a_busy_keeper_takes_no_mixture_for_a_save(rules):
 
 @pytest.mark.parametrize("rules", [[], COMMIT], ids=["guessed", "declared"])
 @pytest.mark.parametrize("last", ["", "model.pt"])
+@pytest.mark.usefixtures("_forced_cuts")
 def test_a_new_mount_takes_no_mixture_for_a_save(monkeypatch, rules, last):
     async def never(*arguments):
         return False
@@ -324,8 +325,9 @@ def test_a_part_becomes_safe_with_the_others_or_with_its_next_save():
         (STEP, "", False, False),
         (STEP, "step_4/model.pt", True, False),
         (PAIR, PAIR + "...", True, False),
-        (PAIR, "model.pt 30s", False, True),
-        ("x/a.pt y/a.pt", "x/a.pt", False, True),
+        (PAIR, "model.pt 30s", True, False),
+        (PAIR, "model.pt 90s", False, True),
+        ("x/a.pt y/a.pt", "x/a.pt", True, False),
     ],
 )
 def test_whatif_foretells_a_new_mount(usual, last, is_undone, is_warning):

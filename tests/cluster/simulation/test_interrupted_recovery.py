@@ -76,6 +76,7 @@ def test_a_plan_that_is_given_up_returns_its_objects(monkeypatch):
     run(story, has_store=True)
 
 
+@pytest.mark.usefixtures("_forced_cuts")
 def test_a_file_that_is_set_aside_before_the_store_has_confirmed_its_object_is_uploaded(
     monkeypatch,
 ):

@@ -86,6 +86,7 @@ def test_a_lesson_outlives_its_keeper():
     run(story)
 
 
+@pytest.mark.usefixtures("_forced_cuts")
 def test_a_new_mount_undoes_half_a_save_of_learned_names():
     async def story(cluster):
         job = Process(await cluster.add())

@@ -104,6 +104,7 @@ STORIES = {
 
 
 @pytest.mark.parametrize("name", STORIES)
+@pytest.mark.usefixtures("_forced_cuts")
 def test_a_new_mount_undoes_half_a_save_and_nothing_else(name):
     async def story(cluster):
         job = Story(cluster, node := await cluster.add())
@@ -124,6 +125,7 @@ def test_a_new_mount_undoes_half_a_save_and_nothing_else(name):
     [f"{saves(PAIR)} model.pt", f"{saves(PARTS)} actor/a.pt !kill 1:!kill"],
     ids=["file", "part"],
 )
+@pytest.mark.usefixtures("_forced_cuts")
 def test_a_mixture_that_stays_is_not_called_safe(words, has_waited):
     async def story(cluster):
         job = Story(cluster, node := await cluster.add())
@@ -163,6 +165,7 @@ def test_the_parts_of_a_resumed_job_are_known_from_the_mount_before(first, secon
     run(story, **ALONE)
 
 
+@pytest.mark.usefixtures("_forced_cuts")
 def test_rollback_brings_back_the_save_that_the_warning_names():
     async def story(cluster):
         job = Story(cluster, node := await cluster.add())
@@ -176,6 +179,7 @@ def test_rollback_brings_back_the_save_that_the_warning_names():
 
 
 @pytest.mark.parametrize("last", ["", "actor/a.pt"])
+@pytest.mark.usefixtures("_forced_cuts")
 def test_manifests_that_lag_by_several_saves_give_no_mixture(monkeypatch, last):
     async def never(*arguments):
         return False
@@ -205,6 +209,7 @@ def test_the_journal_of_a_database_is_kept_with_no_save(name, is_usual):
 
 
 @pytest.mark.parametrize("failures", [1, 60])
+@pytest.mark.usefixtures("_forced_cuts")
 def test_an_error_between_two_parts_leaves_no_mixture(monkeypatch, failures):
     reassign, calls = SafeStore.reassign, itertools.count()
 
@@ -245,6 +250,7 @@ STEP_FILES = {
 
 @pytest.mark.parametrize("is_lost", [False, True])
 @pytest.mark.parametrize("name", mostly_long(list(STEP_FILES), "a handler saves soon", "an edit"))
+@pytest.mark.usefixtures("_forced_cuts")
 def test_the_step_file_of_the_next_save_is_no_part_of_a_checkpoint(name, is_lost):
     async def story(cluster):
         job = Story(cluster, node := await cluster.add())
@@ -321,7 +327,6 @@ def test_a_step_file_that_a_user_has_removed_leaves_the_store(words, is_new_moun
     run(story, **ALONE)
 
 
-@pytest.mark.xfail(strict=True, reason="last.pt goes back, and the newer state.json stays")
 def test_a_step_file_returns_in_a_run_that_was_written_without_ckptfs():
     async def story(cluster):
         cluster.store.put("run/state.json", b"0001", {})
@@ -405,6 +410,7 @@ def test_a_database_that_stays_open_keeps_its_rows_when_a_save_is_undone(later):
 
 
 @pytest.mark.parametrize("answer", ["state.json 1s", saves(OPENED)], ids=["corrected", "saved"])
+@pytest.mark.usefixtures("_forced_cuts")
 def test_a_save_is_not_safe_until_its_warning_is_answered(answer):
     async def story(cluster):
         job = Story(cluster, node := await cluster.add())
@@ -495,6 +501,7 @@ def test_a_new_mount_undoes_a_torn_file_of_the_usual_size(name, down_s):
 
 
 @pytest.mark.parametrize("last", ["whole", "torn", "missing"])
+@pytest.mark.usefixtures("_forced_cuts")
 def test_a_torn_copy_does_not_decide_on_a_new_mount(last):
     torn = cut_archive()
 

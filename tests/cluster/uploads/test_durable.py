@@ -672,6 +672,7 @@ def test_overwritten_file_is_kept_until_its_upload_ends(nodes: NodeMaker, store:
     other = two if leader_of(one) == "a" else one
     first, second = os.urandom(MIB) * 128, b"second"
     (other.path / "f").write_bytes(first)
+    other.cli("persist", str(other.path / "f"))  # or else the cut may come after the second version
     uploads = store / ".ckptfs-tier/uploads"
     wait_until(lambda: uploads.is_dir() and any(uploads.iterdir()), "the upload to begin")
     (other.path / "f").write_bytes(second)

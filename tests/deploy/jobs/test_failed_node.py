@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from fs.upload.round import BEING_WRITTEN
+from fs.upload.staging import BEING_WRITTEN
 from mount.launcher.job.last_upload import LATE_NS, LOGS_S, LONG_REST_S, LastUpload
 from mount.protocol.answers import KeptSave, KeptSaves, UnsavedReport
 from tests.deploy.jobs.test_alone import HOURLY, SAVE

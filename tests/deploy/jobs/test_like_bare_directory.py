@@ -9,12 +9,10 @@ from tests.deploy.jobs import random_work
 from tests.deploy.jobs.test_cluster import with_etcd
 
 WORK = f"{sys.executable} -S {random_work.__file__}"
-FAULTS = dict.fromkeys((2, 4, 7), "names that the job has removed stay in the directory")
-FAULTS[5] = "the end waits for a spare copy"
 
 
 def case(seed):
-    marks = [pytest.mark.xfail(strict=True, reason=FAULTS[seed])] if seed in FAULTS else []
+    marks = [] if seed == 5 else [pytest.mark.long]
     return pytest.param(seed, "ab" if seed % 4 == 3 else "a", marks=marks)
 
 
@@ -24,7 +22,6 @@ def work(directory, seed, count):
 
 @with_etcd
 @pytest.mark.parametrize(("seed", "nodes"), [case(seed) for seed in range(8)])
-@pytest.mark.long
 def test_jobs_see_and_leave_what_they_would_without_ckptfs(site, seed, nodes):
     (bare := site.base / "bare").mkdir()
     site.config.write_text("umount_drain_s = 30\n")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from fs.upload import multipart, publisher
+from fs.upload import multipart, publisher, staging
 from fs.upload import round as upload_round
 
 
@@ -13,6 +13,7 @@ def _short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     for module, name in (
         (publisher, "REVIEW_S"),
         (upload_round, "LOOK_S"),
+        (staging, "LOOK_S"),
         (multipart, "RETRY_S"),
     ):
         monkeypatch.setattr(module, name, 0.05)

@@ -60,6 +60,7 @@ def play(base, edit, *, is_fixed, is_torn):
     async def job(node):
         for step in range(1, 4 + is_torn):
             folder = "run" if is_fixed else f"run/step_{step}"
+            node.schedule.has_memory_pressure = step == 4  # only a forced cut has half a save
             if not is_fixed:
                 await node.mkdir(folder)
             for name in NAMES[: 1 if step == 4 else 2]:

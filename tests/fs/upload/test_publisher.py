@@ -27,7 +27,7 @@ from fs.storage.checksums import digest
 from fs.storage.object_metadata import parse_metadata
 from fs.storage.retry import UploadProblem
 from fs.types import RENAME_EXCHANGE, Change
-from fs.upload import round as upload_round
+from fs.upload import staging
 from fs.upload.context import TransferSizes
 from fs.upload.multipart import MultipartUpload
 from fs.upload.recorder import find_unrecorded
@@ -256,6 +256,7 @@ def test_a_renamed_pointer_does_not_overtake_its_checkpoint(
     assert not wrong, wrong[0]
 
 
+@pytest.mark.usefixtures("_forced_cuts")
 def test_a_rewrite_during_an_upload_uploads_both_versions(
     tmp_path: Path, store: MemoryStore
 ) -> None:
@@ -463,7 +464,7 @@ def test_failed_uploads_are_retried_until_they_succeed(tmp_path: Path) -> None:
 def test_a_deleted_file_frees_memory_while_its_upload_fails(
     tmp_path: Path, store: MemoryStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(upload_round, "ABANDON_AFTER_NS", 10**8)
+    monkeypatch.setattr(staging, "ABANDON_AFTER_NS", 10**8)
 
     def called(point: str) -> None:
         raise StoreError("503 SlowDown (injected)")

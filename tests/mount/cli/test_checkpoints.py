@@ -240,6 +240,7 @@ def test_a_checkpoint_is_as_safe_as_its_least_safe_file(mount: Mount, run: Path)
     assert rows["__0_0.distcp"] == ["yes", "yes", "0", "skipped"]
     lost = "step_1: complete; only in the memory of this node: lost if the node reboots"
     assert below == [lost]
+    mount.cli("wait", str(run / "step_10"), "--timeout", DEADLINE, "-q")
     assert table(mount, run / "latest")[1] == ["step_10: complete; stored in the object store"]
     (run / f"long-{'name' * 20}").touch()  # only this line is too long for a terminal
     widths = sorted(map(len, mount.cli("ls", str(run)).stdout.splitlines()))

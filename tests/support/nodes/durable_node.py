@@ -29,6 +29,7 @@ from tests.support.waiting import DEADLINE_S
 OP = Op(0, 0)
 MIB = 1 << 20
 LOOKS = 6
+CUT_S = 3.0  # longest wait for a cut, which half a save does not get
 ROUND_S = 0.05  # longest wait for a round, which can itself wait for the test
 
 
@@ -96,7 +97,8 @@ class DurableNode:
 
     async def drained(self) -> None:
         """Waits until all changes are uploaded, and tells the keeper so, as `ckptfs wait` does."""
-        with trio.move_on_after(DEADLINE_S):
+        with trio.move_on_after(DEADLINE_S), mock.patch.object(self.schedule, "awaited", [""]):
+            self.publisher.wake()
             await self.publisher.wait_until(self.publisher.is_idle)
             await self.publisher.keeper.accept("")
             await self.publisher.wait_until(self.publisher.is_idle)
@@ -107,11 +109,15 @@ class DurableNode:
     async def settled(self) -> None:
         """Waits until the publisher has looked at all changes a few times, however slow the machine is."""
         publisher = self.publisher
+        cut_by_s = trio.current_time() + CUT_S
         for _ in range(LOOKS):
             seen = publisher._wakeup
             publisher.wake()
             while publisher._wakeup is seen:  # noqa: ASYNC110 (no event for it)
                 await trio.sleep(0.002)
+            with trio.move_on_at(cut_by_s):
+                while self.schedule.uncut:  # noqa: ASYNC110
+                    await trio.sleep(0.002)
             with trio.move_on_after(ROUND_S):
                 while publisher._rounds or not self.schedule.book.is_settled(""):  # noqa: ASYNC110
                     await trio.sleep(0.002)

@@ -24,6 +24,7 @@ import fs.storage.checksums
 from fs.checkpoints.saves import PATIENCE_NS
 from fs.policy.rules import Policy, Rule
 from fs.storage.base import HIDDEN, MANIFESTS, ObjectStore, StoreError
+from fs.storage.directory.directories import STAGING
 from fs.types import FH_INO_MASK, RENAME_EXCHANGE
 from fs.upload.context import TransferSizes
 from fs.upload.recorder import find_unrecorded
@@ -31,8 +32,14 @@ from tests.support.nodes.durable_node import OP, DurableNode, contents
 from tests.support.nodes.simulation import SimulatedArena, Simulation
 
 PART = 4096  # bytes; larger files are uploaded in parts of this size
-_CHANGES = {"put": 0, "complete": 0, "delete": 0, "copy": 1}  # -> position of the changed key
-_REQUESTS = {*_CHANGES, "head", "start", "put_part", "abort", "parts", "uploads"}
+_CHANGES = {
+    "put": 0,
+    "complete": 0,
+    "delete": 0,
+    "copy": 1,
+    "rename": 1,
+}  # -> position of the changed key
+_REQUESTS = {*_CHANGES, "head", "start", "put_part", "abort", "parts", "uploads", "complete_as"}
 
 
 class Contents(NamedTuple):
@@ -76,8 +83,11 @@ class WatchedStore:
             if name == "uploads":
                 result = list(result)
             history.counts["requests"] += 1
-            if name in _CHANGES and not args[_CHANGES[name]].startswith(MANIFESTS):
-                history.note_change(name, args[_CHANGES[name]])
+            key = args[_CHANGES[name]] if name in _CHANGES else MANIFESTS
+            if name == "rename":
+                history.note_change(name, *(top + one for top in args[:2] for one in args[2]))
+            elif not (key.startswith(MANIFESTS) or STAGING in key):
+                history.note_change(name, key)
             history.fail_at_random(f"the answer to {name} is lost")
             return result
 
@@ -288,9 +298,17 @@ class History:
 
     # checks
 
-    def note_change(self, name: str, key: str) -> None:
-        """Reads a changed object, and checks all invariants."""
-        self.steps.append(f"    {name} {key}")
+    def note_change(self, name: str, *keys: str) -> None:
+        """Reads changed objects, and checks all invariants."""
+        self.steps.append(f"    {name} {' '.join(keys)}")
+        for key in keys:
+            self._read_object(key)
+        try:
+            self.check()
+        except AssertionError as error:
+            self.fail(f"after a change of {keys[-1]}: {error}")
+
+    def _read_object(self, key: str) -> None:
         try:
             info = self.store.head(key)
         except StoreError:
@@ -303,10 +321,6 @@ class History:
                 self.fail(f"{key} has bytes that no file ever had")
                 return
             self.objects[key] = found
-        try:
-            self.check()
-        except AssertionError as error:
-            self.fail(f"after a change of {key}: {error}")
 
     def check(self) -> None:
         """Checks the invariants. Raises AssertionError."""

@@ -1,0 +1,75 @@
+"""Decides when the store no longer keeps the versions that a job has deleted or replaced.
+
+Invariants:
+- A series is finished if a user has waited for it, the processes that changed it last have ended well, and the store
+  has all its files. The directory then equals the job's.
+- A full store loses its last safe checkpoint only if the job had deleted that before it began the next one.
+"""
+
+from __future__ import annotations
+
+import itertools
+
+from fs.checkpoints.records import SavedFile, TierRecord, WholeSave, replace
+from fs.keeper.batches import is_true_of_all
+from fs.keeper.book import KeptSeries, SeriesBook
+from fs.keeper.site import Names, StoreSide
+
+SAMPLED_FILES = 64
+
+
+async def let_go(series: KeptSeries, book: SeriesBook, names: Names, store: StoreSide) -> None:
+    """Drops the safe checkpoints that have lost names, if that is due. Needs the lock of the series."""
+
+    def has_name(file: SavedFile) -> bool:
+        return (now := names.find(file.key)) is not None and now.id == file.id
+
+    async def if_named(safe: WholeSave | None) -> WholeSave | None:
+        return safe if safe and await is_true_of_all(has_name, safe.files) else None
+
+    is_finished = await _is_finished(series, book, store)
+    is_bare = is_finished or (store.is_full() and _deletes_first(series))
+    if is_bare and not series.is_bare:
+        record = series.record
+        ram, stored = await if_named(record.ram.safe), await if_named(record.store.safe)
+        if series.record is not record:  # a manifest was written meanwhile
+            series.wake()
+            return
+        series.record = replace(
+            record,
+            ram=TierRecord(ram, record.ram.target) if is_finished else record.ram,
+            store=TierRecord(stored, record.store.target),
+            companions={
+                saved_ns: files
+                for saved_ns, files in record.companions.items()
+                if all(map(has_name, files))
+            },
+        )
+        series.wake()  # for its next target
+        series.stored = None  # so the spared objects are compared again
+    series.is_bare = is_bare
+
+
+def _deletes_first(series: KeptSeries) -> bool:
+    saves = series.history.saves
+    return len(saves) > 1 and saves[-1].follows_deletion and saves[-1].is_complete
+
+
+async def _is_finished(series: KeptSeries, book: SeriesBook, store: StoreSide) -> bool:
+    record, saves = series.record, list(series.history.current.values())
+    if series.changed_ns > record.accepted_ns or not series.is_loaded:
+        return False
+    if series.is_bare:
+        return True
+    if series.deaths or record.store.target or record.restoration:
+        return False
+    if any(save.listing.writing for save in saves):
+        return False
+    written = [file for save in series.history.saves[-1:] for file in save.written.values()]
+    kept = (file.ino for file in record.files())
+    inos = itertools.islice(itertools.chain(series.spared, kept), SAMPLED_FILES)
+    writers = [*book.writers.authors(written), *filter(None, map(book.writers.deleter_of, inos))]
+    if not book.writers.ids() or any(one.has_died or not one.ended_ns for one in writers):
+        return False
+    files = [file for save in saves for file in save.listing.files.values() if file.has_bytes]
+    return await is_true_of_all(store.has, files)

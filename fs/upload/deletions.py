@@ -1,0 +1,141 @@
+"""Finds the deletions that need not wait for the next cut of their unit.
+
+Invariants:
+- A deletion goes early if a published cut had it, and only the keeper has kept the object until then.
+- The keeper cannot keep an object under its name once a cut has brought a whole save like it. That gets a spare key.
+- While the store is full, old checkpoints go early, and what the job had deleted before it wrote the waiting files.
+  Without ckptfs it would not have come to its later deletions: `gzip` fails, and leaves the original.
+- No object of a file that still has a name goes early.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from collections.abc import Set as AbstractSet
+
+from fs.checkpoints.names import is_log
+from fs.checkpoints.records import may_hold_weights
+from fs.checkpoints.writes import role_in_job
+from fs.keeper.book import KeptSeries
+from fs.metadata.object_table import StoredObject
+from fs.policy.series import UploadAction
+from fs.storage.base import SPARE
+from fs.threads import in_slices
+from fs.upload.context import TransferContext
+from fs.upload.differences import Difference
+from fs.upload.plan import PathSet
+from fs.upload.scheduler import Schedule
+
+ALIKE = 0.99  # of the size of a save
+
+
+class EarlyDeletions:
+    """Looks at the differences of *schedule*."""
+
+    def __init__(self, transfer: TransferContext, schedule: Schedule) -> None:
+        self._transfer = transfer
+        self._schedule = schedule
+        self._differences = schedule.differences
+        self.replaced: dict[KeptSeries, set[int]] = {}  # inodes that the keeper is to let go
+        self._overdue: dict[str, set[int]] = {}  # by unit: inodes that its last cut lacked
+
+    def spared_in(self, unit: str) -> set[int]:
+        """Returns the deleted inodes whose objects stay for the keeper."""
+        node, unit_of = self._transfer.index.node_ids.node, self._differences.unit_of
+        return {
+            node(ino)
+            for series in self._schedule.book.series.values()
+            if series.spared and unit in map(unit_of, series.record.homes)
+            for ino in series.spared
+        }
+
+    async def note_published(self, unit: str, spared: set[int], saved: list[Difference]) -> None:
+        """*spared*: the result of `spared_in` at the instant of the cut. *saved*: its uploads, if they are a save."""
+        self._overdue.pop(unit, None)
+        if not spared:
+            return
+        self._overdue[unit], book, new_bytes = spared, self._schedule.book, Counter[str]()
+        async for found in in_slices(saved):
+            new_bytes[role_in_job(found.key)] += found.size
+        checkpoints = defaultdict(list)
+        async for ino in in_slices(spared if saved else ()):
+            for row in self._transfer.objects.of(ino):
+                if (series := book.series_of(row.key)) and (place := book.locate(row.key)):
+                    checkpoints[series, place.label or row.key].append(row)
+        for (series, _), rows in checkpoints.items():
+            old_bytes = Counter[str]()
+            for row in [row for row in rows if may_hold_weights(row.key, row.size)] or rows:
+                old_bytes[role_in_job(row.key)] += row.size
+            if all(
+                role in new_bytes and new_bytes[role] >= ALIKE * old_bytes[role]
+                for role in old_bytes
+            ):
+                self.replaced.setdefault(series, set()).update(row.ino for row in rows)
+
+    def release_replaced(self) -> bool:
+        """Turns replaced objects into differences, after the manifests that make their spare copies unnecessary."""
+        index, objects = self._transfer.index, self._transfer.objects
+        due = [series for series in self.replaced if not series.is_recording]
+        for series in due:
+            inos = list(filter(objects.of, self.replaced.pop(series)))
+            series.removed = {ino for ino in series.removed if objects.of(index.node_ids.node(ino))}
+            series.removed.update(map(index.node_ids.ino, inos))
+            with index.transaction():
+                self._differences.recheck(*inos)
+        return bool(due)
+
+    def may_be_due(self, units: AbstractSet[str]) -> bool:
+        """Returns whether there is anything to look at. *units*: those with a round."""
+        if self.replaced or not units.isdisjoint(self._overdue):
+            return True
+        return bool(units) and (self._differences.count(SPARE) > 0 or self._transfer.is_full())
+
+    async def find(self, units: Iterable[str]) -> dict[str, Difference]:
+        """Returns the early deletions of some units, whose rounds are busy."""
+        transfer, differences = self._transfer, self._differences
+        if not (units := set(units)):
+            return {}
+        if transfer.is_full():
+            sent = (
+                one.since_ns
+                async for one in in_slices(differences)
+                if one.size and not is_log(one.key)
+            )
+            first_ns = min([since_ns async for since_ns in sent], default=transfer.now_ns())
+            found = [
+                one
+                async for one in in_slices(differences)
+                if not one.new and (one.since_ns < first_ns or self._is_old_checkpoint(one))
+            ]
+        else:
+            inos = [ino for unit in units for ino in self._overdue.get(unit, ())]
+            inos += [row.ino for row in transfer.objects.below(SPARE)]
+            found = [one async for ino in in_slices(inos) for one in differences.of(ino)]
+            pointers = transfer.objects.pointers() if found else []
+            keys = {one.key for one in found if one.new is None}
+            named = PathSet(
+                key for row in pointers if row.key not in keys for key in row.named_keys
+            )
+            found = [one for one in found if not named.overlaps(one.key.rstrip("/"))]
+        return {
+            one.key: one
+            async for one in in_slices(found)
+            if one.unit in units and one.old and not one.new and self._is_due(one, one.old)
+        }
+
+    def _is_old_checkpoint(self, found: Difference) -> bool:
+        if (series := self._schedule.book.series_of(found.key)) is None:
+            return found.key.startswith(SPARE)
+        return bool(found.checkpoint and (series.is_bare or series.record.store.safe))
+
+    def _is_due(self, found: Difference, old: StoredObject) -> bool:
+        transfer = self._transfer
+        if transfer.objects.is_unsure(found.key) or transfer.caller.refusal(found.key):
+            return False
+        attr = transfer.index.attr(old.ino)
+        if attr and attr.nlink and (old.has_contents_of(attr) or not old.key.startswith(SPARE)):
+            return False
+        is_displaced = found.key in self._differences.displaced
+        decision = self._schedule.decide(found, transfer.now_ns())
+        return not is_displaced and decision.action is UploadAction.UPLOAD

@@ -1,0 +1,79 @@
+"""Removes from the store what interrupted uploads have left there.
+
+Invariants:
+- An intent goes when no round of this publisher works on it. A new owner has finished it before (fs.storage.intents).
+- The parts of earlier owners go before the first round of a new one. Only a directory shows whose they are.
+- Spare objects without a record go in a drain, once no series in the store is marked as unfinished.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+
+import trio
+
+from fs.storage.base import SPARE, StoreError, StoreRefused, as_directory
+from fs.storage.intents import read_intents, remove_intent
+from fs.storage.manifests import list_unfinished
+from fs.storage.retry import Backoff
+from fs.threads import run_in_thread
+from fs.upload.context import TransferContext
+
+log = logging.getLogger("ckptfs.upload")
+
+
+class Remains:
+    """The remains in the store of *transfer*. *running*: the keys of the intents of rounds."""
+
+    def __init__(self, transfer: TransferContext) -> None:
+        self.running: set[str] = set()
+        self.has_intents = True
+        self.has_spares = as_directory(transfer.store) is not None
+        self._transfer = transfer
+        self._backoff = Backoff()
+        self._due_s = 0.0
+
+    async def remove_parts(self) -> None:
+        directory, known = (
+            as_directory(self._transfer.store),
+            self._transfer.multipart_table.upload_ids(),
+        )
+        try:
+            if directory is not None:
+                await run_in_thread(directory.abort_others, "", known, abandon_on_cancel=True)
+        except StoreError as error:
+            log.info("cannot remove the unfinished uploads of earlier mounts: %s", error)
+
+    async def remove_intents(self) -> None:
+        if (
+            not self.has_intents
+            or trio.current_time() < self._due_s
+            or not self._transfer.may_commit()
+        ):
+            return
+        store, self.has_intents = self._transfer.store, False
+        try:
+            for key, intent in (
+                await run_in_thread(read_intents, store, abandon_on_cancel=True)
+            ).items():
+                if key not in self.running:
+                    await run_in_thread(remove_intent, store, key, intent, abandon_on_cancel=True)
+        except StoreError as error:
+            log.info("cannot remove the intents of interrupted uploads: %s", error)
+            self.has_intents |= not isinstance(error, StoreRefused)
+            self._due_s = trio.current_time() + self._backoff.next_s(refused=True)
+
+    async def remove_spares(self) -> None:
+        store, objects = self._transfer.store, self._transfer.objects
+        try:
+            page = await run_in_thread(
+                partial(store.list, SPARE, deep=True), abandon_on_cancel=True
+            )
+            if page.objects and not await run_in_thread(list_unfinished, store):
+                for key, _, etag, *_ in page.objects:
+                    if not (objects.get(key) or objects.is_unsure(key)):
+                        await run_in_thread(store.delete, key, etag)
+        except StoreError as error:
+            log.info("cannot remove the spare copies of earlier mounts: %s", error)
+        self.has_spares = False

@@ -1,0 +1,88 @@
+"""What the store itself shows, without a new mount and its recovery."""
+
+import pytest
+
+from tests.cluster.simulation.stories import Story, saves
+from tests.cluster.simulation.test_last_saves import ALONE
+from tests.support.virtual.cluster import run
+from tests.support.virtual.writer import Process
+
+pytestmark = pytest.mark.slow
+PARTS, STEP = "unet/a.pt 2s 1:text/a.pt meta.json", "step_#/a.pt 1s step_#/b.pt"
+STORIES = {
+    "a whole save": f"{saves(PARTS)} {PARTS} | 4s",
+    "one of two directories": f"{saves(PARTS)} | unet/a.pt 4s",
+    "a stall of a quick job": f"{saves('x/a.pt y/a.pt', pause_s=2)} | x/a.pt 30s",
+    "a step file": f"{saves('s.json 3s a.pt')} | s.json 3s",
+    "an open file": f"{saves(STEP)} | step_4/a.pt step_4/b.pt... 100s",
+    "half a directory": f"{saves(STEP)} | step_4/a.pt 40s",
+    "the first save of a resumed job": "x/a.pt y/a.pt !0 20s <x/a.pt <y/a.pt 9s | x/a.pt 30s",
+    "a save that stays smaller": f"{saves(STEP)} step_4/a.pt | 70s",
+    "an export": f"{saves(STEP)} final.pt !0 | 20s",
+    "another open file": f"1:features.h5... 20s {saves(STEP, [1])} |",
+    "an open log": f"{saves(STEP)} 1:train.log... {saves(STEP, [4], 4)} |",
+}
+
+
+def stored(cluster):
+    objects = cluster.store._objects.items()
+    return {key: one.data for key, one in objects if key[-1] != "/" and "/manifests/" not in key}
+
+
+def of_run(files):
+    return {
+        key: data
+        for key, data in files.items()
+        if key[:4] == "run/" and not key.endswith((".log", ".h5"))
+    }
+
+
+@pytest.mark.parametrize("name", STORIES)
+def test_the_store_gets_a_save_when_it_has_ended(name):
+    async def story(cluster):
+        job = Story(cluster, await cluster.add())
+        await job.play(STORIES[name])
+        assert of_run(stored(cluster)) == of_run(job.wanted)
+
+    run(story, **ALONE)
+
+
+@pytest.mark.parametrize("has_room_left", [True, False])
+def test_only_a_full_arena_forces_half_a_save_into_the_store(has_room_left):
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(saves(STEP))
+        node.parts.copies.on_pressure(True, has_room_left)
+        await job.play("step_4/a.pt step_4/b.pt... 20s")
+        assert ("run/step_4/a.pt" in stored(cluster)) != has_room_left
+
+    run(story, **ALONE)
+
+
+def test_writers_that_never_pause_together_still_reach_the_store():
+    async def story(cluster):
+        node = await cluster.add()
+        jobs, files = [Process(node), Process(node)], {}
+        for turn in range(20):
+            job, path = jobs[turn % 2], f"run/{'ab'[turn % 2]}/step_{turn}.pt"
+            files[turn] = await job.begin(path, bytes(100_000))
+            if turn:
+                await jobs[1 - turn % 2].close(files.pop(turn - 1))
+            await cluster.sleep(5)
+        assert {"run/a/step_14.pt", "run/b/step_15.pt"} <= stored(cluster).keys()
+
+    run(story, **ALONE)
+
+
+@pytest.mark.parametrize(
+    "last", ["a.pt>a.bak a.pt", "-b.pt notes.json", "final.pt -a.pt -b.pt", "x/c.params 0.1s x>y"]
+)
+def test_a_clean_end_leaves_only_the_files_of_the_job(last):
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(f"{saves('a.pt b.pt')} {last} | !0")
+        assert not (await node.umount()).timed_out
+        assert stored(cluster).keys() - {".ckptfs-tier/owner"} == job.wanted.keys()
+        assert not list(cluster.store.uploads())
+
+    run(story, **ALONE)
