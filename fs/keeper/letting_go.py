@@ -65,11 +65,23 @@ async def _is_finished(series: KeptSeries, book: SeriesBook, store: StoreSide) -
         return False
     if any(save.listing.writing for save in saves):
         return False
-    written = [file for save in series.history.saves[-1:] for file in save.written.values()]
-    kept = (file.ino for file in record.files())
-    inos = itertools.islice(itertools.chain(series.spared, kept), SAMPLED_FILES)
-    writers = [*book.writers.authors(written), *filter(None, map(book.writers.deleter_of, inos))]
-    if not book.writers.ids() or any(one.has_died or not one.ended_ns for one in writers):
+    if not _have_ended_well(series, book):
         return False
     files = [file for save in saves for file in save.listing.files.values() if file.has_bytes]
     return await is_true_of_all(store.has, files)
+
+
+def _have_ended_well(series: KeptSeries, book: SeriesBook) -> bool:
+    """Returns whether the record shows that the last changes of a series were meant as they are."""
+    known, authors = book.writers, []
+    for save in series.history.saves[-1:]:
+        authors = known.authors(save.written.values())
+        is_doubted = not save.is_complete and series.history.predecessor_of(save)
+        if is_doubted and not (authors and all(one.has_ended_well for one in authors)):
+            return False  # it may be half a save of an earlier mount
+    kept = (file.ino for file in series.record.files())
+    inos = itertools.islice(itertools.chain(series.spared, kept), SAMPLED_FILES)
+    writers = [*authors, *filter(None, map(known.deleter_of, inos))]
+    scripts = filter(None, (known.get(one.parent) for one in writers))
+    is_over = bool(known.ids()) and all(one.ended_ns for one in writers)
+    return is_over and not any(one.has_died for one in (*writers, *scripts))

@@ -339,6 +339,8 @@ class ObjectWriter:
                 await trio.sleep(PERMISSION_POLL_S)
             if objects.has_below(move.key) or not wanted.keys().isdisjoint(objects.unsure()):
                 raise SnapshotOutdated
+            if any(self.is_busy(key) for key in wanted.keys() & self._locks.keys()):
+                raise SnapshotOutdated
             self._locks.update(dict.fromkeys(keys, lock))
             for page in pages.values():
                 with transfer.index.transaction():
@@ -479,8 +481,9 @@ class ObjectWriter:
                 key, "asking for", lambda: head_or_none(transfer.store, key)
             )
             old = transfer.objects.get(key)
-            if info is not None and wanted is None and moving and info.etag in moving:
-                wanted = moving[info.etag]._replace(key=key)
+            if info is not None and moving and info.etag in moving:
+                is_wanted = wanted and KnownObject.of(transfer.objects, wanted).matches(info)
+                wanted = wanted if is_wanted else moving[info.etag]._replace(key=key)
             found = None if info is None else self._identify(info, old, wanted)
             if info is not None and found is None and old is not None:
                 log.warning(

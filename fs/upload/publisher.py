@@ -465,7 +465,7 @@ class Publisher:
 
     def start_task(self, task: Callable[[], Awaitable[None]]) -> None:
         assert self.nursery is not None
-        self.nursery.start_soon(task)
+        self.nursery.start_soon(self._guarded, task)
 
     async def _start_urgent(self, nursery: trio.Nursery) -> None:
         """Uploads files that a user or fsync(2) waits for, beside the rounds."""

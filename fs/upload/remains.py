@@ -3,7 +3,7 @@
 Invariants:
 - An intent goes when no round of this publisher works on it. A new owner has finished it before (fs.storage.intents).
 - The parts of earlier owners go before the first round of a new one. Only a directory shows whose they are.
-- Spare objects without a record go in a drain, once no series in the store is marked as unfinished.
+- Spare objects without a record go in a drain, unless the safe checkpoint of a run that still exists needs them.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from functools import partial
 
 import trio
 
-from fs.storage.base import SPARE, StoreError, StoreRefused, as_directory
+from fs.storage.base import MANIFESTS, SPARE, ObjectStore, StoreError, StoreRefused, as_directory
 from fs.storage.intents import read_intents, remove_intent
-from fs.storage.manifests import list_unfinished
+from fs.storage.manifests import Manifest, list_records, read_record
 from fs.storage.retry import Backoff
 from fs.threads import run_in_thread
 from fs.upload.context import TransferContext
@@ -70,10 +70,26 @@ class Remains:
             page = await run_in_thread(
                 partial(store.list, SPARE, deep=True), abandon_on_cancel=True
             )
-            if page.objects and not await run_in_thread(list_unfinished, store):
-                for key, _, etag, *_ in page.objects:
-                    if not (objects.get(key) or objects.is_unsure(key)):
-                        await run_in_thread(store.delete, key, etag)
+            strays = [one for one in page.objects if not objects.get(one.key)]
+            needed = await run_in_thread(_needed_spares, store, {one.key for one in strays})
+            for key, _, etag, *_ in strays:
+                if not (key in needed or objects.get(key) or objects.is_unsure(key)):
+                    await run_in_thread(store.delete, key, etag)
         except StoreError as error:
             log.info("cannot remove the spare copies of earlier mounts: %s", error)
         self.has_spares = False
+
+
+def _needed_spares(store: ObjectStore, keys: set[str]) -> set[str]:
+    """Returns those spare keys with which a recovery or `rollback` could replace half a save. Blocks."""
+    directory, needed = as_directory(store), set()
+    assert directory is not None
+    for name in list_records(store, f"{MANIFESTS}series/") if keys else ():
+        manifest = read_record(store, name, Manifest)
+        if manifest is not None and any(map(directory.keys_in, manifest.homes)):
+            for file in manifest.files:
+                if file.spare in keys:
+                    now, spare = directory.status(file.path), directory.status(file.spare)
+                    if not (now and spare and now.st_ino == spare.st_ino):
+                        needed.add(file.spare)
+    return needed

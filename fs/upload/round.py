@@ -173,9 +173,10 @@ class Round(Staging):
                 newest = reversed(publisher.differences.units.get(unit, {}).values())
                 await publisher.safe.open_series(list(itertools.islice(newest, SAMPLES)))
                 with trio.move_on_after(choice.wait_s):
-                    if len(publisher.differences.units.get(unit, ())) > SAMPLES // 4:
-                        await trio.sleep(BUSY_LOOK_S)
+                    looked_s = trio.current_time()
                     await publisher.next_progress()
+                    if len(publisher.differences.units.get(unit, ())) > SAMPLES // 4:
+                        await trio.sleep_until(looked_s + BUSY_LOOK_S)
         finally:
             schedule.uncut.discard(unit)
             if sending is not None:

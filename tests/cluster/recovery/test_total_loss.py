@@ -1,7 +1,9 @@
 """After the loss of all nodes, a new mount follows the manifests in the object store."""
 
+import glob
 import os
 import shutil
+from pathlib import Path
 
 import pytest
 
@@ -34,8 +36,12 @@ def wait_for_first_ranks(mount, store, step):
     mount.cli("persist", str(mount.path))  # only a forced cut has half a save
 
     def count():
-        files = [path for job in JOBS for path in (store / job.name).glob("**/*_0.pt")]
-        return sum(path.read_bytes() == weights(step, 0) for path in files)
+        files = [
+            path
+            for job in JOBS
+            for path in glob.glob(f"{store}/{job.name}/**/*_0.pt", recursive=True)
+        ]
+        return sum(Path(path).read_bytes() == weights(step, 0) for path in files)
 
     wait_until(lambda: count() == len(UNDONE), "the upload of half a save")
 

@@ -86,3 +86,16 @@ def test_a_clean_end_leaves_only_the_files_of_the_job(last):
         assert not list(cluster.store.uploads())
 
     run(story, **ALONE)
+
+
+def test_the_end_of_a_later_job_keeps_the_spare_copy_beside_half_a_save():
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(f"{saves('a.pt b.pt')} | a.pt 90s")
+        node.power_off()
+        await Story(cluster, node := await cluster.add()).play("5s other/notes.json !0")
+        await node.umount()
+        assert stored(cluster)["run/a.pt"] != job.wanted["run/a.pt"]
+        assert job.wanted["run/a.pt"] in stored(cluster).values()
+
+    run(story, **ALONE)

@@ -14,6 +14,7 @@ from fs.storage.base import HIDDEN, OWNER_KEY, StoreError
 from fs.storage.directory.directories import STAGING
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.intents import INTENTS, finish_intents
+from fs.storage.manifests import ListedFile, Manifest, manifest_key, spare_key, write_record
 from tests.support.nodes.durable_node import DurableNode, run
 from tests.support.nodes.memory_store import MemoryStore
 
@@ -222,3 +223,45 @@ def test_a_full_store_keeps_the_original_of_a_conversion(tmp_path):
             await trio.sleep(2)
 
     assert list(files_of(with_job(tmp_path, "directory", story)[0].store)) == ["rows.parquet"]
+
+
+def test_a_drain_removes_only_the_spare_copies_that_no_run_needs(tmp_path):
+    spares = {run: spare_key(3, 1, f"{run}/a.pt") for run in ("torn", "removed", "unnamed")}
+
+    async def story(node, mortal):
+        mortal.store.put("torn/a.pt", b"new", {})
+        for name, spare in spares.items():
+            mortal.store.put(spare, b"old", {})
+            files = (ListedFile(f"{name}/a.pt", 3, 1, 1, 0o100644, 0, 0, spare),)
+            if name != "unnamed":
+                manifest = Manifest(1, f"{name}/*", True, (f"{name}/",), files=files)
+                write_record(mortal.store, manifest_key(manifest.series), manifest)
+        async with node.running():
+            node.schedule.draining = True
+            await node.drained()
+
+    with_job(tmp_path, "directory", story)
+    assert [name for name, key in spares.items() if (tmp_path / "store" / key).exists()] == ["torn"]
+
+
+def test_the_next_elected_node_finds_the_objects_of_a_renamed_directory(tmp_path):
+    """It knows only which keys were about to change, and no node has the contents."""
+
+    async def story(node, mortal):
+        await play(node, "x/ x/rows.dat", files := {})
+        async with node.running():
+            await node.drained()
+        ino = (await node.find("x/rows.dat")).ino
+        await play(node, "x>y", files)
+        mortal.store.rename("x/", "y/", ["", "rows.dat"])
+        with node.index.transaction():
+            node.index.set_cached(ino, 0, 0)
+            for key in ("x/", "x/rows.dat", "y/", "y/rows.dat"):
+                node.objects.mark_unsure(key, None)
+        node.arena.remove(ino)
+        async with node.running():
+            await node.drained()
+        assert [row.key for row in node.objects.of(ino)] == ["y/rows.dat"]
+        assert files_of(mortal.store) == files
+
+    with_job(tmp_path, "directory", story)
