@@ -63,7 +63,7 @@ class Directory:
         found = {}
         for path in self.root.rglob("*"):
             key = str(path.relative_to(self.root))
-            if not key.startswith(".ckptfs") and path.is_file():
+            if ".ckptfs" not in key and path.is_file():
                 found[key] = path.read_bytes()
         return found
 
