@@ -64,7 +64,10 @@ class Rhythm:
 
     def note_small(self, key: str, now_s: float) -> None:
         """Notes any change but new weights."""
-        role, self.changed_s = role_of(key), now_s
+        self.changed_s = now_s
+        self._note_role(role_of(key), now_s)
+
+    def _note_role(self, role: str, now_s: float) -> None:
         if len(self._small_s) >= MAX_ROLES and role not in self._small_s:
             return
         self._small_s[role] = now_s
@@ -92,7 +95,15 @@ class Rhythm:
         self.began_s = min(self.began_s, other.began_s)
         self.changed_s = max(self.changed_s, other.changed_s)
         if self.saves == 1:
-            self._beats[0].pause_s = self._beats[0].last_s - self.began_s
+            (first,) = self._beats
+            first.pause_s = first.last_s - self.began_s
+            leads = ((role, first.last_s - at_s) for role, at_s in other._small_s.items())
+            first.leads_s |= {
+                role: lead_s for role, lead_s in leads if 0 <= lead_s < self._settle_s
+            }
+        for role, at_s in other._small_s.items():
+            if at_s > self.weights_s:
+                self._note_role(role, at_s)
 
     def _take_early(self, key: str, checkpoint: str, now_s: float) -> list[tuple[str, str, float]]:
         """Removes the files of a new save that have come before its first known name, and returns them."""
@@ -155,7 +166,8 @@ class Rhythm:
         times_s = [
             at_s + min(self._settle_s, 1.5 * beat.leads_s[role] + MIN_TAIL_S)
             for role, at_s in self._opening_s.items()
-            if all(role in one.leads_s for one in (beat, *earlier[-1:]))
+            if beat.leads_s.get(role, math.inf) < MAX_TAIL_S
+            or all(role in one.leads_s for one in (beat, *earlier[-1:]))
         ]
         if earlier and beat.count < min(one.count for one in earlier):
             is_usual = len(earlier) > 1 and earlier[0].count == earlier[1].count

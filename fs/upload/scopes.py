@@ -16,7 +16,7 @@ import trio
 
 from fs.checkpoints.aside import is_aside
 from fs.checkpoints.names import is_log
-from fs.checkpoints.writes import Kind, WriterId
+from fs.checkpoints.writes import SECOND_NS, Kind, WriterId
 from fs.upload.context import TransferContext
 from fs.upload.cuts import Cuts
 from fs.upload.differences import TOP, Differences
@@ -74,6 +74,9 @@ class Scopes:
             if found.new is not None and not (is_aside(found.key) or is_log(found.key)):
                 write = writers.last_write(self._transfer.index.node_ids.ino(found.new.attr.ino))
                 ids.update([write.writer] if write else ())
+        if not ids and (made := differences.at(unit + "/")) and not made.old:
+            makers = writers.last_active_below(made.key, made.since_ns - SECOND_NS)
+            ids.update(writer.id for writer in makers)
         keys: set[str] = set()
         for writer in filter(None, map(writers.get, ids)):
             recent = writer.writes[-RECENT:]

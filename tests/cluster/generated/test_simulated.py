@@ -20,7 +20,9 @@ def case(loss, seed):
     return pytest.param(loss, seed, marks=marks)
 
 
-@pytest.mark.parametrize(("loss", "seed"), [case(loss, n) for loss in LOSSES for n in range(20)])
+@pytest.mark.parametrize(
+    ("loss", "seed"), [case(loss, n) for loss in LOSSES for n in range(40 if loss == "all" else 20)]
+)
 def test_failure_leaves_a_state_that_the_run_has_had(loss, seed):
     judgements = simulate(JobScript(seed), loss)
     assert {place: one for place, one in judgements.items() if one.faults} == {}
