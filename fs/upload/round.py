@@ -93,7 +93,7 @@ class Round(Staging):
             left_out = [*publisher.claimed, *self._displacer.hold_back(changes)]
             beside = PathSet([key for key in left_out if changes.pop(key, None)])
             plan = await self._plan_and_upload_parts(changes, beside)
-            if publisher.cuts.was_too_early(self._unit, choice):
+            if publisher.cuts.was_too_early(self._unit, choice) and self._has_current_parts():
                 while self._uploads:
                     publisher.uploads.pass_on(self._uploads.popitem()[1])
                 return True
@@ -181,6 +181,11 @@ class Round(Staging):
             schedule.uncut.discard(unit)
             if sending is not None:
                 sending.cancel()
+
+    def _has_current_parts(self) -> bool:
+        """Returns whether a later cut could use all parts that were sent."""
+        found = ((self._transfer.paths.find(key), one.attr) for key, one in self._uploads.items())
+        return all(now and (now.ino, now.version) == (old.ino, old.version) for now, old in found)
 
     def _has_displaced(self) -> bool:
         differences = self._publisher.differences
