@@ -263,6 +263,8 @@ class Cuts:
             return 0.0  # its upload makes room for the running save
         if self._schedule.draining:
             return HURRY_S if has_target or signs.has_deaths else LAST_SAVE_S
+        if awaited:
+            return LAST_SAVE_S
         return (2 * self._book.settle_ns if has_target or not signs.series else PATIENCE_NS) / 1e9
 
 

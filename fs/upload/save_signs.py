@@ -83,8 +83,10 @@ class SaveSigns:
         keys = {one.key for one in self.writing}
         names = {group.name if (group := self._book.group_of(key)) else "" for key in keys}
         closed = [found for found in self._pending if found.key not in keys]
-        if not (keys and closed) or "" in names:
-            return not closed
+        if len(closed) < len(self._pending) and all(found.key.endswith("/") for found in closed):
+            return True  # it was synced
+        if not keys or "" in names:
+            return False
         others = [found for found in closed if found.checkpoint not in names]
         opened_ns = max(one.since_ns for one in self.writing)
         is_later = all(found.since_ns > opened_ns for found in others)
@@ -106,7 +108,7 @@ class SaveSigns:
             one.reads and time_of(one.born_ns) > rhythm.previous_s - QUIET_S for one in authors
         )
         is_first = has_resumed and any(write.is_data for one in authors for write in one.writes)
-        if not is_first:  # else it may have fewer ranks than the job before
+        if not (is_first or self._has_started_over()):  # else it may differ from the job before
             yield rhythm.unfinished_until_s()
         for one in self.flawed:
             if one.history.changed_ns > one.record.accepted_ns:
@@ -117,6 +119,10 @@ class SaveSigns:
                 yield rhythm.weights_s + self._settle_s
             elif replaced := [one.since_ns for one in self._pending if one.old and one.new]:
                 yield time_of(max(replaced)) + self._settle_s
+
+    def _has_started_over(self) -> bool:
+        """Returns whether a user has removed the run, and this is the first save of a new one."""
+        return any(one.removed and not one.record.checkpoints() for one in self.series)
 
     def _started_with(self, first: Writer) -> Iterator[Writer]:
         """Yields the processes that may be the ranks of a job that has resumed."""
