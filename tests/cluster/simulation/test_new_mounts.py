@@ -254,7 +254,10 @@ STEP_FILES = {
 def test_the_step_file_of_the_next_save_is_no_part_of_a_checkpoint(name, is_lost):
     async def story(cluster):
         job = Story(cluster, node := await cluster.add())
-        await job.play(f"{STEP_FILES[name]} 2s {'' if is_lost else '!kill 9s'}")
+        words = STEP_FILES[name]
+        if name == "it is updated once" and not is_lost:  # the record has the updated text
+            words = words.replace("| 0.3s state.json", "0.3s state.json |")
+        await job.play(f"{words} 2s {'' if is_lost else '!kill 9s'}")
         tree = await tree_of(node := await replace_node(cluster, node))
         assert {key: tree[key] for key in tree if not key.endswith(".tmp")} == job.wanted
         assert len(doubts(node)) == (
@@ -443,6 +446,7 @@ def test_a_step_file_without_its_weights_is_undone_or_warned_of(answered):
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", STEP_FILES)
+@pytest.mark.usefixtures("_forced_cuts")
 def test_a_step_file_matches_its_weights_after_the_loss_of_a_cluster(name):
     async def story(cluster):
         job = Story(cluster, await second_node(cluster))
@@ -461,6 +465,7 @@ def test_a_step_file_matches_its_weights_after_the_loss_of_a_cluster(name):
 
 @pytest.mark.long
 @pytest.mark.parametrize("child_does", ["save", "load", "train"])
+@pytest.mark.usefixtures("_forced_cuts")
 def test_a_fork_may_begin_the_weights_of_a_step_file(child_does):
     async def story(cluster):
         job = Story(cluster, node := await cluster.add())

@@ -265,3 +265,20 @@ def test_the_next_elected_node_finds_the_objects_of_a_renamed_directory(tmp_path
         assert files_of(mortal.store) == files
 
     with_job(tmp_path, "directory", story)
+
+
+@pytest.mark.long
+@pytest.mark.xfail(strict=True, reason="the mount of a job has one round", raises=AssertionError)
+def test_a_file_that_exceeds_the_quota_holds_up_no_other_directory(tmp_path):
+    async def story(node, mortal):
+        async with node.running():
+            await play(node, "run/ run/first", files := {})
+            await node.drained()
+            mortal.room = 1
+            await play(node, "dump/ dump/trace.pt", files)
+            await node.publisher.wait_until(node.transfer.is_full)
+            await play(node, "run/second", files)
+            with trio.move_on_after(15):
+                await node.publisher.wait_until(lambda: node.objects.get("run/second") is not None)
+
+    assert "run/second" in files_of(with_job(tmp_path, "directory", story)[0].store)
