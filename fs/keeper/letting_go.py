@@ -52,7 +52,9 @@ async def let_go(series: KeptSeries, book: SeriesBook, names: Names, store: Stor
 
 def _deletes_first(series: KeptSeries) -> bool:
     saves = series.history.saves
-    return len(saves) > 1 and saves[-1].follows_deletion and saves[-1].is_complete
+    if len(saves) < 2 or not (saves[-1].began_ns or saves[-1].habit.deletes_first):
+        return False  # of an adopted save, only the habit is on record
+    return saves[-1].follows_deletion and saves[-1].is_complete
 
 
 async def _is_finished(series: KeptSeries, book: SeriesBook, store: StoreSide) -> bool:

@@ -162,6 +162,7 @@ class Publisher:
         self._rounds.clear()
         self.uploads.clear()
         self.claimed.clear()
+        self.deletions.replaced.clear()
         self._reviews.clear()
         self.schedule.uploading.clear()
         try:
