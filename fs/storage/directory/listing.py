@@ -68,23 +68,25 @@ class DirectoryListing:
                     continue
                 if key > after:
                     yield key, False
-                open_directories.append(iter(self._readable_keys_in(key)))
+                open_directories.append(iter(self.readable_keys_in(key)))
 
-    def _readable_keys_in(self, prefix: str) -> list[str]:
+    def readable_keys_in(self, prefix: str, limit: int | None = None) -> list[str]:
         """A colleague's private directory must not keep a cluster from reading the others."""
         try:
-            return self.keys_in(prefix)
+            return self.keys_in(prefix, limit)
         except PermissionError:
             if is_foreign(self._tree, prefix):
                 return []
             raise
 
-    def keys_in(self, prefix: str) -> list[str]:
+    def keys_in(self, prefix: str, limit: int | None = None) -> list[str]:
         """Returns the keys in a directory in order; those of directories end in "/"."""
-        keys = []
+        keys: list[str] = []
         try:
             with self._tree.directory(prefix) as path, os.scandir(path) as entries:
                 for entry in entries:
+                    if len(keys) == limit:
+                        break
                     part = key_part(entry.name)
                     if (
                         not is_usable_part(part)
