@@ -90,6 +90,18 @@ class CannotAppend(ObjectChanged):
     """The object is not the beginning of the new contents, or cannot be changed in place."""
 
 
+class AppendedBeside(CannotAppend):
+    """The file has got the new bytes, but also those of another program."""
+
+
+class NewLines(NamedTuple):
+    """The bytes of a log from *offset* on, and the last ones *before* them."""
+
+    offset: int
+    before: bytes
+    tail: bytes
+
+
 class TransferDamaged(StoreError):
     """The transferred bytes are not the announced ones: too few, too many or corrupt."""
 
@@ -298,6 +310,10 @@ class PlainDirectory(Protocol):
 
     def append(self, key: str, tail: bytes, meta: Meta, expect: str | None) -> str:
         """Extends a file in place, if it has the checksums in *meta* then. Returns its ETag. Raises CannotAppend."""
+        ...
+
+    def add_lines(self, key: str, lines: NewLines, etag: str) -> None:
+        """Extends a log that another program has extended since it had *etag*. Raises CannotAppend."""
         ...
 
     def rename(self, source: str, key: str, names: Sequence[str]) -> None:

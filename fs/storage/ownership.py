@@ -56,6 +56,7 @@ _KEY_AT = {
     "copy": 1,
     "delete": 0,
     "append": 0,
+    "add_lines": 0,
     "keep_beside": 0,
     "set_times": 0,
     "rename": 1,

@@ -27,11 +27,12 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 import trio
 
 from fs.cache.fetcher import Fetcher
+from fs.checkpoints.names import is_log
 from fs.errors import CkptfsError, FsError
 from fs.metadata.following_catalog import FollowingCatalog
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import ObjectMissing, OpenFile, PlainDirectory, StoreError
-from fs.storage.directory.attributes import is_plain
+from fs.storage.directory.attributes import has_grown, is_plain
 from fs.syscalls import memfd_create
 from fs.threads import run_in_thread
 from fs.types import Attr
@@ -167,6 +168,11 @@ class StoreOpens:
         if not rows:
             return True
         key = rows[-1].key
+        # the upload puts the job's lines after those that the other program has added
+        may_lag = bool(self._store.is_covered and flags & os.O_APPEND) and is_log(key)
+        may_lag = may_lag and file is not None and has_grown(rows[-1].etag, file.info.etag)
+        if may_lag and key in self._refused_s:
+            return True
         if file is not None and key in self._refused_s and flags & os.O_ACCMODE == os.O_RDONLY:
             # The kernel repeats an open only once, and Slurm's output may never stop growing.
             self._require_unchanged(attr)
@@ -175,7 +181,7 @@ class StoreOpens:
         await self._follow(attr, [row.key for row in rows])
         if self._has_changed(attr):
             self._refuse(key)
-        return False
+        return may_lag
 
     def _refuse(self, key: str) -> NoReturn:
         self._refused_s.pop(key, None)

@@ -14,7 +14,7 @@ import time
 
 import xxhash
 
-from fs.storage.base import PIECE_BYTES, BodyReader, CannotAppend, Meta, ObjectInfo
+from fs.storage.base import PIECE_BYTES, AppendedBeside, BodyReader, CannotAppend, Meta, ObjectInfo
 from fs.storage.checksums import Digests
 from fs.storage.directory.atomic_files import apply_changes, write_all
 from fs.storage.directory.attributes import (
@@ -64,7 +64,7 @@ def append_in_place(table: AttributeTable, path: bytes, key: str, tail: bytes, m
                 os.utime(fd, ns=(wanted.mtime_ns, wanted.mtime_ns))
         after, etag = os.fstat(fd), secrets.token_hex(16)
         if after.st_size != size:
-            raise CannotAppend("another program writes to the file too")
+            raise AppendedBeside("another program writes to the file too")
         table.save(fd, key, ObjectAttributes(etag, dict(meta), size, (after.st_mtime_ns,)))
         os.fsync(fd)
         table.forget(key, *{version_of(status)} - {version_of(after)})

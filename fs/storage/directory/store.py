@@ -27,6 +27,7 @@ from fs.storage.base import (
     BodyReader,
     Limits,
     Meta,
+    NewLines,
     ObjectChanged,
     ObjectInfo,
     ObjectProtected,
@@ -54,6 +55,7 @@ from fs.storage.directory.open_object import OpenObject
 from fs.storage.directory.outside_changes import OutsideChanges, is_foreign
 from fs.storage.directory.parts import MultipartFiles
 from fs.storage.directory.permissions import copy_acls
+from fs.storage.directory.shared_logs import SharedLogs, is_mixed
 from fs.storage.directory.shared_syncs import SharedSyncs
 from fs.storage.directory.tree import MISSING, PATH_MAX_BYTES, Tree, descriptor, os_error, parent_of
 from fs.storage.object_metadata import foreign_metadata, is_symlink, parse_metadata
@@ -76,6 +78,7 @@ class DirectoryStore:
         self._files = AtomicFiles(tree, attributes, self._directories)
         self._uploads = MultipartFiles(tree, self._directories)
         self._outside = OutsideChanges(tree, attributes)
+        self._shared_logs = SharedLogs(attributes)
         self._syncs = SharedSyncs()
         self._listing = DirectoryListing(tree, attributes)
         self.limits = Limits(
@@ -180,7 +183,7 @@ class DirectoryStore:
             self.recognize(source, etag, parse_metadata(dict(meta), -1).mtime_ns or 0)
         with self._errors("copying", source), self._files.opened(source) as (fd, info):
             self._tree.check_key(key)
-            is_growing = etag and has_grown(etag, info.etag) and is_log(source)
+            is_growing = etag and (has_grown(etag, info.etag) or is_mixed(etag)) and is_log(source)
             if etag and is_growing and key == source:
                 apply_changes(fd, info.meta, meta)  # `chmod -R` includes Slurm's output
                 return etag
@@ -237,6 +240,10 @@ class DirectoryStore:
             self._directories.require(key, expect)
             with self._tree.entry(key) as path:
                 return append_in_place(self._attributes, path, key, tail, meta)
+
+    def add_lines(self, key: str, lines: NewLines, etag: str) -> None:
+        with self._errors("appending to", key), self._tree.entry(key) as path:
+            self._shared_logs.add(path, key, lines, etag)
 
     def rename(self, source: str, key: str, names: Sequence[str]) -> None:
         with self._errors("renaming", source):
