@@ -57,11 +57,31 @@ def answer(request: memoryview, *, is_needed: bool) -> bytes | None:
 @contextlib.contextmanager
 def inherited(mountpoint: Path) -> Iterator[None]:
     """Leaves the tether to the processes that start in the block, if the mount needs it."""
+    with opened(mountpoint) as fd, passed_on(fd):
+        yield
+
+
+@contextlib.contextmanager
+def opened(mountpoint: Path) -> Iterator[int | None]:
+    """Yields the tether, if the mount needs it."""
     with contextlib.ExitStack() as stack:
+        fd = None
         # a mount that needs a tether and gets none has a warning in its status
-        with contextlib.suppress(OSError), open(mountpoint / NAME, "rb", 0) as file:
-            lowest = min(LOWEST_FD, os.sysconf("SC_OPEN_MAX") // 2)
-            stack.callback(_close, fcntl.fcntl(file, fcntl.F_DUPFD, lowest))
+        with contextlib.suppress(OSError):
+            fd = os.open(mountpoint / NAME, os.O_RDONLY)
+            stack.callback(_close, fd)
+            os.close(os.dup(fd))  # the worker counts it from its first FLUSH
+        yield fd
+
+
+@contextlib.contextmanager
+def passed_on(fd: int | None) -> Iterator[None]:
+    """Leaves the result of `opened` to the processes that start in the block."""
+    with contextlib.ExitStack() as stack:
+        if fd is not None:
+            with contextlib.suppress(OSError):
+                lowest = min(LOWEST_FD, os.sysconf("SC_OPEN_MAX") // 2)
+                stack.callback(_close, fcntl.fcntl(fd, fcntl.F_DUPFD, lowest))
         yield
 
 

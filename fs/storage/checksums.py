@@ -26,7 +26,6 @@ import xxhash
 DIGEST_BYTES = 16
 MIN_BLOCK_BYTES = 8 << 20
 MAX_BLOCKS = 64
-HASH_THREADS = max(2, min(16, len(os.sched_getaffinity(0))))  # for one file; each reads over 2 GB/s
 _READ_BYTES = 4 << 20  # each read and each update of a checksum takes the GIL
 
 
@@ -100,6 +99,11 @@ def digest(data: bytes | bytearray | memoryview) -> bytes:
     return xxhash.xxh3_128_digest(data)
 
 
+def hash_threads() -> int:
+    """Returns the number of threads for one file. Each reads over 2 GB/s. `ckptfs run` may have added cores."""
+    return max(2, min(16, len(os.sched_getaffinity(0))))
+
+
 def hash_file(
     fd: int, size: int, *, part_bytes: int = 0, stop: Callable[[], bool] | None = None
 ) -> tuple[Digests, list[bytes]]:
@@ -165,7 +169,7 @@ def hash_file(
         found = [hash_step(0)]
     else:
         try:
-            with ThreadPoolExecutor(HASH_THREADS) as threads:
+            with ThreadPoolExecutor(hash_threads()) as threads:
                 found = list(threads.map(hash_step, starts))
         except RuntimeError:  # no thread can be started
             found = list(map(hash_step, starts))

@@ -7,9 +7,10 @@ from typing import Generic, TypeVar
 
 import trio
 
-from fs.storage.checksums import HASH_THREADS, MIN_BLOCK_BYTES
+from fs.storage.checksums import MIN_BLOCK_BYTES, hash_threads
 
 T = TypeVar("T")
+HASH_THREADS = hash_threads()
 CLASS_FACTOR = 4  # between the limits of two classes: 8 MiB, 32 MiB, 128 MiB and so on
 
 

@@ -73,6 +73,13 @@ def _command_line() -> range:
     return range(int(fields[45]), int(fields[46]))
 
 
+def set_command_line(command: Sequence[str]) -> None:
+    """Changes the words that ps and pkill see."""
+    room = _command_line()
+    text = os.fsencode("\0".join(command))[: len(room) - 1]
+    ctypes.memmove(room.start, text.ljust(len(room), b"\0"), len(room))
+
+
 def imitate_exec(command: Sequence[str], pass_fds: Collection[int]) -> None:
     """Drops the state of a new fork that execve(2) would drop, except for its memory."""
     gc.freeze()  # files of the parent: collecting them would close descriptors with the same numbers
@@ -82,9 +89,7 @@ def imitate_exec(command: Sequence[str], pass_fds: Collection[int]) -> None:
         if callable(signal.getsignal(number)):
             is_key = number == signal.SIGINT
             signal.signal(number, signal.default_int_handler if is_key else signal.SIG_DFL)
-    room = _command_line()
-    text = os.fsencode("\0".join(command))[: len(room) - 1]
-    ctypes.memmove(room.start, text.ljust(len(room), b"\0"), len(room))
+    set_command_line(command)
     sys.argv = list(command[_NAME_WORDS - 1 :])
     for fd in map(int, os.listdir("/proc/self/fd")):
         if fd > 2 and fd not in pass_fds:

@@ -23,6 +23,8 @@ from mount.system import mounts
 
 _CLONE_NEWNS, _CLONE_NEWUSER = 0x20000, 0x10000000
 _MS_BIND, _MS_REC, _MS_SLAVE = 0x1000, 0x4000, 0x80000
+_SYS_OPEN_TREE, _SYS_MOVE_MOUNT = 428, 429  # on all architectures, from Linux 5.2 on
+_AT_FDCWD, _OPEN_TREE_CLONE, _MOVE_MOUNT_F_EMPTY_PATH = -100, 1, 4
 _CAP_SYS_ADMIN = 21
 _CAPABILITY_VERSION = 0x20080522
 _PR_CAP_AMBIENT, _RAISE = 47, 2
@@ -131,6 +133,34 @@ def move_privately(source: str, target: str) -> None:
     # after MS_MOVE, the mount table could list it before a mount that it covers
     mounts.mount(source, target, mounts.FUSE_TYPE, _MS_BIND, "")
     mounts.umount(source, mounts.MNT_DETACH)
+
+
+def user_namespace() -> str:
+    """Returns the name of this process's user namespace."""
+    return os.readlink("/proc/self/ns/user")
+
+
+def try_joining(user_fd: int) -> bool:
+    """Enters a user namespace, and returns True. That works only for one below this process's own."""
+    return not libc.setns(user_fd, _CLONE_NEWUSER)
+
+
+def _syscall(*arguments: int | bytes) -> int:
+    words = (ctypes.c_long(word) if isinstance(word, int) else word for word in arguments)
+    result = int(libc.syscall(*words))
+    _check(result < 0)
+    return result
+
+
+def copy_mount(path: Path) -> int:
+    """Returns a descriptor for one `attach_privately`, in any namespace. Needs `may_mount`. Raises OSError."""
+    return _syscall(_SYS_OPEN_TREE, _AT_FDCWD, bytes(path), _OPEN_TREE_CLONE | os.O_CLOEXEC)
+
+
+def attach_privately(copy_fd: int, target: Path) -> None:
+    """Mounts a copy, for this process and its children only. Needs `may_mount`. Raises OSError."""
+    _copy_mounts()
+    _syscall(_SYS_MOVE_MOUNT, copy_fd, b"", _AT_FDCWD, bytes(target), _MOVE_MOUNT_F_EMPTY_PATH)
 
 
 def _set_capabilities(mask: int) -> None:

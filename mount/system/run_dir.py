@@ -73,11 +73,11 @@ class _Device(msgspec.Struct):
     device: str
 
 
-def base_dir() -> Path:
-    """Returns the directory that contains all run directories of this user."""
+def base_dir(uid: int | None = None) -> Path:
+    """Returns the directory that contains all run directories of this user, whose number is *uid*."""
     if configured := os.environ.get("CKPTFS_RUN_DIR"):
         return Path(os.path.realpath(configured))
-    return _default_base(os.getuid())
+    return _default_base(os.getuid() if uid is None else uid)
 
 
 def _default_base(uid: int) -> Path:

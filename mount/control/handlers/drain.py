@@ -90,9 +90,9 @@ async def _to_store(node: Node, timeout_s: float, job: Job, *, confirm: bool) ->
     job.report(partial(store_progress, node))
     await node.vfs.unclosed.flush_logs()
     deadline_s = trio.current_time() + timeout_s
-    drained = await _upload_until(uploads, deadline_s)
+    drained = await upload_until(uploads, deadline_s)
     if drained and confirm and await missing_objects(node, node.core.objects.all, deadline_s):
-        drained = await _upload_until(uploads, deadline_s)
+        drained = await upload_until(uploads, deadline_s)
     answer = await summarize_unsaved(node, "", DrainAnswer)
     answer.skipped_files = uploads.differences.skipped_files
     answer.skipped_bytes = uploads.differences.skipped_bytes
@@ -100,7 +100,7 @@ async def _to_store(node: Node, timeout_s: float, job: Job, *, confirm: bool) ->
     return answer
 
 
-async def _upload_until(uploads: Uploads, deadline_s: float) -> bool:
+async def upload_until(uploads: Uploads, deadline_s: float) -> bool:
     """Uploads until everything that rules allow is durable; returns whether it is."""
     publisher = uploads.publisher
     uploads.note_drain(has_begun=True)

@@ -5,16 +5,24 @@ Invariant: unlike a wait or a drain, it never tells the keeper that a save is fi
 
 from __future__ import annotations
 
+import trio
+
+from mount.control.handlers.drain import upload_until
 from mount.node.job import Job
 from mount.node.node import Node
 from mount.node.unreplicated import find_unreplicated, first_reports
 from mount.protocol.answers import DrainAnswer
 from mount.protocol.requests import JobEndRequest
 
+HURRY_S = 2.0  # without a cluster, a request ends the delays of rules for this long
+
 
 async def do_job_end(node: Node, request: JobEndRequest, job: Job) -> DrainAnswer:
     await node.vfs.writing.catch_up()
-    cluster = node.require_cluster()
+    if (cluster := node.cluster) is None:
+        if request.task == "hurry" and node.uploads is not None:
+            await upload_until(node.uploads, trio.current_time() + HURRY_S)
+        return DrainAnswer()
     if request.task == "hurry":
         await cluster.handover.hurry_uploads()
         return DrainAnswer()

@@ -29,33 +29,45 @@ STUCK = "the last whole save cannot be uploaded while other ranks overwrite it"
 
 
 class EarlyExit:
-    """`problem`: why the files are not safe yet, or "". `left`: these files, if they are known."""
+    """`problem`: why the files are not safe yet, or "". `left`: these files, if they are known.
 
-    def __init__(self, mount: JobMount, team: Team) -> None:
+    *stays*: only a task exits, and the node goes on with its other tasks.
+    """
+
+    def __init__(self, mount: JobMount, team: Team | None, *, stays: bool = False) -> None:
+        self._stays = stays
         self._mount = mount
         self._team = team
         self._upload = LastUpload(time.time_ns())
         self._began_s = self._looked_s = self._unsafe_s = time.monotonic()
-        self._left_before = team.meeting.at(Stage.LEFT)
+        self._left_before = team.meeting.at(Stage.LEFT) if team else set()
         self._is_stored = not mount.uploads
         self.problem = ""
         self.left: list[UnsavedReport] = []
 
-    def is_due(self, running: set[str], *, is_restarting: bool, is_signalled: bool) -> bool:
+    def is_due(
+        self,
+        running: set[str],
+        *,
+        is_restarting: bool,
+        is_signalled: bool,
+        may_save_here: bool = False,
+    ) -> bool:
         """Takes the next step. Returns whether the node must exit now. *running*: the nodes with a command."""
         now_s, limit_s = time.monotonic(), self._mount.settings.umount_drain_s
         waited_s = now_s - self._began_s
         if waited_s < TOGETHER_S or now_s - self._looked_s < LOOK_S:
             return False
         self._looked_s = now_s
-        may_save = waited_s < SIGNAL_S or running & self._team.meeting.at(Stage.SIGNALLED)
+        signalled = self._team.meeting.at(Stage.SIGNALLED) if self._team else set()
+        may_save = waited_s < SIGNAL_S or may_save_here or running & signalled
         if is_signalled and may_save and waited_s < limit_s:
             self._upload = LastUpload(time.time_ns())
             self._is_stored = not self._mount.uploads
             with contextlib.suppress(CkptfsError):
                 ask_worker(self._mount.run, JobEndRequest("hurry"))
             return False
-        if self._team.has_lost_etcd(is_signalled=is_signalled):
+        if self._team and self._team.has_lost_etcd(is_signalled=is_signalled):
             self.problem = ending.NO_QUORUM
             return True
         if is_restarting:
@@ -65,18 +77,20 @@ class EarlyExit:
                 self._unsafe_s = now_s
             elif not self._is_first() and now_s - self._unsafe_s < TURN_S:
                 return False
-            elif self._has_handed_over():
+            elif self._stays or self._has_handed_over():
                 self.problem = STUCK if self._upload.is_stuck else ""
                 return True
             elif all(report.state == "writing" for report in self.left):
                 limit_s = min(limit_s, ending.WRITERS_S)
         except CkptfsError as error:
             self.problem = f"cannot upload the remaining files: {error}"
-        if waited_s > limit_s:
+        if waited_s > limit_s and not self._stays:
             ending.drain_once(self._mount.run)  # a failing store must not cost the others a file
         return waited_s > limit_s
 
     def _is_first(self) -> bool:
+        if self._team is None or self._stays:
+            return True
         meeting = self._team.meeting
         failed = meeting.at(Stage.FAILED) - self._left_before - self._team.gone
         return meeting.node == min(failed | {meeting.node})

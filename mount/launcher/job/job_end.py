@@ -35,14 +35,19 @@ from mount.system.exit_status import EXIT_NOT_DURABLE
 
 NOTICE_S = 1800.0  # an older signal, such as "save now", has not ended the command
 LAUNCHER_S = 60.0  # a signal this soon after the exit of a failed node is the launcher's answer
+TASK_LEFT = "task-left"  # the topic of notes with the time at which a failed task has exited
 
 
 class CommandEnd(NamedTuple):
-    """How a command has ended. *signalled_s*: when the last signal was passed on to it."""
+    """How a command has ended. *signalled_s*: when the last signal was passed on to it.
+
+    *left_s*: when one of several tasks has exited for a restart.
+    """
 
     status: int
     began_ns: int
     signalled_s: float = -math.inf
+    left_s: float = -math.inf
 
 
 class EndOptions(NamedTuple):
@@ -51,6 +56,11 @@ class EndOptions(NamedTuple):
     directory: Path
     restart_follows: bool
     kill_on_bad_exit: bool
+
+
+def upload_command(mount: JobMount, team: Team | None) -> str:
+    """Returns the command that uploads the files which the job leaves in RAM."""
+    return mount.mark.upload_command(team.meeting.nodes - team.gone if team else [own_node()])
 
 
 class JobEnd:
@@ -118,10 +128,7 @@ class JobEnd:
         )
 
     def _upload_command(self) -> str:
-        team = self._team
-        return self._mount.mark.upload_command(
-            team.meeting.nodes - team.gone if team else [own_node()]
-        )
+        return upload_command(self._mount, self._team)
 
     def _signal_age_s(self) -> float:
         if processes.take_signal():
@@ -134,7 +141,11 @@ class JobEnd:
             return False
         if (age_s := self._signal_age_s()) > NOTICE_S:
             return True
-        return self._team is not None and self._team.left_for_restart(age_s + LAUNCHER_S)
+        team, within_s = self._team, age_s + LAUNCHER_S
+        if team is None:
+            return time.monotonic() - self._command.left_s < within_s
+        times = map(int, filter(str.isdecimal, team.meeting.posted(TASK_LEFT)))
+        return team.left_for_restart(within_s) or time.time() - max(times, default=0) < within_s
 
     def _exit_early(self, early: EarlyExit, *, is_restarting: bool) -> int:
         """Leaves a cluster that goes on. This node speaks for it, as the others may be killed next."""

@@ -20,7 +20,8 @@ from mount.config.settings import Settings
 from mount.launcher.job.processes import pause_start
 from mount.launcher.job.step import JobStep
 from mount.lifecycle import MountBusy
-from mount.system.run_dir import RunDir
+from mount.system import namespaces
+from mount.system.run_dir import RunDir, base_dir
 
 LOCK_POLL_S = 0.1
 EARLIER_STATE = "earlier-state"  # in a run directory; see mount.launcher.job.surviving
@@ -78,6 +79,19 @@ def _beside(run: RunDir, suffix: str) -> Path:
     return run.path.parent / ".jobs" / f"{run.name}.{suffix}"
 
 
+def _make_jobs_directory(base: Path) -> Path:
+    base.mkdir(mode=_base_mode(), parents=True, exist_ok=True)
+    if base.lstat().st_uid != os.getuid():
+        raise CkptfsError(f"{base}: belongs to another user; set CKPTFS_RUN_DIR")
+    make_private(base / ".jobs")
+    return base / ".jobs"
+
+
+def tasks_directory() -> Path:
+    """Returns the directory in which the tasks of a node meet, also as a mapped root. Raises CkptfsError, OSError."""
+    return _make_jobs_directory(base_dir(namespaces.true_identity().uid))
+
+
 def state_directory(run: RunDir) -> Path:
     """Returns the directory for the keys and etcd's data of a node."""
     return _beside(run, "state")
@@ -106,16 +120,13 @@ def reserved(run: RunDir) -> Iterator[int]:
 
     Waits for that process of an earlier job, whose time is limited. Raises MountBusy, CkptfsError, OSError.
     """
-    run.path.parent.mkdir(mode=_base_mode(), parents=True, exist_ok=True)
-    if run.path.parent.lstat().st_uid != os.getuid():
-        raise CkptfsError(f"{run.path.parent}: belongs to another user; set CKPTFS_RUN_DIR")
+    _make_jobs_directory(run.path.parent)
     running, ending = _beside(run, "running"), _beside(run, "ending")
-    make_private(running.parent)
     with contextlib.ExitStack() as stack:
         if (running_fd := _lock(running)) is None:
             raise MountBusy(
                 f"{run.name}: another `ckptfs run` on this node has the same object store or name; "
-                "start one on each node, wait until it ends, or choose another --durable"
+                "start all tasks with one srun or mpirun, wait until it ends, or choose another --durable"
             )
         stack.callback(_unlock, running, running_fd)
         while (ending_fd := _lock(ending)) is None:

@@ -37,6 +37,7 @@ WARNING = frozenset({signal.SIGUSR1, signal.SIGUSR2})  # Slurm sends these befor
 SI_KERNEL = 0x80
 EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, EXIT_SIGNAL = 126, 127, 128  # as in shells
 POLL_S = 0.02
+VARIABLE = "CKPTFS_DIR"
 SAVED_PRELOAD = "_CKPTFS_PRELOAD"
 # in the order in which a node needs them
 CLUSTER_MODULES = (

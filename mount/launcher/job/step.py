@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import re
 from collections.abc import Mapping
@@ -29,15 +30,30 @@ class _Launcher(NamedTuple):
 
 _OPEN_MPI = _Launcher("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK", "PMIX_NAMESPACE")
 _KUBEFLOW = _Launcher("PET_NNODES", "PET_NODE_RANK", "PET_RDZV_ID")  # it sets them for torchrun
+_MPICH = _Launcher("PMI_SIZE", "PMI_RANK")  # also Intel MPI, and srun --mpi=pmi2
 _PLAIN = _Launcher("WORLD_SIZE", "RANK")
 _LAUNCHERS = (
     _OPEN_MPI,
-    _Launcher("PMI_SIZE", "PMI_RANK"),  # mpirun of MPICH and Intel MPI
+    _MPICH,
     _KUBEFLOW,
     _Launcher("SKYPILOT_NUM_NODES", "SKYPILOT_NODE_RANK", "SKYPILOT_TASK_ID"),
     _Launcher("GROUP_WORLD_SIZE", "GROUP_RANK"),  # torchrun sets them for its children
     _PLAIN,
 )
+_COUNTING_TASKS = _OPEN_MPI, _MPICH, _PLAIN  # the others count nodes
+_TASKS_ON_NODE = (
+    _Launcher("OMPI_COMM_WORLD_LOCAL_SIZE", _OPEN_MPI.rank, _OPEN_MPI.job),
+    _Launcher("MPI_LOCALNRANKS", _MPICH.rank),
+)
+_REPEATED = re.compile(r"([0-9]{1,6})(?:\(x([0-9]{1,6})\))?")
+
+
+class NodeTasks(NamedTuple):
+    """The tasks that one call of a launcher has started on this node. *rank*: of this one. *launch*: that call."""
+
+    size: int = 1
+    rank: int = 0
+    launch: str = ""
 
 
 class JobStep(NamedTuple):
@@ -50,6 +66,9 @@ class JobStep(NamedTuple):
     may_be_alone: only variables suggest a cluster, and the job may give each node its own store
     elastic_nodes: the limit of an elastic job, which starts with at least *nodes*, all of rank 0; otherwise 0
     rendezvous: the host at which the ranks meet, if a variable names another than this one
+    share: how many of *nodes* this node stands for. mpirun counts only tasks, and a node with several has rank 0
+    shares_store: other jobs may use the directory at the same time (--over)
+    job_nodes: the nodes of the allocation, if further steps may join
     """
 
     job: str
@@ -62,15 +81,18 @@ class JobStep(NamedTuple):
     may_be_alone: bool = False
     elastic_nodes: int = 0
     rendezvous: str = ""
+    share: int = 1
+    shares_store: bool = False
+    job_nodes: int = 0
 
     @property
     def most_nodes(self) -> int:
-        return self.elastic_nodes or self.nodes
+        return self.elastic_nodes or max(self.nodes, self.job_nodes)
 
     @property
     def takes_latecomers(self) -> bool:
         """Whether nodes can come after the start. Slurm adds no task to a step."""
-        return not self.step
+        return not self.step and self.share == 1
 
     @property
     def key(self) -> str:
@@ -93,11 +115,45 @@ def find_step(
             raise ConfigError(
                 "no launcher has set its variables; pass both --nodes and --node-rank"
             )
+        if step.share > 1:
+            if rank is not None:
+                raise ConfigError("--node-rank: the launcher counts only tasks; also pass --nodes")
+            return step._replace(may_be_alone=False)
         nodes, rank = nodes or step.nodes, step.rank if rank is None else rank
     if rank >= nodes:
         raise ConfigError(f"node rank {rank}: must be below the number of nodes, {nodes}")
     job, node = environ.get(_KUBEFLOW.job, ""), _node_name(host, rank)
     return JobStep(job, "", 0, nodes, rank, node, rendezvous=_rendezvous(environ))
+
+
+def find_tasks(environ: Mapping[str, str]) -> NodeTasks:
+    """Returns the tasks that may share a mount with this one, whatever the flags say about nodes."""
+    slurm = None
+    with contextlib.suppress(ConfigError):
+        slurm = _of_slurm(environ, "")
+    launch = slurm.key if slurm else ""
+    for launcher in _TASKS_ON_NODE:
+        size, rank = (environ.get(name, "") for name in (launcher.nodes, launcher.rank))
+        if _NUMBER.fullmatch(size) and _NUMBER.fullmatch(rank):
+            job = environ.get(launcher.job, "")
+            return NodeTasks(max(1, int(size)), int(rank), f"{launch} {job}")
+    rank = environ.get("SLURM_PROCID", "")
+    if slurm is None or slurm.step == "batch" or not _NUMBER.fullmatch(rank):
+        return NodeTasks()
+    return NodeTasks(max(1, _tasks_of_slurm(environ, slurm)), int(rank), launch)
+
+
+def _tasks_of_slurm(environ: Mapping[str, str], step: JobStep) -> int:
+    if ranks := environ.get("SLURM_GTIDS"):
+        return ranks.count(",") + 1
+    nodes = 0
+    # "4(x2),1": four tasks on each of two nodes, and one on the third
+    for tasks, repeats in _REPEATED.findall(environ.get("SLURM_STEP_TASKS_PER_NODE", "")):
+        nodes += int(repeats or 1)
+        if step.rank < nodes:
+            return int(tasks)
+    total = environ.get("SLURM_STEP_NUM_TASKS") or environ.get("SLURM_NTASKS") or "1"
+    return -(-int(total) // step.nodes)
 
 
 def _of_variables(environ: Mapping[str, str], host: str) -> JobStep | None:
@@ -113,7 +169,8 @@ def _of_variables(environ: Mapping[str, str], host: str) -> JobStep | None:
         if count is None or number is None:
             continue
         nodes, rank, job = int(count[1]), int(number[0]), environ.get(launcher.job, "")
-        if nodes == 1 or rank >= nodes:
+        share = find_tasks(environ).size if launcher in _COUNTING_TASKS else 1
+        if nodes <= share or rank >= nodes:
             break
         if launcher is _PLAIN and environ.get("SLURM_JOB_NUM_NODES") == "1":
             break  # the batch script has counted its GPUs
@@ -122,8 +179,9 @@ def _of_variables(environ: Mapping[str, str], host: str) -> JobStep | None:
             "",
             0,
             nodes,
-            rank,
+            rank if share == 1 else 0,
             _node_name(host, rank),
+            share=share,
             may_be_alone=True,
             rendezvous=_rendezvous(environ),
         )
@@ -179,10 +237,11 @@ def _of_slurm(environ: Mapping[str, str], host: str) -> JobStep | None:
     nodes = number("SLURM_STEP_NUM_NODES", "SLURM_NNODES", default=1)
     tasks = number("SLURM_STEP_NUM_TASKS", "SLURM_NTASKS", default=nodes)
     rank = number("SLURM_PROCID", "SLURM_NODEID", default=0)
-    if tasks != nodes or not rank < nodes <= MAX_NODES:
+    if tasks != nodes:
+        rank = number("SLURM_NODEID", default=0)
+    if not rank < nodes <= MAX_NODES:
         raise ConfigError(
-            f"this job step has {tasks} tasks on {nodes} nodes, but `ckptfs run` must run once on each node: "
-            "pass --ntasks-per-node=1 to srun, and let the command start the ranks, as torchrun does"
+            f"the variables of Slurm name node {rank} of {nodes}; leave them to Slurm, or pass --nodes and --node-rank"
         )
     node = _UNSAFE.sub("_", environ.get("SLURMD_NODENAME") or _node_name(host, rank))
     return JobStep(job, str(step), restarts, nodes, rank, node)

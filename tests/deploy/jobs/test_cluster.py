@@ -12,7 +12,7 @@ import sys
 import pytest
 
 from mount.config.settings import ConfigError
-from mount.launcher.job.step import JobStep, find_step
+from mount.launcher.job.step import JobStep, find_step, find_tasks
 from tests.deploy.jobs.test_alone import HOURLY, SAVE
 from tests.support.waiting import wait_until
 
@@ -104,10 +104,9 @@ def test_variables_of_slurm_give_a_step_or_one_error():
     assert clusters
 
 
-def test_batch_script_is_alone_and_tasks_cannot_share_a_node():
+def test_batch_script_is_alone():
     batch = {"SLURM_JOB_ID": "7", "SLURM_NNODES": "4", "SLURM_NTASKS": "32", "SLURM_PROCID": "0"}
     assert find_step(batch, "h") == JobStep("slurm-7", "batch", 0, 1, 0, "h", idle_nodes=3)
     for special in ("-4", "-5", "-6", "4294967290", "4294967291"):
         assert find_step(batch | {"SLURM_STEP_ID": special}, "h") == find_step(batch, "h")
-    with pytest.raises(ConfigError, match="--ntasks-per-node=1"):
-        find_step(batch | {"SLURM_STEP_ID": "0"}, "h")
+    assert find_tasks(batch).size == 1
