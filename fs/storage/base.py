@@ -344,6 +344,10 @@ class PlainDirectory(Protocol):
         """Returns the keys of a directory's entries, without looking at the files."""
         ...
 
+    def readable_keys_in(self, prefix: str, limit: int | None = None) -> Sequence[str]:
+        """Like `keys_in`, but stops after any *limit* keys. A colleague's private directory has none."""
+        ...
+
 
 def as_directory(store: ObjectStore) -> PlainDirectory | None:
     """Returns a store, which may be wrapped, if it is a directory."""

@@ -101,7 +101,7 @@ class DirectoryStore:
     def check(self) -> None:
         """Raises StoreError unless the directory can be listed. Removes old temporary files of crashed processes."""
         with self._errors("opening", ""):
-            os.listdir(self._root)
+            os.scandir(self._root).close()
             self._directories.sweep()
 
     def owners_above(self) -> dict[str, bytes]:
@@ -298,6 +298,10 @@ class DirectoryStore:
     def keys_in(self, prefix: str) -> Sequence[str]:
         with self._errors("listing", prefix):
             return self._listing.keys_in(prefix)
+
+    def readable_keys_in(self, prefix: str, limit: int | None = None) -> Sequence[str]:
+        with self._errors("listing", prefix):
+            return self._listing.readable_keys_in(prefix, limit)
 
     # multipart uploads
 
