@@ -97,6 +97,9 @@ class CopyChecks(Protocol):
     async def before_change(self, attr: Attr) -> None:
         """Follows another program's edit in the store, before a change that keeps the contents."""
 
+    def after_rename(self, source: tuple[int, bytes], destination: tuple[int, bytes]) -> None:
+        """Looks in the background for files of other programs that a directory has left behind."""
+
     async def share(self, ino: int) -> None:
         """Gives a new file the inode number by which all nodes know it."""
 
@@ -543,6 +546,8 @@ class Vfs:
         queued = self.arena.reclaimer.queued
         replaced = await self.catalog.rename(source, destination, flags, now_ns, op)
         self.on_name_removed(replaced)
+        if self._copies is not None:
+            self._copies.after_rename(source, destination)
         await self._wait_freed(queued, op)
 
     def on_name_removed(self, attr: Attr | None) -> None:

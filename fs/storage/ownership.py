@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import os
 import socket
 import time
 from collections.abc import Callable
@@ -39,6 +38,7 @@ from fs.storage.base import (
 )
 from fs.storage.nested_stores import find_nested, prefixes_above
 from fs.storage.object_metadata import STORE_FORMAT
+from fs.storage.process import Process
 from fs.threads import run_in_thread
 
 log = logging.getLogger("ckptfs.tier")
@@ -68,40 +68,6 @@ _KEY_AT = {
 
 class Owned(CodedError):
     """Another mount owns the store."""
-
-
-class Process(msgspec.Struct, frozen=True):
-    """Identifies a process, so that other processes on its machine can check whether it still runs."""
-
-    boot_id: str
-    pid_namespace: str
-    pid: int
-    started: str
-
-    @classmethod
-    def of(cls, pid: int) -> Process:
-        """Describes the running process *pid*."""
-        with open("/proc/sys/kernel/random/boot_id") as file:
-            boot_id = file.read().strip()
-        return cls(boot_id, os.readlink("/proc/self/ns/pid"), pid, _start_time(pid))
-
-    def is_visible_from(self, other: Process) -> bool:
-        """Returns whether *other* is on the same machine and in the same PID namespace."""
-        return (self.boot_id, self.pid_namespace) == (other.boot_id, other.pid_namespace)
-
-    def is_running(self) -> bool:
-        """Returns whether it still runs. Only valid if `is_visible_from` this process."""
-        return _start_time(self.pid) == self.started
-
-
-def _start_time(pid: int) -> str:
-    """Returns the start time of a process in ticks since boot; "" if it does not exist or is a zombie."""
-    try:
-        with open(f"/proc/{pid}/stat") as file:
-            fields = file.read().rpartition(")")[2].split()
-    except OSError:
-        return ""
-    return "" if fields[0] == "Z" else fields[19]
 
 
 def _booted_ns() -> int:

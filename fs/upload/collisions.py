@@ -23,6 +23,10 @@ NOT_DELETED = (
     "is not deleted in the store, because another program has changed it; check and delete it there"
 )
 PROTECTED = "is not deleted in the store, because it is protected; ask its owner"
+SPLIT = (
+    "was written outside the mount, and the job has renamed its directory without seeing it, so that save may be "
+    "incomplete; check it, and start each rank with `ckptfs run`"
+)
 LEFT_BY_KILL = "has changed since a job was killed, whose version is kept beside it"
 
 

@@ -361,6 +361,10 @@ class Copies(CacheOwner):
         if self._store_opens is not None:
             await self._store_opens.before_change(attr)
 
+    def after_rename(self, source: tuple[int, bytes], destination: tuple[int, bytes]) -> None:
+        if self._store_opens is not None:
+            self._store_opens.after_rename(source, destination)
+
     async def check_contents(self, attr: Attr, flags: int) -> None:
         if self._cache is not None and self._cache.disk_check is not None:
             await self._cache.disk_check.before_open(attr, flags)

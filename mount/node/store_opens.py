@@ -38,6 +38,7 @@ from fs.threads import run_in_thread
 from fs.types import Attr
 from mount.node.coordinator import Coordinator
 from mount.node.core import Core
+from mount.node.split_saves import SplitSaves
 from mount.protocol.errors import CommandError
 from mount.protocol.permissions import MOUNT_OWNER
 from mount.protocol.requests import FollowRequest
@@ -92,6 +93,7 @@ class StoreOpens:
         self._coordinator = coordinator
         self._cluster = cluster
         self._following = following
+        self._split_saves = SplitSaves(core, store, cluster)
         self._opens: dict[int, _Open] = {}
         self._refused_s: OrderedDict[str, float] = OrderedDict()  # the last ESTALE of each key
         self._limiter = trio.CapacityLimiter(THREADS)
@@ -267,6 +269,13 @@ class StoreOpens:
             self._overdue.add(done)
         if differs.is_set() and self._has_changed(attr):
             self._refuse(keys[0])
+
+    def after_rename(self, source: tuple[int, bytes], destination: tuple[int, bytes]) -> None:
+        if not self._store.is_covered or self._nursery is None:
+            return
+        moved = self._core.index.child(*destination)
+        if moved and stat.S_ISDIR(moved.mode) and (key := self._core.paths.key(*source)):
+            self._nursery.start_soon(self._split_saves.check, moved.ino, key + "/")
 
     async def _compare(
         self, attr: Attr, keys: list[str], differs: trio.Event, done: trio.Event

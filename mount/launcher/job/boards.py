@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
+import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -59,13 +60,15 @@ def board_in_store(store: ObjectStore, directory: str, name: str = "jobs") -> Bo
     """*directory*: of the store; "" for S3. *name*: of the board."""
     if not directory:
         return BucketBoard(store, name)
+    path = Path(directory, HIDDEN, f"{name}-{os.getuid()}")
+    return DirectoryBoard(path, partial(make_hidden, store))
 
-    def make_hidden() -> None:  # the store chooses its mode
-        store.check()
-        store.put(key := PROBES + secrets.token_hex(8), b"", {})
-        store.delete(key)
 
-    return DirectoryBoard(Path(directory, HIDDEN, f"{name}-{os.getuid()}"), make_hidden)
+def make_hidden(store: ObjectStore) -> None:
+    """Creates the hidden folder of a directory store, which chooses its mode. Raises StoreError."""
+    store.check()
+    store.put(key := PROBES + secrets.token_hex(8), b"", {})
+    store.delete(key)
 
 
 def board_in_home(key: str) -> Board:
@@ -129,6 +132,12 @@ class DirectoryBoard:
     def read(self, name: str) -> str:
         with self._opened() as fd, open(name, "rb", opener=partial(_open_at, fd)) as file:
             return file.read(NOTE_BYTES).decode(errors="replace")
+
+    def age_s(self, name: str) -> float:
+        """Returns 0 if it is unknown."""
+        with contextlib.suppress(OSError):
+            return time.time() - (self._path / name).lstat().st_mtime
+        return 0.0
 
     def write(self, name: str, text: str = "") -> None:
         with self._opened(create=True) as fd:

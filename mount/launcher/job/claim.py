@@ -10,10 +10,10 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import math
 import os
 import socket
 import time
-from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import NamedTuple, TypeVar
@@ -40,6 +40,7 @@ from mount.system.shared_state import OWNERS_FILE
 CLAIM_S = 130.0  # a little longer than fs.storage.ownership.EXPIRED_S
 OVERDUE_S = 30.0  # a live job renews its claim within 10 s, or a lease later
 WATCH_S = 12.0
+LOOK_S = 7.0  # a longer time between two looks may be an outage of the store
 RETRY_S = 2.0
 KNOCK_S, KNOCKS_AT_ONCE = 0.5, 64
 # without the record, the next start waits until the claim has expired
@@ -52,6 +53,7 @@ class _Owner(msgspec.Struct):
 
     id: str
     process: object = None
+    renewed_ns: int = 0
     released: bool = False
 
 
@@ -71,6 +73,7 @@ class ClaimEvidence(NamedTuple):
     ended: a node of the new start has their lock, or their port refuses connections
     is_overdue: a live start would have renewed the claim
     is_own_job: it is a step of the same job, and all its nodes had mounted
+    is_covering: the new start is under --over, and all nodes of the old one had mounted
     """
 
     ended: int
@@ -78,6 +81,7 @@ class ClaimEvidence(NamedTuple):
     silent: int
     is_overdue: bool = False
     is_own_job: bool = False
+    is_covering: bool = False
 
 
 def has_ended(evidence: ClaimEvidence) -> bool:
@@ -87,7 +91,35 @@ def has_ended(evidence: ClaimEvidence) -> bool:
     # Silent nodes are dead or cut off. A majority of them could still work, and would renew the claim.
     if evidence.ended >= max(1, evidence.silent):
         return True
-    return evidence.is_overdue and (evidence.ended > 0 or evidence.is_own_job)
+    return evidence.is_overdue and (
+        evidence.ended > 0 or evidence.is_own_job or evidence.is_covering
+    )
+
+
+class Silence:
+    """Watches the time of the last sign of life of a start."""
+
+    def __init__(self) -> None:
+        self._sign_s: float | None = None
+        self._looked_s = self._changed_s = -math.inf
+        self._watched_s = self.age_s = 0.0
+
+    def note(self, sign_s: float) -> None:
+        now_s = time.monotonic()
+        if sign_s == self._sign_s:
+            self._watched_s += min(now_s - self._looked_s, LOOK_S)
+        else:
+            self._watched_s, self._changed_s = 0.0, self._looked_s
+        self._sign_s, self._looked_s, self.age_s = sign_s, now_s, time.time() - sign_s
+
+    def was_broken_within(self, seconds: float) -> bool:
+        """Returns whether a new sign has lately come."""
+        return time.monotonic() - self._changed_s < seconds
+
+    @property
+    def is_overdue(self) -> bool:
+        # The age alone could come from a wrong clock, or an outage of the store.
+        return self._watched_s >= WATCH_S and max(self.age_s, self._watched_s) > OVERDUE_S
 
 
 def patiently(call: Callable[[], T]) -> T:
@@ -173,14 +205,23 @@ class Predecessor(NamedTuple):
 
 
 class JobClaim:
-    """The claim of the mount *run* on a *store*, and its note on the *board* there."""
+    """The claim of the mount *run* on a *store*, and its note on the *board* there. *covers*: under --over."""
 
-    def __init__(self, step: JobStep | None, run: RunDir, store: ObjectStore, board: Board) -> None:
+    def __init__(
+        self,
+        step: JobStep | None,
+        run: RunDir,
+        store: ObjectStore,
+        board: Board,
+        *,
+        covers: bool = False,
+    ) -> None:
+        self._covers = covers
         self.store = store
         self._job, self._restarts = (step.job, step.restarts) if step and step.step else ("", 0)
         self._run = run
         self._board = board
-        self._looks = Counter[int]()  # at the claim, by the time of its renewal
+        self._silence = Silence()
 
     def _read(self, owner_id: str) -> _ClaimRecord | None:
         with contextlib.suppress(*_ERRORS):
@@ -227,10 +268,9 @@ class JobClaim:
 
         owner = msgspec.json.decode(self.store.read(OWNER_KEY, OWNER_BYTES)[0], type=Owner)
         record = record or _ClaimRecord(owner_id, "", 0)
-        # The age alone could come from a wrong clock, or an outage of the store. Release 0.5.0 renews less often.
-        watched_s = self._looks[owner.renewed_ns] * RETRY_S
-        self._looks[owner.renewed_ns] += 1
-        is_overdue = bool(record.places) and owner.age_s() > OVERDUE_S and watched_s >= WATCH_S
+        self._silence.note(owner.renewed_ns / 1e9)
+        # Release 0.5.0 renews less often.
+        is_overdue = bool(record.places) and self._silence.is_overdue
         is_over = (
             (record.job == self._job and record.restarts < self._restarts)  # Slurm has ended it
             or owner.may_be_replaced_by(Owner.of_mount("", str(self._run.path), os.getpid()))
@@ -239,6 +279,16 @@ class JobClaim:
         if is_over and release_ended(self.store, owner_id):
             return ""
         return owner.refusal(self.store)
+
+    def has_ended_at(self, places: frozenset[str], free: Collection[str]) -> bool:
+        """Returns whether the start at some *places* has the claim, and is over. *free*: places without a lock."""
+        with contextlib.suppress(*_ERRORS):
+            owner = _owner(self.store)
+            self._silence.note(owner.renewed_ns / 1e9)
+            record = self._read(owner.id)
+            if record is not None and places.issubset(record.places.values()):
+                return has_ended(self._gather(record, free, {}))
+        return False
 
     def _gather(
         self, record: _ClaimRecord, places: Collection[str], known: Mapping[str, str]
@@ -273,7 +323,11 @@ class JobClaim:
             bool(record.addresses) or "" in record.places,
         )
         return ClaimEvidence(
-            len(ended) + refused, answering, silent, is_own_job=is_own_job and has_mounted
+            len(ended) + refused,
+            answering,
+            silent,
+            is_own_job=is_own_job and has_mounted,
+            is_covering=self._covers and has_mounted,
         )
 
     def succeed(self, last_id: str, new_id: str) -> bool:
@@ -288,7 +342,7 @@ class JobClaim:
     def record(self, owner_id: str, places: dict[str, str], addresses: dict[str, str]) -> None:
         """Adds nodes to the note of this start. *owner_id*: "" for that of the running mount."""
         with contextlib.suppress(*_ERRORS):
-            if not (owner_id or addresses or self._job):
+            if not (owner_id or addresses or self._job or self._covers):
                 return  # the claim of a lone mount names its process
             owner_id = owner_id or _owner(self.store).id
             if addresses and (before := self._read(owner_id)):

@@ -1,7 +1,8 @@
 """Ends a node's part in a job after its command.
 
 Invariants:
-- A node whose command has succeeded serves the others until their commands have ended, and waits for the upload.
+- A node whose command has succeeded serves the others of its step until their commands have ended, and waits for the
+  upload.
 - The upload is left to the next start only if all remaining commands have failed, and no signal from outside came
   first. After a preemption, the next start may get other nodes.
 - The last node whose daemons end releases the store, unless the upload has failed.
@@ -27,8 +28,10 @@ from mount.launcher.job.halt import halt
 from mount.launcher.job.job_mark import own_node
 from mount.launcher.job.job_mount import JobMount
 from mount.launcher.job.meeting import Stage
+from mount.launcher.job.presence import Presence
 from mount.launcher.job.relay import Relay
 from mount.launcher.job.team import MARGIN_S, Team
+from mount.launcher.job.turns import Phase
 from mount.protocol.answers import UnsavedReport
 from mount.protocol.requests import JobEndRequest
 from mount.system.exit_status import EXIT_NOT_DURABLE
@@ -84,9 +87,11 @@ class JobEnd:
         self._may_restart = options.restart_follows and mount.uploads
         self._signalled_s = command.signalled_s
 
-    def run(self) -> int:
+    def run(self, presence: Presence) -> int:
         """Returns the exit status of `ckptfs run`."""
         mount, team, status = self._mount, self._team, self._command.status
+        if status or team is None:
+            presence.note_signal(time.monotonic())  # the job is likely to end
         if status and team is not None:
             team.fail()
         time.sleep(ending.POLL_S)  # the worker learns how the last writers have ended
@@ -103,15 +108,16 @@ class JobEnd:
             for running in team.waiting(Stage.ENDED):
                 is_signalled = self._options.kill_on_bad_exit or self._signal_age_s() < NOTICE_S
                 is_restarting = self._is_restarting()
-                if status and early.is_due(
+                if (status or team.has_outlived_step()) and early.is_due(
                     running, is_restarting=is_restarting, is_signalled=is_signalled
                 ):
                     meeting.refresh()
-                    if team.behind(Stage.ENDED):
+                    if team.behind(Stage.ENDED) and (status or team.has_outlived_step()):
                         return self._exit_early(early, is_restarting=is_restarting)
             is_unwritten = meeting.at(Stage.UNWRITTEN) == meeting.nodes
             is_restarting = self._is_restarting() and team.present <= meeting.at(Stage.RESTARTING)
             has_failed |= bool(team.present & meeting.at(Stage.FAILED))
+        presence.enter(Phase.UPLOADING)
         if mount.is_deleted():
             say_error(mount.run.deleted_text())
             try:

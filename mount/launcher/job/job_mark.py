@@ -5,12 +5,15 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import shlex
 from collections.abc import Collection
 
 import msgspec
 
 from mount.system.run_dir import RunDir
+
+_JOINED = re.compile(r"\.s[0-9a-f]{6}$")
 
 
 class JobMark(msgspec.Struct):
@@ -33,6 +36,7 @@ class JobMark(msgspec.Struct):
 
     def upload_command(self, nodes: Collection[str]) -> str:
         """It names the nodes: a job on others would become the last owner of the store, and outdate their RAM."""
+        nodes = {_JOINED.sub("", node) for node in nodes}
         command, count = shlex.join(["ckptfs", "run", *self.options]), len(nodes)
         names = ",".join(sorted(nodes))
         if self.has_srun:
@@ -47,6 +51,11 @@ def inode_of(directory: str) -> int:
     with contextlib.suppress(OSError):
         return os.stat(directory).st_ino
     return 0
+
+
+def joined_name(node: str, session: str) -> str:
+    """Returns the name of a node in the cluster of another step. An earlier step may have used its own there."""
+    return f"{node[:56]}.s{session[:6]}"
 
 
 def own_node() -> str:

@@ -1,4 +1,4 @@
-"""Lets a node join a job whose commands run: the replacement of a pod, or a further node of an elastic job.
+"""Lets a node join a job whose commands run: the replacement of a pod, a further node or a further step.
 
 Invariants:
 - Only the member with the lowest name reads the board, and only while the job has room for a node.
@@ -59,7 +59,8 @@ class LateAdmission:
         if self._stranded_s < math.inf:
             meeting.end_stranded()
             self._stranded_s = math.inf
-        if min(members, default="") == meeting.node and len(members) < meeting.step.most_nodes:
+        staying = members - self._peers.leaving if meeting.step.job_nodes else members
+        if min(staying, default="") == meeting.node and len(members) < meeting.step.most_nodes:
             late = meeting.latecomers()
             if late and members - meeting.at(Stage.ENDED):
                 self._invite()
@@ -95,7 +96,10 @@ class LateAdmission:
         if self._stranded_s == math.inf:
             self._meeting.note_stranded(other)
             self._stranded_s = time.monotonic()
-        if time.monotonic() - self._stranded_s < STRANDED_S or not self._meeting.latecomers():
+        if time.monotonic() - self._stranded_s < STRANDED_S:
+            return
+        # a killed evaluation must not stop the step that trains
+        if not (self._meeting.latecomers() or other in self._meeting.of_other_steps):
             return
         state = state_dir.StateDir(state_directory(self._run))
         if not self._meeting.is_stranded(other) and self._peers.silent([other]):

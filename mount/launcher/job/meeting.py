@@ -1,6 +1,6 @@
 """Lets the nodes of a job step find each other on a board, and follow each other's progress.
 
-    hello.KEY.RANK.NONCE.NODE   a node of the step KEY is waiting
+    hello.KEY.RANK.NONCE.NODE   a node of the step KEY is waiting. RANK ends in "x4" if it has 4 ranks of mpirun
     welcome.KEY                 the hellos of all nodes, from the first node. Its nonce names the SESSION
     invitation.SESSION          address and token for `ckptfs mount --join`
     TOPIC.SESSION.WORDS         a step of the start (mount.launcher.job.team_start)
@@ -12,7 +12,8 @@
 Invariants:
 - The first node removes all earlier hellos of its step, and a waiting node writes its hello again. A node accepts only
   a welcome with its own nonce. So the notes of a killed job mislead nobody.
-- The notes of another session are removed only after this one has got the store.
+- The notes of another session are removed only after this one has got the store. Those of a job that waits for its
+  turn in a covered directory stay.
 - The board is listed before a note is read: NFS then drops its cached answer that the file does not exist.
 """
 
@@ -32,7 +33,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from fs.errors import CkptfsError
 from fs.storage.base import StoreRefused
 from mount.cli.output import say
-from mount.launcher.job.boards import ERRORS, Board, NotPrivate
+from mount.launcher.job.boards import ERRORS, Board, DirectoryBoard, NotPrivate
+from mount.launcher.job.job_mark import joined_name
 from mount.launcher.job.processes import pause_start
 from mount.launcher.job.step import JobStep, unique_name
 
@@ -45,8 +47,12 @@ RETURN_S = 30.0  # the same after an unfinished start, whose nodes may return wi
 CLAIM_NOTE = "claim"  # see mount.launcher.job.claim
 FIRST_POLL_S, POLL_S = 0.02, 2.0
 FIRST_NOTICE_S, NOTICE_S = 5.0, 60.0
+WAITING_S = 7200.0  # no job waits this long for its turn (mount.launcher.job.entry)
 MAX_LISTED = 8
-_HELLO = re.compile(r"hello\.(?P<key>\w+)\.(?P<rank>[0-9]{1,6})\.(?P<nonce>\w+)\.(?P<node>[\w.-]+)")
+_HELLO = re.compile(
+    r"hello\.(?P<key>\w+)\.(?P<rank>[0-9]{1,6})(x(?P<share>[0-9]{1,6}))?"
+    r"\.(?P<nonce>\w+)\.(?P<node>[\w.-]+)"
+)
 _RUNNING = re.compile(r"running\.(?P<session>\w+)\.(?P<key>\w+)\.(?P<host>\w+)")
 _ANY = "any"
 
@@ -117,6 +123,7 @@ class Meeting:
         self.first = "" if running else hellos[0]["node"]
         self.is_first = step.rank == 0 and self.node == self.first
         self.nodes = {step.node, *(hello["node"] for hello in hellos)}
+        self._step_nodes = set(self.nodes)
 
     def refresh(self) -> None:
         """Writes this node's new stages, and reads those of the others."""
@@ -187,10 +194,15 @@ class Meeting:
     def session(self) -> str:
         return self._session
 
+    @property
+    def of_other_steps(self) -> set[str]:
+        """The nodes of the cluster that another srun has started."""
+        return self.nodes - self._step_nodes if self.step.job_nodes else set()
+
     def rename(self, names: dict[str, str]) -> None:
         """Gives the nodes the *names* that they have in the cluster. All must do so before their first stage."""
         self.node, self.first = names[self.node], names[self.first]
-        self.nodes = set(names.values())
+        self.nodes, self._step_nodes = set(names.values()), set(names.values())
 
     def invite(self, address: str, token: str) -> None:
         """Raises CkptfsError, OSError."""
@@ -206,6 +218,22 @@ class Meeting:
 
     def end_invitation(self) -> None:
         _remove(self._board, [self._invitation])
+
+    def ask_to_join(self, running: str) -> bool:
+        """Asks the session of another step to admit all nodes of this one. Returns whether it has done so."""
+        nodes = [joined_name(node, self._session) for node in self.nodes]
+        requests = {f"late.{running}.{node}" for node in nodes}
+        self._greetings |= requests
+        self._unsent |= requests - self._names
+        self.refresh()
+        return all(f"{Stage.ADMITTED.value}.{running}.{node}" in self._names for node in nodes)
+
+    def joined(self, running: str) -> Meeting:
+        """Returns this node's view of the session that has admitted its step."""
+        step = self.step._replace(node=joined_name(self.node, self._session))
+        meeting = Meeting(self._board, step, [], running)
+        meeting._step_nodes = {joined_name(node, self._session) for node in self.nodes}
+        return meeting
 
     def latecomers(self) -> list[str]:
         """Returns new names for the nodes that ask to join this session. Raises one of ERRORS."""
@@ -231,6 +259,9 @@ class Meeting:
     def tidy(self) -> None:
         """Removes the token, and the notes of killed jobs. Call it when all nodes have mounted."""
         others = [name for name in self._names if "." in name and not self._is_own(name)]
+        if self.step.shares_store and isinstance(board := self._board, DirectoryBoard):
+            past = _past_their_turn(self._names)
+            others = [name for name in others if name in past or board.age_s(name) > WAITING_S]
         _remove(self._board, [self._invitation, *others])
 
     def _is_own(self, name: str) -> bool:
@@ -247,6 +278,15 @@ class Meeting:
         self._board.close()
 
 
+def _past_their_turn(names: set[str]) -> set[str]:
+    """Returns the notes and greetings of the sessions that have begun to mount."""
+    topics = "offer.", f"{Stage.MOUNTED.value}."
+    words = {name.split(".")[1] for name in names if name.startswith(topics)}
+    hellos = filter(None, map(_HELLO.fullmatch, names))
+    words |= {hello["key"] for hello in hellos if hello["nonce"] in words}
+    return {name for name in names if words.intersection(name.split(".")[1:2])}
+
+
 def _remove(board: Board, names: Iterable[str]) -> None:
     with contextlib.suppress(*ERRORS):  # the next job removes the rest
         for name in names:
@@ -261,7 +301,8 @@ class _Arrival:
         nonce = secrets.token_hex(8)
         self._late_node = unique_name(step.node, nonce)
         self._step = step = step._replace(node=self._late_node) if step.elastic_nodes else step
-        self._hello = f"hello.{step.key}.{step.rank}.{nonce}.{step.node}"
+        rank = f"{step.rank}x{step.share}" if step.share > 1 else step.rank
+        self._hello = f"hello.{step.key}.{rank}.{nonce}.{step.node}"
         self._host = step.rendezvous and hashlib.sha256(step.rendezvous.encode()).hexdigest()[:12]
         self._asked_s: dict[str, float] = {}  # by running session
         self._admitted_by = ""
@@ -321,11 +362,18 @@ class _Arrival:
                 self._board.write(request)
             self.awaits_admission |= now_s - self._asked_s.setdefault(session, now_s) < ADMISSION_S
 
+    def _shared_ranks(self) -> int:
+        """Returns the number of ranks on the nodes that have come, if one has several. Otherwise 0."""
+        ranks = sum(int(hello["share"] or 1) for hello in self._seen)
+        return ranks if ranks > len(self._seen) else 0
+
     def _may_welcome(self, settle_s: float) -> bool:
         """Returns whether this node is the first, and enough others have come."""
         step, seen = self._step, self._seen
         if self._admitted_by or seen[0][0] != self._hello:
             return False
+        if ranks := self._shared_ranks():
+            return step.rank == 0 and ranks == step.nodes
         if not step.elastic_nodes:
             return [int(hello["rank"]) for hello in seen] == list(range(step.nodes))
         is_settled = time.monotonic() - self._changed_s > settle_s and not self.awaits_admission
@@ -358,6 +406,8 @@ class _Arrival:
         text = f"{listed('rank', missing)} of {self._step.nodes} nodes in {self._board.place}"
         if self._step.elastic_nodes:
             text = f"at least {self._step.nodes} of {self._step.elastic_nodes} nodes in {self._board.place}"
+        elif ranks := self._shared_ranks():
+            text = f"{self._step.nodes} ranks in {self._board.place}, of which {ranks} have come"
         elif twice := [rank for rank, count in counts.items() if count > 1]:
             text += f" (several nodes have {listed('rank', twice)})"
         text += ", or for the running job to admit this node" * self.awaits_admission

@@ -12,6 +12,7 @@ import fcntl
 import hashlib
 import os
 import stat
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -115,15 +116,19 @@ def token_file(run: RunDir) -> Iterator[Path]:
 
 
 @contextlib.contextmanager
-def reserved(run: RunDir) -> Iterator[int]:
+def reserved(run: RunDir, patience_s: float = 0) -> Iterator[int]:
     """Reserves the name of a mount. Yields a lock for the process that unmounts if this one is killed.
 
-    Waits for that process of an earlier job, whose time is limited. Raises MountBusy, CkptfsError, OSError.
+    Waits for that process of an earlier job, whose time is limited, and *patience_s* for the job itself.
+    Raises MountBusy, CkptfsError, OSError.
     """
     _make_jobs_directory(run.path.parent)
     running, ending = _beside(run, "running"), _beside(run, "ending")
     with contextlib.ExitStack() as stack:
-        if (running_fd := _lock(running)) is None:
+        deadline_s = time.monotonic() + patience_s
+        while (running_fd := _lock(running)) is None and time.monotonic() < deadline_s:
+            pause_start(LOCK_POLL_S)
+        if running_fd is None:
             raise MountBusy(
                 f"{run.name}: another `ckptfs run` on this node has the same object store or name; "
                 "start all tasks with one srun or mpirun, wait until it ends, or choose another --durable"
@@ -145,6 +150,14 @@ def unless_reserved(run: RunDir) -> Iterator[None]:
         yield
     finally:
         _unlock(path, fd)
+
+
+def is_free(run: RunDir) -> bool:
+    """Returns whether neither a job with this name runs, nor its clean-up. Raises CkptfsError, OSError."""
+    _make_jobs_directory(run.path.parent)
+    with contextlib.suppress(MountBusy), unless_reserved(run):
+        return True
+    return False
 
 
 def _lock(path: Path) -> int | None:

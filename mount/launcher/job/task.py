@@ -69,7 +69,7 @@ def run_task(
                 named = dict(zip(order.fds, fds, strict=True))
                 return _await_exit(link, _run_command(link, command, order, named))
             if isinstance(order, Bare):
-                return _run_bare(command, os.fsdecode(order.directory))
+                return run_bare(command, os.fsdecode(order.directory))
             if isinstance(order, Exit):
                 return order.status
             if listener is not None:
@@ -89,8 +89,11 @@ def _pmi_server() -> int:
     return 0
 
 
-def _run_bare(arguments: Sequence[str], directory: str) -> int:
-    command = processes.UserCommand(arguments, {processes.VARIABLE: directory})
+def run_bare(
+    arguments: Sequence[str], directory: str, prepare: Callable[[], None] = lambda: None
+) -> int:
+    """Runs a command without a mount, and returns its exit status. Raises JobError."""
+    command = processes.UserCommand(arguments, {processes.VARIABLE: directory}, prepare)
     while (status := command.wait(POLL_S)) is None:
         pass
     return status

@@ -171,15 +171,15 @@ class TaskGroup:
                 task_link.send(task.link, order)
 
     def run_bare(self, directory: Path) -> int:
-        """Lets all tasks run their commands without a mount, also those that come late. Returns 0."""
+        """Lets all tasks run their commands without a mount, also those that come late. Returns 0 at their end."""
         self._needs_tasks = False
         self.listen()
-        while self._is_open:
-            self.await_news(processes.POLL_S)
+        while self._is_open or any(list(self._links.values())):
+            self.await_news(CORES_S)
             with self._lock:
                 for task in self.tasks:
                     self.dismiss(task, Bare(bytes(directory)))
-                self._is_open = self.awaits_tasks(GATHER_S)
+                self._is_open = self._is_open and self.awaits_tasks(GATHER_S)
         return 0
 
     def finish(self, status: int, path: Path) -> None:

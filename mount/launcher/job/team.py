@@ -49,7 +49,7 @@ class Team:
         """Call it after the start of the command: a process with threads must not fork."""
         self._peers.note_seen(self.meeting.at(Stage.MOUNTED))
         threading.Thread(target=self._peers.watch, args=[self._stop], daemon=True).start()
-        if self.meeting.step.takes_latecomers:
+        if self.meeting.step.takes_latecomers or self.meeting.step.job_nodes:
             admission = LateAdmission(self.meeting, self._mount.run, self._peers)
             threading.Thread(target=admission.watch, args=[self._stop], daemon=True).start()
 
@@ -67,7 +67,8 @@ class Team:
         """Returns the nodes whose commands have failed since this one has joined."""
         meeting = self.meeting
         meeting.refresh()
-        return (meeting.at(Stage.FAILED) & meeting.at(Stage.MOUNTED)) - self._failed_before
+        failed = (meeting.at(Stage.FAILED) & meeting.at(Stage.MOUNTED)) - self._failed_before
+        return failed - meeting.of_other_steps
 
     @property
     def present(self) -> set[str]:
@@ -84,6 +85,11 @@ class Team:
         """Returns the other nodes that have yet to reach a stage."""
         meeting = self.meeting
         return self.present - {meeting.node} - meeting.at(stage) - meeting.at(Stage.UPLOADED)
+
+    def has_outlived_step(self) -> bool:
+        """Returns whether only the commands of other steps still run, on nodes that have mounted."""
+        meeting = self.meeting
+        return self.behind(Stage.ENDED) <= meeting.of_other_steps & meeting.at(Stage.MOUNTED)
 
     def left_for_restart(self, within_s: float) -> bool:
         """Returns whether a node has lately exited, so that the launcher ends the step and starts another."""
