@@ -45,6 +45,11 @@ def durable_mount(
     return make_mount(size=size, extra_args=(*disk.option, "--config", str(config)))
 
 
+def is_held(mount: Mount, path: Path) -> bool:
+    """Returns whether a file would outlive its deletion. Parts that are sent before its cut do not show that."""
+    return any((mount.run_dir / mount.name / "arena/held").glob(f"{path.stat().st_ino}-*"))
+
+
 @contextlib.contextmanager
 def uploading(mount: Mount, disk: Disk, path: Path, save: Callable[[], object]) -> Iterator[None]:
     """Saves a large file. Its upload has begun before the block, and sends its parts afterwards."""
@@ -52,7 +57,9 @@ def uploading(mount: Mount, disk: Disk, path: Path, save: Callable[[], object]) 
     disk.go_offline()
     try:
         save()
-        wait_until(lambda: os.getxattr(path, "user.ckptfs.state") == b"uploading", "the upload")
+        wait_until(
+            lambda: path.name in str(mount.ask("status")["durable"]["troubles"]), "the upload"
+        )
         yield
     finally:
         disk.go_online()

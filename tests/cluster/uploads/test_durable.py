@@ -25,6 +25,7 @@ from mount.protocol.requests import UnsavedRequest, WaitRequest
 from tests.cluster.conftest import NodeMaker
 from tests.cluster.replication.test_copies import cluster_of, kill_node, state, wait_replicated
 from tests.mount.control.test_permissions import BOB, acting_as
+from tests.support.disk import is_held
 from tests.support.harness import Mount
 from tests.support.tiers import by_tier
 from tests.support.waiting import DEADLINE, DEADLINE_S, wait_until
@@ -672,19 +673,17 @@ def test_overwritten_file_is_kept_until_its_upload_ends(nodes: NodeMaker, store:
     other = two if leader_of(one) == "a" else one
     first, second = os.urandom(MIB) * 128, b"second"
     (other.path / "f").write_bytes(first)
-    other.cli("persist", str(other.path / "f"))  # or else the cut may come after the second version
-    uploads = store / ".ckptfs-tier/uploads"
-    wait_until(lambda: uploads.is_dir() and any(uploads.iterdir()), "the upload to begin")
+    wait_until(lambda: is_held(other, other.path / "f") or (store / "f").exists(), "its cut", 0.002)
     (other.path / "f").write_bytes(second)
     seen = b""
     deadline_s = time.monotonic() + DEADLINE_S
     while seen != second:
         assert time.monotonic() < deadline_s
         if (store / "f").exists():
-            found = (store / "f").read_bytes()
-            assert found in (first, second)
-            assert seen or found == first, "the first version was not uploaded"
-            seen = found
+            seen = (store / "f").read_bytes()
+            assert seen in (first, second)
+    uploads = (one if other is two else two).ask("status")["durable"]
+    assert uploads["written_bytes"] >= len(first), "the first version was not uploaded"
 
 
 def test_directory_of_uncached_files_is_renamed_in_the_store(nodes: NodeMaker, store: Path) -> None:

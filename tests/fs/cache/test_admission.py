@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.disk import Disk, MakeMount, durable_mount
+from tests.support.disk import Disk, MakeMount, durable_mount, is_held
 from tests.support.harness import LANES, Mount
 from tests.support.waiting import DEADLINE, DEADLINE_S, NEVER_S, wait_until
 from tests.support.workloads.held_writer import MIB, block, is_whole
@@ -164,6 +164,12 @@ def test_writers_get_enospc_after_full_wait_s(
     assert writers.codes() == [0]
 
 
+def kept_file(mount: Mount) -> Path:
+    """Returns the first or the second save, whichever is to be uploaded: they become complete together."""
+    paths = [mount.path / f"step_{step}.pt" for step in (0, 1)]
+    return wait_until(lambda: [path for path in paths if is_held(mount, path)], "a target")[0]
+
+
 def test_deleted_checkpoints_make_room_for_new_ones(
     make_mount: MakeMount, disk: Disk, writers: Writers, lane: str
 ) -> None:
@@ -174,6 +180,8 @@ def test_deleted_checkpoints_make_room_for_new_ones(
     for step in range(4):
         writers.start("write", 40, mount.path / f"step_{step}.pt")
         assert set(writers.codes()) == {0}
+        if step == 1:
+            kept_file(mount)
         if step:
             (mount.path / f"step_{step - 1}.pt").unlink()
         time.sleep(0.5)  # then its upload has begun
@@ -196,7 +204,7 @@ def test_a_writer_gets_memory_that_is_free_only_a_moment_after_it_was_given_up(
         writers.start("write", 40, mount.path / f"step_{step}.pt")
         assert set(writers.codes()) == {0}
         wait_until(lambda: "upload of step_0.pt" in mount.log(), "the upload to begin")
-    first = mount.path / "step_0.pt"
+    first = kept_file(mount)
     with open(mount.run_dir / mount.name / "arena" / "data" / str(first.stat().st_ino), "rb"):
         first.unlink()
         writers.start(how, 40, mount.path / "step_2.pt")
