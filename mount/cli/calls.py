@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import abc
 import os
 import time
 from collections.abc import Callable, Iterator
+from typing import Any
 
 import msgspec
 
@@ -17,6 +19,25 @@ from mount.system import run_dir
 
 ANSWER_TIMEOUT_S = 30.0  # the supervisor replaces a worker that hangs sooner
 RETRY_DELAY_S = 0.2
+UNREADABLE = "unreadable"  # the state of a file in a plain directory that this user may not read
+
+
+class Unmounted(run_dir.RunDir, abc.ABC):
+    """Takes the place of a mount, and answers without a worker (mount.cli.plain.store)."""
+
+    @abc.abstractmethod
+    def answer(self, request: Request[AnswerT]) -> AnswerT: ...
+
+    @abc.abstractmethod
+    def entries(self, relative: str) -> Iterator[FileReport]: ...
+
+    @abc.abstractmethod
+    def tell_job(self, key: str, *, quiet: bool) -> dict[str, Any]:
+        """Prints a remark about a job that has not ended. Returns the keys for --json."""
+
+    @abc.abstractmethod
+    def why_behind(self, key: str) -> str:
+        """Returns why a job may have saves below a key that are missing here, or ""."""
 
 
 def ask_worker(
@@ -30,6 +51,8 @@ def ask_worker(
 
     *patience_s*: for a silent worker, and for a successor.
     """
+    if isinstance(run, Unmounted):
+        return run.answer(request)
     began_s = time.monotonic()
     timeout_s = getattr(request, "timeout_s", None)
     for _ in range(round(patience_s / RETRY_DELAY_S)):
@@ -47,6 +70,9 @@ def ask_worker(
 
 def entries(run: run_dir.RunDir, relative: str, *, is_brief: bool = False) -> Iterator[FileReport]:
     """Yields the entries of a directory (path relative to the mount), or the file itself. Raises CkptfsError."""
+    if isinstance(run, Unmounted):
+        yield from run.entries(relative)
+        return
     cookie = 0
     while True:
         answer = ask_worker(run, LsRequest(os.fsencode(relative), cookie, is_brief))

@@ -41,6 +41,7 @@ from mount.cli.output import (
     size_text,
     timeout_option,
 )
+from mount.cli.plain.places import plain_store
 from mount.cli.progress import ProgressBar
 from mount.cli.unsaved import unsaved_line, unsaved_row
 from mount.protocol.answers import (
@@ -120,6 +121,9 @@ def wait(
 
     A file that is open for writing becomes durable only after it is closed.
 
+    In a directory store without a mount, it waits until the job's version of each path can be read there, whatever
+    --until says. The path need not exist yet. Exit status 7: the job has died, and may have had a newer version.
+
     Exit status: 5 timed out (the remaining files are listed, with the reason), 1 a rule excludes a file from the upload
     (`ckptfs persist` uploads it anyway).
 
@@ -140,13 +144,22 @@ def wait_for(
     deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
     timed_out: list[tuple[str, WaitAnswer]] = []
     skipped: list[tuple[str, WaitAnswer]] = []
+    stores = {path: store for path in paths if (store := plain_store(path))}
+    if stores:
+        from mount.cli.plain_wait import PlainWait  # slow to import
+
+        plain = PlainWait(list(stores.values()), quiet=quiet or as_json)
+    mounted = _with_link_targets(tuple(path for path in paths if path not in stores))
     with ProgressBar("waiting", quiet=quiet or as_json) as bar:
-        for path in _with_link_targets(paths):
-            if until == "local":
+        for path in (*mounted, *stores):
+            left_s = None if deadline_s is None else max(0.0, deadline_s - time.monotonic())
+            if path in stores:
+                answer = plain.wait(stores[path].root, path, deadline_s)
+            elif until == "local":
                 ask_about(path, LsRequest())  # only checks that the path exists
                 continue
-            left_s = None if deadline_s is None else max(0.0, deadline_s - time.monotonic())
-            answer = ask_about(path, WaitRequest(timeout_s=left_s, until=until), bar.on_notice)
+            else:
+                answer = ask_about(path, WaitRequest(timeout_s=left_s, until=until), bar.on_notice)
             if answer.has_too_many_files:
                 say_warnings([f"{path}: {too_many_files()}"])
             if answer.single_files and not (quiet or as_json):

@@ -17,6 +17,7 @@ import click
 
 from fs.errors import CkptfsError
 from mount.cli.output import only_mount, optional_mountpoint, say, say_warnings
+from mount.cli.plain.places import plain_store
 from mount.system import run_dir
 from mount.system.run_dir import NoSuchMount, PodVolume, RunDir
 
@@ -43,11 +44,20 @@ def logs(mountpoint: str | None, lines: int, all_lines: bool, follow: bool) -> N
     """Show the log of the mount at MOUNTPOINT, or of the mount with this name. Default: the only mount.
 
     The log of a mount that has failed or ended is kept until `ckptfs umount --discard` or a reboot. Only the user who
-    has mounted can read it. A mount with --foreground logs to its standard error instead.
+    has mounted can read it. A mount with --foreground logs to its standard error instead. For a directory store
+    without a mount, it shows the logs that your jobs have kept there after trouble.
 
     Example: ckptfs logs /ckpt -n 20 --follow
     """
-    run = _find(mountpoint)
+    try:
+        run = _find(mountpoint)
+    except NoSuchMount:
+        if (store := plain_store(mountpoint or ".")) is None:
+            raise
+        from mount.cli.plain.logs import show_logs  # slow to import
+
+        show_logs(store, None if all_lines else lines, follow=follow)
+        return
     with _open(run) as log:
         if _logs_elsewhere(run, log):
             say_warnings([f"this is the log of an earlier start; {_FOREGROUND}"])

@@ -76,7 +76,8 @@ def status(mountpoint: str | None, verbose: bool, as_json: bool) -> int:
     the keys of the mount. If the job saves into the mountpoint itself, write MOUNTPOINT/. for the run. A run is
     safe only if each file below it is.
 
-    For a file: how safe it is. For a mountpoint: that mount. Without PATH: all mounts.
+    For a file: how safe it is. For a mountpoint: that mount. Without PATH: all mounts. For a directory store without a
+    mount: its newest save, and the last report of its job. For a directory above such stores: one line for each.
 
     Exit status 3: not mounted, or its supervisor has died. Otherwise 0, also if a run is at risk; scripts can use
     `ckptfs wait`.
@@ -84,7 +85,14 @@ def status(mountpoint: str | None, verbose: bool, as_json: bool) -> int:
     Example: ckptfs status /ckpt/run-7
     """
     if mountpoint is not None:
-        run, relative = find_run(mountpoint)
+        try:
+            run, relative = find_run(mountpoint)
+        except run_dir.NoSuchMount:
+            from mount.cli.plain_status import show_directory  # slow to import
+
+            if not show_directory(mountpoint, as_json=as_json):
+                raise
+            return 0
         report = report_of(run, StatusRequest(os.fsencode(relative)))
         is_mounted, found = report["state"] == "mounted", None
         if relative and is_mounted and "error" not in report:

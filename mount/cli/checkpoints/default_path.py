@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from mount.cli.output import only_mount
+from mount.cli.plain.places import plain_store
 from mount.system import run_dir
 
 
@@ -17,6 +18,9 @@ def or_default_path(context: click.Context, parameter: click.Parameter, given: s
     except run_dir.NoSuchMount as error:
         try:
             return only_mount()
+        except run_dir.NoSuchMount:
+            if plain_store(".") is None:
+                raise
         except click.UsageError as several:
             raise run_dir.NoSuchMount(f"{error}; {several.message}") from None
     return "."

@@ -40,7 +40,7 @@ from fs.checkpoints.pointers import (
     mentions,
 )
 from fs.errors import CkptfsError
-from mount.cli.calls import entries
+from mount.cli.calls import UNREADABLE, entries
 from mount.cli.checkpoints.contents import CannotRead, Contents
 from mount.cli.checkpoints.mount_view import MountView, key_of
 from mount.cli.checkpoints.other_saves import SAVE_SHARE
@@ -618,6 +618,8 @@ class Directory:
         if found is not None and (found.key or not any(map(is_index, sizes))):
             return found.describe(name_of)
         verdicts = self._contents.examine(self._to_read(files, top))
+        for path in (path for path, entry in files.items() if entry.state == UNREADABLE):
+            verdicts[path] = CannotRead("it cannot be read: Permission denied")
         known = {path: each for path, each in verdicts.items() if isinstance(each, FileVerdict)}
         if (found := judge(sizes, known)) is not None:
             return found.describe(name_of)

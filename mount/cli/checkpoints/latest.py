@@ -13,6 +13,7 @@ from typing import NamedTuple
 import click
 
 from fs.errors import CkptfsError
+from mount.cli.calls import Unmounted
 from mount.cli.checkpoints.default_path import or_default_path
 from mount.cli.checkpoints.finder import (
     OFFLINE,
@@ -23,6 +24,7 @@ from mount.cli.checkpoints.finder import (
     Directory,
 )
 from mount.cli.checkpoints.late_progress import late_progress
+from mount.cli.checkpoints.mount_view import key_of
 from mount.cli.checkpoints.other_saves import can_replace, later_saves, may_be_save
 from mount.cli.output import (
     count_text,
@@ -35,6 +37,7 @@ from mount.cli.output import (
     say_remark,
     size_text,
 )
+from mount.cli.plain.places import locate
 from mount.protocol.errors import NoSuchFile
 from mount.system import run_dir
 from mount.system.exit_status import EXIT_CANNOT_TELL, EXIT_FAILED
@@ -71,7 +74,8 @@ def latest(
 ) -> int:
     """Print the newest complete checkpoint in DIRECTORY, and how safe it is.
 
-    Without DIRECTORY: the working directory if it is on a mount, or else the only mount.
+    Without DIRECTORY: the working directory if it is on a mount, or else the only mount. In a directory store without
+    a mount, it names only a checkpoint that you can read there.
 
     Newest: the highest number in names such as step_100, checkpoint-500 or epoch=1-step=40.ckpt, or in those that a
     rule's `group` matches; or a later file of the same kind that is named like last.ckpt. If any other file may be the
@@ -92,8 +96,15 @@ def latest(
     Example: ckptfs latest /ckpt/run-7 --link
     """
     try:
-        with late_progress("checking", quiet=quiet or as_json) as on_progress:
-            found, doubt, skipped = _find_newest(directory, tier, on_progress, quiet=quiet)
+        run, relative = locate(os.path.realpath(directory))
+        found, doubt, skipped = _Newest(None)
+        behind = run.why_behind(key_of(relative)) if isinstance(run, Unmounted) else ""
+        if not behind or os.path.lexists(directory):
+            _require_directory(directory)
+            with late_progress("checking", quiet=quiet or as_json) as on_progress:
+                found, doubt, skipped = _find_newest(run, relative, tier, on_progress, quiet=quiet)
+        if behind and found is None:
+            raise CkptfsError(f"the directory has no complete one, but {behind}")
     except (_NoDirectory, NoSuchFile, run_dir.NoSuchMount):
         raise
     except (CkptfsError, OSError) as error:
@@ -119,12 +130,16 @@ def latest(
             print_json({"directory": directory, "path": None, "doubt": doubt})
         return EXIT_FAILED
     changed = _update_link(directory, link_name, found.paths) if as_link else False
+    job = (
+        run.tell_job(key_of(relative), quiet=quiet or as_json) if isinstance(run, Unmounted) else {}
+    )
     if as_json:
         report = {
             "directory": directory,
             "path": found.paths[0],
             "paths": found.paths,
             "doubt": doubt,
+            **job,
         }
         print_json(report | found.safety._asdict() | {"numbers": found.numbers, "linked": changed})
     elif quiet:
@@ -138,11 +153,14 @@ def latest(
 
 
 def _find_newest(
-    directory: str, tier: str | None, on_progress: Callable[[str], None], *, quiet: bool
+    run: run_dir.RunDir,
+    relative: str,
+    tier: str | None,
+    on_progress: Callable[[str], None],
+    *,
+    quiet: bool,
 ) -> _Newest:
     """Returns the newest complete checkpoint. Raises CkptfsError, OSError."""
-    run, relative = run_dir.find_by_path(os.path.realpath(directory))
-    _require_directory(directory)
     checkpoints = Directory(
         run, relative, after_recovery=True, to_load=tier is None, on_progress=on_progress
     )

@@ -16,10 +16,11 @@ import msgspec
 from fs.checkpoints.formats import has_format
 from fs.checkpoints.records import MAX_FILES, too_many_files
 from fs.errors import CkptfsError
-from mount.cli.calls import ask_about
+from mount.cli.calls import Unmounted, ask_about
 from mount.cli.checkpoints.default_path import or_default_path
 from mount.cli.checkpoints.finder import OFFLINE, Directory, Safety, safety_of
 from mount.cli.checkpoints.late_progress import late_progress
+from mount.cli.checkpoints.mount_view import key_of
 from mount.cli.output import (
     age_text,
     json_option,
@@ -31,6 +32,7 @@ from mount.cli.output import (
     size_text,
     unicode_text,
 )
+from mount.cli.plain.places import locate
 from mount.protocol import client
 from mount.protocol.answers import FileReport
 from mount.protocol.errors import Denied
@@ -95,7 +97,7 @@ def ls(path: str, verbose: bool, in_store: bool, as_json: bool) -> None:
     """List PATH, one line for each checkpoint, other directory or file, and show how safe each is.
 
     Without PATH: the working directory if it is on a mount, or else the only mount. The directory of a run shows the
-    name of its newest checkpoint, complete or not.
+    name of its newest checkpoint, complete or not. PATH may also lie in a directory store without a mount.
 
     COMPLETE: as for `ckptfs latest`; - means that the format is unknown. KEPT IN: the object store, or else the memory
     of nodes, and what becomes of the upload: it runs, is next, comes later (a rule or a newer checkpoint goes first),
@@ -121,16 +123,17 @@ def ls(path: str, verbose: bool, in_store: bool, as_json: bool) -> None:
         raise client.with_user_path(path, error) from error
     too_large = [row for row in (own, *rows) if row is not None and _is_too_large(row)]
     say_warnings(f"{row.name}: {too_many_files()}" for row in too_large[-PROBLEMS_LISTED:])
+    job = run.tell_job(key_of(relative), quiet=as_json) if isinstance(run, Unmounted) else {}
     if as_json:
-        arena = str(run.arena / "data")
+        arena = "" if job else str(run.arena / "data")
         found = {
             "path": path,
             "arena": arena,
             "checkpoint": None if own is None else _json_row(own),
         }
-        print_json(found | {"entries": [_json_row(row) for row in rows]})
+        print_json(found | job | {"entries": [_json_row(row) for row in rows]})
         return
-    (_print_details if verbose else _print_rows)(rows)
+    (_print_details if verbose and not job else _print_rows)(rows)
     problems = [f"{row.name} is not complete: {row.problem}" for row in rows if row.problem]
     for text in problems[:PROBLEMS_LISTED]:
         say_wrapped(text)
@@ -139,7 +142,7 @@ def ls(path: str, verbose: bool, in_store: bool, as_json: bool) -> None:
     if own is not None and own.safety is not None:
         state = f"not complete: {own.problem}" if own.problem else "complete"
         say_wrapped(f"{own.name}: {state}; {safety_text(own.safety)}")
-    if verbose:
+    if verbose and not job:
         say_wrapped(f"backing files are in {run.arena}")
 
 
@@ -175,7 +178,7 @@ def _short_age(since_ns: int) -> str:
 
 def follow_link(path: str) -> tuple[RunDir, str]:
     """Returns the mount and the path relative to it. Follows a symlink if its target is on a mount, too."""
-    found = run_dir.find_by_path(path)
+    found = locate(path)
     if os.path.islink(path) and os.path.exists(path):
         with contextlib.suppress(NoSuchMount):
             found = run_dir.find_by_path(os.path.realpath(path))

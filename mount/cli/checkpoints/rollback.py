@@ -9,18 +9,21 @@ import contextlib
 import os
 import time
 from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
 import click
 
 from fs.checkpoints.aside import RECOVERY, ROLLBACK, is_aside
 from fs.checkpoints.names import is_log, recognise
 from fs.errors import CkptfsError
-from mount.cli.calls import ask_worker
+from mount.cli.calls import Unmounted, ask_worker
 from mount.cli.checkpoints.mount_tree import MountTree
 from mount.cli.checkpoints.mount_view import MountView, key_of
 from mount.cli.checkpoints.rollback_journal import JOURNAL, Rollbacks
 from mount.cli.checkpoints.rollback_plan import RollbackPlan, RollbackPlanner, path_of
 from mount.cli.output import Duration, json_option, print_json, say, say_error, say_warnings
+from mount.cli.plain.places import locate
 from mount.cli.unsaved import unsaved_line
 from mount.protocol.answers import UnsavedReport
 from mount.protocol.requests import (
@@ -63,16 +66,20 @@ def rollback(checkpoint: str, dry_run: bool, undo: bool, timeout_s: float, as_js
     a fixed name such as last.ckpt, the last complete save replaces an incomplete one. After an interruption, run the
     command again.
 
-    Exit status 5: the mount has changed, but the object store has not yet.
+    Exit status 5: the mount has changed, but the object store has not yet. 4: CHECKPOINT lies in a directory store
+    without a mount, and a job is running there.
 
     Example: ckptfs rollback /ckpt/run-7/step_100 --dry-run
     """
-    run, path = run_dir.find_by_path(os.path.realpath(checkpoint))
+    run, path = locate(os.path.realpath(checkpoint))
     path = "" if path == "." else path
     if is_aside(path):
         raise CkptfsError(f"{checkpoint}: was set aside; to bring it back, pass --undo and its run")
     command = _RollbackCommand(run, is_dry_run=dry_run)
-    plan, folder = command.undo(path) if undo else command.roll_back(path)
+    if isinstance(run, Unmounted):
+        plan, folder = _change_plain(Path(run.mountpoint()), path, undo=undo, is_dry_run=dry_run)
+    else:
+        plan, folder = command.undo(path) if undo else command.roll_back(path)
     pending = "" if dry_run else command.wait_for_store(plan, folder, timeout_s, is_undo=undo)
     absolute = command.tree.absolute
     warnings = [] if undo else plan.warnings
@@ -104,6 +111,32 @@ def rollback(checkpoint: str, dry_run: bool, undo: bool, timeout_s: float, as_js
     return EXIT_TIMED_OUT if pending else 0
 
 
+def _change_plain(
+    root: Path, path: str, *, undo: bool, is_dry_run: bool
+) -> tuple[RollbackPlan, str]:
+    """Runs the command on a directory store without a mount."""
+    from fs.storage.manifests import unfinished_key  # these are slow to import
+    from mount.cli.plain.claim import await_end, claimed
+    from mount.cli.plain.store import PlainStore
+
+    def change(*, is_dry_run: bool) -> tuple[RollbackPlan, str]:
+        command = _RollbackCommand(PlainStore(root), is_dry_run=is_dry_run)
+        return command.undo(path) if undo else command.roll_back(path)
+
+    store = PlainStore(root)
+    if is_dry_run:
+        store.tell_job(".", quiet=False)
+        return change(is_dry_run=True)
+    job = await_end(root)
+    change(is_dry_run=True)  # a refusal must not cost a killed job its RAM
+    with claimed(store, job):
+        plan, folder = change(is_dry_run=False)
+        for series in () if undo else plan.series:
+            # otherwise the next mount could bring the save of its manifest back
+            store.objects.delete(unfinished_key(series))
+    return plan, folder
+
+
 class _RollbackCommand:
     """The steps of the command. Those that change names return their plan, and the directory of moved checkpoints."""
 
@@ -114,7 +147,9 @@ class _RollbackCommand:
             raise CkptfsError(
                 f"{run.mountpoint()}: mounted read-only; roll back where the job saves"
             )
-        status = ask_worker(run, StatusRequest()).status
+        status: dict[str, Any] = {"durable": None, "cluster": None}
+        if not isinstance(run, Unmounted):
+            status = ask_worker(run, StatusRequest()).status
         if run.top != ".":
             raise CkptfsError(
                 f"{run.mountpoint()}: only a part of the mount; roll back where all of it is mounted"
@@ -160,6 +195,11 @@ class _RollbackCommand:
         """Asks the keeper for the last whole save under a fixed name, or for one that the job has deleted."""
         directory, key, shown = os.path.dirname(path), key_of(path), self.tree.absolute(path)
         view = MountView(self._run, directory or ".", after_recovery=False)
+        if isinstance(self._run, Unmounted):
+            raise CkptfsError(
+                f"{shown}: no numbered checkpoint in the directory; `ckptfs ls` lists them, and for other saves run "
+                "this command inside `ckptfs run`"
+            )
         if any(
             f"{writing}/".startswith(f"{key}/") for writing in view.writing if not is_log(writing)
         ):

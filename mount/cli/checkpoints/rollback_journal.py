@@ -21,7 +21,7 @@ from fs.checkpoints.aside import ROLLBACK
 from fs.checkpoints.names import ASIDE
 from fs.checkpoints.pointers import MAX_TRACKER_BYTES
 from fs.errors import CkptfsError
-from mount.cli.calls import ask_worker
+from mount.cli.calls import Unmounted, ask_worker
 from mount.cli.checkpoints.mount_tree import MountTree
 from mount.cli.checkpoints.rollback_plan import RollbackPlan
 from mount.protocol.requests import AsideRequest
@@ -57,7 +57,12 @@ class Rollbacks:
 
     def _journals(self) -> Iterator[RollbackJournal]:
         tree = self._tree
-        if not tree.exists(ASIDE) or tree.status(ASIDE).st_uid != self._run.path.stat().st_uid:
+        if not tree.exists(ASIDE):
+            return
+        owners = {self._run.path.stat().st_uid}
+        if isinstance(self._run, Unmounted):
+            owners.add(self._uid)  # the command itself has made the directory
+        if tree.status(ASIDE).st_uid not in owners:
             return
         for folder in reversed(tree.entries(ASIDE)):
             if folder.endswith(ROLLBACK):

@@ -63,7 +63,7 @@ def report(
 ) -> None:
     """Show the saves, failures, memory and store of the runs in the directory RUN, and the interval that wastes least.
 
-    Without RUN: the whole mount. RUN may also lie in a directory store that is not mounted.
+    Without RUN: the whole mount. RUN may also lie in a directory store that is not mounted, or above several.
 
     Example: ckptfs report /ckpt/run-7 --since 7d --mtbf 8h
     """
@@ -109,13 +109,15 @@ def _ask_mount(path: str) -> _Source:
 def _read_store(path: str) -> _Source | None:
     """Returns the history of the directory store that a path lies in, or None. Raises CkptfsError."""
     from mount.cli.report.last_line import command_for_bucket
-    from mount.cli.report.unmounted import describe_store, store_above  # slow to import
+    from mount.cli.report.unmounted import describe_parent, describe_store, store_above
 
     if path.startswith("s3://"):
         raise click.UsageError(f"{path}: a bucket must be mounted: {command_for_bucket(path)}")
     real = Path(os.path.realpath(path))
     if (store := store_above(real)) is None:
-        return None
+        if (runs := describe_parent(real)) is None:
+            return None
+        return runs, ".", lambda inside: os.path.join(real, inside)
     answer = describe_store(store, real)
     if not answer.runs and not real.is_dir():
         raise CkptfsError(f"{path}: no such directory; name the one in which the job saves")

@@ -13,6 +13,7 @@ from fs.history.places import account_of, runs_at
 from fs.storage.base import HIDDEN
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.object_metadata import key_part
+from mount.cli.plain.places import NOT_ALL, stores_below
 from mount.protocol.history import COUNT_S, INCOMPLETE, HistoryAnswer, Usage
 
 
@@ -31,7 +32,32 @@ def _require_readable(store: Path) -> None:
         ) from None
 
 
-def describe_store(store: Path, path: Path) -> HistoryAnswer:
+def describe_parent(path: Path) -> HistoryAnswer | None:
+    """Returns the runs of the stores below a directory, by their keys in it; None if there is no store."""
+    stores, is_complete = stores_below(str(path))
+    answer = HistoryAnswer(remarks=[] if is_complete else [NOT_ALL], is_from_store=True)
+    deadline_s = time.monotonic() + COUNT_S
+    for store in stores:
+        try:
+            part = describe_store(store, store, deadline_s - time.monotonic())
+        except (CkptfsError, OSError) as error:
+            answer.remarks.append(str(error))
+            continue
+        prefix = "".join(
+            f"{key_part(os.fsencode(name))}/" for name in store.relative_to(path).parts
+        )
+        for run in part.runs:
+            run.directory = prefix + run.directory
+            run.partners = [prefix + partner for partner in run.partners]
+        for usage in part.usage:
+            usage.directory = prefix + usage.directory
+        answer.runs += part.runs
+        answer.usage += part.usage
+        answer.remarks += [remark for remark in part.remarks if remark not in answer.remarks]
+    return answer if stores else None
+
+
+def describe_store(store: Path, path: Path, count_s: float = COUNT_S) -> HistoryAnswer:
     """Returns the runs at or below a path in a store. Raises CkptfsError."""
 
     def key_of(directory: Path) -> str:
@@ -41,7 +67,7 @@ def describe_store(store: Path, path: Path) -> HistoryAnswer:
     _require_readable(store)
     top, stored = key_of(path), read_history(DirectoryStore(str(store)))
     answer = HistoryAnswer(runs_at(list(stored.runs.values()), top), is_from_store=True)
-    runs, deadline_s = {run.directory for run in answer.runs}, time.monotonic() + COUNT_S
+    runs, deadline_s = {run.directory for run in answer.runs}, time.monotonic() + count_s
     rows: dict[tuple[str, int], Usage] = {}
     counted: set[tuple[int, int]] = set()
     for directory, below, names in os.walk(path):

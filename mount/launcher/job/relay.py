@@ -17,6 +17,7 @@ from collections.abc import Collection
 from fs.errors import CkptfsError
 from mount.cli.output import say_error
 from mount.cli.status import report_of
+from mount.launcher.job.bulletin import Bulletin
 from mount.launcher.job.kept_log import KeptLog
 from mount.launcher.job.places import state_directory
 from mount.launcher.job.problems import REPEAT_S, ProblemNews, problems_in
@@ -34,6 +35,7 @@ class Relay:
         self._run = run
         self._log = log
         self._is_first = is_first
+        self._bulletin = Bulletin(run, is_first=is_first)
         self._news = ProblemNews()
         self._is_ending = False
         self._has_trouble = False
@@ -43,16 +45,20 @@ class Relay:
     def start(self) -> None:
         """Call it after the start of the command: a process with threads must not fork."""
         self._thread.start()
+        self._bulletin.start()
 
     def note_ending(self) -> None:
         """Notes that the command has ended on this node."""
         self._is_ending = True
 
-    def finish(self, *, has_failed: bool, is_hurried: bool = False) -> None:
+    def finish(
+        self, *, has_failed: bool, is_hurried: bool = False, is_uploaded: bool = False
+    ) -> None:
         """Prints the last news, and keeps the log after trouble. *has_failed*: files are not uploaded."""
         self._stop.set()
         if self._thread.is_alive():
             self._thread.join(HURRIED_LOOK_S if is_hurried else LAST_LOOK_S)
+        self._bulletin.finish(LAST_LOOK_S if is_uploaded else 0, is_uploaded=is_uploaded)
         if not (self._has_trouble or (has_failed and self._is_first)):
             return
         if place := self._log.keep():
@@ -69,9 +75,13 @@ class Relay:
 
     def _look(self, *, is_last: bool) -> None:
         report = report_of(self._run)
+        is_elected = "cluster" in report and (report["cluster"] or {}).get(
+            "is_publishing_node", True
+        )
         if is_last:  # only events: the end of the job says what is left to upload
             report = {"state": report["state"], "warnings": report.get("warnings", [])}
         problems = problems_in(report, is_ending=self._is_ending)
+        self._bulletin.update(problems, is_elected=is_elected)
         if not (news := self._news.take(problems, time.monotonic(), is_last=is_last)):
             return
         taken = _taken_by_others(self._run, news)
