@@ -101,6 +101,9 @@ def _left(store: PlainStore, path: str, watch: JobWatch) -> list[UnsavedReport]:
     if job.state == "ended" and not store.intents:
         os.stat(path)
         if problem := _problem_of(store, relative):
+            if _problem_of(store, relative, only_proof=True):
+                raise CkptfsError(f"{path}: not complete, and its job has ended: {problem}")
+            # a final save may lack the optimizer on purpose
             say_remark(f"warning: {path} may not be complete: {problem}")
         return []
     if watch.is_over:
@@ -129,13 +132,18 @@ def _links_to(store: PlainStore, path: str) -> list[str]:
     return [key_of(str(place.relative_to(store.root))) for place in inside]
 
 
-def _problem_of(store: PlainStore, relative: str) -> str | None:
-    """Returns why a numbered checkpoint is not complete, or ""; None if the path is none."""
+def _problem_of(store: PlainStore, relative: str, *, only_proof: bool = False) -> str | None:
+    """Returns why a numbered checkpoint is not complete, or ""; None if the path is none.
+
+    *only_proof*: a difference from the previous checkpoints does not count.
+    """
     parent, name = os.path.split(relative)
     with contextlib.suppress(NoSuchFile, Denied):
         directory = Directory(store, parent or ".")
         if candidate := next(directory.newest_first(only=name), None):
             if (checkpoint := directory.examine(candidate)).is_unknown:
                 raise CkptfsError(f"{store.local_path(relative)}: {checkpoint.problem}")
-            return checkpoint.problem
+            is_guess = checkpoint.problem == directory.missing_part(candidate)
+            is_guess &= key_of(relative) not in store.facts.uncommitted
+            return "" if only_proof and is_guess else checkpoint.problem
     return None

@@ -133,6 +133,8 @@ def read_job(store: Path) -> JobSight:
         is_behind = pulse and (details.writer != pulse.writer or details.serial < pulse.serial)
         if is_behind or not owner.id.startswith(details.owner_id):
             details = None
+        elif "+" in owner.id:
+            details.problems = []  # a rollback has followed (mount.cli.plain.claim)
     has_died = False
     with contextlib.suppress(OSError):
         # with hidepid, the processes of other users seem to have ended

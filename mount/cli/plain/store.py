@@ -94,7 +94,7 @@ class PlainStore(Unmounted):
 
     def answer(self, request: Request[AnswerT]) -> AnswerT:
         if isinstance(request, CheckpointsRequest):
-            return cast("AnswerT", self._facts)
+            return cast("AnswerT", self.facts)
         if isinstance(request, AsideRequest):
             return cast("AnswerT", AsideAnswer(self._make_aside()))
         raise Unsupported(f"this needs a mount: ckptfs run --over {self.root} -- ckptfs ...")
@@ -111,7 +111,7 @@ class PlainStore(Unmounted):
         return folder
 
     @cached_property
-    def _facts(self) -> CheckpointsAnswer:
+    def facts(self) -> CheckpointsAnswer:
         facts, lessons = CheckpointsAnswer(), self._record(LESSONS_KEY, Manifest)
         facts.rotated += lessons.rotated if lessons else ()
         self._add_notes(facts)

@@ -8,6 +8,7 @@ import pickle
 import random
 import stat
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 import pytest
@@ -15,7 +16,7 @@ import pytest
 from fs.storage.base import HIDDEN
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.intents import INTENTS, Intent, NameChange
-from fs.storage.manifests import write_record
+from fs.storage.manifests import ListedFile, Manifest, manifest_key, unfinished_key, write_record
 from fs.storage.ownership import Owner
 from mount.cli import main
 from mount.cli.plain.job import JobSight, JobWatch, read_job
@@ -25,6 +26,8 @@ from mount.protocol.job_notes import DETAILS, PULSE, PULSE_S, JobDetails, JobPul
 from tests.deploy.jobs.test_alone import HOURLY
 from tests.deploy.jobs.test_cluster import with_etcd
 from tests.deploy.jobs.test_output import saves
+from tests.deploy.jobs.test_plain_store import COLLEAGUE, UserSite
+from tests.deploy.jobs.test_plain_store import base as base
 from tests.support.harness import RUN_CKPTFS
 from tests.support.waiting import PROGRAM_S, wait_until
 
@@ -164,6 +167,27 @@ def test_interrupted_cut_is_no_checkpoint(job, ckptfs):
     assert not list((job.root / INTENTS).glob("*"))
 
 
+def test_wait_fails_for_a_torn_save_of_an_ended_job(job, ckptfs):
+    os.truncate(job.root / "step_3/model.pt", 500)
+    ckptfs("wait", job.root / "step_2")
+    assert "not complete" in ckptfs("wait", job.root / "step_3", status=1)
+    assert "No such file" in ckptfs("wait", job.root / "step_4", status=1)
+
+
+def test_mixture_of_fixed_names_is_no_save(job, ckptfs):
+    store, files = DirectoryStore(str(job.root)), []
+    for key in ("f/model.pt", "f/optim.pt"):
+        store.put(key, WEIGHTS, {})
+        mtime_ns = (job.root / key).stat().st_mtime_ns
+        files.append(ListedFile(key, len(WEIGHTS), 1, mtime_ns, 0, 0, 0, f"{HIDDEN}/spare/x"))
+    for key in (manifest_key("f/*"), unfinished_key("f/*")):
+        write_record(store, key, Manifest(1, "f/*", True, ("f/",), files=tuple(files)))
+    job.claim()
+    assert ckptfs("status", job.root / "f", "--json")["run"]["in_store"]
+    os.utime(job.root / "f/model.pt", ns=(0, mtime_ns + 10**9))
+    assert not ckptfs("status", job.root / "f", "--json")["run"]["in_store"]
+
+
 def test_parent_lists_its_runs(job, ckptfs):
     other = RecordedJob(job.root.parent / "sweep/b")
     other.pending = ["step_4/model.pt"]
@@ -220,3 +244,24 @@ def test_ram_of_a_killed_job_undoes_no_rollback(site, ckptfs, nodes):
     scripts = dict.fromkeys(nodes, 'echo found $(ls "$CKPTFS_DIR")')
     for task in site.start_step(scripts, "--mountpoint", str(site.store), restarts=1):
         assert "found step_1\n" in task.succeeds()
+
+
+@pytest.mark.mount
+@pytest.mark.long
+def test_colleague_waits_and_learns_no_private_name(base):
+    site = UserSite(base, "ext4")
+    store, command = site.shared / "store", f"{site.python} -m mount.launcher"
+    script = f"""for step in 1 2; do mkdir step_$step; echo 1 > step_$step/weights; done
+        chmod 600 step_2/weights; mkdir -m 700 closed; upload; exec 3> closed/secret.log
+        until [ -e {base}/ram/end ]; do sleep 0.1; done"""
+    look = f"""{command} wait step_1; {command} status . --json; {command} ls .
+        {command} latest . 2>&1 || echo latest: $?; grep -rs secret . || true"""
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(site.run, store, script, mountpoint=store)
+        try:
+            wait_until(lambda: read_job(store).pending("closed/secret.log"), "the report")
+            seen = site.run(store, look, COLLEAGUE)
+        finally:
+            (base / "ram/end").touch()
+        running.result()
+    assert '"running"' in seen and "latest: 7" in seen and "secret" not in seen
