@@ -197,7 +197,7 @@ class JobEnd:
                 problem = f"{count_text(len(left), 'change', 'is')} not uploaded"
         except CkptfsError as error:
             problem = f"cannot upload the remaining files: {error}"
-        self._relay.finish(has_failed=bool(problem))
+        self._relay.finish(has_failed=bool(problem), is_uploaded=not problem)
         if problem:
             self._say_problem(problem, left)
         speaks = team is None or team.speaks
