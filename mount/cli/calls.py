@@ -22,7 +22,7 @@ RETRY_DELAY_S = 0.2
 UNREADABLE = "unreadable"  # the state of a file in a plain directory that this user may not read
 
 
-class Unmounted(run_dir.RunDir, abc.ABC):
+class WithoutMount(run_dir.RunDir, abc.ABC):
     """Takes the place of a mount, and answers without a worker (mount.cli.plain.store)."""
 
     @abc.abstractmethod
@@ -51,7 +51,7 @@ def ask_worker(
 
     *patience_s*: for a silent worker, and for a successor.
     """
-    if isinstance(run, Unmounted):
+    if isinstance(run, WithoutMount):
         return run.answer(request)
     began_s = time.monotonic()
     timeout_s = getattr(request, "timeout_s", None)
@@ -70,7 +70,7 @@ def ask_worker(
 
 def entries(run: run_dir.RunDir, relative: str, *, is_brief: bool = False) -> Iterator[FileReport]:
     """Yields the entries of a directory (path relative to the mount), or the file itself. Raises CkptfsError."""
-    if isinstance(run, Unmounted):
+    if isinstance(run, WithoutMount):
         yield from run.entries(relative)
         return
     cookie = 0

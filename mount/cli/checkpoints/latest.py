@@ -13,7 +13,7 @@ from typing import NamedTuple
 import click
 
 from fs.errors import CkptfsError
-from mount.cli.calls import Unmounted
+from mount.cli.calls import WithoutMount
 from mount.cli.checkpoints.default_path import or_default_path
 from mount.cli.checkpoints.finder import (
     OFFLINE,
@@ -98,7 +98,7 @@ def latest(
     try:
         run, relative = locate(os.path.realpath(directory))
         found, doubt, skipped = _Newest(None)
-        behind = run.why_behind(key_of(relative)) if isinstance(run, Unmounted) else ""
+        behind = run.why_behind(key_of(relative)) if isinstance(run, WithoutMount) else ""
         if not behind or os.path.lexists(directory):
             _require_directory(directory)
             with late_progress("checking", quiet=quiet or as_json) as on_progress:
@@ -131,7 +131,9 @@ def latest(
         return EXIT_FAILED
     changed = _update_link(directory, link_name, found.paths) if as_link else False
     job = (
-        run.tell_job(key_of(relative), quiet=quiet or as_json) if isinstance(run, Unmounted) else {}
+        run.tell_job(key_of(relative), quiet=quiet or as_json)
+        if isinstance(run, WithoutMount)
+        else {}
     )
     if as_json:
         report = {

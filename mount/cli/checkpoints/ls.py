@@ -16,7 +16,7 @@ import msgspec
 from fs.checkpoints.formats import has_format
 from fs.checkpoints.records import MAX_FILES, too_many_files
 from fs.errors import CkptfsError
-from mount.cli.calls import Unmounted, ask_about
+from mount.cli.calls import WithoutMount, ask_about
 from mount.cli.checkpoints.default_path import or_default_path
 from mount.cli.checkpoints.finder import OFFLINE, Directory, Safety, safety_of
 from mount.cli.checkpoints.late_progress import late_progress
@@ -123,7 +123,7 @@ def ls(path: str, verbose: bool, in_store: bool, as_json: bool) -> None:
         raise client.with_user_path(path, error) from error
     too_large = [row for row in (own, *rows) if row is not None and _is_too_large(row)]
     say_warnings(f"{row.name}: {too_many_files()}" for row in too_large[-PROBLEMS_LISTED:])
-    job = run.tell_job(key_of(relative), quiet=as_json) if isinstance(run, Unmounted) else {}
+    job = run.tell_job(key_of(relative), quiet=as_json) if isinstance(run, WithoutMount) else {}
     if as_json:
         arena = "" if job else str(run.arena / "data")
         found = {

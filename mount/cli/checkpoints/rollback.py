@@ -17,7 +17,7 @@ import click
 from fs.checkpoints.aside import RECOVERY, ROLLBACK, is_aside
 from fs.checkpoints.names import is_log, recognise
 from fs.errors import CkptfsError
-from mount.cli.calls import Unmounted, ask_worker
+from mount.cli.calls import WithoutMount, ask_worker
 from mount.cli.checkpoints.mount_tree import MountTree
 from mount.cli.checkpoints.mount_view import MountView, key_of
 from mount.cli.checkpoints.rollback_journal import JOURNAL, Rollbacks
@@ -76,7 +76,7 @@ def rollback(checkpoint: str, dry_run: bool, undo: bool, timeout_s: float, as_js
     if is_aside(path):
         raise CkptfsError(f"{checkpoint}: was set aside; to bring it back, pass --undo and its run")
     command = _RollbackCommand(run, is_dry_run=dry_run)
-    if isinstance(run, Unmounted):
+    if isinstance(run, WithoutMount):
         plan, folder = _change_plain(Path(run.mountpoint()), path, undo=undo, is_dry_run=dry_run)
     else:
         plan, folder = command.undo(path) if undo else command.roll_back(path)
@@ -148,7 +148,7 @@ class _RollbackCommand:
                 f"{run.mountpoint()}: mounted read-only; roll back where the job saves"
             )
         status: dict[str, Any] = {"durable": None, "cluster": None}
-        if not isinstance(run, Unmounted):
+        if not isinstance(run, WithoutMount):
             status = ask_worker(run, StatusRequest()).status
         if run.top != ".":
             raise CkptfsError(
@@ -195,7 +195,7 @@ class _RollbackCommand:
         """Asks the keeper for the last whole save under a fixed name, or for one that the job has deleted."""
         directory, key, shown = os.path.dirname(path), key_of(path), self.tree.absolute(path)
         view = MountView(self._run, directory or ".", after_recovery=False)
-        if isinstance(self._run, Unmounted):
+        if isinstance(self._run, WithoutMount):
             raise CkptfsError(
                 f"{shown}: no numbered checkpoint in the directory; `ckptfs ls` lists them, and for other saves run "
                 "this command inside `ckptfs run`"

@@ -21,7 +21,7 @@ from fs.checkpoints.aside import ROLLBACK
 from fs.checkpoints.names import ASIDE
 from fs.checkpoints.pointers import MAX_TRACKER_BYTES
 from fs.errors import CkptfsError
-from mount.cli.calls import Unmounted, ask_worker
+from mount.cli.calls import WithoutMount, ask_worker
 from mount.cli.checkpoints.mount_tree import MountTree
 from mount.cli.checkpoints.rollback_plan import RollbackPlan
 from mount.protocol.requests import AsideRequest
@@ -60,7 +60,7 @@ class Rollbacks:
         if not tree.exists(ASIDE):
             return
         owners = {self._run.path.stat().st_uid}
-        if isinstance(self._run, Unmounted):
+        if isinstance(self._run, WithoutMount):
             owners.add(self._uid)  # the command itself has made the directory
         if tree.status(ASIDE).st_uid not in owners:
             return

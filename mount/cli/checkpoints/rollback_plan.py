@@ -26,7 +26,7 @@ from fs.checkpoints.names import (
 )
 from fs.checkpoints.pointers import MAX_TRACKER_BYTES, is_tracker, may_point, mentions, retarget
 from fs.errors import CkptfsError
-from mount.cli.calls import Unmounted, ask_worker
+from mount.cli.calls import WithoutMount, ask_worker
 from mount.cli.calls import path_of as path_of
 from mount.cli.checkpoints.finder import Directory
 from mount.cli.checkpoints.mount_tree import MountTree
@@ -257,7 +257,7 @@ class RollbackPlanner:
             )
 
     def _require_no_writer(self, group: Group) -> None:
-        if isinstance(self._run, Unmounted):
+        if isinstance(self._run, WithoutMount):
             return  # its job must have ended, whatever files it had open
         view = MountView(self._run, path_of(group.directory) or ".", after_recovery=False)
         view.learn(view.writing)

@@ -19,7 +19,8 @@ from pathlib import Path
 from fs.errors import CkptfsError
 from fs.storage.base import HIDDEN
 from fs.storage.intents import finish_intents
-from fs.storage.ownership import JOB_RENEW_S, Owner, Ownership, Process, release_ended
+from fs.storage.ownership import JOB_RENEW_S, Owner, Ownership, release_ended
+from fs.storage.process import Process
 from mount.cli.output import say_error, say_warnings
 from mount.cli.plain.job import POLL_S, JobSight, JobWatch, read_job
 from mount.cli.plain.store import PlainStore

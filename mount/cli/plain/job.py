@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from fs.checkpoints.names import is_log
-from fs.storage.ownership import EXPIRED_S, Owner, Process
+from fs.storage.ownership import EXPIRED_S, Owner
+from fs.storage.process import Process
 from mount.cli.calls import path_of
 from mount.cli.output import duration_text
 from mount.protocol.answers import UnsavedReport

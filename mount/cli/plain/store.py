@@ -32,7 +32,7 @@ from fs.storage.manifests import (
     manifest_key,
     read_record,
 )
-from mount.cli.calls import UNREADABLE, Unmounted, path_of
+from mount.cli.calls import UNREADABLE, WithoutMount, path_of
 from mount.cli.output import say_remark
 from mount.cli.plain.job import read_job
 from mount.protocol.answers import AsideAnswer, CheckpointsAnswer, DoubtedFile, FileReport
@@ -46,7 +46,7 @@ _KINDS = {stat.S_IFREG: "file", stat.S_IFDIR: "directory", stat.S_IFLNK: "symlin
 T = TypeVar("T")
 
 
-class PlainStore(Unmounted):
+class PlainStore(WithoutMount):
     """The store in the directory *root*, with the records that it had at their first use."""
 
     def __init__(self, root: Path) -> None:

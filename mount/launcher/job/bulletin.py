@@ -40,7 +40,7 @@ MAX_UNSAVED = 4000
 CHECK_S = 30.0  # whether another node has replaced the pulse
 
 
-class _Owner(msgspec.Struct):
+class _OwnerId(msgspec.Struct):
     """A part of fs.storage.ownership.Owner."""
 
     id: str
@@ -202,7 +202,7 @@ class Bulletin:
 
 
 def _owner_id(folder: int) -> str:
-    if (owner := read_note(folder, "owner", _Owner)[0]) is None:
+    if (owner := read_note(folder, "owner", _OwnerId)[0]) is None:
         raise CkptfsError("the store has no owner")
     return owner.id
 

@@ -7,6 +7,7 @@ import os
 import pickle
 import random
 import stat
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -28,7 +29,6 @@ from tests.deploy.jobs.test_cluster import with_etcd
 from tests.deploy.jobs.test_output import saves
 from tests.deploy.jobs.test_plain_store import COLLEAGUE, UserSite
 from tests.deploy.jobs.test_plain_store import base as base
-from tests.support.harness import RUN_CKPTFS
 from tests.support.waiting import PROGRAM_S, wait_until
 
 HOUR_NS = 3600 * 10**9
@@ -205,7 +205,7 @@ def test_parent_lists_its_runs(job, ckptfs):
 def start_with_held_save(site, nodes):
     """Starts a job that has uploaded step_1 and step_2, and uploads step_3 after the flag `upload`."""
     site.config.write_text(HOURLY)
-    persist = f'{RUN_CKPTFS} persist --wait "$CKPTFS_DIR"\n'
+    persist = f'{sys.prefix}/bin/ckptfs persist --wait "$CKPTFS_DIR"\n'
     script = f"{saves(2)}{persist}{saves(1, 'step_3')}echo saved; await upload; {persist}await end"
     scripts = dict.fromkeys(nodes, "await end") | {nodes[-1]: script}
     tasks = site.start_step(scripts, "--mountpoint", str(site.store), "--commit", "meta.json")
