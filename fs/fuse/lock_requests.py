@@ -217,12 +217,17 @@ class LockRequests:
     def _is_open(self, node: int) -> bool:
         return self._backings.uses_passthrough(node) is not None
 
-    def correct_append(self, request: memoryview) -> None:
-        """Moves an appending WRITE to the end of a file that has become shorter. No message tells the kernel that."""
+    def correct_append(self, request: memoryview, *, is_repeated: bool) -> None:
+        """Moves an appending WRITE to the end of its file. The kernel may have the size of another version."""
         node = protocol.fh_of(request) & FH_INO_MASK
-        if node in self.replaced:
-            with contextlib.suppress(FileNotFoundError):
-                protocol.limit_append(request, self._backings.arena.stat(node).st_size)
+        with contextlib.suppress(OSError):
+            size, offset = (
+                self._backings.arena.stat(node).st_size,
+                protocol.TRANSFER.unpack_from(request)[3],
+            )
+            # Another node has appended between the lookup and the open. Or a lock has made the file shorter.
+            if (offset < size and not is_repeated) or (offset > size and node in self.replaced):
+                protocol.move_write(request, size)
 
     # signals
 

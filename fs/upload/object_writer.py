@@ -28,8 +28,11 @@ from fs.metadata.object_table import UNKNOWN_MTIME_NS, StoredObject
 from fs.storage.base import (
     HIDDEN,
     SPARE,
+    AppendedBeside,
     CannotAppend,
     KeyTaken,
+    Meta,
+    NewLines,
     ObjectChanged,
     ObjectInfo,
     ObjectMissing,
@@ -39,6 +42,7 @@ from fs.storage.base import (
 )
 from fs.storage.checksums import MIN_BLOCK_BYTES, Digests, digest
 from fs.storage.directory.attributes import is_plain
+from fs.storage.directory.shared_logs import COMPARED_BYTES, mixed_etag
 from fs.storage.intents import DirectoryMove
 from fs.storage.object_metadata import (
     PREFIX,
@@ -108,12 +112,15 @@ class ObjectWriter:
         transfer, attr = self._transfer, version.attr
         data, meta, digests = await self.describe(key, attr, data)
         wanted = StoredObject.of_version(key, attr, version.names)
-        directory, offset = as_directory(transfer.store), self.append_offset(key, attr)
+        extend = None
+        if (offset := self.append_offset(key, attr)) is not None:
+            lines = NewLines(offset, data[max(0, offset - COMPARED_BYTES) : offset], data[offset:])
+            extend = self._extension(key, attr, lines, meta)
 
         def request(expect: str | None) -> str:
-            if directory is not None and offset is not None and expect:
+            if extend is not None and expect:
                 with contextlib.suppress(CannotAppend):
-                    return directory.append(key, data[offset:], meta, expect)
+                    return extend(expect)
             return transfer.store.put(key, data, meta, expect)
 
         await self._change(key, wanted, "uploading", request, check, digests)
@@ -132,23 +139,27 @@ class ObjectWriter:
         transfer = self._transfer
         if as_directory(transfer.store) is None or key in self._rewritten or not is_log(key):
             return None
-        old, number_of = transfer.objects.get(key), transfer.index.node_ids.ino
-        if old is None or not stat.S_ISREG(attr.mode) or number_of(old.ino) != number_of(attr.ino):
+        old, node_ids = transfer.objects.get(key), transfer.index.node_ids
+        if old is None or not stat.S_ISREG(attr.mode):
+            return None
+        # each merge of two nodes' lines takes a new node id, and old ones are forgotten
+        number = node_ids.ino(attr.ino)
+        if node_ids.ino(old.ino) != number and not node_ids.was_replaced(number):
             return None
         return old.size if 0 <= attr.size - old.size <= MAX_APPEND_BYTES else None
 
     async def append(
-        self, key: str, version: Version, tail: bytes, digests: Digests, check: Check
+        self, key: str, version: Version, lines: NewLines, digests: Digests, check: Check
     ) -> None:
         """Uploads the end of a large log. After CannotAppend, the log has no `append_offset`."""
-        directory, attr = as_directory(self._transfer.store), version.attr
-        assert directory is not None
+        attr = version.attr
+        extend = self._extension(key, attr, lines, metadata_of(attr, digests))
         wanted = StoredObject.of_version(key, attr, version.names)
 
         def request(expect: str | None) -> str:
             if not expect:
                 raise CannotAppend(f"{key} was deleted in the store")
-            return directory.append(key, tail, metadata_of(attr, digests), expect)
+            return extend(expect)
 
         try:
             if self._transfer.is_damaged(attr, digests):
@@ -158,6 +169,30 @@ class ObjectWriter:
             log.info("%s; uploading all of the log", error)
             self._rewritten.add(key)
             raise
+
+    def _extension(self, key: str, attr: Attr, lines: NewLines, meta: Meta) -> Callable[[str], str]:
+        """Returns the request that appends to a log. It raises CannotAppend, KeyTaken."""
+        store, old = self._transfer.store, self._transfer.objects.get(key)
+        directory = as_directory(store)
+        assert directory is not None
+
+        def request(expect: str) -> str:
+            try:
+                return directory.append(key, lines.tail, meta, expect)
+            except (CannotAppend, KeyTaken) as error:
+                if not directory.is_covered:
+                    raise
+                if not isinstance(error, AppendedBeside):
+                    try:
+                        directory.add_lines(key, lines, expect)
+                    except (CannotAppend, ObjectMissing):
+                        raise error from None
+            etag = mixed_etag(attr.size, lines.before + lines.tail)
+            if old is not None and (old.mode, old.gid) != (attr.mode, attr.gid):
+                store.copy(key, key, meta, etag)
+            return etag
+
+        return request
 
     async def _intact_contents(self, key: str, attr: Attr, data: bytes) -> tuple[bytes, Digests]:
         """Returns *data* or, if they are damaged, those of another node, with their checksums. Raises KeyRefused."""
@@ -498,6 +533,12 @@ class ObjectWriter:
             before = self._record(key, found, wanted=wanted)
             await transfer.announce(before, found)
 
+    def _may_be_shared_log(self, info: ObjectInfo, old: StoredObject, wanted: StoredObject) -> bool:
+        directory = as_directory(self._transfer.store)
+        is_plain_log = is_log(info.key) and is_plain(info.etag)
+        have_both_grown = old.size < min(wanted.size, info.size)
+        return directory is not None and directory.is_covered and is_plain_log and have_both_grown
+
     def _identify(
         self, info: ObjectInfo, old: StoredObject | None, wanted: StoredObject | None
     ) -> StoredObject | None:
@@ -513,6 +554,8 @@ class ObjectWriter:
         elif is_from_ckptfs(info) and objects.replaced_version(info.key) is None:
             # the recorded intent was that of an earlier request, or of the previous publishing node
             found = StoredObject(info.key, 0, 0, info.size, info.etag, now_ns)
+        elif old is not None and wanted is not None and self._may_be_shared_log(info, old, wanted):
+            found = old  # the next upload adds its lines, or keeps the file beside its version
         else:
             return None
         if found is old and not is_from_ckptfs(info):

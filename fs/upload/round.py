@@ -28,11 +28,14 @@ from fs.metadata.paths import paths_above
 from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import (
     SPARE,
+    NewLines,
     ObjectChanged,
     ObjectMissing,
     UploadMissing,
+    as_directory,
 )
 from fs.storage.checksums import hash_file
+from fs.storage.directory.shared_logs import COMPARED_BYTES
 from fs.storage.manifests import spare_key
 from fs.storage.retry import KeyRefused
 from fs.threads import in_slices, run_in_thread
@@ -320,7 +323,9 @@ class Round(Staging):
         check = functools.partial(self.require_unchanged, key, now)
         if now is not None and not now.has_contents_of(attr):
             is_superseded = self._publisher.safe.replaces_safe(found)
-            if self.is_needed(now, by_keeper=not is_superseded):
+            # Slurm may have extended a log, so it cannot be copied. Its readers have descriptors in the store.
+            grows = self._is_covered() and self._writer.append_offset(key, attr) is not None
+            if self.is_needed(now, by_keeper=not is_superseded, by_readers=not grows):
                 await self._save_copy(now, check)
         try:
             if new.text is not None:
@@ -363,23 +368,29 @@ class Round(Staging):
         )
         return old if old is not None and old.etag else None
 
+    def _is_covered(self) -> bool:
+        directory = as_directory(self._transfer.store)
+        return directory is not None and directory.is_covered
+
     async def _append(self, key: str, new: Version, offset: int, check: Check) -> None:
         transfer, attr, pin = self._transfer, new.attr, self._pins.get(key)
+        start = max(0, offset - COMPARED_BYTES) if self._is_covered() else offset
         try:
             if pin is not None:
                 limiter = transfer.hashing.of(attr.size)
                 digests, _ = await run_in_thread(hash_file, pin.fd, attr.size, limiter=limiter)
-                tail = await run_in_thread(os.pread, pin.fd, attr.size - offset, offset)
+                end = await run_in_thread(os.pread, pin.fd, attr.size - start, start)
             elif transfer.remote is not None:
                 digests = await transfer.remote.digests(key, attr)
-                tail = await transfer.remote.read(attr, offset) if offset < attr.size else b""
+                end = await transfer.remote.read(attr, start) if start < attr.size else b""
             else:
                 raise SnapshotOutdated
         except (FsError, EOFError) as error:
             raise SnapshotOutdated from error
         if pin is not None and pin.is_lost:
             raise SnapshotOutdated
-        await self._writer.append(key, new, tail, digests, check)
+        lines = NewLines(offset, end[: offset - start], end[offset - start :])
+        await self._writer.append(key, new, lines, digests, check)
 
     async def _copy(self, key: str, new: Version, source: StoredObject, check: Check) -> None:
         try:

@@ -159,6 +159,8 @@ class Merger:
                 if decide_close(close) is Publication.MERGE:
                     if error.errno == errno.ENOSPC:
                         raise
+                    if close.is_log:
+                        await self._restore_log(newest.ino)
                     if self._is_live(arena_of(newest.version)):
                         return False
                 await self._files.read_record(node)
@@ -175,8 +177,16 @@ class Merger:
                     close = close._replace(has_merge_failed=True)
             if decide_close(close) is Publication.REFUSE:
                 await self._refuse(node)
-            await self._displace(node, newest.ino)
+            if close.is_log:
+                await self._catalog.set_attr(self._next_version(node))  # reports the lost lines
+            else:
+                await self._displace(node, newest.ino)
         return True
+
+    async def _restore_log(self, node: int) -> None:
+        """Opens a log that cannot be read. That brings back its newest copy, or follows the store."""
+        with contextlib.suppress(FsError):
+            await self._vfs.release(await self._vfs.open(node, os.O_RDONLY, Op(0, 0)))
 
     # merging
 
@@ -201,7 +211,9 @@ class Merger:
                 # by this mtime, the next worker tells the union from its two sources
                 mtime_ns = max(self._arena.now_ns(), edit.mtime_ns + 1, newest.mtime_ns + 1)
                 self._arena.set_times(target, edit.atime_ns, mtime_ns)
-                if self._changes.has_editors(node):
+                if node in self._open_files.logs:
+                    self._open_files.logs.add(target)
+                elif self._changes.has_editors(node):
                     self._changes.note_open(target, os.O_WRONLY)
                 await self._catalog.set_contents(self._next_version(target))
                 if has_given_mtime:
@@ -262,6 +274,8 @@ class Merger:
         return False
 
     def _is_appended(self, node: int) -> bool:
+        if self._edits.adds_lines(node):
+            return True
         is_continued = self._changes.only_appends(node) and not self._changes.is_emptied(node)
         return is_continued and not self._open_files.may_hide_stores(node)
 

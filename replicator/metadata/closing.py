@@ -28,6 +28,7 @@ class Close(NamedTuple):
     rival: Record | None  # the newest version, unless they have begun with it or written it
     is_changed: bool = True
     is_log: bool = False
+    adds_lines: bool = False  # a log that was opened with O_APPEND, and not truncated
     is_emptied: bool = False  # truncated to no bytes, and not published since
     is_rewrite: bool = False  # opened with O_TRUNC, and by no writer that keeps the contents
     is_resized: bool = False  # since it was published
@@ -45,6 +46,8 @@ def decide_close(close: Close) -> Publication:
     if not close.is_changed:
         return Publication.NOTHING  # a database that was opened for writing, and only read
     if close.is_log:
+        if close.adds_lines and close.can_merge and not close.has_merge_failed:
+            return Publication.MERGE  # all ranks have a logging.FileHandler for train.log
         return Publication.PUBLISH  # its mark reports lost lines
 
     is_whole = close.is_emptied or close.is_rewrite

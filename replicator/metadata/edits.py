@@ -72,6 +72,13 @@ class Edits:
             return False
         return bool(recorded.size) or node in self._bases or node not in self._inodes.ahead()
 
+    def adds_lines(self, node: int) -> bool:
+        """Returns whether the bytes of a log after its recorded size belong at the end of any version."""
+        if node not in self._open_files.logs or self._changes.is_emptied(node):
+            return False
+        flags = self._open_files.writer_flags(node)  # none: a union, or from an earlier worker
+        return bool(flags & os.O_APPEND or not flags) and node not in self._inodes.ahead()
+
     def is_changed(self, recorded: Attr, now: Attr) -> bool:
         """Returns whether the writers of a file have changed it. A mapping may have, too: see `has_stores`."""
         base = self.base_of(recorded) if self.is_in_place(recorded) else recorded
@@ -91,6 +98,7 @@ class Edits:
         return Close(
             rival,
             is_log=node in self._open_files.logs,
+            adds_lines=self.adds_lines(node),
             is_emptied=was_emptied or changes.is_emptied(node),
             is_rewrite=has_truncated and not changes.has_editors(node),
             is_resized=now.size != self.base_of(recorded).size,

@@ -375,7 +375,8 @@ class InodeWriter:
             return LOG_MARK
         if old is None or before.ino not in self._open_files.logs:
             return None
-        if old.writer == self._arena_number or not old.size:
+        is_current = self._inodes.node(old.ino) == before.ino  # else *old* may be a union
+        if (old.writer == self._arena_number and is_current) or not old.size:
             return LOG_MARK
         is_truncated_here = old.version == self._inodes.ahead().get(before.ino)
         is_continued = (old.size, old.mtime_ns) == (before.size, before.mtime_ns)

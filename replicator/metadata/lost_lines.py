@@ -18,7 +18,8 @@ from replicator.metadata.versions import age_s
 log = logging.getLogger("ckptfs.logs")
 
 TWO_WRITERS = (
-    "two nodes wrote to it, and the later version replaced the other; give each node its own log"
+    "two nodes wrote to it, and the later version replaced the other; "
+    "open it in mode 'a' on all nodes, or give each node its own log"
 )
 TWO_EDITORS = (
     "two nodes changed it, and the later version won the conflict; "

@@ -244,8 +244,12 @@ def test_cluster_follows_the_store_that_it_covers(site):
     old.unlink()
     for task in tasks:
         task.succeeds()
-    assert (old.exists(), control.read_text(), log.read_text()) == (False, "stop", "one\nthree\n")
-    assert [path.read_text() for path in site.store.glob(".*.conflict-*")] == ["one\ntwo\n"]
+    assert (old.exists(), control.read_text(), log.read_text()) == (
+        False,
+        "stop",
+        "one\ntwo\nthree\n",
+    )
+    assert not list(site.store.glob(".*.conflict-*"))
 
 
 @with_etcd

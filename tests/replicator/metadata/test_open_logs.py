@@ -75,7 +75,9 @@ async def test_lines_lost_to_another_node_are_reported(cluster, one, two):
         append(node, fh, b"line\n")
         await node.close_file(fh)
     assert losses(one) == losses(two) == []
-    handles = {node: await open_log(node) for node in (one, two)}
+    handles = {two: await open_log(two, flags=os.O_WRONLY | os.O_TRUNC)}  # mode "a" is merged
+    await two.vfs.flush(handles[two])
+    handles = {one: await open_log(one)} | handles
     for node, fh in handles.items():
         append(node, fh, node.name.encode())
         await node.close_file(fh)

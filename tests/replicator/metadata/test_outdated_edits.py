@@ -68,12 +68,12 @@ async def test_close_of_an_outdated_edit_fails_and_is_reported(cluster, one, two
 
 
 @with_nodes
-async def test_fsync_of_a_truncating_open_or_a_log_wins(cluster, one, two):
+async def test_fsync_of_a_truncating_open_or_a_log_succeeds(cluster, one, two):
     await commit(two, await outdated(one, two, "state", os.O_RDWR | os.O_TRUNC), b"222")
     assert await one.read_file("state") == b"222"
     assert losses(two)[0].startswith("changes of state were lost: two nodes")
     await commit(two, await outdated(one, two, "a.log", os.O_WRONLY | os.O_APPEND), b"22")
-    assert await one.read_file("a.log") == b"022"
+    assert await one.read_file("a.log") == b"0122"
 
 
 @with_nodes
