@@ -153,7 +153,19 @@ class StoreOpens:
                     raise FsError(errno.EACCES, str(error)) from None
                 if code != errno.ESTALE:  # with that, NFS has just noticed a change
                     return  # the reads retry
+            except FsError as error:
+                if error.errno != errno.ESTALE or not self._may_append_to_newer(attr, flags):
+                    raise
+                return
             await trio.sleep(POLL_S)
+
+    def _may_append_to_newer(self, attr: Attr, flags: int) -> bool:
+        """Returns whether an open needs no second lookup. When all ranks open a log, it could change again."""
+        now = self._core.index.attr(attr.ino)
+        if self._cluster is None or now is None or not flags & os.O_APPEND:
+            return False
+        # fs.fuse.lock_requests moves the writes to the new end
+        return (now.nlink, now.mode) == (attr.nlink, attr.mode) and now.size > attr.size
 
     async def _try_open(self, attr: Attr, flags: int) -> bool:
         """Returns False if the file has changed in the store, and the mount cannot follow that yet."""

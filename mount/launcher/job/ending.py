@@ -16,6 +16,7 @@ from fs.errors import CkptfsError
 from mount import lifecycle
 from mount.cli.calls import ask_worker
 from mount.config import active
+from mount.launcher.job import monitors
 from mount.launcher.job.places import has_etcd_data, remove_default_mountpoint, state_directory
 from mount.launcher.job.processes import is_interrupted
 from mount.protocol.answers import UnsavedReport
@@ -24,6 +25,7 @@ from mount.system.run_dir import RunDir
 
 DRAIN_S = 2.0  # of one request; then signals and the other nodes are checked
 WRITERS_S = 10.0  # for child processes of the command that still have files open
+MONITORS_S = 10.0  # then for all nodes to end them (mount.launcher.job.monitors)
 POLL_S = 0.1
 REPLICAS_S = 60.0  # other nodes may have no room for them
 NO_QUORUM = "the job's etcd has lost its quorum"
@@ -50,6 +52,13 @@ def upload_rest(
     run: RunDir, timeout_s: float, has_lost_etcd: Callable[[], bool] = lambda: False
 ) -> list[UnsavedReport]:
     """Uploads until the store has the files of all nodes. Returns those that it lacks. Raises CkptfsError."""
+    with monitors.ended_after(run, WRITERS_S):
+        return _upload(run, timeout_s, has_lost_etcd)
+
+
+def _upload(
+    run: RunDir, timeout_s: float, has_lost_etcd: Callable[[], bool]
+) -> list[UnsavedReport]:
     began_s = time.monotonic()
     drain_once(run)
     with contextlib.suppress(
@@ -74,7 +83,7 @@ def upload_rest(
         if has_lost_etcd():
             raise CkptfsError(NO_QUORUM)
         is_only_open = bool(left) and all(report.state == "writing" for report in left)
-        limit_s = min(timeout_s, WRITERS_S) if is_only_open else timeout_s
+        limit_s = min(timeout_s, WRITERS_S + MONITORS_S) if is_only_open else timeout_s
         if time.monotonic() - began_s > limit_s or is_interrupted(POLL_S):
             if problem is not None:
                 raise problem

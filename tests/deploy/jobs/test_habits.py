@@ -5,9 +5,12 @@ from __future__ import annotations
 import itertools
 import time
 
+import click
 import pytest
 
+from mount.launcher.job.covering import require_directory, tool_warnings
 from tests.deploy.jobs.test_directory_is_truth import bare, start_all, start_on
+from tests.support import harness
 from tests.support.waiting import PROGRAM_S, wait_until
 
 pytestmark = pytest.mark.mount
@@ -57,3 +60,44 @@ def test_rewritten_log_is_not_mixed_with_other_lines(site):
     site.flag("mixed")
     assert "conflict: a.log" in task.succeeds()
     assert bare(site.store, "cat a.log .a.log.conflict-*") == "rewritten\n1\nother\n2\n"
+
+
+@long
+@pytest.mark.parametrize("nodes", ["a", "ab"])
+def test_monitor_in_the_background_fails_no_job(site, nodes):
+    script = """while :; do echo 97%; sleep 0.2; done > gpu_usage.txt 2>&1 &
+        tail -f /dev/null > idle.log &
+        sleep 600 > /dev/null 2>&1 & echo $! > "$SHARED/other"
+        save 1; save 2; echo ready; { sleep 1; echo late; } > late.txt &"""
+    outputs = [task.succeeds() for task in start_on(site, nodes, script)]
+    other = int((site.base / "other").read_text())
+    assert harness.pid_alive(other)
+    harness.kill_pid(other)
+    assert "gpu_usage.txt: killing a background process" in outputs[-1]
+    stored = bare(site.store, "head -qn1 gpu_usage.txt late.txt step_2/model.data latest")
+    assert stored == "97%\nlate\nmodel 2\nstep_2"
+
+
+@long
+def test_writer_of_weights_in_the_background_is_not_killed(site):
+    script = "echo ready; { echo half; sleep 13; echo whole; } > model.pt &"
+    (task,) = start_on(site, "a", script)
+    assert "killing" not in task.succeeds()
+    assert (site.store / "model.pt").read_text() == "half\nwhole\n"
+
+
+def test_only_the_last_directory_is_created(tmp_path):
+    for _ in range(2):
+        require_directory(f"{tmp_path}/run/", may_create=True)
+    for name, may_create in (("typo/run", True), ("read", False)):
+        with pytest.raises(click.UsageError, match="not a directory"):
+            require_directory(str(tmp_path / name), may_create=may_create)
+    assert [path.name for path in tmp_path.iterdir()] == ["run"]
+
+
+def test_tools_that_fail_in_the_namespace_get_a_warning(tmp_path):
+    (script := tmp_path / "node.sh").write_text("# sudo true\nrsync -a x y\nssh -F c host\n")
+    (warning,) = tool_warnings(["bash", str(script)])
+    assert "--no-group" in warning
+    assert len(tool_warnings(["sh", "-c", "ssh host; chgrp team f; rsync -a --no-group x y"])) == 2
+    assert not tool_warnings(["python", "train.py", "--no-ssh", "--sync=rsync", "x"])
