@@ -18,51 +18,60 @@ import secrets
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from fs.errors import CkptfsError
 from fs.storage.process import Process
-from mount.cli.output import say_error
+from mount.cli.output import say_error, say_warnings
 from mount.launcher.job import places
 from mount.launcher.job.allocation import job_of, restarts_of
 from mount.launcher.job.boards import ERRORS, make_hidden
 from mount.launcher.job.claim import CLAIM_S, JobClaim, Silence, place_of
 from mount.launcher.job.meeting import ADMISSION_S, NOTICE_S, Meeting, Stage, WaitNotice, pauses
-from mount.launcher.job.presence import BEAT_S, Presence, Sighting, StartNotes
+from mount.launcher.job.presence import BEAT_S, Sighting, StartNotes, StartPresence
 from mount.launcher.job.processes import pause_start
 from mount.launcher.job.step import JobStep
 from mount.launcher.job.team_start import START_S
-from mount.launcher.job.turns import Action, Phase, Start, Turn, choose_turn, phase_for
+from mount.launcher.job.turns import Action, JobStart, Phase, Turn, choose_turn, phase_for
 from mount.system.run_dir import RunDir
 
+if TYPE_CHECKING:
+    from mount.launcher.job.owner_uploads import OwnerUploads
+
 POLL_S, KNOCK_S = 1.0, 5.0
+CATCH_UP_S = 120.0  # a rule may delay an upload for an hour
 _AWAITED = {
     Phase.ASKING: "to mount",
     Phase.STARTING: "to mount",
+    Phase.RUNNING: "to answer, and to upload its closed files",
     Phase.STOPPING: "to end after its signal",
     Phase.UPLOADING: "to upload its last files",
 }
 
 
 class OtherStarts:
-    """Follows the starts in *notes* that matter to *me*. Create it before the nodes meet."""
+    """Follows the starts in *notes* that matter to *me*. Create it before the nodes meet.
 
-    def __init__(self, notes: StartNotes, me: Start, claim: JobClaim) -> None:
+    `earlier`: the IDs of those that had mounted by then.
+    """
+
+    def __init__(self, notes: StartNotes, me: JobStart, claim: JobClaim) -> None:
         self._notes = notes
         self._me = me
         self._claim = claim
         self._silences: dict[str, Silence] = {}
         self._knock_s = 0.0
-        self._earlier: set[str] = set()
+        self.earlier: set[str] = set()
         with contextlib.suppress(OSError):
-            self._earlier = {start.id for start in self._look() if start.has_mounted}
+            self.earlier = {start.id for start in self._look() if start.has_mounted}
 
     @property
     def alive(self) -> set[str]:
         return {name for name, one in self._silences.items() if one.was_broken_within(2 * BEAT_S)}
 
-    def _look(self) -> list[Start]:
+    def _look(self) -> list[JobStart]:
         starts = []
         for sighting in self._notes.read(self._me.job):
             if sighting.start.id == self._me.id:
@@ -83,13 +92,13 @@ class OtherStarts:
         silence.note(sighting.touched_s)
         return silence.is_overdue or (silence.age_s > CLAIM_S and start.id not in self.alive)
 
-    def find(self, free: set[str]) -> list[Start]:
+    def find(self, free: set[str]) -> list[JobStart]:
         """Returns those that have not ended. *free*: the places of this start without a lock. Raises OSError."""
         starts = self._look()
         doubted = [one for one in starts if one.has_mounted and one.id not in self.alive]
         if doubted and time.monotonic() > self._knock_s:
             for start in doubted:
-                unlocked = free if start.id in self._earlier else set()
+                unlocked = free if start.id in self.earlier else set()
                 if start.places <= unlocked or self._claim.has_ended_at(start.places, unlocked):
                     self._notes.remove(start)
                     starts.remove(start)
@@ -97,7 +106,7 @@ class OtherStarts:
         return starts
 
 
-class Entry:
+class JobEntry:
     """One node's way into *directory*. Create it before the nodes meet."""
 
     def __init__(
@@ -105,7 +114,7 @@ class Entry:
         directory: Path,
         run: RunDir,
         claim: JobClaim,
-        presence: Presence,
+        presence: StartPresence,
         step: JobStep | None,
     ) -> None:
         self._directory = directory
@@ -113,9 +122,11 @@ class Entry:
         self._claim = claim
         self._notes = StartNotes(directory)
         job, restarts = job_of(os.environ, step), restarts_of(os.environ)
-        self._me = Start(secrets.token_hex(8), job, restarts, process=Process.of(os.getpid()))
+        self._me = JobStart(secrets.token_hex(8), job, restarts, process=Process.of(os.getpid()))
         self._others = OtherStarts(self._notes, self._me, claim)
         self._presence = presence
+        self._uploads: OwnerUploads | None = None
+        self._catch_up_until_s = 0.0
 
     def take_turn(
         self, meeting: Meeting | None, *, why_bare: str, takes_over: bool
@@ -164,7 +175,7 @@ class Entry:
         with contextlib.suppress(*ERRORS):  # the mount explains a full or broken store
             if not self._notes.path.exists():
                 make_hidden(self._claim.store)
-        notice, shown = WaitNotice(BEAT_S + 2 * POLL_S), None
+        notice, shown = WaitNotice(3 * BEAT_S), None
         asked_s: dict[str, float] = {}
         failing_since_s = time.monotonic()
         for pause_s in pauses(START_S):
@@ -178,6 +189,9 @@ class Entry:
             failing_since_s = time.monotonic()
             turn = choose_turn(self._me, others, self._others.alive, wants_mount=not why_bare)
             action, cause = turn
+            # train.py saves step_500, and submits its evaluation or its successor
+            if self._awaits_uploads(cause) and action is Action.BARE:
+                action = Action.WAIT
             was_shown, shown = shown, phase_for(action)
             self._presence.show(shown and replace(self._me, phase=shown))
             if shown is not None and shown is not was_shown:
@@ -193,13 +207,28 @@ class Entry:
             pause_start(min(pause_s, POLL_S) * random.uniform(0.5, 1))
         return Turn(Action.CONTEND)
 
-    def _name(self, other: Start) -> str:
+    def _awaits_uploads(self, other: JobStart | None) -> bool:
+        """Looks at the uploads of a start. Returns whether this one waits for files that were closed before it."""
+        if other is None or other.id not in self._others.earlier:
+            return False
+        if self._uploads is None:
+            from mount.launcher.job.owner_uploads import OwnerUploads  # slow to import
+
+            self._uploads = OwnerUploads(self._directory)
+            self._catch_up_until_s = time.monotonic() + CATCH_UP_S
+        self._uploads.look()
+        return not self._uploads.has_caught_up() and time.monotonic() < self._catch_up_until_s
+
+    def _name(self, other: JobStart) -> str:
         if other.is_of_job(self._me):
             return "another step of this job"
         return f"job {other.job}" if other.job else "another job"
 
-    def _awaited(self, other: Start) -> str:
-        return f"{self._name(other)} in {self._directory} {_AWAITED.get(other.phase, 'to answer')}"
+    def _awaited(self, other: JobStart) -> str:
+        is_sibling = other.phase is Phase.RUNNING and other.is_of_job(self._me)
+        aim = "to answer" if is_sibling else _AWAITED.get(other.phase, "to answer")
+        progress = self._uploads.progress() if self._uploads and not is_sibling else ""
+        return f"{self._name(other)} in {self._directory} {aim}{progress}"
 
     def _announce(self, turn: Turn, why_bare: str) -> None:
         """Tells the other starts and the user."""
@@ -216,6 +245,10 @@ class Entry:
                 does = "does so" if cause.phase is Phase.BARE else "has the mount"
                 why_bare = f"{self._name(cause)} {does}; a directory of its own would give this job the speed"
             say_error(f"running directly on {self._directory}, because {why_bare}")
+            is_earlier = cause is not None and cause.id in self._others.earlier
+            if is_earlier and self._uploads and not self._uploads.has_caught_up():
+                remedy = "to read one, run `ckptfs wait PATH` first"
+                say_warnings([f"the directory may lack the newest files of that job; {remedy}"])
 
 
 def _await(meeting: Meeting, is_done: Callable[[], bool]) -> None:

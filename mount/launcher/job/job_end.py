@@ -28,7 +28,7 @@ from mount.launcher.job.halt import halt
 from mount.launcher.job.job_mark import own_node
 from mount.launcher.job.job_mount import JobMount
 from mount.launcher.job.meeting import Stage
-from mount.launcher.job.presence import Presence
+from mount.launcher.job.presence import StartPresence
 from mount.launcher.job.relay import Relay
 from mount.launcher.job.team import MARGIN_S, Team
 from mount.launcher.job.turns import Phase
@@ -87,7 +87,7 @@ class JobEnd:
         self._may_restart = options.restart_follows and mount.uploads
         self._signalled_s = command.signalled_s
 
-    def run(self, presence: Presence) -> int:
+    def run(self, presence: StartPresence) -> int:
         """Returns the exit status of `ckptfs run`."""
         mount, team, status = self._mount, self._team, self._command.status
         if status or team is None:

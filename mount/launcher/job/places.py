@@ -18,6 +18,7 @@ from pathlib import Path
 
 from fs.errors import CkptfsError
 from mount.config.settings import Settings
+from mount.launcher.job.meeting import FIRST_NOTICE_S, WaitNotice
 from mount.launcher.job.processes import pause_start
 from mount.launcher.job.step import JobStep
 from mount.lifecycle import MountBusy
@@ -125,8 +126,9 @@ def reserved(run: RunDir, patience_s: float = 0) -> Iterator[int]:
     _make_jobs_directory(run.path.parent)
     running, ending = _beside(run, "running"), _beside(run, "ending")
     with contextlib.ExitStack() as stack:
-        deadline_s = time.monotonic() + patience_s
+        deadline_s, notice = time.monotonic() + patience_s, WaitNotice(FIRST_NOTICE_S)
         while (running_fd := _lock(running)) is None and time.monotonic() < deadline_s:
+            notice.update("the end of another `ckptfs run` with this store on this node")
             pause_start(LOCK_POLL_S)
         if running_fd is None:
             raise MountBusy(

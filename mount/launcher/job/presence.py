@@ -28,7 +28,7 @@ from msgspec.structs import replace
 
 from fs.storage.base import HIDDEN
 from mount.launcher.job.boards import NOTE_BYTES
-from mount.launcher.job.turns import Phase, Start
+from mount.launcher.job.turns import JobStart, Phase
 
 BEAT_S = 5.0
 LAST_SAVE_S = 300.0  # a command that outlasts a signal for this long goes on
@@ -39,7 +39,7 @@ _NOTE = re.compile(r"(?P<kind>start|bare)\.(?P<job>[0-9a-f]{12})\.[0-9a-f]+(?P<d
 class Sighting(NamedTuple):
     """The note of a start."""
 
-    start: Start
+    start: JobStart
     touched_s: float
 
 
@@ -47,7 +47,7 @@ def _job_word(job: str) -> str:
     return hashlib.sha256(ascii(job).encode()).hexdigest()[:12]
 
 
-def _name(start: Start) -> str:
+def _name(start: JobStart) -> str:
     return f"{'bare' if start.phase is Phase.BARE else 'start'}.{_job_word(start.job)}.{start.id}"
 
 
@@ -81,12 +81,12 @@ class StartNotes:
                     contextlib.suppress(FileNotFoundError, ValueError, msgspec.DecodeError),
                     open(note[0], "rb", opener=partial(_open_at, fd)) as file,
                 ):
-                    start = msgspec.json.decode(file.read(NOTE_BYTES) or b"", type=Start)
+                    start = msgspec.json.decode(file.read(NOTE_BYTES) or b"", type=JobStart)
                     if _name(start) == note[0]:
                         sightings.append(Sighting(start, os.fstat(file.fileno()).st_mtime))
         return sightings
 
-    def write(self, start: Start) -> None:
+    def write(self, start: JobStart) -> None:
         draft = f"{_name(start)}.new"
         with self._opened() as fd:
             try:
@@ -99,13 +99,13 @@ class StartNotes:
                 os.unlink(draft, dir_fd=fd)
                 raise
 
-    def touch(self, start: Start) -> None:
+    def touch(self, start: JobStart) -> None:
         try:
             os.utime(self.path / _name(start), (time.time(),) * 2, follow_symlinks=False)
         except FileNotFoundError:
             self.write(start)
 
-    def remove(self, start: Start) -> None:
+    def remove(self, start: JobStart) -> None:
         with contextlib.suppress(FileNotFoundError, PermissionError), self._opened() as fd:
             os.unlink(_name(start), dir_fd=fd)
 
@@ -118,19 +118,19 @@ class StartNotes:
                         os.unlink(name, dir_fd=fd)
 
 
-class Presence:
+class StartPresence:
     """The note of this start. It does nothing on a node that has not called `keep`."""
 
     def __init__(self, notes: StartNotes) -> None:
         self._notes = notes
-        self._shown: Start | None = None
+        self._shown: JobStart | None = None
         self._phase: Phase | None = None
         self._signalled_s = -math.inf
         self._is_closed = False
         self._changed = threading.Event()
         self._thread: threading.Thread | None = None
 
-    def show(self, start: Start | None) -> None:
+    def show(self, start: JobStart | None) -> None:
         """Replaces, touches or removes the note. In a full store, the claim alone keeps the starts apart."""
         with contextlib.suppress(OSError):
             if self._shown is not None and (start is None or _name(start) != _name(self._shown)):
@@ -142,7 +142,7 @@ class Presence:
                     self._shown = start
                 self._notes.touch(start)  # the clock of a file server may be wrong
 
-    def keep(self, start: Start, phase: Phase | None) -> None:
+    def keep(self, start: JobStart, phase: Phase | None) -> None:
         """Shows a start until `close`. *phase*: None for no note until `enter`."""
         self._phase = phase
         self._thread = threading.Thread(target=self._beat, args=[start], daemon=True)
@@ -158,7 +158,7 @@ class Presence:
             self._signalled_s = signalled_s
             self._changed.set()
 
-    def _beat(self, start: Start) -> None:
+    def _beat(self, start: JobStart) -> None:
         while not self._is_closed:
             phase = self._phase
             if phase is Phase.RUNNING and time.monotonic() - self._signalled_s < LAST_SAVE_S:

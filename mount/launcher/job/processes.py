@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import ctypes
 import errno
 import importlib
 import io
@@ -22,7 +23,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -88,17 +89,31 @@ def block_signals() -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, {*STOPPING, *WARNING, signal.SIGCHLD})
 
 
+def _await_signal(numbers: Collection[int], seconds: float) -> signal.struct_siginfo | None:
+    """Like `signal.sigtimedwait`, which invents a signal if the process is suspended beyond its timeout."""
+    if seconds > 0:
+        mask = (ctypes.c_ulong * 16)(sum(1 << (number - 1) for number in numbers))
+        if (fd := libc.signalfd(-1, mask, os.O_CLOEXEC)) < 0:
+            time.sleep(seconds)
+        else:
+            pending = select.poll()
+            pending.register(fd, select.POLLIN)
+            pending.poll(seconds * 1000)
+            os.close(fd)
+    return signal.sigtimedwait(numbers, 0)
+
+
 def pause_start(seconds: float) -> None:
     """Sleeps before the command has started. Raises JobError after a signal that stops the job."""
     wanted = {number for number in STOPPING if signal.getsignal(number) != signal.SIG_IGN}
-    if (received := signal.sigtimedwait(wanted, seconds)) is not None:
+    if (received := _await_signal(wanted, seconds)) is not None:
         name = signal.Signals(received.si_signo).name
         raise JobError(f"{name} before the command has started", EXIT_SIGNAL + received.si_signo)
 
 
 def is_interrupted(seconds: float) -> bool:
     """Sleeps after the command has ended. Returns whether the user has pressed Ctrl-C."""
-    received = signal.sigtimedwait({signal.SIGINT}, seconds)
+    received = _await_signal({signal.SIGINT}, seconds)
     return received is not None and received.si_code == SI_KERNEL
 
 
@@ -224,7 +239,7 @@ class UserCommand:
         deadline_s = time.monotonic() + timeout_s
         while (status := self._process.poll()) is None:
             left_s = max(0.0, deadline_s - time.monotonic())
-            received = signal.sigtimedwait({*STOPPING, *WARNING, signal.SIGCHLD}, left_s)
+            received = _await_signal({*STOPPING, *WARNING, signal.SIGCHLD}, left_s)
             if received is None:
                 return None
             self._is_stopping |= received.si_signo == signal.SIGTERM

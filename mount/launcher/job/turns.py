@@ -27,7 +27,7 @@ class Phase(enum.Enum):
     BARE = "bare"
 
 
-class Start(msgspec.Struct, frozen=True):
+class JobStart(msgspec.Struct, frozen=True):
     """The `ckptfs run` of all nodes of one step.
 
     job: "" if its launcher does not name it
@@ -48,7 +48,7 @@ class Start(msgspec.Struct, frozen=True):
     def has_mounted(self) -> bool:
         return self.phase in (Phase.RUNNING, Phase.STOPPING, Phase.UPLOADING)
 
-    def is_of_job(self, other: Start) -> bool:
+    def is_of_job(self, other: JobStart) -> bool:
         """Returns whether both are known to belong to one job."""
         return self.job == other.job != ""
 
@@ -66,11 +66,11 @@ class Turn(NamedTuple):
     """*cause*: the start that it depends on."""
 
     action: Action
-    cause: Start | None = None
+    cause: JobStart | None = None
 
 
 def choose_turn(
-    me: Start, others: Collection[Start], alive: Collection[str], *, wants_mount: bool = True
+    me: JobStart, others: Collection[JobStart], alive: Collection[str], *, wants_mount: bool = True
 ) -> Turn:
     """*others*: the starts that have not ended. *alive*: the IDs of those with a sign of life."""
     others = sorted(others, key=lambda other: other.id)

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
+import time
 
 import pytest
 
+from mount.launcher.job.command import WATCH_S
 from tests.deploy.jobs.lib import JobSite, Task
+from tests.deploy.jobs.test_alone import HOURLY
 from tests.deploy.jobs.test_directory_is_truth import TOOLS, bare
 from tests.support.waiting import wait_until
 
@@ -71,12 +75,34 @@ def test_chained_job_waits_for_the_last_save(site, node):
     script = "trap 'await go; save 2; exit' USR1; save 1; echo ready; await never"
     (first,) = srun(site, 1, "a", script)
     first.until_printed("ready")
-    first.process.send_signal(signal.SIGUSR1)
+    os.kill(first.process.pid, signal.SIGUSR1)
     (second,) = srun(site, 2, node, "cat latest")
     wait_until(lambda: "after its signal" in second.whole_output, "the notice")
     site.flag("go")
     finish(site, first, second)
     assert "on-mount\nstep_2" in second.output
+
+
+@long
+def test_evaluation_starts_when_its_checkpoint_is_stored(site):
+    site.config.write_text(HOURLY)
+    script = "save 1; ckptfs persist .; ckptfs wait .; save 2; exec 5> open.log; echo ready"
+    (trainer,) = srun(site, 1, "a", f"{script}; await go; ckptfs persist .; await end")
+    trainer.until_printed("ready")
+    (evaluation,) = srun(site, 2, "b", "cat latest")
+    wait_until(lambda: "changes left" in evaluation.whole_output, "the progress")
+    site.flag("go")
+    assert evaluation.succeeds().endswith("the speed\non-bare\nstep_2")
+    finish(site, trainer)
+
+
+def test_suspended_job_goes_on(site):
+    (task,) = srun(site, 1, "a", "sleep 0.3; echo ready; await end")
+    task.until_printed("ready")
+    os.kill(task.process.pid, signal.SIGSTOP)
+    time.sleep(1.2 * WATCH_S)
+    os.kill(task.process.pid, signal.SIGCONT)
+    finish(site, task)
 
 
 @long

@@ -11,10 +11,10 @@ from mount.launcher.job import claim
 from mount.launcher.job.allocation import allocated_nodes, job_of, own_variables
 from mount.launcher.job.meeting import Stage, gather
 from mount.launcher.job.step import JobStep, find_step
-from mount.launcher.job.turns import Action, Phase, Start, choose_turn, phase_for
+from mount.launcher.job.turns import Action, JobStart, Phase, choose_turn, phase_for
 from tests.deploy.jobs.test_launchers import board_of
 
-ME = Start("5", "job-1", places=frozenset("a"), session="5")
+ME = JobStart("5", "job-1", places=frozenset("a"), session="5")
 
 
 @pytest.mark.parametrize(
@@ -32,14 +32,14 @@ ME = Start("5", "job-1", places=frozenset("a"), session="5")
     ],
 )
 def test_turn_follows_from_the_other_start(job, phase, place, if_alive, if_silent):
-    other = Start("1", job, phase=phase, places=frozenset(place), session="s")
+    other = JobStart("1", job, phase=phase, places=frozenset(place), session="s")
     assert choose_turn(ME, [other], {"1"}).action is if_alive
     assert choose_turn(ME, [other], ()).action is if_silent
 
 
 def test_starts_without_names_may_be_one_job():
-    other = Start("1", phase=Phase.RUNNING)
-    assert choose_turn(Start("2"), [other], {"1"}).action is Action.CONTEND
+    other = JobStart("1", phase=Phase.RUNNING)
+    assert choose_turn(JobStart("2"), [other], {"1"}).action is Action.CONTEND
 
 
 def life(me, notes, acting, rng):
@@ -71,7 +71,7 @@ def life(me, notes, acting, rng):
 def test_simultaneous_starts_have_one_mount_and_no_split():
     for seed in range(500):
         rng, notes, acting = random.Random(seed), {}, {}
-        starts = [Start(n, rng.choice("xyz"), places=frozenset(n), session=n) for n in "123456"]
+        starts = [JobStart(n, rng.choice("xyz"), places=frozenset(n), session=n) for n in "123456"]
         lives = [life(start, notes, acting, rng) for start in starts]
         for _ in range(5000):
             if next(chosen := rng.choice(lives), "ended"):
