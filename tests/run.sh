@@ -94,6 +94,8 @@ LIST
         command -v slurmctld >/dev/null || echo slurmctld
         command -v slurmd >/dev/null || echo slurmd
         command -v srun >/dev/null || echo slurm-client
+        command -v mpirun.openmpi >/dev/null || echo openmpi-bin
+        command -v mpirun.mpich >/dev/null || echo mpich
         command -v cpio >/dev/null || echo cpio
         command -v debootstrap >/dev/null || echo debootstrap
         [[ -e /usr/share/keyrings/debian-archive-keyring.gpg ]] || echo debian-archive-keyring

@@ -70,6 +70,8 @@ class TaskCommands:
         group, team = self._group, self._team
         self._start_new()
         if group.status and self._options.kill_on_bad_exit and not self._is_stopping:
+            if self._running() and math.isinf(self.signalled_s):
+                say_error("the command of a task has failed; stopping the others")
             self.terminate()
             if team is not None:
                 team.fail()

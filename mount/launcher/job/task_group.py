@@ -25,7 +25,7 @@ import click
 
 from mount.cli import main
 from mount.launcher.job import processes, task_link
-from mount.launcher.job.meeting import GATHER_S
+from mount.launcher.job.meeting import GATHER_S, WaitNotice
 from mount.launcher.job.task_link import Arrived, Bare, Ended, Exit, Message, Signalled, Terminate
 from mount.system import forks
 from mount.system.exit_status import EXIT_FAILED, EXIT_NOT_DURABLE
@@ -61,6 +61,7 @@ class TaskGroup:
         self._ranks: set[int] = set()
         self._thread = threading.Thread(target=self._listen, name="tasks", daemon=True)
         self._is_open = self._needs_tasks = True
+        self._notice = WaitNotice(CORES_S)
         self.status = 0
 
     def take_cores(self) -> None:
@@ -109,6 +110,8 @@ class TaskGroup:
             # status 6 of the node process must only mean that the upload has failed
             is_ambiguous = message.status == EXIT_NOT_DURABLE
             self.status = self.status or (EXIT_FAILED if is_ambiguous else message.status)
+        elif isinstance(message, Ended):  # a signal has ended its wait for the next node process
+            task_link.send(link, Exit(message.status))
         elif message is None:
             if task and task in self._tasks:
                 self.status = self.status or KILLED * (task.status is None and self._is_open)
@@ -161,6 +164,10 @@ class TaskGroup:
         with self._lock:
             is_running = any(task.status is None for task in self._tasks)
             self._is_open = is_running or self.awaits_tasks(arrival_s)
+            if self._is_open and not is_running:
+                self._notice.update(
+                    f"{self._count - len(self._ranks)} of this node's {self._count} tasks to start"
+                )
             return not self._is_open
 
     def dismiss(self, task: NodeTask, order: Message) -> None:
@@ -212,7 +219,7 @@ def fork_node_process(
         if os.fork() == 0:
             own_link.close()
             _close_launcher_fds()
-            forks.set_command_line(["ckptfs-node"])
+            forks.set_command_line(["ckptfs-node", str(path)])
             group = TaskGroup(listener, count)
             group.take_cores()
             status = main.run(click.Command("run", callback=partial(serve, group)), [])

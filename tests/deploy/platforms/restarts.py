@@ -158,6 +158,40 @@ def test_framework_requeues_right_after_its_save(slurm, store, framework, warnin
     check_resumes_from_ram(job, store, "abc")
 
 
+def test_lightning_with_six_tasks_resumes_beside_an_evaluation(slurm, store):
+    store.limit(math.inf)
+    run = store.path
+    line = f"ckptfs run --over {run} -- python with_lightning_tasks.py {run}"
+
+    def allow(name: str) -> None:
+        (slurm.home / f"{run.name}-{name}").touch()
+
+    def on_login_node(command: str) -> str:
+        done = slurm.run("ckptfs", command, str(run))
+        print(done.stdout)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    job = slurm.submit(f"srun -K {line} || srun -K {line}", tasks=2)
+    job.wait_for_lines("before step 4", 6)
+    script = f"ckptfs wait {run}/step=3.ckpt && srun {line} evaluate"
+    evaluation = submit(slurm, f"sbatch -w d --wrap '{script}'")
+    evaluation.wait_for_lines("evaluated", 1)
+    assert "3 nodes" in on_login_node("status")
+    allow("4")
+    job.wait_for_lines("before step 5", 6)
+    assert job.lines("dying") == ["dying"]
+    assert job.lines("started") == ["started at 0 with [0.0]"] * 6 + ["started at 3 with [3.0]"] * 6
+    assert len(job.lines("ckptfs: serving")) == 2
+    assert "3 nodes" in on_login_node("status")
+    allow("5")
+    assert job.wait_for_end() == "COMPLETED"
+    allow("end")
+    assert evaluation.wait_for_end() == "COMPLETED"
+    assert evaluation.lines("evaluated") == ["evaluated [3.0]", "evaluated [5.0]"]
+    assert Path(on_login_node("latest").strip()).name in ("last.ckpt", "step=5.ckpt")
+
+
 if __name__ == "__main__":
     subprocess.run(["slurmd", "--version"], check=True)
     building.release()

@@ -71,6 +71,23 @@ while :; do sleep 0.2; done
 """
 
 
+# Each of five ranks saves, and reads the files of all. Under MPICH and srun, it first passes a barrier of PMI.
+RANK = """set -e; rank=${OMPI_COMM_WORLD_RANK:-$PMI_RANK}
+for request in ${PMI_FD:+"init pmi_version=1 pmi_subversion=1" barrier_in finalize}; do
+    echo "cmd=$request" >&$PMI_FD; read -r -u $PMI_FD
+done
+cd "$CKPTFS_DIR"; echo $rank > rank_$rank.pt
+for other in 0 1 2 3 4; do until [ -s rank_$other.pt ]; do sleep 0.1; done; done
+echo loaded $(cat rank_?.pt) from $(findmnt -no FSTYPE .)
+if [ "$1" = crash ]; then [ $rank = 1 ] || sleep infinity; exit 9; fi
+"""
+LAUNCHERS = {
+    "srun": "srun -n5 --distribution=cyclic --mpi=pmi2 --kill-on-bad-exit",
+    "openmpi": "mpirun.openmpi -n 5 --map-by node --bind-to none",
+    "mpich": "mpirun.mpich -n 5 -ppn 2",
+}
+
+
 def add_user(base: Path, home: Path) -> None:
     """Adds the user of the jobs, only in this mount namespace."""
     accounts = {
@@ -119,7 +136,9 @@ class Slurm:
     def start(self) -> None:
         base, net = self._base, self._net
         host = os.uname().nodename.partition(".")[0]
-        nodes = "".join(f"NodeName={name} NodeAddr={net.address[name]}\n" for name in self._nodes)
+        nodes = "".join(
+            f"NodeName={name} NodeAddr={net.address[name]} CPUs=4\n" for name in self._nodes
+        )
         text = CONFIGURATION.format(host=host, net=net, base=base, kill_s=self._kill_s)
         (base / "slurm.conf").write_text(nodes + text)
         munge = base / "munge"
@@ -189,10 +208,15 @@ class Slurm:
         self._start_node(name)
         self.run("scontrol", "update", f"NodeName={name}", "State=RESUME", as_root=True)
 
-    def submit(self, line: str) -> Job:
-        """Submits a batch job for the first three nodes."""
+    def submit(self, line: str, tasks: int = 1) -> Job:
+        """Submits a batch job for the first three nodes, with *tasks* on each."""
         options = ("--parsable", "-N3", "--nodelist=a,b,c", "--requeue", "--open-mode=append")
-        return Job(self, self.run("sbatch", *options, "--wrap", line).stdout.strip())
+        return Job(
+            self,
+            self.run(
+                "sbatch", *options, f"--ntasks-per-node={tasks}", "--wrap", line
+            ).stdout.strip(),
+        )
 
     def _daemon(self, *command: str) -> None:
         with open(self._base / "daemons.log", "ab") as log:
@@ -326,6 +350,21 @@ def test_requeued_job_resumes(slurm: Slurm, ending: str, step: int) -> None:
     assert len(list(store.glob("step_3/*.pt"))) == 3
     left = slurm.leftovers().splitlines()
     assert [path for path in left if ending != "killed" or ".aside-" not in path] == []
+
+
+@pytest.mark.parametrize("launcher", LAUNCHERS)
+def test_tasks_share_the_mounts_of_their_nodes(slurm: Slurm, launcher: str) -> None:
+    """In the first start, one rank fails and the others hang, so the launcher must end them."""
+    store = slurm.home / launcher
+    slurm.run("mkdir", launcher)
+    (slurm.home / "rank.sh").write_text(RANK)
+    run = f"{slurm.shared}/ckptfs/bin/ckptfs run --size 256MiB --over {store} --"
+    line = f"{LAUNCHERS[launcher]} {run} bash rank.sh"
+    job = slurm.submit(f"{line} crash || echo stored $(cat {store}/*.pt); {line}", tasks=2)
+    assert job.wait_for_end() == "COMPLETED"
+    assert job.lines("stored") == ["stored 0 1 2 3 4"]
+    assert job.lines("loaded") == ["loaded 0 1 2 3 4 from fuse.ckptfs"] * 10
+    assert len(job.lines(f"ckptfs: serving {store} on 3 nodes")) == 2
 
 
 def run_isolated(file: str) -> int:
