@@ -119,7 +119,9 @@ def _option(flag: str, text: str, *name: str, **details: Any) -> Callable[[Comma
 )
 @_option("--owner OWNER", "Owner of the root directory: USER, USER:GROUP or :GROUP.")
 @_option(
-    "--config FILE", "Configuration file (TOML).", "config_path", type=click.Path(path_type=Path)
+    "--config FILE", "Configuration file (TOML).", "config_path",
+    # in a user namespace, access(2) refuses the descriptor in /proc that `ckptfs run` passes
+    type=click.Path(path_type=Path, readable=False),
 )
 @_option("--read-only", "Mount read-only; without --cluster, write nothing to --durable.")
 @_option("--noexec", "Do not allow programs on the mount to run.")

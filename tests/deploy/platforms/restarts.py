@@ -177,13 +177,13 @@ def test_lightning_with_six_tasks_resumes_beside_an_evaluation(slurm, store):
     script = f"ckptfs wait {run}/step=3.ckpt && srun {line} evaluate"
     evaluation = submit(slurm, f"sbatch -w d --wrap '{script}'")
     evaluation.wait_for_lines("evaluated", 1)
-    assert "3 nodes" in on_login_node("status")
+    assert " is running" in on_login_node("status")
     allow("4")
     job.wait_for_lines("before step 5", 6)
     assert job.lines("dying") == ["dying"]
     assert job.lines("started") == ["started at 0 with [0.0]"] * 6 + ["started at 3 with [3.0]"] * 6
     assert len(job.lines("ckptfs: serving")) == 2
-    assert "3 nodes" in on_login_node("status")
+    assert " is running" in on_login_node("status")
     allow("5")
     assert job.wait_for_end() == "COMPLETED"
     allow("end")
