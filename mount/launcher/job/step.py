@@ -243,5 +243,9 @@ def _of_slurm(environ: Mapping[str, str], host: str) -> JobStep | None:
         raise ConfigError(
             f"the variables of Slurm name node {rank} of {nodes}; leave them to Slurm, or pass --nodes and --node-rank"
         )
-    node = _UNSAFE.sub("_", environ.get("SLURMD_NODENAME") or _node_name(host, rank))
+    # mpirun of MPICH gives all ranks the SLURMD_NODENAME of the batch script
+    name = (
+        host.partition(".")[0] if "MPI_LOCALNRANKS" in environ else environ.get("SLURMD_NODENAME")
+    )
+    node = _UNSAFE.sub("_", name or _node_name(host, rank))
     return JobStep(job, str(step), restarts, nodes, rank, node)

@@ -52,7 +52,6 @@ class TaskCommands:
         self._view = view
         self._team = team
         self._options = options
-        self._began_ns = time.time_ns()
         self._open = contextlib.ExitStack()
         self._fds = {"user": view.open_user_namespace()}
         self._open.callback(os.close, self._fds["user"])
@@ -132,9 +131,6 @@ class TaskCommands:
             say_some([unsaved_line(report) for report in early.left])
         elif is_restarting:
             say_error(summary.restart_line(mount.run, upload_command(mount, team)))
-        elif mount.uploads:
-            began_ns = self._began_ns
-            say_error(summary.stored_line(mount.run, mount.settings, began_ns, is_uploaded=False))
         if not self._running():
             return  # all end together after all
         if is_restarting:

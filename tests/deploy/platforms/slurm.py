@@ -73,13 +73,13 @@ while :; do sleep 0.2; done
 
 # Each of five ranks saves, and reads the files of all. Under MPICH and srun, it first passes a barrier of PMI.
 RANK = """set -e; rank=${OMPI_COMM_WORLD_RANK:-$PMI_RANK}
-for request in ${PMI_FD:+"init pmi_version=1 pmi_subversion=1" barrier_in finalize}; do
-    echo "cmd=$request" >&$PMI_FD; read -r -u $PMI_FD
-done
+pmi() { if [ "$PMI_FD" ]; then echo "cmd=$*" >&$PMI_FD; read -r -u $PMI_FD; fi; }
+pmi init pmi_version=1 pmi_subversion=1; pmi barrier_in
 cd "$CKPTFS_DIR"; echo $rank > rank_$rank.pt
 for other in 0 1 2 3 4; do until [ -s rank_$other.pt ]; do sleep 0.1; done; done
 echo loaded $(cat rank_?.pt) from $(findmnt -no FSTYPE .)
 if [ "$1" = crash ]; then [ $rank = 1 ] || sleep infinity; exit 9; fi
+pmi finalize
 """
 LAUNCHERS = {
     "srun": "srun -n5 --distribution=cyclic --mpi=pmi2 --kill-on-bad-exit",
