@@ -120,6 +120,7 @@ class KeptSeries:
     delayed_undo: RefusalReport | None = None  # while its recovery waits for a process
     awaits_parent: bool = False  # its recovery waits for a job that goes on, so no first look does
     awaits_store: bool = False  # its recovery waits for the last requests of a dead publisher
+    lacks_pauses: bool = False  # its cuts were forced, or RAM was short (fs.upload.cuts)
     is_released: bool = False
     is_bare: bool = False  # the store keeps nothing of it that has no name (fs.keeper.letting_go)
     is_recording: bool = False  # its manifest is out of date

@@ -17,7 +17,9 @@ from fs.checkpoints.names import is_best, without_ranks
 from fs.checkpoints.records import WholeSave, replace
 from fs.checkpoints.save import Save
 from fs.checkpoints.saves import PATIENCE_NS
+from fs.checkpoints.writes import Writer
 from fs.keeper.book import KeptSeries, SeriesBook
+from fs.keeper.companions import RECENT_WRITES
 from fs.policy.rules import is_commit
 
 NAMED_PARTS = 4  # parts form a ring in which each names the next few
@@ -49,13 +51,15 @@ def learn_parts(book: SeriesBook, series: KeptSeries) -> None:
         theirs = _last_saves(other) if other.record.name.endswith("/*") else []
         if len(theirs) < 2 or not all(map(is_near, saves, theirs)):
             return False
-        return _whole_of(book, other, theirs[-1]) == whole
+        return other in beside or _whole_of(book, other, theirs[-1]) == whole
 
-    if series.record.parts and all(map(has_kept_step, map(book.series.get, series.record.parts))):
+    beside, named = _forced_beside(book, series, authors[0]), series.record.parts
+    is_known = bool(named) and (not beside or beside.keys() <= set(parts_of(book, series)))
+    if is_known and all(map(has_kept_step, map(book.series.get, named))):
         return
     whole = _whole_of(book, series, saves[-1])
     near = (other for name, other in book.series.items() if name.startswith(whole.prefix))
-    in_step = [series, *filter(is_in_step, near)]
+    in_step = [series, *filter(is_in_step, (*near, *beside))]
     known = set(parts_of(book, *in_step))
     names = sorted(part.record.name for part in {*in_step, *filter(has_kept_step, known)})
     ring, count = names * 2, min(NAMED_PARTS, len(names) - 1)
@@ -66,6 +70,16 @@ def learn_parts(book: SeriesBook, series: KeptSeries) -> None:
             whole_ns = part.record.whole_ns if part.record.parts else before_ns
             part.record = replace(part.record, parts=parts, whole_ns=whole_ns)
             part.wake()
+
+
+def _forced_beside(book: SeriesBook, series: KeptSeries, author: Writer) -> dict[KeptSeries, None]:
+    """Returns the series of a process, whatever their names, if forced cuts may go through its saves."""
+    keys = (write.key for write in author.writes[-RECENT_WRITES:] if write.is_data)
+    places = filter(
+        None, (book.locate(key) for key in keys if not any(map(is_best, key.split("/"))))
+    )
+    found = dict.fromkeys(filter(None, (book.series.get(place.series) for place in places)))
+    return found if series in found and any(one.lacks_pauses for one in found) else {}
 
 
 class _Whole(NamedTuple):

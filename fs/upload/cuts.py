@@ -167,6 +167,12 @@ class Cuts:
         """Returns whether the differences of a unit are a cut now. They must be current."""
         if (signs := self._look_at(name)) is None:
             return CutChoice()
+        choice = self._choose_by(name, signs)
+        for series in signs.series:
+            series.lacks_pauses |= choice.is_forced or self._schedule.has_memory_pressure
+        return choice
+
+    def _choose_by(self, name: str, signs: SaveSigns) -> CutChoice:
         unit, now_s = self._unit(name), trio.current_time()
         if unit.since_s > now_s:
             unit.since_s, unit.first_save = now_s, unit.rhythm.saves
@@ -191,8 +197,11 @@ class Cuts:
             unit.is_warned = True
             log.warning(
                 "%s: its writers do not pause together, so the store can show parts of several saves; "
-                "give each job a top-level directory of its own",
+                "give each job %s of its own",
                 name or "the top of the mount",
+                "a `ckptfs run` and a directory"
+                if self._differences.is_one_unit
+                else "a top-level directory",
             )
         if not is_saving or self._lacks_memory() or self._is_leaving():
             return CutChoice(is_forced=is_saving)

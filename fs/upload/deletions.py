@@ -40,6 +40,11 @@ class EarlyDeletions:
         self.replaced: dict[KeptSeries, set[int]] = {}  # inodes that the keeper is to let go
         self._overdue: dict[str, set[int]] = {}  # by unit: inodes that its last cut lacked
 
+    def clear(self) -> None:
+        """Forgets the cuts of an earlier term."""
+        self.replaced.clear()
+        self._overdue.clear()
+
     def spared_in(self, unit: str) -> set[int]:
         """Returns the deleted inodes whose objects stay for the keeper."""
         node, unit_of = self._transfer.index.node_ids.node, self._differences.unit_of

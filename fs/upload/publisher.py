@@ -162,7 +162,7 @@ class Publisher:
         self._rounds.clear()
         self.uploads.clear()
         self.claimed.clear()
-        self.deletions.replaced.clear()
+        self.deletions.clear()
         self._reviews.clear()
         self.schedule.uploading.clear()
         try:

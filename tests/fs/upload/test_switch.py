@@ -201,6 +201,23 @@ def test_a_full_store_loses_its_checkpoint_only_if_the_job_deletes_first(tmp_pat
     assert list(files_of(mortal.store)) == ["step_2.pt" if deletes_first else "step_1.pt"]
 
 
+def test_a_new_keeper_of_a_full_store_keeps_its_checkpoint(tmp_path):
+    async def story(node, mortal):
+        async with node.running():
+            await play(node, "step_1.pt", files := {})
+            await node.drained()
+            mortal.room = 1
+            await play(node, "step_2.pt -step_1.pt", files)
+            await node.publisher.wait_until(lambda: node.schedule.book.target_of("step_#.pt"))
+            await node.publisher.keeper.until_reviewed("")
+        async with node.running():
+            await node.publisher.wait_until(node.transfer.is_full)
+            with trio.move_on_after(3):
+                await node.publisher.wait_until(lambda: node.objects.get("step_1.pt") is None)
+
+    assert list(files_of(with_job(tmp_path, "directory", story)[0].store)) == ["step_1.pt"]
+
+
 def test_a_new_owner_removes_the_parts_of_a_killed_one(tmp_path):
     async def story(node, mortal):
         mortal.store.put_part("a.pt", mortal.store.start("a.pt", {}, 10), 1, b"part")

@@ -1,0 +1,81 @@
+"""A run has no pause if its RAM is full, or if other jobs always write in it. Its job still resumes from one save."""
+
+import itertools
+import pickle
+
+import pytest
+import trio
+
+from tests.cluster.simulation.ledger import tree_of
+from tests.cluster.simulation.stories import Story, saves
+from tests.cluster.simulation.test_last_saves import ALONE
+from tests.cluster.simulation.test_new_mounts import replace_node
+from tests.support.tiers import mostly_long
+from tests.support.virtual.cluster import run
+from tests.support.virtual.writer import Process
+
+pytestmark = pytest.mark.slow
+
+SAVES = {
+    "parts": "actor/a.pt 1:critic/a.pt",
+    "unknown directories": "left/a.pt right/a.pt",
+    "three directories": "x/a.pt y/deep/a.pt 1s z/a.pt",
+    "a step file": "job/state.json 0.3s job/last.pt",
+    "two series": "state/rng.pt step_#/a.pt",
+}
+
+
+async def sweep(cluster, node):
+    """Two jobs, of which one always has a file open."""
+    jobs, files = [Process(node), Process(node)], {}
+    for turn in itertools.count():
+        path = f"run/sweep_{'ab'[turn % 2]}/step_{turn}.pt"
+        files[turn] = await jobs[turn % 2].begin(path, pickle.dumps(bytes(100_000)))
+        if turn:
+            await jobs[1 - turn % 2].close(files.pop(turn - 1))
+        await cluster.sleep(3)
+
+
+async def full_ram(cluster, node):
+    node.parts.copies.on_pressure(True, False)
+
+
+def without_sweep(tree):
+    return {key: data for key, data in tree.items() if "sweep" not in key}
+
+
+@pytest.mark.parametrize("lost", mostly_long(["node", "job"], "node"))
+@pytest.mark.parametrize("cause", mostly_long([sweep, full_ram], full_ram))
+@pytest.mark.parametrize("name", SAVES)
+def test_half_a_save_is_undone_in_a_run_without_a_pause(request, name, cause, lost):
+    if (name, lost) == ("two series", "node"):
+        reason = "no manifest ties a fixed name to a numbered checkpoint"
+        request.applymarker(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
+
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cause, cluster, node)
+            await job.play(
+                f"{saves(SAVES[name], pause_s=30)} | {SAVES[name].replace('#', '4')}... 30s"
+            )
+            if lost == "job":
+                await job.play(f"!kill {'1:!kill' * (name == 'parts')} 20s")
+            nursery.cancel_scope.cancel()
+        found = await tree_of(node if lost == "job" else await replace_node(cluster, node))
+        assert not {
+            key for key, _ in without_sweep(found).items() ^ without_sweep(job.wanted).items()
+        }
+
+    run(story, **ALONE)
+
+
+@pytest.mark.parametrize("second", ["1:right/a.pt", "10s right/a.pt"])
+def test_a_finished_save_beside_another_run_stays(second):
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await full_ram(cluster, node)
+        await job.play(f"{saves(f'left/a.pt {second}')} left/a.pt | {second}... 30s")
+        assert await tree_of(await replace_node(cluster, node)) == job.wanted
+
+    run(story, **ALONE)
